@@ -320,8 +320,9 @@ impl Shared {
             Writer::start(Chan { shared: Arc::clone(self), ready: None }, (Arc::downgrade(self), id), None)
         });
         state.writer = Some(writer.clone());
-        state.route.begins(writer.is_busy());
-        if let Some(next) = state.route.wanted(state.current, state.endpoints.len(), Instant::now())
+        let now = Instant::now();
+        state.route.begins(writer.is_busy(), now);
+        if let Some(next) = state.route.wanted(state.current, state.endpoints.len(), now)
             && let Some(endpoint) = state.endpoints.get(next).cloned()
         {
             let other = Connection::new(vec![endpoint], self.tls.clone());

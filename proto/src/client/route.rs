@@ -7,8 +7,11 @@
 
 use std::time::{Duration, Instant};
 
-/// So many writes one after the other, each begun beside others, are worth a connection more.
+/// So many writes that are begun beside others, without a lull between them, are worth a connection more.
 const BUSY_WRITES: u32 = 16;
+/// A lull: a write begins alone, and none has beside others for so long, which is several fsyncs of a slow disk.
+/// Beginning alone is not enough: of callers who were answered together, the first to write again always does.
+const LULL: Duration = Duration::from_millis(50);
 /// Until the next try after one that led nowhere; by then an election is over.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -26,8 +29,10 @@ pub(super) struct Route<W> {
     home: u64,
     /// The member in use has said that it does not lead.
     elsewhere: bool,
-    /// Writes in a row that were begun beside others.
+    /// Writes that were begun beside others since the last lull …
     busy: u32,
+    /// … and when the last of them was.
+    busy_at: Option<Instant>,
     line: Option<Line<W>>,
     /// Which member to try, counted from the one after that in use.
     offset: usize,
@@ -38,7 +43,17 @@ pub(super) struct Route<W> {
 
 impl<W> Default for Route<W> {
     fn default() -> Self {
-        Self { last_id: 0, home: 0, elsewhere: false, busy: 0, line: None, offset: 0, failures: 0, not_before: None }
+        Self {
+            last_id: 0,
+            home: 0,
+            elsewhere: false,
+            busy: 0,
+            busy_at: None,
+            line: None,
+            offset: 0,
+            failures: 0,
+            not_before: None,
+        }
     }
 }
 
@@ -57,8 +72,12 @@ impl<W> Route<W> {
     }
 
     /// A write begins on the stream to the member in use, `beside` others or alone.
-    pub(super) fn begins(&mut self, beside: bool) {
-        self.busy = if beside { self.busy.saturating_add(1) } else { 0 };
+    pub(super) fn begins(&mut self, beside: bool, now: Instant) {
+        if beside {
+            (self.busy, self.busy_at) = (self.busy.saturating_add(1), Some(now));
+        } else if self.busy_at.is_none_or(|at| at + LULL <= now) {
+            self.busy = 0;
+        }
     }
 
     /// The member to open a stream to, out of `members` with the one in use at `current`: to be
@@ -139,7 +158,7 @@ mod tests {
     fn busy(route: &mut Route<&'static str>, now: Instant) -> u64 {
         let home = route.new_home();
         route.says(home, false, 3, now);
-        (0..BUSY_WRITES).for_each(|_| route.begins(true));
+        (0..BUSY_WRITES).for_each(|_| route.begins(true, now));
         home
     }
 
@@ -165,12 +184,25 @@ mod tests {
         let (mut route, now) = (Route::<&str>::default(), Instant::now());
         let home = route.new_home();
         route.says(home, false, 3, now);
-        for _ in 0..1_000 {
-            route.begins(true);
-            route.begins(true);
-            route.begins(false);
+        for now in (0..1_000).map(|round| now + LULL * round) {
+            route.begins(false, now);
+            route.begins(true, now);
+            route.begins(true, now);
             assert_eq!(route.wanted(0, 3, now), None);
         }
+    }
+
+    #[test]
+    fn two_callers_who_are_answered_together_find_the_leader() {
+        let (mut route, now) = (Route::<&str>::default(), Instant::now());
+        let home = route.new_home();
+        route.says(home, false, 3, now);
+        for now in (0..BUSY_WRITES).map(|round| now + LULL / 2 * round) {
+            assert_eq!(route.wanted(0, 3, now), None);
+            route.begins(false, now);
+            route.begins(true, now);
+        }
+        assert_eq!(route.wanted(0, 3, now), Some(1));
     }
 
     #[test]
@@ -254,7 +286,7 @@ mod tests {
         route.idle(id, 3, now);
         assert!(route.leader().is_none());
         assert_eq!(route.wanted(0, 3, now), None);
-        (0..BUSY_WRITES).for_each(|_| route.begins(true));
+        (0..BUSY_WRITES).for_each(|_| route.begins(true, now));
         assert_eq!(route.wanted(0, 3, now), Some(1));
         // A single member leaves no choice.
         assert_eq!(route.wanted(0, 1, now), None);
