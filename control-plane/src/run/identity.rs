@@ -14,6 +14,8 @@ use trellis_proto::tls::{ClientTls, TlsError};
 
 use super::RunError;
 use crate::config::Settings;
+use crate::raft::LogStore;
+use crate::raft::disk::RealDisk;
 
 const VERSION: u32 = 1;
 /// Between two rounds of asking the other members.
@@ -56,7 +58,8 @@ pub(super) async fn resolve(settings: &Settings) -> Result<Identity, RunError> {
 /// What is remembered counts for the log that it was made for: without that, this is a new member.
 fn beside_log(known: Option<Identity>, log: &Path) -> Option<Identity> {
     let known = known?;
-    if log.is_dir() {
+    // A folder that cannot be read is no lost log: opening it says what is wrong.
+    if LogStore::exists(&RealDisk, log).unwrap_or(true) {
         return Some(known);
     }
     tracing::warn!(id = known.id, log = %log.display(), "the Raft log is not there: this is another member from now on");
@@ -93,7 +96,7 @@ async fn ask(settings: &Settings) -> Result<u64, RunError> {
     loop {
         let why = match &others {
             None => "node.json names no other member, and there is no bootstrap.json: a cluster is not made a second \
-                     time"
+                     time. Put its data folder back, or `trellis node reset`, `trellis cluster init` and apply a backup"
                 .to_owned(),
             Some(others) => {
                 let request = request(settings, true);
@@ -128,6 +131,9 @@ mod tests {
     fn an_id_counts_beside_its_log_alone() {
         let dir = tempfile::tempdir().unwrap();
         let known = Identity { version: VERSION, id: 1, bootstrap: true };
+        std::fs::write(dir.path().join("1-1.spare"), "").unwrap();
+        assert_eq!(beside_log(Some(known), dir.path()), None, "the folder was emptied, and left in its place");
+        LogStore::open(std::sync::Arc::new(RealDisk), dir.path(), &crate::raft::Tuning::default()).unwrap();
         assert_eq!(beside_log(Some(known), dir.path()), Some(known));
         assert_eq!(beside_log(Some(known), &dir.path().join("log")), None);
         assert_eq!(beside_log(None, dir.path()), None);

@@ -59,6 +59,18 @@ impl LogStore {
         Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs })
     }
 
+    /// Whether a log was begun in `dir`, and something of it is left: it has a segment from its first start on.
+    ///
+    /// # Errors
+    /// The folder is there, and cannot be read.
+    pub fn exists(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        match disk.list(dir) {
+            Ok(names) => Ok(names.iter().any(|name| record::parse_name(name).is_some())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Bytes of live entries on disk.
     pub fn bytes(&self) -> u64 {
         lock(&self.memory).disk_bytes()
