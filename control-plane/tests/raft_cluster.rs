@@ -103,6 +103,43 @@ async fn many_concurrent_writes_share_one_fsync() {
     assert!(together <= WRITES / 5, "{together} fsyncs for {WRITES} writes at a time");
 }
 
+/// Under load one follower gets its entries later than the other (`raft/thrift.rs`), whichever that is.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn writes_under_load_outlast_either_follower_and_reach_both() {
+    let cluster = Cluster::new(3, calm()).await;
+    let leader = cluster.leader(&[1, 2, 3]).await;
+    let stop = tokio_util::sync::CancellationToken::new();
+    let mut writers = tokio::task::JoinSet::new();
+    for writer in 0..64 {
+        let (consensus, stop) = (cluster.node(leader).clone(), stop.clone());
+        writers.spawn(async move {
+            let mut written = 0;
+            while !stop.is_cancelled() {
+                let command = put(&format!("w{writer}"), &written.to_string());
+                consensus.propose(command.with_request_id(format!("{writer}/{written}"))).await.unwrap();
+                written += 1;
+            }
+            written
+        });
+    }
+    let revision = |id| cluster.node(id).store().revision();
+    let goes_on = async |id| {
+        let goal = revision(leader) + 1_000;
+        eventually("more is written", SOON * 3, || (revision(id) >= goal).then_some(())).await;
+    };
+    for follower in (1..=3).filter(|id| *id != leader) {
+        goes_on(follower).await;
+        cluster.isolate(follower, true);
+        goes_on(leader).await;
+        cluster.isolate(follower, false);
+        goes_on(follower).await;
+    }
+    stop.cancel();
+    let written: u64 = within("the last writes", SOON, writers.join_all()).await.into_iter().sum();
+    // No read barrier, which would ask for what is held back.
+    eventually("all have all", SOON, || (1..=3).all(|id| revision(id) == written).then_some(())).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn five_members_write_with_two_dead_and_not_with_three() {
     let mut cluster = Cluster::new(5, Tuning { deadline: Duration::from_secs(3), ..calm() }).await;
