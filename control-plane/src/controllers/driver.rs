@@ -26,8 +26,8 @@ use crate::store::{Compacted, Store, WatchBatch, WatchFilter, Watcher};
 
 /// Leases are looked at this often at least, so that strangers' are forgotten.
 const LOOK_AT_LEASES_EVERY: Duration = Duration::from_secs(5);
-/// Changes looked at in one turn, a fraction of a millisecond: heartbeats may share the thread, and a new
-/// leader that sends none is soon none.
+/// Changes looked at in one turn, a fraction of a millisecond: transactions under way share the thread,
+/// and so does the news that leadership is over.
 const CHANGES_A_TURN: usize = 256;
 /// A member that could not start leading tries again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);

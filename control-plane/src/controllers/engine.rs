@@ -40,8 +40,8 @@ use crate::store::{Event, Key, MAX_TRANSACTION_OPS, Stored};
 const MAX_IN_FLIGHT: usize = 64;
 /// So many writes are tried again together when one of them was planned from an older state.
 pub(super) const FEW_WRITES: usize = 16;
-/// Keys planned in one turn: a new leader has one for each object, and the member's other tasks,
-/// heartbeats among them, may share its thread.
+/// Keys planned in one turn: a new leader has one for each object, and the transactions under way
+/// share the thread.
 const PLANS_A_TURN: usize = 256;
 
 /// What an operator may set.

@@ -5,6 +5,7 @@
 //!       → beside it: controllers, gossip, renewal, node.json, and asking to be a member
 //! ```
 
+mod apart;
 mod identity;
 mod servers;
 mod upkeep;
@@ -67,6 +68,9 @@ pub enum RunError {
     /// Reflection's descriptors.
     #[error("gRPC reflection: {0}")]
     Reflection(String),
+    /// The controllers' thread.
+    #[error("no thread can be started for the controllers: {0}; raise this process's limit of tasks")]
+    Thread(#[source] std::io::Error),
     /// Told to stop before it ran.
     #[error("stopped before it was ready")]
     Stopped,
@@ -128,7 +132,7 @@ pub async fn start(settings: Settings, stop: CancellationToken) -> Result<Runnin
     }
     let api_at = port(&me.api_address)?;
     servers::serve_api(&settings, api_at, &consensus, &ops, &servers, &mut tasks).await?;
-    beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks);
+    beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
     tracing::info!(id = identity.id, api = %api_at, peers = %peer_at, "serving");
     Ok(Running { consensus, ops, tasks, servers })
 }
@@ -142,7 +146,7 @@ fn beside(
     gossip: SharedGossip,
     stop: &CancellationToken,
     tasks: &mut JoinSet<()>,
-) {
+) -> Result<(), RunError> {
     let controllers = Controllers {
         store: ops.store().clone(),
         writer: Arc::new(AdmittedWriter::new(Arc::new(consensus.clone()), ops.admission().clone())),
@@ -151,13 +155,14 @@ fn beside(
         gossip: gossip.clone(),
     };
     let ended = stop.clone();
-    tasks.spawn(async move {
+    let controlling = async move {
         // They read the cluster's pod CIDRs when they begin to lead.
         let seeded = until_seeded(controllers.store.clone());
         if ended.clone().run_until_cancelled(seeded).await.is_some() {
             controllers::run(controllers, controllers_config, ended).await;
         }
-    });
+    };
+    tasks.spawn(apart::start("controllers", controlling).map_err(RunError::Thread)?);
     tasks.spawn(subscriber::run(settings.run_dir.clone(), gossip.clone(), stop.clone()));
     tasks.spawn(presence::run(consensus.clone(), gossip, stop.clone()));
     let (s, c, o) = (settings.clone(), consensus.clone(), ops.clone());
@@ -172,6 +177,7 @@ fn beside(
             () = all.cancelled() => {}
         }
     });
+    Ok(())
 }
 
 /// Waits for the cluster's own facts: seconds on the first leader, moments on a member that joins.
