@@ -10,6 +10,10 @@ use trellis_control_plane::config::{Args, LogFormat, Settings};
 use trellis_control_plane::run::{self, RunError};
 use trellis_proto::service::{READY, STOPPING, notify};
 
+/// A write makes and frees some hundred small things: with glibc's allocator, a fifth of what the leader spends on it.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// openraft warns at each try to reach a member that is down, ten times a second;
 /// `raft::network` says it once.
 const LOGGED: &str =
@@ -23,6 +27,8 @@ fn workers() -> usize {
 }
 
 fn main() -> anyhow::Result<()> {
+    // Where a machine gives them unasked, they nearly double what an idle member takes.
+    let small_pages = rustix::thread::disable_transparent_huge_pages(true);
     let args = Args::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(LOGGED));
     let colour = std::io::IsTerminal::is_terminal(&std::io::stderr());
@@ -31,9 +37,12 @@ fn main() -> anyhow::Result<()> {
         LogFormat::Text => log.init(),
         LogFormat::Json => log.json().init(),
     }
+    if let Err(error) = small_pages {
+        tracing::warn!(%error, "transparent huge pages cannot be turned off: this member may take more memory");
+    }
     trellis_proto::tls::install_crypto();
     let mut runtime = match workers() {
-        // This thread itself: nothing is handed from one to another, and glibc lets its memory grow in larger steps.
+        // This thread itself: nothing is handed from one to another.
         1 => Builder::new_current_thread(),
         several => {
             let mut runtime = Builder::new_multi_thread();

@@ -179,8 +179,8 @@ impl Cache {
     pub fn put(&mut self, key: &Key, revision: u64, object: Option<&Stored>) -> Result<Option<Change>, CacheError> {
         let Some(okey) = key_of(key) else { return Ok(None) };
         macro_rules! typed {
-            ($shelf:ident, $body:ident) => {{
-                let decode = |s: &Stored| serde_json::from_slice(&s.json);
+            ($shelf:ident, $body:ident $(, $then:expr)?) => {{
+                let decode = |s: &Stored| serde_json::from_slice(&s.json)$(.map($then))?;
                 let new = object.map(decode).transpose().map_err(|e| CacheError::new(&okey, revision, e))?;
                 let item: Option<Arc<Item<$body>>> = new.map(|object| Arc::new(Item { revision, object }));
                 let meta = item.as_ref().map(|i| meta_of(revision, i.object.meta()));
@@ -188,7 +188,7 @@ impl Cache {
             }};
         }
         let (body, meta) = match okey.kind {
-            Kind::Pod => typed!(pods, Pod),
+            Kind::Pod => typed!(pods, Pod, compact),
             Kind::Node => typed!(nodes, Node),
             Kind::Namespace => typed!(namespaces, Namespace),
             Kind::ReplicaSet => typed!(replica_sets, ReplicaSet),
@@ -248,6 +248,28 @@ impl Cache {
     fn controlled(&self, uid: &str, kind: Kind) -> impl Iterator<Item = &ObjKey> {
         self.records.dependents(uid).filter(move |k| k.kind == kind)
     }
+}
+
+/// A list that is read from JSON has room for four at least, and a container takes two kilobytes: most of a Pod's
+/// memory would be room for those that it does not have.
+fn compact(mut pod: Pod) -> Pod {
+    // Moved, not shrunk in place: that would leave a gap behind each, too small for the next one that is read.
+    fn fit<T>(list: &mut Vec<T>) {
+        let mut exact = Vec::with_capacity(list.len());
+        exact.append(list);
+        *list = exact;
+    }
+    if let Some(spec) = &mut pod.spec {
+        fit(&mut spec.containers);
+        spec.init_containers.iter_mut().for_each(fit);
+        spec.volumes.iter_mut().for_each(fit);
+        spec.tolerations.iter_mut().for_each(fit);
+    }
+    if let Some(status) = &mut pod.status {
+        status.container_statuses.iter_mut().chain(&mut status.init_container_statuses).for_each(fit);
+        status.conditions.iter_mut().for_each(fit);
+    }
+    pod
 }
 
 fn owned_by<T: HasMeta>(item: &Item<T>, uid: &str) -> bool {

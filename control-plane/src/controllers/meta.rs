@@ -1,10 +1,10 @@
 //! What garbage collection knows of every object.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use memchr::memmem;
+use memchr::memmem::Finder;
 use serde::de::IgnoredAny;
 use trellis_model::Kind;
 
@@ -63,12 +63,13 @@ pub(super) fn meta_of(revision: u64, meta: &ObjectMeta) -> Meta {
 
 /// Where none of these stands, the index says all there is. (Inside of text they would be escaped; as a key of
 /// the content they cost a closer look.)
-const TELLING: [&str; 2] = ["\"finalizers\"", "\"deletionTimestamp\""];
+static TELLING: LazyLock<[Finder<'static>; 2]> =
+    LazyLock::new(|| ["\"finalizers\"", "\"deletionTimestamp\""].map(Finder::new));
 
 /// Of an object that nothing else is read of: labels, annotations and content are passed over.
 pub(super) fn read_meta(revision: u64, stored: &Stored) -> Result<Meta, serde_json::Error> {
-    let mentions = |word: &str| memmem::find(&stored.json, word.as_bytes()).is_some();
-    if stored.index.owners.is_empty() && !TELLING.into_iter().any(mentions) {
+    let mentions = |word: &Finder<'_>| word.find(&stored.json).is_some();
+    if stored.index.owners.is_empty() && !TELLING.iter().any(mentions) {
         return Ok(Meta { revision, uid: Arc::from(stored.index.uid.as_str()), ..Meta::default() });
     }
     #[derive(serde::Deserialize)]
