@@ -15,10 +15,11 @@ use super::{
 };
 use crate::{Error, Result, backend::Backend, wait, workload};
 
-/// Odd, so that the median is a round's.
-const ROUNDS: usize = 9;
-/// Each of ours and of the peer's, every round.
-const LENGTH: Duration = Duration::from_secs(1);
+/// Many short ones: a shared machine's speed changes by a quarter from one second to the next, and a twentieth is to be
+/// told. Odd, so that the median is a round's.
+const ROUNDS: usize = 61;
+/// Each of ours and of the peer's, every round: thousands of round trips.
+const LENGTH: Duration = Duration::from_millis(150);
 /// Connections at once: one, and more than the machine has cores.
 const STREAMS: [usize; 2] = [1, 4];
 const LIMIT: Duration = Duration::from_secs(60);
