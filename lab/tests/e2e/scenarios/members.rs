@@ -102,6 +102,39 @@ pub fn removed_and_back(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+pub fn emptied_log(cluster: &mut Cluster) -> Outcome {
+    let members = control_planes(cluster);
+    let leader = wait::until("a leader that all name", LIMIT, || agreed_leader(cluster, &members)).unwrap();
+    let victim = members.iter().find(|m| **m != leader).unwrap();
+    let on_it = |script| cluster.lab_command(&["exec", victim, "--", "sh", "-ec", script]);
+    if on_it("command -v nft").code != 0 {
+        return Outcome::Skipped("no nft on this machine: apt-get install nftables".into());
+    }
+    let seen = || {
+        let told = trellis(cluster, &[&leader], &["cluster", "members", "-o", "json"]).stdout;
+        let told: serde_json::Value = serde_json::from_str(&told).unwrap_or_default();
+        told["members"].as_array().into_iter().flatten().find(|m| m["name"] == *victim).cloned().unwrap_or_default()
+    };
+    let before = seen()["id"].as_u64().unwrap();
+    cluster.lab_command(&["daemon", "stop", victim, "control-plane"]).ok();
+    on_it("rm /var/lib/trellis/control-plane/raft/log/*").ok();
+    // It can ask, but is sent no entries.
+    on_it("nft 'table inet deaf { chain c { type filter hook input priority 0; tcp dport 2380 drop; }; }'").ok();
+    cluster.lab_command(&["daemon", "start", victim, "control-plane"]).ok();
+    let learns = wait::until("its return as a learner with a new id", LIMIT, || {
+        let now = seen();
+        if now["id"].as_u64() > Some(before) && now["role"] == "learner" { Ok(()) } else { Err(now.to_string()) }
+    });
+    on_it("nft delete table inet deaf").ok();
+    learns.unwrap_or_else(|e| panic!("{e}"));
+    // Whether its own request or this one is first: the answer comes when it votes.
+    trellis(cluster, &[&leader], &["cluster", "add", victim]).ok();
+    assert_eq!(seen()["role"], "follower");
+    wait::until_true("it serves", LIMIT, || trellis(cluster, &[victim], &["get", "nodes"]).code == 0).unwrap();
+    cluster.wait_all_nodes_ready();
+    Outcome::Passed
+}
+
 pub fn handed_over(cluster: &mut Cluster) -> Outcome {
     let members = control_planes(cluster);
     let leader_after = |old: &str| {

@@ -8,6 +8,7 @@ mod faults;
 mod lab_verbs;
 mod logs;
 mod members;
+mod nodes;
 mod objects;
 mod policy;
 mod ports;
@@ -40,6 +41,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_terminal_reaches_into_a_pod", body: terminal::exec },
     Scenario { name: "a_pod_is_tried_patched_and_given_files_by_hand", body: by_hand::all },
     Scenario { name: "a_terminal_reaches_a_node_of_the_lab", body: terminal::lab_shell },
+    Scenario { name: "colour_is_for_terminals_alone", body: terminal::colour },
     Scenario { name: "what_does_not_run_says_why", body: containers::reasons },
     Scenario { name: "probes_start_serve_and_restart", body: containers::probes },
     Scenario {
@@ -53,11 +55,14 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "cordon_and_drain_move_pods_away", body: workloads::drain },
     Scenario { name: "taints_keep_away_whom_nothing_excuses", body: objects::taints },
     Scenario { name: "recreate_never_mixes_and_owners_take_along", body: objects::recreate_and_owners },
+    Scenario { name: "a_finalizer_holds_a_finished_pod", body: objects::finalizer },
     Scenario { name: "who_takes_too_much_memory_is_told_so", body: objects::limits_and_host_path },
     Scenario { name: "an_image_can_be_on_one_node_only", body: objects::image_of_one_node },
     Scenario { name: "a_policy_admits_whom_it_names_and_nobody_else", body: policy::ingress },
     Scenario { name: "a_policy_holds_from_a_new_pods_first_packet", body: policy::from_the_first_packet },
     Scenario { name: "daemons_die_and_containers_run_on", body: daemons::die },
+    Scenario { name: "a_silent_agent_is_not_ready_and_a_dead_node_unknown", body: nodes::not_ready_then_unknown },
+    Scenario { name: "deleted_routes_and_links_come_back", body: nodes::drift },
     Scenario { name: "pods_and_network_work_without_a_control_plane", body: daemons::no_control_plane },
     Scenario { name: "a_node_reboots_without_a_control_plane_and_its_pods_run", body: reboot::without_control_plane },
     Scenario { name: "a_node_of_another_subnet_says_so_until_it_is_not", body: routes::another_subnet },
@@ -69,6 +74,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_node_cut_off_one_way_does_not_flap", body: wires::one_way },
     Scenario { name: "a_wiped_member_joins_anew_and_catches_up", body: faults::wiped_member },
     Scenario { name: "a_removed_member_is_told_so_and_its_wiped_machine_joins_anew", body: members::removed_and_back },
+    Scenario { name: "a_member_with_an_emptied_log_learns_under_a_new_id", body: members::emptied_log },
     Scenario { name: "leadership_is_handed_to_another_member_on_request", body: members::handed_over },
     Scenario { name: "a_leader_without_its_majority_is_not_told_as_leader", body: members::cut_off_leader },
     Scenario { name: "a_followed_log_outlives_the_member_it_came_through", body: members::followed_log },

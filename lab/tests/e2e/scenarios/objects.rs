@@ -135,3 +135,19 @@ pub fn image_of_one_node(cluster: &mut Cluster) -> Outcome {
     }
     Outcome::Passed
 }
+
+pub fn finalizer(cluster: &mut Cluster) -> Outcome {
+    cluster.import_web_image();
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "held", "finalizers": ["example.com/hold"]},
+        "spec": {"restartPolicy": "Never", "containers": [
+            {"name": "c", "image": web::IMAGE, "workingDir": "/bin", "command": ["sh", "-c", "pwd"]}]}});
+    cluster.apply("held.json", &pod.to_string());
+    let done = cluster.wait_pod("held", "has succeeded", |p| p["status"]["phase"] == "Succeeded");
+    assert!(done["status"]["startTime"].is_string(), "{done}");
+    assert_eq!(cluster.trellis(&["logs", "held"]).ok(), "/bin\n");
+    cluster.trellis(&["delete", "pod", "held", "--wait=false"]).ok();
+    cluster.wait_pod("held", "is terminating", |p| p["metadata"]["deletionTimestamp"].is_string());
+    cluster.trellis(&["patch", "pod", "held", "--type=merge", "-p", r#"{"metadata":{"finalizers":null}}"#]).ok();
+    cluster.wait_pod("held", "is gone", |p| p.is_null());
+    Outcome::Passed
+}

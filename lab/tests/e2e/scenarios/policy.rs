@@ -57,6 +57,12 @@ pub fn ingress(cluster: &mut Cluster) -> Outcome {
     // The stranger itself is well: it is the policy that keeps it out.
     cluster.trellis(&["label", "pod", "stranger", "role=friend", "--overwrite"]).ok();
     expect(cluster, "stranger", &targets, true, "with the friend's label it is admitted");
+    let rule = json!([{"from": [{"namespaceSelector": {"matchLabels": {"team": "web"}}}]}]);
+    cluster.apply("allow.json", &policy("allow", rule));
+    expect(cluster, "friend", &targets[..1], false, "its Namespace has not the label");
+    cluster.trellis(&["label", "namespace", "default", "team=web"]).ok();
+    expect(cluster, "friend", &targets, true, "it is admitted by its Namespace's label");
+    cluster.trellis(&["label", "namespace", "default", "team-"]).ok();
     cluster.trellis(&["delete", "networkpolicy", "allow", "deny"]).ok();
     cluster.trellis(&["label", "pod", "stranger", "role=stranger", "--overwrite"]).ok();
     expect(cluster, "stranger", &targets, true, "without policies everybody is admitted again");

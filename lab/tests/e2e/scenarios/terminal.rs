@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use trellis_lab::workload::web;
+use trellis_lab::{wait, workload::web};
 
 use crate::{
-    cluster::{Cluster, EXE},
+    cluster::{Cluster, EXE, LIMIT, run},
     harness::Outcome,
     pty::Pty,
 };
@@ -75,5 +75,21 @@ pub fn lab_shell(cluster: &mut Cluster) -> Outcome {
     pty.expect("code=130");
     pty.type_in("exit 9\r");
     assert_eq!(pty.end(), 9);
+    Outcome::Passed
+}
+
+pub fn colour(cluster: &mut Cluster) -> Outcome {
+    let args = ["logs", "nobody"];
+    let coloured = |setting: &str| {
+        let mut command = Command::new("env");
+        command.arg(setting).arg(cluster.program("trellis")).args(args);
+        let pty = Pty::spawn(command.env("TRELLIS_CONFIG", cluster.lab.layout().contexts()), 24, 80);
+        wait::until_true("the error", LIMIT, || pty.text().contains("not found")).unwrap();
+        pty.text().contains("\x1b[31m")
+    };
+    assert!(coloured("--unset=NO_COLOR"));
+    assert!(!coloured("NO_COLOR=1"));
+    let piped = run(cluster.trellis_command(&args).env_remove("NO_COLOR"), LIMIT);
+    assert!(piped.stderr.contains("not found") && !piped.stderr.contains('\x1b'), "{piped:?}");
     Outcome::Passed
 }
