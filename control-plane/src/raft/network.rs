@@ -27,7 +27,7 @@ use openraft::raft::{
 };
 use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 use trellis_proto::client;
 use trellis_proto::peer::RaftMessage;
 use trellis_proto::peer::raft_client::RaftClient;
@@ -192,6 +192,24 @@ impl Link {
         tokio::time::sleep(RETRY).await;
     }
 
+    /// Asks what may be asked twice, and does so after a failure. A channel keeps a dial whose caller gave up, and
+    /// hands its failure to the next caller, however much later: whoever had asked a dead member for its vote would
+    /// lose a round of the next election, when that member is back.
+    async fn ask<T, F>(&self, option: &RPCOption, call: impl Fn() -> F) -> Result<T, RPCError<TypeConfig>>
+    where
+        T: serde::de::DeserializeOwned,
+        F: Future<Output = Result<Response<RaftMessage>, Status>>,
+    {
+        let twice = async {
+            let reply = match call().await {
+                Ok(reply) => reply,
+                Err(_) => call().await?,
+            };
+            wire::decode(&reply.into_inner().payload)
+        };
+        self.within(option.soft_ttl(), twice).await.map_err(|s| rpc_error(&s))
+    }
+
     /// Runs a call for at most `limit`.
     async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let late = |_| Status::unavailable(format!("member at {} did not answer within {limit:?}", self.address));
@@ -320,11 +338,7 @@ impl NetVote<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let call = async {
-            let reply = self.client()?.vote(wire::message(&rpc)?).await?;
-            wire::decode(&reply.into_inner().payload)
-        };
-        self.within(option.soft_ttl(), call).await.map_err(|s| rpc_error(&s))
+        self.ask(&option, || async { self.client()?.vote(wire::message(&rpc)?).await }).await
     }
 
     async fn pre_vote(
@@ -332,11 +346,7 @@ impl NetVote<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let call = async {
-            let reply = self.client()?.pre_vote(wire::message(&rpc)?).await?;
-            wire::decode(&reply.into_inner().payload)
-        };
-        self.within(option.soft_ttl(), call).await.map_err(|s| rpc_error(&s))
+        self.ask(&option, || async { self.client()?.pre_vote(wire::message(&rpc)?).await }).await
     }
 }
 
@@ -346,11 +356,7 @@ impl NetTransferLeader<TypeConfig> for Link {
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let call = async {
-            let reply = self.client()?.transfer_leader(wire::message(&rpc)?).await?;
-            wire::decode(&reply.into_inner().payload)
-        };
-        self.within(option.soft_ttl(), call).await.map_err(|s| rpc_error(&s))
+        self.ask(&option, || async { self.client()?.transfer_leader(wire::message(&rpc)?).await }).await
     }
 }
 
@@ -384,5 +390,48 @@ mod tests {
             assert!(link.stream_append(requests, option).await.is_err());
         }
         assert!(begun.elapsed() >= RETRY * 3, "{:?}", begun.elapsed());
+    }
+
+    /// Each dial fails with its number, once `ends` lets it.
+    #[derive(Clone, Debug)]
+    struct Numbered {
+        begun: watch::Sender<u32>,
+        ends: tokio_util::sync::CancellationToken,
+    }
+
+    impl Dialer for Numbered {
+        fn channel(&self, _: &str) -> Result<Channel, String> {
+            let Self { begun, ends } = self.clone();
+            let dial = tower::service_fn(move |_| {
+                begun.send_modify(|dials| *dials += 1);
+                let (number, ends) = (*begun.borrow(), ends.clone());
+                async move {
+                    ends.cancelled().await;
+                    Err::<hyper_util::rt::TokioIo<tokio::net::TcpStream>, _>(std::io::Error::other(format!(
+                        "dial {number}"
+                    )))
+                }
+            });
+            Ok(Endpoint::from_static("http://member").connect_with_connector_lazy(dial))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_dial_that_was_given_up_does_not_answer_for_the_next_election() {
+        let dialer = Numbered { begun: watch::Sender::new(0), ends: Default::default() };
+        let network = Network { peers: Peers::new(Arc::new(dialer.clone())) };
+        let ask = || async {
+            let request = VoteRequest::new(openraft::Vote::new(1, 1), None);
+            let mut link = network.link(&Member::default(), Purpose::Append);
+            link.pre_vote(request, RPCOption::new(Duration::from_secs(30))).await
+        };
+        let mut begun = dialer.begun.subscribe();
+        tokio::select! {
+            answer = ask() => panic!("{answer:?}"),
+            _ = begun.changed() => {}
+        }
+        dialer.ends.cancel();
+        let error = ask().await.unwrap_err().to_string();
+        assert!(error.contains("dial 2"), "{error}");
     }
 }
