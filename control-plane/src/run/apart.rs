@@ -3,28 +3,47 @@
 
 use std::io;
 
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
-/// Starts `work` on a thread called `name`, with timers but no sockets. What is answered ends with it, and ends it
+/// Asks whether the thread still turns.
+#[derive(Debug)]
+pub(super) struct Pulse(mpsc::Sender<oneshot::Sender<()>>);
+
+impl Pulse {
+    /// Returns when the work next lets go of its thread; `false` when it has ended.
+    pub(super) async fn beats(&self) -> bool {
+        let (answer, answered) = oneshot::channel();
+        self.0.send(answer).await.is_ok() && answered.await.is_ok()
+    }
+}
+
+/// Starts `work` on a thread called `name`, with timers but no sockets. The future that is answered ends with it, and ends it
 /// when it is dropped.
 ///
 /// # Errors
 /// The system gives no thread.
-pub(super) fn start<F>(name: &str, work: F) -> io::Result<impl Future<Output = ()> + use<F>>
+pub(super) fn start<F>(name: &str, work: F) -> io::Result<(impl Future<Output = ()> + use<F>, Pulse)>
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let (mut running, ended) = oneshot::channel::<()>();
     let (give, given) = oneshot::channel::<tokio::runtime::Runtime>();
+    let (ask, mut asked) = mpsc::channel::<oneshot::Sender<()>>(1);
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         let Ok(runtime) = given.blocking_recv() else { return };
+        runtime.spawn(async move {
+            while let Some(answer) = asked.recv().await {
+                // Who asked may have given up.
+                let _ = answer.send(());
+            }
+        });
         runtime.block_on(async {
             tokio::select! { () = work => {}, () = running.closed() => {} }
         });
     })?;
     // Made once the thread is there to take it: a runtime must not be dropped within another.
     drop(give.send(tokio::runtime::Builder::new_current_thread().enable_time().build()?));
-    Ok(async { drop(ended.await) })
+    Ok((async { drop(ended.await) }, Pulse(ask)))
 }
 
 #[cfg(test)]
@@ -42,8 +61,23 @@ mod tests {
     async fn work_is_done_on_its_thread_and_waited_for() {
         let (tell, mut told) = oneshot::channel();
         let work = async { tell.send(std::thread::current().name().map(str::to_owned)).unwrap() };
-        timeout(SOON, start("apart", work).unwrap()).await.unwrap();
+        timeout(SOON, start("apart", work).unwrap().0).await.unwrap();
         assert_eq!(told.try_recv().unwrap().as_deref(), Some("apart"));
+    }
+
+    #[tokio::test]
+    async fn there_is_no_pulse_while_the_work_hangs_nor_after_its_end() {
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        let (work, pulse) = start("apart", async move {
+            held.recv().unwrap();
+            std::future::pending().await
+        })
+        .unwrap();
+        assert!(timeout(Duration::from_millis(50), pulse.beats()).await.is_err());
+        release.send(()).unwrap();
+        assert!(timeout(SOON, pulse.beats()).await.unwrap());
+        drop(work);
+        timeout(SOON, async { while pulse.beats().await {} }).await.unwrap();
     }
 
     #[tokio::test]

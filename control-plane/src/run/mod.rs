@@ -34,6 +34,8 @@ use crate::store::Store;
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 /// A watch never ends by itself: calls get this long to end when the member stops.
 const END_WITHIN: Duration = Duration::from_millis(500);
+/// The controllers let go of their thread every few milliseconds; this is a third of the unit's watchdog time.
+const PULSE_WITHIN: Duration = Duration::from_secs(10);
 /// Between two tries to seed a cluster.
 const SEED_PAUSE: Duration = Duration::from_millis(200);
 /// How often a member looks whether the cluster is seeded.
@@ -85,6 +87,7 @@ pub struct Running {
     pub ops: Ops,
     tasks: JoinSet<()>,
     servers: CancellationToken,
+    controllers: apart::Pulse,
 }
 
 /// Starts a member and answers once it serves; `stop` ends its attempts to do so.
@@ -132,12 +135,12 @@ pub async fn start(settings: Settings, stop: CancellationToken) -> Result<Runnin
     }
     let api_at = port(&me.api_address)?;
     servers::serve_api(&settings, api_at, &consensus, &ops, &servers, &mut tasks).await?;
-    beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
+    let controllers = beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
     tracing::info!(id = identity.id, api = %api_at, peers = %peer_at, "serving");
-    Ok(Running { consensus, ops, tasks, servers })
+    Ok(Running { consensus, ops, tasks, servers, controllers })
 }
 
-/// What runs beside the servers.
+/// What runs beside the servers. Answers the pulse of the controllers' thread.
 fn beside(
     settings: &Settings,
     consensus: &Consensus,
@@ -146,7 +149,7 @@ fn beside(
     gossip: SharedGossip,
     stop: &CancellationToken,
     tasks: &mut JoinSet<()>,
-) -> Result<(), RunError> {
+) -> Result<apart::Pulse, RunError> {
     let controllers = Controllers {
         store: ops.store().clone(),
         writer: Arc::new(AdmittedWriter::new(Arc::new(consensus.clone()), ops.admission().clone())),
@@ -162,7 +165,8 @@ fn beside(
             controllers::run(controllers, controllers_config, ended).await;
         }
     };
-    tasks.spawn(apart::start("controllers", controlling).map_err(RunError::Thread)?);
+    let (controlling, pulse) = apart::start("controllers", controlling).map_err(RunError::Thread)?;
+    tasks.spawn(controlling);
     tasks.spawn(subscriber::run(settings.run_dir.clone(), gossip.clone(), stop.clone()));
     tasks.spawn(presence::run(consensus.clone(), gossip, stop.clone()));
     let (s, c, o) = (settings.clone(), consensus.clone(), ops.clone());
@@ -177,7 +181,7 @@ fn beside(
             () = all.cancelled() => {}
         }
     });
-    Ok(())
+    Ok(pulse)
 }
 
 /// Waits for the cluster's own facts: seconds on the first leader, moments on a member that joins.
@@ -239,15 +243,18 @@ impl Running {
         self.consensus.stopped().await;
     }
 
-    /// Tells the service manager's watchdog of life, as often as it asks and Raft's own loop
-    /// answers. Never ends.
+    /// Tells the service manager's watchdog of life, as often as it asks and both Raft's own loop
+    /// and the controllers' thread answer. Never ends.
     pub async fn tell_alive(&self) {
         let mut watchdog = Watchdog::from_env();
         loop {
             watchdog.due().await;
             // A question that goes through the loop which appends, votes and applies.
             self.consensus.is_initialized().await;
-            notify(ALIVE);
+            match tokio::time::timeout(PULSE_WITHIN, self.controllers.beats()).await {
+                Ok(true) => notify(ALIVE),
+                _ => tracing::error!("the controllers' thread does not answer: the watchdog is not told of life"),
+            }
         }
     }
 
