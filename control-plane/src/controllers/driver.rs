@@ -157,10 +157,12 @@ impl Session<'_> {
         let Rest { mut bulk, mut unsettled } = rest;
         // Both at one revision: only then is an object gone that neither has.
         loop {
-            for event in &others.poll()?.events {
+            // One right after the other: writes go on meanwhile, and each between the two costs another turn.
+            let (of_others, of_own) = (others.poll()?, own.poll()?);
+            for event in &of_others.events {
                 complain(bulk.apply(event).map(|change| unsettled.extend(change)));
             }
-            self.take(&own.poll()?);
+            self.take(&of_own);
             if own.cursor() == others.cursor() {
                 break;
             }
