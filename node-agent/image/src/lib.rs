@@ -19,6 +19,7 @@ pub mod gc;
 mod layer;
 mod lent;
 mod members;
+mod name;
 mod pull;
 mod registry;
 mod remote;
@@ -27,6 +28,8 @@ pub mod unpack;
 
 pub use error::ImageError;
 pub use lent::Lent;
+pub(crate) use name::parse;
+pub use name::{HUB, HUB_IN_CONFIG};
 pub use oci_client::Reference;
 pub use oci_spec::image::ImageConfiguration;
 pub use pull::{Auth, Progress, PullPolicy};
@@ -35,8 +38,4 @@ pub use store::{Image, ImageStore, Options};
 /// Puts a name into its full form: `nginx` is `docker.io/library/nginx:latest`.
 pub fn normalize(name: &str) -> Result<String, ImageError> {
     parse(name).map(|r| r.whole())
-}
-
-pub(crate) fn parse(name: &str) -> Result<Reference, ImageError> {
-    name.parse().map_err(|e: oci_client::ParseError| ImageError::Name { name: name.to_owned(), reason: e.to_string() })
 }

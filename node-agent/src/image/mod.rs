@@ -9,15 +9,11 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use trellis_image::{Auth, Image, ImageError, ImageStore, Progress, PullPolicy};
+use trellis_image::{Auth, HUB, HUB_IN_CONFIG, Image, ImageError, ImageStore, Progress, PullPolicy};
 
 /// Between two words about one pull, and before the first.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 const MEGABYTE: u64 = 1_000_000;
-/// Docker Hub's name in docker's own configuration files.
-const HUB_IN_CONFIG: &str = "index.docker.io";
-/// Its name in full image names.
-const HUB: &str = "docker.io";
 
 /// imagePullPolicy, with Kubernetes' default by tag.
 pub fn policy(c: &Container) -> PullPolicy {
