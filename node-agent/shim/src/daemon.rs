@@ -59,8 +59,7 @@ pub fn run() -> Result<(), StartError> {
     let cgroups = Cgroups::detect(&CgroupRoot::parse(&config.cgroup_root))?;
     enter_cgroup_root(&cgroups, &config.cgroup_root)?;
     let group = make_group(&cgroups, &config)?;
-    group.child("shim").create()?;
-    group.child("shim").attach(0)?;
+    group.attach_as("shim", 0)?;
 
     let proc = Path::new("/proc");
     let outer_proc: OwnedFd = File::open(proc).map_err(io_error("cannot open", proc))?.into();

@@ -85,6 +85,11 @@ impl Cgroup {
     }
 
     fn create_in(&self, hierarchy: &Hierarchy) -> Result<(), SandboxError> {
+        // Mostly all above it is there, and these hierarchies need nothing handed down.
+        let plain = hierarchy.version == Version::V1 && !hierarchy.has("cpuset");
+        if plain && fs::create_dir(hierarchy.base.join(&self.path)).is_ok() {
+            return Ok(());
+        }
         let mut dir = hierarchy.top.clone();
         let base = hierarchy.base.strip_prefix(&hierarchy.top).unwrap_or(Path::new(""));
         for part in base.components().chain(self.path.components()) {
@@ -121,7 +126,22 @@ impl Cgroup {
         Ok(())
     }
 
-    /// The same, to the side of a process that lives in it: one that manages groups of its own may have moved below and
+    /// Moves a process (0: the calling one) in, so that containers' groups can still be made beside it, and
+    /// `child(name)` tells it from their processes. That child is made in one hierarchy only: on v2 a group with
+    /// children takes no process, on v1 it does. And not in a v2 beside v1, where containers stay with their parent.
+    ///
+    /// # Errors
+    /// What the kernel says.
+    pub fn attach_as(&self, name: &str, pid: i32) -> Result<(), SandboxError> {
+        let mut others = self.hierarchies.clone();
+        others.sort_by_key(|h| (h.version == Version::V1, h.has("pids")));
+        let child = Self::new(others.pop().into_iter().collect(), &self.path.join(name));
+        child.create()?;
+        child.attach(pid)?;
+        Self::new(others, &self.path).attach(pid)
+    }
+
+    /// As [`Cgroup::attach`], to the side of a process that lives in it: one that manages groups of its own may have moved below and
     /// handed controllers down, and v2 then lets nobody into the group itself.
     ///
     /// # Errors
@@ -308,7 +328,9 @@ fn inherit_cpuset(dir: &Path) -> Result<(), SandboxError> {
 /// set later says it when it matters.
 fn enable_controllers(dir: &Path) {
     let available = fs::read_to_string(dir.join("cgroup.controllers")).unwrap_or_default();
-    for controller in available.split_whitespace() {
+    // Even a write that changes nothing takes the kernel's one lock for cgroups, and waits for groups that are dying.
+    let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
+    for controller in available.split_whitespace().filter(|c| !enabled.split_whitespace().any(|e| e == *c)) {
         let _ = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"));
     }
 }

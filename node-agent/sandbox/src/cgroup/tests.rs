@@ -88,3 +88,30 @@ fn the_oom_killer_is_told_to_take_all_where_it_can() {
     oom_kills_all(dir.path()).unwrap();
     assert_eq!(fs::read_to_string(&file).unwrap(), "1");
 }
+
+#[test]
+fn a_shim_is_limited_with_its_pod_and_told_from_the_containers_that_it_made() {
+    let Some(group) = ours("beside") else { return };
+    let pod = Removed(group);
+    pod.0.create().unwrap();
+    let mut both = [(); 2].map(|()| Command::new("sleep").arg("1000").stdin(Stdio::null()).spawn().unwrap());
+    let [shim, container] = both.each_ref().map(|process| process.id() as i32);
+    pod.0.attach_as("shim", shim).unwrap();
+    // A container begins where its shim is, and libcontainer moves it in v2 only where there is no v1.
+    pod.0.attach_as("shim", container).unwrap();
+    let mut own = pod.0.child("container");
+    if own.v1_dirs().count() > 0 {
+        own.hierarchies.retain(|h| h.version == Version::V1);
+    }
+    own.create().unwrap();
+    own.attach(container).unwrap();
+    assert_eq!(pod.0.child("shim").processes(), [shim].into());
+    for hierarchy in &pod.0.hierarchies {
+        let one = Cgroup::new(vec![hierarchy.clone()], pod.0.path());
+        assert_eq!(one.processes(), [shim, container].into(), "{hierarchy:?}");
+    }
+    for process in &mut both {
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
+}
