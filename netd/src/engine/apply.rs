@@ -101,10 +101,10 @@ impl Engine {
         let mut actual = ActualLinks { host, neighbours: self.rtnl.neighbours()?, loopback, pods: BTreeMap::new() };
         repairs += self.apply_links(&mut actual, inspect)?;
         if looked {
-            repairs += self.guard_sources()?;
+            repairs += guard_sources(&actual)?;
         }
         let underlay = underlay.map(|found| (found.index, found.network));
-        repairs += self.apply_routes(underlay)?;
+        repairs += self.apply_routes(underlay, actual)?;
         Ok(repairs)
     }
 
@@ -174,6 +174,7 @@ impl Engine {
 
     // ---- links ----------------------------------------------------------------------------
 
+    /// Leaves the node's interfaces in `actual` as they are afterwards.
     fn apply_links(&mut self, actual: &mut ActualLinks, inspect: &BTreeSet<String>) -> Result<u64, KernelError> {
         let Some(ipam) = &self.ipam else { return Ok(0) };
         let pods: Vec<PodLink> = ipam.in_use().map(|(uid, address)| PodLink { uid: uid.into(), address }).collect();
@@ -209,26 +210,14 @@ impl Engine {
                 (Err(error), None) => return Err(error),
             }
         }
+        if !steps.is_empty() {
+            actual.host = self.rtnl.links()?.into_iter().map(|link| (link.name.clone(), link)).collect();
+        }
         self.gone.clear();
         let desired = DesiredLinks { gone: BTreeSet::new(), ..desired };
         let wanted_before = self.links.as_ref() == Some(&desired);
         let repairs = if wanted_before && self.failed.is_empty() { steps.len() as u64 } else { 0 };
         self.links = self.failed.is_empty().then_some(desired);
-        Ok(repairs)
-    }
-
-    /// The guard against forged sources of every Pod that is connected: no event tells of a
-    /// setting that somebody changed.
-    fn guard_sources(&mut self) -> Result<u64, KernelError> {
-        let mut repairs = 0;
-        for link in self.rtnl.links()?.iter().filter(|link| is_host_interface(&link.name) && link.up) {
-            match sysctl::set(&format!("ipv4/conf/{}/rp_filter", link.name), "1") {
-                Ok(changed) => repairs += u64::from(changed),
-                // It went meanwhile.
-                Err(error) if error.errno() == Some(nix::errno::Errno::ENOENT as i32) => {}
-                Err(error) => return Err(error),
-            }
-        }
         Ok(repairs)
     }
 
@@ -331,9 +320,9 @@ impl Engine {
         desired
     }
 
-    fn apply_routes(&mut self, underlay: Option<(u32, Ipv4Network)>) -> Result<u64, KernelError> {
+    fn apply_routes(&mut self, underlay: Option<(u32, Ipv4Network)>, links: ActualLinks) -> Result<u64, KernelError> {
         let desired = self.desired_routes(underlay.map(|_| self.config.advertise));
-        let interfaces = self.rtnl.links()?.into_iter().map(|link| (link.name, link.index)).collect();
+        let interfaces = links.host.into_iter().map(|(name, link)| (name, link.index)).collect();
         let actual = ActualRoutes { routes: self.rtnl.routes()?, interfaces, underlay };
         self.tell_unrouted(underlay.map(|(_, network)| network), routes::off_link(&desired, &actual));
         let steps = routes::plan(&desired, &actual);
@@ -367,6 +356,21 @@ impl Engine {
             self.failed.insert(uid, Arc::new(error));
         }
     }
+}
+
+/// The guard against forged sources of every Pod that is connected: no event tells of a
+/// setting that somebody changed.
+fn guard_sources(links: &ActualLinks) -> Result<u64, KernelError> {
+    let mut repairs = 0;
+    for link in links.host.values().filter(|link| is_host_interface(&link.name) && link.up) {
+        match sysctl::set(&format!("ipv4/conf/{}/rp_filter", link.name), "1") {
+            Ok(changed) => repairs += u64::from(changed),
+            // It went meanwhile.
+            Err(error) if error.errno() == Some(nix::errno::Errno::ENOENT as i32) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(repairs)
 }
 
 /// May a connection exist that the new policies forbid and the old ones did not? A Pod that has only

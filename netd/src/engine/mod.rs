@@ -128,6 +128,8 @@ pub struct Engine {
     detached: Vec<oneshot::Sender<Result<(), EngineError>>>,
     dirty: bool,
     look: bool,
+    /// Pods were attached since the last tick: the next one looks at everything.
+    look_at_tick: bool,
     inspect: BTreeSet<String>,
     last_resync: Instant,
     /// What of the cluster is in the file, or on its way there.
@@ -216,6 +218,7 @@ impl Engine {
             detached: Vec::new(),
             dirty: true,
             look: true,
+            look_at_tick: false,
             inspect: BTreeSet::new(),
             last_resync: now,
             saved_changes: 0,
@@ -329,13 +332,20 @@ impl Engine {
             Event::Attach { uid, reply } => self.pending.push(PendingAttach { uid, since: Instant::now(), reply }),
             Event::Detach { uid, reply } => self.on_detach(&uid, reply),
             Event::Status { reply } => drop(reply.send(self.status())),
-            Event::KernelChanged => self.look = true,
+            Event::KernelChanged => self.on_kernel_change(),
             Event::Tick => self.on_tick(),
             Event::Stop => self.stopping = true,
         }
     }
 
+    /// While Pods are attached most of these are the echo of that, and a look costs O(Pods here): it is left to the
+    /// tick. Not where the filter was changed, which lets through what it must not until it is repaired.
+    fn on_kernel_change(&mut self) {
+        self.look |= !(self.look_at_tick && self.nft.read().is_ok_and(|found| found == self.table));
+    }
+
     fn on_tick(&mut self) {
+        self.look |= std::mem::take(&mut self.look_at_tick);
         if self.last_resync.elapsed() >= RESYNC_PERIOD {
             self.last_resync = Instant::now();
             self.look = true;

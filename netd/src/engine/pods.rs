@@ -224,6 +224,7 @@ impl Engine {
         }
         self.dirty |= allocated;
         self.attached |= allocated;
+        self.look_at_tick |= allocated;
         for (attach, error) in refused {
             let _ = attach.reply.send(Err(error));
         }

@@ -172,3 +172,23 @@ fn new_pods_wait_while_the_node_has_another_pod_cidr_than_its_pods() {
         assert_eq!(admitted(&mut engine), ["new"]);
     });
 }
+
+#[test]
+fn while_pods_are_attached_only_a_changed_filter_is_looked_at_before_the_tick() {
+    with_engine("while_pods_are_attached_only_a_changed_filter_is_looked_at_before_the_tick", |mut engine| {
+        let looks_after = |engine: &mut Engine, event| {
+            engine.last_resync = Instant::now();
+            engine.on_event(event);
+            std::mem::take(&mut engine.look)
+        };
+        engine.ipam = Some(Ipam::new(OLD.parse().unwrap()));
+        engine.apply().unwrap();
+        assert!(looks_after(&mut engine, Event::KernelChanged), "in quiet times");
+        engine.look_at_tick = true;
+        assert!(!looks_after(&mut engine, Event::KernelChanged));
+        engine.nft.delete_table().unwrap();
+        assert!(looks_after(&mut engine, Event::KernelChanged));
+        assert!(looks_after(&mut engine, Event::Tick));
+        assert!(!looks_after(&mut engine, Event::Tick), "once");
+    });
+}

@@ -1,8 +1,8 @@
 //! What there is: dumps of links, addresses, neighbours and routes as our types.
 
-use netlink_packet_core::Parseable;
+use netlink_packet_core::{DecodeError, Emitable, NlasIterator, Parseable, ParseableParametrized};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage, State};
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkHeader, LinkMessage, State};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -10,6 +10,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::Ipv4Network;
+use nix::libc::{IFLA_ADDRESS, IFLA_IFALIAS, IFLA_IFNAME, IFLA_MTU, IFLA_OPERSTATE, IFLA_STATS64};
 
 use super::KernelError;
 use super::rtnl::{Link, LinkAddress, Neighbour, Route, Rtnl, Target};
@@ -19,14 +20,8 @@ impl Rtnl {
     pub fn links(&mut self) -> Result<Vec<Link>, KernelError> {
         let verb = "list interfaces";
         let replies = self.dump(verb, RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
-        replies
-            .iter()
-            .map(|reply| {
-                let message = LinkMessage::parse(&reply.payload)
-                    .map_err(|error| KernelError::Decode { verb, what: error.to_string() })?;
-                Ok(link(&message))
-            })
-            .collect()
+        let links = replies.iter().map(|reply| link(&reply.payload));
+        links.collect::<Result<_, _>>().map_err(|error| KernelError::Decode { verb, what: error.to_string() })
     }
 
     /// One interface, by name.
@@ -41,10 +36,8 @@ impl Rtnl {
             Err(error) if error.errno() == Some(nix::errno::Errno::ENODEV as i32) => return Ok(None),
             other => other?,
         };
-        let Some(reply) = replies.first() else { return Ok(None) };
-        let message = LinkMessage::parse(&reply.payload)
-            .map_err(|error| KernelError::Decode { verb, what: error.to_string() })?;
-        Ok(Some(link(&message)))
+        let found = replies.first().map(|reply| link(&reply.payload));
+        found.transpose().map_err(|error| KernelError::Decode { verb, what: error.to_string() })
     }
 
     /// All IPv4 addresses.
@@ -100,29 +93,38 @@ impl Rtnl {
     }
 }
 
-fn link(message: &LinkMessage) -> Link {
+/// What is read of an interface. The other forty attributes are most of the work, and what a newer kernel
+/// says in them cannot fail here.
+const LINK_ATTRIBUTES: [u16; 6] = [IFLA_IFNAME, IFLA_MTU, IFLA_ADDRESS, IFLA_OPERSTATE, IFLA_STATS64, IFLA_IFALIAS];
+
+fn link(payload: &[u8]) -> Result<Link, DecodeError> {
+    let header = LinkHeader::parse(payload)?;
     let mut found = Link {
-        index: message.header.index,
+        index: header.index,
         name: String::new(),
-        up: message.header.flags.contains(LinkFlags::Up),
+        up: header.flags.contains(LinkFlags::Up),
         mtu: 0,
         mac: None,
         alias: None,
         operational: false,
         packets: 0,
     };
-    for attribute in &message.attributes {
-        match attribute {
-            LinkAttribute::IfName(name) => found.name.clone_from(name),
-            LinkAttribute::Mtu(mtu) => found.mtu = *mtu,
+    for raw in NlasIterator::new(&payload[header.buffer_len()..]) {
+        let raw = raw?;
+        if !LINK_ATTRIBUTES.contains(&raw.kind()) {
+            continue;
+        }
+        match LinkAttribute::parse_with_param(&raw, header.interface_family)? {
+            LinkAttribute::IfName(name) => found.name = name,
+            LinkAttribute::Mtu(mtu) => found.mtu = mtu,
             LinkAttribute::Address(bytes) => found.mac = bytes.as_slice().try_into().ok(),
-            LinkAttribute::OperState(state) => found.operational = *state == State::Up,
+            LinkAttribute::OperState(state) => found.operational = state == State::Up,
             LinkAttribute::Stats64(stats) => found.packets = stats.rx_packets.saturating_add(stats.tx_packets),
-            LinkAttribute::IfAlias(alias) => found.alias = Some(alias.clone()),
+            LinkAttribute::IfAlias(alias) => found.alias = Some(alias),
             _ => {}
         }
     }
-    found
+    Ok(found)
 }
 
 fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
