@@ -102,6 +102,9 @@ async fn prepare(settings: &Settings) -> anyhow::Result<(NodeConfig, Arc<Credent
     for dir in [&settings.data_dir, &settings.run_dir.join("agent")] {
         roots_alone(dir).map_err(|e| anyhow::anyhow!("{}: {e}", dir.display()))?;
     }
+    if let Err(error) = spread_children(&settings.data_dir.join("pods")) {
+        tracing::debug!(%error, "the file system takes no hint where to put Pods' folders");
+    }
     let config = wait("the node's configuration", || NodeConfig::load(&settings.config_dir)).await;
     let pki = settings.config_dir.join("pki");
     let credentials = wait("the agent's certificate", || Credentials::load(&pki, "agent")).await;
@@ -114,6 +117,15 @@ async fn prepare(settings: &Settings) -> anyhow::Result<(NodeConfig, Arc<Credent
 fn roots_alone(dir: &Path) -> std::io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))
+}
+
+/// Makes a folder, and tells ext4 that those in it have nothing to do with each other (`chattr +T`). It would put all
+/// Pods' files into one block group, and, without a journal, step over each inode that was freed there lately for each
+/// new one: an eighth of a start's CPU where Pods come and go.
+fn spread_children(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let dir = std::fs::File::open(dir)?;
+    Ok(rustix::fs::ioctl_setflags(&dir, rustix::fs::ioctl_getflags(&dir)? | rustix::fs::IFlags::TOPDIR)?)
 }
 
 async fn wait<T, E: std::fmt::Display>(what: &str, mut load: impl FnMut() -> Result<T, E>) -> T {

@@ -28,6 +28,8 @@ const BURST: f64 = 100.0;
 /// A note is written this long after it was taken: what happens at a Pod's start comes before what
 /// is told about it, and when thirty start at once their own writes do not wait behind Events.
 const WRITTEN_AFTER: Duration = Duration::from_millis(500);
+/// While notes keep coming, Pods are still starting: then it waits longer, up to this.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
 /// Messages come from programs' output: bounded as Kubernetes bounds them.
 const MESSAGE_MAX_BYTES: usize = 1024;
 
@@ -123,9 +125,11 @@ impl Writer {
     async fn run(mut self, mut rx: mpsc::Receiver<Taken>) {
         let mut refilled = Instant::now();
         while let Some(mut taken) = rx.recv().await {
-            tokio::time::sleep_until((taken.at + WRITTEN_AFTER).into()).await;
-            self.tokens = (self.tokens + refilled.elapsed().as_secs_f64() * RATE_PER_SEC).min(BURST);
-            refilled = Instant::now();
+            until_due(taken.at, &rx).await;
+            // By when notes were taken: waiting bunches them up, and must not make them too many.
+            let since = taken.at.saturating_duration_since(refilled);
+            self.tokens = (self.tokens + since.as_secs_f64() * RATE_PER_SEC).min(BURST);
+            refilled += since;
             truncate(&mut taken.note.message, MESSAGE_MAX_BYTES);
             if let Err(error) = self.write(taken).await {
                 tracing::debug!(%error, "an event was not written");
@@ -211,6 +215,22 @@ impl Writer {
     }
 }
 
+/// Returns when a note that was taken `at` is to be written.
+async fn until_due(at: Instant, queue: &mpsc::Receiver<Taken>) {
+    let mut delay = Some(WRITTEN_AFTER);
+    while let Some(so_far) = delay {
+        let before = queue.len();
+        tokio::time::sleep_until((at + so_far).into()).await;
+        delay = longer(so_far, before, queue.len());
+    }
+}
+
+/// A note's next delay, by how many were queued before and after its last wait: none unless more came, and the queue
+/// has plenty of room still.
+fn longer(delay: Duration, before: usize, after: usize) -> Option<Duration> {
+    (after > before && after <= QUEUE / 4 && delay < WRITTEN_WITHIN).then_some(delay + WRITTEN_AFTER)
+}
+
 fn truncate(text: &mut String, max: usize) {
     if text.len() > max {
         let mut end = max;
@@ -218,5 +238,18 @@ fn truncate(text: &mut String, max: usize) {
             end -= 1;
         }
         text.truncate(end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_waits_for_a_quiet_time_but_not_for_ever_nor_until_others_are_dropped() {
+        assert_eq!(longer(WRITTEN_AFTER, 2, 5), Some(2 * WRITTEN_AFTER));
+        assert_eq!(longer(WRITTEN_AFTER, 5, 5), None);
+        assert_eq!(longer(WRITTEN_WITHIN, 2, 5), None);
+        assert_eq!(longer(WRITTEN_AFTER, 2, QUEUE / 2), None);
     }
 }

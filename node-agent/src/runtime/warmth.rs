@@ -9,6 +9,7 @@
 //! cgroup v2 has `CLONE_INTO_CGROUP` against this; v1 and libcontainer have not.
 
 use std::{
+    convert::Infallible,
     fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
@@ -60,13 +61,16 @@ impl Warmth {
 }
 
 impl Shared {
-    fn run(&self, file: &Path) {
+    fn run(&self, path: &Path) {
+        let Err(error) = self.move_while_wanted(path);
+        tracing::warn!(path = %path.display(), %error, "Pods will start some milliseconds slower");
+    }
+
+    fn move_while_wanted(&self, path: &Path) -> io::Result<Infallible> {
+        let mut file = File::options().write(true).open(path)?;
         loop {
             self.sleep_until_wanted();
-            if let Err(error) = move_self(file) {
-                tracing::warn!(path = %file.display(), %error, "Pods will start some milliseconds slower");
-                return;
-            }
+            file.write_all(b"0")?;
             thread::sleep(EVERY);
         }
     }
@@ -85,10 +89,6 @@ fn own_group() -> Result<PathBuf, String> {
     Ok(first.base.join("cgroup.procs"))
 }
 
-fn move_self(file: &Path) -> io::Result<()> {
-    File::options().write(true).open(file)?.write_all(b"0")
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -103,7 +103,7 @@ mod tests {
         let (shared, path) = (Arc::clone(&warmth.0), fifo.clone());
         thread::spawn(move || shared.run(&path));
         warmth.expect_start();
-        // Opening waits for the writer, who comes only when a start is expected.
+        // Reading waits for the writer, who writes only when a start is expected.
         let mut byte = [0];
         io::Read::read_exact(&mut File::open(&fifo).unwrap(), &mut byte).unwrap();
         assert_eq!(byte, *b"0");
