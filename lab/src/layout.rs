@@ -8,7 +8,7 @@
 //!   underlay.pid             who holds the underlay's network namespace
 //!   nodes/<node>/etc         the node's /etc/trellis
 //!               /data        the node's /var/lib/trellis
-//!               /run         the node's /run/trellis, emptied when the node starts
+//!               /run         the node's /run/trellis without its shims, emptied when the node starts
 //!               /logs        the node's /var/log/trellis, a file a daemon
 //!               /lab         the node's /run/lab: the control socket of its init
 //!               /init.pid    its init, as this machine numbers it

@@ -157,6 +157,10 @@ fn bind_folders(spec: &NodeSpec, node: &NodeLayout, root: &Path) -> Result<()> {
         make_dir_all(&target)?;
         bind(&node.path(source), &target)?;
     }
+    // What shims write is in memory on a machine, and nobody outside reads it.
+    let shims = root.join("run/trellis/shims");
+    make_dir_all(&shims)?;
+    fs_mount("tmpfs", &shims, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=0700")?;
     // A node does not see its lab's other nodes.
     let labs = below(root, &spec.labs);
     if labs.is_dir() {
