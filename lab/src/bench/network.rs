@@ -17,9 +17,9 @@ use crate::{Error, Result, backend::Backend, wait, workload};
 
 /// Many short ones: a shared machine's speed changes by a quarter from one second to the next, and a twentieth is to be
 /// told. Odd, so that the median is a round's.
-const ROUNDS: usize = 61;
+const ROUNDS: usize = 151;
 /// Each of ours and of the peer's, every round: thousands of round trips.
-const LENGTH: Duration = Duration::from_millis(150);
+const LENGTH: Duration = Duration::from_millis(100);
 /// Connections at once: one, and more than the machine has cores.
 const STREAMS: [usize; 2] = [1, 4];
 const LIMIT: Duration = Duration::from_secs(60);
@@ -46,11 +46,13 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         let what = format!("throughput, {streams} TCP {}", if streams == 1 { "stream" } else { "streams" });
         let (a, b) = in_turn(bench, &what, ours, theirs, |ends| ends.throughput(streams, LENGTH))?;
         let aim = Aim::RatioAtLeast(SHARE);
-        bench.report.add(Figure::beside(format!("Pod to Pod across nodes, {what}"), "Gbit/s", a, PEER, b, aim));
+        bench
+            .report
+            .add(Figure::beside(format!("Pod to Pod across nodes, {what}"), "Gbit/s", a, PEER, b, aim).paired());
     }
     let (a, b) = in_turn(bench, "round trip", ours, theirs, |ends| ends.round_trip(LENGTH))?;
     let aim = Aim::RatioAtMost(1.0 / SHARE);
-    bench.report.add(Figure::beside("Pod to Pod across nodes, round trip", "µs", a, PEER, b, aim));
+    bench.report.add(Figure::beside("Pod to Pod across nodes, round trip", "µs", a, PEER, b, aim).paired());
     drop(reference);
     pods::remove_all(bench.api)
 }

@@ -29,13 +29,15 @@ pub struct Figure {
     aim: Aim,
     /// Which of the values is told: the middle one unless said otherwise.
     share: f64,
+    /// The ratio is the median of each round's, not that of the two medians.
+    paired: bool,
 }
 
 impl Figure {
     /// A figure held against a fixed limit.
     #[must_use]
     pub fn limit(name: impl Into<String>, unit: &'static str, values: Vec<f64>, aim: Aim) -> Self {
-        Self { name: name.into(), unit, values, peer: None, aim, share: MEDIAN }
+        Self { name: name.into(), unit, values, peer: None, aim, share: MEDIAN, paired: false }
     }
 
     /// A figure held against a peer's, taken in turn with it.
@@ -48,7 +50,15 @@ impl Figure {
         peer_values: Vec<f64>,
         aim: Aim,
     ) -> Self {
-        Self { name: name.into(), unit, values, peer: Some((peer.into(), peer_values)), aim, share: MEDIAN }
+        Self {
+            name: name.into(),
+            unit,
+            values,
+            peer: Some((peer.into(), peer_values)),
+            aim,
+            share: MEDIAN,
+            paired: false,
+        }
     }
 
     /// Tells the value below which `share` of the runs lie (0.99; 1 is the largest) instead of the
@@ -59,10 +69,23 @@ impl Figure {
         self
     }
 
+    /// Each value was taken right beside the peer's of the same round: the ratio is then the median of the rounds'
+    /// ratios, from which the machine's changing speed cancels out.
+    #[must_use]
+    pub fn paired(mut self) -> Self {
+        self.paired = true;
+        self
+    }
+
     fn row(&self) -> Row {
         let value = percentile(&self.values, self.share);
         let peer_value = self.peer.as_ref().map(|(_, v)| percentile(v, self.share));
-        let ratio = peer_value.filter(|p| *p > 0.0).map(|p| value / p);
+        let ratio = peer_value.filter(|p| *p > 0.0).map(|p| match &self.peer {
+            Some((_, theirs)) if self.paired => {
+                percentile(&self.values.iter().zip(theirs).map(|(a, b)| a / b).collect::<Vec<_>>(), MEDIAN)
+            }
+            _ => value / p,
+        });
         let (aim, met) = match self.aim {
             Aim::AtMost(x) => (format!("<= {}", plain(x)), Some(value <= x)),
             Aim::AtLeast(x) => (format!(">= {}", plain(x)), Some(value >= x)),
@@ -78,6 +101,7 @@ impl Figure {
             peer_value,
             peer_spread: self.peer.as_ref().map(|(_, v)| Spread::of(v)),
             ratio,
+            paired: self.paired,
             aim,
             met,
         }
@@ -119,6 +143,7 @@ struct Row {
     peer_value: Option<f64>,
     peer_spread: Option<Spread>,
     ratio: Option<f64>,
+    paired: bool,
     aim: String,
     met: Option<bool>,
 }
@@ -176,12 +201,15 @@ impl Report {
                 row.spread.shown(),
                 peer,
                 row.peer_spread.map_or_else(|| "-".to_owned(), |s| s.shown()),
-                row.ratio.map_or_else(|| "-".to_owned(), |r| format!("{r:.2}")),
+                row.ratio.map_or_else(|| "-".to_owned(), |r| format!("{r:.2}{}", if row.paired { "*" } else { "" })),
                 row.aim,
                 row.met.map_or("-", |m| if m { "yes" } else { "NO" }).to_owned(),
             ]);
         }
         let mut text = columns(&rows);
+        if self.figures.iter().any(|figure| figure.paired) {
+            text.push_str("* the median of each round's ratio\n");
+        }
         for (name, why) in &self.missing {
             // Writing to a String cannot fail.
             let _ = writeln!(text, "not measured: {name}: {why}");
@@ -271,5 +299,14 @@ mod tests {
         assert_eq!(percentile(&[3.0], 0.99), 3.0);
         let hundred: Vec<f64> = (0..100).map(f64::from).collect();
         assert_eq!(percentile(&hundred, 0.99), 99.0);
+    }
+
+    #[test]
+    fn a_change_of_the_machines_speed_does_not_move_a_paired_ratio() {
+        // Half as fast as the peer; the machine speeds up in the midst of the second round.
+        let figure =
+            Figure::beside("x", "/s", vec![1.0, 2.0, 2.0], "peer", vec![2.0, 2.0, 4.0], Aim::RatioAtLeast(1.0));
+        assert_eq!(figure.row().ratio, Some(1.0));
+        assert_eq!(figure.paired().row().ratio, Some(0.5));
     }
 }
