@@ -15,7 +15,7 @@ const DOCKER_CONFIG: &str = ".dockerconfigjson";
 /// What a docker-registry or tls Secret is made of.
 #[derive(clap::Args, Debug)]
 pub(super) struct Parts {
-    /// Registry of a docker-registry Secret [default: https://index.docker.io/v1/]
+    /// Registry of a docker-registry Secret [default: Docker Hub's]
     #[arg(long, value_name = "URL", requires = "docker_username")]
     docker_server: Option<String>,
     /// User there

@@ -79,7 +79,7 @@ pub fn lab_shell(cluster: &mut Cluster) -> Outcome {
 }
 
 pub fn colour(cluster: &mut Cluster) -> Outcome {
-    let args = ["logs", "nobody"];
+    let args = ["get", "pod", "nobody"];
     let coloured = |setting: &str| {
         let mut command = Command::new("env");
         command.arg(setting).arg(cluster.program("trellis")).args(args);
