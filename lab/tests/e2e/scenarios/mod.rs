@@ -86,6 +86,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "private_images_need_the_right_credentials", body: private_registry::credentials },
     Scenario { name: "an_index_gives_each_node_its_own_platform", body: private_registry::platforms },
     Scenario { name: "what_a_lying_registry_serves_is_refused", body: private_registry::tampered },
+    Scenario { name: "a_slow_pull_of_zstd_layers_tells_its_progress", body: private_registry::slow_zstd },
     // Last: it ends the lab.
     Scenario { name: "down_leaves_nothing", body: slice::down_leaves_nothing },
 ];

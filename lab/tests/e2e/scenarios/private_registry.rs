@@ -4,8 +4,8 @@ use std::{
     fs,
     path::PathBuf,
     process::Command,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
+    sync::{Arc, OnceLock},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use base64::{
@@ -28,6 +28,8 @@ const USER: &str = "puller";
 const PASSWORD: &str = "s3same-open";
 /// bcrypt of the password, as `htpasswd -B` writes it.
 const HTPASSWD: &str = "puller:$2y$05$abcdefghijklmnopqrstuuTO4QB1vKzy3Xc2wh5Ui7kVvIKB/GOKC\n";
+/// What a slow registry takes for a layer: longer than an agent keeps quiet about a pull.
+const SLOW: Duration = Duration::from_secs(6);
 const ISSUER: &str = "trellis test tokens";
 const SERVICE: &str = "trellis test registry";
 
@@ -157,7 +159,8 @@ pub fn credentials(cluster: &mut Cluster) -> Outcome {
     for (kind, place) in [("basic", REGISTRY_BASIC), ("token", REGISTRY_TOKEN)] {
         let image = format!("{place}/private/busybox:1");
         let (right, wrong) = (format!("{kind}-right"), format!("{kind}-wrong"));
-        cluster.apply("right.json", &pull_secret(&right, place, USER, PASSWORD).to_string());
+        let login = ["--docker-server", place, "--docker-username", USER, "--docker-password", PASSWORD];
+        cluster.trellis(&[&["create", "secret", "docker-registry", &right], &login[..]].concat()).ok();
         cluster
             .apply("wrong.json", &pull_secret(&wrong, &format!("http://{place}"), USER, "wrong-password").to_string());
         for (name, secret) in
@@ -346,5 +349,47 @@ pub fn tampered(cluster: &mut Cluster) -> Outcome {
     cluster.apply("honest.json", &pod("honest", &image("honest"), None).to_string());
     cluster.wait_ready("default", "app=honest", 1);
     assert!(cluster.trellis(&["image", "list"]).ok().contains("/honest"));
+    Outcome::Passed
+}
+
+pub fn slow_zstd(cluster: &mut Cluster) -> Outcome {
+    if let Some(missing) = registry::missing_tool() {
+        return Outcome::Skipped(missing);
+    }
+    let folder = registry::images(cluster);
+    let source = |tag: &str| format!("{}:{tag}", folder.join("layout").display());
+    // Two layers that no node has.
+    let note = folder.join("packed");
+    fs::write(&note, "by zstd").unwrap();
+    run(Command::new("umoci").args(["tag", "--image", &source("busybox"), "packed"]), LIMIT).ok();
+    for place in ["/lower", "/upper"] {
+        registry::umoci(&["insert", "--image", &source("packed"), note.to_str().unwrap(), place]);
+    }
+    let layout = Layout(folder.join("zstd"));
+    let ends = [format!("oci:{}", source("packed")), format!("oci:{}:told", layout.0.display())];
+    let copy = ["copy", "--insecure-policy", "--dest-compress-format=zstd"];
+    run(Command::new("skopeo").args(copy).args(ends), LIMIT).ok();
+    let manifest = layout.json(layout.descriptor("told")["digest"].as_str().unwrap());
+    let layers = manifest["layers"].as_array().unwrap();
+    let [lower, upper] = layers.last_chunk().unwrap().each_ref().map(|l| l["digest"].as_str().unwrap().to_owned());
+    zstd::decode_all(fs::File::open(layout.blob(&upper)).unwrap()).expect("skopeo packed it with zstd");
+    // The lower one comes only when the upper one's coming was shown: so they are fetched side by side, too.
+    let shown = Arc::new(OnceLock::new());
+    let held = Arc::clone(&shown);
+    let _registry = WebServer::start(cluster, registry::HOME, REGISTRY_LYING, move |asked: &Request| {
+        if asked.path.ends_with(&upper) {
+            std::thread::sleep(SLOW);
+        } else if asked.path.ends_with(&lower) {
+            held.wait();
+        }
+        lying_registry(Layout(layout.0.clone()), |_, _| None, &asked.path)
+    });
+    let image = format!("{REGISTRY_LYING}/slow:1");
+    cluster.apply("slow.json", &pod("slow", &image, None).to_string());
+    let told = || cluster.trellis(&["describe", "pod", "slow"]).stdout.contains(&format!("pulling {image}: "));
+    wait::until_true("the pull's progress", LIMIT, told).unwrap();
+    shown.set(()).unwrap();
+    cluster.wait_ready("default", "app=slow", 1);
+    assert_eq!(cluster.trellis(&["exec", "slow", "--", "/bin/busybox", "cat", "/upper"]).ok(), "by zstd");
     Outcome::Passed
 }
