@@ -33,7 +33,7 @@ pub(crate) fn parse(name: &str) -> Result<Reference, ImageError> {
         _ => (HUB, rest),
     };
     let (path, tag) = cut(rest, ':');
-    check("registry", Some(registry), is_registry, "a host's name or address, with or without a port")?;
+    check("registry", Some(registry), is_registry, "a host's name or IPv4 address, with or without a port")?;
     check("repository", Some(path), is_path, "1 to 255 lowercase letters and digits, with / . _ or - between them")?;
     check("tag", tag, is_tag, "1 to 128 letters, digits, _ . or -, and begin with neither . nor -")?;
     check("digest", digest, is_digest, "sha256: and 64 hexadecimal digits (sha384: 96, sha512: 128)")?;

@@ -137,7 +137,8 @@ pub async fn start(step: Step, c: &Container, image: &Arc<Image>, id: String, at
         }
         Err(error) => {
             drop(trellis_sandbox::remove_tree(&step.dir.containers().join(&id)));
-            Event::StartFailed { container, attempt, message: error.to_string() }
+            let message = spec::resources::start_failure(&error, std::slice::from_ref(c));
+            Event::StartFailed { container, attempt, message }
         }
     }
 }

@@ -57,7 +57,10 @@ pub async fn create(step: Step) -> Event {
     }
     match Shim::launch(&step.ctx.shim_program, config).await {
         Ok(_) => Event::SandboxCreated,
-        Err(error) => Event::SandboxFailed { message: error.to_string() },
+        Err(error) => {
+            let containers = step.pod.spec.as_ref().map_or(&[][..], |spec| &spec.containers);
+            Event::SandboxFailed { message: resources::start_failure(&error, containers) }
+        }
     }
 }
 

@@ -14,6 +14,8 @@ const SHARES_PER_CPU: u64 = 1024;
 const SHARES_RANGE: (u64, u64) = (2, 262_144);
 /// Processes and threads of a container, and of a Pod: a fork bomb ends here, a JVM does not.
 pub const PIDS_LIMIT: i64 = 16_384;
+/// Shim and runtime work within the limits, and were seen to need up to half of this.
+const START_BYTES: i64 = 4 << 20;
 
 fn shares(milli: i64) -> u64 {
     let milli = u64::try_from(milli).unwrap_or(0);
@@ -88,5 +90,23 @@ pub fn pod_cgroup(pod: &Pod) -> CgroupLimits {
         cpu_period_micros: cpu.map(|_| PERIOD_MICROS),
         cpu_shares: Some(shares(requests.cpu_milli)),
         pids: u64::try_from(PIDS_LIMIT).ok(),
+    }
+}
+
+/// Why a start failed, with the likely cause if one of these containers has hardly any memory: whoever the kernel kills
+/// for that says nothing.
+pub fn start_failure(error: &impl std::fmt::Display, containers: &[Container]) -> String {
+    let starved = containers.iter().find_map(|c| {
+        let limits = c.resources.as_ref()?.limits.as_ref()?;
+        let too_small = (1..START_BYTES).contains(&Amounts::from_map(Some(limits)).memory_bytes);
+        too_small.then_some((&c.name, &limits.get("memory")?.0))
+    });
+    match starved {
+        Some((name, limit)) => format!(
+            "{error}; resources.limits.memory of container {name:?} is {limit}, which may be too little to start it: \
+             give it {}Mi or more",
+            START_BYTES >> 20
+        ),
+        None => error.to_string(),
     }
 }

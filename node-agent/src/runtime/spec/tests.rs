@@ -354,3 +354,12 @@ fn user_databases_are_read_without_leaving_the_layer() {
     std::fs::write(middle.join("etc/passwd"), "mid:x:2:2::/:\n").unwrap();
     assert!(user::UserDb::read(&all).passwd.starts_with("mid"));
 }
+
+#[test]
+fn a_failed_start_names_a_memory_limit_that_is_too_small() {
+    for (limit, named) in [("128m", true), ("1Mi", true), ("4Mi", false), ("0", false)] {
+        let container = json!({"name": "c", "resources": {"limits": {"memory": limit}}});
+        let said = resources::start_failure(&"killed", &[serde_json::from_value(container).unwrap()]);
+        assert_eq!(said.contains(&format!("limits.memory of container \"c\" is {limit}")), named, "{said}");
+    }
+}
