@@ -219,17 +219,18 @@ impl Acceptor {
         let tx = self.tx.clone();
         tokio::spawn(async move {
             let _slot = slot;
-            let stream = match tokio::time::timeout(stretched(HANDSHAKE_TIMEOUT), tls.accept(stream)).await {
-                Ok(Ok(stream)) => stream,
-                Ok(Err(error)) => {
-                    tracing::warn!(%address, %error, "refused a connection: TLS handshake failed");
-                    return;
-                }
-                Err(_) => {
-                    tracing::warn!(%address, "refused a connection: no TLS handshake within 5 s");
-                    return;
-                }
-            };
+            let stream =
+                match tokio::time::timeout(stretched(HANDSHAKE_TIMEOUT), tls.accept(stream).into_fallible()).await {
+                    Ok(Ok(stream)) => stream,
+                    Ok(Err((error, stream))) => {
+                        tracing::warn!(%address, %error, "refused a connection: TLS handshake failed");
+                        return linger(stream).await;
+                    }
+                    Err(_) => {
+                        tracing::warn!(%address, "refused a connection: no TLS handshake within 5 s");
+                        return;
+                    }
+                };
             let certificate = stream.get_ref().1.peer_certificates().and_then(|c| c.first()).map(|c| c.to_vec());
             let identity = match certificate.as_deref().map(Identity::from_der).transpose() {
                 Ok(identity) => identity,
@@ -248,6 +249,20 @@ impl Acceptor {
             drop(tx.send(Ok(Connection { stream: Box::new(stream), peer, lease })).await);
         });
     }
+}
+
+/// Lets a refused client read why. In TLS 1.3 it writes before it hears the verdict; were the socket closed by then,
+/// that write would fail first, and an expired certificate would look like a member that is down.
+async fn linger(mut stream: Box<dyn Stream>) {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    /// A round trip of a slow line, and what HTTP/2 may send unasked, twice over.
+    const MOST: (Duration, u64) = (Duration::from_secs(1), 128 << 10);
+    let drained = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(MOST.1), &mut tokio::io::sink()).await
+    };
+    // It is closed either way.
+    drop(tokio::time::timeout(MOST.0, drained).await);
 }
 
 fn tell(full: &Full, address: &str, why: &str) {
