@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 use trellis_proto::identity::agent_server_name;
 use trellis_proto::tls::{ClientTls, Credentials};
 use trellis_proto::{client, ports};
@@ -64,9 +64,9 @@ impl Agents {
     /// NOT_FOUND for the Pod or its Node, INVALID_ARGUMENT when it is not scheduled.
     pub async fn of_pod(&self, namespace: &str, name: &str, dial: Dial) -> Result<PodAgent, Status> {
         self.ops.backend().read_barrier().await.map_err(status)?;
-        let object = self.read(&Target::new(Kind::Pod, namespace, name))?;
-        let Object::Pod(pod) = object else {
-            return Err(status(ApiError::not_found(Kind::Pod, name)));
+        let object = self.read(&Target::new(Resource::Pod, namespace, name))?;
+        let AnyObject::Pod(pod) = object else {
+            return Err(status(ApiError::not_found(Resource::Pod, name)));
         };
         let node = pod.spec.as_ref().and_then(|s| s.node_name.clone()).unwrap_or_default();
         if node.is_empty() {
@@ -99,11 +99,11 @@ impl Agents {
 
     /// The names of all Nodes.
     pub fn nodes(&self) -> Vec<String> {
-        let (mut lists, _) = self.ops.store().list_kinds(&[Kind::Node.name()]);
+        let (mut lists, _) = self.ops.store().list_kinds(&[Resource::Node.name()]);
         lists.pop().unwrap_or_default().iter().map(|n| n.key.name.clone()).collect()
     }
 
-    fn read(&self, target: &Target) -> Result<Object, Status> {
+    fn read(&self, target: &Target) -> Result<AnyObject, Status> {
         let found = self.ops.store().get(&target.key());
         let found = found.ok_or_else(|| status(ApiError::not_found(target.kind, &target.name)))?;
         encode::decode(&found, self.ops.admission().sealer()).map_err(status)
@@ -132,9 +132,9 @@ impl Agents {
     }
 
     fn address(&self, node: &str) -> Result<SocketAddr, Status> {
-        let object = self.read(&Target::new(Kind::Node, "", node))?;
-        let Object::Node(object) = object else {
-            return Err(status(ApiError::not_found(Kind::Node, node)));
+        let object = self.read(&Target::new(Resource::Node, "", node))?;
+        let AnyObject::Node(object) = object else {
+            return Err(status(ApiError::not_found(Resource::Node, node)));
         };
         let addresses = object.status.and_then(|s| s.addresses).unwrap_or_default();
         let internal = addresses.iter().find(|a| a.type_ == "InternalIP");
@@ -214,18 +214,18 @@ mod tests {
 
         let ops = Ops::new(Arc::new(InMemory::new()), Sealer::new(Key::generate()));
         let (caller, options) = (Caller::System("test"), WriteOptions::default());
-        let create = |kind: Kind, mut object: Value| {
+        let create = |kind: Resource, mut object: Value| {
             let (ops, caller, options) = (&ops, &caller, &options);
             (object["apiVersion"], object["kind"]) = ("v1".into(), kind.name().into());
             async move { ops.create(caller, &Target::new(kind, "", ""), object.to_string().as_bytes(), options).await }
         };
-        create(Kind::Namespace, json!({"metadata": {"name": "default"}})).await.unwrap();
-        create(Kind::Node, json!({"metadata": {"name": "n1"}})).await.unwrap();
+        create(Resource::Namespace, json!({"metadata": {"name": "default"}})).await.unwrap();
+        create(Resource::Node, json!({"metadata": {"name": "n1"}})).await.unwrap();
         let told = json!({"status": {"addresses": [{"type": "InternalIP", "address": ip}]}}).to_string();
-        let node = Target::new(Kind::Node, "", "n1");
+        let node = Target::new(Resource::Node, "", "n1");
         ops.patch(&caller, &node, Part::Status, told.as_bytes(), &options).await.unwrap();
         let spec = json!({"nodeName": "n1", "containers": [{"name": "a", "image": "i:1"}]});
-        create(Kind::Pod, json!({"metadata": {"name": "p"}, "spec": spec})).await.unwrap();
+        create(Resource::Pod, json!({"metadata": {"name": "p"}, "spec": spec})).await.unwrap();
 
         let agents = Agents::new(ops.clone(), credentials(&ca, &Identity::Member("m".into())));
         let mut open = Vec::new();

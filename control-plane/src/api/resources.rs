@@ -6,7 +6,7 @@ use futures::Stream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::api::resources_server::Resources;
 use trellis_proto::identity::Identity;
@@ -39,7 +39,8 @@ impl ResourcesService {
 
 pub(super) fn target(key: Option<api::ObjectKey>) -> Result<Target, Status> {
     let key = key.ok_or_else(|| status(ApiError::BadRequest("the key is missing".into())))?;
-    let kind = Kind::from_group_kind(&key.group, &key.kind).map_err(|e| status(ApiError::BadRequest(e.to_string())))?;
+    let kind =
+        Resource::from_group_kind(&key.group, &key.kind).map_err(|e| status(ApiError::BadRequest(e.to_string())))?;
     Ok(Target::new(kind, key.namespace, key.name))
 }
 

@@ -64,16 +64,16 @@ fn classify(error: &ApiError) -> (Code, &'static str) {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use trellis_model::Kind;
+    use trellis_model::Resource;
 
     #[test]
     fn each_error_has_its_code_and_reason() {
         let text = || "x".to_owned();
         let cases = [
-            (ApiError::not_found(Kind::Pod, "p"), Code::NotFound, "NotFound"),
-            (ApiError::already_exists(Kind::Pod, "p"), Code::AlreadyExists, "AlreadyExists"),
-            (ApiError::conflict(Kind::Pod, "p", text()), Code::Aborted, "Conflict"),
-            (ApiError::forbidden(Kind::Pod, "p", text()), Code::PermissionDenied, "Forbidden"),
+            (ApiError::not_found(Resource::Pod, "p"), Code::NotFound, "NotFound"),
+            (ApiError::already_exists(Resource::Pod, "p"), Code::AlreadyExists, "AlreadyExists"),
+            (ApiError::conflict(Resource::Pod, "p", text()), Code::Aborted, "Conflict"),
+            (ApiError::forbidden(Resource::Pod, "p", text()), Code::PermissionDenied, "Forbidden"),
             (ApiError::BadRequest(text()), Code::InvalidArgument, "BadRequest"),
             (ApiError::Precondition(text()), Code::FailedPrecondition, "Conflict"),
             (ApiError::Unreachable(text()), Code::FailedPrecondition, "ServiceUnavailable"),
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn every_cause_travels() {
         let causes = vec![FieldError::type_invalid("spec.a", "no"), FieldError::type_invalid("spec.b", "no")];
-        let error = ApiError::Invalid { kind: Kind::Pod, name: "p".into(), causes };
+        let error = ApiError::Invalid { kind: Resource::Pod, name: "p".into(), causes };
         let status = status(error);
         assert_eq!(status.code(), Code::InvalidArgument);
         let details = trellis_proto::status::details(&status).unwrap();
@@ -107,7 +107,7 @@ mod tests {
         let long = "\u{7}".repeat(4_000);
         let causes = (0..500).map(|i| FieldError::type_invalid(&format!("spec.a[{i}]"), &long)).collect();
         for error in
-            [ApiError::Invalid { kind: Kind::Pod, name: "p".into(), causes }, ApiError::BadRequest(long.repeat(10))]
+            [ApiError::Invalid { kind: Resource::Pod, name: "p".into(), causes }, ApiError::BadRequest(long.repeat(10))]
         {
             let response = status(error).into_http::<tonic::body::Body>();
             let bytes: usize = response.headers().iter().map(|(k, v)| k.as_str().len() + v.len() + 32).sum();

@@ -14,7 +14,7 @@
 
 use std::fmt;
 
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_proto::identity::Identity;
 
 use super::Caller;
@@ -81,7 +81,7 @@ pub enum Rule {
 }
 
 /// The rule for a caller's verb on a kind; `None`: forbidden.
-pub fn resources(caller: &Caller, verb: Verb, kind: Kind) -> Option<Rule> {
+pub fn resources(caller: &Caller, verb: Verb, kind: Resource) -> Option<Rule> {
     let identity = match caller {
         Caller::System(_) => return Some(Rule::Any),
         Caller::Peer(identity) => identity,
@@ -90,23 +90,23 @@ pub fn resources(caller: &Caller, verb: Verb, kind: Kind) -> Option<Rule> {
         Identity::Admin(_) | Identity::Member(_) => Some(Rule::Any),
         Identity::Agent(node) => agent(node, verb, kind),
         Identity::Netd(_) => match kind {
-            Kind::Node | Kind::Namespace | Kind::NetworkPolicy if verb.is_read() => Some(Rule::Any),
-            Kind::Pod if verb.is_read() => Some(Rule::NetworkProjection),
+            Resource::Node | Resource::Namespace | Resource::NetworkPolicy if verb.is_read() => Some(Rule::Any),
+            Resource::Pod if verb.is_read() => Some(Rule::NetworkProjection),
             _ => None,
         },
     }
 }
 
-fn agent(node: &str, verb: Verb, kind: Kind) -> Option<Rule> {
+fn agent(node: &str, verb: Verb, kind: Resource) -> Option<Rule> {
     let node = node.to_owned();
     match (kind, verb) {
-        (Kind::Pod, Verb::Get | Verb::List | Verb::Watch | Verb::UpdateStatus) => Some(Rule::BoundTo(node)),
-        (Kind::Pod, Verb::Delete) => Some(Rule::TerminatingOn(node)),
-        (Kind::Node, Verb::Delete) => None,
-        (Kind::Node, _) => Some(Rule::Named(node)),
+        (Resource::Pod, Verb::Get | Verb::List | Verb::Watch | Verb::UpdateStatus) => Some(Rule::BoundTo(node)),
+        (Resource::Pod, Verb::Delete) => Some(Rule::TerminatingOn(node)),
+        (Resource::Node, Verb::Delete) => None,
+        (Resource::Node, _) => Some(Rule::Named(node)),
         // No List: it would tell the names of what no Pod here refers to.
-        (Kind::ConfigMap | Kind::Secret, Verb::Get | Verb::Watch) => Some(Rule::ReferencedOn(node)),
-        (Kind::Event, Verb::Create) => Some(Rule::Any),
+        (Resource::ConfigMap | Resource::Secret, Verb::Get | Verb::Watch) => Some(Rule::ReferencedOn(node)),
+        (Resource::Event, Verb::Create) => Some(Rule::Any),
         _ => None,
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 /// The whole matrix of a role, a line a kind, a letter a verb: `a` any, `b` bound, `t`
 /// terminating, `n` named, `r` referenced, `p` projection, `.` forbidden. Verbs in the order of
 /// [`Verb::ALL`]: get list watch create update status delete.
-fn matrix(caller: &Caller) -> Vec<(Kind, String)> {
+fn matrix(caller: &Caller) -> Vec<(Resource, String)> {
     let letter = |rule| match rule {
         None => '.',
         Some(Rule::Any) => 'a',
@@ -16,7 +16,7 @@ fn matrix(caller: &Caller) -> Vec<(Kind, String)> {
         Some(other) => panic!("{other:?} names another node"),
     };
     let line = |kind| Verb::ALL.iter().map(|v| letter(resources(caller, *v, kind))).collect();
-    Kind::ALL.into_iter().map(|kind| (kind, line(kind))).collect()
+    Resource::ALL.into_iter().map(|kind| (kind, line(kind))).collect()
 }
 
 #[test]
@@ -39,11 +39,11 @@ fn an_agent_may_do_what_its_node_needs() {
     assert!(!caller.is_trusted());
     for (kind, line) in matrix(&caller) {
         let expected = match kind {
-            Kind::Pod => "bbb..bt",
-            Kind::Node => "nnnnnn.",
-            Kind::ConfigMap | Kind::Secret => "r.r....",
-            Kind::Event => "...a...",
-            Kind::Namespace | Kind::NetworkPolicy | Kind::ReplicaSet | Kind::Deployment => ".......",
+            Resource::Pod => "bbb..bt",
+            Resource::Node => "nnnnnn.",
+            Resource::ConfigMap | Resource::Secret => "r.r....",
+            Resource::Event => "...a...",
+            Resource::Namespace | Resource::NetworkPolicy | Resource::ReplicaSet | Resource::Deployment => ".......",
         };
         assert_eq!(line, expected, "{kind}");
     }
@@ -55,8 +55,8 @@ fn a_netd_may_read_what_makes_the_network() {
     assert!(!caller.is_trusted());
     for (kind, line) in matrix(&caller) {
         let expected = match kind {
-            Kind::Node | Kind::Namespace | Kind::NetworkPolicy => "aaa....",
-            Kind::Pod => "ppp....",
+            Resource::Node | Resource::Namespace | Resource::NetworkPolicy => "aaa....",
+            Resource::Pod => "ppp....",
             _ => ".......",
         };
         assert_eq!(line, expected, "{kind}");

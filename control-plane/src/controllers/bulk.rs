@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::cache::{Body, CacheError, Change};
 use super::gc;
@@ -28,17 +28,17 @@ pub struct Bulk {
 }
 
 /// Whether objects of a kind are held here.
-pub fn in_bulk(kind: Kind) -> bool {
+pub fn in_bulk(kind: Resource) -> bool {
     match kind {
-        Kind::ConfigMap | Kind::Secret | Kind::NetworkPolicy | Kind::Event => true,
-        Kind::Namespace | Kind::Node | Kind::Pod | Kind::ReplicaSet | Kind::Deployment => false,
+        Resource::ConfigMap | Resource::Secret | Resource::NetworkPolicy | Resource::Event => true,
+        Resource::Namespace | Resource::Node | Resource::Pod | Resource::ReplicaSet | Resource::Deployment => false,
     }
 }
 
 impl Bulk {
     /// The Events of a namespace. O(log n + answers).
     pub fn events_of<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a ObjKey> {
-        let from = ObjKey::new(Kind::Event, namespace, "");
+        let from = ObjKey::new(Resource::Event, namespace, "");
         self.event_times.range(from..).map(|(k, _)| k).take_while(move |k| *k.namespace == *namespace)
     }
 
@@ -69,7 +69,7 @@ impl Bulk {
         object: Option<&Stored>,
     ) -> Result<Option<Change>, CacheError> {
         let unreadable = |source| CacheError::new(&key, revision, source);
-        if key.kind == Kind::Event {
+        if key.kind == Resource::Event {
             let at = object.map(told_at).transpose().map_err(unreadable)?;
             self.put_event(key, at);
             return Ok(None);
@@ -100,7 +100,7 @@ impl Bulk {
 
 /// The key of an object of a served kind.
 pub(super) fn key_of(key: &Key) -> Option<ObjKey> {
-    let kind = Kind::from_group_kind(&key.group, &key.kind).ok()?;
+    let kind = Resource::from_group_kind(&key.group, &key.kind).ok()?;
     Some(ObjKey::new(kind, key.namespace.as_str(), key.name.as_str()))
 }
 

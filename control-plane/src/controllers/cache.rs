@@ -12,7 +12,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::bulk::{Bulk, in_bulk, key_of};
 use super::meta::meta_of;
@@ -76,7 +76,7 @@ pub struct Cache {
     pub bulk: Bulk,
     on_node: HashMap<Name, BTreeSet<(Name, Name)>>,
     /// ReplicaSets and active Pods without a controller, by kind and namespace.
-    uncontrolled: HashMap<(Kind, Name), BTreeSet<Name>>,
+    uncontrolled: HashMap<(Resource, Name), BTreeSet<Name>>,
 }
 
 /// An object that cannot be read; the cache keeps what it had.
@@ -105,7 +105,7 @@ impl Cache {
         self.revision = self.revision.max(revision);
     }
 
-    fn records_of(&self, kind: Kind) -> &Records {
+    fn records_of(&self, kind: Resource) -> &Records {
         if in_bulk(kind) { &self.bulk.records } else { &self.records }
     }
 
@@ -116,7 +116,7 @@ impl Cache {
 
     /// All objects of a namespace except Events, by kind. O(kinds · log n + answers).
     pub fn content_of<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = (&'a ObjKey, &'a Arc<Meta>)> {
-        let kinds = Kind::ALL.into_iter().filter(|k| k.namespaced() && *k != Kind::Event);
+        let kinds = Resource::ALL.into_iter().filter(|k| k.namespaced() && *k != Resource::Event);
         kinds.flat_map(move |kind| self.records_of(kind).within(kind, namespace))
     }
 
@@ -137,7 +137,7 @@ impl Cache {
 
     /// The Pods that `uid` controls.
     pub fn pods_of(&self, uid: &str) -> Vec<Arc<Item<Pod>>> {
-        self.controlled(uid, Kind::Pod)
+        self.controlled(uid, Resource::Pod)
             .filter_map(|k| self.pods.get(&k.namespace, &k.name).cloned())
             .filter(|p| owned_by(p, uid))
             .collect()
@@ -145,7 +145,7 @@ impl Cache {
 
     /// The ReplicaSets that `uid` controls.
     pub fn replica_sets_of(&self, uid: &str) -> Vec<Arc<Item<ReplicaSet>>> {
-        self.controlled(uid, Kind::ReplicaSet)
+        self.controlled(uid, Resource::ReplicaSet)
             .filter_map(|k| self.replica_sets.get(&k.namespace, &k.name).cloned())
             .filter(|p| owned_by(p, uid))
             .collect()
@@ -162,7 +162,7 @@ impl Cache {
     }
 
     /// Names of the ReplicaSets or active Pods of a namespace that no controller manages.
-    pub fn uncontrolled(&self, kind: Kind, namespace: &str) -> impl Iterator<Item = &Name> {
+    pub fn uncontrolled(&self, kind: Resource, namespace: &str) -> impl Iterator<Item = &Name> {
         self.uncontrolled.get(&(kind, Arc::from(namespace))).into_iter().flatten()
     }
 
@@ -188,12 +188,12 @@ impl Cache {
             }};
         }
         let (body, meta) = match okey.kind {
-            Kind::Pod => typed!(pods, Pod, compact),
-            Kind::Node => typed!(nodes, Node),
-            Kind::Namespace => typed!(namespaces, Namespace),
-            Kind::ReplicaSet => typed!(replica_sets, ReplicaSet),
-            Kind::Deployment => typed!(deployments, Deployment),
-            Kind::ConfigMap | Kind::Secret | Kind::NetworkPolicy | Kind::Event => {
+            Resource::Pod => typed!(pods, Pod, compact),
+            Resource::Node => typed!(nodes, Node),
+            Resource::Namespace => typed!(namespaces, Namespace),
+            Resource::ReplicaSet => typed!(replica_sets, ReplicaSet),
+            Resource::Deployment => typed!(deployments, Deployment),
+            Resource::ConfigMap | Resource::Secret | Resource::NetworkPolicy | Resource::Event => {
                 return self.bulk.put(okey, revision, object);
             }
         };
@@ -245,7 +245,7 @@ impl Cache {
         }
     }
 
-    fn controlled(&self, uid: &str, kind: Kind) -> impl Iterator<Item = &ObjKey> {
+    fn controlled(&self, uid: &str, kind: Resource) -> impl Iterator<Item = &ObjKey> {
         self.records.dependents(uid).filter(move |k| k.kind == kind)
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::engine::{Config, Engine, Job};
 use super::load::{Rest, complain, load};
@@ -168,7 +168,7 @@ impl Session<'_> {
             }
             tokio::task::yield_now().await;
         }
-        let all = WatchFilter::kinds(Kind::ALL.iter().map(|k| k.name()));
+        let all = WatchFilter::kinds(Resource::ALL.iter().map(|k| k.name()));
         let watcher = self.base.store.watch(all, own.cursor())?;
         self.engine.complete(bulk);
         for some in unsettled.chunks(CHANGES_A_TURN) {

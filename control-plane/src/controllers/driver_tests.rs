@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trellis_model::Object;
+use trellis_model::AnyObject;
 
 use super::*;
 use crate::api::ops::{Backend, InMemory};
@@ -49,7 +49,7 @@ impl Lab {
         self.leadership.send_replace(Leadership { term, is_leader, ..Leadership::default() });
     }
 
-    async fn create(&self, object: Object) {
+    async fn create(&self, object: AnyObject) {
         let done = self.writer.commit(vec![Write::Create(object)], 1).await;
         assert!(matches!(done, Written::Done(_)), "{done:?}");
     }
@@ -78,9 +78,9 @@ impl Lab {
         let ns = serde_json::json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});
         self.create(object(ns)).await;
         for n in ["n0", "n1", "n2"] {
-            self.create(Object::Node(Box::new(node(n, "4", "8Gi")))).await;
+            self.create(AnyObject::Node(Box::new(node(n, "4", "8Gi")))).await;
         }
-        self.create(Object::Deployment(Box::new(deployment("web", 6, "1m")))).await;
+        self.create(AnyObject::Deployment(Box::new(deployment("web", 6, "1m")))).await;
     }
 }
 
@@ -154,7 +154,7 @@ async fn only_a_leader_acts_and_a_dead_nodes_pods_are_bound_elsewhere() {
     lab.lead(1, false);
     lab.until("the leases end", |l| l.registry.renewals().is_empty()).await;
     for l in [&lab, &control.lab] {
-        l.create(Object::Pod(Box::new(crate::controllers::testing::pod("default", "late")))).await;
+        l.create(AnyObject::Pod(Box::new(crate::controllers::testing::pod("default", "late")))).await;
     }
     control.until_bound(7).await;
     assert_eq!(lab.bound().values().sum::<usize>(), 6);

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use binding::{BIND_BATCH, MAX_BIND_JOBS, Rest};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::bulk::Bulk;
 use super::cache::{Cache, CacheError, Change};
@@ -358,7 +358,7 @@ impl Engine {
         });
         let Some(name) = creates else { return true };
         let Some(namespace) = self.cache.namespaces.get("", &name).filter(|n| !n.deleting()) else { return false };
-        let key = ObjKey::new(Kind::Namespace, "", name);
+        let key = ObjKey::new(Resource::Namespace, "", name);
         plan.writes.push(Write::Check { key, revision: namespace.revision });
         true
     }

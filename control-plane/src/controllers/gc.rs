@@ -17,7 +17,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::cache::{Cache, Meta, Owner};
 use super::object::{MetaEdit, Now, ObjKey, Plan, Write};
@@ -140,12 +140,12 @@ pub fn delete(cache: &Cache, key: &ObjKey, meta: &Meta, now: &Now) -> Option<Wri
     if meta.deleting {
         return None;
     }
-    if key.kind == Kind::Pod {
+    if key.kind == Resource::Pod {
         return cache.pods.get(&key.namespace, &key.name).and_then(|p| pods::delete(p, now));
     }
     let (uid, revision) = (meta.uid.to_string(), Some(meta.revision));
     // An encrypted object's finalizers may be known to the writer alone; a Namespace has its own in spec.
-    if meta.finalizers.is_empty() && !meta.sealed && key.kind != Kind::Namespace {
+    if meta.finalizers.is_empty() && !meta.sealed && key.kind != Resource::Namespace {
         return Some(Write::Delete { key: key.clone(), uid, revision });
     }
     Some(Write::Terminate { key: key.clone(), revision: meta.revision, foreground: false })

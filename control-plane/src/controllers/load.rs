@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::bulk::{Bulk, in_bulk, key_of};
 use super::cache::{CacheError, Change};
@@ -32,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// What a list is read into.
 pub(super) trait Reader: Send + 'static {
     /// Whether it takes objects of this kind.
-    fn takes(kind: Kind) -> bool;
+    fn takes(kind: Resource) -> bool;
     /// An object of the list. `begun`: when the list began.
     fn load(&mut self, object: &Versioned, begun: &Now) -> Result<(), CacheError>;
     /// A change of an object that was read.
@@ -42,7 +42,7 @@ pub(super) trait Reader: Send + 'static {
 }
 
 impl Reader for Engine {
-    fn takes(kind: Kind) -> bool {
+    fn takes(kind: Resource) -> bool {
         !in_bulk(kind)
     }
 
@@ -69,7 +69,7 @@ pub(super) struct Rest {
 }
 
 impl Reader for Rest {
-    fn takes(kind: Kind) -> bool {
+    fn takes(kind: Resource) -> bool {
         in_bulk(kind)
     }
 
@@ -132,7 +132,7 @@ struct List<R> {
     store: Store,
     reader: R,
     watcher: Watcher,
-    kinds: Vec<Kind>,
+    kinds: Vec<Resource>,
     /// The kind being read, by its place in `kinds`.
     kind: usize,
     /// Its last object read.
@@ -146,7 +146,7 @@ struct List<R> {
 impl<R: Reader> List<R> {
     /// Subscribes; nothing is read yet.
     fn begin(store: Store, reader: R) -> Result<Self, LoadError> {
-        let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|k| R::takes(*k)).collect();
+        let kinds: Vec<Resource> = Resource::ALL.into_iter().filter(|k| R::takes(*k)).collect();
         let filter = WatchFilter::kinds(kinds.iter().map(|k| k.name()));
         let watcher = store.watch(filter, store.revision())?;
         Ok(Self { store, reader, watcher, kinds, kind: 0, after: None, page: PAGE, begun: Now::read(), objects: 0 })

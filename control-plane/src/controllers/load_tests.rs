@@ -21,12 +21,12 @@ use crate::store::{Command, HistoryLimits, Index, Op, Stored, When};
 /// Generous: the machine may be busy.
 const SOON: Duration = Duration::from_secs(30);
 
-fn key(kind: Kind, name: usize) -> Key {
+fn key(kind: Resource, name: usize) -> Key {
     crate::api::ops::encode::key_of(kind, if kind.namespaced() { "default" } else { "" }, &format!("o{name}"))
 }
 
 /// An object that another one owns, perhaps.
-fn put(kind: Kind, name: usize, owner: Option<usize>, version: usize) -> Op {
+fn put(kind: Resource, name: usize, owner: Option<usize>, version: usize) -> Op {
     let owners: Vec<_> = owner
         .iter()
         .map(|o| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "o", "uid": format!("u{o}")}))
@@ -61,7 +61,7 @@ fn engine() -> Engine {
 fn told(engine: &Engine) -> String {
     let cache = engine.cache();
     let names = 0..NAMES;
-    let metas = Kind::ALL.into_iter().flat_map(|kind| {
+    let metas = Resource::ALL.into_iter().flat_map(|kind| {
         names.clone().map(move |n| ObjKey::new(kind, if kind.namespaced() { "default" } else { "" }, format!("o{n}")))
     });
     let metas: Vec<_> = metas.map(|k| (cache.meta(&k).cloned(), k)).collect();
@@ -81,13 +81,13 @@ proptest! {
     /// Whatever is written between two pages: at the end it is the state of the last revision.
     #[test]
     fn a_list_among_writes_is_the_state_of_one_revision(
-        steps in prop::collection::vec((0..Kind::ALL.len(), 0..NAMES, prop::option::of(0..NAMES), 0..4usize), 0..200),
+        steps in prop::collection::vec((0..Resource::ALL.len(), 0..NAMES, prop::option::of(0..NAMES), 0..4usize), 0..200),
         page in 1..5usize,
     ) {
         let store = Store::default();
         let (before, meanwhile) = steps.split_at(steps.len() / 2);
         let act = |(i, (kind, name, owner, what)): (usize, &(usize, usize, Option<usize>, usize))| {
-            let kind = Kind::ALL[*kind];
+            let kind = Resource::ALL[*kind];
             let op = if *what == 0 { Op::Delete { key: key(kind, *name), when: When::Always } } else { put(kind, *name, *owner, i) };
             write(&store, op);
         };
@@ -107,7 +107,7 @@ proptest! {
         prop_assert_eq!(own.cursor(), watcher.cursor());
         got.complete(others.bulk);
         let mut expected = engine();
-        let kinds: Vec<&str> = Kind::ALL.iter().map(|k| k.name()).collect();
+        let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
         let (lists, revision) = store.list_kinds(&kinds);
         for o in lists.iter().flatten() {
             expected.load(&o.key, o.revision, &o.object, &Now::read()).unwrap();
@@ -124,7 +124,7 @@ struct Slow {
 }
 
 impl Reader for Slow {
-    fn takes(_: Kind) -> bool {
+    fn takes(_: Resource) -> bool {
         true
     }
     fn load(&mut self, _: &Versioned, _: &Now) -> Result<(), CacheError> {
@@ -143,7 +143,7 @@ impl Reader for Slow {
 #[tokio::test]
 async fn a_list_that_nobody_waits_for_ends_with_its_page() {
     let store = Store::default();
-    (0..3 * PAGE).for_each(|i| write(&store, put(Kind::ConfigMap, i, None, 0)));
+    (0..3 * PAGE).for_each(|i| write(&store, put(Resource::ConfigMap, i, None, 0)));
     let loaded = Arc::new(AtomicUsize::new(0));
     let (go, going) = mpsc::channel();
     let going = Arc::new(Mutex::new(going));
@@ -175,12 +175,12 @@ struct Flooded {
 }
 
 impl Reader for Flooded {
-    fn takes(kind: Kind) -> bool {
-        kind == Kind::ConfigMap
+    fn takes(kind: Resource) -> bool {
+        kind == Resource::ConfigMap
     }
     fn load(&mut self, object: &Versioned, _: &Now) -> Result<(), CacheError> {
         if self.attempt == 1 && self.keys.is_empty() {
-            (0..20).for_each(|i| write(&self.store, put(Kind::ConfigMap, i, None, 1)));
+            (0..20).for_each(|i| write(&self.store, put(Resource::ConfigMap, i, None, 1)));
         }
         self.keys.push(object.key.clone());
         Ok(())
@@ -194,7 +194,7 @@ impl Reader for Flooded {
 #[tokio::test]
 async fn a_list_whose_revision_is_compacted_begins_again() {
     let store = Store::new(HistoryLimits { events: 10, bytes: usize::MAX });
-    (0..2 * PAGE).for_each(|i| write(&store, put(Kind::ConfigMap, i, None, 0)));
+    (0..2 * PAGE).for_each(|i| write(&store, put(Resource::ConfigMap, i, None, 0)));
     let attempts = AtomicUsize::new(0);
     let flooded =
         || Flooded { store: store.clone(), attempt: attempts.fetch_add(1, Ordering::SeqCst) + 1, keys: Vec::new() };
@@ -217,7 +217,7 @@ fn nothing_is_collected_before_its_owner_could_be_known() {
         sim.create(object(
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "default", "name": "c"}}),
         ));
-        let owner = sim.get(&ObjKey::new(Kind::ConfigMap, "default", "c")).unwrap().0;
+        let owner = sim.get(&ObjKey::new(Resource::ConfigMap, "default", "c")).unwrap().0;
         let mut owned = pod("default", "p");
         owned.metadata.owner_references = Some(vec![OwnerReference {
             api_version: "v1".into(),
@@ -252,14 +252,14 @@ fn what_lost_its_owner_while_the_rest_was_read_is_collected() {
     sim.create(object(map));
     next_leader(&mut sim);
     let (rest, _) = list(sim.backend.store(), Rest::default(), PAGE).run(|| true).unwrap().unwrap();
-    let gone = Write::Delete { key: ObjKey::new(Kind::Pod, "default", "p"), uid: String::new(), revision: None };
+    let gone = Write::Delete { key: ObjKey::new(Resource::Pod, "default", "p"), uid: String::new(), revision: None };
     sim.commit(vec![gone]);
     sim.deliver();
     sim.engine.complete(rest.bulk);
     let now = sim.now;
     rest.unsettled.iter().for_each(|change| sim.engine.look_at(change, &now));
     sim.settle();
-    assert!(sim.all(Kind::ConfigMap).is_empty());
+    assert!(sim.all(Resource::ConfigMap).is_empty());
 }
 
 /// `cargo test --release -p trellis-control-plane -- --ignored --nocapture half_a_million`
@@ -276,13 +276,13 @@ fn what_half_a_million_config_maps_cost() {
                 "labels": {"app": "web"}, "annotations": {"example.com/a": "b"}}, "data": {"text": text}});
             let index = Index { uid, ..Index::default() };
             let stored = Stored { json: json.to_string().into(), splice_at: 0, index, sealed: false };
-            Op::Put { key: key(Kind::ConfigMap, i), when: When::Always, object: stored }
+            Op::Put { key: key(Resource::ConfigMap, i), when: When::Always, object: stored }
         };
         let command = Command::new(0, (from..from + 1_000).map(op).collect()).encode().unwrap();
         store.apply([(1, &command[..])]);
     }
     let begun = Instant::now();
-    let kinds: Vec<&str> = Kind::ALL.iter().map(|k| k.name()).collect();
+    let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
     let lists = store.list_kinds(&kinds);
     println!("all pointers under one lock: {:?}", begun.elapsed());
     drop(lists);

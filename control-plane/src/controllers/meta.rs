@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use memchr::memmem::Finder;
 use serde::de::IgnoredAny;
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use crate::api::ops::encode::IN_CLEAR;
 use crate::store::Stored;
@@ -44,7 +44,7 @@ pub struct Owner {
 fn owner(reference: &OwnerReference) -> Owner {
     Owner {
         uid: Arc::from(reference.uid.as_str()),
-        served: Kind::from_api_version_kind(&reference.api_version, &reference.kind).is_ok(),
+        served: Resource::from_api_version_kind(&reference.api_version, &reference.kind).is_ok(),
         blocks: reference.block_owner_deletion == Some(true),
     }
 }
@@ -123,7 +123,7 @@ mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
     use serde_json::json;
-    use trellis_model::Object;
+    use trellis_model::AnyObject;
 
     #[test]
     fn what_the_index_does_not_say_is_read() {
@@ -143,10 +143,10 @@ mod tests {
             with("ownerReferences", owner),
         ];
         let sealer = crate::api::ops::Sealer::new(trellis_proto::pki::Key::generate());
-        let stored = |object: &Object| crate::api::ops::encode::encode(object, &sealer).unwrap().stored;
+        let stored = |object: &AnyObject| crate::api::ops::encode::encode(object, &sealer).unwrap().stored;
         for meta in metas {
             let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta});
-            let (object, _) = Object::from_value(Kind::Secret, &secret).unwrap();
+            let (object, _) = AnyObject::from_value(Resource::Secret, &secret).unwrap();
             let all = Meta { sealed: true, ..meta_of(7, object.meta()) };
             assert_eq!(sealed_meta(7, &stored(&object)).unwrap(), all, "{secret}");
             let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta,
@@ -156,7 +156,7 @@ mod tests {
                 if !data {
                     map.as_object_mut().unwrap().remove("data");
                 }
-                let (object, _) = Object::from_value(Kind::ConfigMap, &map).unwrap();
+                let (object, _) = AnyObject::from_value(Resource::ConfigMap, &map).unwrap();
                 assert_eq!(read_meta(7, &stored(&object)).unwrap(), meta_of(7, object.meta()), "{map}");
             }
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Namespace;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::cache::Cache;
 use super::gc;
@@ -29,7 +29,7 @@ pub fn plan(cache: &Cache, namespace: &Arc<Item<Namespace>>, now: &Now) -> Plan 
             break;
         }
         // While a Pod still ends, it is protected as before.
-        if key.kind != Kind::NetworkPolicy || !has_pods {
+        if key.kind != Resource::NetworkPolicy || !has_pods {
             plan.writes.extend(gc::delete(cache, key, meta, now));
         }
     }
@@ -56,5 +56,5 @@ fn held_by_others(namespace: &Item<Namespace>) -> bool {
 fn finalize(namespace: &Item<Namespace>) -> Write {
     let mut object = namespace.object.clone();
     object.spec.get_or_insert_default().finalizers = None;
-    Write::Update { object: Object::Namespace(Box::new(object)), revision: namespace.revision }
+    Write::Update { object: AnyObject::Namespace(Box::new(object)), revision: namespace.revision }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use crate::store::{MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES};
 
@@ -16,7 +16,7 @@ use crate::store::{MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES};
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ObjKey {
     /// Its kind.
-    pub kind: Kind,
+    pub kind: Resource,
     /// Empty for cluster-scoped kinds.
     pub namespace: Arc<str>,
     /// Its name.
@@ -25,12 +25,12 @@ pub struct ObjKey {
 
 impl ObjKey {
     /// A key from its parts.
-    pub fn new(kind: Kind, namespace: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> Self {
+    pub fn new(kind: Resource, namespace: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> Self {
         Self { kind, namespace: namespace.into(), name: name.into() }
     }
 
     /// The key of an object with this metadata.
-    pub fn of(kind: Kind, meta: &ObjectMeta) -> Self {
+    pub fn of(kind: Resource, meta: &ObjectMeta) -> Self {
         Self::new(kind, meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
     }
 }
@@ -56,7 +56,7 @@ pub struct Item<T> {
 /// Types whose metadata planners read.
 pub trait HasMeta {
     /// The kind.
-    const KIND: Kind;
+    const KIND: Resource;
     /// Its metadata.
     fn meta(&self) -> &ObjectMeta;
 }
@@ -64,7 +64,7 @@ pub trait HasMeta {
 macro_rules! has_meta {
     ($($t:ident),*) => {$(
         impl HasMeta for $t {
-            const KIND: Kind = Kind::$t;
+            const KIND: Resource = Resource::$t;
             fn meta(&self) -> &ObjectMeta {
                 &self.metadata
             }
@@ -106,7 +106,7 @@ pub fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
 }
 
 /// A controller's owner reference to `kind`/`meta`.
-pub fn controller_ref(kind: Kind, meta: &ObjectMeta) -> OwnerReference {
+pub fn controller_ref(kind: Resource, meta: &ObjectMeta) -> OwnerReference {
     OwnerReference {
         api_version: kind.api_version().to_owned(),
         kind: kind.name().to_owned(),
@@ -121,13 +121,13 @@ pub fn controller_ref(kind: Kind, meta: &ObjectMeta) -> OwnerReference {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Write {
     /// A new object; refused when the name is taken. Admission completes it.
-    Create(Object),
+    Create(AnyObject),
     /// An Event, in place of whatever has its name: written once or counted up.
-    Record(Object),
+    Record(AnyObject),
     /// A whole object in place of the one at `revision`.
     Update {
         /// The new version.
-        object: Object,
+        object: AnyObject,
         /// The version it was made from.
         revision: u64,
     },
@@ -250,7 +250,13 @@ pub struct Note {
 
 impl Note {
     /// A note about the object with this metadata.
-    pub fn new(kind: Kind, meta: &ObjectMeta, component: &'static str, reason: &'static str, message: String) -> Self {
+    pub fn new(
+        kind: Resource,
+        meta: &ObjectMeta,
+        component: &'static str,
+        reason: &'static str,
+        message: String,
+    ) -> Self {
         let about = ObjectReference {
             api_version: Some(kind.api_version().to_owned()),
             kind: Some(kind.name().to_owned()),
@@ -265,7 +271,7 @@ impl Note {
     /// The object that it is about.
     fn key(&self) -> Option<ObjKey> {
         let text = |t: &Option<String>| t.clone().unwrap_or_default();
-        let kind = Kind::ALL.into_iter().find(|k| Some(k.name()) == self.about.kind.as_deref())?;
+        let kind = Resource::ALL.into_iter().find(|k| Some(k.name()) == self.about.kind.as_deref())?;
         Some(ObjKey::new(kind, text(&self.about.namespace), text(&self.about.name)))
     }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_model::resources::is_finished;
 use trellis_model::taints::{self, Eviction};
 
@@ -76,7 +76,7 @@ fn node_plan(engine: &mut Engine, name: &Arc<str>, now: &Now) -> Plan {
         let what = if soon.is_some() { "deleted Nodes' rest for a minute" } else { "delete Nodes that are no more" };
         let message = format!("No pod CIDR is free for node {name}: {what}");
         tracing::warn!(node = %name, "{message}");
-        let note = Note::new(Kind::Node, item.object.meta(), "node-controller", "CIDRNotAvailable", message);
+        let note = Note::new(Resource::Node, item.object.meta(), "node-controller", "CIDRNotAvailable", message);
         engine.recorder.tell([note.warning()]);
     }
     plan
@@ -150,7 +150,7 @@ fn replica_set_plan(engine: &mut Engine, (namespace, name): &Named, now: &Now) -
     let owned = engine.cache.pods_of(set.uid());
     let orphans: Vec<Arc<Item<Pod>>> = engine
         .cache
-        .uncontrolled(Kind::Pod, namespace)
+        .uncontrolled(Resource::Pod, namespace)
         .filter_map(|n| engine.cache.pods.get(namespace, n).cloned())
         .collect();
     let mut seed = engine.random();
@@ -189,7 +189,7 @@ fn deployment_plan(engine: &Engine, (namespace, name): &Named, now: &Now) -> Pla
         })
         .collect();
     let orphans: Vec<Arc<Item<ReplicaSet>>> = cache
-        .uncontrolled(Kind::ReplicaSet, namespace)
+        .uncontrolled(Resource::ReplicaSet, namespace)
         .filter_map(|n| cache.replica_sets.get(namespace, n).cloned())
         .collect();
     let input = deployment::Input { deployment: item, owned: &owned, orphans: &orphans, all: &cache.replica_sets };
@@ -205,13 +205,19 @@ pub(super) fn failure_note(engine: &Engine, work: &Work, error: &WriteError) -> 
             let set = engine.cache.replica_sets.get(ns, name)?;
             // Each try has another name: without it the reason stays the same.
             let message = message.replace(&*key.name, &format!("{name}-"));
-            let note = Note::new(Kind::ReplicaSet, set.object.meta(), "replicaset-controller", "FailedCreate", message);
+            let note =
+                Note::new(Resource::ReplicaSet, set.object.meta(), "replicaset-controller", "FailedCreate", message);
             Some(note.warning())
         }
         Work::Deployment((ns, name)) => {
             let d = engine.cache.deployments.get(ns, name)?;
-            let note =
-                Note::new(Kind::Deployment, d.object.meta(), deployment::COMPONENT, "ReplicaSetCreateError", message);
+            let note = Note::new(
+                Resource::Deployment,
+                d.object.meta(),
+                deployment::COMPONENT,
+                "ReplicaSetCreateError",
+                message,
+            );
             Some(note.warning())
         }
         _ => None,

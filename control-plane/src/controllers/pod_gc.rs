@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::controllers::object::Write;
     use crate::controllers::testing::{World, pod};
-    use trellis_model::Object;
+    use trellis_model::AnyObject;
 
     #[test]
     fn pods_of_a_node_that_is_gone_leave_after_a_grace() {
@@ -100,7 +100,7 @@ mod tests {
         gc.plan(&w.cache, 100, &now);
         let later = Now { mono: now.mono + ORPHAN_GRACE, ..now };
         let plan = gc.plan(&w.cache, 100, &later);
-        let [Write::Update { object: Object::Pod(marked), .. }] = &plan.writes[..] else { panic!("{plan:?}") };
+        let [Write::Update { object: AnyObject::Pod(marked), .. }] = &plan.writes[..] else { panic!("{plan:?}") };
         assert_eq!(marked.metadata.deletion_grace_period_seconds, Some(0));
         assert_eq!(marked.metadata.finalizers, p.metadata.finalizers);
         w.create((**marked).clone());

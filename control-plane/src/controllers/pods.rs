@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::resources::is_finished;
-use trellis_model::{Object, conditions};
+use trellis_model::{AnyObject, conditions};
 
 use super::cache::node_of;
 use super::object::{Item, Now, Write};
@@ -76,7 +76,7 @@ fn mark(pod: &Item<Pod>, grace: i64, now: &Now) -> Write {
     let deadline = Now { wall: at, ..*now };
     marked.metadata.deletion_timestamp = Some(deadline.time());
     marked.metadata.deletion_grace_period_seconds = Some(grace);
-    Write::Update { object: Object::Pod(Box::new(marked)), revision: pod.revision }
+    Write::Update { object: AnyObject::Pod(Box::new(marked)), revision: pod.revision }
 }
 
 /// The write that removes a Pod whatever its agent thinks: the node is dead or gone, or nothing

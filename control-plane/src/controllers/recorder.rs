@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Event, EventSource};
 use trellis_model::names::event_name;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::object::{Note, Now, ObjKey, TRANSACTION_BYTES, Write};
 
@@ -82,8 +82,8 @@ impl Recorder {
                 continue;
             }
             let event = self.event(note, namespace, now);
-            let object = Object::Event(Box::new(event));
-            let key = ObjKey::of(Kind::Event, object.meta());
+            let object = AnyObject::Event(Box::new(event));
+            let key = ObjKey::of(Resource::Event, object.meta());
             if seen.insert(key) {
                 let write = Write::Record(object);
                 bytes += write.weight();
@@ -147,7 +147,7 @@ mod tests {
 
     fn count(w: &Write) -> i32 {
         match w {
-            Write::Record(Object::Event(e)) => e.count.unwrap(),
+            Write::Record(AnyObject::Event(e)) => e.count.unwrap(),
             other => panic!("{other:?}"),
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::meta::Meta;
 use super::object::ObjKey;
@@ -28,7 +28,11 @@ impl Records {
     }
 
     /// The objects of a kind in a namespace, by name.
-    pub fn within<'a>(&'a self, kind: Kind, namespace: &'a str) -> impl Iterator<Item = (&'a ObjKey, &'a Arc<Meta>)> {
+    pub fn within<'a>(
+        &'a self,
+        kind: Resource,
+        namespace: &'a str,
+    ) -> impl Iterator<Item = (&'a ObjKey, &'a Arc<Meta>)> {
         let from = ObjKey::new(kind, namespace, "");
         self.metas.range(from..).take_while(move |(k, _)| k.kind == kind && *k.namespace == *namespace)
     }

@@ -11,7 +11,7 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ContainerPort, EnvVar, Pod, PodSchedulingGate, PodSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use proptest::prelude::*;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 use trellis_proto::identity::Identity;
 
 use super::deployment::{max_surge, max_unavailable, revision};
@@ -31,12 +31,12 @@ use crate::nodes::verdict::Signals;
 use crate::store::{Command, Op, WatchFilter, When};
 
 fn dkey(name: &str) -> ObjKey {
-    ObjKey::new(Kind::Deployment, "default", name)
+    ObjKey::new(Resource::Deployment, "default", name)
 }
 
 fn edit_deployment(sim: &mut Sim, name: &str, f: impl FnOnce(&mut Deployment)) {
     sim.edit(&dkey(name), |o| {
-        if let Object::Deployment(d) = o {
+        if let AnyObject::Deployment(d) = o {
             f(d);
         }
     });
@@ -71,9 +71,9 @@ fn images(sim: &Sim) -> Vec<String> {
 }
 
 fn events(sim: &Sim, reason: &str) -> Vec<String> {
-    let all = sim.all(Kind::Event).into_iter();
+    let all = sim.all(Resource::Event).into_iter();
     all.filter_map(|o| match o {
-        Object::Event(e) if e.reason.as_deref() == Some(reason) => e.message,
+        AnyObject::Event(e) if e.reason.as_deref() == Some(reason) => e.message,
         _ => None,
     })
     .collect()
@@ -102,7 +102,7 @@ fn a_deployment_comes_up_rolls_over_and_back() {
 
     set_image(&mut sim, "web", "web");
     sim.run();
-    assert_eq!(sim.all(Kind::ReplicaSet).len(), 2, "the first one is taken again");
+    assert_eq!(sim.all(Resource::ReplicaSet).len(), 2, "the first one is taken again");
     assert_eq!(sim.get_deployment("web").metadata.annotations.unwrap()[revision::REVISION], "3");
     let commits = sim.commits;
     sim.settle();
@@ -125,7 +125,7 @@ fn history_is_limited_and_a_restart_rolls_over() {
         });
         sim.run();
     }
-    assert_eq!(sim.all(Kind::ReplicaSet).len(), 2, "the new one and one old one");
+    assert_eq!(sim.all(Resource::ReplicaSet).len(), 2, "the new one and one old one");
     assert!(sim.pods().iter().all(|p| !before.contains(&p.metadata.uid)));
 }
 
@@ -136,7 +136,7 @@ fn an_old_replica_set_that_is_held_is_only_marked() {
     d.spec.as_mut().unwrap().revision_history_limit = Some(0);
     sim.create(d);
     sim.run();
-    let old = ObjKey::of(Kind::ReplicaSet, sim.all(Kind::ReplicaSet)[0].meta());
+    let old = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     sim.edit(&old, |o| o.meta_mut().finalizers = Some(vec!["example.com/stay".into()]));
     set_image(&mut sim, "web", "v2");
     sim.run();
@@ -154,11 +154,11 @@ fn a_deployment_whose_replica_set_was_released_makes_one_of_another_name() {
     let mut sim = cluster(1);
     sim.create(deployment("web", 1, "1m"));
     sim.run();
-    let released = ObjKey::of(Kind::ReplicaSet, sim.all(Kind::ReplicaSet)[0].meta());
+    let released = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     sim.edit(&released, |o| o.meta_mut().labels = Some([("app".to_owned(), "debug".to_owned())].into()));
     sim.run();
     assert_eq!(sim.get(&released).unwrap().0.meta().owner_references, None);
-    assert_eq!(sim.all(Kind::ReplicaSet).len(), 2);
+    assert_eq!(sim.all(Resource::ReplicaSet).len(), 2);
     let status = sim.get_deployment("web").status.unwrap();
     assert_eq!((status.collision_count, status.available_replicas), (Some(1), Some(1)));
 }
@@ -237,7 +237,7 @@ fn deletion_goes_along_owner_references() {
     sim.run();
     sim.delete(&dkey("web"));
     sim.run();
-    assert!(sim.all(Kind::ReplicaSet).is_empty() && sim.pods().is_empty());
+    assert!(sim.all(Resource::ReplicaSet).is_empty() && sim.pods().is_empty());
 }
 
 #[test]
@@ -250,12 +250,12 @@ fn orphans_stay_and_are_adopted_again() {
     sim.edit(&dkey("web"), |o| o.meta_mut().finalizers = Some(vec![crate::api::ops::admit::ORPHAN.into()]));
     sim.edit(&dkey("web"), |o| o.meta_mut().deletion_timestamp = Some(now.time()));
     sim.run();
-    assert!(sim.all(Kind::Deployment).is_empty());
-    let sets = sim.all(Kind::ReplicaSet);
+    assert!(sim.all(Resource::Deployment).is_empty());
+    let sets = sim.all(Resource::ReplicaSet);
     assert_eq!((sets.len(), sets[0].meta().owner_references.clone()), (1, None));
     sim.create(deployment("web", 3, "1m"));
     sim.run();
-    assert_eq!(sim.all(Kind::ReplicaSet).len(), 1);
+    assert_eq!(sim.all(Resource::ReplicaSet).len(), 1);
     assert_eq!(sim.pods().iter().map(|p| p.metadata.uid.clone()).collect::<Vec<_>>(), uids);
 }
 
@@ -265,7 +265,7 @@ fn pods_that_a_deleted_replica_set_leaves_behind_are_adopted_by_the_next() {
     sim.create(deployment("web", 3, "1m"));
     sim.run();
     let uids: Vec<_> = sim.pods().iter().map(|p| p.metadata.uid.clone()).collect();
-    let set = ObjKey::of(Kind::ReplicaSet, sim.all(Kind::ReplicaSet)[0].meta());
+    let set = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     let (before, now) = (sim.get(&set).unwrap().0.uid().to_owned(), sim.now);
     sim.edit(&set, |o| {
         o.meta_mut().finalizers = Some(vec![crate::api::ops::admit::ORPHAN.into()]);
@@ -283,7 +283,7 @@ fn recreate_waits_for_the_pods_of_a_replica_set_that_is_deleted_in_the_foregroun
     d.spec.as_mut().unwrap().strategy.get_or_insert_default().type_ = Some("Recreate".into());
     sim.create(d);
     sim.run();
-    let set = ObjKey::of(Kind::ReplicaSet, sim.all(Kind::ReplicaSet)[0].meta());
+    let set = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     let revision = sim.get(&set).unwrap().1;
     sim.commit(vec![Write::Terminate { key: set, revision, foreground: true }]);
     // No agent has ended them yet.
@@ -302,7 +302,7 @@ fn other_kinds_are_collected_too() {
     let mut map = object(
         serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "default", "name": "c"}}),
     );
-    map.meta_mut().owner_references = Some(vec![controller_ref(Kind::Deployment, &owner.metadata)]);
+    map.meta_mut().owner_references = Some(vec![controller_ref(Resource::Deployment, &owner.metadata)]);
     let mut secret = object(
         serde_json::json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "default", "name": "s"}}),
     );
@@ -312,14 +312,14 @@ fn other_kinds_are_collected_too() {
     sim.settle();
     sim.delete(&dkey("web"));
     sim.settle();
-    assert!(sim.all(Kind::ConfigMap).is_empty());
+    assert!(sim.all(Resource::ConfigMap).is_empty());
     let (lists, _) = crate::api::ops::Backend::store(&*sim.backend).list_kinds(&["Secret"]);
     assert!(lists[0].is_empty(), "its content is encrypted, its owners are not");
 }
 
 /// Puts a Secret as older versions stored it: beside it stand its owners' uids alone.
 fn outdate(sim: &Sim, name: &str, owners: &[String]) {
-    let key = key_of(Kind::Secret, "default", name);
+    let key = key_of(Resource::Secret, "default", name);
     let mut object = sim.backend.store().get(&key).unwrap().object.clone();
     object.index.fields.retain(|(field, _)| field != IN_CLEAR);
     object.index.owners = owners.to_vec();
@@ -333,7 +333,8 @@ fn a_secret_goes_when_its_last_owner_is_known_to_be_gone_and_nobody_holds_it() {
         let mut sim = cluster(0);
         sim.create(deployment("web", 0, "1m"));
         sim.settle();
-        let web = serde_json::to_value(controller_ref(Kind::Deployment, &sim.get_deployment("web").metadata)).unwrap();
+        let web =
+            serde_json::to_value(controller_ref(Resource::Deployment, &sim.get_deployment("web").metadata)).unwrap();
         let sealed = serde_json::json!(
             {"apiVersion": "bitnami.com/v1alpha1", "kind": "SealedSecret", "name": "s", "uid": "not-served"});
         let secrets = [
@@ -365,9 +366,9 @@ fn a_secret_goes_when_its_last_owner_is_known_to_be_gone_and_nobody_holds_it() {
         sim.settle();
         assert_eq!(sim.commits, commits, "planning again yields none");
 
-        let revision = sim.backend.store().get(&key_of(Kind::Secret, "default", "held")).unwrap().revision;
+        let revision = sim.backend.store().get(&key_of(Resource::Secret, "default", "held")).unwrap().revision;
         let edit = MetaEdit { drop_finalizer: Some("example.com/stay".into()), ..MetaEdit::default() };
-        let key = ObjKey::new(Kind::Secret, "default", "held");
+        let key = ObjKey::new(Resource::Secret, "default", "held");
         sim.commit(vec![Write::EditMeta { key, revision, edit }]);
         assert_eq!(left(&sim), ["foreign", "shared"], "it was terminating");
     }
@@ -382,14 +383,14 @@ fn a_terminating_namespace_waits_for_a_secret_that_is_held() {
         if outdated {
             outdate(&sim, "s", &[]);
         }
-        let space = ObjKey::new(Kind::Namespace, "", "default");
+        let space = ObjKey::new(Resource::Namespace, "", "default");
         let revision = sim.get(&space).unwrap().1;
         sim.commit(vec![Write::Terminate { key: space.clone(), revision, foreground: false }]);
         sim.settle();
-        let held = sim.backend.store().get(&key_of(Kind::Secret, "default", "s")).expect("it is held");
+        let held = sim.backend.store().get(&key_of(Resource::Secret, "default", "s")).expect("it is held");
         assert!(sim.get(&space).is_some());
         let edit = MetaEdit { drop_finalizer: Some("example.com/stay".into()), ..MetaEdit::default() };
-        let key = ObjKey::new(Kind::Secret, "default", "s");
+        let key = ObjKey::new(Resource::Secret, "default", "s");
         sim.commit(vec![Write::EditMeta { key, revision: held.revision, edit }]);
         sim.settle();
         assert!(sim.get(&space).is_none());
@@ -409,7 +410,7 @@ fn foreground_deletion_leaves_what_has_another_owner() {
             {"name": name, "namespace": "default", "finalizers": finalizers, "ownerReferences": owners});
         object(serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta}))
     };
-    let key = |name: &str| ObjKey::new(Kind::ConfigMap, "default", name);
+    let key = |name: &str| ObjKey::new(Resource::ConfigMap, "default", name);
     sim.create(map("going", &[crate::api::ops::admit::FOREGROUND], &[]));
     sim.create(map("staying", &[], &[]));
     let [going, staying] = ["going", "staying"].map(|name| sim.get(&key(name)).unwrap().0.uid().to_owned());
@@ -428,7 +429,7 @@ fn foreground_deletion_leaves_what_has_another_owner() {
 fn foreground_deletion_ends_for_objects_that_own_each_other() {
     for circle in [&["a"][..], &["a", "b"], &["a", "b", "c"]] {
         let mut sim = cluster(0);
-        let key = |name: &str| ObjKey::new(Kind::ConfigMap, "default", name);
+        let key = |name: &str| ObjKey::new(Resource::ConfigMap, "default", name);
         for name in circle {
             let meta = serde_json::json!({"name": name, "namespace": "default"});
             sim.create(object(serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta})));
@@ -445,7 +446,7 @@ fn foreground_deletion_ends_for_objects_that_own_each_other() {
         let revision = sim.get(&key("a")).unwrap().1;
         sim.commit(vec![Write::Terminate { key: key("a"), revision, foreground: true }]);
         sim.settle();
-        assert!(sim.all(Kind::ConfigMap).is_empty(), "{circle:?}");
+        assert!(sim.all(Resource::ConfigMap).is_empty(), "{circle:?}");
     }
 }
 
@@ -460,9 +461,9 @@ fn foreground_deletion_goes_from_the_pods_upwards() {
     sim.settle();
     let pods = sim.pods();
     assert!(pods.len() == 3 && pods.iter().all(|p| p.metadata.deletion_timestamp.is_some()));
-    assert!(sim.get(&dkey("web")).is_some() && sim.all(Kind::ReplicaSet).len() == 1);
+    assert!(sim.get(&dkey("web")).is_some() && sim.all(Resource::ReplicaSet).len() == 1);
     sim.run();
-    assert!(sim.pods().is_empty() && sim.all(Kind::ReplicaSet).is_empty() && sim.get(&dkey("web")).is_none());
+    assert!(sim.pods().is_empty() && sim.all(Resource::ReplicaSet).is_empty() && sim.get(&dkey("web")).is_none());
 }
 
 #[test]
@@ -512,13 +513,13 @@ fn a_terminating_namespace_is_emptied_and_goes() {
     sim.create(d);
     sim.run();
     assert_eq!(sim.pods().len(), 3);
-    let key = ObjKey::new(Kind::Namespace, "", "x");
+    let key = ObjKey::new(Resource::Namespace, "", "x");
     let revision = sim.get(&key).unwrap().1;
     sim.commit(vec![Write::Terminate { key: key.clone(), revision, foreground: false }]);
     sim.run();
     assert!(sim.get(&key).is_none());
-    assert!(sim.pods().is_empty() && sim.all(Kind::ReplicaSet).is_empty());
-    assert!(sim.all(Kind::Event).iter().all(|e| e.namespace() != "x"));
+    assert!(sim.pods().is_empty() && sim.all(Resource::ReplicaSet).is_empty());
+    assert!(sim.all(Resource::Event).iter().all(|e| e.namespace() != "x"));
 }
 
 #[test]
@@ -531,15 +532,15 @@ fn policies_protect_a_terminating_namespaces_pods_to_their_end() {
     d.metadata.namespace = Some("x".into());
     sim.create(d);
     sim.run();
-    let key = ObjKey::new(Kind::Namespace, "", "x");
+    let key = ObjKey::new(Resource::Namespace, "", "x");
     let revision = sim.get(&key).unwrap().1;
     sim.commit(vec![Write::Terminate { key: key.clone(), revision, foreground: false }]);
     // Its agent has not stopped the Pod yet.
     sim.settle();
     assert!(sim.pods().iter().all(|p| p.metadata.deletion_timestamp.is_some()) && sim.pods().len() == 1);
-    assert_eq!(sim.all(Kind::NetworkPolicy).len(), 1);
+    assert_eq!(sim.all(Resource::NetworkPolicy).len(), 1);
     sim.run();
-    assert!(sim.get(&key).is_none() && sim.all(Kind::NetworkPolicy).is_empty());
+    assert!(sim.get(&key).is_none() && sim.all(Resource::NetworkPolicy).is_empty());
 }
 
 #[test]
@@ -551,7 +552,7 @@ fn a_namespace_that_goes_with_its_owner_is_emptied_first() {
     held.metadata.namespace = Some("x".into());
     sim.create(held);
     sim.run();
-    assert!(sim.get(&ObjKey::new(Kind::Namespace, "", "x")).is_none() && sim.pods().is_empty());
+    assert!(sim.get(&ObjKey::new(Resource::Namespace, "", "x")).is_none() && sim.pods().is_empty());
 }
 
 fn signals(sim: &mut Sim, alive: &[&str], dead: &[&str]) {
@@ -635,8 +636,8 @@ fn nobody_is_evicted_while_most_nodes_say_that_they_are_not_ready() {
     sim.create(deployment("web", 3, "1m"));
     sim.run();
     let say = |sim: &mut Sim, node: &str, ready: &str| {
-        sim.edit(&ObjKey::new(Kind::Node, "", node), |o| {
-            let Object::Node(n) = o else { unreachable!() };
+        sim.edit(&ObjKey::new(Resource::Node, "", node), |o| {
+            let AnyObject::Node(n) = o else { unreachable!() };
             n.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = ready.into();
         });
     };
@@ -676,7 +677,7 @@ fn a_node_that_is_deleted_and_registers_again_has_its_pods_counted() {
     sim.create(deployment("web", 2, "1m"));
     sim.run();
     let available = |sim: &Sim| sim.get_deployment("web").status.unwrap().available_replicas;
-    let (key, object) = (ObjKey::new(Kind::Node, "", "n0"), sim.get_node("n0"));
+    let (key, object) = (ObjKey::new(Resource::Node, "", "n0"), sim.get_node("n0"));
     sim.delete(&key);
     sim.settle();
     assert_eq!(available(&sim), Some(1));
@@ -698,7 +699,7 @@ fn a_node_without_a_pod_cidr_gets_that_of_one_that_went() {
     sim.settle();
     assert_eq!(has(&sim), None);
     let freed = sim.get_node("n7").spec.unwrap().pod_cidr;
-    sim.delete(&ObjKey::new(Kind::Node, "", "n7"));
+    sim.delete(&ObjKey::new(Resource::Node, "", "n7"));
     sim.settle();
     assert_eq!(has(&sim), None, "it rests");
     sim.pass(Duration::from_secs(61));
@@ -711,7 +712,7 @@ fn a_deleted_nodes_pod_cidr_is_not_given_again_by_the_next_leader() {
     let given = |sim: &Sim| sim.backend.store().sys_get(NEXT).map_or(0, |v| count_of(&v.value));
     let next_leader = |sim: &mut Sim, resumes: bool| {
         sim.engine = Engine::new(sim.engine.config.clone(), 1, 8, &sim.now);
-        let kinds: Vec<&str> = Kind::ALL.iter().map(|k| k.name()).collect();
+        let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
         let (lists, revision) = sim.backend.store().list_kinds(&kinds);
         for object in lists.iter().flatten() {
             sim.engine.load(&object.key, object.revision, &object.object, &sim.now).unwrap();
@@ -728,7 +729,7 @@ fn a_deleted_nodes_pod_cidr_is_not_given_again_by_the_next_leader() {
         assert!(given(&sim) >= 3, "{}", given(&sim));
         let cidr = |n: &str| sim.get_node(n).spec.unwrap().pod_cidr.unwrap();
         let (gone, last) = ["n0", "n1", "n2"].map(|n| (cidr(n), n)).into_iter().max().unwrap();
-        sim.delete(&ObjKey::new(Kind::Node, "", last));
+        sim.delete(&ObjKey::new(Resource::Node, "", last));
         next_leader(&mut sim, resumes);
         for name in ["n3", "n4", "n5"] {
             sim.create(node(name, "4", "8Gi"));
@@ -783,7 +784,7 @@ fn pods_that_wait_are_looked_at_in_several_turns() {
     let mut sim = cluster(1);
     sim.create(deployment("web", 150, "99"));
     sim.settle();
-    sim.edit(&ObjKey::new(Kind::Node, "", "n0"), |o| {
+    sim.edit(&ObjKey::new(Resource::Node, "", "n0"), |o| {
         o.meta_mut().labels.get_or_insert_default().insert("a".into(), "b".into());
     });
     sim.settle();
@@ -799,7 +800,7 @@ fn a_gated_pod_says_so_and_is_bound_once_its_last_gate_is_gone() {
     let mut sim = cluster(1);
     let ops = Ops::new(sim.backend.clone(), Sealer::new(trellis_proto::pki::Key::generate()));
     let admin = Caller::Peer(Identity::admin());
-    let target = Target::new(Kind::Pod, "default", "p");
+    let target = Target::new(Resource::Pod, "default", "p");
     let mut gated = pod("default", "p");
     let gate = |name: &str| PodSchedulingGate { name: name.into() };
     gated.spec.as_mut().unwrap().scheduling_gates = Some(vec![gate("a.b/one"), gate("a.b/two")]);
@@ -862,11 +863,11 @@ fn big_pods_are_bound_in_as_many_transactions_as_it_takes() {
     let (mut least, mut most) = (BALLAST, 2 * BALLAST);
     while least + 1 < most {
         let size = (least + most) / 2;
-        let object = Object::Pod(Box::new(big("full", size)));
+        let object = AnyObject::Pod(Box::new(big("full", size)));
         let fits = matches!(sim.commit(vec![Write::Create(object)]), Written::Done(_));
         *(if fits { &mut least } else { &mut most }) = size;
         if fits {
-            sim.delete(&ObjKey::new(Kind::Pod, "default", "full"));
+            sim.delete(&ObjKey::new(Resource::Pod, "default", "full"));
         }
     }
     sim.create(big("full", least));
@@ -907,7 +908,7 @@ fn edits_of_objects_that_are_not_decoded_are_halved_until_they_fit() {
             "metadata": {"name": "owner", "namespace": "default", "finalizers": finalizers}}))
     };
     sim.create(owner(vec!["orphan"]));
-    let key = ObjKey::new(Kind::ConfigMap, "default", "owner");
+    let key = ObjKey::new(Resource::ConfigMap, "default", "owner");
     let uid = sim.get(&key).unwrap().0.uid().to_owned();
     // A ConfigMap holds a megabyte at most.
     for i in 0..9 {
@@ -930,7 +931,7 @@ fn edits_of_objects_that_are_not_decoded_are_halved_until_they_fit() {
         sim.pass(Duration::from_millis(50));
     }
     assert!(sim.get(&key).is_none());
-    let orphans = sim.all(Kind::ConfigMap);
+    let orphans = sim.all(Resource::ConfigMap);
     assert_eq!(orphans.len(), 9);
     assert!(orphans.iter().all(|o| o.meta().owner_references.as_ref().is_none_or(Vec::is_empty)));
 }
@@ -940,12 +941,12 @@ fn a_namespace_that_others_hold_is_left_to_them() {
     let mut sim = Sim::new();
     sim.create(object(serde_json::json!({"apiVersion": "v1", "kind": "Namespace",
         "metadata": {"name": "dev", "finalizers": ["example.com/stay"]}})));
-    let key = ObjKey::new(Kind::Namespace, "", "dev");
+    let key = ObjKey::new(Resource::Namespace, "", "dev");
     let revision = sim.get(&key).unwrap().1;
     let done = sim.commit(vec![Write::Terminate { key: key.clone(), revision, foreground: false }]);
     assert!(matches!(done, Written::Done(_)), "{done:?}");
     sim.settle();
-    let Some((Object::Namespace(held), _)) = sim.get(&key) else { panic!("it is held") };
+    let Some((AnyObject::Namespace(held), _)) = sim.get(&key) else { panic!("it is held") };
     assert!(held.spec.unwrap().finalizers.is_none_or(|f| f.is_empty()), "its controller is through with it");
     let commits = sim.commits;
     sim.pass(Duration::from_secs(60));
@@ -969,7 +970,7 @@ fn many_pods_are_deleted_although_there_is_always_one_that_changes() {
         sim.deliver();
         sim.plan();
         let pods = sim.pods();
-        sim.edit(&ObjKey::of(Kind::Pod, &pods[turn % pods.len()].metadata), |o| {
+        sim.edit(&ObjKey::of(Resource::Pod, &pods[turn % pods.len()].metadata), |o| {
             o.meta_mut().annotations.get_or_insert_default().insert("example.com/turn".into(), turn.to_string());
         });
         while !sim.jobs.is_empty() {
@@ -994,7 +995,7 @@ fn a_turn_plans_no_more_than_its_share() {
     sim.settle();
     // The next leader has all of them to look at, and nothing to write.
     let mut engine = Engine::new(sim.engine.config.clone(), 1, 8, &sim.now);
-    let kinds: Vec<&str> = Kind::ALL.iter().map(|k| k.name()).collect();
+    let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
     let (lists, revision) = sim.backend.store().list_kinds(&kinds);
     for o in lists.iter().flatten() {
         engine.load(&o.key, o.revision, &o.object, &sim.now).unwrap();
@@ -1015,7 +1016,7 @@ fn a_turn_plans_no_more_than_its_share() {
 #[test]
 fn a_node_that_goes_and_is_held_still_tells_that_it_is_dead() {
     let mut sim = cluster(3);
-    let held = ObjKey::new(Kind::Node, "", "n2");
+    let held = ObjKey::new(Resource::Node, "", "n2");
     sim.edit(&held, |o| o.meta_mut().finalizers = Some(vec!["example.com/stay".into()]));
     signals(&mut sim, &["n0", "n1", "n2"], &[]);
     let revision = sim.get(&held).unwrap().1;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, PodCondition};
-use trellis_model::{Kind, Object, conditions};
+use trellis_model::{AnyObject, Resource, conditions};
 
 use super::cache::Cache;
 use super::engine::{Config, Engine, Job};
@@ -25,9 +25,9 @@ pub fn admission() -> Admission {
     Admission::new(Sealer::new(trellis_proto::pki::Key::generate()))
 }
 
-pub fn object(json: serde_json::Value) -> Object {
-    let kind = Object::kind_of_value(&json).unwrap();
-    let (object, unknown) = Object::from_value(kind, &json).unwrap();
+pub fn object(json: serde_json::Value) -> AnyObject {
+    let kind = AnyObject::kind_of_value(&json).unwrap();
+    let (object, unknown) = AnyObject::from_value(kind, &json).unwrap();
     assert!(unknown.is_empty(), "{unknown:?}");
     object
 }
@@ -38,7 +38,7 @@ pub fn pod(namespace: &str, name: &str) -> Pod {
         "metadata": {"namespace": namespace, "name": name},
         "spec": {"containers": [{"name": "c", "image": "web"}]},
     })) {
-        Object::Pod(p) => *p,
+        AnyObject::Pod(p) => *p,
         _ => unreachable!(),
     }
 }
@@ -51,7 +51,7 @@ pub fn node(name: &str, cpu: &str, memory: &str) -> Node {
             "conditions": [{"type": "Ready", "status": "True", "reason": "AgentReady"}],
         },
     })) {
-        Object::Node(n) => *n,
+        AnyObject::Node(n) => *n,
         _ => unreachable!(),
     }
 }
@@ -68,7 +68,7 @@ pub fn deployment(name: &str, replicas: i32, cpu: &str) -> Deployment {
             },
         },
     })) {
-        Object::Deployment(d) => *d,
+        AnyObject::Deployment(d) => *d,
         _ => unreachable!(),
     }
 }
@@ -76,15 +76,15 @@ pub fn deployment(name: &str, replicas: i32, cpu: &str) -> Deployment {
 macro_rules! into_object {
     ($($t:ident),*) => {$(
         impl IntoObject for $t {
-            fn into_object(self) -> Object { Object::$t(Box::new(self)) }
+            fn into_object(self) -> AnyObject { AnyObject::$t(Box::new(self)) }
         }
     )*};
 }
 pub trait IntoObject {
-    fn into_object(self) -> Object;
+    fn into_object(self) -> AnyObject;
 }
-impl IntoObject for Object {
-    fn into_object(self) -> Object {
+impl IntoObject for AnyObject {
+    fn into_object(self) -> AnyObject {
         self
     }
 }
@@ -145,7 +145,7 @@ impl Sim {
         let ranges = vec![PodRange::new("10.244.0.0/16".parse().unwrap(), 24).unwrap()];
         let now = Now::read();
         let engine = Engine::new(Config { pod_ranges: ranges, ..Config::default() }, 1, 7, &now);
-        let kinds = Kind::ALL.iter().map(|k| k.name());
+        let kinds = Resource::ALL.iter().map(|k| k.name());
         let watcher = backend.store().watch(WatchFilter::kinds(kinds), 0).unwrap();
         let mut sim = Self { backend, writer, engine, watcher, now, jobs: Vec::new(), commits: 0, writes: 0 };
         sim.create(object(
@@ -165,7 +165,7 @@ impl Sim {
     }
 
     /// Changes an object as somebody outside would.
-    pub fn edit(&mut self, key: &ObjKey, f: impl FnOnce(&mut Object)) {
+    pub fn edit(&mut self, key: &ObjKey, f: impl FnOnce(&mut AnyObject)) {
         let versioned = self.get(key).unwrap_or_else(|| panic!("{key} is not there"));
         let (mut object, revision) = versioned;
         f(&mut object);
@@ -178,32 +178,32 @@ impl Sim {
         assert!(matches!(done, Written::Done(_)), "{done:?}");
     }
 
-    pub fn get(&self, key: &ObjKey) -> Option<(Object, u64)> {
+    pub fn get(&self, key: &ObjKey) -> Option<(AnyObject, u64)> {
         let store_key = crate::api::ops::encode::key_of(key.kind, &key.namespace, &key.name);
         let v = self.backend.store().get(&store_key)?;
-        Some((Object::decode(key.kind, &v.object.json).unwrap(), v.revision))
+        Some((AnyObject::decode(key.kind, &v.object.json).unwrap(), v.revision))
     }
 
-    pub fn all(&self, kind: Kind) -> Vec<Object> {
+    pub fn all(&self, kind: Resource) -> Vec<AnyObject> {
         let (lists, _) = self.backend.store().list_kinds(&[kind.name()]);
-        lists[0].iter().map(|v| Object::decode(kind, &v.object.json).unwrap()).collect()
+        lists[0].iter().map(|v| AnyObject::decode(kind, &v.object.json).unwrap()).collect()
     }
 
     pub fn pods(&self) -> Vec<Pod> {
-        let pods = self.all(Kind::Pod).into_iter();
-        pods.map(|o| if let Object::Pod(p) = o { *p } else { unreachable!() }).collect()
+        let pods = self.all(Resource::Pod).into_iter();
+        pods.map(|o| if let AnyObject::Pod(p) = o { *p } else { unreachable!() }).collect()
     }
 
     pub fn get_deployment(&self, name: &str) -> Deployment {
-        match self.get(&ObjKey::new(Kind::Deployment, "default", name)).unwrap().0 {
-            Object::Deployment(d) => *d,
+        match self.get(&ObjKey::new(Resource::Deployment, "default", name)).unwrap().0 {
+            AnyObject::Deployment(d) => *d,
             _ => unreachable!(),
         }
     }
 
     pub fn get_node(&self, name: &str) -> Node {
-        match self.get(&ObjKey::new(Kind::Node, "", name)).unwrap().0 {
-            Object::Node(n) => *n,
+        match self.get(&ObjKey::new(Resource::Node, "", name)).unwrap().0 {
+            AnyObject::Node(n) => *n,
             _ => unreachable!(),
         }
     }
@@ -279,18 +279,18 @@ impl Sim {
             let bound = p.spec.as_ref().unwrap().node_name.is_some();
             bound && (p.metadata.deletion_timestamp.is_some() || !pods::ready(p))
         };
-        self.pods().iter().filter(|p| needs(p)).map(|p| ObjKey::of(Kind::Pod, &p.metadata)).collect()
+        self.pods().iter().filter(|p| needs(p)).map(|p| ObjKey::of(Resource::Pod, &p.metadata)).collect()
     }
 
     /// One Pod's agent does its work: starts it, or confirms its end.
     pub fn agent(&mut self, key: &ObjKey) {
-        let Some((Object::Pod(pod), _)) = self.get(key) else { return };
+        let Some((AnyObject::Pod(pod), _)) = self.get(key) else { return };
         if pod.metadata.deletion_timestamp.is_some() {
             return self.delete(key);
         }
         let now = self.now;
         self.edit(key, |o| {
-            let Object::Pod(p) = o else { return };
+            let AnyObject::Pod(p) = o else { return };
             let status = p.status.get_or_insert_default();
             status.phase = Some("Running".into());
             let ready = PodCondition { type_: "Ready".into(), status: "True".into(), ..Default::default() };

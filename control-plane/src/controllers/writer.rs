@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use k8s_openapi::jiff::Timestamp;
-use trellis_model::Object;
+use trellis_model::AnyObject;
 
 use super::object::{MetaEdit, ObjKey, Write};
 use crate::api::ops::admit::{FOREGROUND, has_finalizers};
@@ -123,7 +123,7 @@ impl AdmittedWriter {
         }
     }
 
-    fn record(&self, object: &Object, now: Timestamp) -> Result<Option<Op>, ApiError> {
+    fn record(&self, object: &AnyObject, now: Timestamp) -> Result<Option<Op>, ApiError> {
         let key = store_key(&ObjKey::of(object.kind(), object.meta()));
         if let Some(old) = self.backend.store().get(&key) {
             let old = decode(&old, self.admission.sealer())?;
@@ -139,7 +139,7 @@ impl AdmittedWriter {
         &self,
         key: &ObjKey,
         revision: u64,
-        new: impl FnOnce(&Object) -> Result<Object, ApiError>,
+        new: impl FnOnce(&AnyObject) -> Result<AnyObject, ApiError>,
     ) -> Result<Option<Op>, ApiError> {
         let when = When::Revision(revision);
         let Some(old) = self.old(key, revision)? else { return Ok(None) };
@@ -169,7 +169,7 @@ impl AdmittedWriter {
     }
 
     /// The version that a write was planned from; `None`: there is another one now.
-    fn old(&self, key: &ObjKey, revision: u64) -> Result<Option<Object>, ApiError> {
+    fn old(&self, key: &ObjKey, revision: u64) -> Result<Option<AnyObject>, ApiError> {
         match self.backend.store().get(&store_key(key)) {
             Some(v) if v.revision == revision => decode(&v, self.admission.sealer()).map(Some),
             _ => Ok(None),
@@ -232,7 +232,7 @@ fn store_key(key: &ObjKey) -> crate::store::Key {
     key_of(key.kind, &key.namespace, &key.name)
 }
 
-fn edited(old: &Object, edit: &MetaEdit) -> Object {
+fn edited(old: &AnyObject, edit: &MetaEdit) -> AnyObject {
     let mut new = old.clone();
     let meta = new.meta_mut();
     if let Some(owners) = &mut meta.owner_references {

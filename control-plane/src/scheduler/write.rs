@@ -1,7 +1,7 @@
 //! What the scheduler's decisions write.
 
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
-use trellis_model::{Kind, Object, conditions};
+use trellis_model::{AnyObject, Resource, conditions};
 
 use super::pod::PodInfo;
 use crate::controllers::object::{HasMeta, Item, Note, Now, Write};
@@ -15,8 +15,8 @@ pub fn bind(pod: &PodInfo, node: &str, now: &Now) -> (Write, Note) {
     bound.spec.get_or_insert_default().node_name = Some(node.to_owned());
     set(&mut bound, "True", None, None, now);
     let message = format!("Successfully assigned {}/{} to {node}", pod.key.0, pod.key.1);
-    let note = Note::new(Kind::Pod, bound.meta(), COMPONENT, "Scheduled", message);
-    (Write::Update { object: Object::Pod(Box::new(bound)), revision: pod.item.revision }, note)
+    let note = Note::new(Resource::Pod, bound.meta(), COMPONENT, "Scheduled", message);
+    (Write::Update { object: AnyObject::Pod(Box::new(bound)), revision: pod.item.revision }, note)
 }
 
 /// Why it is pending, as condition and Event; no write when the condition says so already.
@@ -29,8 +29,8 @@ pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Writ
         return None;
     }
     set(&mut told, "False", Some("Unschedulable"), Some(message), now);
-    let note = Note::new(Kind::Pod, told.meta(), COMPONENT, "FailedScheduling", message.to_owned()).warning();
-    Some((Write::Update { object: Object::Pod(Box::new(told)), revision: item.revision }, note))
+    let note = Note::new(Resource::Pod, told.meta(), COMPONENT, "FailedScheduling", message.to_owned()).warning();
+    Some((Write::Update { object: AnyObject::Pod(Box::new(told)), revision: item.revision }, note))
 }
 
 fn set(pod: &mut Pod, status: &str, reason: Option<&str>, message: Option<&str>, now: &Now) {

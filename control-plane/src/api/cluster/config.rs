@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use trellis_model::Object;
+use trellis_model::AnyObject;
 use trellis_model::k8s_openapi::api::core::v1::Namespace;
 use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::NodeConfig;
@@ -175,7 +175,7 @@ fn seed_ops(ops: &Ops, from: &Bootstrap, node: &NodeConfig) -> Result<Vec<Op>, A
     for name in NAMESPACES {
         let mut namespace = Namespace::default();
         namespace.metadata.name = Some(name.to_owned());
-        let object = Object::from(namespace);
+        let object = AnyObject::from(namespace);
         let prepared = ops.admission().prepare_create(object, super::now())?;
         all.push(Op::Put { key: prepared.key, when: When::Absent, object: prepared.stored });
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tonic::Status;
-use trellis_model::{Kind, names as rules};
+use trellis_model::{Resource, names as rules};
 use trellis_proto::api;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki::{self, CertificateAuthority};
@@ -85,7 +85,7 @@ impl ClusterService {
             Identity::Member(name) => (name, store.sys_get(&names::member(name)).is_some()),
             Identity::Agent(name) | Identity::Netd(name) => match self.registration(name) {
                 Some(registration) => (name, registration.is_of(csr)),
-                None => (name, store.get(&key_of(Kind::Node, "", name)).is_some()),
+                None => (name, store.get(&key_of(Resource::Node, "", name)).is_some()),
             },
         };
         if joined {
@@ -145,7 +145,7 @@ impl ClusterService {
                 when: SysWhen::Absent,
                 value: to_json(&Registration { keys })?,
             },
-            Op::Check { key: key_of(Kind::Node, "", &r.node_name), when: When::Absent },
+            Op::Check { key: key_of(Resource::Node, "", &r.node_name), when: When::Absent },
             Op::SysPut { key: names::token(token_id), when: SysWhen::Revision(at.revision), value: to_json(&used)? },
         ];
         let mut id = 0;

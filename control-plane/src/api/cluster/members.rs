@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_proto::api;
 
 use super::ClusterService;
@@ -123,7 +123,7 @@ impl ClusterService {
     pub(super) async fn forget(&self, text: &str) -> Result<(), ApiError> {
         self.ops.backend().read_barrier().await?;
         let store = self.ops.store();
-        let has_node = |name: &str| store.get(&key_of(Kind::Node, "", name)).is_some();
+        let has_node = |name: &str| store.get(&key_of(Resource::Node, "", name)).is_some();
         let (name, id) = match self.find_member(text) {
             Ok(found) => (found.member.name, Some(found.member.id)),
             // Joined, but never added, or removed but for its name.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::{ApiError, Ops, Target, encode};
 use crate::auth::Caller;
@@ -79,22 +79,22 @@ impl Ops {
         caller: &Caller,
         target: &Target,
         rule: &Rule,
-        old: Option<&Object>,
-        new: &Object,
+        old: Option<&AnyObject>,
+        new: &AnyObject,
     ) -> Result<(), ApiError> {
         let Rule::Named(own) = rule else { return Ok(()) };
         let verb = if old.is_some() { Verb::Update } else { Verb::Create };
         if new.name() != own {
             return Err(refuse(caller, verb, target, "it may do so with its own alone"));
         }
-        let Object::Node(new) = new else { return Ok(()) };
+        let AnyObject::Node(new) = new else { return Ok(()) };
         let restricted = |labels: &Option<std::collections::BTreeMap<String, String>>| {
             let all = labels.iter().flatten();
             let own = all.filter(|(k, _)| is_restricted(k));
             own.map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>()
         };
         let why = match old {
-            Some(Object::Node(old)) => {
+            Some(AnyObject::Node(old)) => {
                 let (a, b) = (&old.metadata, &new.metadata);
                 if old.spec.clone().unwrap_or_default() != new.spec.clone().unwrap_or_default() {
                     Some("an agent may not change the spec of its Node")
@@ -129,10 +129,10 @@ impl Ops {
         if target.name.is_empty() {
             return false;
         }
-        self.store().by_field(Kind::Pod.name(), "spec.nodeName", node).iter().any(|pod| {
+        self.store().by_field(Resource::Pod.name(), "spec.nodeName", node).iter().any(|pod| {
             pod.key.namespace == target.namespace
                 && match encode::decode(pod, self.sealer()) {
-                    Ok(Object::Pod(pod)) => {
+                    Ok(AnyObject::Pod(pod)) => {
                         pod.spec.as_ref().is_some_and(|spec| refers_to(spec, target.kind, &target.name))
                     }
                     _ => false,

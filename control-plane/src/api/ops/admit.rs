@@ -11,7 +11,7 @@ use serde_json::Value;
 use trellis_model::k8s_openapi::api::core::v1::{NamespaceSpec, NamespaceStatus, Pod, PodCondition, PodStatus};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::k8s_openapi::jiff::Timestamp;
-use trellis_model::{DecodeError, FieldError, Kind, Object, defaults, resources, validate, warnings};
+use trellis_model::{AnyObject, DecodeError, FieldError, Resource, defaults, resources, validate, warnings};
 
 use super::encode::{Encoded, encode};
 use super::{ApiError, Sealer, Target};
@@ -38,10 +38,10 @@ impl Part {
     ///
     /// # Errors
     /// [`ApiError::BadRequest`] for a subresource that the kind has not.
-    pub fn parse(kind: Kind, subresource: &str) -> Result<Self, ApiError> {
+    pub fn parse(kind: Resource, subresource: &str) -> Result<Self, ApiError> {
         match subresource {
             "" => Ok(Self::Main),
-            "status" if Object::has_status(kind) => Ok(Self::Status),
+            "status" if AnyObject::has_status(kind) => Ok(Self::Status),
             other => {
                 let plural = kind.qualified_plural();
                 Err(ApiError::BadRequest(format!("{plural} have no subresource {other:?}")))
@@ -60,13 +60,13 @@ pub struct Prepared {
     /// The JSON in clear, without metadata.resourceVersion.
     pub plain: Bytes,
     /// The object, typed.
-    pub object: Object,
+    pub object: AnyObject,
 }
 
 impl Prepared {
-    fn new(object: Object, sealer: &Sealer) -> Result<Self, ApiError> {
+    fn new(object: AnyObject, sealer: &Sealer) -> Result<Self, ApiError> {
         let Encoded { key, stored, plain } = encode(&object, sealer)?;
-        if object.kind() == Kind::Event && plain.len() > MAX_EVENT_BYTES {
+        if object.kind() == Resource::Event && plain.len() > MAX_EVENT_BYTES {
             let what = format!("the size of event {:?} in bytes", object.name());
             let (limit, actual) = (MAX_EVENT_BYTES as u64, plain.len() as u64);
             return Err(ApiError::TooLarge(LimitExceeded { what, limit, actual }));
@@ -109,7 +109,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`ApiError::Invalid`] with every problem.
-    pub fn prepare_create(&self, object: Object, now: Timestamp) -> Result<Prepared, ApiError> {
+    pub fn prepare_create(&self, object: AnyObject, now: Timestamp) -> Result<Prepared, ApiError> {
         let mut object = object;
         let kind = object.kind();
         let meta = object.meta_mut();
@@ -125,7 +125,7 @@ impl Admission {
         meta.generation = has_generation(kind).then_some(1);
         start_status(&mut object);
         defaults::apply(&mut object);
-        if let Object::Pod(pod) = &mut object {
+        if let AnyObject::Pod(pod) = &mut object {
             finish_pod(pod);
         }
         refuse_invalid(&object, validate::create(&object))?;
@@ -137,7 +137,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`ApiError::Invalid`] with every problem, [`ApiError::Conflict`] for another uid.
-    pub fn prepare_update(&self, old: &Object, new: Object, part: Part) -> Result<Change, ApiError> {
+    pub fn prepare_update(&self, old: &AnyObject, new: AnyObject, part: Part) -> Result<Change, ApiError> {
         let uid = new.uid();
         if !uid.is_empty() && uid != old.uid() {
             let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", old.uid());
@@ -166,7 +166,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`ApiError::Internal`] when it cannot be encoded.
-    pub fn prepare_trusted_update(&self, old: &Object, new: Object) -> Result<Change, ApiError> {
+    pub fn prepare_trusted_update(&self, old: &AnyObject, new: AnyObject) -> Result<Change, ApiError> {
         let mut new = new;
         let (from, to) = (old.meta(), new.meta_mut());
         to.uid.clone_from(&from.uid);
@@ -175,7 +175,7 @@ impl Admission {
         self.changed(old, new)
     }
 
-    fn changed(&self, old: &Object, new: Object) -> Result<Change, ApiError> {
+    fn changed(&self, old: &AnyObject, new: AnyObject) -> Result<Change, ApiError> {
         let mut new = new;
         new.meta_mut().resource_version.clone_from(&old.meta().resource_version);
         if new == *old {
@@ -199,7 +199,7 @@ impl Admission {
     /// [`ApiError::Internal`] when it cannot be encoded.
     pub fn prepare_termination(
         &self,
-        old: &Object,
+        old: &AnyObject,
         deletion: Timestamp,
         grace_seconds: i64,
         finalizer: Option<&str>,
@@ -214,7 +214,7 @@ impl Admission {
         meta.deletion_grace_period_seconds = Some(grace_seconds);
         meta.generation = meta.generation.map(|g| g + 1);
         meta.resource_version = None;
-        if let Object::Namespace(namespace) = &mut new {
+        if let AnyObject::Namespace(namespace) = &mut new {
             let status = namespace.status.get_or_insert_with(NamespaceStatus::default);
             status.phase = Some("Terminating".into());
         }
@@ -226,9 +226,9 @@ impl Admission {
 ///
 /// # Errors
 /// Those of [`parse_json`] and [`read`].
-pub fn read_text(target: &Target, json: &[u8]) -> Result<(Object, Vec<String>), ApiError> {
+pub fn read_text(target: &Target, json: &[u8]) -> Result<(AnyObject, Vec<String>), ApiError> {
     fits(target, json)?;
-    if let Some(object) = Object::read_plain(target.kind, json) {
+    if let Some(object) = AnyObject::read_plain(target.kind, json) {
         return Ok((object, Vec::new()));
     }
     read(target.kind, &parse_json(target, json)?)
@@ -240,7 +240,7 @@ pub fn read_text(target: &Target, json: &[u8]) -> Result<(Object, Vec<String>), 
 /// # Errors
 /// [`ApiError::BadRequest`] when it is no such object, [`ApiError::Invalid`] naming the field
 /// of a wrong type.
-pub fn read(kind: Kind, value: &Value) -> Result<(Object, Vec<String>), ApiError> {
+pub fn read(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
     let (object, unknown) = typed(kind, value)?;
     let warnings = warned(kind, unknown, value);
     Ok((object, warnings))
@@ -251,28 +251,28 @@ pub fn read(kind: Kind, value: &Value) -> Result<(Object, Vec<String>), ApiError
 ///
 /// # Errors
 /// Those of [`read`].
-pub fn read_patched(kind: Kind, value: &Value, patch: &Value) -> Result<(Object, Vec<String>), ApiError> {
+pub fn read_patched(kind: Resource, value: &Value, patch: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
     let (object, unknown) = typed(kind, value)?;
     let warnings = warned(kind, unknown, patch);
     Ok((object, warnings))
 }
 
-fn warned(kind: Kind, unknown: Vec<String>, said: &Value) -> Vec<String> {
+fn warned(kind: Resource, unknown: Vec<String>, said: &Value) -> Vec<String> {
     let unknown = unknown.into_iter().map(|field| format!("unknown field {field:?}"));
     unknown.chain(warnings::unacted(kind, said)).collect()
 }
 
 /// The typed object, and its unknown fields.
-fn typed(kind: Kind, value: &Value) -> Result<(Object, Vec<String>), ApiError> {
-    let told = Object::kind_of_value(value).map_err(|e| ApiError::BadRequest(e.to_string()))?;
+fn typed(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
+    let told = AnyObject::kind_of_value(value).map_err(|e| ApiError::BadRequest(e.to_string()))?;
     if told != kind {
         let message = format!("the object is a {told}, but the request is about a {kind}");
         return Err(ApiError::BadRequest(message));
     }
     let name = value["metadata"]["name"].as_str().unwrap_or_default();
-    let (object, unknown) = Object::from_value(kind, value).map_err(|e| match e {
+    let (object, unknown) = AnyObject::from_value(kind, value).map_err(|e| match e {
         DecodeError::Field { .. } => {
-            let wrong = Object::type_errors(kind, value);
+            let wrong = AnyObject::type_errors(kind, value);
             let causes = wrong.iter().map(|(field, message)| FieldError::type_invalid(field, message)).collect();
             ApiError::Invalid { kind, name: name.to_owned(), causes }
         }
@@ -299,7 +299,7 @@ fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
     Err(ApiError::TooLarge(LimitExceeded { what, limit, actual }))
 }
 
-fn refuse_invalid(object: &Object, causes: Vec<FieldError>) -> Result<(), ApiError> {
+fn refuse_invalid(object: &AnyObject, causes: Vec<FieldError>) -> Result<(), ApiError> {
     if causes.is_empty() {
         return Ok(());
     }
@@ -309,12 +309,12 @@ fn refuse_invalid(object: &Object, causes: Vec<FieldError>) -> Result<(), ApiErr
 
 /// A time before the year 0 is read, but written in a way that nobody reads again: what held one could neither be used
 /// nor deleted. O(bytes), and for what looks like such a time once more.
-fn refuse_unreadable(object: &Object, plain: &[u8]) -> Result<(), ApiError> {
+fn refuse_unreadable(object: &AnyObject, plain: &[u8]) -> Result<(), ApiError> {
     let mut minuses = memchr::memmem::find_iter(plain, b"\"-");
     if !minuses.any(|at| plain.get(at + 2).is_some_and(u8::is_ascii_digit)) {
         return Ok(());
     }
-    let read = Object::decode(object.kind(), plain);
+    let read = AnyObject::decode(object.kind(), plain);
     read.map(drop).map_err(|e| ApiError::BadRequest(format!("{} {:?}: {e}", object.kind(), object.name())))
 }
 
@@ -323,36 +323,40 @@ fn whole_seconds(t: Timestamp) -> Timestamp {
 }
 
 /// Kinds whose `metadata.generation` counts changes of the spec, as in Kubernetes 1.35.
-fn has_generation(kind: Kind) -> bool {
-    matches!(kind, Kind::Pod | Kind::ReplicaSet | Kind::Deployment | Kind::NetworkPolicy)
+fn has_generation(kind: Resource) -> bool {
+    matches!(kind, Resource::Pod | Resource::ReplicaSet | Resource::Deployment | Resource::NetworkPolicy)
 }
 
-fn spec_differs(a: &Object, b: &Object) -> bool {
+fn spec_differs(a: &AnyObject, b: &AnyObject) -> bool {
     match (a, b) {
-        (Object::Pod(a), Object::Pod(b)) => a.spec != b.spec,
-        (Object::ReplicaSet(a), Object::ReplicaSet(b)) => a.spec != b.spec,
-        (Object::Deployment(a), Object::Deployment(b)) => a.spec != b.spec,
-        (Object::NetworkPolicy(a), Object::NetworkPolicy(b)) => a.spec != b.spec,
+        (AnyObject::Pod(a), AnyObject::Pod(b)) => a.spec != b.spec,
+        (AnyObject::ReplicaSet(a), AnyObject::ReplicaSet(b)) => a.spec != b.spec,
+        (AnyObject::Deployment(a), AnyObject::Deployment(b)) => a.spec != b.spec,
+        (AnyObject::NetworkPolicy(a), AnyObject::NetworkPolicy(b)) => a.spec != b.spec,
         _ => false,
     }
 }
 
 /// A new object begins with the status that the API gives it, not with the client's; only a
 /// Node's agent tells the status with the registration.
-fn start_status(object: &mut Object) {
+fn start_status(object: &mut AnyObject) {
     match object {
-        Object::Namespace(o) => {
+        AnyObject::Namespace(o) => {
             let spec = o.spec.get_or_insert_with(NamespaceSpec::default);
             spec.finalizers = Some(vec!["kubernetes".into()]);
             let active = NamespaceStatus { phase: Some("Active".into()), ..Default::default() };
             o.status = Some(active);
         }
-        Object::Pod(o) => {
+        AnyObject::Pod(o) => {
             o.status = Some(PodStatus { phase: Some("Pending".into()), ..PodStatus::default() });
         }
-        Object::ReplicaSet(o) => o.status = None,
-        Object::Deployment(o) => o.status = None,
-        Object::Node(_) | Object::NetworkPolicy(_) | Object::ConfigMap(_) | Object::Secret(_) | Object::Event(_) => {}
+        AnyObject::ReplicaSet(o) => o.status = None,
+        AnyObject::Deployment(o) => o.status = None,
+        AnyObject::Node(_)
+        | AnyObject::NetworkPolicy(_)
+        | AnyObject::ConfigMap(_)
+        | AnyObject::Secret(_)
+        | AnyObject::Event(_) => {}
     }
 }
 
@@ -378,17 +382,17 @@ fn finish_pod(pod: &mut Pod) {
     }
 }
 
-fn keep_status(new: Object, old: &Object) -> Object {
+fn keep_status(new: AnyObject, old: &AnyObject) -> AnyObject {
     let mut new = new.with_status_of(old);
     // A Namespace's finalizer is its controller's to remove.
-    if let (Object::Namespace(new), Object::Namespace(old)) = (&mut new, old) {
+    if let (AnyObject::Namespace(new), AnyObject::Namespace(old)) = (&mut new, old) {
         new.spec.clone_from(&old.spec);
     }
     new
 }
 
 /// Metadata that only the server writes.
-fn keep_metadata(new: &mut Object, old: &Object) {
+fn keep_metadata(new: &mut AnyObject, old: &AnyObject) {
     let (from, to) = (old.meta(), new.meta_mut());
     to.uid.clone_from(&from.uid);
     to.creation_timestamp.clone_from(&from.creation_timestamp);
@@ -401,16 +405,18 @@ fn keep_metadata(new: &mut Object, old: &Object) {
 }
 
 /// Does something still hold a terminating object back?
-pub fn has_finalizers(object: &Object) -> bool {
+pub fn has_finalizers(object: &AnyObject) -> bool {
     let of_namespace = match object {
-        Object::Namespace(o) => o.spec.as_ref().is_some_and(|s| s.finalizers.as_ref().is_some_and(|f| !f.is_empty())),
+        AnyObject::Namespace(o) => {
+            o.spec.as_ref().is_some_and(|s| s.finalizers.as_ref().is_some_and(|f| !f.is_empty()))
+        }
         _ => false,
     };
     of_namespace || object.meta().finalizers.as_ref().is_some_and(|f| !f.is_empty())
 }
 
 /// A terminating object whose grace is over and that nothing holds back.
-fn may_go(object: &Object) -> bool {
+fn may_go(object: &AnyObject) -> bool {
     let meta = object.meta();
     meta.deletion_timestamp.is_some() && meta.deletion_grace_period_seconds.unwrap_or(0) == 0 && !has_finalizers(object)
 }

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 use trellis_model::apply::{LAST_APPLIED, noted, three_way};
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::admit::{self, Part};
 use super::create::place;
@@ -12,7 +12,7 @@ use super::{Answer, ApiError, Call, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOp
 use crate::auth::{Caller, Verb};
 
 struct Applied {
-    kind: Kind,
+    kind: Resource,
     manifest: Value,
     text: String,
     warnings: Vec<String>,
@@ -36,7 +36,7 @@ impl Applied {
 }
 
 impl Edit for Applied {
-    fn edit(&self, old: &Object) -> Result<(Object, Vec<String>), ApiError> {
+    fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         let annotations = old.meta().annotations.as_ref();
         let last = annotations.and_then(|a| a.get(LAST_APPLIED));
         // An annotation that somebody broke counts as none: nothing is then pruned.
@@ -54,7 +54,7 @@ impl Edit for Applied {
 }
 
 /// Why the object may not come to be as the manifest says, in spite of the merge.
-fn unexpected(old: &Object, applied_before: bool) -> Option<String> {
+fn unexpected(old: &AnyObject, applied_before: bool) -> Option<String> {
     let (kind, name) = (old.kind(), old.name());
     if old.meta().deletion_timestamp.is_some() {
         return Some(format!("{kind} {name:?} is being deleted, and this goes with it: apply it again afterwards"));

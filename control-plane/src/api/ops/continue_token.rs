@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::ApiError;
 use super::encode::key_of;
@@ -35,7 +35,7 @@ pub(super) fn encode(revision: u64, last: &Key) -> String {
 }
 
 /// Revision and last key of a token for a list of `kind`.
-pub(super) fn decode(kind: Kind, text: &str) -> Result<(u64, Key), ApiError> {
+pub(super) fn decode(kind: Resource, text: &str) -> Result<(u64, Key), ApiError> {
     let bad = || ApiError::BadRequest("the continue token is not one of this list".to_owned());
     let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad())?;
     let token: Token<'_> = serde_json::from_slice(&bytes).map_err(|_| bad())?;
@@ -52,11 +52,11 @@ mod tests {
 
     #[test]
     fn round_trip_and_refusals() {
-        let key = key_of(Kind::Pod, "default", "a");
+        let key = key_of(Resource::Pod, "default", "a");
         let token = encode(7, &key);
-        assert_eq!(decode(Kind::Pod, &token).unwrap(), (7, key));
-        assert!(decode(Kind::Node, &token).is_err());
-        assert!(decode(Kind::Pod, "x!").is_err());
-        assert!(decode(Kind::Pod, &token[1..]).is_err());
+        assert_eq!(decode(Resource::Pod, &token).unwrap(), (7, key));
+        assert!(decode(Resource::Node, &token).is_err());
+        assert!(decode(Resource::Pod, "x!").is_err());
+        assert!(decode(Resource::Pod, &token[1..]).is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::encode::{decode, key_of};
 use super::{
@@ -22,9 +22,9 @@ const MAX_PREFIX: usize = 63 - SUFFIX_LEN;
 enum Tried {
     Created(Answer),
     /// The generated name is taken: the object, to be named and admitted anew.
-    Taken(Object),
+    Taken(AnyObject),
     /// The Namespace changed meanwhile: the object, to be admitted anew.
-    Stale(Object),
+    Stale(AnyObject),
 }
 
 impl Ops {
@@ -59,7 +59,7 @@ impl Ops {
         &self,
         caller: &Caller,
         target: &Target,
-        mut object: Object,
+        mut object: AnyObject,
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
         let target = &place(&mut object, target)?;
@@ -82,7 +82,7 @@ impl Ops {
                     object
                 }
                 Tried::Stale(object) if attempt + 1 < WRITE_ATTEMPTS => object,
-                Tried::Stale(_) => return Err(ApiError::modified(Kind::Namespace, &target.namespace)),
+                Tried::Stale(_) => return Err(ApiError::modified(Resource::Namespace, &target.namespace)),
             };
         }
         let message = format!(
@@ -136,14 +136,14 @@ impl Ops {
     }
 
     /// The refusal of a name that another object has, perhaps not for long.
-    fn taken(&self, kind: Kind, key: &Key) -> ApiError {
+    fn taken(&self, kind: Resource, key: &Key) -> ApiError {
         let other = self.store().get(key).and_then(|other| decode(&other, self.sealer()).ok());
         let terminating = other.is_some_and(|other| other.meta().deletion_timestamp.is_some());
         ApiError::AlreadyExists { plural: kind.qualified_plural(), name: key.name.clone(), terminating }
     }
 
     /// The answer to a create that was done before: the object as it is now.
-    fn replayed(&self, kind: Kind, key: &Key, revisions: &[u64]) -> Result<Answer, ApiError> {
+    fn replayed(&self, kind: Resource, key: &Key, revisions: &[u64]) -> Result<Answer, ApiError> {
         match self.store().get(key) {
             Some(object) if revisions.first() == Some(&object.create_revision) => self.answer(&object, Effect::Created),
             Some(_) => Err(ApiError::already_exists(kind, &key.name)),
@@ -157,11 +157,11 @@ impl Ops {
     ///
     /// # Errors
     /// [`ApiError::NotFound`] and [`ApiError::Forbidden`] for the Namespace.
-    pub async fn namespace_check(&self, kind: Kind, namespace: &str) -> Result<Option<Op>, ApiError> {
+    pub async fn namespace_check(&self, kind: Resource, namespace: &str) -> Result<Option<Op>, ApiError> {
         if !kind.namespaced() {
             return Ok(None);
         }
-        let key = key_of(Kind::Namespace, "", namespace);
+        let key = key_of(Resource::Namespace, "", namespace);
         let terminating = |found: &Versioned| found.object.index.field("status.phase") == Some("Terminating");
         let mut found = self.store().get(&key);
         if found.as_deref().is_none_or(terminating) {
@@ -169,7 +169,7 @@ impl Ops {
             self.backend().read_barrier().await?;
             found = self.store().get(&key);
         }
-        let found = found.ok_or_else(|| ApiError::not_found(Kind::Namespace, namespace))?;
+        let found = found.ok_or_else(|| ApiError::not_found(Resource::Namespace, namespace))?;
         if terminating(&found) {
             let why = format!(
                 "unable to create new content in namespace {namespace} because it is being \
@@ -183,7 +183,7 @@ impl Ops {
 
 /// Brings the identity in the request and in the object together; the object's Namespace is
 /// `default` when neither says one.
-pub(super) fn place(object: &mut Object, target: &Target) -> Result<Target, ApiError> {
+pub(super) fn place(object: &mut AnyObject, target: &Target) -> Result<Target, ApiError> {
     let kind = target.kind;
     let meta = object.meta_mut();
     let name = agree("name", &target.name, meta.name.as_deref())?;
@@ -216,7 +216,7 @@ fn agree(what: &str, asked: &str, said: Option<&str>) -> Result<String, ApiError
 
 /// Appends a suffix: random, or drawn from the request id, so that a retried create names the
 /// same object.
-fn generate_name(object: &mut Object, request_id: Option<&str>) -> Result<(), ApiError> {
+fn generate_name(object: &mut AnyObject, request_id: Option<&str>) -> Result<(), ApiError> {
     let bytes: [u8; SUFFIX_LEN] = match request_id {
         Some(id) => {
             let digest = Sha256::digest(id.as_bytes());

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use trellis_model::k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trellis_model::resources::is_finished;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::admit::{FOREGROUND, ORPHAN, has_finalizers};
 use super::{
@@ -137,7 +137,7 @@ impl Ops {
         rule: &Rule,
         args: &DeleteArgs,
         current: &Versioned,
-        old: &Object,
+        old: &AnyObject,
     ) -> Result<Step, ApiError> {
         let target = call.target;
         preconditions(target, args, current)?;
@@ -146,12 +146,12 @@ impl Ops {
             let why = "an agent only removes Pods that terminate, with a grace period of 0";
             return Err(access::refuse(call.caller, Verb::Delete, target, why));
         }
-        if target.kind == Kind::Namespace && KEPT_NAMESPACES.contains(&&*target.name) {
+        if target.kind == Resource::Namespace && KEPT_NAMESPACES.contains(&&*target.name) {
             let why = "this namespace may not be deleted";
             return Err(ApiError::forbidden(target.kind, &target.name, why));
         }
         let grace = match old {
-            Object::Pod(_) => grace_of(args, old)?,
+            AnyObject::Pod(_) => grace_of(args, old)?,
             _ => 0,
         };
         let begun = begun(old);
@@ -236,7 +236,7 @@ fn preconditions(target: &Target, args: &DeleteArgs, current: &Versioned) -> Res
 }
 
 /// When the deletion that is under way was asked for, and its grace period in seconds.
-fn begun(object: &Object) -> Option<(Timestamp, i64)> {
+fn begun(object: &AnyObject) -> Option<(Timestamp, i64)> {
     let meta = object.meta();
     let (ends, grace) = (meta.deletion_timestamp.as_ref()?.0, meta.deletion_grace_period_seconds?);
     Some((ends.saturating_sub(SignedDuration::from_secs(grace)).unwrap_or(ends), grace))
@@ -246,15 +246,15 @@ fn begun(object: &Object) -> Option<(Timestamp, i64)> {
 /// everybody who removes objects, in the same transaction, after `ops`.
 pub(crate) fn names_freed(store: &Store, ops: &[Op]) -> Vec<Op> {
     let removed = ops.iter().filter_map(|op| match op {
-        Op::Delete { key, .. } if key.kind == Kind::Node.name() => Some(&*key.name),
+        Op::Delete { key, .. } if key.kind == Resource::Node.name() => Some(&*key.name),
         _ => None,
     });
     removed.flat_map(|node| names::freed(store, node)).collect()
 }
 
 /// A Pod's grace period: none where no agent would act on it, or nothing runs any more.
-fn grace_of(args: &DeleteArgs, pod: &Object) -> Result<i64, ApiError> {
-    let Object::Pod(pod) = pod else { return Ok(0) };
+fn grace_of(args: &DeleteArgs, pod: &AnyObject) -> Result<i64, ApiError> {
+    let AnyObject::Pod(pod) = pod else { return Ok(0) };
     let spec = pod.spec.as_ref();
     let bound = spec.is_some_and(|s| s.node_name.as_ref().is_some_and(|n| !n.is_empty()));
     let own = spec.and_then(|s| s.termination_grace_period_seconds);

@@ -10,7 +10,7 @@ use trellis_model::k8s_openapi::ByteString;
 use trellis_model::k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trellis_model::selector::{FieldSelector, LabelSelector, fields_of};
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::{ApiError, Sealer};
 use crate::store::{INDEXED_FIELDS, Index, Key, Stored, Versioned};
@@ -21,19 +21,19 @@ pub const IN_CLEAR: &str = "metadata";
 
 /// Selectable fields that are kept beside each object; the others are read out of its JSON
 /// when somebody selects by them, which is rare.
-fn kept_fields(kind: Kind) -> &'static [&'static str] {
+fn kept_fields(kind: Resource) -> &'static [&'static str] {
     match kind {
-        Kind::Pod => &["spec.nodeName", "status.phase"],
-        Kind::Namespace => &["status.phase"],
-        Kind::Node => &["spec.unschedulable"],
-        Kind::Secret => &["type"],
-        Kind::Event => &["involvedObject.uid", "involvedObject.kind", "involvedObject.name"],
+        Resource::Pod => &["spec.nodeName", "status.phase"],
+        Resource::Namespace => &["status.phase"],
+        Resource::Node => &["spec.unschedulable"],
+        Resource::Secret => &["type"],
+        Resource::Event => &["involvedObject.uid", "involvedObject.kind", "involvedObject.name"],
         _ => &[],
     }
 }
 
 /// The store's key of an object.
-pub fn key_of(kind: Kind, namespace: &str, name: &str) -> Key {
+pub fn key_of(kind: Resource, namespace: &str, name: &str) -> Key {
     Key::new(kind.group(), kind.name(), namespace, name)
 }
 
@@ -41,8 +41,8 @@ pub fn key_of(kind: Kind, namespace: &str, name: &str) -> Key {
 ///
 /// # Errors
 /// [`ApiError::Internal`] when this version does not know it.
-pub fn kind_of(key: &Key) -> Result<Kind, ApiError> {
-    Kind::from_group_kind(&key.group, &key.kind).map_err(|e| ApiError::Internal(e.to_string()))
+pub fn kind_of(key: &Key) -> Result<Resource, ApiError> {
+    Resource::from_group_kind(&key.group, &key.kind).map_err(|e| ApiError::Internal(e.to_string()))
 }
 
 /// What the store keeps, and the same in clear.
@@ -61,7 +61,7 @@ pub struct Encoded {
 ///
 /// # Errors
 /// [`ApiError::Internal`] when the object has no metadata to put the revision into.
-pub fn encode(object: &Object, sealer: &Sealer) -> Result<Encoded, ApiError> {
+pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> {
     let kind = object.kind();
     let key = key_of(kind, object.namespace(), object.name());
     let plain = Bytes::from(canonical(object));
@@ -71,7 +71,7 @@ pub fn encode(object: &Object, sealer: &Sealer) -> Result<Encoded, ApiError> {
         return Err(ApiError::Internal(format!("{key} is not encoded as expected")));
     }
     let splice_at = u32::try_from(head.len()).unwrap_or_default();
-    let sealed = kind == Kind::Secret;
+    let sealed = kind == Resource::Secret;
     let json = if sealed { sealer.seal(&key, &plain) } else { plain.clone() };
     let stored = Stored { json, splice_at, index: index(object), sealed };
     Ok(Encoded { key, stored, plain })
@@ -79,11 +79,11 @@ pub fn encode(object: &Object, sealer: &Sealer) -> Result<Encoded, ApiError> {
 
 /// The object's JSON, beginning with apiVersion, kind and metadata whatever its kind: the types
 /// of kinds without a spec write their other fields first.
-fn canonical(object: &Object) -> Vec<u8> {
+fn canonical(object: &AnyObject) -> Vec<u8> {
     let written = match object {
-        Object::ConfigMap(o) => serde_json::to_vec(&ConfigMapJson::of(o)),
-        Object::Secret(o) => serde_json::to_vec(&SecretJson::of(o)),
-        Object::Event(_) => return metadata_moved(object),
+        AnyObject::ConfigMap(o) => serde_json::to_vec(&ConfigMapJson::of(o)),
+        AnyObject::Secret(o) => serde_json::to_vec(&SecretJson::of(o)),
+        AnyObject::Event(_) => return metadata_moved(object),
         _ => return object.encode(),
     };
     // Maps of strings and bytes always serialise.
@@ -108,7 +108,7 @@ struct ConfigMapJson<'a> {
 impl<'a> ConfigMapJson<'a> {
     fn of(map: &'a ConfigMap) -> Self {
         let ConfigMap { binary_data, data, immutable, metadata } = map;
-        let (api_version, kind) = (Kind::ConfigMap.api_version(), Kind::ConfigMap.name());
+        let (api_version, kind) = (Resource::ConfigMap.api_version(), Resource::ConfigMap.name());
         Self { api_version, kind, metadata, binary_data, data, immutable }
     }
 }
@@ -133,13 +133,13 @@ struct SecretJson<'a> {
 impl<'a> SecretJson<'a> {
     fn of(secret: &'a Secret) -> Self {
         let Secret { data, immutable, metadata, string_data, type_ } = secret;
-        let (api_version, kind) = (Kind::Secret.api_version(), Kind::Secret.name());
+        let (api_version, kind) = (Resource::Secret.api_version(), Resource::Secret.name());
         Self { api_version, kind, metadata, data, immutable, string_data, type_ }
     }
 }
 
 /// Any object, by way of a tree of values: for kinds with many fields.
-fn metadata_moved(object: &Object) -> Vec<u8> {
+fn metadata_moved(object: &AnyObject) -> Vec<u8> {
     let Value::Object(mut from) = object.to_value() else { return object.encode() };
     let mut ordered = serde_json::Map::with_capacity(from.len());
     for first in ["apiVersion", "kind", "metadata"] {
@@ -152,7 +152,7 @@ fn metadata_moved(object: &Object) -> Vec<u8> {
     serde_json::to_vec(&ordered).unwrap_or_default()
 }
 
-fn index(object: &Object) -> Index {
+fn index(object: &AnyObject) -> Index {
     let meta = object.meta();
     let labels = meta.labels.iter().flatten().map(|(k, v)| (k.clone(), v.clone())).collect();
     let kept = kept_fields(object.kind());
@@ -165,12 +165,12 @@ fn index(object: &Object) -> Index {
             .map(|(name, value)| (name.to_owned(), value))
             .collect()
     };
-    let sealed = object.kind() == Kind::Secret;
+    let sealed = object.kind() == Resource::Secret;
     if sealed {
         fields.extend(in_clear(meta).map(|json| (IN_CLEAR.to_owned(), json)));
     }
     // Who knows no more of a Secret than its owners' uids takes an owner that is not found for one that is gone.
-    let told = |o: &&OwnerReference| !sealed || Kind::from_api_version_kind(&o.api_version, &o.kind).is_ok();
+    let told = |o: &&OwnerReference| !sealed || Resource::from_api_version_kind(&o.api_version, &o.kind).is_ok();
     let owners = meta.owner_references.iter().flatten().filter(told).map(|o| o.uid.clone()).collect();
     Index { uid: object.uid().to_owned(), labels, fields, owners }
 }
@@ -191,11 +191,11 @@ fn in_clear(meta: &ObjectMeta) -> Option<String> {
 ///
 /// # Errors
 /// [`ApiError::Internal`] when it cannot be opened or decoded.
-pub fn decode(object: &Versioned, sealer: &Sealer) -> Result<Object, ApiError> {
+pub fn decode(object: &Versioned, sealer: &Sealer) -> Result<AnyObject, ApiError> {
     let kind = kind_of(&object.key)?;
     let json = sealer.open(object)?;
     let mut typed =
-        Object::decode(kind, &json).map_err(|e| ApiError::Internal(format!("{} in the store: {e}", object.key)))?;
+        AnyObject::decode(kind, &json).map_err(|e| ApiError::Internal(format!("{} in the store: {e}", object.key)))?;
     typed.meta_mut().resource_version = Some(object.revision.to_string());
     Ok(typed)
 }
@@ -216,7 +216,7 @@ impl Selectors {
     ///
     /// # Errors
     /// [`ApiError::BadRequest`] naming what cannot be read or is not supported by the kind.
-    pub fn parse(kind: Kind, labels: &str, fields: &str) -> Result<Self, ApiError> {
+    pub fn parse(kind: Resource, labels: &str, fields: &str) -> Result<Self, ApiError> {
         let bad = |e: trellis_model::selector::SelectorError| ApiError::BadRequest(e.to_string());
         let labels = LabelSelector::parse(labels).map_err(bad)?;
         let fields = FieldSelector::parse(fields).map_err(bad)?;
@@ -256,7 +256,7 @@ impl Selectors {
     }
 
     /// Does this version match?
-    pub fn matches(&self, kind: Kind, object: &Versioned, sealer: &Sealer) -> bool {
+    pub fn matches(&self, kind: Resource, object: &Versioned, sealer: &Sealer) -> bool {
         if self.is_everything() {
             return true;
         }
@@ -302,8 +302,8 @@ mod tests {
             "binaryData": {"b": "AAE="}, "data": {"k": "v", "metadata": "\"{}"}, "immutable": true});
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta,
             "data": {"b": "AAE="}, "immutable": false, "stringData": {"k": "v"}, "type": "Opaque"});
-        for (kind, value) in [(Kind::ConfigMap, map), (Kind::Secret, secret)] {
-            let (object, unknown) = Object::from_value(kind, &value).unwrap();
+        for (kind, value) in [(Resource::ConfigMap, map), (Resource::Secret, secret)] {
+            let (object, unknown) = AnyObject::from_value(kind, &value).unwrap();
             assert!(unknown.is_empty());
             let written = canonical(&object);
             assert_eq!(serde_json::from_slice::<Value>(&written).unwrap(), value);

@@ -1,7 +1,7 @@
 //! What an operation can be refused for, in Kubernetes' words. Knows nothing of gRPC: the
 //! mapping to a status is `api::status`'.
 
-use trellis_model::{FieldError, Kind};
+use trellis_model::{FieldError, Resource};
 
 use crate::store::{Compacted, LimitExceeded};
 
@@ -40,7 +40,7 @@ pub enum ApiError {
     #[error("{kind} {name:?} is invalid: {}", listed(.causes))]
     Invalid {
         /// The kind's name.
-        kind: Kind,
+        kind: Resource,
         /// The object's name.
         name: String,
         /// Every problem.
@@ -129,29 +129,29 @@ fn going(terminating: &bool) -> &'static str {
 
 impl ApiError {
     /// No such object.
-    pub fn not_found(kind: Kind, name: &str) -> Self {
+    pub fn not_found(kind: Resource, name: &str) -> Self {
         Self::NotFound { plural: kind.qualified_plural(), name: name.to_owned() }
     }
 
     /// The name is taken.
-    pub fn already_exists(kind: Kind, name: &str) -> Self {
+    pub fn already_exists(kind: Resource, name: &str) -> Self {
         Self::AlreadyExists { plural: kind.qualified_plural(), name: name.to_owned(), terminating: false }
     }
 
     /// A precondition does not hold.
-    pub fn conflict(kind: Kind, name: &str, why: impl Into<String>) -> Self {
+    pub fn conflict(kind: Resource, name: &str, why: impl Into<String>) -> Self {
         Self::Conflict { plural: kind.qualified_plural(), name: name.to_owned(), why: why.into() }
     }
 
     /// The object was changed since the revision that the caller has.
-    pub fn modified(kind: Kind, name: &str) -> Self {
+    pub fn modified(kind: Resource, name: &str) -> Self {
         let why = "the object has been modified; please apply your changes to the latest version \
                    and try again";
         Self::conflict(kind, name, why)
     }
 
     /// Not allowed.
-    pub fn forbidden(kind: Kind, name: &str, why: impl Into<String>) -> Self {
+    pub fn forbidden(kind: Resource, name: &str, why: impl Into<String>) -> Self {
         let plural = kind.qualified_plural();
         let what = if name.is_empty() { plural } else { format!("{plural} {name:?}") };
         Self::Forbidden { what, why: why.into() }

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_model::k8s_openapi::jiff::Timestamp;
 
 pub use admit::{Admission, Change, Part, Prepared};
@@ -52,7 +52,7 @@ const MAX_CLIENT_REQUEST_ID: usize = 128;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     /// The kind.
-    pub kind: Kind,
+    pub kind: Resource,
     /// Empty: all namespaces, or the kind is cluster-scoped.
     pub namespace: String,
     /// Empty: all, or not known yet.
@@ -61,7 +61,7 @@ pub struct Target {
 
 impl Target {
     /// Checks that the namespace fits the kind.
-    pub fn new(kind: Kind, namespace: impl Into<String>, name: impl Into<String>) -> Self {
+    pub fn new(kind: Resource, namespace: impl Into<String>, name: impl Into<String>) -> Self {
         let namespace = if kind.namespaced() { namespace.into() } else { String::new() };
         Self { kind, namespace, name: name.into() }
     }

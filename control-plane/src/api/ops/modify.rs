@@ -1,7 +1,7 @@
 //! Update and Patch: read, change, admit, put on condition that nobody was faster.
 
 use serde_json::Value;
-use trellis_model::{Object, merge};
+use trellis_model::{AnyObject, merge};
 
 use super::admit::{self, Part, Prepared};
 use super::create::place;
@@ -14,20 +14,20 @@ use crate::store::{Op, OpError, Versioned, When};
 /// What somebody wants an object to become, given what it is.
 pub(super) trait Edit: Send + Sync {
     /// The wanted object, and warnings about it.
-    fn edit(&self, old: &Object) -> Result<(Object, Vec<String>), ApiError>;
+    fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError>;
 
     /// The revision that it must be made from; `None`: any.
     fn revision(&self) -> Option<u64>;
 }
 
 struct Replacement {
-    object: Object,
+    object: AnyObject,
     revision: Option<u64>,
     warnings: Vec<String>,
 }
 
 impl Edit for Replacement {
-    fn edit(&self, _: &Object) -> Result<(Object, Vec<String>), ApiError> {
+    fn edit(&self, _: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         Ok((self.object.clone(), self.warnings.clone()))
     }
 
@@ -42,7 +42,7 @@ struct MergePatch {
 }
 
 impl Edit for MergePatch {
-    fn edit(&self, old: &Object) -> Result<(Object, Vec<String>), ApiError> {
+    fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         let mut value = old.to_value();
         merge::rfc7386(&mut value, &self.patch);
         admit::read_patched(old.kind(), &value, &self.patch)

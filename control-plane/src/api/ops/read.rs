@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::encode::Selectors;
 use super::{Answer, ApiError, Effect, Ops, Target, continue_token};
@@ -84,7 +84,7 @@ impl Ops {
         (labels, fields, network): (&str, &str, bool),
     ) -> Result<(Rule, Selectors, bool), ApiError> {
         let rule = self.rule(caller, verb, target)?;
-        if network && target.kind != Kind::Pod {
+        if network && target.kind != Resource::Pod {
             return Err(ApiError::BadRequest("the network projection is of Pods only".into()));
         }
         if rule == Rule::NetworkProjection && !network {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trellis_model::Kind;
+use trellis_model::Resource;
 
 use super::encode::Selectors;
 use super::{Answer, ApiError, Ops, Target};
@@ -141,7 +141,7 @@ impl Ops {
             if sights.iter().any(|sight| sight.target.kind == target.kind) {
                 return Err(ApiError::BadRequest(format!("a watch names {} twice", target.kind.name())));
             }
-            let network = args.network && (alone || target.kind == Kind::Pod);
+            let network = args.network && (alone || target.kind == Resource::Pod);
             let texts = (&*args.label_selector, &*args.field_selector, network);
             let (rule, selectors, network) = self.selection(caller, Verb::Watch, target, texts)?;
             sights.push(Sight { target: target.clone(), rule, selectors, network });

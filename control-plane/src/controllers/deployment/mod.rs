@@ -29,7 +29,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use trellis_model::selector::LabelSelector;
-use trellis_model::{Kind, Object};
+use trellis_model::{AnyObject, Resource};
 
 use super::cache::Shelf;
 use super::object::{HasMeta, Item, MetaEdit, Note, Now, Plan, Write, controller_ref};
@@ -124,7 +124,7 @@ impl Rollout<'_> {
         self.old.iter().chain(&self.new)
     }
     pub(crate) fn note(&mut self, reason: &'static str, message: String) {
-        self.notes.push(Note::new(Kind::Deployment, self.deployment.object.meta(), COMPONENT, reason, message));
+        self.notes.push(Note::new(Resource::Deployment, self.deployment.object.meta(), COMPONENT, reason, message));
     }
     pub(crate) fn recreates(&self) -> bool {
         self.spec.strategy.as_ref().and_then(|s| s.type_.as_deref()) == Some("Recreate")
@@ -157,9 +157,9 @@ fn claim(input: &Input<'_>, selector: &LabelSelector) -> Vec<Write> {
     }
     for orphan in input.orphans.iter().filter(|s| !s.deleting() && matches(s)) {
         let mut adopted = orphan.object.clone();
-        let reference = controller_ref(Kind::Deployment, input.deployment.object.meta());
+        let reference = controller_ref(Resource::Deployment, input.deployment.object.meta());
         adopted.metadata.owner_references.get_or_insert_default().push(reference);
-        let object = Object::ReplicaSet(Box::new(adopted));
+        let object = AnyObject::ReplicaSet(Box::new(adopted));
         writes.push(Write::Update { object, revision: orphan.revision });
     }
     if !writes.is_empty() {
@@ -221,17 +221,17 @@ fn finish(mut r: Rollout<'_>) -> Plan {
         plan.again(r.now.mono + wait);
     }
     for working in r.all().filter(|w| w.changed()) {
-        let object = Object::ReplicaSet(Box::new(working.next.clone()));
+        let object = AnyObject::ReplicaSet(Box::new(working.next.clone()));
         plan.writes.push(Write::Update { object, revision: working.item.revision });
     }
     for set in &r.delete {
         plan.writes.push(Write::Terminate { key: set.key(), revision: set.revision, foreground: false });
     }
     if let Some(set) = r.create {
-        plan.writes.push(Write::Create(Object::ReplicaSet(Box::new(set))));
+        plan.writes.push(Write::Create(AnyObject::ReplicaSet(Box::new(set))));
     }
     if r.next != r.deployment.object {
-        let object = Object::Deployment(Box::new(r.next));
+        let object = AnyObject::Deployment(Box::new(r.next));
         plan.writes.push(Write::Update { object, revision: r.deployment.revision });
     } else if !plan.writes.is_empty() {
         // The spec that was read is the one that is acted on.

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::hash::pod_template_hash;
-use trellis_model::{Kind, alike};
+use trellis_model::{Resource, alike};
 
 use super::{Rollout, Working, max_surge, status};
 use crate::api::ops::admit::{FOREGROUND, ORPHAN};
@@ -149,7 +149,7 @@ fn own_meta(r: &Rollout<'_>, name: &str) -> ObjectMeta {
     ObjectMeta {
         name: Some(name.to_owned()),
         namespace: Some(r.deployment.namespace().to_owned()),
-        owner_references: Some(vec![controller_ref(Kind::Deployment, r.deployment.object.meta())]),
+        owner_references: Some(vec![controller_ref(Resource::Deployment, r.deployment.object.meta())]),
         ..ObjectMeta::default()
     }
 }

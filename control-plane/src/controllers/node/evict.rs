@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_model::resources::is_finished;
 use trellis_model::taints::{self, Eviction};
 
@@ -97,5 +97,5 @@ fn evict(pod: &Item<Pod>, dead: bool, now: &Now, plan: &mut Plan) {
         true => format!("Removing Pod {}/{}: its node is dead", pod.namespace(), pod.name()),
         false => format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name()),
     };
-    plan.notes.push(Note::new(Kind::Pod, pod.object.meta(), COMPONENT, "TaintManagerEviction", message));
+    plan.notes.push(Note::new(Resource::Pod, pod.object.meta(), COMPONENT, "TaintManagerEviction", message));
 }

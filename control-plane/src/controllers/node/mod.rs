@@ -27,7 +27,7 @@ mod tests;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
-use trellis_model::{Kind, Object, conditions};
+use trellis_model::{AnyObject, Resource, conditions};
 
 use super::object::{HasMeta, Item, Note, Now, Plan, Write};
 use crate::nodes::Standing;
@@ -81,7 +81,7 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
     }
     if node != *before {
         tell(before, &node, &mut plan);
-        plan.writes.push(Write::Update { object: Object::Node(Box::new(node)), revision: input.node.revision });
+        plan.writes.push(Write::Update { object: AnyObject::Node(Box::new(node)), revision: input.node.revision });
     }
     plan
 }
@@ -194,7 +194,7 @@ fn set_condition(node: &mut Node, type_: &str, status: &str, reason: &str, messa
 fn tell(before: &Node, after: &Node, plan: &mut Plan) {
     let name = after.meta().name.clone().unwrap_or_default();
     let note = |reason: &'static str| {
-        Note::new(Kind::Node, after.meta(), COMPONENT, reason, format!("Node {name} status is now: {reason}"))
+        Note::new(Resource::Node, after.meta(), COMPONENT, reason, format!("Node {name} status is now: {reason}"))
     };
     match (ready_status(before), ready_status(after)) {
         (Some("True"), Some("True")) => {}
@@ -203,12 +203,12 @@ fn tell(before: &Node, after: &Node, plan: &mut Plan) {
         _ => {}
     }
     if let Some((warning, reason, message)) = reach::news(before, after) {
-        let note = Note::new(Kind::Node, after.meta(), COMPONENT, reason, message);
+        let note = Note::new(Resource::Node, after.meta(), COMPONENT, reason, message);
         plan.notes.push(if warning { note.warning() } else { note });
     }
     let cidrs = |n: &Node| n.spec.as_ref().and_then(|s| s.pod_cidrs.clone());
     if cidrs(before) != cidrs(after) {
         let message = format!("Node {name} was given the pod CIDRs {}", cidrs(after).unwrap_or_default().join(", "));
-        plan.notes.push(Note::new(Kind::Node, after.meta(), COMPONENT, "PodCIDRAllocated", message));
+        plan.notes.push(Note::new(Resource::Node, after.meta(), COMPONENT, "PodCIDRAllocated", message));
     }
 }

@@ -17,7 +17,7 @@ fn next(n: &Item<Node>, standing: Standing, not_ready_for: Option<Duration>, sus
     let plan = plan(&input, &now);
     let next = match plan.writes.as_slice() {
         [] => n.object.clone(),
-        [Write::Update { object: Object::Node(n), .. }] => (**n).clone(),
+        [Write::Update { object: AnyObject::Node(n), .. }] => (**n).clone(),
         other => panic!("{other:?}"),
     };
     let again = super::plan(&Input { node: &item(next.clone()), ..input }, &now);
@@ -91,7 +91,7 @@ fn a_node_without_routes_says_so_until_it_has_them() {
             super::plan(&input, &now)
         };
         let plan = plan_of(&node);
-        if let [Write::Update { object: Object::Node(n), .. }] = plan.writes.as_slice() {
+        if let [Write::Update { object: AnyObject::Node(n), .. }] = plan.writes.as_slice() {
             node = item((**n).clone());
         }
         let again = plan_of(&node);

@@ -18,7 +18,7 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use trellis_model::selector::LabelSelector;
-use trellis_model::{Kind, Object, defaults, names};
+use trellis_model::{AnyObject, Resource, defaults, names};
 
 use super::object::{HasMeta, Item, MetaEdit, Note, Now, Plan, TRANSACTION_BYTES, Write, controller_ref};
 use super::pods;
@@ -126,9 +126,9 @@ fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
     }
     for pod in input.orphans.iter().filter(|p| pods::active(p) && matches(p)) {
         let mut adopted = pod.object.clone();
-        let reference = controller_ref(Kind::ReplicaSet, input.set.object.meta());
+        let reference = controller_ref(Resource::ReplicaSet, input.set.object.meta());
         adopted.metadata.owner_references.get_or_insert_default().push(reference);
-        writes.push(Write::Update { object: Object::Pod(Box::new(adopted)), revision: pod.revision });
+        writes.push(Write::Update { object: AnyObject::Pod(Box::new(adopted)), revision: pod.revision });
     }
     writes.truncate(BURST);
 }
@@ -194,16 +194,16 @@ fn tell(set: &Item<ReplicaSet>, plan: &mut Plan, reason: &'static str, what: &st
 }
 
 fn note(set: &Item<ReplicaSet>, reason: &'static str, message: String) -> Note {
-    Note::new(Kind::ReplicaSet, set.object.meta(), COMPONENT, reason, message)
+    Note::new(Resource::ReplicaSet, set.object.meta(), COMPONENT, reason, message)
 }
 
-fn new_pod(set: &Item<ReplicaSet>, random: u64) -> Object {
+fn new_pod(set: &Item<ReplicaSet>, random: u64) -> AnyObject {
     let template = set.object.spec.as_ref().and_then(|s| s.template.clone()).unwrap_or_default();
     let prefix = format!("{}-", set.name());
     let mut metadata = template.metadata.unwrap_or_default();
     metadata.name = Some(names::generated_name(&prefix, random));
     metadata.generate_name = Some(prefix);
     metadata.namespace = Some(set.namespace().to_owned());
-    metadata.owner_references = Some(vec![controller_ref(Kind::ReplicaSet, set.object.meta())]);
-    Object::Pod(Box::new(Pod { metadata, spec: template.spec, status: None }))
+    metadata.owner_references = Some(vec![controller_ref(Resource::ReplicaSet, set.object.meta())]);
+    AnyObject::Pod(Box::new(Pod { metadata, spec: template.spec, status: None }))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use trellis_model::Object;
+use trellis_model::AnyObject;
 use trellis_model::resources::is_finished;
 
 use super::Input;
@@ -93,5 +93,5 @@ pub fn write(set: &Item<ReplicaSet>, status: ReplicaSetStatus) -> Option<Write> 
     }
     let mut object = set.object.clone();
     object.status = Some(status);
-    Some(Write::Update { object: Object::ReplicaSet(Box::new(object)), revision: set.revision })
+    Some(Write::Update { object: AnyObject::ReplicaSet(Box::new(object)), revision: set.revision })
 }

@@ -97,10 +97,13 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     w.create(labelled("orphan", "b"));
     let mut stranger = labelled("stranger", "x");
     let set = w.cache.replica_sets.get("default", "s").unwrap().clone();
-    stranger.metadata.owner_references = Some(vec![controller_ref(Kind::ReplicaSet, &set.object.metadata)]);
+    stranger.metadata.owner_references = Some(vec![controller_ref(Resource::ReplicaSet, &set.object.metadata)]);
     w.create(stranger);
-    let orphans: Vec<_> =
-        w.cache.uncontrolled(Kind::Pod, "default").map(|n| w.cache.pods.get("default", n).unwrap().clone()).collect();
+    let orphans: Vec<_> = w
+        .cache
+        .uncontrolled(Resource::Pod, "default")
+        .map(|n| w.cache.pods.get("default", n).unwrap().clone())
+        .collect();
     assert_eq!(orphans.len(), 1);
     let owned = w.cache.pods_of("set");
     let none: Vec<Arc<Item<Pod>>> = Vec::new();
@@ -129,7 +132,7 @@ fn no_pods_are_made_for_a_named_node_that_would_not_keep_them() {
     d.spec.as_mut().unwrap().template.spec.as_mut().unwrap().node_name = Some("n0".into());
     sim.create(d);
     let failures = |sim: &Sim| {
-        let Object::ReplicaSet(set) = sim.all(Kind::ReplicaSet).remove(0) else { unreachable!() };
+        let AnyObject::ReplicaSet(set) = sim.all(Resource::ReplicaSet).remove(0) else { unreachable!() };
         set.status.and_then(|s| s.conditions).map_or(0, |c| c.len())
     };
     sim.run();
@@ -139,8 +142,8 @@ fn no_pods_are_made_for_a_named_node_that_would_not_keep_them() {
     sim.run();
     assert_eq!((sim.pods().len(), failures(&sim)), (2, 0));
     let taint = |sim: &mut Sim, taints: Option<Vec<Taint>>| {
-        sim.edit(&ObjKey::new(Kind::Node, "", "n0"), |o| {
-            let Object::Node(n) = o else { unreachable!() };
+        sim.edit(&ObjKey::new(Resource::Node, "", "n0"), |o| {
+            let AnyObject::Node(n) = o else { unreachable!() };
             n.spec.get_or_insert_default().taints = taints;
         });
         sim.run();

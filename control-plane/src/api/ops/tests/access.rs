@@ -10,7 +10,7 @@ fn node(name: &str) -> Value {
         "status": {"addresses": [{"type": "InternalIP", "address": "172.30.0.11"}]}})
 }
 
-async fn listed(bed: &Bed, caller: &Caller, kind: Kind, network: bool) -> Result<Vec<String>, ApiError> {
+async fn listed(bed: &Bed, caller: &Caller, kind: Resource, network: bool) -> Result<Vec<String>, ApiError> {
     let args = ListArgs { network, ..ListArgs::default() };
     let all = bed.ops.list(caller, &Target::new(kind, "", ""), &args).await?;
     Ok(all.items.into_iter().map(|i| i.key.name).collect())
@@ -20,19 +20,19 @@ async fn listed(bed: &Bed, caller: &Caller, kind: Kind, network: bool) -> Result
 async fn an_agent_sees_and_ends_its_own_pods_alone() {
     let bed = Bed::new().await;
     for (name, on) in [("mine", "n1"), ("theirs", "n2")] {
-        bed.create(Kind::Pod, &pod(name)).await.unwrap();
+        bed.create(Resource::Pod, &pod(name)).await.unwrap();
         bed.bind(name, on).await;
     }
     let me = agent("n1");
-    assert_eq!(listed(&bed, &me, Kind::Pod, false).await.unwrap(), ["mine"]);
-    bed.get(&me, &target(Kind::Pod, "mine")).await.unwrap();
-    forbidden(bed.get(&me, &target(Kind::Pod, "theirs")).await);
+    assert_eq!(listed(&bed, &me, Resource::Pod, false).await.unwrap(), ["mine"]);
+    bed.get(&me, &target(Resource::Pod, "mine")).await.unwrap();
+    forbidden(bed.get(&me, &target(Resource::Pod, "theirs")).await);
     let running = json!({"status": {"phase": "Running"}});
-    let (mine, theirs) = (target(Kind::Pod, "mine"), target(Kind::Pod, "theirs"));
+    let (mine, theirs) = (target(Resource::Pod, "mine"), target(Resource::Pod, "theirs"));
     bed.patch(&me, &mine, Part::Status, running.clone()).await.unwrap();
     forbidden(bed.patch(&me, &theirs, Part::Status, running.clone()).await);
     forbidden(bed.patch(&me, &mine, Part::Main, running).await);
-    forbidden(bed.create_as(&me, Kind::Pod, &pod("new")).await);
+    forbidden(bed.create_as(&me, Resource::Pod, &pod("new")).await);
     // Only what terminates, only with grace 0.
     forbidden(bed.delete(&me, &mine, Some(0)).await);
     bed.delete(&admin(), &mine, None).await.unwrap();
@@ -45,19 +45,20 @@ async fn an_agent_sees_and_ends_its_own_pods_alone() {
 #[tokio::test]
 async fn a_request_id_that_was_used_before_opens_nothing() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("theirs")).await.unwrap();
+    bed.create(Resource::Pod, &pod("theirs")).await.unwrap();
     bed.bind("theirs", "n2").await;
-    let (me, theirs) = (agent("n1"), target(Kind::Pod, "theirs"));
+    let (me, theirs) = (agent("n1"), target(Resource::Pod, "theirs"));
     let once = WriteOptions { request_id: "x".into(), dry_run: false };
     let event = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "R", "type": "Normal"});
-    bed.ops.create(&me, &target(Kind::Event, "e"), event.to_string().as_bytes(), &once).await.unwrap();
+    bed.ops.create(&me, &target(Resource::Event, "e"), event.to_string().as_bytes(), &once).await.unwrap();
     forbidden(bed.ops.patch(&me, &theirs, Part::Status, b"{}", &once).await);
     let now = DeleteArgs { grace_seconds: Some(0), ..DeleteArgs::default() };
     forbidden(bed.ops.delete(&me, &theirs, &now, &once).await);
     // Nor does a create answer what another request made.
-    bed.create(Kind::Node, &node("n1")).await.unwrap();
-    let again = bed.ops.create(&me, &Target::new(Kind::Node, "", ""), node("n1").to_string().as_bytes(), &once).await;
+    bed.create(Resource::Node, &node("n1")).await.unwrap();
+    let again =
+        bed.ops.create(&me, &Target::new(Resource::Node, "", ""), node("n1").to_string().as_bytes(), &once).await;
     assert!(matches!(refused(again), ApiError::AlreadyExists { .. }));
 }
 
@@ -65,10 +66,10 @@ async fn a_request_id_that_was_used_before_opens_nothing() {
 async fn an_agents_watch_is_of_its_own_pods() {
     let bed = Bed::new().await;
     for (name, on) in [("mine", "n1"), ("theirs", "n2")] {
-        bed.create(Kind::Pod, &pod(name)).await.unwrap();
+        bed.create(Resource::Pod, &pod(name)).await.unwrap();
         bed.bind(name, on).await;
     }
-    let all = Target::new(Kind::Pod, "", "");
+    let all = Target::new(Resource::Pod, "", "");
     // Asking for another node's does not help.
     for field_selector in ["", "spec.nodeName=n2"] {
         let args = WatchArgs { field_selector: field_selector.into(), ..WatchArgs::default() };
@@ -87,9 +88,9 @@ async fn apply_does_not_tell_an_agent_what_there_is() {
     let bed = Bed::new().await;
     let secret =
         |name: &str| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": {"k": "dg=="}});
-    bed.create(Kind::Secret, &secret("s-1")).await.unwrap();
+    bed.create(Resource::Secret, &secret("s-1")).await.unwrap();
     let told = async |name: &str| {
-        let (place, manifest) = (target(Kind::Secret, name), secret(name).to_string());
+        let (place, manifest) = (target(Resource::Secret, name), secret(name).to_string());
         let done = bed.ops.apply(&agent("n1"), &place, manifest.as_bytes(), &WriteOptions::default()).await;
         refused(done).to_string().replace(name, "")
     };
@@ -102,16 +103,16 @@ async fn an_agent_reads_what_its_pods_refer_to() {
     for name in ["used", "unused"] {
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name},
             "data": {"k": "dg=="}});
-        bed.create(Kind::Secret, &secret).await.unwrap();
-        bed.create(Kind::ConfigMap, &config_map(name, "x")).await.unwrap();
+        bed.create(Resource::Secret, &secret).await.unwrap();
+        bed.create(Resource::ConfigMap, &config_map(name, "x")).await.unwrap();
     }
     let mut p = pod("p");
     p["spec"]["containers"][0]["envFrom"] =
         json!([{"secretRef": {"name": "used"}}, {"configMapRef": {"name": "used"}}]);
-    bed.create(Kind::Pod, &p).await.unwrap();
-    forbidden(bed.get(&agent("n1"), &target(Kind::Secret, "used")).await);
+    bed.create(Resource::Pod, &p).await.unwrap();
+    forbidden(bed.get(&agent("n1"), &target(Resource::Secret, "used")).await);
     bed.bind("p", "n1").await;
-    for kind in [Kind::Secret, Kind::ConfigMap] {
+    for kind in [Resource::Secret, Resource::ConfigMap] {
         bed.get(&agent("n1"), &target(kind, "used")).await.unwrap();
         forbidden(bed.get(&agent("n1"), &target(kind, "unused")).await);
         forbidden(bed.get(&agent("n2"), &target(kind, "used")).await);
@@ -121,11 +122,11 @@ async fn an_agent_reads_what_its_pods_refer_to() {
         forbidden(watch.map(|_| "a watch"));
     }
     // A watch of one ends with the Pod that refers to it.
-    let one = target(Kind::ConfigMap, "used");
+    let one = target(Resource::ConfigMap, "used");
     let mut watch = bed.ops.watch(&agent("n1"), &one, &WatchArgs::default()).await.unwrap();
     assert!(matches!(watch.next().await.unwrap(), WatchItem::Change(WatchKind::Added, _)));
     assert!(matches!(watch.next().await.unwrap(), WatchItem::Bookmark(_)));
-    bed.delete(&admin(), &target(Kind::Pod, "p"), Some(0)).await.unwrap();
+    bed.delete(&admin(), &target(Resource::Pod, "p"), Some(0)).await.unwrap();
     let patch = json!({"data": {"k": "after"}});
     bed.patch(&admin(), &one, Part::Main, patch).await.unwrap();
     forbidden(watch.next().await);
@@ -135,16 +136,16 @@ async fn an_agent_reads_what_its_pods_refer_to() {
 async fn an_agent_registers_its_own_node_and_decides_little_about_it() {
     let bed = Bed::new().await;
     let me = agent("n1");
-    forbidden(bed.create_as(&me, Kind::Node, &node("n2")).await);
+    forbidden(bed.create_as(&me, Resource::Node, &node("n2")).await);
     // Nor one whose name the server is to make up.
     let mut nameless = node("");
     nameless["metadata"] = json!({"generateName": "n"});
-    forbidden(bed.create_as(&me, Kind::Node, &nameless).await);
-    forbidden(bed.create_as(&netd("n1"), Kind::Node, &nameless).await);
-    bed.create(Kind::Node, &nameless).await.unwrap();
+    forbidden(bed.create_as(&me, Resource::Node, &nameless).await);
+    forbidden(bed.create_as(&netd("n1"), Resource::Node, &nameless).await);
+    bed.create(Resource::Node, &nameless).await.unwrap();
     let mut greedy = node("n1");
     greedy["spec"] = json!({"podCIDR": "10.244.0.0/16"});
-    forbidden(bed.create_as(&me, Kind::Node, &greedy).await);
+    forbidden(bed.create_as(&me, Resource::Node, &greedy).await);
     for held in [
         json!({"finalizers": ["example.com/stay"]}),
         json!({"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "n2", "uid": "u"}]}),
@@ -153,15 +154,15 @@ async fn an_agent_registers_its_own_node_and_decides_little_about_it() {
     ] {
         let mut greedy = node("n1");
         greedy["metadata"].as_object_mut().unwrap().extend(held.as_object().unwrap().clone());
-        forbidden(bed.create_as(&me, Kind::Node, &greedy).await);
+        forbidden(bed.create_as(&me, Resource::Node, &greedy).await);
     }
     let mut tainted = node("n1");
     tainted["spec"] = json!({"taints": [{"key": "k", "effect": "NoSchedule"}]});
-    let made = bed.create_as(&me, Kind::Node, &tainted).await.unwrap();
+    let made = bed.create_as(&me, Resource::Node, &tainted).await.unwrap();
     assert_eq!(made["status"]["addresses"][0]["address"], "172.30.0.11");
-    bed.create(Kind::Node, &node("n2")).await.unwrap();
-    assert_eq!(listed(&bed, &me, Kind::Node, false).await.unwrap(), ["n1"]);
-    let own = Target::new(Kind::Node, "", "n1");
+    bed.create(Resource::Node, &node("n2")).await.unwrap();
+    assert_eq!(listed(&bed, &me, Resource::Node, false).await.unwrap(), ["n1"]);
+    let own = Target::new(Resource::Node, "", "n1");
     let ready = json!({"status": {"nodeInfo": {"architecture": "amd64", "bootID": "", "containerRuntimeVersion": "", "kernelVersion": "", "kubeProxyVersion": "", "kubeletVersion": "", "machineID": "", "operatingSystem": "linux", "osImage": "", "systemUUID": ""}}});
     bed.patch(&me, &own, Part::Status, ready.clone()).await.unwrap();
     let label = json!({"metadata": {"labels": {"disk": "ssd"}}});
@@ -177,7 +178,7 @@ async fn an_agent_registers_its_own_node_and_decides_little_about_it() {
     }
     let elsewhere = json!({"metadata": {"labels": {"my-node-restriction.kubernetes.io/a": "b"}}});
     bed.patch(&me, &own, Part::Main, elsewhere).await.unwrap();
-    let other = Target::new(Kind::Node, "", "n2");
+    let other = Target::new(Resource::Node, "", "n2");
     forbidden(bed.get(&me, &other).await);
     forbidden(bed.patch(&me, &other, Part::Status, ready).await);
     forbidden(bed.patch(&me, &other, Part::Main, label).await);
@@ -196,21 +197,21 @@ async fn an_agent_registers_its_own_node_and_decides_little_about_it() {
 #[tokio::test]
 async fn a_netd_reads_the_network_and_writes_nothing() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     bed.bind("p", "n2").await;
-    bed.create(Kind::Node, &node("n2")).await.unwrap();
+    bed.create(Resource::Node, &node("n2")).await.unwrap();
     let me = netd("n1");
-    assert_eq!(listed(&bed, &me, Kind::Node, false).await.unwrap(), ["n2"]);
-    assert_eq!(listed(&bed, &me, Kind::Namespace, false).await.unwrap(), ["default"]);
-    assert_eq!(listed(&bed, &me, Kind::Pod, true).await.unwrap(), ["p"]);
-    forbidden(listed(&bed, &me, Kind::Pod, false).await);
-    let one = bed.get(&me, &target(Kind::Pod, "p")).await.unwrap();
+    assert_eq!(listed(&bed, &me, Resource::Node, false).await.unwrap(), ["n2"]);
+    assert_eq!(listed(&bed, &me, Resource::Namespace, false).await.unwrap(), ["default"]);
+    assert_eq!(listed(&bed, &me, Resource::Pod, true).await.unwrap(), ["p"]);
+    forbidden(listed(&bed, &me, Resource::Pod, false).await);
+    let one = bed.get(&me, &target(Resource::Pod, "p")).await.unwrap();
     assert!(one["spec"]["containers"][0]["image"].is_null(), "{one}");
-    for kind in [Kind::Secret, Kind::ConfigMap, Kind::Event, Kind::Deployment] {
+    for kind in [Resource::Secret, Resource::ConfigMap, Resource::Event, Resource::Deployment] {
         forbidden(listed(&bed, &me, kind, false).await);
     }
-    forbidden(bed.create_as(&me, Kind::Node, &node("n1")).await);
-    forbidden(bed.delete(&me, &target(Kind::Pod, "p"), Some(0)).await);
+    forbidden(bed.create_as(&me, Resource::Node, &node("n1")).await);
+    forbidden(bed.delete(&me, &target(Resource::Pod, "p"), Some(0)).await);
     let patch = json!({"status": {"phase": "Failed"}});
-    forbidden(bed.patch(&me, &target(Kind::Pod, "p"), Part::Status, patch).await);
+    forbidden(bed.patch(&me, &target(Resource::Pod, "p"), Part::Status, patch).await);
 }

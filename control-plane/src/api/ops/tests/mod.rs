@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
-use trellis_model::Kind;
+use trellis_model::Resource;
 use trellis_proto::identity::Identity;
 use trellis_proto::pki;
 
@@ -31,7 +31,7 @@ pub(super) fn netd(node: &str) -> Caller {
     Caller::Peer(Identity::Netd(node.into()))
 }
 
-pub(super) fn target(kind: Kind, name: &str) -> Target {
+pub(super) fn target(kind: Resource, name: &str) -> Target {
     Target::new(kind, "default", name)
 }
 
@@ -60,15 +60,15 @@ impl Bed {
         let bed = Self { ops: Ops::new(backend, Sealer::new(pki::Key::generate())) };
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace",
             "metadata": {"name": "default"}});
-        bed.create(Kind::Namespace, &namespace).await.unwrap();
+        bed.create(Resource::Namespace, &namespace).await.unwrap();
         bed
     }
 
-    pub async fn create(&self, kind: Kind, object: &Value) -> Result<Value, ApiError> {
+    pub async fn create(&self, kind: Resource, object: &Value) -> Result<Value, ApiError> {
         self.create_as(&admin(), kind, object).await
     }
 
-    pub async fn create_as(&self, caller: &Caller, kind: Kind, object: &Value) -> Result<Value, ApiError> {
+    pub async fn create_as(&self, caller: &Caller, kind: Resource, object: &Value) -> Result<Value, ApiError> {
         let target = Target::new(kind, "", "");
         let json = object.to_string();
         let options = WriteOptions::default();
@@ -93,10 +93,10 @@ impl Bed {
 
     /// What the scheduler does.
     pub async fn bind(&self, name: &str, node: &str) {
-        let found = self.ops.store().get(&target(Kind::Pod, name).key()).unwrap();
+        let found = self.ops.store().get(&target(Resource::Pod, name).key()).unwrap();
         let old = encode::decode(&found, self.ops.sealer()).unwrap();
         let mut new = old.clone();
-        if let trellis_model::Object::Pod(pod) = &mut new {
+        if let trellis_model::AnyObject::Pod(pod) = &mut new {
             pod.spec.as_mut().unwrap().node_name = Some(node.into());
         }
         let admission = self.ops.admission();

@@ -1,7 +1,7 @@
 use super::*;
 
 async fn names(bed: &Bed, args: &ListArgs) -> Result<Vec<String>, ApiError> {
-    let all = bed.ops.list(&admin(), &Target::new(Kind::Pod, "default", ""), args).await?;
+    let all = bed.ops.list(&admin(), &Target::new(Resource::Pod, "default", ""), args).await?;
     Ok(all.items.into_iter().map(|i| i.key.name).collect())
 }
 
@@ -9,9 +9,9 @@ async fn names(bed: &Bed, args: &ListArgs) -> Result<Vec<String>, ApiError> {
 async fn pages_are_of_one_revision() {
     let bed = Bed::new().await;
     for i in 0..7 {
-        bed.create(Kind::Pod, &pod(&format!("p{i}"))).await.unwrap();
+        bed.create(Resource::Pod, &pod(&format!("p{i}"))).await.unwrap();
     }
-    let place = Target::new(Kind::Pod, "", "");
+    let place = Target::new(Resource::Pod, "", "");
     let mut args = ListArgs { limit: 3, ..ListArgs::default() };
     let mut seen = Vec::new();
     let mut revisions = Vec::new();
@@ -24,8 +24,8 @@ async fn pages_are_of_one_revision() {
         }
         args.continue_token = page.continue_token;
         // Changes between the pages do not show.
-        let _ = bed.delete(&admin(), &target(Kind::Pod, "p6"), None).await;
-        let _ = bed.create(Kind::Pod, &pod("p35")).await;
+        let _ = bed.delete(&admin(), &target(Resource::Pod, "p6"), None).await;
+        let _ = bed.create(Resource::Pod, &pod("p35")).await;
     }
     assert_eq!(seen, ["p0", "p1", "p2", "p3", "p4", "p5", "p6"]);
     assert!(revisions.iter().all(|r| *r == revisions[0]), "{revisions:?}");
@@ -40,7 +40,7 @@ async fn selectors_choose_and_page_together() {
     for i in 0..10 {
         let mut p = pod(&format!("p{i}"));
         p["metadata"]["labels"]["parity"] = if i % 2 == 0 { "even" } else { "odd" }.into();
-        bed.create(Kind::Pod, &p).await.unwrap();
+        bed.create(Resource::Pod, &p).await.unwrap();
     }
     bed.bind("p3", "n1").await;
     let labels = |text: &str| ListArgs { label_selector: text.into(), ..ListArgs::default() };
@@ -59,7 +59,7 @@ async fn selectors_choose_and_page_together() {
     let mut args = ListArgs { limit: 2, ..labels("parity=odd") };
     let mut seen = Vec::new();
     loop {
-        let page = bed.ops.list(&admin(), &Target::new(Kind::Pod, "", ""), &args).await.unwrap();
+        let page = bed.ops.list(&admin(), &Target::new(Resource::Pod, "", ""), &args).await.unwrap();
         assert!(page.items.len() <= 2);
         seen.extend(page.items.into_iter().map(|i| i.key.name));
         if page.continue_token.is_empty() {
@@ -74,18 +74,18 @@ async fn selectors_choose_and_page_together() {
 async fn the_pods_of_a_node_are_looked_up_and_paged_like_others() {
     let bed = Bed::new().await;
     let other = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "other"}});
-    bed.create(Kind::Namespace, &other).await.unwrap();
+    bed.create(Resource::Namespace, &other).await.unwrap();
     for i in 0..6 {
-        bed.create(Kind::Pod, &pod(&format!("p{i}"))).await.unwrap();
+        bed.create(Resource::Pod, &pod(&format!("p{i}"))).await.unwrap();
         bed.bind(&format!("p{i}"), if i % 2 == 0 { "n1" } else { "n2" }).await;
     }
     let mut there = pod("there");
     there["metadata"]["namespace"] = "other".into();
     there["spec"]["nodeName"] = "n1".into();
-    bed.create(Kind::Pod, &there).await.unwrap();
+    bed.create(Resource::Pod, &there).await.unwrap();
     // Found by the index, all of them and no others, at the revision of the whole.
-    let (all, default) = (Target::new(Kind::Pod, "", ""), Target::new(Kind::Pod, "default", ""));
-    let mut selectors = encode::Selectors::parse(Kind::Pod, "", "spec.nodeName=n1").unwrap();
+    let (all, default) = (Target::new(Resource::Pod, "", ""), Target::new(Resource::Pod, "default", ""));
+    let mut selectors = encode::Selectors::parse(Resource::Pod, "", "spec.nodeName=n1").unwrap();
     let page = bed.ops.looked_up(&all, &selectors).unwrap();
     let found: Vec<_> = page.items.iter().map(|o| o.key.name.as_str()).collect();
     assert_eq!((found, page.revision), (vec!["p0", "p2", "p4", "there"], bed.ops.store().revision()));
@@ -94,7 +94,7 @@ async fn the_pods_of_a_node_are_looked_up_and_paged_like_others() {
     assert_eq!(bed.ops.looked_up(&all, &selectors).unwrap().items.len(), 3, "what the role adds is what counts");
     // Nobody has no node by the index: that is searched for.
     for fields in ["", "spec.nodeName=", "spec.nodeName!=n1", "metadata.name=p0"] {
-        let selectors = encode::Selectors::parse(Kind::Pod, "", fields).unwrap();
+        let selectors = encode::Selectors::parse(Resource::Pod, "", fields).unwrap();
         assert!(bed.ops.looked_up(&all, &selectors).is_none(), "{fields:?}");
     }
     // Later pages go on where the first one ended, at its revision.
@@ -107,7 +107,7 @@ async fn the_pods_of_a_node_are_looked_up_and_paged_like_others() {
             break;
         }
         args.continue_token = page.continue_token;
-        let _ = bed.create(Kind::Pod, &pod("late")).await;
+        let _ = bed.create(Resource::Pod, &pod("late")).await;
     }
     assert_eq!(seen, ["p0", "p2", "p4", "there"]);
 }
@@ -115,16 +115,16 @@ async fn the_pods_of_a_node_are_looked_up_and_paged_like_others() {
 #[tokio::test]
 async fn the_network_projection_is_slim_and_of_pods_only() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
-    bed.create(Kind::Pod, &pod("nowhere-yet")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("nowhere-yet")).await.unwrap();
     bed.bind("p", "n1").await;
     let args = ListArgs { network: true, ..ListArgs::default() };
-    let all = bed.ops.list(&admin(), &Target::new(Kind::Pod, "", ""), &args).await.unwrap();
+    let all = bed.ops.list(&admin(), &Target::new(Resource::Pod, "", ""), &args).await.unwrap();
     assert_eq!(all.items.len(), 1, "no node has the other: it has no address");
     let slim = read(&all.items[0]);
     assert_eq!(slim["spec"]["containers"], json!([{"name": "a"}]));
     assert_eq!(slim["metadata"]["labels"], json!({"app": "web"}));
     assert!(slim["spec"]["tolerations"].is_null());
-    let error = refused(bed.ops.list(&admin(), &Target::new(Kind::Node, "", ""), &args).await);
+    let error = refused(bed.ops.list(&admin(), &Target::new(Resource::Node, "", ""), &args).await);
     assert!(matches!(error, ApiError::BadRequest(_)));
 }

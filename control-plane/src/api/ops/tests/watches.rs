@@ -16,22 +16,22 @@ async fn change(watch: &mut WatchStream) -> (WatchKind, String) {
 }
 
 fn all_pods() -> Target {
-    Target::new(Kind::Pod, "", "")
+    Target::new(Resource::Pod, "", "")
 }
 
 #[tokio::test]
 async fn a_watch_from_nothing_tells_what_there_is_then_what_changes() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("a")).await.unwrap();
-    bed.create(Kind::Pod, &pod("b")).await.unwrap();
+    bed.create(Resource::Pod, &pod("a")).await.unwrap();
+    bed.create(Resource::Pod, &pod("b")).await.unwrap();
     let mut watch = bed.ops.watch(&admin(), &all_pods(), &WatchArgs::default()).await.unwrap();
     assert_eq!(change(&mut watch).await, (WatchKind::Added, "a".into()));
     assert_eq!(change(&mut watch).await, (WatchKind::Added, "b".into()));
     let at = bed.ops.store().revision();
     assert!(matches!(next(&mut watch).await, WatchItem::Bookmark(r) if r == at));
     let labels = json!({"metadata": {"labels": {"x": "y"}}});
-    bed.patch(&admin(), &target(Kind::Pod, "a"), Part::Main, labels).await.unwrap();
-    bed.delete(&admin(), &target(Kind::Pod, "b"), None).await.unwrap();
+    bed.patch(&admin(), &target(Resource::Pod, "a"), Part::Main, labels).await.unwrap();
+    bed.delete(&admin(), &target(Resource::Pod, "b"), None).await.unwrap();
     assert_eq!(change(&mut watch).await, (WatchKind::Modified, "a".into()));
     assert_eq!(change(&mut watch).await, (WatchKind::Deleted, "b".into()));
 }
@@ -39,26 +39,26 @@ async fn a_watch_from_nothing_tells_what_there_is_then_what_changes() {
 #[tokio::test]
 async fn a_watch_from_a_revision_misses_and_repeats_nothing() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("a")).await.unwrap();
+    bed.create(Resource::Pod, &pod("a")).await.unwrap();
     let from_revision = bed.ops.store().revision();
-    bed.create(Kind::Pod, &pod("b")).await.unwrap();
+    bed.create(Resource::Pod, &pod("b")).await.unwrap();
     let args = WatchArgs { from_revision, ..WatchArgs::default() };
     let mut watch = bed.ops.watch(&admin(), &all_pods(), &args).await.unwrap();
     assert_eq!(change(&mut watch).await, (WatchKind::Added, "b".into()));
-    bed.create(Kind::Pod, &pod("c")).await.unwrap();
+    bed.create(Resource::Pod, &pod("c")).await.unwrap();
     assert_eq!(change(&mut watch).await, (WatchKind::Added, "c".into()));
 }
 
 #[tokio::test]
 async fn entering_and_leaving_a_selector_is_coming_and_going() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("a")).await.unwrap();
+    bed.create(Resource::Pod, &pod("a")).await.unwrap();
     let args = WatchArgs { label_selector: "tier=front".into(), ..WatchArgs::default() };
     let mut by_label = bed.ops.watch(&admin(), &all_pods(), &args).await.unwrap();
     let args = WatchArgs { field_selector: "spec.nodeName=n1".into(), ..WatchArgs::default() };
     let mut by_field = bed.ops.watch(&admin(), &all_pods(), &args).await.unwrap();
     let set = |value: Value| json!({"metadata": {"labels": {"tier": value}}});
-    let place = target(Kind::Pod, "a");
+    let place = target(Resource::Pod, "a");
     bed.patch(&admin(), &place, Part::Main, set("front".into())).await.unwrap();
     bed.patch(&admin(), &place, Part::Main, set("back".into())).await.unwrap();
     assert_eq!(change(&mut by_label).await.0, WatchKind::Added);
@@ -72,14 +72,14 @@ async fn entering_and_leaving_a_selector_is_coming_and_going() {
 #[tokio::test]
 async fn a_netd_hears_only_of_what_it_can_see() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("a")).await.unwrap();
+    bed.create(Resource::Pod, &pod("a")).await.unwrap();
     let args = WatchArgs { network: true, ..WatchArgs::default() };
     let mut watch = bed.ops.watch(&netd("n1"), &all_pods(), &args).await.unwrap();
     // A Pod comes into sight when a node gets it.
     let WatchItem::Bookmark(_) = next(&mut watch).await else { panic!("there is nothing to see yet") };
     bed.bind("a", "n1").await;
     assert_eq!(change(&mut watch).await.0, WatchKind::Added);
-    let place = target(Kind::Pod, "a");
+    let place = target(Resource::Pod, "a");
     let hidden = json!({"metadata": {"annotations": {"x": "y"}}});
     bed.patch(&admin(), &place, Part::Main, hidden).await.unwrap();
     // The change is not told, but how far the watch is.
@@ -107,7 +107,7 @@ async fn hidden_changes_without_a_pause_do_not_silence_a_watch() {
         let mut ticks = tokio::time::interval(Duration::from_millis(50));
         for i in 0.. {
             ticks.tick().await;
-            bed.create(Kind::Pod, &pod(&format!("hidden{i}"))).await.unwrap();
+            bed.create(Resource::Pod, &pod(&format!("hidden{i}"))).await.unwrap();
         }
     };
     tokio::select! {
@@ -130,12 +130,16 @@ async fn a_revision_ahead_of_the_cluster_is_expired_and_one_ahead_of_the_member_
     assert!(matches!(error, ApiError::Expired(_)), "{error}");
 }
 
-fn all(kind: Kind) -> Target {
+fn all(kind: Resource) -> Target {
     Target::new(kind, "", "")
 }
 
 fn several() -> WatchArgs {
-    WatchArgs { network: true, also: vec![all(Kind::Namespace), all(Kind::NetworkPolicy)], ..WatchArgs::default() }
+    WatchArgs {
+        network: true,
+        also: vec![all(Resource::Namespace), all(Resource::NetworkPolicy)],
+        ..WatchArgs::default()
+    }
 }
 
 fn policy(name: &str) -> Value {
@@ -148,8 +152,8 @@ fn policy(name: &str) -> Value {
 #[tokio::test]
 async fn several_kinds_in_one_watch_come_in_the_order_of_their_revisions() {
     let bed = Bed::new().await;
-    bed.create(Kind::NetworkPolicy, &policy("p0")).await.unwrap();
-    bed.create(Kind::Pod, &pod("a")).await.unwrap();
+    bed.create(Resource::NetworkPolicy, &policy("p0")).await.unwrap();
+    bed.create(Resource::Pod, &pod("a")).await.unwrap();
     bed.bind("a", "n1").await;
     // From nothing: all that there is of each kind, and one bookmark for all of them.
     let mut watch = bed.ops.watch(&netd("n1"), &all_pods(), &several()).await.unwrap();
@@ -169,12 +173,12 @@ async fn several_kinds_in_one_watch_come_in_the_order_of_their_revisions() {
     let mut expected = Vec::new();
     for i in 1..20 {
         let (kind, object) = if i % 2 == 0 {
-            (Kind::NetworkPolicy, policy(&format!("p{i}")))
+            (Resource::NetworkPolicy, policy(&format!("p{i}")))
         } else {
-            (Kind::Pod, pod(&format!("b{i}")))
+            (Resource::Pod, pod(&format!("b{i}")))
         };
         bed.create(kind, &object).await.unwrap();
-        if kind == Kind::Pod {
+        if kind == Resource::Pod {
             bed.bind(&format!("b{i}"), "n1").await;
         }
         expected.push(object["metadata"]["name"].as_str().unwrap().to_owned());
@@ -195,11 +199,11 @@ async fn several_kinds_are_refused_where_one_may_not_be_seen_or_is_narrowed() {
         let ops = bed.ops.clone();
         async move { ops.watch(&netd("n1"), &target, &args).await.err().map(|e| e.to_string()).unwrap_or_default() }
     };
-    let secrets = WatchArgs { also: vec![all(Kind::Secret)], ..several() };
+    let secrets = WatchArgs { also: vec![all(Resource::Secret)], ..several() };
     assert!(refused(all_pods(), secrets).await.contains("secrets"), "a netd reads no Secrets");
     let whole = WatchArgs { network: false, ..several() };
     assert!(refused(all_pods(), whole).await.contains("network projection"), "a netd reads no whole Pods");
-    let twice = WatchArgs { also: vec![all(Kind::Pod)], ..several() };
+    let twice = WatchArgs { also: vec![all(Resource::Pod)], ..several() };
     assert!(refused(all_pods(), twice).await.contains("names Pod twice"));
     let narrow = WatchArgs { label_selector: "a=b".into(), ..several() };
     assert!(refused(all_pods(), narrow).await.contains("no selectors"));
@@ -227,12 +231,12 @@ async fn a_revision_before_the_history_is_expired() {
     let sealer = Sealer::new(pki::Key::generate());
     let bed = Bed { ops: Ops::new(Arc::new(Small(Store::new(limits))), sealer) };
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});
-    bed.create(Kind::Namespace, &namespace).await.unwrap();
+    bed.create(Resource::Namespace, &namespace).await.unwrap();
     for i in 0..20 {
-        bed.create(Kind::ConfigMap, &config_map(&format!("c{i}"), "x")).await.unwrap();
+        bed.create(Resource::ConfigMap, &config_map(&format!("c{i}"), "x")).await.unwrap();
     }
     let args = WatchArgs { from_revision: 2, ..WatchArgs::default() };
-    let place = Target::new(Kind::ConfigMap, "", "");
+    let place = Target::new(Resource::ConfigMap, "", "");
     let error = bed.ops.watch(&admin(), &place, &args).await.err().unwrap();
     assert!(matches!(error, ApiError::Expired(_)), "{error}");
 }

@@ -11,7 +11,7 @@ async fn a_created_object_is_stamped_and_begins_canonically() {
     sent["metadata"]["uid"] = "mine".into();
     sent["metadata"]["creationTimestamp"] = "2001-01-01T00:00:00Z".into();
     sent["status"] = json!({"phase": "Running"});
-    let made = bed.create(Kind::Pod, &sent).await.unwrap();
+    let made = bed.create(Resource::Pod, &sent).await.unwrap();
     let meta = &made["metadata"];
     assert_eq!(meta["namespace"], "default");
     assert_eq!(meta["generation"], 1);
@@ -21,7 +21,7 @@ async fn a_created_object_is_stamped_and_begins_canonically() {
     assert_eq!(made["status"]["qosClass"], "BestEffort");
     let stays: Vec<_> = made["spec"]["tolerations"].as_array().unwrap().iter().collect();
     assert!(stays.len() == 2 && stays.iter().all(|t| t["tolerationSeconds"] == 300), "{stays:?}");
-    let answer = bed.ops.get(&admin(), &target(Kind::Pod, "p"), false).await.unwrap();
+    let answer = bed.ops.get(&admin(), &target(Resource::Pod, "p"), false).await.unwrap();
     let head = br#"{"apiVersion":"v1","kind":"Pod","metadata":{"resourceVersion":""#;
     assert!(answer.json.starts_with(head));
     assert_eq!(read(&answer), made);
@@ -30,8 +30,8 @@ async fn a_created_object_is_stamped_and_begins_canonically() {
 #[tokio::test]
 async fn a_name_is_taken_once() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
-    let error = refused(bed.create(Kind::Pod, &pod("p")).await);
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
+    let error = refused(bed.create(Resource::Pod, &pod("p")).await);
     assert_eq!(error.to_string(), "pods \"p\" already exists");
 }
 
@@ -41,7 +41,7 @@ async fn names_are_generated_and_a_retried_create_makes_one() {
     let mut sent = pod("");
     sent["metadata"] = json!({"generateName": "web-"});
     let json = sent.to_string();
-    let place = Target::new(Kind::Pod, "default", "");
+    let place = Target::new(Resource::Pod, "default", "");
     let go = |id: &'static str| {
         let (bed, json, place) = (&bed, &json, &place);
         async move { bed.ops.create(&admin(), place, json.as_bytes(), &named(id)).await.unwrap() }
@@ -67,7 +67,7 @@ impl Backend for Moving {
     fn propose(&self, command: Command) -> futures::future::BoxFuture<'_, Result<Outcome, ApiError>> {
         let makes_pod = command.ops.iter().any(|op| matches!(op, Op::Put { key, .. } if key.kind == "Pod"));
         if makes_pod && !self.moved.swap(true, std::sync::atomic::Ordering::Relaxed) {
-            let key = Target::new(Kind::Namespace, "", "default").key();
+            let key = Target::new(Resource::Namespace, "", "default").key();
             let mut object = self.store().get(&key).unwrap().object.clone();
             object.index.labels.push(("moved".into(), "yes".into()));
             let put = Op::Put { key, when: crate::store::When::Exists, object };
@@ -88,7 +88,7 @@ async fn a_retried_create_makes_one_also_when_the_namespace_changed_meanwhile() 
         let bed = Bed::on(Arc::new(Moving::default())).await;
         let mut sent = pod("");
         sent["metadata"] = meta;
-        let (json, place) = (sent.to_string(), Target::new(Kind::Pod, "default", ""));
+        let (json, place) = (sent.to_string(), Target::new(Resource::Pod, "default", ""));
         let first = bed.ops.create(&admin(), &place, json.as_bytes(), &named("r")).await.unwrap();
         // Its answer was lost.
         let again = bed.ops.create(&admin(), &place, json.as_bytes(), &named("r")).await.unwrap();
@@ -100,7 +100,7 @@ async fn a_retried_create_makes_one_also_when_the_namespace_changed_meanwhile() 
 #[tokio::test]
 async fn another_callers_request_id_is_another_request() {
     let bed = Bed::new().await;
-    let place = Target::new(Kind::Event, "default", "");
+    let place = Target::new(Resource::Event, "default", "");
     let event = |name: &str| {
         json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": name, "namespace": "default"},
             "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "R",
@@ -118,22 +118,22 @@ async fn a_namespace_must_be_there_and_not_terminate() {
     let bed = Bed::new().await;
     let mut sent = pod("p");
     sent["metadata"]["namespace"] = "dev".into();
-    let error = refused(bed.create(Kind::Pod, &sent).await);
+    let error = refused(bed.create(Resource::Pod, &sent).await);
     assert_eq!(error.to_string(), "namespaces \"dev\" not found");
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "dev"}});
-    let made = bed.create(Kind::Namespace, &namespace).await.unwrap();
+    let made = bed.create(Resource::Namespace, &namespace).await.unwrap();
     assert_eq!(made["spec"]["finalizers"], json!(["kubernetes"]));
     assert_eq!(made["status"]["phase"], "Active");
-    bed.create(Kind::Pod, &sent).await.unwrap();
-    let gone = bed.delete(&admin(), &Target::new(Kind::Namespace, "", "dev"), None).await.unwrap();
+    bed.create(Resource::Pod, &sent).await.unwrap();
+    let gone = bed.delete(&admin(), &Target::new(Resource::Namespace, "", "dev"), None).await.unwrap();
     assert!(!gone.removed);
     let left = read(&gone.answer);
     assert_eq!(left["status"]["phase"], "Terminating");
     assert!(left["metadata"]["deletionTimestamp"].is_string());
     sent["metadata"]["name"] = "q".into();
-    let error = refused(bed.create(Kind::Pod, &sent).await).to_string();
+    let error = refused(bed.create(Resource::Pod, &sent).await).to_string();
     assert!(error.contains("because it is being terminated"), "{error}");
-    let kept = bed.delete(&admin(), &Target::new(Kind::Namespace, "", "default"), None).await;
+    let kept = bed.delete(&admin(), &Target::new(Resource::Namespace, "", "default"), None).await;
     assert!(matches!(refused(kept), ApiError::Forbidden { .. }));
 }
 
@@ -142,7 +142,7 @@ async fn every_problem_is_told_at_once() {
     let bed = Bed::new().await;
     let sent = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "UPPER"},
         "spec": {"containers": [{"name": "a"}]}});
-    match refused(bed.create(Kind::Pod, &sent).await) {
+    match refused(bed.create(Resource::Pod, &sent).await) {
         ApiError::Invalid { causes, .. } => {
             let fields: Vec<_> = causes.iter().map(|c| c.field.as_str()).collect();
             assert!(fields.contains(&"metadata.name"), "{fields:?}");
@@ -152,10 +152,10 @@ async fn every_problem_is_told_at_once() {
     }
     let wrong = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
         "spec": {"containers": [{"name": "a", "image": 5}]}});
-    let error = refused(bed.create(Kind::Pod, &wrong).await).to_string();
+    let error = refused(bed.create(Resource::Pod, &wrong).await).to_string();
     assert!(error.contains("spec.containers[0].image"), "{error}");
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "p"}});
-    let error = refused(bed.create(Kind::Pod, &service).await).to_string();
+    let error = refused(bed.create(Resource::Pod, &service).await).to_string();
     assert!(error.contains("Service"), "{error}");
 }
 
@@ -165,7 +165,7 @@ async fn unknown_fields_are_warned_about() {
     let mut sent = pod("p");
     sent["spec"]["colour"] = "red".into();
     let json = sent.to_string();
-    let place = Target::new(Kind::Pod, "default", "p");
+    let place = Target::new(Resource::Pod, "default", "p");
     let made = bed.ops.create(&admin(), &place, json.as_bytes(), &WriteOptions::default()).await.unwrap();
     assert!(made.warnings.iter().any(|w| w.contains("spec.colour")), "{:?}", made.warnings);
 }
@@ -174,11 +174,11 @@ async fn unknown_fields_are_warned_about() {
 async fn a_dry_run_does_everything_but_store() {
     let bed = Bed::new().await;
     let dry = WriteOptions { dry_run: true, ..WriteOptions::default() };
-    let place = target(Kind::Pod, "p");
+    let place = target(Resource::Pod, "p");
     let json = pod("p").to_string();
     bed.ops.create(&admin(), &place, json.as_bytes(), &dry).await.unwrap();
     assert!(bed.ops.store().get(&place.key()).is_none());
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     let revision = bed.ops.store().revision();
     let patch = br#"{"metadata":{"labels":{"x":"y"}}}"#;
     bed.ops.patch(&admin(), &place, Part::Main, patch, &dry).await.unwrap();
@@ -190,8 +190,8 @@ async fn a_dry_run_does_everything_but_store() {
 #[tokio::test]
 async fn an_update_from_an_old_revision_is_a_conflict() {
     let bed = Bed::new().await;
-    let place = target(Kind::ConfigMap, "c");
-    let mut object = bed.create(Kind::ConfigMap, &config_map("c", "1")).await.unwrap();
+    let place = target(Resource::ConfigMap, "c");
+    let mut object = bed.create(Resource::ConfigMap, &config_map("c", "1")).await.unwrap();
     object["data"]["k"] = "2".into();
     let text = object.to_string();
     let go = || async {
@@ -213,8 +213,8 @@ async fn an_update_from_an_old_revision_is_a_conflict() {
 #[tokio::test]
 async fn a_retried_update_is_answered() {
     let bed = Bed::new().await;
-    let place = target(Kind::ConfigMap, "c");
-    let mut object = bed.create(Kind::ConfigMap, &config_map("c", "1")).await.unwrap();
+    let place = target(Resource::ConfigMap, "c");
+    let mut object = bed.create(Resource::ConfigMap, &config_map("c", "1")).await.unwrap();
     object["data"]["k"] = "2".into();
     let text = object.to_string();
     for _ in 0..2 {
@@ -235,9 +235,9 @@ async fn a_retried_update_does_not_conflict_with_itself_where_it_is_heard_of_lat
     let log = Log::default();
     let bed = Bed::on(Arc::new(Late::new(&log))).await;
     let late = Ops::new(Arc::new(Late::new(&log)), Sealer::new(pki::Key::generate()));
-    let mut object = bed.create(Kind::ConfigMap, &config_map("c", "1")).await.unwrap();
+    let mut object = bed.create(Resource::ConfigMap, &config_map("c", "1")).await.unwrap();
     object["data"]["k"] = "2".into();
-    let (place, text) = (target(Kind::ConfigMap, "c"), object.to_string());
+    let (place, text) = (target(Resource::ConfigMap, "c"), object.to_string());
     for ops in [&bed.ops, &late] {
         let done = ops.update(&admin(), &place, Part::Main, text.as_bytes(), &named("u")).await.unwrap();
         assert_eq!(read(&done)["data"]["k"], "2");
@@ -251,14 +251,14 @@ async fn a_new_object_is_deleted_also_where_the_old_one_is_still_seen_to_go() {
     let log = Log::default();
     let bed = Bed::on(Arc::new(Late::new(&log))).await;
     let late = Ops::new(Arc::new(Late::new(&log)), Sealer::new(pki::Key::generate()));
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     bed.bind("p", "n1").await;
-    let place = target(Kind::Pod, "p");
+    let place = target(Resource::Pod, "p");
     assert!(!bed.delete(&admin(), &place, None).await.unwrap().removed);
     let seen = read(&late.get(&admin(), &place, false).await.unwrap());
     assert!(seen["metadata"]["deletionTimestamp"].is_string(), "{seen}");
     assert!(bed.delete(&admin(), &place, Some(0)).await.unwrap().removed);
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     let (args, options) = (DeleteArgs::default(), WriteOptions::default());
     assert!(late.delete(&admin(), &place, &args, &options).await.unwrap().removed);
 }
@@ -266,8 +266,8 @@ async fn a_new_object_is_deleted_also_where_the_old_one_is_still_seen_to_go() {
 #[tokio::test]
 async fn spec_and_status_are_written_apart() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
-    let place = target(Kind::Pod, "p");
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
+    let place = target(Resource::Pod, "p");
     let both = json!({"metadata": {"labels": {"x": "y"}}, "status": {"phase": "Running"}});
     let main = bed.patch(&admin(), &place, Part::Main, both.clone()).await.unwrap();
     assert_eq!((&main["status"]["phase"], &main["metadata"]["labels"]["x"]), (&json!("Pending"), &json!("y")));
@@ -277,14 +277,14 @@ async fn spec_and_status_are_written_apart() {
     assert_eq!(status["status"]["phase"], "Running");
     assert_eq!(status["metadata"]["labels"]["x"], "y");
     assert_eq!(status["metadata"]["generation"], 1);
-    assert!(Part::parse(Kind::ConfigMap, "status").is_err());
+    assert!(Part::parse(Resource::ConfigMap, "status").is_err());
 }
 
 #[tokio::test]
 async fn generation_rises_with_the_spec_and_equal_writes_change_nothing() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
-    let place = target(Kind::Pod, "p");
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
+    let place = target(Resource::Pod, "p");
     let image = json!({"spec": {"containers": [{"name": "a", "image": "i:2"}]}});
     let made = bed.patch(&admin(), &place, Part::Main, image.clone()).await.unwrap();
     assert_eq!(made["metadata"]["generation"], 2);
@@ -297,27 +297,27 @@ async fn generation_rises_with_the_spec_and_equal_writes_change_nothing() {
 #[tokio::test]
 async fn many_patches_of_one_object_all_come_through() {
     let bed = Arc::new(Bed::new().await);
-    bed.create(Kind::ConfigMap, &config_map("c", "1")).await.unwrap();
+    bed.create(Resource::ConfigMap, &config_map("c", "1")).await.unwrap();
     let tasks: Vec<_> = (0..20)
         .map(|i| {
             let bed = Arc::clone(&bed);
             tokio::spawn(async move {
                 let patch = json!({"data": {format!("k{i}"): "v"}});
-                bed.patch(&admin(), &target(Kind::ConfigMap, "c"), Part::Main, patch).await
+                bed.patch(&admin(), &target(Resource::ConfigMap, "c"), Part::Main, patch).await
             })
         })
         .collect();
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    let all = bed.get(&admin(), &target(Kind::ConfigMap, "c")).await.unwrap();
+    let all = bed.get(&admin(), &target(Resource::ConfigMap, "c")).await.unwrap();
     assert_eq!(all["data"].as_object().unwrap().len(), 21);
 }
 
 #[tokio::test]
 async fn apply_creates_configures_prunes_and_leaves_unchanged() {
     let bed = Bed::new().await;
-    let place = target(Kind::ConfigMap, "c");
+    let place = target(Resource::ConfigMap, "c");
     let apply = |manifest: Value| {
         let (bed, place) = (&bed, &place);
         async move {
@@ -341,21 +341,21 @@ async fn apply_creates_configures_prunes_and_leaves_unchanged() {
 #[tokio::test]
 async fn apply_says_where_its_manifest_is_not_all() {
     let bed = Bed::new().await;
-    let place = target(Kind::ConfigMap, "c");
+    let place = target(Resource::ConfigMap, "c");
     let apply = async || {
         let text = config_map("c", "1").to_string();
         bed.ops.apply(&admin(), &place, text.as_bytes(), &WriteOptions::default()).await.unwrap().warnings
     };
     let mut object = config_map("c", "1");
     object["metadata"]["finalizers"] = json!(["example.com/a"]);
-    bed.create(Kind::ConfigMap, &object).await.unwrap();
+    bed.create(Resource::ConfigMap, &object).await.unwrap();
     let told = apply().await;
     assert!(told.len() == 1 && told[0].contains("was not made by apply"), "{told:?}");
     assert_eq!(apply().await, Vec::<String>::new());
     bed.delete(&admin(), &place, None).await.unwrap();
     let told = apply().await;
     assert!(told.len() == 1 && told[0].contains("is being deleted"), "{told:?}");
-    let again = refused(bed.create(Kind::ConfigMap, &object).await).to_string();
+    let again = refused(bed.create(Resource::ConfigMap, &object).await).to_string();
     assert_eq!(again, "object is being deleted: configmaps \"c\" already exists");
 }
 
@@ -364,7 +364,7 @@ async fn a_config_map_that_no_annotation_could_hold_is_applied() {
     let bed = Bed::new().await;
     let text = config_map("c", &"x".repeat(1_000_000)).to_string();
     for effect in [Effect::Created, Effect::Unchanged] {
-        let place = target(Kind::ConfigMap, "c");
+        let place = target(Resource::ConfigMap, "c");
         let done = bed.ops.apply(&admin(), &place, text.as_bytes(), &WriteOptions::default()).await.unwrap();
         assert_eq!(done.effect, effect);
     }
@@ -373,10 +373,10 @@ async fn a_config_map_that_no_annotation_could_hold_is_applied() {
 #[tokio::test]
 async fn a_pod_goes_at_once_or_with_its_agent() {
     let bed = Bed::new().await;
-    let place = target(Kind::Pod, "p");
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    let place = target(Resource::Pod, "p");
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     assert!(bed.delete(&admin(), &place, None).await.unwrap().removed);
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     bed.bind("p", "n1").await;
     let marked = bed.delete(&admin(), &place, None).await.unwrap();
     assert!(!marked.removed);
@@ -397,8 +397,8 @@ async fn a_pod_goes_at_once_or_with_its_agent() {
 #[tokio::test]
 async fn only_a_grace_period_that_is_asked_for_shortens_the_one_that_runs() {
     let bed = Bed::new().await;
-    let place = target(Kind::Pod, "p");
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    let place = target(Resource::Pod, "p");
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     bed.bind("p", "n1").await;
     let marked = read(&bed.delete(&admin(), &place, Some(60)).await.unwrap().answer);
     let plain = bed.delete(&admin(), &place, None).await.unwrap();
@@ -409,9 +409,9 @@ async fn only_a_grace_period_that_is_asked_for_shortens_the_one_that_runs() {
 #[tokio::test]
 async fn a_finished_pod_goes_at_once() {
     let bed = Bed::new().await;
-    let place = target(Kind::Pod, "p");
+    let place = target(Resource::Pod, "p");
     for phase in ["Succeeded", "Failed"] {
-        bed.create(Kind::Pod, &pod("p")).await.unwrap();
+        bed.create(Resource::Pod, &pod("p")).await.unwrap();
         bed.bind("p", "n1").await;
         let status = json!({"status": {"phase": phase}});
         bed.patch(&agent("n1"), &place, Part::Status, status).await.unwrap();
@@ -422,7 +422,7 @@ async fn a_finished_pod_goes_at_once() {
 #[tokio::test]
 async fn a_node_frees_its_name_whichever_way_it_goes() {
     let bed = Bed::new().await;
-    let place = Target::new(Kind::Node, "", "n1");
+    let place = Target::new(Resource::Node, "", "n1");
     let registered = crate::api::names::registration("n1");
     let mut node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}});
     for held in [false, true] {
@@ -432,7 +432,7 @@ async fn a_node_frees_its_name_whichever_way_it_goes() {
         if held {
             node["metadata"]["finalizers"] = json!(["example.com/a"]);
         }
-        bed.create(Kind::Node, &node).await.unwrap();
+        bed.create(Resource::Node, &node).await.unwrap();
         assert_eq!(bed.delete(&admin(), &place, None).await.unwrap().removed, !held);
         assert_eq!(bed.ops.store().sys_get(&registered).is_some(), held);
         if held {
@@ -446,10 +446,10 @@ async fn a_node_frees_its_name_whichever_way_it_goes() {
 #[tokio::test]
 async fn finalizers_hold_an_object_until_the_last_is_removed() {
     let bed = Bed::new().await;
-    let place = target(Kind::ConfigMap, "c");
+    let place = target(Resource::ConfigMap, "c");
     let mut object = config_map("c", "1");
     object["metadata"]["finalizers"] = json!(["example.com/a"]);
-    bed.create(Kind::ConfigMap, &object).await.unwrap();
+    bed.create(Resource::ConfigMap, &object).await.unwrap();
     assert!(!bed.delete(&admin(), &place, None).await.unwrap().removed);
     assert!(!bed.delete(&admin(), &place, None).await.unwrap().removed);
     bed.get(&admin(), &place).await.unwrap();
@@ -461,10 +461,10 @@ async fn finalizers_hold_an_object_until_the_last_is_removed() {
 #[tokio::test]
 async fn a_repeated_write_that_ended_an_object_succeeds_and_names_it() {
     let bed = Bed::new().await;
-    let place = target(Kind::ConfigMap, "c");
+    let place = target(Resource::ConfigMap, "c");
     let mut object = config_map("c", "1");
     object["metadata"]["finalizers"] = json!(["example.com/a"]);
-    bed.create(Kind::ConfigMap, &object).await.unwrap();
+    bed.create(Resource::ConfigMap, &object).await.unwrap();
     bed.delete(&admin(), &place, None).await.unwrap();
     let patch = |id: &'static str| {
         let (bed, place) = (&bed, &place);
@@ -476,7 +476,7 @@ async fn a_repeated_write_that_ended_an_object_succeeds_and_names_it() {
     assert_eq!(read(&patch("r1").await.unwrap()), gone);
     assert!(matches!(refused(patch("r2").await), ApiError::NotFound { .. }));
     // So does a repeated delete.
-    bed.create(Kind::ConfigMap, &config_map("c", "1")).await.unwrap();
+    bed.create(Resource::ConfigMap, &config_map("c", "1")).await.unwrap();
     for again in [false, true] {
         let deleted = bed.ops.delete(&admin(), &place, &DeleteArgs::default(), &named("r3")).await.unwrap();
         assert!(deleted.removed && (!again || read(&deleted.answer) == gone), "{deleted:?}");
@@ -486,12 +486,12 @@ async fn a_repeated_write_that_ended_an_object_succeeds_and_names_it() {
 #[tokio::test]
 async fn deletion_keeps_its_preconditions_and_waits_for_the_controller_that_orphans() {
     let bed = Bed::new().await;
-    let owner = bed.create(Kind::ConfigMap, &config_map("owner", "1")).await.unwrap();
+    let owner = bed.create(Resource::ConfigMap, &config_map("owner", "1")).await.unwrap();
     let mut object = config_map("owned", "1");
     object["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "ConfigMap",
         "name": "owner", "uid": owner["metadata"]["uid"]}]);
-    bed.create(Kind::ConfigMap, &object).await.unwrap();
-    let place = target(Kind::ConfigMap, "owner");
+    bed.create(Resource::ConfigMap, &object).await.unwrap();
+    let place = target(Resource::ConfigMap, "owner");
     let options = WriteOptions::default();
     for args in [
         DeleteArgs { uid: "other".into(), ..DeleteArgs::default() },
@@ -515,17 +515,17 @@ async fn a_time_that_nobody_could_read_again_is_refused() {
         json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e"}, "lastTimestamp": time, "message": "-1",
             "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}})
     };
-    let error = refused(bed.create(Kind::Event, &event("-000001-01-01T00:00:00Z")).await);
+    let error = refused(bed.create(Resource::Event, &event("-000001-01-01T00:00:00Z")).await);
     assert!(matches!(error, ApiError::BadRequest(_)), "{error}");
-    bed.create(Kind::Event, &event("0001-01-01T00:00:00Z")).await.unwrap();
+    bed.create(Resource::Event, &event("0001-01-01T00:00:00Z")).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_repeated_deletion_does_not_conflict_with_itself() {
     let bed = Bed::new().await;
-    bed.create(Kind::Pod, &pod("p")).await.unwrap();
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
     bed.bind("p", "n1").await;
-    let place = target(Kind::Pod, "p");
+    let place = target(Resource::Pod, "p");
     let now = bed.ops.store().get(&place.key()).unwrap();
     let args = DeleteArgs { revision: now.revision, uid: now.object.index.uid.to_string(), ..DeleteArgs::default() };
     let first = bed.ops.delete(&admin(), &place, &args, &named("a")).await.unwrap();
@@ -541,9 +541,9 @@ async fn an_endless_grace_period_can_still_be_shortened() {
     let bed = Bed::new().await;
     let mut pod = pod("p");
     pod["spec"]["terminationGracePeriodSeconds"] = json!(i64::MAX);
-    bed.create(Kind::Pod, &pod).await.unwrap();
+    bed.create(Resource::Pod, &pod).await.unwrap();
     bed.bind("p", "n1").await;
-    let (place, options) = (target(Kind::Pod, "p"), WriteOptions::default());
+    let (place, options) = (target(Resource::Pod, "p"), WriteOptions::default());
     for grace_seconds in [None, Some(60)] {
         let args = DeleteArgs { grace_seconds, ..DeleteArgs::default() };
         let deleted = bed.ops.delete(&admin(), &place, &args, &options).await.unwrap();
@@ -557,8 +557,8 @@ async fn a_secret_is_stored_sealed_and_read_in_clear() {
     let bed = Bed::new().await;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"},
         "stringData": {"password": "canary-4711"}});
-    bed.create(Kind::Secret, &secret).await.unwrap();
-    let place = target(Kind::Secret, "s");
+    bed.create(Resource::Secret, &secret).await.unwrap();
+    let place = target(Resource::Secret, "s");
     let stored = bed.ops.store().get(&place.key()).unwrap();
     assert!(stored.object.sealed);
     let text = String::from_utf8_lossy(&stored.object.json).into_owned();
@@ -574,26 +574,26 @@ async fn a_secret_is_stored_sealed_and_read_in_clear() {
 #[tokio::test]
 async fn an_owner_that_is_deleted_in_the_foreground_waits_for_its_dependents() {
     let bed = Bed::new().await;
-    let owner = bed.create(Kind::ConfigMap, &config_map("owner", "1")).await.unwrap();
-    let place = target(Kind::ConfigMap, "owner");
+    let owner = bed.create(Resource::ConfigMap, &config_map("owner", "1")).await.unwrap();
+    let place = target(Resource::ConfigMap, "owner");
     let args = DeleteArgs { foreground: true, ..DeleteArgs::default() };
     let options = WriteOptions::default();
     let mut object = config_map("owned", "1");
     object["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "ConfigMap",
         "name": "owner", "uid": owner["metadata"]["uid"]}]);
-    bed.create(Kind::ConfigMap, &object).await.unwrap();
+    bed.create(Resource::ConfigMap, &object).await.unwrap();
     assert!(!bed.ops.delete(&admin(), &place, &args, &options).await.unwrap().removed);
     let waiting = bed.get(&admin(), &place).await.unwrap();
     assert_eq!(waiting["metadata"]["finalizers"], json!(["foregroundDeletion"]));
     assert!(waiting["metadata"]["deletionTimestamp"].is_string());
-    let alone = target(Kind::ConfigMap, "owned");
+    let alone = target(Resource::ConfigMap, "owned");
     assert!(bed.ops.delete(&admin(), &alone, &args, &options).await.unwrap().removed, "it has none");
 }
 
 #[tokio::test]
 async fn apply_does_not_undo_what_it_has_not_seen() {
     let bed = Bed::new().await;
-    let (place, options) = (target(Kind::ConfigMap, "c"), WriteOptions::default());
+    let (place, options) = (target(Resource::ConfigMap, "c"), WriteOptions::default());
     let apply = async |object: &Value| {
         bed.ops.apply(&admin(), &place, object.to_string().as_bytes(), &options).await.map(|answer| answer.effect)
     };
@@ -616,7 +616,7 @@ async fn an_event_is_small() {
         json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": format!("e{bytes}")},
             "involvedObject": {"namespace": "default"}, "message": "x".repeat(bytes)})
     };
-    bed.create(Kind::Event, &event(4_000)).await.unwrap();
-    let refused = refused(bed.create(Kind::Event, &event(9_000)).await);
+    bed.create(Resource::Event, &event(4_000)).await.unwrap();
+    let refused = refused(bed.create(Resource::Event, &event(9_000)).await);
     assert!(matches!(refused, ApiError::TooLarge(_)), "{refused}");
 }
