@@ -94,6 +94,7 @@ impl pod_network_server::PodNetwork for FakeNetd {
             pod_cidr: "10.244.1.0/24".into(),
             applied_revision: 1,
             repairs: 0,
+            cluster_dns: None,
         }))
     }
 }
