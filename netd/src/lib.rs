@@ -8,6 +8,7 @@
 
 pub mod api;
 pub mod cluster;
+pub mod dns;
 pub mod doorkeeper;
 pub mod drift;
 pub mod engine;

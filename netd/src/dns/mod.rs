@@ -1,0 +1,92 @@
+//! The cluster's DNS server. Every node runs one for its own Pods.
+//!
+//! The engine writes Services into the [`zone`] as they change, and redirects the ClusterIP of
+//! `kube-system/kube-dns` to the node's pod gateway on [`PORT`]. The server runs on its own thread. It shares only
+//! the zone's lock with the engine, which holds it for one Service at a time.
+
+mod cache;
+mod clients;
+mod forward;
+mod respond;
+mod server;
+#[cfg(test)]
+mod server_tests;
+#[cfg(test)]
+mod tests;
+pub mod zone;
+
+use std::io;
+use std::net::SocketAddrV4;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use ipnetwork::Ipv4Network;
+use tokio::sync::watch;
+
+pub use self::forward::Resolvers;
+use self::server::{Server, Sockets};
+use self::zone::{Service, Zone};
+use crate::ipam::Ipam;
+
+/// The port that the server binds. Port 53 stays free for a resolver on the node, and a port below 1024 cannot be
+/// taken by an unprivileged process while netd restarts.
+pub const PORT: u16 = 553;
+/// The delay between attempts to bind.
+const BIND_RETRY: Duration = Duration::from_secs(1);
+
+/// The zone, shared between the engine and the server.
+#[derive(Clone, Debug, Default)]
+pub struct SharedZone(Arc<RwLock<Zone>>);
+
+impl SharedZone {
+    /// Locks it for reading.
+    pub fn read(&self) -> RwLockReadGuard<'_, Zone> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Zone::set`].
+    pub fn set(&self, namespace: &str, name: &str, service: Option<Service>) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).set(namespace, name, service);
+    }
+}
+
+/// Starts the server's thread. It listens while the node has a pod CIDR, and ends with that channel.
+pub fn start(zone: SharedZone, resolvers: Resolvers, pod_cidr: watch::Receiver<Option<Ipv4Network>>) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let server = Server::new(zone, resolvers);
+    std::thread::Builder::new().name("dns".into()).spawn(move || runtime.block_on(run(server, pod_cidr)))?;
+    Ok(())
+}
+
+async fn run(server: Arc<Server>, mut pod_cidr: watch::Receiver<Option<Ipv4Network>>) {
+    loop {
+        let current = *pod_cidr.borrow_and_update();
+        let serve = async {
+            match current {
+                Some(cidr) => Arc::clone(&server).serve(bind(cidr).await, cidr).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = serve => {}
+            changed = pod_cidr.wait_for(|cidr| *cidr != current) => if changed.is_err() { return },
+        }
+    }
+}
+
+async fn bind(pod_cidr: Ipv4Network) -> Sockets {
+    let address = SocketAddrV4::new(Ipam::new(pod_cidr).gateway(), PORT);
+    let mut attempts = 0_u32;
+    loop {
+        match Sockets::bind(address) {
+            Ok(sockets) => return sockets,
+            Err(error) if attempts.is_multiple_of(30) => tracing::error!(
+                %address, %error,
+                "cannot bind the DNS server, retrying; netd needs CAP_NET_BIND_SERVICE and the port must be free"
+            ),
+            Err(_) => {}
+        }
+        attempts = attempts.wrapping_add(1);
+        tokio::time::sleep(BIND_RETRY).await;
+    }
+}
