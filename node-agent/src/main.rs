@@ -41,7 +41,7 @@ struct Arguments {
     /// A registry that is spoken to over plain HTTP (HOST[:PORT]); may be given several times.
     #[arg(long = "insecure-registry", value_name = "HOST")]
     insecure_registries: Vec<String>,
-    /// A DNS server of the cluster for the Pods' resolv.conf; may be given several times.
+    /// A nameserver for the Pods' resolv.conf instead of the built-in cluster DNS; may be given several times.
     #[arg(long = "cluster-dns", value_name = "IP")]
     cluster_dns: Vec<String>,
     /// From this share of the file system on, unused images are removed (percent).

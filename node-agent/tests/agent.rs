@@ -59,6 +59,40 @@ fn runs(marker: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pods_get_service_variables_and_cluster_dns_once_netd_serves_it() {
+    let Some(node) = Node::start("links").await else { return };
+    let service = json!({"metadata": {"name": "db", "namespace": "default"},
+        "spec": {"clusterIP": "10.96.0.7", "ports": [{"port": 5432}]}});
+    node.api.put(&key("Service", "db"), service);
+    node.import_busybox().await;
+    let mut c = container("a", "exec sleep 600");
+    c["env"] = json!([{"name": "URL", "value": "$(DB_SERVICE_HOST)"}, {"name": "DB_PORT", "value": "own"}]);
+    let show = ["sh", "-c", "echo \"$URL $DB_PORT $DB_SERVICE_PORT.\"; cat /etc/resolv.conf"];
+
+    node.api.bind("old", json!({"containers": [c], "enableServiceLinks": false}));
+    node.api.until("old", "running", running).await;
+    let (_, text) = exec(&node, "old", &show, None, false).await;
+    assert!(text.starts_with("$(DB_SERVICE_HOST) own .\n") && !text.contains("default.svc"), "{text}");
+
+    // netd learns of kube-dns only after it has attached the Pod.
+    *node.netd.cluster_dns.lock().unwrap() = Some(String::new());
+    let uid = node.api.bind("new", json!({"containers": [c]}));
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while node.netd.pods.lock().unwrap().get(&uid) != Some(&(true, true)) {
+        assert!(Instant::now() < deadline, "the Pod was not attached");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    *node.netd.cluster_dns.lock().unwrap() = Some("10.96.0.10".to_owned());
+    node.api.until("new", "running", running).await;
+    let (_, text) = exec(&node, "new", &show, None, false).await;
+    assert!(text.starts_with("10.96.0.7 own 5432.\n") && text.contains("nameserver 10.96.0.10\n"), "{text}");
+
+    let labels = &node.api.get(&key("Node", "n1")).unwrap()["metadata"]["labels"];
+    assert_eq!(labels["beta.kubernetes.io/os"], "linux");
+    assert_eq!(labels["beta.kubernetes.io/arch"], labels["kubernetes.io/arch"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pod_runs_talks_and_goes_without_a_trace() {
     let Some(node) = Node::start("talks").await else { return };
     node.import_busybox().await;

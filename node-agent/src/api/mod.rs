@@ -1,5 +1,6 @@
 //! All that the agent says to the control plane, over one connection that fails over by itself:
-//! [`watch`] and [`refs`] read, [`status`], [`node`], [`lease`], [`events`] and [`renew`] write.
+//! [`watch`], [`refs`] and [`services`] read,
+//! [`status`], [`node`], [`lease`], [`events`] and [`renew`] write.
 pub mod events;
 pub mod kept;
 pub mod lease;
@@ -7,6 +8,7 @@ pub mod members;
 pub mod node;
 pub mod refs;
 pub mod renew;
+pub mod services;
 pub mod status;
 pub mod watch;
 

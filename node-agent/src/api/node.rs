@@ -221,6 +221,9 @@ impl NodeReporter {
             ("kubernetes.io/hostname", self.config.node_name.as_str()),
             ("kubernetes.io/os", "linux"),
             ("kubernetes.io/arch", architecture()),
+            // Deprecated, but many published manifests select them.
+            ("beta.kubernetes.io/os", "linux"),
+            ("beta.kubernetes.io/arch", architecture()),
         ]
         .into_iter()
         .map(|(k, v)| (k.to_owned(), v.to_owned()))

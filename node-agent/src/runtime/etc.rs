@@ -11,16 +11,46 @@ use std::{
 
 /// resolv.conf's own limits (Kubernetes: three servers).
 const NAMESERVERS_MAX: usize = 3;
+const SEARCH_DOMAINS_MAX: usize = 32;
+const SEARCH_BYTES_MAX: usize = 2048;
+/// The kernel's limit.
+const HOSTNAME_BYTES_MAX: usize = 64;
+const CLUSTER_DOMAIN: &str = "cluster.local";
 const NODE_RESOLV: &str = "/etc/resolv.conf";
 /// The servers that systemd-resolved itself asks; the node's own file names only 127.0.0.53 then.
 const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
-/// The Pod's hostname: spec.hostname, else its name, cut to what the kernel takes. On the node's network
-/// it is the node's, as `uname` says there.
+/// The Pod's hostname, fully qualified with `setHostnameAsFQDN`. On the node's network it is the node's.
 pub fn hostname(pod: &Pod) -> String {
     if host_network(pod) {
         return rustix::system::uname().nodename().to_string_lossy().into_owned();
     }
+    let qualified = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn) == Some(true);
+    fqdn(pod).filter(|_| qualified).unwrap_or_else(|| short_hostname(pod))
+}
+
+/// Refuses a hostname that the kernel would refuse.
+pub fn check_hostname(pod: &Pod) -> Result<(), String> {
+    let name = hostname(pod);
+    if name.len() <= HOSTNAME_BYTES_MAX {
+        return Ok(());
+    }
+    Err(format!(
+        "setHostnameAsFQDN: {name} has {} characters and the limit is {HOSTNAME_BYTES_MAX}; \
+         shorten the hostname or the subdomain",
+        name.len()
+    ))
+}
+
+/// Only a Pod with a subdomain has one.
+fn fqdn(pod: &Pod) -> Option<String> {
+    let subdomain = pod.spec.as_ref()?.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    Some(format!("{}.{subdomain}.{namespace}.svc.{CLUSTER_DOMAIN}", short_hostname(pod)))
+}
+
+/// spec.hostname, else the Pod's name, cut to one DNS label.
+fn short_hostname(pod: &Pod) -> String {
     let spec = pod.spec.as_ref();
     let set = spec.and_then(|s| s.hostname.clone()).filter(|h| !h.is_empty());
     let name = set.or_else(|| pod.metadata.name.clone()).unwrap_or_default();
@@ -45,12 +75,10 @@ pub fn hosts(pod: &Pod, pod_ips: &[String], node_hosts: Option<&str>) -> String 
                  ::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\n\
                  fe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
             );
-            let host = hostname(pod);
-            let subdomain = spec.and_then(|s| s.subdomain.clone()).filter(|s| !s.is_empty());
-            let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+            let host = short_hostname(pod);
             for ip in pod_ips {
-                match &subdomain {
-                    Some(sub) => own += &format!("{ip}\t{host}.{sub}.{namespace}.svc.cluster.local\t{host}\n"),
+                match fqdn(pod) {
+                    Some(fqdn) => own += &format!("{ip}\t{fqdn}\t{host}\n"),
                     None => own += &format!("{ip}\t{host}\n"),
                 }
             }
@@ -63,24 +91,30 @@ pub fn hosts(pod: &Pod, pod_ips: &[String], node_hosts: Option<&str>) -> String 
     out
 }
 
-/// `/etc/resolv.conf`: dnsPolicy ClusterFirst cannot be had before the cluster has a DNS server,
-/// so it is the node's file as long as `cluster_dns` is empty; dnsConfig is added in any case.
-pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
-    let spec = pod.spec.as_ref();
-    let policy = spec.and_then(|s| s.dns_policy.as_deref()).unwrap_or("ClusterFirst");
-    let host_network = host_network(pod);
-    let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-    let cluster = match policy {
-        "ClusterFirst" => !host_network,
+fn dns_policy(pod: &Pod) -> &str {
+    pod.spec.as_ref().and_then(|spec| spec.dns_policy.as_deref()).unwrap_or("ClusterFirst")
+}
+
+/// Whether the Pod's dnsPolicy asks for the cluster's DNS.
+pub fn uses_cluster_dns(pod: &Pod) -> bool {
+    match dns_policy(pod) {
+        "ClusterFirst" => !host_network(pod),
         "ClusterFirstWithHostNet" => true,
         _ => false,
-    } && !cluster_dns.is_empty();
-    let (mut servers, mut search, mut options): (Vec<String>, Vec<String>, Vec<String>) = match policy {
+    }
+}
+
+/// `/etc/resolv.conf` from the dnsPolicy, the `node`'s file and dnsConfig. While `cluster_dns` is empty, the
+/// ClusterFirst policies act like Default.
+pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
+    let spec = pod.spec.as_ref();
+    let host_network = host_network(pod);
+    let (mut servers, mut search, mut options): Resolv = match dns_policy(pod) {
         "None" => Default::default(),
-        _ if cluster => {
-            let domains = ["cluster.local", "svc.cluster.local"].map(str::to_owned);
-            let mut search = vec![format!("{namespace}.svc.cluster.local")];
-            search.extend(domains.into_iter().rev());
+        _ if uses_cluster_dns(pod) && !cluster_dns.is_empty() => {
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let own = [format!("{namespace}.svc."), "svc.".to_owned(), String::new()].map(|part| part + CLUSTER_DOMAIN);
+            let search = own.into_iter().chain(parse_resolv(node).1).collect();
             (cluster_dns.to_vec(), search, vec!["ndots:5".to_owned()])
         }
         _ if host_network => parse_resolv(node),
@@ -95,7 +129,13 @@ pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
             options.push(o.value.as_ref().map_or(name.clone(), |v| format!("{name}:{v}")));
         }
     }
+    let mut servers = unique(servers);
+    let mut search = unique(search);
     servers.truncate(NAMESERVERS_MAX);
+    search.truncate(SEARCH_DOMAINS_MAX);
+    while search.join(" ").len() > SEARCH_BYTES_MAX {
+        search.pop();
+    }
     let mut out = String::new();
     if !search.is_empty() {
         out += &format!("search {}\n", search.join(" "));
@@ -107,6 +147,12 @@ pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
         out += &format!("options {}\n", options.join(" "));
     }
     out
+}
+
+fn unique(mut items: Vec<String>) -> Vec<String> {
+    let mut seen = std::collections::HashSet::new();
+    items.retain(|item| seen.insert(item.clone()));
+    items
 }
 
 /// The node's file; for a Pod with a network of its own systemd-resolved's, where the node's names no
@@ -148,7 +194,8 @@ fn parse_resolv(text: &str) -> Resolv {
         let mut words = line.split_ascii_whitespace().map(str::to_owned);
         match words.next().as_deref() {
             Some("nameserver") => servers.extend(words.next()),
-            Some("search" | "domain") => search = words.collect(),
+            // systemd-resolved writes `search .` for an empty list.
+            Some("search" | "domain") => search = words.filter(|domain| domain != ".").collect(),
             Some("options") => options = words.collect(),
             _ => {}
         }
@@ -205,7 +252,8 @@ mod tests {
         let first = pod(serde_json::json!({"containers": []}));
         assert_eq!(
             resolv_conf(&first, node, &dns),
-            "search shop.svc.cluster.local svc.cluster.local cluster.local\nnameserver 10.96.0.10\noptions ndots:5\n"
+            "search shop.svc.cluster.local svc.cluster.local cluster.local corp.example\n\
+             nameserver 10.96.0.10\noptions ndots:5\n"
         );
         assert_eq!(resolv_conf(&first, node, &[]), "search corp.example\nnameserver 192.0.2.1\noptions timeout:1\n");
         let none = pod(serde_json::json!({"containers": [], "dnsPolicy": "None", "dnsConfig": {
@@ -216,6 +264,45 @@ mod tests {
             text,
             "search x\nnameserver 1.1.1.1\nnameserver 2.2.2.2\nnameserver 3.3.3.3\noptions ndots:2 edns0\n"
         );
+    }
+
+    #[test]
+    fn each_policy_chooses_its_nameserver() {
+        for (policy, host_network, server) in [
+            ("ClusterFirst", false, "10.96.0.10"),
+            ("ClusterFirst", true, "192.0.2.1"),
+            ("ClusterFirstWithHostNet", false, "10.96.0.10"),
+            ("ClusterFirstWithHostNet", true, "10.96.0.10"),
+            ("Default", false, "192.0.2.1"),
+        ] {
+            let p = pod(serde_json::json!({"containers": [], "dnsPolicy": policy, "hostNetwork": host_network}));
+            let text = resolv_conf(&p, "nameserver 192.0.2.1\n", &["10.96.0.10".to_owned()]);
+            assert_eq!(parse_resolv(&text).0, [server], "{policy}, hostNetwork {host_network}");
+        }
+    }
+
+    #[test]
+    fn dns_config_is_merged_without_duplicates_and_within_limits() {
+        let mut searches = vec!["cluster.local".to_owned()];
+        searches.extend((0..31).map(|n| format!("d{n}")));
+        let p = pod(serde_json::json!({"containers": [], "dnsConfig": {"nameservers": ["10.96.0.10", "192.0.2.2"],
+            "searches": searches, "options": [{"name": "ndots", "value": "1"}]}}));
+        let (servers, search, options) = parse_resolv(&resolv_conf(&p, "search .\n", &["10.96.0.10".to_owned()]));
+        assert_eq!(servers, ["10.96.0.10", "192.0.2.2"]);
+        assert_eq!((search.len(), search[3].as_str()), (32, "d0"));
+        assert_eq!(options, ["ndots:1"]);
+    }
+
+    #[test]
+    fn the_hostname_can_be_fully_qualified() {
+        let with = |subdomain: &str| {
+            pod(serde_json::json!({"containers": [], "subdomain": subdomain, "setHostnameAsFQDN": true}))
+        };
+        assert_eq!(hostname(&with("")), "web-1");
+        assert_eq!(hostname(&with("s")), "web-1.s.shop.svc.cluster.local");
+        assert!(hosts(&with("s"), &["10.244.1.7".into()], None).contains("\tweb-1.s.shop.svc.cluster.local\tweb-1\n"));
+        assert_eq!(check_hostname(&with(&"s".repeat(35))), Ok(()));
+        assert!(check_hostname(&with(&"s".repeat(36))).unwrap_err().contains("has 65 characters"));
     }
 
     #[test]

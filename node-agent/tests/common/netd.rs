@@ -15,6 +15,8 @@ use trellis_proto::netd::*;
 pub struct FakeNetd {
     /// uid → (netns handed over, attached)
     pub pods: Arc<Mutex<BTreeMap<String, (bool, bool)>>>,
+    /// `None`: a netd without a DNS server.
+    pub cluster_dns: Arc<Mutex<Option<String>>>,
 }
 
 impl FakeNetd {
@@ -94,7 +96,7 @@ impl pod_network_server::PodNetwork for FakeNetd {
             pod_cidr: "10.244.1.0/24".into(),
             applied_revision: 1,
             repairs: 0,
-            cluster_dns: None,
+            cluster_dns: self.cluster_dns.lock().unwrap().clone(),
         }))
     }
 }

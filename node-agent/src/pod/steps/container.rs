@@ -152,7 +152,9 @@ async fn prepare(
 ) -> Result<CreateContainer, String> {
     let mut held = step.ctx.refs.hold(step.namespace(), env::references(c));
     let refs = if held.is_empty() { env::Refs::default() } else { held.get().await? };
-    let facts = step.ctx.facts(&step.pod_ips());
+    let mut facts = step.ctx.facts(&step.pod_ips());
+    let links = step.pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
+    facts.service_variables = step.ctx.services.read(|known| known.variables(step.namespace(), links)).await?;
     let env = env::resolve(&step.pod, c, &refs, &facts).map_err(|e| e.to_string())?;
     let (step, c, image, id) = (step.clone(), c.clone(), Arc::clone(image), id.to_owned());
     // Reads the image's user database and makes files.

@@ -1,6 +1,7 @@
 //! The steps of a Pod's life that wait for something: each a function from a snapshot of the Pod
 //! to an event for its machine. Each has a deadline of its own, or leans on one below it.
 pub mod container;
+pub mod dns;
 pub mod foreign;
 pub mod probe;
 pub mod sandbox;
@@ -13,7 +14,7 @@ use super::{
     worker::{Clock, Mailbox},
 };
 use crate::{
-    api::{self, events::Recorder, node::Machine, refs::RefCache},
+    api::{self, events::Recorder, node::Machine, refs::RefCache, services::ServiceCache},
     runtime::{
         netd::Netd,
         program::ShimProgram,
@@ -48,6 +49,8 @@ pub struct Context {
     pub images: ImageStore,
     /// ConfigMaps and Secrets.
     pub refs: Arc<RefCache>,
+    /// Services.
+    pub services: Arc<ServiceCache>,
     /// Events.
     pub recorder: Recorder,
     /// For the server.
@@ -66,8 +69,10 @@ pub struct Context {
     pub shim_program: ShimProgram,
     /// What the Pods' cgroups are below: "own", "/" or a path.
     pub cgroup_root: String,
-    /// The cluster's DNS servers; empty while there are none.
+    /// The nameservers of `--cluster-dns`, which replace netd's.
     pub cluster_dns: Vec<String>,
+    /// netd's nameserver.
+    pub last_dns_address: dns::LastDnsAddress,
     /// Keeps cgroups ready for what is started.
     pub warmth: Warmth,
     /// Bounds what is started at once.
@@ -100,6 +105,7 @@ impl Context {
             node_name: self.node_name.clone(),
             host_ip: self.host_ip.clone(),
             pod_ips: pod_ips.to_vec(),
+            service_variables: Vec::new(),
             allocatable_cpu_milli: self.machine.cpus * 1000,
             allocatable_memory_bytes: i64::try_from(self.machine.allocatable_memory_bytes()).unwrap_or(i64::MAX),
         }

@@ -6,7 +6,7 @@ use super::{
         persist::{Kept, PodDir, read_kept},
         worker::{Mailbox, Message, Report, shim_container},
     },
-    Context, Step,
+    Context, Step, dns,
     foreign::{self, Unwanted},
 };
 use crate::{
@@ -38,6 +38,15 @@ pub fn cgroup_path(uid: &str) -> String {
 
 /// Starts the shim. What an earlier one left is removed first.
 pub async fn create(step: Step) -> Event {
+    if let Err(message) = etc::check_hostname(&step.pod) {
+        return Event::SandboxFailed { message };
+    }
+    // Before a start slot is taken: this may wait for netd.
+    if step.host_network()
+        && let Err(message) = dns::write_etc(&step, &step.pod_ips()).await
+    {
+        return Event::SandboxFailed { message };
+    }
     let Ok(_slot) = step.ctx.starts.acquire().await else {
         return Event::SandboxFailed { message: "the agent is ending".into() };
     };
@@ -49,12 +58,6 @@ pub async fn create(step: Step) -> Event {
         return Event::SandboxFailed { message };
     }
     let config = config(&step);
-    let ips = step.pod_ips();
-    if step.host_network()
-        && let Err(error) = etc::write(&step.dir.etc(), &step.pod, &ips, &step.ctx.cluster_dns)
-    {
-        return Event::SandboxFailed { message: format!("{}: {error}", step.dir.etc().display()) };
-    }
     match Shim::launch(&step.ctx.shim_program, config).await {
         Ok(_) => Event::SandboxCreated,
         Err(error) => {
@@ -97,8 +100,8 @@ pub async fn attach(step: Step) -> Event {
             let etc = step.dir.etc();
             // Attached once more, under containers that run: what they wrote into these files is theirs.
             let is_written = reply.addresses == step.addresses && etc.join("hostname").exists();
-            if !is_written && let Err(e) = etc::write(&etc, &step.pod, &reply.addresses, &step.ctx.cluster_dns) {
-                return failed(format!("{}: {e}", etc.display()));
+            if !is_written && let Err(message) = dns::write_etc(&step, &reply.addresses).await {
+                return failed(message);
             }
             Event::NetworkAttached { addresses: reply.addresses }
         }

@@ -45,6 +45,8 @@ pub struct Facts {
     pub host_ip: String,
     /// The Pod's addresses.
     pub pod_ips: Vec<String>,
+    /// The variables of Services, which the container's own can refer to and override.
+    pub service_variables: Vec<(String, String)>,
     /// What a container without a cpu limit may use.
     pub allocatable_cpu_milli: i64,
     /// What a container without a memory limit may use.
@@ -67,7 +69,7 @@ pub fn references(c: &Container) -> BTreeSet<(RefKind, String)> {
 
 /// All variables in order; of a name that comes twice the later one counts.
 pub fn resolve(pod: &Pod, c: &Container, refs: &Refs, facts: &Facts) -> Result<Vec<(String, String)>, SpecError> {
-    let mut out: Vec<(String, String)> = Vec::new();
+    let mut out = facts.service_variables.clone();
     for from in c.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         if let Some(r) = &from.config_map_ref {

@@ -8,6 +8,7 @@ pub mod env;
 pub mod expand;
 pub mod resources;
 pub mod security;
+pub mod service_env;
 #[cfg(test)]
 mod tests;
 pub mod user;

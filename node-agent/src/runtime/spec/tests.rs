@@ -26,6 +26,7 @@ fn facts() -> Facts {
         node_name: "n1".into(),
         host_ip: "172.30.0.11".into(),
         pod_ips: vec!["10.244.1.7".into()],
+        service_variables: Vec::new(),
         allocatable_cpu_milli: 2000,
         allocatable_memory_bytes: 1 << 30,
     }

@@ -1,0 +1,77 @@
+//! Chooses the nameservers for a Pod's resolv.conf. The file is written once per sandbox, so a wrong choice would last.
+use super::Step;
+use crate::runtime::{etc, netd::Netd};
+use std::{
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// How long netd's answer is reused, so that a burst of Pods asks once.
+const REUSE_FOR: Duration = Duration::from_secs(2);
+/// How long netd may lag behind a control plane that serves Services.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// What netd says about its DNS server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Server {
+    /// It answers on this address.
+    Serving(String),
+    /// It does not know `kube-system/kube-dns`, or netd is not running.
+    NotReady,
+    /// This netd has none.
+    Unsupported,
+}
+
+/// The address on which this node's netd last served DNS, and when it said so.
+#[derive(Debug, Default)]
+pub struct LastDnsAddress(Mutex<Option<(String, Instant)>>);
+
+impl LastDnsAddress {
+    async fn server(&self, netd: &Netd) -> Server {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some((address, _)) = last.filter(|(_, at)| at.elapsed() < REUSE_FOR) {
+            return Server::Serving(address);
+        }
+        match netd.status().await.map(|status| status.cluster_dns) {
+            Ok(None) => Server::Unsupported,
+            Ok(Some(address)) if !address.is_empty() => {
+                *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((address.clone(), Instant::now()));
+                Server::Serving(address)
+            }
+            Ok(Some(_)) | Err(_) => Server::NotReady,
+        }
+    }
+}
+
+/// Writes the Pod's hosts, resolv.conf and hostname files.
+pub async fn write_etc(step: &Step, pod_ips: &[String]) -> Result<(), String> {
+    let servers = cluster_nameservers(step).await;
+    let dir = step.dir.etc();
+    etc::write(&dir, &step.pod, pod_ips, &servers).map_err(|error| format!("{}: {error}", dir.display()))
+}
+
+/// Empty if the Pod gets the node's resolvers.
+async fn cluster_nameservers(step: &Step) -> Vec<String> {
+    let ctx = &step.ctx;
+    if !ctx.cluster_dns.is_empty() || !etc::uses_cluster_dns(&step.pod) {
+        return ctx.cluster_dns.clone();
+    }
+    let deadline = Instant::now() + CATCH_UP_LIMIT;
+    loop {
+        match ctx.last_dns_address.server(&ctx.netd).await {
+            Server::Serving(address) => return vec![address],
+            Server::Unsupported => return Vec::new(),
+            Server::NotReady => {}
+        }
+        let (is_listed, address) = ctx.services.read(|known| (known.is_listed(), known.dns_address())).await;
+        if !is_listed || Instant::now() >= deadline {
+            if is_listed && address.is_none() {
+                let message = "Service kube-system/kube-dns has no ClusterIP; this Pod uses the node's resolvers";
+                step.note(true, "MissingClusterDNS", message.to_owned(), None);
+            }
+            return address.iter().map(ToString::to_string).collect();
+        }
+        tokio::time::sleep(POLL_PERIOD).await;
+    }
+}
