@@ -1,21 +1,27 @@
 //! The command line.
 
-use std::path::PathBuf;
+use std::{net::Ipv4Addr, path::PathBuf};
 
-use clap::{Args as ClapArgs, Parser, Subcommand};
+use clap::{Args as ClapArgs, Parser, Subcommand, builder::FalseyValueParser};
+use trellis_lab::{
+    Error, Result,
+    outside::{Outbound, expose},
+};
 
-/// Whole Trellis clusters on this machine, and faults in them.
+/// Run a multi-node Trellis cluster on this machine and inject faults.
+///
+/// The lab needs root. For other users, trellis-lab re-runs itself through sudo.
 #[derive(Parser, Debug)]
 #[command(name = "trellis-lab", version, propagate_version = true, after_help = EXAMPLES)]
 pub struct Args {
-    /// Which lab [default: "lab"; `up -f` takes the file's name, which later commands must be given]
+    /// Name of the lab [default: "lab"; for `up -f`, the `name` in the file]
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
-    /// The VMs of the Vagrantfile instead of namespaces: status, kill, start, pause, resume, wipe,
-    /// partition, heal, exec, daemon, demo
+    /// Act on the Vagrant VMs (up, down, status, kill, start, pause, resume, wipe, partition, heal, exec,
+    /// daemon, demo)
     #[arg(long, global = true)]
     pub vagrant: bool,
-    /// Where the Vagrantfile is
+    /// Directory that contains the Vagrantfile [default: the current one]
     #[arg(long, global = true, value_name = "DIR", default_value = ".", hide_default_value = true)]
     pub vagrant_dir: PathBuf,
     #[command(subcommand)]
@@ -24,51 +30,61 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Examples:
-  trellis-lab up                              three control planes, two workers
-  trellis-lab up -n big -f topology.toml      what a file says
+  trellis-lab up                              three control-plane nodes and two workers
+  trellis-lab up -n big -f topology.toml      the nodes listed in a topology file
   trellis-lab demo                            a web application survives a power cut
-  trellis-lab kill n4                         power cut: no packet, no process after it
-  trellis-lab partition n1,n2 / n3,n4,n5      two halves that do not reach each other
-  trellis-lab partition --one-way n1 / n4     packets from n1 to n4 are dropped, those back pass
-  trellis-lab loss n5 10                      10 % of what n5 sends, and of what it is sent
-  trellis-lab heal                            undo all of these
-  trellis-lab exec n2 -- ip route             a command on a node
-  trellis-lab logs n1 control-plane -f
-  trellis-lab --vagrant kill n4               the same for the VMs of `vagrant up`
-  trellis-lab down                            nothing is left";
+  trellis-lab expose service/web 8080         publish a Service on 127.0.0.1:8080
+  trellis-lab kill n4                         cut a node's power
+  trellis-lab partition n1,n2 / n3,n4,n5      split the network in two
+  trellis-lab partition --one-way n1 / n4     drop packets from n1 to n4 only
+  trellis-lab loss n5 10                      drop 10% of n5's packets in each direction
+  trellis-lab heal                            undo partitions, packet loss and delay
+  trellis-lab exec n2 -- ip route             run a command on a node
+  trellis-lab logs n1 control-plane -f        follow a daemon's log
+  trellis-lab --vagrant kill n4               cut the power of a Vagrant VM
+  trellis-lab down                            remove the lab";
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Make a lab and wait until all its nodes are Ready
-    #[command(after_help = "Examples:\n  trellis-lab up\n  trellis-lab up -n big -f topology.toml")]
+    /// Create a lab and wait until all its nodes are Ready
+    #[command(
+        after_help = "Examples:\n  trellis-lab up\n  trellis-lab up --egress\n  trellis-lab up -n big -f topology.toml"
+    )]
     Up(Up),
     /// Remove a lab, whatever state it is in
     #[command(after_help = "Examples:\n  trellis-lab down\n  trellis-lab -n big down")]
     Down {
-        /// All labs of this machine
+        /// Remove all labs on this machine
         #[arg(long)]
         all: bool,
     },
-    /// Show the nodes: power, daemons, condition
+    /// Show each node's power state, Ready condition and daemons
     #[command(after_help = "Examples:\n  trellis-lab status\n  trellis-lab status -o json")]
     Status {
         /// Output format: table or json
         #[arg(short, long, default_value = "table", value_parser = ["table", "json"])]
         output: String,
     },
-    /// Cut a node's power: silence its network port, then end everything in it at once
+    /// Publish a Service on 127.0.0.1 and print its URL
+    ///
+    /// Connections are forwarded in the background through any running node, until `expose --stop` or `down`.
+    #[command(after_help = "Examples:\n  trellis-lab expose service/web\n  trellis-lab expose service/web 8080\n  \
+                            trellis-lab expose service/web 8080:http --namespace shop\n  \
+                            trellis-lab expose --stop service/web")]
+    Expose(Expose),
+    /// Cut a node's power: disconnect it from the network, then kill all its processes
     #[command(after_help = "Example:\n  trellis-lab kill n4")]
     Kill { node: String },
-    /// Power a node on again; a wiped one joins anew
+    /// Power a node on; a wiped node joins the cluster again
     #[command(after_help = "Example:\n  trellis-lab start n4")]
     Start { node: String },
-    /// Freeze a node with everything in it
+    /// Freeze all processes of a node
     #[command(after_help = "Example:\n  trellis-lab pause n2")]
     Pause { node: String },
-    /// Let a frozen node go on
+    /// Resume a paused node
     #[command(after_help = "Example:\n  trellis-lab resume n2")]
     Resume { node: String },
-    /// Cut a node's power and empty its disk
+    /// Cut a node's power and erase its disk
     #[command(after_help = "Example:\n  trellis-lab wipe n3 && trellis-lab start n3")]
     Wipe { node: String },
     /// Split the network: `partition n1,n2 / n3` (nodes not named form a group of their own)
@@ -76,25 +92,26 @@ pub enum Command {
         after_help = "Examples:\n  trellis-lab partition n1,n2 / n3,n4,n5\n  trellis-lab partition --one-way n1 / n4"
     )]
     Partition {
-        /// Groups of comma-separated nodes, with a slash between
+        /// Groups of comma-separated nodes, separated by slashes
         #[arg(required = true)]
         groups: Vec<String>,
-        /// Only packets from the first group to the second are dropped; those back pass
+        /// Drop only the packets from the first group to the second
         #[arg(long)]
         one_way: bool,
     },
-    /// Lose a share of the packets from and to a node, each way
+    /// Drop a percentage of a node's packets in each direction
     #[command(after_help = "Example:\n  trellis-lab loss n5 10")]
     Loss {
         node: String,
-        /// 0 to 100, with two decimals at most; 0 ends it
+        /// 0 to 100, with at most two decimals; 0 turns it off
         percent: String,
     },
-    /// Hold up the packets from and to a node, each way (needs the kernel's netem)
+    /// Delay a node's packets in each direction (needs the kernel's netem)
     #[command(after_help = "Example:\n  trellis-lab delay n5 100ms")]
     Delay {
         node: String,
-        /// 100ms, 1.5s; 0 ends it
+        /// A duration such as 100ms or 1.5s; 0 turns it off
+        #[arg(value_name = "DURATION")]
         by: String,
     },
     /// Undo partitions, loss and delay
@@ -118,29 +135,29 @@ pub enum Command {
     Logs {
         node: String,
         daemon: String,
-        /// Go on as it grows
+        /// Keep printing new lines
         #[arg(short, long)]
         follow: bool,
     },
-    /// Deploy a small web application, ask it, kill a node, watch it come back
+    /// Deploy a small web application, kill a node and show the failover
     #[command(after_help = "Example:\n  trellis-lab demo --no-kill")]
     Demo {
-        /// Leave all nodes alive
+        /// Do not kill a node
         #[arg(long)]
         no_kill: bool,
     },
-    /// Measure, beside a peer or a limit in the same run, in a lab of its own
+    /// Run benchmarks in a separate, offline lab, with etcd and podman for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {
-        /// Only groups whose name holds this (repeatable): api-writes, pod-creates, pod-start,
+        /// Run only the groups whose name contains this (repeatable): api-writes, pod-creates, pod-start,
         /// pod-start-beside-podman, pod-network, memory,
         /// leader-failover, node-failover
         #[arg(long)]
         only: Vec<String>,
-        /// Where the JSON goes
+        /// File for the results in JSON
         #[arg(long, default_value = "target/bench/latest.json")]
         output: PathBuf,
-        /// How often each kind of death is repeated
+        /// Number of runs of each failover benchmark
         #[arg(long, default_value_t = 20)]
         failovers: usize,
     },
@@ -152,6 +169,10 @@ pub enum Command {
         node: String,
         daemon: String,
     },
+    #[command(hide = true)]
+    Relay,
+    #[command(name = "expose-forward", hide = true)]
+    ExposeForward { cluster_ip: Ipv4Addr },
     #[command(name = "node-spawn", hide = true)]
     NodeSpawn { spec: PathBuf },
     #[command(name = "node-init", hide = true)]
@@ -170,23 +191,58 @@ pub enum Command {
 
 #[derive(ClapArgs, Debug)]
 pub struct Up {
-    /// Members of the control plane: 1, 3 or 5 [default: 3]; they run Pods too
+    /// Number of control-plane nodes, which also run Pods: 1, 3 or 5 [default: 3]
     #[arg(long)]
     pub control_planes: Option<usize>,
-    /// Nodes that only run Pods [default: 2]
+    /// Number of nodes that only run Pods [default: 2]
     #[arg(long)]
     pub workers: Option<usize>,
     /// Topology file (TOML or YAML)
     #[arg(short, long)]
     pub file: Option<PathBuf>,
-    /// Where trellis-control-plane, trellis-netd, trellis-node-agent, trellis-shim and trellis are
-    /// [default: beside this program, or where installations put them]
+    /// Directory with trellis, trellis-control-plane, trellis-netd, trellis-node-agent and trellis-shim
+    /// [default: this program's directory, then the installation directories]
     #[arg(long)]
     pub bin_dir: Option<PathBuf>,
-    /// Leave a lab that is there as it is; one whose making was interrupted is made anew
+    /// Reuse an existing lab, restarting it after a reboot; recreate one that was left incomplete
     #[arg(long)]
     pub if_missing: bool,
-    /// Make the nodes only: no cluster on them
+    /// Create the nodes without installing a cluster on them
     #[arg(long)]
     pub bare: bool,
+    /// Do not let nodes pull images from registries outside the lab
+    #[arg(long, env = "TRELLIS_LAB_OFFLINE", value_parser = FalseyValueParser::new())]
+    pub offline: bool,
+    /// Give nodes and Pods outbound network access (needs slirp4netns)
+    #[arg(long)]
+    pub egress: bool,
+}
+
+impl Up {
+    pub fn outbound(&self) -> Result<Outbound> {
+        match (self.offline, self.egress) {
+            (false, false) => Ok(Outbound::Pulls),
+            (true, false) => Ok(Outbound::Offline),
+            (false, true) => Ok(Outbound::Egress),
+            (true, true) => Err(Error::Lacking {
+                what: "--egress conflicts with --offline".to_owned(),
+                how: "drop one of them, or unset TRELLIS_LAB_OFFLINE".to_owned(),
+            }),
+        }
+    }
+}
+
+#[derive(ClapArgs, Debug)]
+pub struct Expose {
+    /// The Service to publish; without it, list the published Services
+    #[arg(value_name = "service/NAME", value_parser = expose::parse_service)]
+    pub service: Option<String>,
+    /// Port on 127.0.0.1 [default: a free one]; LOCAL:SERVICE_PORT also selects one of the Service's ports
+    pub port: Option<expose::Ports>,
+    /// The Service's namespace (-n names the lab)
+    #[arg(long, default_value = "default")]
+    pub namespace: String,
+    /// Stop publishing the Service
+    #[arg(long, requires = "service")]
+    pub stop: bool,
 }

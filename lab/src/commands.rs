@@ -19,6 +19,7 @@ use trellis_lab::{
     fault::state::{parse_delay, parse_percent},
     layout::{Layout, Made},
     node::{enter, init, spawn},
+    outside::{self, Outbound, egress, expose, relay},
     peer,
     programs::Programs,
     progress::Progress,
@@ -27,8 +28,8 @@ use trellis_lab::{
     wait,
 };
 
-use crate::args::{Args, Command, Up};
-use crate::vms;
+use crate::args::{Args, Command, Expose, Up};
+use crate::{sudo, vms};
 
 const DEFAULT_NAME: &str = "lab";
 /// The bench's own lab.
@@ -42,6 +43,9 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
     if args.vagrant {
         return vms::dispatch(&args);
     }
+    if !nix::unistd::geteuid().is_root() {
+        return Err(sudo::reexec(&own_exe()?));
+    }
     // A hardened machine's mask would shut a lab's folders to the daemons that are not root, and to who asks the API.
     umask(Mode::from_bits_truncate(0o022));
     let name = args.name.as_deref().unwrap_or(DEFAULT_NAME);
@@ -52,6 +56,9 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::UnderlayHold { .. } => spawn::hold_main(),
         Command::NodeInit { spec } => init::main(spec),
         Command::Peer { spec, command } => peer::main(spec, command),
+        Command::Relay => relay::main(open(name)?),
+        Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),
+        Command::Expose(options) => expose_service(&open(name)?, options),
         Command::Exec { node, env, command } => return exec(name, node, env, command),
         Command::Shell { node } => return shell(name, node),
         Command::Up(options) => up(args.name.clone(), options),
@@ -100,12 +107,16 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     let topology = Topology::load(options.file.as_deref(), &given)?;
     let exe = own_exe()?;
     let layout = Layout::of(&topology.name);
+    let outbound = options.outbound()?;
     if options.if_missing && !is_missing(&layout, &exe)? {
-        return is_there(&layout, exe);
+        return is_there(&layout, exe, options);
+    }
+    if outbound == Outbound::Egress {
+        egress::check(&topology)?;
     }
     let (bin_dir, programs) = bin_dir(options, &exe, &layout)?;
     let progress = Progress::new();
-    let lab = Namespaces::new(topology, bin_dir, exe)?;
+    let lab = Namespaces::new(topology, bin_dir, exe)?.with_outbound(outbound);
     layout.begin()?;
     lab.create()?;
     if let Some(programs) = programs {
@@ -115,28 +126,39 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     progress.finish();
     let name = &lab.topology().name;
     done.inspect_err(|_| {
-        eprintln!("the lab is left as it is: `trellis-lab -n {name} status` and `logs` show it, `down` removes it");
+        eprintln!("the lab was kept: inspect it with `trellis-lab -n {name} status` and `logs`, remove it with `down`");
     })?;
     layout.finished()?;
     println!("lab {name} is up after {:.1} s", progress.elapsed().as_secs_f64());
     if !options.bare {
+        println!("{}", outbound.describe());
         println!("context {} is current: try `trellis get nodes`", contexts::name_of(name));
     }
     Ok(())
 }
 
 /// The lab is there: whoever asked for it means it from now on.
-fn is_there(layout: &Layout, exe: PathBuf) -> Result<()> {
+fn is_there(layout: &Layout, exe: PathBuf, options: &Up) -> Result<()> {
     let lab = Namespaces::open(&layout.name, exe)?;
+    if (options.offline || options.egress) && options.outbound()? != lab.outbound() {
+        let flag = if options.offline { "--offline" } else { "--egress" };
+        return Err(Error::Lacking {
+            what: format!("lab {} exists and was created without {flag}", layout.name),
+            how: format!("remove it with `trellis-lab down --name {}` and create it again", layout.name),
+        });
+    }
+    if lab.underlay().is_ok() {
+        outside::restart_helpers(&lab)?;
+    }
     let restarting = layout.restarting();
     // Bare nodes may never have had any.
     let blind = layout.contexts().exists() && lab.has_lost_programs();
     if blind {
-        println!("the programs of lab {} were deleted under it: its nodes are started anew", layout.name);
+        println!("the programs of lab {} were deleted: restarting its nodes", layout.name);
         lab.topology().nodes.iter().try_for_each(|node| lab.kill(&node.name))?;
     }
     if lab.underlay().is_ok() && !restarting.exists() && !blind {
-        println!("lab {} is there", layout.name);
+        println!("lab {} is already running", layout.name);
     } else {
         std::fs::write(&restarting, "").map_err(Error::io(restarting.display().to_string()))?;
         let progress = Progress::new();
@@ -161,7 +183,7 @@ fn is_missing(layout: &Layout, exe: &Path) -> Result<bool> {
         Made::Not => Ok(true),
         Made::Whole => Ok(false),
         Made::Half => {
-            println!("lab {} was not finished: it is made anew", layout.name);
+            println!("lab {} is incomplete: recreating it", layout.name);
             Namespaces::open(&layout.name, exe.to_path_buf())?.destroy()?;
             Ok(true)
         }
@@ -220,12 +242,28 @@ fn remove(name: &str) -> Result<()> {
         return Ok(());
     }
     // What a maker that was killed had just started ends by itself: there is nothing left for it to enter.
-    wait::until(&format!("the end of all of lab {name}"), REMAINS_LIMIT, || match remains::of(name) {
+    wait::until(&format!("the removal of lab {name}"), REMAINS_LIMIT, || match remains::of(name) {
         Ok(left) if left.is_empty() => Ok(()),
         Ok(left) => Err(left.join("; ")),
         Err(e) => Err(e.to_string()),
     })?;
-    println!("lab {name} is gone");
+    println!("lab {name} removed");
+    Ok(())
+}
+
+fn expose_service(lab: &Namespaces, options: &Expose) -> Result<()> {
+    let ports = options.port.clone().unwrap_or_default();
+    match &options.service {
+        None => expose::list(lab)?.iter().for_each(|exposed| println!("{exposed}")),
+        Some(service) if options.stop => {
+            let stopped = expose::stop(lab, &options.namespace, service, ports.local)?;
+            if stopped.is_empty() {
+                println!("service/{service} in namespace {} is not exposed", options.namespace);
+            }
+            stopped.iter().for_each(|exposed| println!("stopped {exposed}"));
+        }
+        Some(service) => println!("{}", expose::start(lab, &options.namespace, service, &ports)?.url()),
+    }
     Ok(())
 }
 
@@ -252,7 +290,7 @@ pub fn partition(lab: &impl Backend, words: &[String], one_way: bool) -> Result<
         [from, to] => lab.cut_one_way(from, to),
         _ => Err(Error::Format {
             what: format!("partition --one-way {:?}", words.join(" ")),
-            why: format!("two groups are wanted, as in `partition --one-way n1 / n2,n3`; these are {}", groups.len()),
+            why: format!("expected two groups, as in `partition --one-way n1 / n2,n3`, but got {}", groups.len()),
         }),
     }
 }
@@ -272,7 +310,7 @@ pub(crate) fn parse_groups(words: &[String]) -> Result<Vec<Vec<String>>> {
     if let Some(twice) = all.windows(2).find(|w| w[0] == w[1]) {
         return Err(Error::Format {
             what: format!("partition {:?}", words.join(" ")),
-            why: format!("{} is in it twice", twice[0]),
+            why: format!("{} is listed twice", twice[0]),
         });
     }
     Ok(groups)
@@ -329,7 +367,7 @@ pub(crate) fn control_daemon(lab: &dyn Backend, action: &str, node: &str, daemon
         let all = up::daemons_of(lab.topology().node(node)?);
         let spec = all.into_iter().find(|d| d.name == daemon).ok_or_else(|| Error::Format {
             what: format!("daemon {daemon:?}"),
-            why: format!("node {node} has none of that name"),
+            why: format!("node {node} has no such daemon"),
         })?;
         lab.start_daemon(node, spec)
     };
@@ -367,6 +405,6 @@ mod tests {
             assert_eq!(parse_groups(&words(text)).unwrap(), [vec!["n1", "n2"], vec!["n3"]], "{text}");
         }
         assert!(parse_groups(&words("n1 /")).is_err());
-        assert!(parse_groups(&words("n1 / n1")).unwrap_err().to_string().contains("n1 is in it twice"));
+        assert!(parse_groups(&words("n1 / n1")).unwrap_err().to_string().contains("n1 is listed twice"));
     }
 }

@@ -17,7 +17,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// No such lab.
-    #[error("there is no lab {name:?} (looked in {path}): `trellis-lab up --name {name}` makes one")]
+    #[error("lab {name:?} not found in {path}: `trellis-lab up --name {name}` creates it")]
     NoLab {
         /// The lab.
         name: String,
@@ -43,7 +43,7 @@ pub enum Error {
         lab: String,
     },
     /// The node stands still, as would whoever enters it.
-    #[error("node {node} is paused: `trellis-lab resume {node} {lab}` lets it go on")]
+    #[error("node {node} is paused: `trellis-lab resume {node} {lab}` resumes it")]
     Paused {
         /// The node.
         node: String,
@@ -88,7 +88,7 @@ pub enum Error {
         output: String,
     },
     /// A state that was waited for did not come.
-    #[error("{what} did not happen within {seconds} s; last seen: {last}")]
+    #[error("timed out after {seconds} s waiting for {what}; last seen: {last}")]
     Deadline {
         /// The state waited for.
         what: String,
@@ -106,7 +106,7 @@ pub enum Error {
         message: String,
     },
     /// A file or answer that cannot be understood.
-    #[error("{what} cannot be read: {why}")]
+    #[error("{what}: {why}")]
     Format {
         /// The file or answer.
         what: String,
@@ -137,6 +137,6 @@ impl Error {
     /// For `map_err`: a refused API call.
     pub fn api(what: impl Into<String>) -> impl FnOnce(tonic::Status) -> Self {
         let what = what.into();
-        move |status| Self::Api { what, message: format!("{}: {}", status.code(), status.message()) }
+        move |status| Self::Api { what, message: format!("{} ({:?})", status.message(), status.code()) }
     }
 }

@@ -6,11 +6,12 @@
 //!   lab.json                 written before anything else is made: `down` needs nothing more
 //!   config.json              contexts with the administrator's certificate
 //!   underlay.pid             who holds the underlay's network namespace
+//!   relay.*, egress.*, expose-<port>.*   process IDs and logs of the helpers in [`crate::outside`]
 //!   nodes/<node>/etc         the node's /etc/trellis
 //!               /data        the node's /var/lib/trellis
 //!               /run         the node's /run/trellis without its shims, emptied when the node starts
 //!               /logs        the node's /var/log/trellis, a file a daemon
-//!               /lab         the node's /run/lab: the control socket of its init
+//!               /lab         the node's /run/lab: the sockets of its init and of the pull relay
 //!               /init.pid    its init, as this machine numbers it
 //! ```
 
@@ -21,7 +22,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result, cgroup::CgroupDir, process::Process, topology::Topology};
+use crate::{Error, Result, cgroup::CgroupDir, outside::Outbound, process::Process, topology::Topology};
 
 /// All labs of this machine; another place may be named in TRELLIS_LAB_DIR.
 const DEFAULT_BASE: &str = "/var/lib/trellis-lab";
@@ -41,6 +42,9 @@ pub struct LabFile {
     pub bin_dir: PathBuf,
     /// The lab's cgroups, one in each hierarchy, whether made yet or not.
     pub cgroups: Vec<CgroupDir>,
+    /// What may leave the lab.
+    #[serde(default)]
+    pub outbound: Outbound,
 }
 
 /// Whether a lab is there.
@@ -178,7 +182,7 @@ impl Layout {
 
     fn being_made_by(&self, maker: Process) -> Error {
         Error::Lacking {
-            what: format!("lab {} is being made by process {}", self.name, maker.pid),
+            what: format!("lab {} is being created by process {}", self.name, maker.pid),
             how: "wait for it".to_owned(),
         }
     }
@@ -295,7 +299,7 @@ impl Layout {
     /// What [`Layout::create`] writes.
     #[must_use]
     pub fn file_of(topology: Topology, bin_dir: PathBuf, cgroups: Vec<CgroupDir>) -> LabFile {
-        LabFile { version: VERSION, topology, bin_dir, cgroups }
+        LabFile { version: VERSION, topology, bin_dir, cgroups, outbound: Outbound::Offline }
     }
 }
 
@@ -348,7 +352,7 @@ mod tests {
         layout.begin().unwrap();
         layout.create(&file).unwrap();
         let told = layout.made().unwrap_err().to_string();
-        assert!(told.contains("is being made by process"), "{told}");
+        assert!(told.contains("is being created by process"), "{told}");
         // As a maker leaves it that was killed.
         fs::write(layout.unfinished(), "1 0\n").unwrap();
         assert_eq!(layout.made().unwrap(), Made::Half);
@@ -366,7 +370,7 @@ mod tests {
         assert!(!layout.sweep().unwrap(), "there is nothing");
         layout.begin().unwrap();
         let told = layout.sweep().unwrap_err().to_string();
-        assert!(told.contains("is being made by process"), "{told}");
+        assert!(told.contains("is being created by process"), "{told}");
         // As a maker leaves it that was killed, a little earlier or later.
         for files in [&[][..], &["unfinished"], &["unfinished", "lab.json.part"]] {
             fs::create_dir_all(&layout.root).unwrap();

@@ -3,6 +3,7 @@
 
 mod args;
 mod commands;
+mod sudo;
 mod vms;
 
 use std::process::ExitCode;

@@ -34,8 +34,8 @@ pub(crate) async fn index_of(net: &Handle, name: &str) -> Result<Option<u32>> {
 
 pub(crate) async fn must_index(net: &Handle, name: &str) -> Result<u32> {
     let missing = || Error::Lacking {
-        what: format!("interface {name} is not there"),
-        how: "`trellis-lab down` and `up` build the underlay anew".to_owned(),
+        what: format!("interface {name} does not exist"),
+        how: "recreate the lab with `trellis-lab down` and `up`".to_owned(),
     };
     index_of(net, name).await?.ok_or_else(missing)
 }

@@ -42,8 +42,9 @@ impl Programs {
         if !missing.is_empty() {
             let looked: Vec<String> = folders.iter().map(|f| f.display().to_string()).collect();
             return Err(Error::Lacking {
-                what: format!("there is no {} in {}", missing.join(", "), looked.join(", ")),
-                how: "build them (`cargo build --bins`), install them, or name their folder with --bin-dir".to_owned(),
+                what: format!("cannot find {} in {}", missing.join(", "), looked.join(", ")),
+                how: "build them (`cargo build --bins`), install them, or pass their directory with --bin-dir"
+                    .to_owned(),
             });
         }
         let found = NAMES.iter().filter_map(|n| {
@@ -164,7 +165,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         put(dir.path(), &NAMES[..3]);
         let told = Programs::within(dir.path()).unwrap_err().to_string();
-        assert!(told.contains("no trellis-node-agent, trellis-shim in") && told.contains("--bin-dir"), "{told}");
+        assert!(
+            told.contains("cannot find trellis-node-agent, trellis-shim in") && told.contains("--bin-dir"),
+            "{told}"
+        );
         assert!(Programs::within(&dir.path().join("none")).is_err());
     }
 }

@@ -71,7 +71,7 @@ pub fn collect(backend: &dyn Backend, layout: &Layout) -> Result<LabStatus> {
 /// A table for a person.
 #[must_use]
 pub fn table(status: &LabStatus) -> String {
-    let leader = status.leader.as_deref().unwrap_or("the API does not answer");
+    let leader = status.leader.as_deref().unwrap_or("unknown (the API server does not respond)");
     let mut text = format!("lab {}  context {}  leader {leader}\n\n", status.lab, status.context);
     text.push_str(&format!("{:<10} {:<15} {:<7} {:<8} {:<24} DAEMONS\n", "NODE", "ADDRESS", "POWER", "READY", "ROLE"));
     for node in &status.nodes {

@@ -152,7 +152,7 @@ impl Topology {
         check_name("lab name", &name)?;
         check_vm("every node", file.memory, file.cpus, file.vm_box.as_deref())?;
         if let Some(provider) = file.provider.filter(|p| !PROVIDERS.contains(&p.as_str())) {
-            return Err(Error::Topology(format!("provider {provider:?}: one of {}", PROVIDERS.join(", "))));
+            return Err(Error::Topology(format!("provider {provider:?} must be one of {}", PROVIDERS.join(", "))));
         }
         // Infallible by construction, yet spelled as an error rather than an unwrap.
         let default_subnet = Ipv4Network::new(Ipv4Addr::new(172, 30, 0, 0), 24);
@@ -170,7 +170,7 @@ impl Topology {
             file.nodes
         };
         if listed.len() > MAX_NODES {
-            return Err(Error::Topology(format!("{} nodes; one machine carries at most {MAX_NODES}", listed.len())));
+            return Err(Error::Topology(format!("{} nodes; the limit is {MAX_NODES}", listed.len())));
         }
         let mut nodes = Vec::with_capacity(listed.len());
         for (i, node) in listed.into_iter().enumerate() {
@@ -199,7 +199,7 @@ impl Topology {
     fn check(&self) -> Result<()> {
         let members = self.control_planes().count();
         if ![1, 3, 5].contains(&members) {
-            return Err(Error::Topology(format!("{members} control-plane nodes; 1, 3 or 5 make sense for Raft")));
+            return Err(Error::Topology(format!("{members} control-plane nodes; the number must be 1, 3 or 5")));
         }
         if !self.nodes.first().is_some_and(Node::is_control_plane) {
             return Err(Error::Topology("the first node must have the role control-plane".to_owned()));
@@ -249,8 +249,11 @@ fn counted(control_planes: usize, workers: usize) -> Vec<FileNode> {
 
 /// What the Vagrantfile makes VMs of; looked at here so that one file serves both, and a mistake shows in either.
 fn check_vm(whose: &str, memory: Option<u32>, cpus: Option<u32>, vm_box: Option<&str>) -> Result<()> {
-    let fine = [("memory", memory != Some(0), "0: MiB from 1 on"), ("cpus", cpus != Some(0), "0: a number from 1 on")];
-    let named = ("box", vm_box != Some(""), "\"\": a box's name, or leave it out");
+    let fine = [
+        ("memory", memory != Some(0), "0; it must be at least 1 (MiB)"),
+        ("cpus", cpus != Some(0), "0; it must be at least 1"),
+    ];
+    let named = ("box", vm_box != Some(""), "\"\"; name a box or omit the field");
     match fine.into_iter().chain([named]).find(|(_, fine, _)| !fine) {
         Some((field, _, why)) => Err(Error::Topology(format!("{whose}: {field} is {why}"))),
         None => Ok(()),
@@ -267,7 +270,7 @@ fn check_name(what: &str, name: &str) -> Result<()> {
     if fine {
         return Ok(());
     }
-    Err(Error::Topology(format!("{what} {name:?}: lower-case letters, digits and dashes inside, at most 40")))
+    Err(Error::Topology(format!("{what} {name:?} must be 1 to 40 lowercase letters, digits or inner dashes")))
 }
 
 #[cfg(test)]

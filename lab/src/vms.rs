@@ -34,8 +34,8 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
             demo::run(&lab, lab.layout(), exe.parent().unwrap_or(Path::new("/")), !no_kill)
         }
         _ => Err(Error::Lacking {
-            what: "this verb is for labs of namespaces".to_owned(),
-            how: "leave --vagrant out, or use Vagrant's own (vagrant ssh NODE, journalctl there)".to_owned(),
+            what: "this command is not available with --vagrant".to_owned(),
+            how: "use `vagrant ssh NODE` for a shell and logs, and a NodePort Service instead of expose".to_owned(),
         }),
     };
     done.map(|()| ExitCode::SUCCESS)

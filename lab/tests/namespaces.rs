@@ -73,7 +73,7 @@ fn unique() -> String {
 
 fn lab(name: &str) -> Command {
     let mut command = Command::new(EXE);
-    command.args(["--name", name]).stdin(Stdio::null());
+    command.args(["--name", name]).env("TRELLIS_LAB_OFFLINE", "1").stdin(Stdio::null());
     command
 }
 

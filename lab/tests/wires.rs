@@ -116,7 +116,7 @@ fn a_one_way_partition_drops_one_direction_and_lasts_over_a_restart() {
     bare.succeed(&["heal"]);
     assert_eq!((bare.arrive("n2", "n1", 3), bare.arrive("n3", "n1", 3)), (3, 3));
     let three = bare.command(&["partition", "--one-way", "n1", "/", "n2", "/", "n3"]);
-    assert!(String::from_utf8_lossy(&three.stderr).contains("two groups are wanted"), "{three:?}");
+    assert!(String::from_utf8_lossy(&three.stderr).contains("expected two groups"), "{three:?}");
 }
 
 #[test]

@@ -20,6 +20,9 @@ use crate::{
     topology::Topology,
 };
 
+/// Holds the program name that the user typed, when `trellis-lab` has re-run itself through sudo.
+pub const INVOKED_AS: &str = "TRELLIS_LAB_INVOKED_AS";
+
 /// What a command on a node printed and how it ended.
 #[derive(Clone, Debug)]
 pub struct Output {
@@ -51,9 +54,7 @@ pub trait Backend: Send + Sync {
 
     /// How a person calls `trellis-lab` for these machines.
     fn command(&self) -> String {
-        // sudo looks for programs in places of its own.
-        let by_sudo = std::env::var_os("SUDO_UID").and_then(|_| std::env::current_exe().ok());
-        let program = by_sudo.map_or_else(|| "trellis-lab".to_owned(), |exe| format!("sudo {}", exe.display()));
+        let program = std::env::var(INVOKED_AS).unwrap_or_else(|_| "trellis-lab".to_owned());
         match self.topology().name.as_str() {
             "lab" => program,
             name => format!("{program} -n {name}"),

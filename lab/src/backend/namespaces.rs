@@ -23,6 +23,7 @@ use crate::{
         control::{self, DaemonSpec, DaemonState, Request},
         spawn,
     },
+    outside::{self, Outbound, egress, relay},
     process::Process,
     topology::Topology,
     wait,
@@ -41,15 +42,32 @@ pub struct Namespaces {
     bin_dir: PathBuf,
     lab_exe: PathBuf,
     cgroups: Vec<CgroupDir>,
+    outbound: Outbound,
 }
 
 impl Namespaces {
-    /// A lab to be made. `lab_exe` is the `trellis-lab` program.
+    /// An offline lab to be made. `lab_exe` is the `trellis-lab` program.
     pub fn new(topology: Topology, bin_dir: PathBuf, lab_exe: PathBuf) -> Result<Self> {
         check_root()?;
         let layout = Layout::of(&topology.name);
         let cgroups = cgroup::plan(&cgroup::hierarchies()?, &topology.name);
-        Ok(Self { topology, layout, bin_dir, lab_exe, cgroups })
+        Ok(Self { topology, layout, bin_dir, lab_exe, cgroups, outbound: Outbound::Offline })
+    }
+
+    /// Sets what may leave the lab. Call it before [`Backend::create`].
+    #[must_use]
+    pub fn with_outbound(self, outbound: Outbound) -> Self {
+        Self { outbound, ..self }
+    }
+
+    /// What may leave the lab.
+    #[must_use]
+    pub fn outbound(&self) -> Outbound {
+        self.outbound
+    }
+
+    pub(crate) fn exe(&self) -> &Path {
+        &self.lab_exe
     }
 
     /// A lab that was made before, by whomever.
@@ -62,7 +80,7 @@ impl Namespaces {
             true => file.cgroups,
             false => cgroup::plan(&cgroup::hierarchies()?, name),
         };
-        Ok(Self { topology: file.topology, layout, bin_dir: file.bin_dir, lab_exe, cgroups })
+        Ok(Self { topology: file.topology, layout, bin_dir: file.bin_dir, lab_exe, cgroups, outbound: file.outbound })
     }
 
     /// Where it lies.
@@ -122,9 +140,9 @@ impl Namespaces {
     /// The network between the nodes.
     pub fn underlay(&self) -> Result<Underlay> {
         let holder = Process::load(&self.layout.underlay_pid()).ok_or_else(|| Error::Lacking {
-            what: format!("the underlay of lab {} is gone", self.topology.name),
+            what: format!("the network of lab {} no longer exists", self.topology.name),
             how: format!(
-                "after a reboot `trellis-lab up --if-missing --name {0}` powers its nodes on again; else `trellis-lab \
+                "after a reboot `trellis-lab up --if-missing --name {0}` restarts it; otherwise run `trellis-lab \
                  down --name {0}`, then `up --name {0}`",
                 self.topology.name
             ),
@@ -133,7 +151,8 @@ impl Namespaces {
     }
 
     fn file(&self) -> LabFile {
-        Layout::file_of(self.topology.clone(), self.bin_dir.clone(), self.cgroups.clone())
+        let file = Layout::file_of(self.topology.clone(), self.bin_dir.clone(), self.cgroups.clone());
+        LabFile { outbound: self.outbound, ..file }
     }
 
     /// Makes what the nodes share: the lab's cgroups and the underlay, its wires as bad as they are said to be.
@@ -149,6 +168,10 @@ impl Namespaces {
         if !rules.is_empty() {
             underlay.filter(rules)?;
         }
+        if self.outbound == Outbound::Egress {
+            egress::create_router(&self.topology, holder.pid)?;
+        }
+        outside::start_helpers(self, holder.pid)?;
         // Last: whoever finds it plugs nodes in.
         holder.store(&self.layout.underlay_pid())
     }
@@ -192,6 +215,7 @@ impl Namespaces {
             bin_dir: self.bin_dir.clone(),
             cgroups: self.cgroups_of(node)?,
             hosts: self.topology.nodes.iter().map(|n| (n.address, n.name.clone())).collect(),
+            nameserver: (self.outbound == Outbound::Egress).then_some(egress::NAMESERVER),
         })
     }
 }
@@ -239,6 +263,9 @@ impl Backend for Namespaces {
         let underlay = self.underlay()?;
         let init = spawn::spawn(&self.lab_exe, &self.spec(node)?)?;
         underlay.plug(init.pid, self.plug(node)?)?;
+        if self.outbound == Outbound::Egress {
+            egress::connect_node(&self.topology, init.pid)?;
+        }
         // Now, not before: whoever is interrupted in between leaves a node that is off, not one without a network.
         init.store(&layout.path("init.pid"))?;
         self.delay_again(node)?;
@@ -336,7 +363,11 @@ impl Backend for Namespaces {
         })
     }
 
-    fn start_daemon(&self, node: &str, daemon: DaemonSpec) -> Result<()> {
+    fn start_daemon(&self, node: &str, mut daemon: DaemonSpec) -> Result<()> {
+        if daemon.name == "node-agent" && self.outbound != Outbound::Offline {
+            let (name, socket) = relay::AGENT_ENV;
+            daemon.env.insert(name.to_owned(), socket.to_owned());
+        }
         if let Some(user) = daemon.user {
             give_folders(&self.layout.node(node), &daemon.name, user)?;
         }
@@ -388,7 +419,7 @@ fn check_root() -> Result<()> {
         return Ok(());
     }
     Err(Error::Lacking {
-        what: "a lab is made of network, mount and PID namespaces, which needs root".to_owned(),
+        what: "the lab needs root to create namespaces".to_owned(),
         how: "run it with sudo".to_owned(),
     })
 }

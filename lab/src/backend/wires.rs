@@ -98,7 +98,7 @@ impl Namespaces {
 /// What a backend answers that cannot do a fault.
 pub(super) fn cannot(what: &str) -> Result<()> {
     Err(Error::Lacking {
-        what: format!("these machines cannot {what}"),
-        how: "a lab in namespaces (`trellis-lab up`) can".to_owned(),
+        what: format!("Vagrant VMs cannot {what}"),
+        how: "use a namespace lab (`trellis-lab up`)".to_owned(),
     })
 }

@@ -46,10 +46,10 @@ pub fn bring_up(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> 
     contexts::add_to_users(&backend.context(), &context)?;
     progress.done(&format!("cluster initialised on {}", first.name));
 
-    progress.now("the first member's API");
+    progress.now("waiting for the API server");
     let api = Api::open(&layout.contexts())?;
     wait_for_answer(&api)?;
-    progress.done("the API answers");
+    progress.done("the API server is ready");
 
     let others: Vec<&Node> = topology.nodes.iter().skip(1).collect();
     in_parallel(&others, |node| {
@@ -65,7 +65,7 @@ pub fn power_on(backend: &dyn Backend, progress: &Progress) -> Result<()> {
     let nodes: Vec<&Node> = backend.topology().nodes.iter().collect();
     progress.now(&format!("starting {} nodes", nodes.len()));
     in_parallel(&nodes, |node| backend.start(&node.name))?;
-    progress.done(&format!("{} nodes are on", nodes.len()));
+    progress.done(&format!("{} nodes started", nodes.len()));
     Ok(())
 }
 
@@ -82,7 +82,7 @@ pub fn restart_all(backend: &dyn Backend, layout: &Layout, progress: &Progress) 
     }
     // Wiped ones join anew, which needs the cluster; bare ones have none.
     others.iter().try_for_each(|node| restart(backend, layout, &node.name))?;
-    progress.done(&format!("{} nodes are on again", topology.nodes.len()));
+    progress.done(&format!("{} nodes restarted", topology.nodes.len()));
     api.map_or(Ok(()), |api| wait_ready(&api, topology, progress))
 }
 
@@ -91,7 +91,7 @@ fn has_joined(layout: &Layout, node: &str) -> bool {
 }
 
 fn wait_for_answer(api: &Api) -> Result<()> {
-    wait::until("an answer of the control plane's API", API_LIMIT, || api.status().map(drop).map_err(|e| e.to_string()))
+    wait::until("the API server", API_LIMIT, || api.status().map(drop).map_err(|e| e.to_string()))
 }
 
 /// Powers one node on again: a wiped one joins anew, any other finds its cluster by itself.
@@ -245,7 +245,7 @@ pub fn wait_ready(api: &Api, topology: &Topology, progress: &Progress) -> Result
     let all: BTreeSet<&str> =
         topology.nodes.iter().filter(|n| n.roles.contains(&Role::Worker)).map(|n| n.name.as_str()).collect();
     let mut told = BTreeSet::new();
-    wait::until("all nodes Ready", stretched(READY_LIMIT), || {
+    wait::until("all nodes to be Ready", stretched(READY_LIMIT), || {
         let ready = api.ready_nodes().map_err(|e| e.to_string())?;
         for name in ready.into_iter().filter(|n| all.contains(n.as_str())) {
             if told.insert(name.clone()) {

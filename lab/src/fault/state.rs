@@ -120,7 +120,7 @@ pub fn parse_percent(text: &str) -> Result<u32> {
     let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
     let digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
     if whole.is_empty() || !digits(whole) || !digits(decimals) || decimals.len() > 2 {
-        return Err(bad("a number from 0 to 100 with two decimals at most is wanted, as in `loss n2 12.5`"));
+        return Err(bad("expected a number from 0 to 100 with at most two decimals, as in `loss n2 12.5`"));
     }
     let share = whole.parse::<u32>().ok().and_then(|w| w.checked_mul(100));
     let fraction = format!("{decimals:0<2}").parse::<u32>().unwrap_or(0);
@@ -131,7 +131,7 @@ pub fn parse_percent(text: &str) -> Result<u32> {
 pub fn parse_delay(text: &str) -> Result<Duration> {
     let bad = || Error::Format {
         what: format!("delay {text:?}"),
-        why: "write it in whole milliseconds, as in `delay n2 100ms`; at most 60s".to_owned(),
+        why: "expected whole milliseconds up to 60s, as in `delay n2 100ms`".to_owned(),
     };
     let (number, unit) = match text.strip_suffix("ms") {
         Some(number) => (number, 1e-3),

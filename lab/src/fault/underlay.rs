@@ -1,8 +1,8 @@
 //! The underlay: the network that the nodes' machines are plugged into.
 //!
 //! One network namespace holds a bridge and a port for each node; the port's other end is the
-//! node's `eth0`. The namespace has no address and no way out, so nothing in it can reach the
-//! machine's own network. It is held by one idle process; everything done to it is done by
+//! node's `eth0`. Without `--egress` (see [`crate::outside::egress`]) the namespace has no address
+//! and no route out. It is held by one idle process; everything done to it is done by
 //! netlink from a thread that enters it.
 //!
 //! Faults move ports: a silenced port belongs to no bridge (the node's link stays up, its packets
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The switch that everybody is plugged into while nothing is broken.
-const MAIN_BRIDGE: &str = "br0";
+pub(crate) const MAIN_BRIDGE: &str = "br0";
 /// Bridges of partitions are called so, with a number.
 const GROUP_BRIDGE: &str = "brp";
 /// The nodes' interface.
@@ -52,6 +52,12 @@ impl Underlay {
     #[must_use]
     pub fn held_by(pid: i32) -> Self {
         Self { pid }
+    }
+
+    /// The process that holds the namespace.
+    #[must_use]
+    pub fn pid(self) -> i32 {
+        self.pid
     }
 
     /// Makes the switch.

@@ -93,7 +93,7 @@ pub enum Reply {
 
 /// Asks the init behind the socket.
 pub fn ask(socket: &Path, request: &Request) -> Result<Reply> {
-    let what = format!("ask the node's init at {}", socket.display());
+    let what = format!("call the node's init process at {}", socket.display());
     let io = || Error::io(what.clone());
     let mut stream = UnixStream::connect(socket).map_err(io())?;
     stream.set_read_timeout(Some(ANSWER_LIMIT)).map_err(io())?;

@@ -108,7 +108,7 @@ fn handle(request: Request, supervisor: &mut Supervisor) -> Reply {
         },
         Request::Signal { name, signal } => match (supervisor.pid(&name), Signal::try_from(signal)) {
             (Some(pid), Ok(signal)) => send(pid, signal),
-            (None, _) => Reply::Refused { why: format!("daemon {name} does not run") },
+            (None, _) => Reply::Refused { why: format!("daemon {name} is not running") },
             (_, Err(_)) => Reply::Refused { why: format!("there is no signal {signal}") },
         },
         Request::List => Reply::Daemons { daemons: supervisor.states() },

@@ -46,4 +46,7 @@ pub struct NodeSpec {
     pub cgroups: Vec<CgroupDir>,
     /// All nodes, for /etc/hosts.
     pub hosts: Vec<(Ipv4Addr, String)>,
+    /// For /etc/resolv.conf; only a lab with egress has one.
+    #[serde(default)]
+    pub nameserver: Option<Ipv4Addr>,
 }

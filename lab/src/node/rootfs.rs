@@ -214,10 +214,14 @@ fn write_identity(spec: &NodeSpec, root: &Path) -> Result<()> {
     // Of the name, so that it is the same after every start: 32 hex digits as machine-id(5) wants.
     let digest = <sha2::Sha256 as sha2::Digest>::digest(spec.root.display().to_string().as_bytes());
     let machine_id: String = digest.iter().take(16).map(|b| format!("{b:02x}")).collect();
+    let resolver = match spec.nameserver {
+        Some(address) => format!("nameserver {address}\n"),
+        None => "# No nameserver: this lab has no outbound access (see `trellis-lab up --egress`).\n".to_owned(),
+    };
     let files = [
         ("etc/hostname", format!("{}\n", spec.name)),
         ("etc/hosts", hosts),
-        ("etc/resolv.conf", "# The lab's networks have no way out: there is nobody to ask.\n".to_owned()),
+        ("etc/resolv.conf", resolver),
         ("etc/machine-id", format!("{machine_id}\n")),
     ];
     let user = format!("trellis:x:{TRELLIS_USER}:{TRELLIS_USER}::/var/lib/trellis:/usr/sbin/nologin\n");

@@ -303,6 +303,7 @@ impl Pod {
 /// `trellis-lab --name NAME`, with contexts in the folder.
 pub fn lab_command(name: &str, folder: &Path) -> Command {
     let mut command = Command::new(EXE);
+    command.env("TRELLIS_LAB_OFFLINE", "1");
     // The contexts of who runs the tests stay as they are.
     command.args(["--name", name]).env("TRELLIS_CONFIG", folder.join("contexts.json")).stdin(Stdio::null());
     command

@@ -7,6 +7,7 @@
 
 mod cluster;
 mod harness;
+mod internet;
 mod pty;
 mod scenarios;
 mod web_server;

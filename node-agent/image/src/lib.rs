@@ -22,6 +22,7 @@ mod members;
 mod name;
 mod pull;
 mod registry;
+mod relay;
 mod remote;
 mod store;
 pub mod unpack;

@@ -37,8 +37,9 @@ use reqwest::{
     redirect::Policy,
 };
 
-use crate::{Auth, registry};
+use crate::{Auth, registry, relay::Relay};
 
+const USER_AGENT: &str = concat!("trellis/", env!("CARGO_PKG_VERSION"));
 /// A registry that says nothing for so long is taken for dead.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,6 +93,8 @@ fn is_here(registry: &str) -> bool {
 /// One repository of a registry.
 pub(crate) struct Remote {
     http: Client,
+    /// Set on the nodes of a lab.
+    relay: Option<Relay>,
     /// `https://registry/v2/repository`
     base: String,
     repository: String,
@@ -109,7 +112,7 @@ impl Remote {
         drop(rustls::crypto::ring::default_provider().install_default());
         let (registry, repository) = (reference.resolve_registry(), reference.repository().to_owned());
         let client = Client::builder()
-            .user_agent(concat!("trellis/", env!("CARGO_PKG_VERSION")))
+            .user_agent(USER_AGENT)
             .read_timeout(READ_TIMEOUT)
             .connect_timeout(CONNECT_TIMEOUT)
             .redirect(Policy::none()); // see `follow`
@@ -125,7 +128,8 @@ impl Remote {
             Auth::Anonymous => None,
         };
         let origin = origin(&parsed(&base)?);
-        Ok(Self { http, base, repository, origin, password, authorizations: Mutex::default() })
+        let relay = Relay::from_env(USER_AGENT, READ_TIMEOUT)?;
+        Ok(Self { http, relay, base, repository, origin, password, authorizations: Mutex::default() })
     }
 
     /// A manifest or index by tag or digest, and the digest that the registry says it has.
@@ -194,7 +198,7 @@ impl Remote {
             if let Some(own) = shown.get(&origin(&url)) {
                 request = request.header(AUTHORIZATION, own.clone());
             }
-            let response = request.send().await?;
+            let response = self.send(request.build()?).await?;
             match sent_on(&response) {
                 Some(next) => url = next,
                 None => return Ok(response),
@@ -202,6 +206,15 @@ impl Remote {
         }
         let why = format!("it sends on more than {REDIRECTS_MAX} times, at last to {}", origin(&url));
         Err(Error::GenericError(Some(why)).into())
+    }
+
+    async fn send(&self, request: reqwest::Request) -> Result<Response, RemoteError> {
+        if let Some(relay) = &self.relay
+            && let Some(response) = relay.send(&request).await?
+        {
+            return Ok(response);
+        }
+        Ok(self.http.execute(request).await?)
     }
 
     /// What to show to a host that asks so; `None` when there is nothing to show.

@@ -62,7 +62,7 @@ impl Vagrant {
         if !folder.join("Vagrantfile").is_file() {
             return Err(Error::Lacking {
                 what: format!("{} has no Vagrantfile", folder.display()),
-                how: "go to the sources, or name their folder with --vagrant-dir".to_owned(),
+                how: "run it in the repository, or pass that directory with --vagrant-dir".to_owned(),
             });
         }
         let topology = topology(|name| std::env::var(format!("TRELLIS_{name}")).ok())?;
@@ -80,7 +80,7 @@ impl Vagrant {
 
     /// Fetches the context that the first member that runs has, with addresses of all.
     pub fn fetch_context(&self) -> Result<()> {
-        let mut last = Error::Topology("no member of the control plane runs".to_owned());
+        let mut last = Error::Topology("no control-plane node is running".to_owned());
         for member in self.topology.control_planes() {
             // Only the machine of `cluster init` has it.
             match self.run(&member.name, &["cat", "/root/.config/trellis/config.json"], &BTreeMap::new()) {
@@ -283,7 +283,7 @@ fn execute(command: &mut Command, what: &str) -> Result<Output> {
         Ok(output) => output,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             return Err(Error::Lacking {
-                what: format!("{what}: there is no such program"),
+                what: format!("{what}: command not found"),
                 how: "install it; see docs/vagrant.md".to_owned(),
             });
         }

@@ -7,9 +7,11 @@ mod daemons;
 mod faults;
 mod lab_verbs;
 mod logs;
+mod manual;
 mod members;
 mod nodes;
 mod objects;
+mod outside;
 mod policy;
 mod ports;
 mod private_registry;
@@ -87,6 +89,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "an_index_gives_each_node_its_own_platform", body: private_registry::platforms },
     Scenario { name: "what_a_lying_registry_serves_is_refused", body: private_registry::tampered },
     Scenario { name: "a_slow_pull_of_zstd_layers_tells_its_progress", body: private_registry::slow_zstd },
+    Scenario { name: "node_agents_and_no_pods_pull_through_the_relay", body: outside::relay },
+    Scenario { name: "egress_reaches_the_network_but_not_the_hosts_loopback", body: outside::egress },
+    Scenario { name: "an_exposed_service_survives_node_failures", body: outside::expose },
+    Scenario { name: "the_tutorial_runs_as_written", body: manual::tutorial },
+    Scenario { name: "the_examples_do_what_their_comments_say", body: manual::examples },
     // Last: it ends the lab.
     Scenario { name: "down_leaves_nothing", body: slice::down_leaves_nothing },
 ];

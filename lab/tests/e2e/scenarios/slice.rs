@@ -97,11 +97,11 @@ pub fn down_leaves_nothing(cluster: &mut Cluster) -> Outcome {
     };
     Contexts::change(&file, forget).unwrap();
     let said = cluster.lab_command(&["up", "--if-missing"]).ok();
-    assert!(said.contains("is there") && said.contains(&format!("context {context} is current")), "{said}");
+    assert!(said.contains("is already running") && said.contains(&format!("context {context} is current")), "{said}");
     assert_eq!(contexts().current, context);
     let said = cluster.lab_command(&["down"]).ok();
     cluster.gone = true;
-    assert!(said.contains("is gone"), "{said}");
+    assert!(said.contains(" removed"), "{said}");
     assert_eq!(remains::of(&cluster.name).unwrap(), Vec::<String>::new());
     assert_eq!(links(), before);
     assert!(contexts().contexts.is_empty() && contexts().current.is_empty(), "the context is gone too");

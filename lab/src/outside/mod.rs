@@ -1,0 +1,146 @@
+//! Traffic between a lab and the rest of the world.
+//!
+//! No lab address or route appears in the host's network namespace. Traffic crosses only through helper processes:
+//! image pulls through the [`relay`], Pod traffic through the optional [`egress`] gateway, and connections from
+//! 127.0.0.1 through [`expose`]. The helpers run in the lab's cgroups, so `down` ends them.
+
+pub mod egress;
+pub mod expose;
+pub mod relay;
+
+use std::{
+    net::Ipv4Addr,
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use ipnetwork::Ipv4Network;
+use serde::{Deserialize, Serialize};
+use trellis_proto::patience::stretched;
+
+use crate::{Error, Result, backend::Namespaces, node::spawn, peer, process::Process, topology::Topology, wait};
+
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const DEFAULT_POD_CIDR: Ipv4Network = network(Ipv4Addr::new(10, 244, 0, 0), 16);
+const SERVICE_CIDR: Ipv4Network = network(Ipv4Addr::new(10, 96, 0, 0), 16);
+
+/// What may leave a lab. Chosen when the lab is created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Outbound {
+    /// Nothing.
+    #[default]
+    Offline,
+    /// The node agents' image pulls.
+    Pulls,
+    /// Image pulls, and all traffic of nodes and Pods.
+    Egress,
+}
+
+impl Outbound {
+    /// One line for the user.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Offline => "offline: nodes cannot pull from registries outside the lab; use `trellis image import`",
+            Self::Pulls => "nodes pull images through this machine; Pods have no outbound access (see --egress)",
+            Self::Egress => "nodes pull images through this machine; Pods have outbound access",
+        }
+    }
+}
+
+/// Starts the helpers that the lab's [`Outbound`] setting calls for, with the caller's proxy and CA settings.
+/// Running ones are replaced.
+pub fn restart_helpers(lab: &Namespaces) -> Result<()> {
+    let _lock = lab.layout().lock()?;
+    start_helpers(lab, lab.underlay()?.pid())
+}
+
+/// The caller holds the lab's lock, or is creating the lab.
+pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
+    if lab.outbound() != Outbound::Offline {
+        relay::start(lab)?;
+    }
+    if lab.outbound() == Outbound::Egress {
+        egress::start(lab, underlay_pid)?;
+    }
+    Ok(())
+}
+
+const fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Network {
+    match Ipv4Network::new_checked(address, prefix) {
+        Some(network) => network,
+        None => panic!("invalid prefix length"),
+    }
+}
+
+/// The Pod and Service ranges.
+fn cluster_networks(topology: &Topology) -> [Ipv4Network; 2] {
+    [topology.pod_cidr.unwrap_or(DEFAULT_POD_CIDR), SERVICE_CIDR]
+}
+
+/// A background process on the host, with `NAME.pid` and `NAME.log` in the lab's directory.
+struct Helper<'a> {
+    lab: &'a Namespaces,
+    name: String,
+}
+
+impl<'a> Helper<'a> {
+    fn new(lab: &'a Namespaces, name: impl Into<String>) -> Self {
+        Self { lab, name: name.into() }
+    }
+
+    fn file(&self, extension: &str) -> PathBuf {
+        self.lab.layout().root.join(format!("{}.{extension}", self.name))
+    }
+
+    fn process(&self) -> Option<Process> {
+        Process::load(&self.file("pid"))
+    }
+
+    fn stop(&self) -> Result<()> {
+        self.process().map_or(Ok(()), |process| process.kill_and_wait())
+    }
+
+    /// The command that runs `program` in the helpers' cgroup.
+    fn command(&self, program: &str) -> Result<Command> {
+        let (mut command, _) = peer::command(self.lab, self.lab.exe(), "outside.helpers", program)?;
+        // A process group of its own keeps the terminal's Ctrl-C away from it.
+        command.stdin(Stdio::null()).stdout(Stdio::null()).current_dir("/").process_group(0);
+        command.stderr(spawn::append(&self.file("log"))?);
+        Ok(command)
+    }
+
+    /// The command that runs a hidden subcommand of `trellis-lab` for this lab.
+    fn subcommand(&self, name: &str) -> Result<Command> {
+        let mut command = self.command(&self.lab.exe().to_string_lossy())?;
+        command.args(["--name", &self.lab.layout().name, name]);
+        // The default or relative directory must mean the same after the change to /.
+        let base = std::path::absolute(crate::layout::Layout::base()).map_err(Error::io("find the lab directory"))?;
+        command.env("TRELLIS_LAB_DIR", base);
+        Ok(command)
+    }
+
+    /// Starts the command and waits until it is `ready`.
+    fn start(&self, mut command: Command, mut ready: impl FnMut() -> bool) -> Result<()> {
+        let what = format!("the lab's {} process", self.name);
+        let mut child = command.spawn().map_err(Error::io(format!("start {what}")))?;
+        if let Some(process) = Process::of(child.id().cast_signed()) {
+            process.store(&self.file("pid"))?;
+        }
+        let exited =
+            wait::until(&format!("the start of {what}"), stretched(START_TIMEOUT), || match child.try_wait() {
+                Ok(Some(status)) => Ok(Some(status)),
+                _ if ready() => Ok(None),
+                _ => Err(format!("not ready{}", spawn::tail_of(&self.file("log")))),
+            })?;
+        match exited {
+            None => Ok(()),
+            Some(status) => {
+                Err(Error::Command { what, status: status.to_string(), output: spawn::tail_of(&self.file("log")) })
+            }
+        }
+    }
+}

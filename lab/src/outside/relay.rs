@@ -1,0 +1,265 @@
+//! The pull relay: makes the node agents' registry requests from the host.
+//!
+//! Each node has a Unix socket, so the relay has no address that a Pod could connect to, even on the node's network.
+//! A peer must also be in the node's own mount namespace, which rules out a container that mounts the socket.
+//!
+//! The protocol is HTTP/1.1: a GET or HEAD with the real URL in a header. The relay's HTTP client uses the host's
+//! DNS, proxy variables and CA store. It does not follow redirects; the agent does. The agent's side is
+//! `trellis-image`'s `relay` module.
+
+use std::{
+    convert::Infallible,
+    fs,
+    net::{IpAddr, SocketAddr},
+    os::unix::fs::{MetadataExt, PermissionsExt},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use hyper::{
+    Method, Request, Response, StatusCode, Version,
+    body::Incoming,
+    header::{self, HeaderValue},
+    server::conn::http1,
+    service::service_fn,
+};
+use hyper_util::rt::TokioIo;
+use reqwest::{
+    Body, Client, Url,
+    dns::{Addrs, Name, Resolve, Resolving},
+    redirect::Policy,
+};
+use tokio::{
+    net::{UnixListener, UnixStream},
+    sync::Semaphore,
+};
+
+use super::{Helper, cluster_networks};
+use crate::{
+    Error, Result,
+    backend::{Backend, Namespaces},
+    topology::Topology,
+};
+
+/// The environment variable that tells a node agent about the relay, and its value.
+pub const AGENT_ENV: (&str, &str) = ("TRELLIS_PULL_RELAY", "/run/lab/relay.sock");
+/// Variables that name a proxy for the relay's requests.
+pub const PROXY_VARIABLES: [&str; 6] =
+    ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
+const URL_HEADER: &str = "trellis-relay-url";
+/// Marks a response that the relay wrote itself: `direct`, or `error` with the cause as its body.
+const RESULT_HEADER: &str = "trellis-relay-result";
+/// Further connections of a node wait in the listen backlog.
+const CONNECTIONS_PER_NODE: usize = 128;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than the agent's, so that the agent gets the cause.
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
+
+fn socket(lab: &Namespaces, node: &str) -> PathBuf {
+    lab.layout().node(node).path("lab").join("relay.sock")
+}
+
+pub(super) fn start(lab: &Namespaces) -> Result<()> {
+    let helper = Helper::new(lab, "relay");
+    helper.stop()?;
+    let listening = |node: &str| std::os::unix::net::UnixStream::connect(socket(lab, node)).is_ok();
+    helper.start(helper.subcommand("relay")?, || lab.topology().nodes.iter().all(|node| listening(&node.name)))
+}
+
+/// The body of the hidden `relay` subcommand. Runs until it is killed.
+pub fn main(lab: Namespaces) -> Result<()> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
+    runtime.block_on(async {
+        let relay = Arc::new(Relay { client: client().map_err(|e| causes(&e)), lab });
+        for node in &relay.lab.topology().nodes {
+            let path = socket(&relay.lab, &node.name);
+            let io = || Error::io(format!("listen on {}", path.display()));
+            // Left by an earlier relay.
+            let _ = fs::remove_file(&path);
+            let listener = UnixListener::bind(&path).map_err(io())?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).map_err(io())?;
+            tokio::spawn(relay.clone().serve(node.name.clone(), listener));
+        }
+        std::future::pending().await
+    })
+}
+
+struct Relay {
+    lab: Namespaces,
+    /// An error, such as a missing CA store, is reported with each pull and does not stop the lab.
+    client: Result<Client, String>,
+}
+
+impl Relay {
+    async fn serve(self: Arc<Self>, node: String, listener: UnixListener) {
+        let slots = Arc::new(Semaphore::new(CONNECTIONS_PER_NODE));
+        while let Ok(slot) = slots.clone().acquire_owned().await {
+            let Ok((stream, _)) = listener.accept().await else {
+                // Out of file descriptors.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            if !self.is_node_process(&node, &stream) {
+                continue;
+            }
+            let relay = self.clone();
+            let service = service_fn(move |request| {
+                let relay = relay.clone();
+                async move { Ok::<_, Infallible>(relay.respond(request).await) }
+            });
+            tokio::spawn(async move {
+                // The agent reports a broken connection.
+                let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+                drop(slot);
+            });
+        }
+    }
+
+    fn is_node_process(&self, node: &str, stream: &UnixStream) -> bool {
+        let mounts = |pid: i32| fs::metadata(format!("/proc/{pid}/ns/mnt")).ok().map(|m| (m.dev(), m.ino()));
+        let peer = stream.peer_cred().ok().and_then(|credentials| credentials.pid()).and_then(mounts);
+        peer.is_some() && peer == self.lab.init_of(node).ok().and_then(|init| mounts(init.pid))
+    }
+
+    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
+        let url = request.headers().get(URL_HEADER).and_then(|url| Url::parse(url.to_str().ok()?).ok());
+        let Some(url) = url.filter(|url| ["http", "https"].contains(&url.scheme())) else {
+            return own_response(StatusCode::BAD_REQUEST, "error", format!("{URL_HEADER} must be an HTTP(S) URL"));
+        };
+        if ![Method::GET, Method::HEAD].contains(request.method()) {
+            return own_response(StatusCode::METHOD_NOT_ALLOWED, "error", "only GET and HEAD are relayed".to_owned());
+        }
+        if is_inside(self.lab.topology(), &url) {
+            return own_response(StatusCode::MISDIRECTED_REQUEST, "direct", String::new());
+        }
+        // Not the whole URL: a redirect's query holds a signature.
+        let origin = url.origin().ascii_serialization();
+        self.forward(request, url).await.unwrap_or_else(|cause| {
+            let message = format!("the lab's host cannot reach {origin}: {cause}");
+            eprintln!("{message}");
+            own_response(StatusCode::BAD_GATEWAY, "error", message)
+        })
+    }
+
+    async fn forward(&self, request: Request<Incoming>, url: Url) -> Result<Response<Body>, String> {
+        let mut outgoing = self.client.as_ref().map_err(String::clone)?.request(request.method().clone(), url);
+        for name in [header::ACCEPT, header::AUTHORIZATION, header::RANGE, header::USER_AGENT] {
+            if let Some(value) = request.headers().get(&name) {
+                outgoing = outgoing.header(name, value.clone());
+            }
+        }
+        let mut response = Response::<Body>::from(outgoing.send().await.map_err(|e| causes(&e))?);
+        *response.version_mut() = Version::HTTP_11;
+        for name in ["connection", "keep-alive", "transfer-encoding", RESULT_HEADER] {
+            response.headers_mut().remove(name);
+        }
+        Ok(response)
+    }
+}
+
+fn own_response(status: StatusCode, result: &'static str, message: String) -> Response<Body> {
+    let mut response = Response::new(Body::from(message));
+    *response.status_mut() = status;
+    response.headers_mut().insert(RESULT_HEADER, HeaderValue::from_static(result));
+    response
+}
+
+fn client() -> reqwest::Result<Client> {
+    // Fails only if a provider is installed already.
+    drop(rustls::crypto::ring::default_provider().install_default());
+    let values = PROXY_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
+    Client::builder()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .redirect(Policy::none())
+        .dns_resolver(Arc::new(Resolver { proxies: values.filter_map(|value| proxy_host(&value)).collect() }))
+        .build()
+}
+
+/// The scheme is optional in proxy variables.
+fn proxy_host(value: &str) -> Option<String> {
+    let url = if value.contains("://") { Url::parse(value) } else { Url::parse(&format!("http://{value}")) };
+    url.ok()?.host_str().map(str::to_owned)
+}
+
+/// The system resolver without host-local results, so that an image name cannot point the relay at a service on the
+/// host's loopback interface. The user's own proxy may be there.
+struct Resolver {
+    proxies: Vec<String>,
+}
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let is_proxy = self.proxies.iter().any(|proxy| proxy.eq_ignore_ascii_case(name.as_str()));
+        Box::pin(async move {
+            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let allowed: Vec<SocketAddr> = found.filter(|address| is_proxy || !is_host_local(address.ip())).collect();
+            if allowed.is_empty() {
+                return Err(format!("{} is a loopback or link-local address of the host", name.as_str()).into());
+            }
+            Ok(Box::new(allowed.into_iter()) as Addrs)
+        })
+    }
+}
+
+fn is_host_local(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(v4) => v4.is_loopback() || v4.is_link_local() || v4.octets()[0] == 0,
+        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unspecified() || v6.is_unicast_link_local(),
+    }
+}
+
+/// Whether the URL means the node itself or another part of the lab.
+fn is_inside(topology: &Topology, url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).trim_end_matches('.');
+    match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
+        Ok(address) if is_host_local(address) => true,
+        Ok(IpAddr::V4(v4)) => topology.subnet.contains(v4) || cluster_networks(topology).iter().any(|n| n.contains(v4)),
+        Ok(IpAddr::V6(_)) => false,
+        Err(_) => {
+            host == "localhost"
+                || [".localhost", ".svc", ".cluster.local"].iter().any(|suffix| host.ends_with(suffix))
+                || topology.nodes.iter().any(|node| node.name == host)
+        }
+    }
+}
+
+/// The causes below reqwest's generic message, which would repeat the URL.
+fn causes(error: &reqwest::Error) -> String {
+    let sources = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    let texts: Vec<String> = sources.map(ToString::to_string).filter(|t| !t.starts_with("client error")).collect();
+    if texts.is_empty() { "the request failed".to_owned() } else { texts.join(": ") }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn addresses_of_the_lab_and_of_the_node_itself_are_not_relayed() {
+        let topology = Topology::simple("lab", 1, 1).unwrap();
+        let inside = |host: &str| is_inside(&topology, &Url::parse(&format!("https://{host}/v2/")).unwrap());
+        let lab = ["172.30.0.11:5000", "n2:5000", "10.244.1.2", "10.96.3.4", "registry.default.svc.cluster.local"];
+        let local = ["localhost", "LOCALHOST.", "127.1", "2130706433", "0.0.0.0", "[::1]", "[::ffff:127.0.0.1]"];
+        for host in lab.into_iter().chain(local).chain(["169.254.7.7", "[fe80::1]"]) {
+            assert!(inside(host), "{host}");
+        }
+        for host in ["registry.example", "n3", "172.30.1.11", "192.0.2.10:5000", "[2001:db8::1]"] {
+            assert!(!inside(host), "{host}");
+        }
+    }
+
+    #[test]
+    fn only_a_proxy_may_resolve_to_the_hosts_loopback() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let resolve = |proxy: &str| {
+            let resolver = Resolver { proxies: proxy_host(proxy).into_iter().collect() };
+            runtime.block_on(resolver.resolve("localhost".parse().unwrap())).is_ok()
+        };
+        assert!(resolve("localhost:3128") && resolve("http://user:secret@localhost:3128"));
+        assert!(!resolve("http://proxy.example:3128"));
+    }
+}

@@ -1,0 +1,219 @@
+//! A stand-in for a user's machine with internet access: network and mount namespaces with no route out, in which
+//! Debian's docker-registry answers as Docker Hub. Only labs in here run with the pull relay or egress on.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use trellis_lab::{
+    backend::{Backend, Namespaces},
+    node::spawn,
+    wait,
+};
+use trellis_proto::patience::stretched;
+
+use crate::cluster::{EXE, LIMIT, Ran, run};
+
+/// The registry's address, from a range reserved for documentation.
+pub const ADDRESS: &str = "192.0.2.10";
+/// A name of the registry that the machine cannot resolve: only a proxy can reach it.
+pub const PROXIED_NAME: &str = "proxied.example";
+/// A name that resolves to the machine's loopback address, where the registry also listens.
+pub const LOOPBACK_NAME: &str = "loopback.example";
+const HUB: &str = "registry-1.docker.io";
+const TOOLS: &[&str] =
+    &["docker-registry", "skopeo", "umoci", "nginx", "busybox", "curl", "ip", "nsenter", "unshare", "slirp4netns"];
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+const NGINX_CONF: &str = "user nginx; pid /tmp/nginx.pid; error_log /dev/stderr;
+events {}
+http {
+  access_log /dev/stdout; client_body_temp_path /tmp/b; proxy_temp_path /tmp/p; fastcgi_temp_path /tmp/f;
+  uwsgi_temp_path /tmp/u; scgi_temp_path /tmp/s;
+  include /etc/nginx/conf.d/*.conf;
+}
+";
+
+pub struct Internet {
+    /// Holds the namespaces.
+    holder: Child,
+    background: Vec<Child>,
+    dir: tempfile::TempDir,
+    lab: String,
+}
+
+impl Internet {
+    /// Serves `nginx` and `busybox`. `Err` says why this machine cannot.
+    pub fn start() -> Result<Self, String> {
+        if let Some(tool) = TOOLS.iter().find(|tool| find_program(tool).is_none()) {
+            return Err(format!("{tool} is not installed (make test installs it where it may)"));
+        }
+        let mut holder = Command::new("unshare");
+        let holder = holder.args(["--net", "--mount", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
+        let lab = format!("online{}", std::process::id());
+        let mut this = Self { holder, background: Vec::new(), dir: tempfile::tempdir().unwrap(), lab };
+        // `unshare` becomes `cat` only once the namespaces exist. Nothing may enter before.
+        let name = format!("/proc/{}/comm", this.pid());
+        wait::until_true("the outer namespaces", LIMIT, || fs::read_to_string(&name).is_ok_and(|n| n == "cat\n"))
+            .unwrap();
+
+        this.write("hosts", &format!("127.0.0.1 localhost {LOOPBACK_NAME}\n{ADDRESS} {HUB}\n"));
+        this.write("resolv.conf", "nameserver 127.0.0.53\n");
+        this.sh(&format!(
+            "ip link set lo up && ip address add {ADDRESS}/32 dev lo &&
+             mount --bind $DIR/hosts /etc/hosts && mount --bind $DIR/resolv.conf /etc/resolv.conf"
+        ))
+        .ok();
+        this.write_certificates();
+        let dir = this.dir.path().display();
+        let config = format!(
+            "version: 0.1\nlog: {{level: warn}}\nstorage: {{filesystem: {{rootdirectory: {dir}/registry}}}}\n\
+             http: {{addr: ':443', tls: {{certificate: {dir}/registry.crt, key: {dir}/registry.key}}}}\n"
+        );
+        this.write("registry.yml", &config);
+        this.spawn("docker-registry serve $DIR/registry.yml");
+        this.eventually(&format!("curl -fsS --cacert $DIR/ca.crt https://{HUB}/v2/"), "{}");
+        this.push_images();
+        Ok(this)
+    }
+
+    /// A process in the outer namespaces.
+    pub fn pid(&self) -> i32 {
+        self.holder.id().cast_signed()
+    }
+
+    /// Writes `$DIR/name`.
+    pub fn write(&self, name: &str, text: &str) {
+        let path = self.dir.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    /// A user's shell in the root of the repository, with the programs on its PATH and none of the caller's proxies.
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new(find_program("nsenter").unwrap());
+        command.args(["--target", &self.pid().to_string(), "--net", "--mount", "env", "-C"]).arg(repository());
+        command.args(["sh", "-c", script]).stdin(Stdio::null()).env_clear();
+        command.envs(std::env::vars().filter(|(name, _)| ["TRELLIS_LAB_DIR", "TRELLIS_PATIENCE"].contains(&&**name)));
+        command.env("PATH", format!("{}:{SYSTEM_PATH}", Path::new(EXE).parent().unwrap().display()));
+        command.env("HOME", self.dir.path()).env("DIR", self.dir.path()).env("TRELLIS_LAB", &self.lab);
+        command.env("SSL_CERT_FILE", self.dir.path().join("ca.crt"));
+        command
+    }
+
+    /// Runs a script to its end.
+    pub fn sh(&self, script: &str) -> Ran {
+        // The kill at the limit would miss the shell's children, which hold its output open.
+        let limit = stretched(LIMIT * 2);
+        let mut command = self.shell(&format!("exec timeout {} sh -c \"$SCRIPT\"", limit.as_secs()));
+        run(command.env("SCRIPT", script), limit + Duration::from_secs(5))
+    }
+
+    /// Starts a command that runs until the end of the scenario.
+    pub fn spawn(&mut self, command: &str) {
+        let child = self.shell(&format!("exec {command}")).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        self.background.push(child.unwrap());
+    }
+
+    /// Repeats a script until its standard output contains `expected`.
+    #[track_caller]
+    pub fn eventually(&self, script: &str, expected: &str) {
+        let found = wait::until(&format!("{expected:?} from `{script}`"), stretched(LIMIT), || {
+            let ran = self.sh(script);
+            if ran.stdout.contains(expected) {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(200));
+            Err(format!("{}{}", ran.stdout, ran.stderr))
+        });
+        found.unwrap_or_else(|e| panic!("{e}"));
+    }
+
+    /// A CA that only `SSL_CERT_FILE` makes known.
+    fn write_certificates(&self) {
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        ca.distinguished_name.push(DnType::CommonName, "Trellis test CA");
+        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let names = [HUB, PROXIED_NAME, LOOPBACK_NAME].map(str::to_owned);
+        let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &ca).unwrap();
+        self.write("ca.crt", &ca.pem());
+        self.write("registry.crt", &certificate.pem());
+        self.write("registry.key", &key.serialize_pem());
+    }
+
+    /// Images of Debian's programs, laid out like the public ones.
+    fn push_images(&self) {
+        for image in ["nginx", "busybox"] {
+            self.write(&format!("{image}/etc/passwd"), "root:x:0:0::/:/bin/sh\nnginx:x:101:101::/:/bin/false\n");
+            self.write(&format!("{image}/etc/group"), "root:x:0:\nnginx:x:101:\n");
+            self.write(&format!("{image}/etc/nsswitch.conf"), "hosts: files dns\n");
+            copy_program(image, &self.dir.path().join(image));
+        }
+        self.write("nginx/etc/nginx/nginx.conf", NGINX_CONF);
+        self.write("nginx/etc/nginx/conf.d/default.conf", "server { listen 80; root /usr/share/nginx/html; }\n");
+        self.write("nginx/usr/share/nginx/html/index.html", "Welcome to nginx!\n");
+        for applet in self.sh("busybox --list").ok().lines().filter(|applet| *applet != "busybox") {
+            symlink("busybox", self.dir.path().join("busybox/bin").join(applet)).unwrap();
+        }
+        self.sh(&format!(
+            "set -e; cd $DIR; umoci init --layout layout
+             push() {{
+                 image=$1; shift
+                 chmod -R a+rX $image; mkdir -m 1777 $image/tmp
+                 umoci new --image layout:$image; umoci insert --image layout:$image $image /
+                 umoci config --image layout:$image --config.env PATH=/bin \"$@\"
+                 skopeo copy --insecure-policy --dest-tls-verify=false oci:layout:$image \\
+                     docker://{ADDRESS}:443/library/$image:latest
+             }}
+             push nginx --config.cmd nginx --config.cmd=-g --config.cmd 'daemon off;' --config.stopsignal SIGQUIT
+             push busybox --config.cmd sh"
+        ))
+        .ok();
+    }
+}
+
+impl Drop for Internet {
+    fn drop(&mut self) {
+        if let Ok(lab) = Namespaces::open(&self.lab, EXE.into()) {
+            if std::thread::panicking() {
+                eprintln!("{}", self.sh("trellis get pods -o wide; trellis events | tail -n 20").stdout);
+                eprintln!("relay:{}", spawn::tail_of(&lab.layout().root.join("relay.log")));
+            }
+            if let Err(e) = lab.destroy() {
+                eprintln!("removing lab {}: {e}", self.lab);
+            }
+        }
+        for child in self.background.iter_mut().chain([&mut self.holder]) {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+fn find_program(name: &str) -> Option<PathBuf> {
+    std::env::split_paths(SYSTEM_PATH).map(|dir| dir.join(name)).find(|path| path.is_file())
+}
+
+/// Copies a program into `root/bin`, and its shared libraries to their own paths.
+fn copy_program(name: &str, root: &Path) {
+    let program = find_program(name).unwrap();
+    let listed = String::from_utf8(Command::new("ldd").arg(&program).output().unwrap().stdout).unwrap();
+    let libraries: BTreeSet<&str> = listed.split_whitespace().filter_map(|word| word.strip_prefix('/')).collect();
+    let copies = libraries.into_iter().map(|library| (Path::new("/").join(library), root.join(library)));
+    for (from, to) in copies.chain([(program, root.join("bin").join(name))]) {
+        fs::create_dir_all(to.parent().unwrap()).unwrap();
+        fs::copy(from, to).unwrap();
+    }
+}

@@ -1,0 +1,82 @@
+//! The tutorial and the examples, run as written, with images pulled through the relay.
+
+use std::fs;
+
+use crate::{
+    cluster::Cluster,
+    harness::Outcome,
+    internet::{Internet, repository},
+};
+
+/// The `$ ` lines of a page's `console` blocks, each with the output shown below it.
+fn commands(page: &str) -> Vec<(&str, Vec<&str>)> {
+    let mut found: Vec<(&str, Vec<&str>)> = Vec::new();
+    for block in page.split("```console\n").skip(1) {
+        for line in block.lines().take_while(|line| *line != "```") {
+            match line.strip_prefix("$ ") {
+                Some(command) => found.push((command, Vec::new())),
+                None => found.last_mut().unwrap().1.push(line),
+            }
+        }
+    }
+    found
+}
+
+/// Words with a digit are generated names, addresses and ages, which differ between runs.
+fn matches(shown: &str, actual: &str) -> bool {
+    let (shown, actual): (Vec<&str>, Vec<&str>) =
+        (shown.split_whitespace().collect(), actual.split_whitespace().collect());
+    let varies = |word: &str| word.contains(|c: char| c.is_ascii_digit());
+    shown.len() == actual.len() && shown.iter().zip(&actual).all(|(shown, actual)| shown == actual || varies(shown))
+}
+
+pub fn tutorial(_: &mut Cluster) -> Outcome {
+    let internet = match Internet::start() {
+        Ok(internet) => internet,
+        Err(why) => return Outcome::Skipped(why),
+    };
+    let page = fs::read_to_string(repository().join("docs/tutorial.md")).unwrap();
+    let commands = commands(&page);
+    assert!(commands.len() > 20, "{commands:?}");
+    internet.sh("trellis-lab up").ok();
+    for (command, shown) in commands {
+        let ran = internet.sh(command);
+        assert!(ran.code == 0 && !ran.stderr.contains("Warning"), "$ {command}\n{ran:?}");
+        // Progress lines depend on timing.
+        for line in shown.iter().filter(|line| !line.starts_with("Waiting for ")) {
+            assert!(ran.stdout.lines().any(|actual| matches(line, actual)), "$ {command}\nno {line:?} in {ran:?}");
+        }
+        if command.starts_with("trellis-lab expose") {
+            internet.eventually(&format!("curl -sS --max-time 15 {}", ran.stdout.trim()), "from hello-");
+        }
+    }
+    Outcome::Passed
+}
+
+/// What the examples' comments promise: a command and a part of its output.
+const PROMISES: &[(&str, &str)] = &[
+    ("trellis exec adapter -c exporter -- wget -qO- http://127.0.0.1:9113/metrics", "nginx_http_requests_total"),
+    ("trellis logs ambassador -c app", "the backend answered"),
+    ("trellis logs configuration", "hello from configuration\ncolor=green\npassword\n"),
+    ("trellis logs init -c render", "rendered before nginx started"),
+    ("trellis exec sidecar -c refresh -- wget -qO- http://127.0.0.1", "UTC"),
+    ("trellis exec policy-allowed -- timeout 5 wget -qO- http://policy-server", "Welcome to nginx!"),
+    ("trellis exec policy-denied -- sh -c 'timeout 2 wget -qO- http://policy-server || echo denied'", "denied"),
+    ("trellis exec probes -- rm -f /www/ready; trellis get pod probes", "0/1"),
+    ("trellis exec probes -- rm -f /www/healthy; trellis get pod probes -o json", "\"restartCount\": 1"),
+];
+
+pub fn examples(_: &mut Cluster) -> Outcome {
+    let internet = match Internet::start() {
+        Ok(internet) => internet,
+        Err(why) => return Outcome::Skipped(why),
+    };
+    internet.sh("trellis-lab up --control-planes 1 --workers 1").ok();
+    let applied = internet.sh("for file in examples/*.yaml; do trellis apply -f $file || exit; done");
+    assert!(applied.code == 0 && applied.stderr.is_empty(), "{applied:?}");
+    internet.sh("trellis wait --for=condition=Ready pod --all --timeout=110s").ok();
+    for (command, expected) in PROMISES {
+        internet.eventually(command, expected);
+    }
+    Outcome::Passed
+}
