@@ -1,50 +1,52 @@
-# Thin: each target says what it lacks, does one thing, and may be repeated.
+# Each target checks its prerequisites first, and can be repeated.
 
 CARGO   ?= cargo
 NAME    ?= lab
 PROFILE ?= dev
-# Said to cargo as well: a configuration of its own may name another place.
+# Exported, because cargo's own configuration may name another directory.
 export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 TARGET  := $(CARGO_TARGET_DIR)
 BIN     := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
-# A lab is made of namespaces: root. What is built stays yours.
+# Builds run as the user; only the steps that create namespaces run as root. trellis-lab calls sudo itself.
 ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLIS_CONFIG,TRELLIS_LAB_DIR)
+# For downloads of Debian packages as root.
+FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_proxy --preserve-env=no_proxy --preserve-env=TMPDIR)
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-vm bench check fmt dist release deb next
+.PHONY: help build lab lab-down test test-vm bench check fmt dist dist-static release deb next box vagrant
 
-help: ## This list
-	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' Makefile
+help: ## List the targets
+	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
 
-build: ## All programs (PROFILE=dev)
+build: ## Build all programs (PROFILE=dev)
 	@scripts/need build
 	@$(CARGO) build --profile $(PROFILE) --bins
 
-lab: ## From nothing to a running cluster of five nodes on this machine, and a demonstration (NAME=lab)
+lab: ## Build, start a five-node cluster on this machine and run the demo (NAME=lab)
 	@scripts/need build
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) --bins
-	@$(ROOT) $(BIN)/trellis-lab -n $(NAME) up --if-missing
-	@$(ROOT) $(BIN)/trellis-lab -n $(NAME) demo
+	@$(BIN)/trellis-lab -n $(NAME) up --if-missing
+	@$(BIN)/trellis-lab -n $(NAME) demo
 
-lab-down: ## Remove that cluster; nothing is left (NAME=lab)
+lab-down: ## Remove that cluster (NAME=lab)
 	@test -x $(BIN)/trellis-lab || scripts/need build
 	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) -p trellis-lab --bin trellis-lab
-	@$(ROOT) $(BIN)/trellis-lab -n $(NAME) down
+	@$(BIN)/trellis-lab -n $(NAME) down
 
 test: ## Every test, the end-to-end ones on a real lab included; ends with what ran, what was skipped, why
 	@scripts/need build
 	@scripts/need test
 	@scripts/test
 
-bench: ## Measure, beside etcd and podman where they are installed; writes target/bench/latest.json
+bench: ## Run the benchmarks, with etcd and podman for comparison; writes target/bench/latest.json
 	@scripts/need build
 	@scripts/need bench
 	@$(CARGO) build --release --bins
 	@mkdir -p target/bench
-	@$(ROOT) $(TARGET)/release/trellis-lab bench
+	@$(TARGET)/release/trellis-lab bench
 
-check: ## Formatting, lints as errors, licences and advisories, documentation
+check: ## Check formatting, lints, licences and advisories, documentation
 	@scripts/need build
 	@scripts/need check
 	@scripts/check
@@ -52,19 +54,34 @@ check: ## Formatting, lints as errors, licences and advisories, documentation
 fmt: ## Format the source
 	@$(CARGO) fmt --all
 
-dist: ## Optimised programs with what installs them, as a tarball in target/dist
+dist: ## Pack a release tarball into target/dist
 	@scripts/need build
 	@$(CARGO) build --release --bins
 	@scripts/dist $(TARGET)/release
 
-release: dist ## dist, by another name
+dist-static: ## The same, statically linked: runs whatever the target's glibc version
+	@scripts/need build
+	@CARGO="$(CARGO)" scripts/dist-static
 
-deb: dist ## The same as Debian packages
+release: dist ## Alias for dist
+
+deb: dist ## Build Debian packages into target/dist
 	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*/ | head -1)
 
-next: ## The same sources under the next version, as a tarball in target/next/dist: what an upgrade is tried with
+next: ## Pack these sources as the next patch version into target/next/dist, for upgrade tests
 	@scripts/need build
 	@scripts/next
+
+box: ## Build a Vagrant box for libvirt and VirtualBox from Debian's packages, in target/box
+	@scripts/need box
+	@mkdir -p $(TARGET)/box
+	@$(FETCH) packaging/vm/make-user-box $(TARGET)/box
+
+vagrant: ## Build the box and a release as needed, and start a cluster of VMs (see docs/vagrant.md)
+	@scripts/need vagrant
+	@test -n "$$TRELLIS_BOX$$TRELLIS_BOX_URL" || test -e $(TARGET)/box/virtualbox.box || $(MAKE) --no-print-directory box
+	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static
+	@vagrant up
 
 test-vm: dist deb next ## What namespaces cannot show, on VMs under emulation: an hour and more, resumable (see docs/test-vm.md)
 	@scripts/need vm

@@ -1,22 +1,27 @@
 # -*- mode: ruby -*-
-# The multi-VM lab: `vagrant up` makes a Trellis cluster of VMs, each with systemd, cgroup v2 and a kernel of
-# its own, installed by the same scripts as on bare machines. See docs/vagrant.md.
+# A Trellis cluster of VMs, each with its own kernel, systemd and cgroup v2, installed by the same script as on
+# physical machines. `make vagrant` builds what it needs and runs `vagrant up`. See docs/vagrant.md.
 #
-#   TRELLIS_CONTROL_PLANES=3 TRELLIS_WORKERS=3   how many; or
-#   TRELLIS_TOPOLOGY=FILE.yaml (or .toml)        the file that `trellis-lab up -f` takes; it goes before the rest
+#   TRELLIS_CONTROL_PLANES=3 TRELLIS_WORKERS=3   number of nodes; or
+#   TRELLIS_TOPOLOGY=FILE.yaml (or .toml)        the file that `trellis-lab up -f` takes; it overrides the rest
 #   TRELLIS_SUBNET=192.168.56.0/24               the private network of the nodes
 #   TRELLIS_MEMORY=1024 TRELLIS_CPUS=1           of each VM
-#   TRELLIS_BOX=debian/bookworm64                any Debian or Ubuntu with systemd
+#   TRELLIS_BOX=NAME                             any Debian or Ubuntu with systemd (default: the box of `make box`)
+#   TRELLIS_BOX_URL=URL                          where to get that box; a URL or a file
+#   TRELLIS_BOX_GLIBC=2.36                       its glibc version, if this file does not know the box
 #   TRELLIS_DIST=FILE.tar.gz                     the release to install (default: what `make dist` has packed)
 #   TRELLIS_CONTEXT=vagrant                      the context's name on this machine
-#   TRELLIS_PATIENCE=4                           nodes that are slow: silence is borne so many times as long
+#   TRELLIS_PATIENCE=4                           multiplies all timeouts, for slow nodes
 #   TRELLIS_EMULATE=1                            libvirt: QEMU's own emulation where KVM is missing
 #   TRELLIS_EMULATOR=/path                       libvirt: another QEMU
+require "digest"
 require "fileutils"
 require "ipaddr"
 require "json"
 require "open3"
+require "rubygems/package"
 require "yaml"
+require "zlib"
 
 module Trellis
   Node = Struct.new(:name, :address, :roles, :labels, :memory, :cpus, :box) do
@@ -30,6 +35,14 @@ module Trellis
   # A file in Vagrant's folder of each VM that is, or was, in the cluster.
   ENROLLED = "trellis-enrolled"
   PATIENCE = ENV["TRELLIS_PATIENCE"] ? "TRELLIS_PATIENCE=#{ENV["TRELLIS_PATIENCE"]} " : ""
+
+  LOCAL_BOX = "trellis/debian12"
+  PUBLIC_BOX = "debian/bookworm64"
+  # By a part of the box's name.
+  GLIBC = {
+    /bullseye|debian-?11/ => "2.31", /bookworm|debian-?12/ => "2.36", /trixie|debian-?13/ => "2.41",
+    /jammy|ubuntu-?22\.?04/ => "2.35", /noble|ubuntu-?24\.?04/ => "2.39"
+  }.freeze
 
   def self.env(name, default) = ENV.fetch("TRELLIS_#{name}", default.to_s)
 
@@ -54,11 +67,11 @@ module Trellis
   def self.read(file)
     said = file.end_with?(".toml") ? read_toml(file) : YAML.safe_load(File.read(file)) || {}
     unknown = (said.keys - KEYS) | ((said["nodes"] || []).flat_map(&:keys) - KEYS_OF_NODE)
-    abort "TRELLIS_TOPOLOGY=#{file}: it knows no #{unknown.join(", ")}" unless unknown.empty?
+    abort "TRELLIS_TOPOLOGY=#{file}: unknown field #{unknown.join(", ")}" unless unknown.empty?
     [said, *said["nodes"]].product(%w[memory cpus]).each do |part, key|
       fine = part[key].nil? || (part[key].is_a?(Integer) && part[key].positive?)
       whose = part.equal?(said) ? "" : "node #{part["name"]}: "
-      abort "TRELLIS_TOPOLOGY=#{file}: #{whose}#{key}: #{part[key].inspect} is no number from 1 on" unless fine
+      abort "TRELLIS_TOPOLOGY=#{file}: #{whose}#{key}: #{part[key].inspect} must be a positive integer" unless fine
     end
     said
   end
@@ -73,7 +86,7 @@ module Trellis
     end
     all = listed.each_with_index.map do |node, i|
       address = node["address"] || IPAddr.new(subnet.to_i + 11 + i, subnet.family).to_s
-      vm = { "memory" => env("MEMORY", 1024), "cpus" => env("CPUS", 1), "box" => env("BOX", "debian/bookworm64") }
+      vm = { "memory" => env("MEMORY", 1024), "cpus" => env("CPUS", 1), "box" => default_box }
       vm.merge!(topology.slice(*vm.keys).compact, node.slice(*vm.keys).compact)
       roles, labels = node["roles"] || ["worker"], node["labels"] || {}
       Node.new(node["name"], address, roles, labels, vm["memory"].to_i, vm["cpus"].to_i, vm["box"])
@@ -82,10 +95,69 @@ module Trellis
     all
   end
 
+  def self.target = File.expand_path(ENV.fetch("CARGO_TARGET_DIR", "target"), __dir__)
+
+  # The file that `make box` wrote for a provider, or nil.
+  def self.local_box_file(provider) = [File.join(target, "box/#{provider}.box")].find { |f| File.file?(f) }
+
+  def self.local_box_installed?
+    home = File.expand_path(ENV.fetch("VAGRANT_HOME", "~/.vagrant.d"))
+    Dir.exist?(File.join(home, "boxes", LOCAL_BOX.sub("/", "-VAGRANTSLASH-")))
+  end
+
+  def self.default_box
+    return ENV["TRELLIS_BOX"] if ENV["TRELLIS_BOX"]
+    # Vagrant never fetches a name that is installed, so each URL needs its own.
+    return "trellis/url-#{Digest::SHA256.hexdigest(ENV["TRELLIS_BOX_URL"])[0, 8]}" if ENV["TRELLIS_BOX_URL"]
+    local_box_file(:libvirt) || local_box_file(:virtualbox) || local_box_installed? ? LOCAL_BOX : PUBLIC_BOX
+  end
+
+  # The locally built file, if that is where Vagrant should get the box.
+  def self.local_box_url(box, provider)
+    local_box_file(provider) if box == LOCAL_BOX && !ENV["TRELLIS_BOX_URL"]
+  end
+
+  # The release's ARCH file, such as "x86_64 Linux with glibc 2.34 or newer"; nil if it has none.
+  def self.requirements(release)
+    Zlib::GzipReader.open(release) do |gzip|
+      Gem::Package::TarReader.new(gzip).find { |entry| File.basename(entry.full_name) == "ARCH" }&.read&.strip
+    end
+  rescue Zlib::Error, Gem::Package::Error, ArgumentError
+    nil
+  end
+
+  # VMs have the host's architecture, unless they are emulated.
+  def self.guest_architecture
+    return "x86_64" if ENV["TRELLIS_EMULATE"]
+    cpu = RbConfig::CONFIG["host_cpu"]
+    { "x64" => "x86_64", "amd64" => "x86_64", "arm64" => "aarch64" }.fetch(cpu, cpu)
+  end
+
+  # Refuses, before the VM boots, a release whose programs would not run in it.
+  def self.preflight(machine, node)
+    release = dist or raise Refused, "no release to install: run `make dist-static`, or name one with TRELLIS_DIST"
+    needs = requirements(release) or raise Refused, "#{release} is not a Trellis release tarball: it has no ARCH file"
+    if node.box == LOCAL_BOX && guest_architecture != "x86_64"
+      raise Refused, "the box #{LOCAL_BOX} is for x86_64 and this machine is #{guest_architecture}: set TRELLIS_BOX"
+    end
+    if needs.split.first != guest_architecture
+      raise Refused, "#{release} is for #{needs.split.first}, but the VMs are #{guest_architecture}"
+    end
+    if node.box == PUBLIC_BOX && machine.box.nil?
+      machine.ui.warn("#{PUBLIC_BOX} comes from Vagrant's public registry; if that fails, `make box` builds a box here")
+    end
+    wanted = needs[/glibc ([0-9.]+)/, 1] or return
+    found = ENV["TRELLIS_BOX_GLIBC"] || GLIBC.find { |name, _| node.box.match?(name) }&.last
+    return machine.ui.warn("the release needs glibc #{wanted}; set TRELLIS_BOX_GLIBC to check #{node.box} before it boots") unless found
+    raise Refused, "TRELLIS_BOX_GLIBC=#{found}: expected a version such as 2.36" unless found.match?(/\A\d+(\.\d+)+\z/)
+    return if Gem::Version.new(found) >= Gem::Version.new(wanted)
+    raise Refused, "#{release} needs glibc #{wanted}, but #{node.box} has #{found}: run `make dist-static`, or choose a newer box"
+  end
+
   # The release to install; nil without one.
   def self.dist
     named = ENV["TRELLIS_DIST"]
-    found = named ? [named] : Dir[File.join(File.expand_path(ENV.fetch("CARGO_TARGET_DIR", "target"), __dir__), "dist/trellis-*-linux.tar.gz")]
+    found = named ? [named] : Dir[File.join(target, "dist/trellis-*-linux.tar.gz")]
     found.select { |f| File.file?(f) }.max_by { |f| File.mtime(f) }
   end
 
@@ -176,7 +248,7 @@ module Trellis
 
   # A token for the node, and the member that gave it.
   def self.token(env, machine, node)
-    member = member(env, machine.provider_name, except: node) or raise "no member of the control plane answers"
+    member = member(env, machine.provider_name, except: node) or raise "no control-plane node responds"
     # A VM of that name that was destroyed will not come back.
     name = node.name
     ask(member, "#{PATIENCE}trellis cluster remove #{name}")
@@ -184,7 +256,7 @@ module Trellis
     create = "#{PATIENCE}trellis cluster token create --ttl 15m#{node.member? ? " --control-plane" : ""}"
     # A control plane that has begun a moment ago may need a second question.
     said = ask(member, "#{create} || { sleep 5; #{create}; } || { sleep 15; #{create}; }")
-    token = said.to_s[/trellis\.v1\.\S+/] or raise "#{member.name} gives no token"
+    token = said.to_s[/trellis\.v1\.\S+/] or raise "#{member.name} could not create a join token"
     [token, member]
   end
 
@@ -233,20 +305,24 @@ Vagrant.configure("2") do |config|
   Trellis.nodes.each do |node|
     config.vm.define node.name do |vm|
       vm.vm.box = node.box
+      if (url = ENV["TRELLIS_BOX_URL"]) && node.box == Trellis.default_box
+        vm.vm.box_url = url
+      end
       %i[virtualbox libvirt].each do |name|
-        vm.vm.provider(name) { |provider| provider.memory, provider.cpus = node.memory, node.cpus }
+        vm.vm.provider(name) do |provider, override|
+          provider.memory, provider.cpus = node.memory, node.cpus
+          url = Trellis.local_box_url(node.box, name)
+          override.vm.box_url = url if url
+        end
       end
       vm.vm.hostname = node.name
       vm.vm.network :private_network, ip: node.address
-      if (release = Trellis.dist)
-        vm.vm.provision :file, source: release, destination: "/tmp/trellis.tar.gz"
-      else
-        # Not by a source that is missing: Vagrant would refuse to stop or remove the machine as well.
-        vm.trigger.before :up, :provision do |trigger|
-          trigger.warn = "no release to install: run `make dist`, or name one with TRELLIS_DIST"
-          trigger.abort = true
-        end
+      vm.trigger.before :up, :provision do |trigger|
+        trigger.name = "check the release"
+        trigger.ruby { |_, machine| Trellis.preflight(machine, node) }
       end
+      # With a missing source, Vagrant would also refuse to stop or remove the machine.
+      vm.vm.provision :file, source: Trellis.dist, destination: "/tmp/trellis.tar.gz" if Trellis.dist
       vm.vm.provision :shell, name: "install", inline: <<~SHELL
         set -e
         #{"echo TRELLIS_PATIENCE=#{ENV["TRELLIS_PATIENCE"]} >/etc/default/trellis" if ENV["TRELLIS_PATIENCE"]}
