@@ -1,9 +1,12 @@
 //! The control plane's side: lists and watches into the engine, reports back.
 //!
-//! One watch follows all kinds, so that they are known in the order of their revisions: when a Pod
+//! One watch follows all required kinds, so that they are known in the order of their revisions: when a Pod
 //! is told of, so are the policies and Namespaces from before it. It begins with everything there is
 //! at one revision; a broken watch goes on from the last revision on another member, and one whose
 //! revision was compacted away begins anew.
+//!
+//! Services and EndpointSlices have a second watch, because a control plane refuses them until all its
+//! members are upgraded. netd keeps asking, and works with its saved Services in the meantime.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,19 +27,28 @@ const SILENCE: Duration = Duration::from_secs(12);
 /// wait for netd, whatever failed before it.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
+/// The delay before asking again for kinds that the control plane does not serve.
+const REFUSED_DELAY: Duration = Duration::from_secs(1);
 /// netd reports which revision it acted on this often (an address is freed by it), and learns
 /// that the control plane answers.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// Follows all kinds until the engine is gone.
 pub async fn follow(connection: Connection, events: mpsc::Sender<Event>) {
+    tokio::join!(
+        follow_kinds(&connection, &Kind::REQUIRED, &events),
+        follow_kinds(&connection, &Kind::OPTIONAL, &events)
+    );
+}
+
+async fn follow_kinds(connection: &Connection, kinds: &[Kind], events: &mpsc::Sender<Event>) {
     let mut pause = PAUSE_MIN;
     // 0: everything there is must be told first.
     let mut heard = 0;
     loop {
         let member = connection.in_use();
         let (begun, from) = (Instant::now(), heard);
-        let failure = stream(&connection, &mut heard, &events).await;
+        let failure = stream(connection, kinds, &mut heard, events).await;
         // A watch that lasted was no failed try, even if nothing happened meanwhile.
         if heard > from || begun.elapsed() > PAUSE_MAX {
             pause = PAUSE_MIN;
@@ -46,6 +58,9 @@ pub async fn follow(connection: Connection, events: mpsc::Sender<Event>) {
         }
         if failure.code() == Code::OutOfRange {
             heard = 0;
+        } else if !is_required(kinds) && is_refusal(&failure) {
+            // The member is healthy, and the other watch shares the connection to it.
+            tokio::time::sleep(REFUSED_DELAY).await;
         } else {
             connection.leave(member);
         }
@@ -55,12 +70,22 @@ pub async fn follow(connection: Connection, events: mpsc::Sender<Event>) {
     }
 }
 
+fn is_required(kinds: &[Kind]) -> bool {
+    kinds.iter().all(|kind| kind.is_required())
+}
+
+/// Whether the member answered that it does not serve a kind, or not to netd.
+fn is_refusal(status: &Status) -> bool {
+    use Code::{FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unimplemented};
+    matches!(status.code(), FailedPrecondition | InvalidArgument | NotFound | PermissionDenied | Unimplemented)
+}
+
 /// Reads a watch until it fails; `heard` is moved on with every event.
-async fn stream(connection: &Connection, heard: &mut u64, events: &mpsc::Sender<Event>) -> Status {
+async fn stream(connection: &Connection, kinds: &[Kind], heard: &mut u64, events: &mpsc::Sender<Event>) -> Status {
     let request = WatchRequest {
-        kinds: Kind::ALL.map(key).into(),
+        kinds: kinds.iter().copied().map(key).collect(),
         from_revision: *heard,
-        projection: Projection::Network.into(),
+        projection: if kinds.contains(&Kind::Pod) { Projection::Network } else { Projection::Full }.into(),
         ..WatchRequest::default()
     };
     let silent = || Status::deadline_exceeded("the watch was silent for 12 s");
@@ -88,8 +113,13 @@ async fn stream(connection: &Connection, heard: &mut u64, events: &mpsc::Sender<
             (EventType::Added | EventType::Modified, Some((kind, object))) => Event::Changed { kind, revision, object },
             (EventType::Deleted, Some((kind, object))) => Event::Removed { kind, revision, object },
             (EventType::Bookmark, _) => match there.take() {
-                Some(there) => listed(there, revision),
-                None => Event::Bookmark { revision },
+                Some(there) => listed(kinds, there, revision),
+                None if is_required(kinds) => Event::Bookmark { revision },
+                // This says nothing about the required kinds, whose revision netd reports as applied.
+                None => {
+                    *heard = (*heard).max(revision);
+                    continue;
+                }
             },
             (other, _) => return Status::internal(format!("{other:?} event without an object that netd knows")),
         };
@@ -101,8 +131,8 @@ async fn stream(connection: &Connection, heard: &mut u64, events: &mpsc::Sender<
 }
 
 /// A kind of which nothing was told has nothing.
-fn listed(mut objects: BTreeMap<Kind, Vec<Incoming>>, revision: u64) -> Event {
-    for kind in Kind::ALL {
+fn listed(kinds: &[Kind], mut objects: BTreeMap<Kind, Vec<Incoming>>, revision: u64) -> Event {
+    for &kind in kinds {
         let count = objects.entry(kind).or_default().len();
         tracing::info!(?kind, revision, objects = count, "listed");
     }

@@ -1,11 +1,14 @@
-//! What netd knows of the cluster: Nodes, Namespaces, NetworkPolicies, Pods, each reduced to what
-//! it acts on; and what follows from it for this node's routes. Pure; stored as a whole.
+//! What netd knows of the cluster: Nodes, Namespaces, NetworkPolicies, Pods and Services, each reduced
+//! to what it acts on; and what follows from it for this node's routes. Pure; stored as a whole.
+
+mod announced;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::Ipv4Network;
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -13,6 +16,7 @@ use trellis_gossip::{Liveness, View};
 use trellis_model::policy::{NamedPort, NamespaceView, Namespaces, PodView, Policy, PolicyError, Protocol};
 
 use crate::routes::Hop;
+use crate::services::catalog::{Catalog, port_number};
 
 /// An object that cannot be understood; what was known of it before stays in force.
 #[derive(Debug, Error)]
@@ -43,11 +47,25 @@ pub enum Kind {
     NetworkPolicy,
     /// Pods: labels, addresses, named ports.
     Pod,
+    /// Services.
+    Service,
+    /// EndpointSlices.
+    EndpointSlice,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 4] = [Kind::Node, Kind::Namespace, Kind::NetworkPolicy, Kind::Pod];
+    pub const ALL: [Kind; 6] =
+        [Kind::Node, Kind::Namespace, Kind::NetworkPolicy, Kind::Pod, Kind::Service, Kind::EndpointSlice];
+    /// The kinds without which nothing is planned. They share one watch, whose revision is the cluster's.
+    pub const REQUIRED: [Kind; 4] = [Kind::Node, Kind::Namespace, Kind::NetworkPolicy, Kind::Pod];
+    /// The kinds that a control plane serves only after all its members are upgraded. They have their own watch.
+    pub const OPTIONAL: [Kind; 2] = [Kind::Service, Kind::EndpointSlice];
+
+    /// Whether this is one of [`Kind::REQUIRED`].
+    pub fn is_required(self) -> bool {
+        Self::REQUIRED.contains(&self)
+    }
 
     /// API group and kind name.
     pub fn group_and_name(self) -> (&'static str, &'static str) {
@@ -56,6 +74,8 @@ impl Kind {
             Self::Namespace => ("", "Namespace"),
             Self::NetworkPolicy => ("networking.k8s.io", "NetworkPolicy"),
             Self::Pod => ("", "Pod"),
+            Self::Service => ("", "Service"),
+            Self::EndpointSlice => ("discovery.k8s.io", "EndpointSlice"),
         }
     }
 }
@@ -72,6 +92,19 @@ pub struct NodeRecord {
     pub heard: bool,
 }
 
+/// A container port that is published on the Pod's node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPort {
+    /// `None` publishes it on all of the node's addresses.
+    pub host_ip: Option<Ipv4Addr>,
+    /// IANA protocol number.
+    pub protocol: u8,
+    /// The port on the node.
+    pub host_port: u16,
+    /// The port in the Pod.
+    pub container_port: u16,
+}
+
 /// A Pod, reduced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodRecord {
@@ -85,10 +118,15 @@ pub struct PodRecord {
     /// Succeeded or Failed: its address is nobody's.
     #[serde(default)]
     finished: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    node: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    host_ports: Vec<HostPort>,
 }
 
 impl PodRecord {
-    fn new(view: PodView, finished: bool) -> Self {
+    fn new(pod: &Pod) -> Self {
+        let view = PodView::from_pod(pod);
         Self {
             namespace: view.namespace,
             name: view.name,
@@ -96,8 +134,15 @@ impl PodRecord {
             addresses: view.addresses,
             ports: view.ports.into_iter().map(|port| (port.name, port.protocol.number(), port.port)).collect(),
             host_network: view.host_network,
-            finished,
+            finished: trellis_model::resources::is_finished(pod),
+            node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
+            host_ports: host_ports(pod),
         }
+    }
+
+    /// The ports to publish; none once the Pod has finished.
+    pub fn host_ports(&self) -> &[HostPort] {
+        if self.finished { &[] } else { &self.host_ports }
     }
 
     /// As the model takes it; `address` stands in for what the API says.
@@ -137,7 +182,13 @@ pub struct Cluster {
     /// API does not show them any more.
     #[serde(default)]
     pub local: BTreeMap<String, PodRecord>,
-    /// How far each kind has been heard; a kind that is missing was never listed. They differ only
+    /// Empty in state saved by a release without Services.
+    #[serde(default)]
+    pub services: Catalog,
+    /// Pod addresses that other nodes announced and that the API does not show yet, by uid.
+    #[serde(skip)]
+    announced: BTreeMap<String, Ipv4Addr>,
+    /// How far each required kind has been heard; a kind that is missing was never listed. They differ only
     /// while one after the other is listed.
     revisions: BTreeMap<Kind, u64>,
     #[serde(skip)]
@@ -164,6 +215,7 @@ pub struct Incoming {
 impl Cluster {
     /// To be called after reading from disk.
     pub fn restored(&mut self) -> Vec<ObjectError> {
+        self.services.restored();
         let mut errors = Vec::new();
         for (key, policy) in &self.policies {
             match Policy::from_k8s(policy) {
@@ -174,14 +226,14 @@ impl Cluster {
         errors
     }
 
-    /// Has every kind been listed at least once (now or before the restart)?
+    /// Has every required kind been listed at least once (now or before the restart)?
     pub fn is_complete(&self) -> bool {
-        Kind::ALL.iter().all(|kind| self.revisions.contains_key(kind))
+        Kind::REQUIRED.iter().all(|kind| self.revisions.contains_key(kind))
     }
 
     /// Everything up to this revision is known.
     pub fn revision(&self) -> u64 {
-        Kind::ALL.iter().map(|kind| self.revisions.get(kind).copied().unwrap_or(0)).min().unwrap_or(0)
+        Kind::REQUIRED.iter().map(|kind| self.revisions.get(kind).copied().unwrap_or(0)).min().unwrap_or(0)
     }
 
     /// While this stays the same, no object is new, changed or gone.
@@ -199,7 +251,7 @@ impl Cluster {
     /// A complete list of a kind replaces what was known of it.
     pub fn reset(&mut self, kind: Kind, revision: u64, objects: &[Incoming]) -> Vec<ObjectError> {
         self.changes += 1;
-        self.policy_inputs += u64::from(kind != Kind::Node);
+        self.policy_inputs += u64::from(!matches!(kind, Kind::Node | Kind::EndpointSlice));
         match kind {
             Kind::Node => self.nodes.clear(),
             Kind::Namespace => self.namespaces.clear(),
@@ -210,10 +262,15 @@ impl Cluster {
                 self.parsed.retain(|key, _| listed.contains(key));
             }
             Kind::Pod => self.pods.clear(),
+            Kind::Service => self.services.retain_services(&objects.iter().map(key_of).collect()),
+            Kind::EndpointSlice => self.services.retain_slices(&objects.iter().map(key_of).collect()),
         }
         let errors = objects.iter().filter_map(|object| self.upsert(kind, object).err()).collect();
-        // A restored cluster may have begun its revisions anew: the list's is the truth.
-        self.revisions.insert(kind, revision);
+        self.announced.retain(|uid, _| self.pods.contains_key(uid));
+        if kind.is_required() {
+            // A restored cluster may have begun its revisions anew: the list's is the truth.
+            self.revisions.insert(kind, revision);
+        }
         errors
     }
 
@@ -245,12 +302,16 @@ impl Cluster {
             }
             Kind::Pod => {
                 let pod: Pod = decode("Pod", &key, &object.json)?;
-                let view = PodView::from_pod(&pod);
-                let finished = trellis_model::resources::is_finished(&pod);
-                let uid = view.uid.clone();
-                let record = PodRecord::new(view, finished);
+                let mut record = PodRecord::new(&pod);
+                let uid = pod.metadata.uid.unwrap_or_default();
+                self.keep_announced(&uid, &mut record);
                 let old = self.pods.insert(uid.clone(), record);
                 self.note_pod(&uid, old.as_ref());
+            }
+            Kind::Service => self.set_service(&key, Some(&decode("Service", &key, &object.json)?)),
+            Kind::EndpointSlice => {
+                let slice: EndpointSlice = decode("EndpointSlice", &key, &object.json)?;
+                self.changes += u64::from(self.services.set_slice(&key, Some(&slice)));
             }
         }
         Ok(())
@@ -274,11 +335,20 @@ impl Cluster {
             Kind::Pod => {
                 let pod: Pod = decode("Pod", &key, &object.json)?;
                 let uid = pod.metadata.uid.unwrap_or_default();
+                self.announced.remove(&uid);
                 let old = self.pods.remove(&uid);
                 self.note_pod(&uid, old.as_ref());
             }
+            Kind::Service => self.set_service(&key, None),
+            Kind::EndpointSlice => drop(self.services.set_slice(&key, None)),
         }
         Ok(())
+    }
+
+    fn set_service(&mut self, key: &str, service: Option<&Service>) {
+        let dns = self.services.dns_address();
+        self.changes += u64::from(self.services.set_service(key, service));
+        self.policy_inputs += u64::from(self.services.dns_address() != dns);
     }
 
     /// A Pod changed from `old` to what is known now: does any policy look at it?
@@ -302,18 +372,24 @@ impl Cluster {
     }
 
     /// Keeps what the API shows of these Pods of this node; true when that is news.
-    pub fn remember_local<'u>(&mut self, uids: impl IntoIterator<Item = &'u String>) -> bool {
+    pub fn remember_local<'u>(&mut self, uids: impl IntoIterator<Item = &'u (impl AsRef<str> + ?Sized + 'u)>) -> bool {
         let mut news = false;
-        for uid in uids {
+        for uid in uids.into_iter().map(AsRef::as_ref) {
             if let Some(record) = self.pods.get(uid)
                 && self.local.get(uid) != Some(record)
             {
-                self.local.insert(uid.clone(), record.clone());
+                self.local.insert(uid.to_owned(), record.clone());
                 self.changes += 1;
+                self.policy_inputs += 1;
                 news = true;
             }
         }
         news
+    }
+
+    /// Forgets a Pod that was detached from this node.
+    pub fn forget_local(&mut self, uid: &str) {
+        self.changes += u64::from(self.local.remove(uid).is_some());
     }
 
     /// The policies.
@@ -376,6 +452,26 @@ fn key_of(object: &Incoming) -> String {
 
 fn decode<T: serde::de::DeserializeOwned>(kind: &'static str, key: &str, json: &[u8]) -> Result<T, ObjectError> {
     serde_json::from_slice(json).map_err(|source| ObjectError::Decode { kind, key: key.into(), source })
+}
+
+/// The host ports of containers and sidecars. A hostNetwork Pod binds its ports itself.
+fn host_ports(pod: &Pod) -> Vec<HostPort> {
+    let Some(spec) = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true)) else { return Vec::new() };
+    let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
+    let published = ports.filter_map(|port| {
+        let host_ip = match port.host_ip.as_deref() {
+            None | Some("" | "0.0.0.0") => None,
+            Some(address) => Some(address.parse().ok()?),
+        };
+        Some(HostPort {
+            host_ip,
+            protocol: Protocol::parse(port.protocol.as_deref())?.number(),
+            host_port: port_number(port.host_port)?,
+            container_port: port_number(Some(port.container_port))?,
+        })
+    });
+    published.collect()
 }
 
 fn node_record(node: &Node) -> NodeRecord {

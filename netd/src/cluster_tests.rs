@@ -37,6 +37,7 @@ fn routes(cluster: &Cluster, members: Vec<MemberView>, fresh: bool) -> Vec<Strin
         .into_iter()
         .map(|(cidr, hop)| match hop {
             Hop::Node(ip) => format!("{cidr} via {ip}"),
+            Hop::Services => format!("{cidr} services"),
             Hop::Nowhere => format!("{cidr} unreachable"),
             Hop::Interface(name) => format!("{cidr} dev {name}"),
         })
@@ -130,11 +131,11 @@ fn nothing_is_known_before_every_kind_is_listed() {
 #[test]
 fn a_list_of_a_restored_cluster_begins_lower_and_is_gone_on_from() {
     let mut cluster = two_nodes();
-    for kind in Kind::ALL {
+    for kind in Kind::REQUIRED {
         cluster.reset(kind, 5000, &[]);
     }
     assert_eq!(cluster.revision(), 5000);
-    for kind in Kind::ALL {
+    for kind in Kind::REQUIRED {
         cluster.reset(kind, 40, &[]);
     }
     assert_eq!(cluster.revision(), 40);
@@ -158,7 +159,7 @@ fn survives_the_disk() {
     assert_eq!(read.policies(), cluster.policies());
     assert_eq!(read.nodes, cluster.nodes);
     assert!(!read.is_complete());
-    for kind in Kind::ALL {
+    for kind in Kind::REQUIRED {
         read.reset(kind, 9, &[]);
     }
     assert!(read.is_complete());

@@ -38,10 +38,9 @@ fn follow(mut sources: [Events; 2], events: &mpsc::WeakSender<Event>) {
             }
         }
         std::thread::sleep(SETTLE);
-        for source in &mut sources {
-            source.drain();
-        }
-        if events.upgrade().is_none_or(|events| events.blocking_send(Event::KernelChanged).is_err()) {
+        let [routing, _] = sources.each_mut().map(Events::drain);
+        let event = if routing { Event::KernelChanged } else { Event::NftablesChanged };
+        if events.upgrade().is_none_or(|events| events.blocking_send(event).is_err()) {
             return;
         }
     }

@@ -1,9 +1,10 @@
 //! The pod network of one node: addresses, links, routes, policy; and its part in gossip.
 //!
-//! Pure planners ([`ipam`], [`links`], [`routes`], [`policy`], [`masquerade`], [`cluster`]) say what to do; the
-//! [`engine`], one thread, owns all state and carries it out through [`kernel`], the only code
-//! that speaks netlink or nftables. Around it: watches of the API ([`api`]), gossip ([`member`]),
-//! the sockets of the node ([`serve`] with its [`doorkeeper`], [`handoff`]) and kernel events ([`drift`]).
+//! Each subsystem ([`pods`], [`routes`], [`policy`], [`masquerade`], [`services`]) has a pure planner,
+//! its own state and a dirty flag. The [`engine`] runs them on one thread against the [`cluster`]
+//! state, and they act through [`kernel`], the only code that speaks netlink or nftables. The engine's
+//! events come from API watches ([`api`]), gossip ([`member`]), the node's sockets ([`serve`],
+//! [`handoff`]) and kernel notifications ([`drift`]).
 #![forbid(unsafe_code)]
 
 pub mod api;
@@ -13,14 +14,16 @@ pub mod doorkeeper;
 pub mod drift;
 pub mod engine;
 pub mod handoff;
-pub mod ipam;
 pub mod kernel;
-pub mod links;
 pub mod masquerade;
 pub mod member;
+pub mod pods;
 pub mod policy;
 pub mod renew;
 pub mod routes;
 pub mod serve;
+pub mod services;
 pub mod store;
 pub mod withdraw;
+
+pub use pods::{ipam, links};

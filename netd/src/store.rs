@@ -124,6 +124,11 @@ fn read_or_set_aside<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Opti
 /// A file that is being written beside.
 pub type Saving = JoinHandle<Result<(), StoreError>>;
 
+/// Waits for a background write.
+pub(crate) fn finish(saving: Saving) -> Result<(), StoreError> {
+    saving.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 fn write_beside<T: Serialize + Send + 'static>(path: PathBuf, value: T) -> Result<Saving, StoreError> {
     let at = path.clone();
     let write = move || file::write_compact(&at, &value);

@@ -55,6 +55,8 @@ pub struct Attachment {
     pub mtu: u32,
     /// The revision whose policy is in force.
     pub revision: u64,
+    /// Nodes whose ingress policies admit this Pod, and that must learn its address before it starts.
+    pub notify: Vec<Ipv4Addr>,
 }
 
 /// One attached Pod, for people.
@@ -146,6 +148,17 @@ pub enum Event {
         /// The answer.
         reply: oneshot::Sender<Result<(), EngineError>>,
     },
+    /// Another node announced the address of a Pod that is about to start there.
+    PodAnnounced {
+        /// The Pod.
+        uid: String,
+        /// Its address.
+        address: Ipv4Addr,
+        /// The underlay address that the announcement came from.
+        node: Ipv4Addr,
+        /// Completed when the policy table has the address; dropped if the announcement is not accepted.
+        applied: oneshot::Sender<()>,
+    },
     /// Tell how it stands.
     Status {
         /// The answer.
@@ -153,6 +166,8 @@ pub enum Event {
     },
     /// Something in the kernel changed, perhaps by us.
     KernelChanged,
+    /// Only nftables changed, possibly through netd's own transactions.
+    NftablesChanged,
     /// Time passes.
     Tick,
     /// Keep what is known, and end.

@@ -4,7 +4,10 @@
 use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 
+use std::net::Ipv4Addr;
+
 use super::*;
+use crate::pods::ATTACH_TIMEOUT;
 
 const OLD: &str = "10.244.1.0/24";
 const NEW: &str = "10.244.7.0/24";
@@ -32,19 +35,19 @@ fn with_engine(test: &str, act: impl FnOnce(Engine) + Send + 'static) {
 fn connections_are_judged_again_when_somebody_changed_the_table() {
     with_engine("connections_are_judged_again_when_somebody_changed_the_table", |mut engine| {
         let look = |engine: &mut Engine| {
-            engine.look = true;
-            engine.apply().unwrap();
-            engine.judged
+            engine.resync = true;
+            engine.kernel_pass().unwrap();
+            engine.policy.connections_checked
         };
-        engine.ipam = Some(Ipam::new(OLD.parse().unwrap()));
+        engine.pods.ipam = Some(Ipam::new(OLD.parse().unwrap()));
         engine.listed.extend(Kind::ALL);
         assert!(look(&mut engine), "those from before the start");
         // Caution puts off the judgement, so that it is seen to be due.
         engine.listed.clear();
         assert!(look(&mut engine), "nobody changed anything");
-        engine.nft.delete_table().unwrap();
+        engine.policy.nft.delete_table().unwrap();
         assert!(!look(&mut engine));
-        assert!(engine.nft.read().unwrap().is_some(), "repaired");
+        assert!(engine.policy.nft.read().unwrap().is_some(), "repaired");
         assert!(!look(&mut engine), "still due");
         engine.listed.extend(Kind::ALL);
         assert!(look(&mut engine));
@@ -63,12 +66,12 @@ fn logged(act: impl FnOnce()) -> String {
 fn tracking_has_its_settings_whoever_made_the_table() {
     with_engine("tracking_has_its_settings_whoever_made_the_table", |mut engine| {
         let file = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-        engine.ipam = Some(Ipam::new(OLD.parse().unwrap()));
-        engine.apply().unwrap();
+        engine.pods.ipam = Some(Ipam::new(OLD.parse().unwrap()));
+        engine.kernel_pass().unwrap();
         for (found, left) in [("60", "3600"), ("7200", "7200")] {
             std::fs::write(file, found).unwrap();
-            engine.look = true;
-            engine.apply().unwrap();
+            engine.resync = true;
+            engine.kernel_pass().unwrap();
             assert_eq!(std::fs::read_to_string(file).unwrap().trim(), left);
         }
     });
@@ -86,25 +89,25 @@ fn a_kernel_that_refuses_to_masquerade_is_told_of_once_and_hinders_nothing() {
         let mut commands = owner.stdin.take().unwrap();
         std::io::Write::write_all(&mut commands, b"add table inet trellis-nat { flags owner; }\n").unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
-        while engine.masquerading.nft.read().unwrap().is_none() {
+        while engine.masquerade.nft.read().unwrap().is_none() {
             assert!(Instant::now() < deadline, "nft makes no table that has an owner");
             std::thread::sleep(Duration::from_millis(1));
         }
-        engine.ipam = Some(Ipam::new(OLD.parse().unwrap()));
+        engine.pods.ipam = Some(Ipam::new(OLD.parse().unwrap()));
         let look = |engine: &mut Engine| {
-            engine.look = true;
-            engine.apply().unwrap();
-            assert!(engine.is_as_wanted() && engine.nft.read().unwrap().is_some());
+            engine.resync = true;
+            engine.kernel_pass().unwrap();
+            assert!(!engine.needs_pass() && engine.policy.nft.read().unwrap().is_some());
         };
         let log = logged(|| (0..3).for_each(|_| look(&mut engine)));
         assert_eq!(log.matches("no answer from outside").count(), 1, "{log}");
         drop(commands);
         owner.wait().unwrap();
         look(&mut engine);
-        assert!(engine.masquerading.nft.read().unwrap().is_none(), "not asked again at once");
-        engine.masquerading.again = None;
+        assert!(engine.masquerade.nft.read().unwrap().is_none(), "not asked again at once");
+        engine.masquerade.retry_at = None;
         look(&mut engine);
-        assert!(!engine.masquerading.nft.read().unwrap().unwrap().chains.is_empty(), "the positive control");
+        assert!(!engine.masquerade.nft.read().unwrap().unwrap().chains.is_empty(), "the positive control");
         assert_eq!(engine.repairs, 0);
     });
 }
@@ -114,7 +117,7 @@ fn a_pod_cidr_that_has_to_wait_is_told_of_once() {
     with_engine("a_pod_cidr_that_has_to_wait_is_told_of_once", |mut engine| {
         let mut ipam = Ipam::new(OLD.parse().unwrap());
         ipam.allocate("old", Duration::ZERO, 0).unwrap();
-        engine.ipam = Some(ipam);
+        engine.pods.ipam = Some(ipam);
         let log = logged(|| {
             for cidr in [NEW, NEW, NEW, "10.244.8.0/24", OLD, NEW, NEW] {
                 let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDRs": [cidr]}});
@@ -147,28 +150,28 @@ fn new_pods_wait_while_the_node_has_another_pod_cidr_than_its_pods() {
         }
         for pod in pods {
             let netns = std::fs::File::open("/proc/thread-self/ns/net").unwrap().into();
-            engine.held.insert(pod.into(), Held { _netns: netns, rtnl: Rtnl::open().unwrap() });
+            engine.pods.hand_over(pod.into(), netns, Rtnl::open().unwrap());
         }
         let mut ipam = Ipam::new(OLD.parse().unwrap());
         ipam.allocate("old", Duration::ZERO, 0).unwrap();
-        engine.ipam = Some(ipam);
+        engine.pods.ipam = Some(ipam);
         let attach = |engine: &mut Engine, uid: &str, since| {
             let (reply, answer) = oneshot::channel();
-            engine.pending.push(PendingAttach { uid: uid.into(), since, reply });
+            engine.pods.attaching.push(PendingAttach { uid: uid.into(), since, reply });
             answer
         };
         let now = Instant::now();
         let _old = attach(&mut engine, "old", now);
         let _new = attach(&mut engine, "new", now);
-        let mut late = attach(&mut engine, "late", now.checked_sub(ATTACH_PATIENCE).unwrap());
+        let mut late = attach(&mut engine, "late", now.checked_sub(ATTACH_TIMEOUT).unwrap());
         let admitted = |engine: &mut Engine| {
-            let (ready, saving) = engine.admit();
-            saving.map_or(Ok(()), finish).unwrap();
+            let (ready, saving) = engine.pods.admit(&engine.cluster, 0);
+            saving.map_or(Ok(()), crate::store::finish).unwrap();
             ready.into_iter().map(|attach| attach.uid).collect::<Vec<_>>()
         };
         assert_eq!(admitted(&mut engine), ["old"], "it has its address");
         assert!(matches!(late.try_recv(), Ok(Err(EngineError::PodCidrChanged(_)))));
-        engine.ipam = Some(Ipam::new(NEW.parse().unwrap()));
+        engine.pods.ipam = Some(Ipam::new(NEW.parse().unwrap()));
         assert_eq!(admitted(&mut engine), ["new"]);
     });
 }
@@ -179,14 +182,14 @@ fn while_pods_are_attached_only_a_changed_filter_is_looked_at_before_the_tick() 
         let looks_after = |engine: &mut Engine, event| {
             engine.last_resync = Instant::now();
             engine.on_event(event);
-            std::mem::take(&mut engine.look)
+            std::mem::take(&mut engine.resync)
         };
-        engine.ipam = Some(Ipam::new(OLD.parse().unwrap()));
-        engine.apply().unwrap();
+        engine.pods.ipam = Some(Ipam::new(OLD.parse().unwrap()));
+        engine.kernel_pass().unwrap();
         assert!(looks_after(&mut engine, Event::KernelChanged), "in quiet times");
-        engine.look_at_tick = true;
+        engine.resync_at_tick = true;
         assert!(!looks_after(&mut engine, Event::KernelChanged));
-        engine.nft.delete_table().unwrap();
+        engine.policy.nft.delete_table().unwrap();
         assert!(looks_after(&mut engine, Event::KernelChanged));
         assert!(looks_after(&mut engine, Event::Tick));
         assert!(!looks_after(&mut engine, Event::Tick), "once");

@@ -13,16 +13,18 @@ use super::KernelError;
 use super::nft_rule::push_rule;
 use super::socket::NetlinkSocket;
 use crate::masquerade::{self, CLUSTER, Masquerade, POSTROUTING};
-use crate::policy::{AddressRanges, FORWARD, LOCAL, Rule, Ruleset, Step, TABLE};
+use crate::policy::{AddressRanges, FORWARD, LOCAL, PREROUTING, Rule, Ruleset, Step, TABLE};
 
 /// NFPROTO_INET: one table for both IP versions.
 const FAMILY_INET: u8 = 1;
 /// nfnetlink subsystem of nftables: batch messages name it.
 const SUBSYSTEM: u16 = 10;
-/// linux/netfilter.h: NF_INET_FORWARD, NF_INET_POST_ROUTING.
+/// linux/netfilter.h: NF_INET_PRE_ROUTING, NF_INET_FORWARD, NF_INET_POST_ROUTING.
+const HOOK_PREROUTING: u32 = 0;
 const HOOK_FORWARD: u32 = 2;
 const HOOK_POSTROUTING: u32 = 4;
-/// linux/netfilter_ipv4.h: NF_IP_PRI_FILTER, NF_IP_PRI_NAT_SRC.
+/// linux/netfilter_ipv4.h: NF_IP_PRI_MANGLE, NF_IP_PRI_FILTER, NF_IP_PRI_NAT_SRC.
+const PRIORITY_MANGLE: i32 = -150;
 const PRIORITY_FILTER: i32 = 0;
 const PRIORITY_SOURCE_NAT: i32 = 100;
 const NF_ACCEPT: u32 = 1;
@@ -42,6 +44,7 @@ const NLM_F_ACK: u16 = 4;
 pub struct Nft {
     pub(super) socket: NetlinkSocket,
     pub(super) table: &'static str,
+    commits: u32,
 }
 
 impl Nft {
@@ -56,7 +59,12 @@ impl Nft {
     }
 
     fn open_table(table: &'static str) -> Result<Self, KernelError> {
-        Ok(Self { socket: NetlinkSocket::open(SockProtocol::NetlinkNetFilter, 0)?, table })
+        Ok(Self { socket: NetlinkSocket::open(SockProtocol::NetlinkNetFilter, 0)?, table, commits: 0 })
+    }
+
+    /// The number of successful transactions. Each advances the ruleset's generation by one.
+    pub fn commits(&self) -> u32 {
+        self.commits
     }
 
     /// Carries out all steps, or none.
@@ -102,7 +110,9 @@ impl Nft {
         let count = batch.messages;
         let (bytes, last) = batch.finish();
         self.socket.reserve(count);
-        self.socket.transact(&bytes, last)
+        self.socket.transact(&bytes, last)?;
+        self.commits = self.commits.wrapping_add(1);
+        Ok(())
     }
 }
 
@@ -257,6 +267,7 @@ impl Batch {
         let mut request = self.chained.request().set_create().op_newchain_do(&header());
         let attributes = request.encode().push_table(&self.table).push_name(&c(name));
         let (hook, priority, kind) = match name {
+            PREROUTING => (HOOK_PREROUTING, PRIORITY_MANGLE, c"filter"),
             FORWARD => (HOOK_FORWARD, PRIORITY_FILTER, c"filter"),
             POSTROUTING => (HOOK_POSTROUTING, PRIORITY_SOURCE_NAT, c"nat"),
             _ => return,

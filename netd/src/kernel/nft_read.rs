@@ -15,7 +15,7 @@ use super::KernelError;
 use super::nft::{Nft, c, header};
 use super::socket::{Reply, frame};
 use crate::masquerade::POSTROUTING;
-use crate::policy::{ActualTable, AddressRanges, FORWARD, SetContent};
+use crate::policy::{ActualTable, AddressRanges, FORWARD, PREROUTING, SetContent};
 
 const SET_ANONYMOUS: u32 = 1;
 const SET_INTERVAL: u32 = 1 << 2;
@@ -24,6 +24,8 @@ const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
 const ELEMENT_INTERVAL_END: u32 = 1;
+/// Subsystem 10 (nftables), NFT_MSG_GETGEN.
+const GET_GENERATION: u16 = (10 << 8) | 16;
 
 impl Nft {
     /// Reads the table; None when there is none.
@@ -39,6 +41,16 @@ impl Nft {
             actual.sets.insert(name, content);
         }
         Ok(Some(actual))
+    }
+
+    /// The generation of the namespace's whole ruleset, which every transaction advances.
+    pub fn generation(&mut self) -> Result<u32, KernelError> {
+        let verb = "get the generation of";
+        let mut message = frame(GET_GENERATION, NLM_F_REQUEST | NLM_F_ACK, &[0; 4]);
+        let replies = self.socket.request(&mut message, false).map_err(|error| refused(verb, self.table, error))?;
+        // NFTA_GEN_ID is the first attribute after the 4-byte nfgenmsg.
+        let id = replies.first().and_then(|reply| reply.payload.get(8..12)?.try_into().ok());
+        id.map(u32::from_be_bytes).ok_or_else(|| KernelError::Decode { verb, what: "no generation ID".into() })
     }
 
     fn table_exists(&mut self) -> Result<bool, KernelError> {
@@ -61,7 +73,8 @@ impl Nft {
             if attributes.get_table().map_err(|error| undecodable(verb, &error))? == &*table {
                 let name = text(attributes.get_name().map_err(|error| undecodable(verb, &error))?);
                 // A base chain of ours that hangs at another hook, or at none, is not ours.
-                let misplaced = [FORWARD, POSTROUTING].contains(&name.as_str()) != attributes.get_hook().is_ok();
+                let misplaced =
+                    [FORWARD, PREROUTING, POSTROUTING].contains(&name.as_str()) != attributes.get_hook().is_ok();
                 actual.chains.insert(name, if misplaced { vec![String::new()] } else { Vec::new() });
             }
         }

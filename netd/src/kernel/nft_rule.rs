@@ -10,6 +10,7 @@ use trellis_model::policy::PortRange;
 use super::nft::c;
 use crate::masquerade::CLUSTER;
 use crate::policy::{Direction, LOCAL, Rule};
+use crate::services::HAIRPIN_MARK;
 
 const NFPROTO_IPV4: u8 = 2;
 /// ct state bits as nftables counts them (NF_CT_STATE_BIT).
@@ -50,6 +51,14 @@ pub(super) fn push_rule<P: Pusher>(list: PushExprListAttrs<P>, rule: &Rule) -> P
             let list = own_address_in_local(list, *direction);
             let list = ct_state(list, STATE_INVALID);
             verdict(list, VerdictCode::Drop)
+        }
+        Rule::Hairpin => verdict(mark_has(list, HAIRPIN_MARK), VerdictCode::Accept),
+        Rule::DispatchDns(address) => {
+            let list = meta_is(list, MetaKeys::Nfproto as u32, NFPROTO_IPV4);
+            let list = payload(list, PayloadBase::NetworkHeader, address_offset(false), 4);
+            let list = compare(list, CmpOps::Eq, &address.octets());
+            let list = payload(list, PayloadBase::NetworkHeader, address_offset(true), 4);
+            lookup(list, Direction::Egress.map(), Lookup::Verdict)
         }
         Rule::Dispatch(direction) => {
             let list = meta_is(list, MetaKeys::Nfproto as u32, NFPROTO_IPV4);
@@ -112,6 +121,12 @@ fn port_in<P: Pusher>(list: PushExprListAttrs<P>, range: &PortRange) -> PushExpr
 fn meta_is<P: Pusher>(list: PushExprListAttrs<P>, key: u32, value: u8) -> PushExprListAttrs<P> {
     let list = list.nested_elem().nested_data_meta().push_dreg(REGISTER).push_key(key).end_nested().end_nested();
     compare(list, CmpOps::Eq, &[value])
+}
+
+fn mark_has<P: Pusher>(list: PushExprListAttrs<P>, bits: u32) -> PushExprListAttrs<P> {
+    let key = MetaKeys::Mark as u32;
+    let list = list.nested_elem().nested_data_meta().push_dreg(REGISTER).push_key(key).end_nested().end_nested();
+    compare(masked(list, &bits.to_ne_bytes()), CmpOps::Neq, &[0; 4])
 }
 
 fn payload<P: Pusher>(list: PushExprListAttrs<P>, base: PayloadBase, offset: u32, length: u32) -> PushExprListAttrs<P> {

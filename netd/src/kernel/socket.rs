@@ -130,10 +130,10 @@ impl NetlinkSocket {
     /// Throws away everything that waits; true when there was anything.
     pub fn drain(&mut self) -> bool {
         let mut any = false;
-        while let Ok(length) = recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
-            if length == 0 {
-                break;
-            }
+        // ENOBUFS reports lost messages; more may be waiting behind it.
+        while let Ok(1..) | Err(nix::errno::Errno::ENOBUFS) =
+            recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT)
+        {
             any = true;
         }
         any

@@ -13,8 +13,10 @@
 //!     replies and related pass
 //!     a TCP packet without SYN that belongs to no connection is reset  (conntrack would adopt it)
 //!     what conntrack calls invalid is dropped
+//!     a Pod's connection to itself through a Service passes
 //!     ip saddr vmap @egress; ip daddr vmap @ingress
 //!   }
+//!   chain prerouting { type filter hook prerouting; ip daddr <cluster DNS> ip saddr vmap @egress }
 //!   chain in-<hash>  { who may: return; …; drop }
 //! }
 //! ```
@@ -33,9 +35,11 @@
 
 mod plan;
 mod ranges;
+mod sync;
 
 pub use plan::{ActualTable, SetContent, Step, after, plan, plan_keeping, rebuild};
 pub use ranges::AddressRanges;
+pub(crate) use sync::Enforcer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,6 +50,7 @@ use sha2::{Digest, Sha256};
 use trellis_model::policy::{Allow, Peers, PodPolicy, PortRange, Protocol, Rules};
 
 use crate::masquerade;
+use crate::services::HAIRPIN_MARK;
 
 /// The table's name.
 pub const TABLE: &str = "trellis";
@@ -53,6 +58,8 @@ pub const TABLE: &str = "trellis";
 pub const LOCAL: &str = "local";
 /// The chain at the forward hook.
 pub const FORWARD: &str = "forward";
+/// The chain that applies egress policy to DNS queries, before DNAT sends them to the node's server.
+pub const PREROUTING: &str = "prerouting";
 
 /// Seen from the Pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -100,6 +107,10 @@ pub enum Rule {
     ResetStray(Direction),
     /// What conntrack cannot make sense of is dropped.
     DropInvalid(Direction),
+    /// A Pod always reaches itself, also through a Service. The Service table marks those packets.
+    Hairpin,
+    /// Packets to the cluster DNS address go to the sender's egress chain.
+    DispatchDns(Ipv4Addr),
     /// To the Pod's own chain, if it is isolated.
     Dispatch(Direction),
     /// This may pass; the packet goes on behind the dispatch.
@@ -125,6 +136,8 @@ impl fmt::Display for Rule {
                 write!(f, "ip {} @{LOCAL} tcp flags & syn == 0 ct state new reject with tcp reset", d.own())
             }
             Self::DropInvalid(d) => write!(f, "ip {} @{LOCAL} ct state invalid drop", d.own()),
+            Self::Hairpin => write!(f, "meta mark & {HAIRPIN_MARK:#x} != 0 accept"),
+            Self::DispatchDns(address) => write!(f, "ip daddr {address} {}", Self::Dispatch(Direction::Egress)),
             Self::Dispatch(d) => write!(f, "ip {} vmap @{}", d.own(), d.map()),
             Self::Allow { direction, peers, ports } => {
                 if let Some(set) = peers {
@@ -168,6 +181,7 @@ impl Ruleset {
         let mut forward = vec![Rule::Established];
         forward.extend(Direction::BOTH.map(Rule::ResetStray));
         forward.extend(Direction::BOTH.map(Rule::DropInvalid));
+        forward.push(Rule::Hairpin);
         forward.extend(Direction::BOTH.map(Rule::Dispatch));
         ruleset.chains.insert(FORWARD.into(), forward);
         for direction in Direction::BOTH {
@@ -184,6 +198,12 @@ impl Ruleset {
     /// With all Pods of this node, those that nothing is known of as well.
     pub fn with_local(mut self, addresses: impl IntoIterator<Item = Ipv4Addr>) -> Self {
         self.local.extend(addresses);
+        self
+    }
+
+    /// Adds egress filtering for the node's DNS server, if the cluster has a DNS address.
+    pub fn with_dns(mut self, address: Option<Ipv4Addr>) -> Self {
+        self.chains.extend(address.map(|address| (PREROUTING.into(), vec![Rule::DispatchDns(address)])));
         self
     }
 
@@ -242,7 +262,8 @@ pub struct Connection {
 /// May this connection go on? The same decision as the table's, for connections that began
 /// before it; `nodes` are the own node's addresses, which reach every Pod here.
 pub fn permits(connection: &Connection, policies: &BTreeMap<Ipv4Addr, PodPolicy>, nodes: &BTreeSet<Ipv4Addr>) -> bool {
-    if nodes.contains(&connection.source) || nodes.contains(&connection.destination) {
+    let is_hairpin = connection.source == connection.destination;
+    if is_hairpin || nodes.contains(&connection.source) || nodes.contains(&connection.destination) {
         return true;
     }
     let egress = policies
@@ -274,7 +295,7 @@ fn protocol_name(protocol: Protocol) -> &'static str {
 }
 
 /// 16 hexadecimal digits: 64 bits of SHA-256. A name needs no more; content is compared as well.
-fn short_hash(text: &str) -> String {
+pub(crate) fn short_hash(text: &str) -> String {
     Sha256::digest(text.as_bytes()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 

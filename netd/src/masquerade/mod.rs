@@ -13,6 +13,10 @@
 //! connections go on as they began. It is a table of its own so that a kernel that cannot translate
 //! addresses lacks this and nothing else. Policy is decided before, by the Pod's own address.
 
+mod sync;
+
+pub(crate) use sync::Masquerader;
+
 use std::collections::BTreeMap;
 use std::iter;
 

@@ -8,6 +8,11 @@
 //! unreachable 10.244.2.0/24 metric 4294967295       then this one: no default route gets to see Pods' packets
 //! ```
 
+mod sync;
+
+pub(crate) use sync::Routes;
+pub use sync::Unrouted;
+
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -23,6 +28,8 @@ pub enum Hop {
     Interface(String),
     /// Another node, by its underlay address.
     Node(Ipv4Addr),
+    /// ClusterIPs. The route only lets a socket on the node connect; DNAT then changes the destination.
+    Services,
     /// A dead node, or an address nobody has: tell senders at once.
     Nowhere,
 }
@@ -124,6 +131,7 @@ fn resolve(destination: Ipv4Network, hop: &Hop, source: Option<Ipv4Addr>, actual
                 unreachable(destination, 0)
             }
         }
+        Hop::Services => route(Target::Link(actual.underlay?.0)),
         Hop::Nowhere => unreachable(destination, 0),
     })
 }

@@ -1,0 +1,119 @@
+//! Keeps the masquerade table in the kernel, if the kernel supports NAT.
+
+use std::time::{Duration, Instant};
+
+use ipnetwork::Ipv4Network;
+
+use super::Masquerade;
+use crate::engine::{Host, Inputs};
+use crate::kernel::KernelError;
+use crate::kernel::conntrack::Conntrack;
+use crate::kernel::nft::Nft;
+
+/// The delay after a refusal. Each try makes the kernel search for modules.
+const BACKOFF: Duration = Duration::from_secs(60);
+
+/// The state of this subsystem.
+pub(crate) struct Masquerader {
+    /// Nodes or the pod CIDR may have changed.
+    pub(crate) dirty: bool,
+    pub(crate) nft: Nft,
+    underlay: Option<Ipv4Network>,
+    /// What the last pass tried to write.
+    attempted: Option<Masquerade>,
+    /// The error that was logged last.
+    error: Option<String>,
+    pub(crate) retry_at: Option<Instant>,
+}
+
+impl Masquerader {
+    pub(crate) fn open() -> Result<Self, KernelError> {
+        let nft = Nft::open_masquerade()?;
+        Ok(Self { dirty: true, nft, underlay: None, attempted: None, error: None, retry_at: None })
+    }
+
+    fn desired(&self, inputs: &Inputs<'_>) -> Option<Masquerade> {
+        inputs.ipam.map(|ipam| Masquerade::new(ipam.cidr(), inputs.cluster.nodes.values(), self.underlay))
+    }
+
+    /// Whether the desired table changed since the last pass. Does not ask the kernel.
+    pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>) -> bool {
+        self.dirty = self.dirty && self.attempted != self.desired(inputs);
+        self.dirty
+    }
+
+    /// Returns the number of repairs. Must run before routes are added, so that a new node sees real Pod
+    /// addresses from the first packet. An error is only logged: Pods work without this table.
+    pub(crate) fn sync(&mut self, inputs: &Inputs<'_>, host: &Host, conntrack: &mut Conntrack, resync: bool) -> u64 {
+        self.dirty = false;
+        self.underlay = host.underlay_network();
+        let Some(desired) = self.desired(inputs) else { return 0 };
+        let unchanged = self.attempted.as_ref() == Some(&desired);
+        if unchanged && (!resync || self.retry_at.is_some_and(|at| Instant::now() < at)) {
+            return 0;
+        }
+        let result = self.write(inputs, &desired, conntrack);
+        self.attempted = Some(desired);
+        match result {
+            Ok(written) => {
+                self.retry_at = None;
+                let had_failed = self.error.take().is_some();
+                u64::from(written && unchanged && !had_failed)
+            }
+            Err(error) => {
+                self.retry_at = Some(Instant::now() + BACKOFF);
+                let error = error.to_string();
+                if self.error.as_ref() != Some(&error) {
+                    tracing::warn!(
+                        error,
+                        "Pods get no answer from outside of the cluster: what they send there cannot be given this \
+                         node's address. The kernel needs nft_chain_nat and nft_masq (CONFIG_NFT_NAT, CONFIG_NFT_MASQ)"
+                    );
+                    self.error = Some(error);
+                }
+                0
+            }
+        }
+    }
+
+    /// Returns whether the table had to be written.
+    fn write(
+        &mut self,
+        inputs: &Inputs<'_>,
+        desired: &Masquerade,
+        conntrack: &mut Conntrack,
+    ) -> Result<bool, KernelError> {
+        let found = self.nft.read()?;
+        // The kernel may know more nodes than the saved state.
+        let wanted = desired.clone().keeping(found.as_ref().filter(|_| !inputs.synced));
+        if found.as_ref() == Some(&wanted.table()) {
+            return Ok(false);
+        }
+        self.nft.masquerade(&wanted)?;
+        if found.is_some() {
+            delete_masqueraded_pod_connections(inputs, desired, conntrack)?;
+        }
+        Ok(true)
+    }
+}
+
+/// A connection to a Pod whose node was not yet known was masqueraded, and would stay so for as long as
+/// it is tracked. Hairpin connections, from a Pod through a Service to itself, need their translation.
+fn delete_masqueraded_pod_connections(
+    inputs: &Inputs<'_>,
+    desired: &Masquerade,
+    conntrack: &mut Conntrack,
+) -> Result<(), KernelError> {
+    for tracked in conntrack.list()? {
+        let (source, destination) = (tracked.connection.source, tracked.connection.destination);
+        let mut pod_cidrs = inputs.cluster.nodes.values().flat_map(|node| &node.pod_cidrs);
+        if tracked.translated
+            && source != destination
+            && desired.pods.contains(source)
+            && pod_cidrs.any(|cidr| cidr.contains(destination))
+        {
+            conntrack.delete(&tracked)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Keeps the node's routes in the kernel, and reports the nodes that cannot be routed to.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use ipnetwork::Ipv4Network;
+use tokio::sync::watch;
+
+use super::{ActualRoutes, DesiredRoutes, Hop, Step};
+use crate::engine::{Host, Inputs};
+use crate::kernel::KernelError;
+use crate::kernel::rtnl::Rtnl;
+use crate::links::host_interface;
+
+/// The most unrouted nodes that are reported to the control plane.
+const MAX_PEERS: usize = 64;
+
+/// Which nodes' Pods cannot be reached from here.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unrouted {
+    /// The network of this node's own underlay address; `None` while no interface has it.
+    pub network: Option<Ipv4Network>,
+    /// Name to underlay address; at most 64.
+    pub peers: BTreeMap<String, Ipv4Addr>,
+}
+
+/// The state of this subsystem.
+#[derive(Default)]
+pub(crate) struct Routes {
+    /// Nodes, their liveness, the local Pods or the ClusterIPs may have changed.
+    pub(crate) dirty: bool,
+    /// `None` unless the last pass succeeded completely.
+    applied: Option<DesiredRoutes>,
+    /// Pod CIDRs and addresses of the nodes outside the underlay subnet.
+    off_link: BTreeMap<Ipv4Network, Ipv4Addr>,
+    unrouted: watch::Sender<Unrouted>,
+}
+
+impl Routes {
+    pub(crate) fn watch_unrouted(&self) -> watch::Receiver<Unrouted> {
+        self.unrouted.subscribe()
+    }
+
+    pub(crate) fn needs_retry(&self) -> bool {
+        self.applied.is_none()
+    }
+
+    /// Whether the desired routes differ from the applied ones. Does not ask the kernel.
+    pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>) -> bool {
+        self.dirty = self.dirty && self.applied.as_ref().is_none_or(|routes| desired(inputs, routes.source) != *routes);
+        self.dirty
+    }
+
+    /// Returns the number of repairs. A route that fails is passed to `failed` with its destination and
+    /// retried at the next tick; it does not hold up the others.
+    pub(crate) fn sync(
+        &mut self,
+        inputs: &Inputs<'_>,
+        host: &Host,
+        rtnl: &mut Rtnl,
+        mut failed: impl FnMut(Ipv4Network, KernelError),
+    ) -> Result<u64, KernelError> {
+        let desired = desired(inputs, host.underlay.map(|_| inputs.config.advertise));
+        let interfaces = host.links.iter().map(|link| (link.name.clone(), link.index)).collect();
+        let actual = ActualRoutes { routes: rtnl.routes()?, interfaces, underlay: host.underlay };
+        self.report_unrouted(inputs, host.underlay_network(), super::off_link(&desired, &actual));
+        let steps = super::plan(&desired, &actual);
+        let mut complete = true;
+        for step in &steps {
+            tracing::debug!(%step, "route");
+            let (route, result) = match step {
+                Step::Set(route) => (route, rtnl.set_route(route)),
+                Step::Delete(route) => (route, rtnl.delete_route(route)),
+            };
+            if let Err(error) = result {
+                tracing::error!(%step, %error, "cannot change a route; trying again");
+                complete = false;
+                failed(route.destination, error);
+            }
+        }
+        let repairs = if complete && self.applied.as_ref() == Some(&desired) { steps.len() as u64 } else { 0 };
+        self.applied = complete.then_some(desired);
+        self.dirty = false;
+        Ok(repairs)
+    }
+
+    fn report_unrouted(
+        &mut self,
+        inputs: &Inputs<'_>,
+        network: Option<Ipv4Network>,
+        off_link: BTreeMap<Ipv4Network, Ipv4Addr>,
+    ) {
+        for (cidr, address) in &off_link {
+            if self.off_link.get(cidr) != Some(address) {
+                tracing::error!(%cidr, node = %address, own = %inputs.config.advertise,
+                    "a node's address is not on this node's own network: its Pods cannot be reached from here, and \
+                     senders are told so. Packets are routed, not wrapped, so all nodes need addresses of one subnet: \
+                     see --advertise-address of `trellis cluster init` and `join`");
+            }
+        }
+        for (cidr, address) in self.off_link.iter().filter(|(cidr, _)| !off_link.contains_key(cidr)) {
+            tracing::info!(%cidr, node = %address, "a node that could not be reached is on our network, or gone");
+        }
+        let named = off_link.iter().map(|(cidr, address)| {
+            let name = inputs.cluster.node_of(*cidr);
+            (name.unwrap_or_else(|| cidr.to_string()), *address)
+        });
+        let now = Unrouted { network, peers: named.take(MAX_PEERS).collect() };
+        self.off_link = off_link;
+        self.unrouted.send_if_modified(|reported| {
+            let changed = *reported != now;
+            *reported = now;
+            changed
+        });
+    }
+}
+
+fn desired(inputs: &Inputs<'_>, source: Option<Ipv4Addr>) -> DesiredRoutes {
+    let ranges = inputs.cluster.services.cluster_ip_ranges();
+    let mut routes: BTreeMap<_, _> = ranges.into_iter().map(|range| (range, Hop::Services)).collect();
+    routes.extend(inputs.cluster.node_routes(&inputs.config.node_name, inputs.view, inputs.api_is_fresh));
+    if let Some(ipam) = inputs.ipam {
+        // Packets to unallocated addresses must not leave by a default route.
+        routes.insert(ipam.cidr(), Hop::Nowhere);
+        routes.extend(ipam.in_use().map(|(uid, address)| (address.into(), Hop::Interface(host_interface(uid)))));
+    }
+    DesiredRoutes { routes, source }
+}
