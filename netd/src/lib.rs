@@ -7,6 +7,7 @@
 //! [`handoff`]) and kernel notifications ([`drift`]).
 #![forbid(unsafe_code)]
 
+pub mod announce;
 pub mod api;
 pub mod cluster;
 pub mod dns;

@@ -1,7 +1,7 @@
 //! `trellis-netd`: the network daemon of one node.
 
 use std::io::IsTerminal;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -10,11 +10,12 @@ use anyhow::{Context, bail};
 use clap::{Parser, ValueEnum};
 use tokio::sync::{mpsc, oneshot, watch};
 use trellis_gossip::{Gossip, GossipKey, Liveness, NodeIdentity, View};
+use trellis_netd::announce::Announcer;
 use trellis_netd::engine::{self, Config, Engine, Event, gossip_seeds};
 use trellis_netd::member::Member;
 use trellis_netd::store::Store;
 use trellis_netd::withdraw::withdraw;
-use trellis_netd::{api, drift, handoff, renew, serve};
+use trellis_netd::{api, drift, handoff, renew, serve, services};
 use trellis_proto::client::Connection;
 use trellis_proto::file::FileError;
 use trellis_proto::node_config::NodeConfig;
@@ -114,11 +115,10 @@ async fn wait_for<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut()
     }
 }
 
-fn gossip_key(config_dir: &Path) -> anyhow::Result<GossipKey> {
+fn gossip_key(config_dir: &Path) -> anyhow::Result<Key> {
     let path = config_dir.join("keys/gossip");
     let text = std::fs::read_to_string(&path).map_err(FileError::io(&path))?;
-    let key = Key::from_hex(&text).with_context(|| format!("{}: 64 hexadecimal digits are wanted", path.display()))?;
-    Ok(GossipKey::new(*key.as_bytes()))
+    Key::from_hex(&text).with_context(|| format!("{}: 64 hexadecimal digits are wanted", path.display()))
 }
 
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
@@ -147,7 +147,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
 }
 
 /// What must be there before anything can be done.
-async fn configuration(config_dir: &Path) -> (NodeConfig, GossipKey) {
+async fn configuration(config_dir: &Path) -> (NodeConfig, Key) {
     let node = wait_for("node.json", || NodeConfig::load(config_dir)).await;
     let key = wait_for("the gossip key", || gossip_key(config_dir).map_err(|error| format!("{error:#}"))).await;
     (node, key)
@@ -155,6 +155,7 @@ async fn configuration(config_dir: &Path) -> (NodeConfig, GossipKey) {
 
 /// The engine, on its thread.
 struct Running {
+    advertise: Ipv4Addr,
     store: Store,
     events: mpsc::Sender<Event>,
     outputs: engine::Outputs,
@@ -195,7 +196,7 @@ fn start_engine(arguments: &Arguments, node: &NodeConfig) -> anyhow::Result<Runn
     let (engine, outputs) = Engine::start(config, store.clone())?;
     drift::watch(&events)?;
     let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run(queue))?;
-    Ok(Running { store, events, outputs, thread, ending: watch::Sender::new(false) })
+    Ok(Running { advertise, store, events, outputs, thread, ending: watch::Sender::new(false) })
 }
 
 fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
@@ -210,7 +211,7 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
     })
 }
 
-async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &GossipKey, running: &Running) -> anyhow::Result<()> {
+async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &Key, running: &Running) -> anyhow::Result<()> {
     let config_dir = &arguments.config_dir;
     let Running { store, events, outputs, .. } = running;
     // All sockets before readiness is told, and before gossip, which may wait for its address.
@@ -221,10 +222,21 @@ async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &GossipKey, ru
     let membership = arguments.run_dir.join("netd-public/membership.sock");
     let membership =
         serve::bind_membership(&membership, config_dir).with_context(|| membership.display().to_string())?;
-    let pod_network = tokio::spawn(serve::pod_network(pod_network, events.clone()));
+    let announcer = Announcer::new(key.as_bytes(), running.advertise, events.clone());
+    let pod_network = tokio::spawn(serve::pod_network(pod_network, events.clone(), announcer.clone()));
+    tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
     let membership = tokio::spawn(serve::membership(membership, view.clone()));
 
-    let member = member(&node, key, store.clone(), outputs, view_out, running.ending.subscribe()).await?;
+    let member = member(
+        &node,
+        &GossipKey::new(*key.as_bytes()),
+        announcer,
+        store.clone(),
+        outputs,
+        view_out,
+        running.ending.subscribe(),
+    )
+    .await?;
     let seeds: Vec<IpAddr> = node
         .members
         .iter()
@@ -247,6 +259,7 @@ async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &GossipKey, ru
 async fn member(
     node: &NodeConfig,
     key: &GossipKey,
+    announcer: Announcer,
     store: Store,
     outputs: &engine::Outputs,
     views: watch::Sender<Arc<View>>,
@@ -289,7 +302,8 @@ async fn member(
     Ok(Member {
         machine,
         started,
-        socket,
+        socket: Arc::new(socket),
+        announcer,
         pod_cidr: outputs.pod_cidr.clone(),
         nodes: outputs.nodes.clone(),
         api_addresses,

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use trellis_gossip::{Effect, Gossip, MAX_PACKET_BYTES, View};
 
+use crate::announce::Announcer;
 use crate::engine::gossip_seeds;
 use crate::store::Store;
 
@@ -27,7 +28,9 @@ pub struct Member {
     /// When its clock began.
     pub started: Instant,
     /// Bound to the advertise address.
-    pub socket: UdpSocket,
+    pub socket: Arc<UdpSocket>,
+    /// Handles the Pod announcements that arrive on the same socket.
+    pub announcer: Announcer,
     /// The node's pod CIDR.
     pub pod_cidr: watch::Receiver<Option<Ipv4Network>>,
     /// Where other machines may be found.
@@ -112,6 +115,9 @@ impl Member {
     }
 
     async fn packet(&mut self, from: SocketAddr, bytes: &[u8], timer: &mut Duration) {
+        if self.announcer.receive(&self.socket, from, bytes) {
+            return;
+        }
         let effects = self.machine.on_packet(self.started.elapsed(), from, bytes);
         self.carry_out(effects, timer).await;
     }

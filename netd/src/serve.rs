@@ -19,6 +19,7 @@ use trellis_proto::netd::{
     StatusReply, StatusRequest, WatchRequest,
 };
 
+use crate::announce::Announcer;
 use crate::doorkeeper::Doorkeeper;
 use crate::engine::{EngineError, Event};
 
@@ -33,8 +34,8 @@ pub fn bind_pod_network(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Serves PodNetwork.
-pub async fn pod_network(listener: UnixListener, events: mpsc::Sender<Event>) -> io::Result<()> {
-    let service = PodNetworkServer::new(PodNetworkService { events });
+pub async fn pod_network(listener: UnixListener, events: mpsc::Sender<Event>, announcer: Announcer) -> io::Result<()> {
+    let service = PodNetworkServer::new(PodNetworkService { events, announcer });
     tonic::transport::Server::builder()
         .add_service(service)
         .serve_with_incoming(UnixListenerStream::new(listener))
@@ -87,6 +88,7 @@ pub fn bind(path: &Path, folder_mode: u32, mode: u32) -> io::Result<UnixListener
 
 struct PodNetworkService {
     events: mpsc::Sender<Event>,
+    announcer: Announcer,
 }
 
 impl PodNetworkService {
@@ -102,7 +104,9 @@ impl PodNetworkService {
 impl PodNetwork for PodNetworkService {
     async fn attach(&self, request: Request<AttachRequest>) -> Result<Response<AttachReply>, Status> {
         let uid = required(request.into_inner().pod_uid)?;
-        let attachment = self.ask(|reply| Event::Attach { uid, reply }).await?.map_err(|error| status(&error))?;
+        let attachment =
+            self.ask(|reply| Event::Attach { uid: uid.clone(), reply }).await?.map_err(|error| status(&error))?;
+        self.announcer.announce(&uid, attachment.address, &attachment.notify).await;
         Ok(Response::new(AttachReply {
             addresses: vec![attachment.address.to_string()],
             gateway: attachment.gateway.to_string(),

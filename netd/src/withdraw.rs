@@ -16,7 +16,7 @@ use crate::store::Store;
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Withdrawn {
-    /// The tables of policy and of address translation.
+    /// The tables for policy, masquerading and Services.
     pub tables: usize,
     /// Routes.
     pub routes: usize,
@@ -56,6 +56,11 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
             nft.delete_table()?;
             done.tables += 1;
         }
+    }
+    let mut services = crate::services::open_table()?;
+    if services.exists()? {
+        services.delete()?;
+        done.tables += 1;
     }
     Ok(done)
 }

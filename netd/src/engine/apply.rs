@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{Engine, Host, Inputs};
+use crate::cluster::Kind;
 use crate::ipam::Ipam;
 use crate::kernel::{KernelError, conntrack, sysctl};
 
@@ -15,7 +16,7 @@ macro_rules! inputs {
             view: &$engine.view,
             ipam: $engine.pods.ipam.as_ref(),
             api_is_fresh: $engine.api_answered.is_some(),
-            synced: super::has_listed(&$engine.listed, &crate::cluster::Kind::REQUIRED),
+            synced: super::has_listed(&$engine.listed, &Kind::REQUIRED),
         }
     };
 }
@@ -52,6 +53,7 @@ impl Engine {
         }
         if self.pods.dirty {
             (self.policy.dirty, self.routes.dirty, self.masquerade.dirty) = (true, true, true);
+            (self.services.pods_dirty, self.services.topology_dirty) = (true, true);
         }
         if self.policy.dirty {
             self.cluster.remember_local(self.pods.ipam.iter().flat_map(Ipam::in_use).map(|(uid, _)| uid));
@@ -88,6 +90,7 @@ impl Engine {
     /// A Pod's policy is committed before its link exists. Returns the number of repairs.
     fn sync_subsystems(&mut self, resync: bool) -> Result<u64, KernelError> {
         let mut host = Host::read(&mut self.rtnl, self.config.advertise)?;
+        self.services.set_host(&host);
         sysctl::set("ipv4/ip_forward", "1")?;
         let mut repairs = self.fast_path.tend(&host.links, host.underlay.map(|(index, _)| index), resync);
         let removed = self.pods.removed_addresses();
@@ -111,9 +114,9 @@ impl Engine {
     /// Runs apart from the kernel pass, so that endpoint churn lists no links and flushes no flows.
     fn sync_services(&mut self) {
         let changed = self.cluster.services.take_changed();
-        if !changed.is_empty() {
-            tracing::debug!(services = changed.len(), "Services changed");
-        }
+        let listed = super::has_listed(&self.listed, &Kind::OPTIONAL);
+        let repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);
+        self.count_repairs(repairs);
     }
 
     /// A repair is a change that was needed although the desired state had not changed.

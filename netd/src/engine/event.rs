@@ -185,6 +185,8 @@ pub struct Outputs {
     pub applied: watch::Receiver<u64>,
     /// Which nodes' Pods cannot be reached from here.
     pub unrouted: watch::Receiver<super::Unrouted>,
+    /// What each `healthCheckNodePort` answers.
+    pub health_checks: watch::Receiver<crate::services::HealthChecks>,
 }
 
 /// Who this node is.

@@ -43,6 +43,7 @@ use crate::masquerade::Masquerader;
 use crate::pods::{PendingAttach, Pods};
 use crate::policy::Enforcer;
 use crate::routes::Routes;
+use crate::services::Proxy;
 use crate::store::{Store, StoreError};
 
 /// The capacity of the event queue.
@@ -75,6 +76,7 @@ pub struct Engine {
     routes: Routes,
     policy: Enforcer,
     masquerade: Masquerader,
+    services: Proxy,
     fast_path: short::Short,
 
     /// The next pass compares everything with the kernel.
@@ -125,6 +127,7 @@ impl Engine {
             routes: Routes::default(),
             policy: Enforcer::open()?,
             masquerade: Masquerader::open()?,
+            services: Proxy::open()?,
             fast_path: short::Short::new(config.short_path),
             checkpoint: CheckpointWriter::new(store),
             config,
@@ -143,6 +146,7 @@ impl Engine {
             nodes: engine.node_addresses.subscribe(),
             applied: engine.applied.subscribe(),
             unrouted: engine.routes.watch_unrouted(),
+            health_checks: engine.services.watch_health_checks(),
         };
         Ok((engine, outputs))
     }
@@ -238,10 +242,10 @@ impl Engine {
 
     /// Schedules a resync if another program has changed nftables since the last call.
     fn check_nftables(&mut self) {
-        let own = [&self.policy.nft, &self.masquerade.nft].map(|nft| nft.commits());
+        let own = [self.policy.nft.commits(), self.masquerade.nft.commits(), self.services.table.commits()];
         let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
-            self.resync = true;
+            (self.resync, self.services.verify) = (true, true);
         }
     }
 
@@ -291,7 +295,8 @@ impl Engine {
                     self.node_addresses.send_replace(addresses);
                 }
             }
-            Kind::Namespace | Kind::NetworkPolicy | Kind::Pod => self.policy.dirty = true,
+            Kind::Namespace | Kind::NetworkPolicy => self.policy.dirty = true,
+            Kind::Pod => (self.policy.dirty, self.services.pods_dirty) = (true, true),
             // ClusterIPs are routed, and policy depends on the DNS address.
             Kind::Service => (self.routes.dirty, self.policy.dirty) = (true, true),
             Kind::EndpointSlice => {}
@@ -300,7 +305,7 @@ impl Engine {
 
     /// Whether a node counts as alive depends on gossip, on its Node, and on whether the API is reachable.
     fn liveness_changed(&mut self) {
-        self.routes.dirty = true;
+        (self.routes.dirty, self.services.topology_dirty) = (true, true);
     }
 
     fn status(&self) -> Status {

@@ -1,7 +1,7 @@
 //! Connections that the kernel tracks: listing them, and forgetting single ones.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use netlink_bindings::conntrack::{IterableTupleAttrs, Nfgenmsg, OpGetDump, Request};
 use netlink_bindings::traits::NetlinkRequest;
@@ -54,6 +54,8 @@ pub fn tune_for_gaps() {
 pub struct Tracked {
     /// Who opened it, to whom: the destination is the real one, behind any translation.
     pub connection: Connection,
+    /// The destination before any translation.
+    pub original_destination: SocketAddrV4,
     /// Does the destination see another source?
     pub translated: bool,
     /// The original tuple as the kernel encodes it, to name the entry with.
@@ -123,7 +125,7 @@ fn tracked(payload: &[u8]) -> Option<Tracked> {
     let (_, attributes) = OpGetDump::decode_reply(payload);
     let original = attributes.get_tuple_orig().ok()?;
     let reply = attributes.get_tuple_reply().ok()?;
-    let (source, _) = ends(&original)?;
+    let (source, dialed) = ends(&original)?;
     // What answers is whom it really goes to.
     let (destination, shown) = ends(&reply)?;
     let protocol = original.get_tuple_proto().ok()?;
@@ -135,6 +137,7 @@ fn tracked(payload: &[u8]) -> Option<Tracked> {
     };
     Some(Tracked {
         connection,
+        original_destination: SocketAddrV4::new(dialed, protocol.get_proto_dst_port().unwrap_or(0)),
         translated: shown != source,
         tuple: original.get_buf().to_vec(),
         id: attributes.get_id().ok(),

@@ -14,6 +14,7 @@ mod rtnl_read;
 pub mod short;
 pub mod socket;
 pub mod sysctl;
+pub mod table;
 
 use std::io;
 

@@ -1,12 +1,37 @@
-//! Services and host ports.
+//! Services and host ports, implemented as DNAT in one nftables table.
+//!
+//! ```text
+//!   catalog ─► frontends ─► planner ─► ruleset ─► sync ─► kernel
+//!   records    per Service  conflicts,  elements   transactions, drift,
+//!              or Pod       differences and chains stale UDP and affinity entries
+//! ```
+//! A *frontend* is an address, protocol and port that clients connect to. Everything up to `sync` is pure.
 
 pub mod catalog;
+mod frontends;
+mod health;
+mod planner;
+mod ruleset;
+mod sync;
 
 pub use catalog::{Catalog, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRecord, SliceRecord};
+pub use health::{HealthCheck, HealthChecks, serve_health_checks};
+pub use ruleset::TABLE;
+pub(crate) use sync::Proxy;
+
+use crate::kernel::KernelError;
+use crate::kernel::table::Table;
 
 /// The port of the cluster DNS address.
 pub const DNS_PORT: u16 = 53;
 /// The port of the node's DNS server, on the Pods' gateway address. Port 53 is left to the node's own resolver.
 pub const DNS_SERVER_PORT: u16 = 553;
-/// The packet mark bit on the first packet of a Pod's connection to itself through a Service.
+/// The packet mark bit that identifies a Pod's new connection to itself through a Service.
 pub const HAIRPIN_MARK: u32 = 0x2000;
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// Opens a handle for the Service table in the calling thread's network namespace.
+pub fn open_table() -> Result<Table, KernelError> {
+    Table::open(TABLE, ruleset::SETS)
+}

@@ -1,0 +1,206 @@
+//! Decides, for one Service or Pod, which addresses and ports this node serves and where they lead. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use ipnetwork::Ipv4Network;
+use trellis_proto::ports;
+
+use super::catalog::{Catalog, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRecord};
+use super::{DNS_PORT, DNS_SERVER_PORT, HealthCheck, TCP, UDP};
+use crate::cluster::HostPort;
+
+/// Ports that nothing may take over on a machine of the cluster.
+const RESERVED_PORTS: [u16; 4] = [ports::API, ports::PEER, ports::AGENT, ports::GOSSIP];
+
+/// An address and port that clients connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Frontend {
+    pub(super) address: Ipv4Addr,
+    pub(super) protocol: u8,
+    pub(super) port: u16,
+}
+
+/// What happens to a new connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// The Service has no endpoints.
+    Reject,
+    /// The traffic policy is Local, and only other nodes have endpoints.
+    Drop,
+    /// To one of these, at random. Never empty.
+    Forward(Vec<SocketAddrV4>),
+}
+
+/// The treatment of one frontend.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Target {
+    /// For all clients; `None` leaves their packets alone.
+    pub(super) any: Option<Action>,
+    /// Overrides `any` for this node and its Pods.
+    pub(super) internal: Option<Action>,
+    pub(super) source_ranges: Option<Vec<Ipv4Network>>,
+    pub(super) affinity_seconds: Option<u32>,
+}
+
+/// How a frontend is exposed. When several claim the same one, the earlier variant wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Exposure {
+    ClusterIp,
+    NodePort,
+    HostPort,
+    LoadBalancer,
+    ExternalIp,
+}
+
+/// A request to serve a frontend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) frontend: Frontend,
+    /// The lowest wins: by exposure, then by creation time.
+    pub(super) rank: (Exposure, i64),
+    pub(super) target: Target,
+}
+
+/// What this node knows about itself and the others. A change affects every Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Topology {
+    pub(super) name: String,
+    pub(super) pod_cidr: Ipv4Network,
+    pub(super) gateway: Ipv4Addr,
+    /// The addresses that serve node ports and host ports: all but loopback addresses and the gateway.
+    pub(super) addresses: BTreeSet<Ipv4Addr>,
+    /// The addresses of the other machines of the cluster.
+    pub(super) peers: BTreeSet<Ipv4Addr>,
+    /// The nodes that gossip reports dead, and whether the control plane still hears from their agent.
+    pub(super) dead: BTreeMap<String, bool>,
+}
+
+impl Topology {
+    /// Whether a connection from this address comes from the node or one of its Pods.
+    pub(super) fn is_internal(&self, client: Ipv4Addr) -> bool {
+        self.pod_cidr.contains(client) || self.addresses.contains(&client)
+    }
+
+    /// Whether serving the frontend would capture the cluster's own traffic.
+    pub(super) fn is_reserved(&self, frontend: Frontend) -> bool {
+        let Frontend { address, port, .. } = frontend;
+        address.is_loopback()
+            || address == self.gateway
+            || RESERVED_PORTS.contains(&port) && (self.addresses.contains(&address) || self.peers.contains(&address))
+    }
+
+    fn is_local(&self, endpoint: &EndpointRecord) -> bool {
+        endpoint.node.as_ref() == Some(&self.name)
+    }
+
+    /// Only the endpoints with the lowest value get traffic, and those with `None` never do.
+    fn preference(&self, endpoint: &EndpointRecord) -> Option<u8> {
+        match endpoint.node.as_ref().and_then(|node| self.dead.get(node)) {
+            None if endpoint.ready => Some(0),
+            None if endpoint.serving && endpoint.terminating => Some(1),
+            // Probably only its netd is restarting. Trying is better than rejecting.
+            Some(true) if endpoint.ready => Some(2),
+            _ => None,
+        }
+    }
+}
+
+/// The frontends of one Service on this node.
+pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> Vec<Claim> {
+    let Some(service) = catalog.service(key) else { return Vec::new() };
+    let Some(cluster_ip) = service.cluster_ip else { return Vec::new() };
+    let mut claims = Vec::new();
+    let mut claim = |exposure, address, protocol, port, target| {
+        claims.push(Claim {
+            frontend: Frontend { address, protocol, port },
+            rank: (exposure, service.created),
+            target,
+        });
+    };
+    if key == DNS_SERVICE {
+        let server = Action::Forward(vec![SocketAddrV4::new(topology.gateway, DNS_SERVER_PORT)]);
+        for protocol in [TCP, UDP] {
+            let target = Target { internal: Some(server.clone()), ..Target::default() };
+            claim(Exposure::ClusterIp, cluster_ip, protocol, DNS_PORT, target);
+        }
+    }
+    for port in service.ports.iter().filter(|port| key != DNS_SERVICE || port.port != DNS_PORT) {
+        let (internal, external) = targets(service, &endpoints(key, port, catalog), topology);
+        claim(Exposure::ClusterIp, cluster_ip, port.protocol, port.port, internal);
+        if let Some(node_port) = port.node_port {
+            for address in &topology.addresses {
+                claim(Exposure::NodePort, *address, port.protocol, node_port, external.clone());
+            }
+        }
+        for address in &service.external_ips {
+            claim(Exposure::ExternalIp, *address, port.protocol, port.port, external.clone());
+        }
+        for address in &service.load_balancer_ips {
+            // Another node serves its own address, unless its policy is Local: clients in the cluster are exempt from that.
+            let is_peer = topology.peers.contains(address);
+            if !is_peer || service.external_local {
+                let any = external.any.clone().filter(|_| !is_peer);
+                let target = Target { any, source_ranges: service.source_ranges.clone(), ..external.clone() };
+                claim(Exposure::LoadBalancer, *address, port.protocol, port.port, target);
+            }
+        }
+    }
+    claims
+}
+
+/// The frontends of a local Pod. A `hostIP` that this node does not have is not served.
+pub(super) fn of_pod(pod: Ipv4Addr, ports: &[HostPort], topology: &Topology) -> Vec<Claim> {
+    let mut claims = Vec::new();
+    for port in ports {
+        let action = Action::Forward(vec![SocketAddrV4::new(pod, port.container_port)]);
+        for address in topology.addresses.iter().filter(|address| port.host_ip.is_none_or(|ip| ip == **address)) {
+            claims.push(Claim {
+                frontend: Frontend { address: *address, protocol: port.protocol, port: port.host_port },
+                rank: (Exposure::HostPort, i64::from(port.host_ip.is_none())),
+                target: Target { any: Some(action.clone()), ..Target::default() },
+            });
+        }
+    }
+    claims
+}
+
+/// The answer of the Service's `healthCheckNodePort`, if it has one.
+pub(super) fn health_check(key: &str, catalog: &Catalog, topology: &Topology) -> Option<HealthCheck> {
+    let port = catalog.service(key)?.health_check_port?;
+    let endpoints = catalog.slices(key).flat_map(|slice| &slice.endpoints);
+    let ready = endpoints.filter(|endpoint| endpoint.ready && topology.is_local(endpoint));
+    let addresses: BTreeSet<Ipv4Addr> = ready.map(|endpoint| endpoint.address).collect();
+    Some(HealthCheck { port, local_endpoints: addresses.len() })
+}
+
+/// All endpoints of a Service port, each with its target port.
+fn endpoints<'a>(key: &str, port: &PortRecord, catalog: &'a Catalog) -> Vec<(&'a EndpointRecord, u16)> {
+    let mut endpoints = Vec::new();
+    for slice in catalog.slices(key) {
+        if let Some(target) = slice.ports.iter().find(|p| p.name == port.name && p.protocol == port.protocol) {
+            endpoints.extend(slice.endpoints.iter().map(|endpoint| (endpoint, target.port)));
+        }
+    }
+    endpoints
+}
+
+/// The targets of the ClusterIP and of the external frontends.
+fn targets(service: &ServiceRecord, endpoints: &[(&EndpointRecord, u16)], topology: &Topology) -> (Target, Target) {
+    let select = |local_only: bool| {
+        let candidates = endpoints.iter().filter(|(endpoint, _)| !local_only || topology.is_local(endpoint));
+        let best = candidates.clone().filter_map(|(endpoint, _)| topology.preference(endpoint)).min()?;
+        let selected = candidates.filter(|(endpoint, _)| topology.preference(endpoint) == Some(best));
+        let unique: BTreeSet<_> = selected.map(|(endpoint, port)| SocketAddrV4::new(endpoint.address, *port)).collect();
+        Some(Action::Forward(unique.into_iter().collect()))
+    };
+    let cluster = select(false).unwrap_or(Action::Reject);
+    let action = |local_only: bool| match &cluster {
+        Action::Forward(_) if local_only => select(true).unwrap_or(Action::Drop),
+        action => action.clone(),
+    };
+    let base = Target { affinity_seconds: service.affinity_seconds, ..Target::default() };
+    let internal = Target { any: Some(action(service.internal_local)), ..base.clone() };
+    let exempt = service.external_local.then(|| cluster.clone());
+    (internal, Target { any: Some(action(service.external_local)), internal: exempt, ..base })
+}
