@@ -187,3 +187,36 @@ fn a_list_with_a_policy_that_is_not_understood_opens_no_pods() {
     assert_eq!(cluster.reset(Kind::NetworkPolicy, 6, &[of_tomorrow]).len(), 1);
     assert_eq!(cluster.policies(), [before]);
 }
+
+#[test]
+fn a_new_pods_address_is_announced_to_the_nodes_that_admit_it() {
+    let object = |name: &str, spec: serde_json::Value, status: serde_json::Value| {
+        let metadata = json!({"namespace": "default", "name": name, "uid": name, "labels": {"app": name}});
+        let json = serde_json::to_vec(&json!({"metadata": metadata, "spec": spec, "status": status})).unwrap();
+        Incoming { namespace: "default".into(), name: name.into(), json }
+    };
+    let pod = |name, node: &str, status| object(name, json!({"nodeName": node, "containers": []}), status);
+    let app = |name: &str| json!({"matchLabels": {"app": name}});
+    let mut cluster = two_nodes();
+    for (name, node) in [("client", "n1"), ("other", "n1"), ("web", "n2")] {
+        cluster.upsert(Kind::Pod, &pod(name, node, json!({}))).unwrap();
+    }
+    let spec = json!({"podSelector": app("web"), "ingress": [{"from": [{"podSelector": app("client")}]}]});
+    cluster.upsert(Kind::NetworkPolicy, &object("allow", spec, json!({}))).unwrap();
+    let [n1, n2, address, foreign]: [Ipv4Addr; 4] =
+        ["172.30.0.11", "172.30.0.12", "10.244.1.5", "10.244.2.5"].map(|ip| ip.parse().unwrap());
+    assert_eq!(cluster.nodes_admitting("client", "n1", &View::default()), [n2]);
+    assert!(cluster.nodes_admitting("other", "n1", &View::default()).is_empty());
+
+    assert!(!cluster.announce("client", foreign, n2), "not that node's Pod");
+    assert!(!cluster.announce("client", foreign, n1), "not that node's address");
+    assert!(!cluster.announce("unknown", address, n1));
+    let inputs = cluster.policy_inputs();
+    assert!(cluster.announce("client", address, n1) && cluster.policy_inputs() != inputs);
+    let known = |cluster: &Cluster| cluster.shown_addresses().map(|(_, ip)| ip.to_string()).collect::<Vec<_>>();
+    cluster.upsert(Kind::Pod, &pod("client", "n1", json!({"phase": "Pending"}))).unwrap();
+    assert_eq!(known(&cluster), ["10.244.1.5"]);
+    cluster.upsert(Kind::Pod, &pod("client", "n1", json!({"podIP": "10.244.1.6"}))).unwrap();
+    assert!(!cluster.announce("client", address, n1), "the API takes precedence");
+    assert_eq!(known(&cluster), ["10.244.1.6"]);
+}

@@ -1,6 +1,7 @@
 //! What Pods send out of the cluster, and what stays within.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod services;
 mod support;
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};

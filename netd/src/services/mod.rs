@@ -13,6 +13,8 @@ mod health;
 mod planner;
 mod ruleset;
 mod sync;
+#[cfg(test)]
+mod tests;
 
 pub use catalog::{Catalog, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRecord, SliceRecord};
 pub use health::{HealthCheck, HealthChecks, serve_health_checks};
