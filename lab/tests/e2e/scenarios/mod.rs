@@ -62,6 +62,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "an_image_can_be_on_one_node_only", body: objects::image_of_one_node },
     Scenario { name: "a_policy_admits_whom_it_names_and_nobody_else", body: policy::ingress },
     Scenario { name: "a_policy_holds_from_a_new_pods_first_packet", body: policy::from_the_first_packet },
+    Scenario { name: "a_new_pods_first_syn_is_admitted_by_policy", body: policy::first_syn_is_admitted },
     Scenario { name: "daemons_die_and_containers_run_on", body: daemons::die },
     Scenario { name: "a_silent_agent_is_not_ready_and_a_dead_node_unknown", body: nodes::not_ready_then_unknown },
     Scenario { name: "deleted_routes_and_links_come_back", body: nodes::drift },

@@ -108,3 +108,30 @@ pub fn from_the_first_packet(cluster: &mut Cluster) -> Outcome {
     }
     Outcome::Passed
 }
+
+/// The peer's node knows a new Pod's address before the Pod starts, so its first SYN is not dropped.
+pub fn first_syn_is_admitted(cluster: &mut Cluster) -> Outcome {
+    cluster.import_web_image();
+    cluster.apply("web.json", &web::deployment("web", 1).to_string());
+    let target = cluster.wait_ready("default", "app=web", 1).remove(0);
+    let rule = json!([{"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}]}]);
+    cluster.apply("allow.json", &policy("allow", rule));
+    let node = cluster.other_node(&[&target.node]);
+    let script = format!("wget -q -O /dev/null http://{}:{}/ && cat /proc/net/netstat", target.address, web::PORT);
+    for round in 0..5 {
+        let name = format!("friend-{round}");
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"role": "friend"}},
+            "spec": {"nodeName": node, "restartPolicy": "Never", "containers": [
+                {"name": "c", "image": web::IMAGE, "command": ["sh", "-c", script]}]}});
+        cluster.apply("friend.json", &pod.to_string());
+        cluster.wait_pod(&name, "Succeeded", |pod| pod["status"]["phase"] == "Succeeded");
+        let counters = cluster.trellis(&["logs", &name]).ok();
+        let mut lines = counters.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_whitespace);
+        let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
+        let retransmitted = names.zip(values).find(|(name, _)| *name == "TCPSynRetrans").map(|(_, value)| value);
+        assert_eq!(retransmitted, Some("0"), "SYN retransmissions of {name}");
+    }
+    let from_node = cluster.ask(&node, &target.address, web::PORT);
+    assert!(from_node.is_err(), "the control: the policy is in force");
+    Outcome::Passed
+}
