@@ -103,6 +103,9 @@ fn ruleset(policies: &BTreeMap<Ipv4Addr, PodPolicy>) -> Ruleset {
 
 /// What the table decides about a new connection, rule by rule.
 fn table_passes(ruleset: &Ruleset, connection: &Connection) -> bool {
+    if connection.source == connection.destination {
+        return ruleset.chains[FORWARD].contains(&Rule::Hairpin);
+    }
     Direction::BOTH.into_iter().all(|direction| {
         let (own, peer) = match direction {
             Direction::Ingress => (connection.destination, connection.source),
