@@ -6,8 +6,12 @@ pub mod api;
 pub mod auth;
 pub mod config;
 pub mod controllers;
+pub mod leader;
 pub mod nodes;
 pub mod raft;
+pub mod reconcile;
 pub mod run;
 pub mod scheduler;
+#[cfg(test)]
+mod simulation;
 pub mod store;

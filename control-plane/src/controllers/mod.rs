@@ -1,49 +1,72 @@
-//! The controllers: what keeps the cluster as its objects say it should be. They run, with the
-//! scheduler, on the leader only.
+//! The controllers. Each is one module that implements [`Controller`], and one line in [`all`].
 //!
-//! Each controller is a plain function from what the cache holds to a [`object::Plan`]: one
-//! transaction, what to tell about it, and when to look again. Around them:
-//!
-//! - [`cache`]: every object, decoded once per change, as of exactly one revision;
-//! - [`queue`]: keys to plan, never events; nothing is dropped, repeated, or planned before the
-//!   cache shows what the last plan wrote;
-//! - [`engine`]: all of it as one machine without I/O ([`dispatch`]: which change asks for which
-//!   work; [`plans`]: from a key to a planner's input);
-//! - [`writer`]: admits and proposes transactions, fenced by the leader's term;
-//! - [`load`]: a new leader's first list, off the threads that calls run on;
-//! - [`driver`]: the task that moves messages between store, engine and writer.
-//!
-//! Level, not edge: whatever was missed, a new leader's first list asks for all of it again.
+//! A controller gathers its input from the cache and calls a pure planner. They run on the leader only.
 
-pub mod bulk;
-pub mod cache;
+mod compat;
 pub mod deployment;
-mod dispatch;
-pub mod driver;
-pub mod engine;
 pub mod gc;
-mod load;
-pub mod meta;
 pub mod namespace;
 pub mod node;
-pub mod object;
-mod plans;
 pub mod pod_gc;
 pub mod pods;
-pub mod queue;
-pub mod recorder;
-pub mod records;
 pub mod replicaset;
 pub mod retention;
-pub mod shelf;
-#[cfg(test)]
-mod sim_tests;
-#[cfg(test)]
-pub(crate) mod testing;
-pub mod work;
-pub mod writer;
 
-pub use driver::{Controllers, run};
-pub use engine::{Config, Engine};
+use std::sync::Arc;
+use std::time::Duration;
+
+#[doc(hidden)]
+pub use compat::*;
 pub use node::cidr::PodRange;
-pub use writer::{AdmittedWriter, ClusterWriter};
+
+use crate::reconcile::{Controller, InputSource, Polled};
+use crate::store::Store;
+
+/// Fresh instances of every controller.
+pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
+    vec![
+        Box::new(node::NodeController::default()),
+        Box::new(replicaset::ReplicaSetController::default()),
+        Box::new(deployment::DeploymentController),
+        Box::new(namespace::NamespaceController),
+        Box::new(gc::GarbageCollector::default()),
+        Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),
+        Box::new(retention::EventRetention { ttl: config.event_ttl, max: config.max_events }),
+    ]
+}
+
+/// Reads the current configuration from the store.
+pub type ConfigReader = Arc<dyn Fn(&Store) -> Config + Send + Sync>;
+
+/// The inputs that come from the store's system keyspace.
+pub fn inputs(store: &Store, config: ConfigReader) -> Vec<Box<dyn InputSource>> {
+    let (for_nodes, for_gc) = (store.clone(), store.clone());
+    vec![
+        Box::new(Polled(move || node::PodRanges::read(&for_nodes, config(&for_nodes).pod_ranges))),
+        Box::new(Polled(move || gc::ServedSince::read(&for_gc))),
+    ]
+}
+
+/// The controllers' settings.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The cluster's Pod CIDRs, and how they are divided among Nodes.
+    pub pod_ranges: Vec<PodRange>,
+    /// How long Events are kept.
+    pub event_ttl: Duration,
+    /// How many Events are kept.
+    pub max_events: usize,
+    /// How many finished Pods are kept; Kubernetes' `--terminated-pod-gc-threshold`.
+    pub max_finished_pods: usize,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            pod_ranges: Vec::new(),
+            event_ttl: retention::EVENT_TTL,
+            max_events: retention::MAX_EVENTS,
+            max_finished_pods: 12_500,
+        }
+    }
+}

@@ -5,15 +5,46 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use trellis_model::{AnyObject, Resource};
 
-use super::cache::Cache;
 use super::gc;
-use super::object::{Item, Now, Plan, Write};
+use crate::reconcile::{Cache, Change, Context, Controller, Item, Now, ObjectKey, Plan, Priority, Watch, Write};
 
 /// Objects deleted in one transaction.
 pub const BURST: usize = 250;
+
+/// Empties terminating Namespaces.
+#[derive(Debug)]
+pub struct NamespaceController;
+
+impl Controller for NamespaceController {
+    fn name(&self) -> &'static str {
+        "namespace-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::primary::<Namespace>(), Watch::all_metadata()]
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Low
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        if let Some(namespace) = cx.cache.get::<Namespace>("", &change.key.namespace).filter(|n| n.deleting()) {
+            cx.enqueue(namespace.key());
+        }
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        cx.cache
+            .by_key::<Namespace>(key)
+            .map(|namespace| plan(cx.cache, namespace, cx.now))
+            .unwrap_or_default()
+            .splittable()
+    }
+}
 
 /// Plans the next step of a Namespace that is to go.
 pub fn plan(cache: &Cache, namespace: &Arc<Item<Namespace>>, now: &Now) -> Plan {
@@ -21,7 +52,7 @@ pub fn plan(cache: &Cache, namespace: &Arc<Item<Namespace>>, now: &Now) -> Plan 
     if !namespace.deleting() {
         return plan;
     }
-    let has_pods = cache.pods.in_namespace(namespace.name()).next().is_some();
+    let has_pods = cache.in_namespace::<Pod>(namespace.name()).next().is_some();
     let mut left = 0;
     for (key, meta) in cache.content_of(namespace.name()) {
         left += 1;
@@ -37,7 +68,7 @@ pub fn plan(cache: &Cache, namespace: &Arc<Item<Namespace>>, now: &Now) -> Plan 
         return plan;
     }
     // Events do not keep a Namespace: they go in the transaction after it is empty.
-    let events = cache.bulk.events_of(namespace.name()).take(BURST);
+    let events = cache.metadata().events_of(namespace.name()).take(BURST);
     plan.writes.extend(events.map(|key| Write::Delete { key: key.clone(), uid: String::new(), revision: None }));
     if plan.writes.is_empty() && !held_by_others(namespace) {
         plan.writes.push(finalize(namespace));

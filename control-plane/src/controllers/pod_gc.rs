@@ -7,11 +7,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::Resource;
 use trellis_model::resources::is_finished;
 
-use super::cache::{Cache, node_of};
-use super::object::{Now, Plan};
 use super::pods;
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Cache, Change, Context, Controller, Now, ObjectKey, Plan, Priority, Watch};
 
 /// A full look at all Pods, as Kubernetes' podgc does.
 pub const EVERY: Duration = Duration::from_secs(20);
@@ -26,42 +28,93 @@ pub struct PodGc {
     missing: HashMap<Arc<str>, Instant>,
 }
 
+/// Runs [`PodGc`].
+#[derive(Debug)]
+pub struct PodGcController {
+    collector: PodGc,
+    keep_finished: usize,
+}
+
+impl PodGcController {
+    /// Keeps at most `keep_finished` finished Pods.
+    pub fn new(keep_finished: usize) -> Self {
+        Self { collector: PodGc::default(), keep_finished }
+    }
+}
+
+/// The only reconcile key.
+fn all_pods() -> ObjectKey {
+    ObjectKey::new(Resource::Pod, "", "")
+}
+
+impl Controller for PodGcController {
+    fn name(&self) -> &'static str {
+        "pod-garbage-collector"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::observed::<Pod>(), Watch::observed::<Node>()]
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Background
+    }
+
+    fn start(&mut self, cx: &mut Context<'_>) {
+        cx.enqueue_at(all_pods(), cx.now.mono + EVERY);
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        let abandoned = change.after::<Pod>().is_some_and(|pod| match node_of(pod) {
+            Some(node) => cx.cache.get::<Node>("", node).is_none(),
+            None => pod.deleting(),
+        });
+        if abandoned || (change.is::<Node>() && change.new_meta.is_none()) {
+            cx.enqueue(all_pods());
+        }
+    }
+
+    fn reconcile(&mut self, _: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        self.collector.plan(cx.cache, self.keep_finished, cx.now).splittable()
+    }
+}
+
 impl PodGc {
     /// Plans the removals that are due. `keep_finished`: how many finished Pods may stay.
     pub fn plan(&mut self, cache: &Cache, keep_finished: usize, now: &Now) -> Plan {
         let mut plan = Plan::default();
-        plan.again(now.mono + EVERY);
+        plan.requeue(now.mono + EVERY);
         self.note_missing(cache, now.mono);
         for (node, since) in &self.missing {
             let due = *since + ORPHAN_GRACE;
             if due > now.mono {
-                plan.again(due);
+                plan.requeue(due);
                 continue;
             }
             plan.writes.extend(cache.pods_on(node).filter_map(|p| pods::remove(p, now)));
         }
-        let never_bound = cache.pods.iter().filter(|p| p.deleting() && node_of(p).is_none());
+        let never_bound = cache.all::<Pod>().filter(|p| p.deleting() && node_of(p).is_none());
         plan.writes.extend(never_bound.filter_map(|p| pods::remove(p, now)));
-        let mut finished: Vec<_> = cache.pods.iter().filter(|p| is_finished(&p.object) && !p.deleting()).collect();
+        let mut finished: Vec<_> = cache.all::<Pod>().filter(|p| is_finished(&p.object) && !p.deleting()).collect();
         let excess = finished.len().saturating_sub(keep_finished);
         if excess > 0 {
             finished.sort_by_key(|p| p.object.metadata.creation_timestamp.clone());
             plan.writes.extend(finished.into_iter().take(excess).filter_map(|p| pods::remove(p, now)));
         }
-        plan.writes.sort_by_key(super::object::Write::key);
+        plan.writes.sort_by_key(crate::reconcile::Write::key);
         plan.writes.dedup_by_key(|w| w.key());
         if plan.writes.len() > BURST {
             plan.writes.truncate(BURST);
-            plan.again(now.mono);
+            plan.requeue(now.mono);
         }
         plan
     }
 
     fn note_missing(&mut self, cache: &Cache, now: Instant) {
-        let gone: Vec<&Arc<str>> = cache.nodes_with_pods().filter(|n| cache.nodes.get("", n).is_none()).collect();
-        self.missing.retain(|n, _| gone.contains(&n));
+        let gone: Vec<&str> = cache.nodes_with_pods().filter(|n| cache.get::<Node>("", n).is_none()).collect();
+        self.missing.retain(|n, _| gone.contains(&&**n));
         for node in gone {
-            self.missing.entry(node.clone()).or_insert(now);
+            self.missing.entry(Arc::from(node)).or_insert(now);
         }
     }
 }
@@ -70,8 +123,8 @@ impl PodGc {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::controllers::object::Write;
-    use crate::controllers::testing::{World, pod};
+    use crate::reconcile::Write;
+    use crate::simulation::{World, pod};
     use trellis_model::AnyObject;
 
     #[test]

@@ -7,9 +7,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, conditions};
 
-use super::cache::node_of;
-use super::object::{Item, Now, Write};
 use crate::api::ops::delete::{DEFAULT_GRACE_SECONDS, MAX_GRACE_SECONDS};
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Item, Now, Write};
 
 /// Whether it runs or may run: neither finished nor terminating.
 pub fn active(pod: &Item<Pod>) -> bool {

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use super::bulk::EventOrder;
-use super::cache::Cache;
-use super::object::{Now, Plan, Write};
+use trellis_model::Resource;
+
+use crate::reconcile::cache::metadata::EventOrder;
+use crate::reconcile::{Cache, Change, Context, Controller, Now, ObjectKey, Plan, Priority, Watch, Write};
 
 /// Kubernetes' default `--event-ttl`.
 pub const EVENT_TTL: Duration = Duration::from_secs(3_600);
@@ -18,10 +19,52 @@ const EVERY: Duration = Duration::from_secs(10);
 /// Events removed in one transaction.
 const BURST: usize = 500;
 
+/// Deletes old Events.
+#[derive(Debug)]
+pub struct EventRetention {
+    /// How long Events are kept.
+    pub ttl: Duration,
+    /// How many are kept.
+    pub max: usize,
+}
+
+/// The only reconcile key.
+fn all_events() -> ObjectKey {
+    ObjectKey::new(Resource::Event, "", "")
+}
+
+impl Controller for EventRetention {
+    fn name(&self) -> &'static str {
+        "event-retention"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::metadata(Resource::Event)]
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Background
+    }
+
+    fn start(&mut self, cx: &mut Context<'_>) {
+        cx.enqueue(all_events());
+    }
+
+    fn observe(&mut self, _: &Change, cx: &mut Context<'_>) {
+        if has_burst(cx.cache, self.max) {
+            cx.enqueue(all_events());
+        }
+    }
+
+    fn reconcile(&mut self, _: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        plan(cx.cache, self.ttl, self.max, cx.now).splittable()
+    }
+}
+
 /// Whether there are so many Events above the limit that they go at once, rather than at the next look: whoever writes
 /// thousands a second would fill every member's memory until then.
 pub fn has_burst(cache: &Cache, max: usize) -> bool {
-    cache.bulk.events.len() >= max.saturating_add(BURST)
+    cache.metadata().events.len() >= max.saturating_add(BURST)
 }
 
 /// Plans the removal of Events that are too old or too many.
@@ -29,8 +72,8 @@ pub fn plan(cache: &Cache, ttl: Duration, max: usize, now: &Now) -> Plan {
     let mut plan = Plan::default();
     let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
     let horizon = now.wall.as_second().saturating_sub(ttl);
-    let excess = cache.bulk.events.len().saturating_sub(max);
-    let events = &cache.bulk.events;
+    let excess = cache.metadata().events.len().saturating_sub(max);
+    let events = &cache.metadata().events;
     // Who writes them says when: those that are told to be of later would stay, and drive out the others.
     let later = now.wall.as_second().saturating_add(ttl);
     let is_due = |(i, (at, _)): &(usize, &EventOrder)| *at <= later && (*i < excess || *at <= horizon);
@@ -40,9 +83,9 @@ pub fn plan(cache: &Cache, ttl: Duration, max: usize, now: &Now) -> Plan {
         plan.writes.push(Write::Delete { key: key.clone(), uid: String::new(), revision: None });
     }
     if plan.writes.len() == BURST {
-        plan.again(now.mono);
+        plan.requeue(now.mono);
     }
-    plan.again(now.mono + EVERY);
+    plan.requeue(now.mono + EVERY);
     plan
 }
 
@@ -50,7 +93,7 @@ pub fn plan(cache: &Cache, ttl: Duration, max: usize, now: &Now) -> Plan {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::controllers::testing::{World, object};
+    use crate::simulation::{World, object};
 
     #[test]
     fn far_too_many_are_not_left_until_the_next_look() {
@@ -82,10 +125,10 @@ mod tests {
         assert_eq!(names(&plan(&w.cache, EVENT_TTL, 10, &now)), ["a"]);
         let few = plan(&w.cache, EVENT_TTL, 2, &now);
         assert_eq!(names(&few), ["a", "b"]);
-        assert!(few.again_at.is_some());
+        assert!(few.requeue_at.is_some());
         let before = Now { wall: now.wall - k8s_openapi::jiff::SignedDuration::from_secs(6_000), ..now };
         assert_eq!(names(&plan(&w.cache, EVENT_TTL, 10, &before)), ["d", "c"], "they are of more than an hour later");
         let young = plan(&w.cache, EVENT_TTL * 2, 10, &now);
-        assert_eq!((names(&young), young.again_at), (vec![], Some(now.mono + EVERY)), "soon there may be too many");
+        assert_eq!((names(&young), young.requeue_at), (vec![], Some(now.mono + EVERY)), "soon there may be too many");
     }
 }

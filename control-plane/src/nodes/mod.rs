@@ -1,24 +1,34 @@
 //! What the leader knows about nodes without asking the log: the agents' leases, how far each
-//! netd has come, and what gossip says; and the verdict drawn from all of it.
+//! netd has come, and what gossip says; and the node health derived from all of it.
 //!
 //! - [`leases`]: the lease table, in the leader's memory only. Every leader starts afresh.
 //! - [`registry`]: the table behind a lock, shared between the API's hooks and the controllers.
 //! - [`reach`]: whom each netd finds no route to, kept in the same table.
 //! - [`gossip`]: the last membership view of the local netd; [`subscriber`] feeds it.
-//! - [`verdict`]: the pure table that combines gossip and lease.
+//! - [`health`]: the pure table that combines gossip and lease; [`input`] brings both to the node controller.
 //! - [`handover`]: when a leader that cannot see gossip should give leadership away;
 //!   [`presence`] tells all members who can.
 
 pub mod gossip;
 pub mod handover;
+pub mod health;
+pub mod input;
 pub mod leases;
 pub mod presence;
 pub mod reach;
 pub mod registry;
 pub mod subscriber;
-pub mod verdict;
 
 pub use gossip::{GossipView, Liveness, SharedGossip};
+pub use health::{HealthMonitor, NodeHealth};
+pub use input::{NodeInput, NodeInputSource};
 pub use leases::{Grant, LeaseTable};
 pub use registry::NodeRegistry;
+#[doc(hidden)]
 pub use verdict::{Assessor, Standing};
+
+/// The former path and names of [`health`].
+#[doc(hidden)]
+pub mod verdict {
+    pub use super::health::{HealthMonitor as Assessor, HealthRecord as Track, NodeHealth as Standing, *};
+}

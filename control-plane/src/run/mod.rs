@@ -24,10 +24,12 @@ use trellis_proto::tls::{ClientTls, TlsError};
 use crate::api::cluster::{ClusterConfig, seed};
 use crate::api::ops::{Ops, Sealer};
 use crate::config::{ConfigError, Settings};
-use crate::controllers::{self, AdmittedWriter, Controllers, PodRange};
+use crate::controllers::{self, PodRange};
+use crate::leader::{self, Controllers};
 use crate::nodes::{NodeRegistry, SharedGossip, presence, subscriber};
 use crate::raft::disk::RealDisk;
 use crate::raft::{self, Consensus, Member, Options, StartError, TlsDialer};
+use crate::reconcile::AdmittedWriter;
 use crate::store::Store;
 
 /// Leadership moves in milliseconds; who cannot take it within this time will win an election.
@@ -162,7 +164,7 @@ fn beside(
         // They read the cluster's pod CIDRs when they begin to lead.
         let seeded = until_seeded(controllers.store.clone());
         if ended.clone().run_until_cancelled(seeded).await.is_some() {
-            controllers::run(controllers, controllers_config, ended).await;
+            leader::run(controllers, controllers_config, ended).await;
         }
     };
     let (controlling, pulse) = apart::start("controllers", controlling).map_err(RunError::Thread)?;

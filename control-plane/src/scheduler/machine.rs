@@ -15,38 +15,38 @@ use super::filter;
 use super::node::{NodeInfo, Offer};
 use super::pod::{PodInfo, PodKey};
 use super::score::{Score, score};
-use crate::controllers::object::Item;
+use crate::reconcile::Item;
 
-/// After nodes changed, how long until the words about waiting Pods are brought up to date:
+/// After nodes changed, how long until the conditions of waiting Pods are brought up to date:
 /// long enough for a burst of changes to count once.
-const RETELL_AFTER: Duration = Duration::from_secs(1);
-/// Waiting Pods whose words are brought up to date at a time.
-const RETELL_BATCH: usize = 200;
+const REFRESH_AFTER: Duration = Duration::from_secs(1);
+/// Waiting Pods whose conditions are brought up to date at a time.
+const REFRESH_BATCH: usize = 200;
 
-/// Words about waiting Pods are written at once for this many Pods …
-const WORDS_AT_ONCE: usize = 200;
+/// Conditions of waiting Pods are written at once for this many Pods …
+const CONDITION_BURST: usize = 200;
 /// … and then for this many …
-const WORDS_A_LUMP: usize = 20;
+const CONDITION_REFILL: usize = 20;
 /// … each of these: 100 a second, twice what Kubernetes' scheduler may send (50 a second, all its
 /// writes together). A flood of Pods that fit nowhere shall not triple its own writes.
-const LUMP_EVERY: Duration = Duration::from_millis(200);
+const REFILL_EVERY: Duration = Duration::from_millis(200);
 
-/// How many words may be written now.
+/// How many condition updates may be written now.
 #[derive(Debug, Default)]
-struct Words {
+struct ConditionBudget {
     used: usize,
-    /// When the next lump is given back; `None`: nothing is used.
-    lump_at: Option<Instant>,
+    /// When the next refill is due; `None`: nothing is used.
+    refill_at: Option<Instant>,
 }
 
-impl Words {
+impl ConditionBudget {
     fn left(&self, now: Instant) -> usize {
-        let lumps = match self.lump_at {
-            Some(at) if at <= now => 1 + (now - at).as_millis() / LUMP_EVERY.as_millis(),
+        let refills = match self.refill_at {
+            Some(at) if at <= now => 1 + (now - at).as_millis() / REFILL_EVERY.as_millis(),
             _ => 0,
         };
-        let given_back = usize::try_from(lumps).unwrap_or(usize::MAX).saturating_mul(WORDS_A_LUMP);
-        WORDS_AT_ONCE - self.used.saturating_sub(given_back)
+        let given_back = usize::try_from(refills).unwrap_or(usize::MAX).saturating_mul(CONDITION_REFILL);
+        CONDITION_BURST - self.used.saturating_sub(given_back)
     }
 
     fn take(&mut self, now: Instant) -> bool {
@@ -54,9 +54,9 @@ impl Words {
         if left == 0 {
             return false;
         }
-        self.used = WORDS_AT_ONCE - left + 1;
-        if self.lump_at.is_none_or(|at| at <= now) {
-            self.lump_at = Some(now + LUMP_EVERY);
+        self.used = CONDITION_BURST - left + 1;
+        if self.refill_at.is_none_or(|at| at <= now) {
+            self.refill_at = Some(now + REFILL_EVERY);
         }
         true
     }
@@ -76,7 +76,7 @@ pub enum Decision {
     Unschedulable {
         /// The Pod.
         pod: Arc<PodInfo>,
-        /// Kubernetes' words.
+        /// The message of its PodScheduled condition.
         message: String,
     },
 }
@@ -90,7 +90,7 @@ enum State {
     Idle,
     /// In `active`.
     Active(u64),
-    /// In `waiting`; the words that were decided last.
+    /// In `waiting`; the message that was decided last.
     Waiting(u64, Arc<str>),
     /// Counted on a node, not yet seen there.
     Assumed(u64, Arc<str>),
@@ -114,9 +114,9 @@ pub struct Scheduler {
     waiting: BTreeSet<Turn>,
     /// Nodes that changed in favour of waiting Pods.
     better: BTreeSet<Arc<str>>,
-    retell_at: Option<Instant>,
-    retell: VecDeque<PodKey>,
-    words: Words,
+    refresh_at: Option<Instant>,
+    refresh: VecDeque<PodKey>,
+    budget: ConditionBudget,
     sequence: u64,
     /// Where the search for nodes begins: equal nodes take turns.
     rotation: usize,
@@ -139,7 +139,7 @@ impl Scheduler {
             return;
         };
         let state = match old {
-            // The same Pod, still without node: keep its turn, its words, its assumed node.
+            // The same Pod, still without node: keep its turn, its message, its assumed node.
             Some(entry) if entry.info.uid == info.uid && info.pending => self.still_pending(entry, &info),
             // It is counted there already, and only its status changed, as a rule: whoever waits need not try that node
             // again.
@@ -156,7 +156,7 @@ impl Scheduler {
             }
         };
         if matches!(state, State::Active(_)) && self.nodes.is_empty() {
-            self.retell_at.get_or_insert(now + RETELL_AFTER);
+            self.refresh_at.get_or_insert(now + REFRESH_AFTER);
         }
         self.pods.insert(key.clone(), Entry { info, state });
     }
@@ -178,7 +178,7 @@ impl Scheduler {
         self.nodes[index].offer = offer;
         self.forget_if_empty(name);
         if !self.waiting.is_empty() {
-            self.retell_at.get_or_insert(now + RETELL_AFTER);
+            self.refresh_at.get_or_insert(now + REFRESH_AFTER);
         }
     }
 
@@ -198,16 +198,16 @@ impl Scheduler {
                 continue;
             }
             self.waiting.insert((priority, seq, key.clone()));
-            if !self.words.take(now) {
+            if !self.budget.take(now) {
                 self.set_state(&key, State::Waiting(seq, Arc::from("")));
-                self.retell.push_back(key);
+                self.refresh.push_back(key);
                 continue;
             }
             let message = explain(&info, self.nodes.iter());
             self.set_state(&key, State::Waiting(seq, Arc::from(message.as_str())));
             out.push(Decision::Unschedulable { pod: info, message });
         }
-        self.tell_again(max, now, &mut out);
+        self.refresh_conditions(max, now, &mut out);
         out
     }
 
@@ -215,15 +215,15 @@ impl Scheduler {
     pub fn has_work(&self, now: Instant) -> bool {
         !self.active.is_empty()
             || (!self.better.is_empty() && !self.waiting.is_empty())
-            || (!self.retell.is_empty() && self.words.left(now) > 0)
-            || (self.retell_at.is_some_and(|t| t <= now) && !self.waiting.is_empty())
+            || (!self.refresh.is_empty() && self.budget.left(now) > 0)
+            || (self.refresh_at.is_some_and(|t| t <= now) && !self.waiting.is_empty())
     }
 
     /// When it will have something to decide by time alone.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let words = if self.retell.is_empty() { None } else { self.words.lump_at };
-        let retell = if self.waiting.is_empty() { None } else { self.retell_at };
-        words.into_iter().chain(retell).min()
+        let refill = if self.refresh.is_empty() { None } else { self.budget.refill_at };
+        let refresh = if self.waiting.is_empty() { None } else { self.refresh_at };
+        refill.into_iter().chain(refresh).min()
     }
 
     /// A binding was not written: the Pod's turn comes again. `stale`: the version that turned
@@ -241,13 +241,13 @@ impl Scheduler {
         }
     }
 
-    /// The words about a waiting Pod were not written: decide them again.
-    pub fn words_failed(&mut self, key: &PodKey) {
+    /// The condition of a waiting Pod was not written: decide it again.
+    pub fn condition_failed(&mut self, key: &PodKey) {
         if let Some(entry) = self.pods.get_mut(key)
             && let State::Waiting(_, told) = &mut entry.state
         {
             *told = Arc::from("");
-            self.retell.push_back(key.clone());
+            self.refresh.push_back(key.clone());
         }
     }
 
@@ -342,27 +342,27 @@ impl Scheduler {
         }
         self.better.clear();
         if !self.waiting.is_empty() {
-            self.retell_at.get_or_insert(now + RETELL_AFTER);
+            self.refresh_at.get_or_insert(now + REFRESH_AFTER);
         }
     }
 
-    fn tell_again(&mut self, max: usize, now: Instant, out: &mut Vec<Decision>) {
-        if self.retell_at.is_some_and(|t| t <= now) {
-            self.retell_at = None;
-            self.retell = self.waiting.iter().map(|(_, _, k)| k.clone()).collect();
+    fn refresh_conditions(&mut self, max: usize, now: Instant, out: &mut Vec<Decision>) {
+        if self.refresh_at.is_some_and(|t| t <= now) {
+            self.refresh_at = None;
+            self.refresh = self.waiting.iter().map(|(_, _, k)| k.clone()).collect();
         }
-        let room = max.saturating_sub(out.len()).min(RETELL_BATCH);
+        let room = max.saturating_sub(out.len()).min(REFRESH_BATCH);
         for _ in 0..room {
-            if self.words.left(now) == 0 {
+            if self.budget.left(now) == 0 {
                 return;
             }
-            let Some(key) = self.retell.pop_front() else { return };
+            let Some(key) = self.refresh.pop_front() else { return };
             let Some(entry) = self.pods.get(&key) else { continue };
             let State::Waiting(seq, told) = &entry.state else { continue };
             let (seq, info) = (*seq, entry.info.clone());
             let message = explain(&info, self.nodes.iter());
             if **told != *message {
-                self.words.take(now);
+                self.budget.take(now);
                 self.set_state(&key, State::Waiting(seq, Arc::from(message.as_str())));
                 out.push(Decision::Unschedulable { pod: info, message });
             }

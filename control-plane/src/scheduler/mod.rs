@@ -1,7 +1,7 @@
 //! The scheduler: which node each waiting Pod is bound to.
 //!
-//! A pure machine ([`Scheduler`]) fed with changed Pods and Nodes, which answers decisions; the
-//! controllers' driver writes them. It keeps its own account of each node, changed by one Pod at
+//! A pure machine ([`Scheduler`]) fed with changed Pods and Nodes, which answers decisions;
+//! [`SchedulerController`] writes them. It keeps its own account of each node, changed by one Pod at
 //! a time, and *assumes* a binding from the moment it decides until the cache shows it, so that
 //! it need not wait for writes.
 //!
@@ -18,6 +18,7 @@
 //! - [`node`]: one node's account; [`pod`]: what of a Pod matters; [`filter`]: where it may run;
 //!   [`score`]: where it runs best; [`explain`]: Kubernetes' words for why it runs nowhere.
 
+mod controller;
 pub mod explain;
 pub mod filter;
 pub mod machine;
@@ -28,4 +29,5 @@ pub mod score;
 mod tests;
 pub mod write;
 
+pub use controller::SchedulerController;
 pub use machine::{Decision, Scheduler};

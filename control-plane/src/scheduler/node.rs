@@ -9,7 +9,7 @@ use trellis_model::resources::{Amounts, node_allocatable};
 use trellis_model::taints;
 
 use super::pod::{HostPort, PodInfo};
-use crate::controllers::node::ready_status;
+use crate::reconcile::builtin::ready_status;
 
 /// Kubernetes' default when a node does not say how many Pods it takes.
 const DEFAULT_MAX_PODS: i64 = 110;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
 use trellis_model::resources::{Amounts, is_finished, pod_requests};
 
-use crate::controllers::cache::node_of;
-use crate::controllers::object::{Item, controller_of};
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Item, controller_of};
 
 /// Names under which Pods ask for this scheduler.
 const OWN_NAMES: [&str; 2] = ["default-scheduler", "trellis-scheduler"];

@@ -2,8 +2,8 @@
 use super::filter::fits;
 use super::pod::{PodInfo, PodKey};
 use super::*;
-use crate::controllers::object::Item;
-use crate::controllers::testing::{node, pod};
+use crate::reconcile::Item;
+use crate::simulation::{node, pod};
 use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;

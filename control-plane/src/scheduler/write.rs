@@ -4,23 +4,24 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use trellis_model::{AnyObject, Resource, conditions};
 
 use super::pod::PodInfo;
-use crate::controllers::object::{HasMeta, Item, Note, Now, Write};
+use crate::reconcile::{EventRecord, Item, Now, Write};
+use trellis_model::Typed as _;
 
 const COMPONENT: &str = "default-scheduler";
 const SCHEDULED: &str = "PodScheduled";
 
 /// The binding: spec.nodeName and PodScheduled=True, only from the version that was scheduled.
-pub fn bind(pod: &PodInfo, node: &str, now: &Now) -> (Write, Note) {
+pub fn bind(pod: &PodInfo, node: &str, now: &Now) -> (Write, EventRecord) {
     let mut bound = pod.item.object.clone();
     bound.spec.get_or_insert_default().node_name = Some(node.to_owned());
     set(&mut bound, "True", None, None, now);
     let message = format!("Successfully assigned {}/{} to {node}", pod.key.0, pod.key.1);
-    let note = Note::new(Resource::Pod, bound.meta(), COMPONENT, "Scheduled", message);
-    (Write::Update { object: AnyObject::Pod(Box::new(bound)), revision: pod.item.revision }, note)
+    let event = EventRecord::new(Resource::Pod, bound.meta(), COMPONENT, "Scheduled", message);
+    (Write::Update { object: AnyObject::Pod(Box::new(bound)), revision: pod.item.revision }, event)
 }
 
 /// Why it is pending, as condition and Event; no write when the condition says so already.
-pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Write, Note)> {
+pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Write, EventRecord)> {
     let mut told = item.object.clone();
     let list = told.status.as_ref().and_then(|s| s.conditions.as_ref());
     let same =
@@ -29,8 +30,9 @@ pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Writ
         return None;
     }
     set(&mut told, "False", Some("Unschedulable"), Some(message), now);
-    let note = Note::new(Resource::Pod, told.meta(), COMPONENT, "FailedScheduling", message.to_owned()).warning();
-    Some((Write::Update { object: AnyObject::Pod(Box::new(told)), revision: item.revision }, note))
+    let event =
+        EventRecord::new(Resource::Pod, told.meta(), COMPONENT, "FailedScheduling", message.to_owned()).warning();
+    Some((Write::Update { object: AnyObject::Pod(Box::new(told)), revision: item.revision }, event))
 }
 
 fn set(pod: &mut Pod, status: &str, reason: Option<&str>, message: Option<&str>, now: &Now) {

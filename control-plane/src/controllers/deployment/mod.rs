@@ -16,6 +16,7 @@
 //!
 //! Cost: O(ReplicaSets of the Deployment); no Pods are read, only counted.
 
+mod controller;
 pub mod numbers;
 pub mod revision;
 pub mod rolling;
@@ -31,9 +32,11 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource};
 
-use super::cache::Shelf;
-use super::object::{HasMeta, Item, MetaEdit, Note, Now, Plan, Write, controller_ref};
+use crate::reconcile::Cache;
+use crate::reconcile::{EventRecord, Item, MetaEdit, Now, Plan, Write, controller_ref};
+use trellis_model::Typed as _;
 
+pub use controller::DeploymentController;
 pub use numbers::{max_surge, max_unavailable};
 
 pub(crate) const COMPONENT: &str = "deployment-controller";
@@ -58,8 +61,8 @@ pub struct Input<'a> {
     pub owned: &'a [OwnedSet],
     /// ReplicaSets of its namespace without a controller.
     pub orphans: &'a [Arc<Item<ReplicaSet>>],
-    /// All ReplicaSets: whose names are taken.
-    pub all: &'a Shelf<ReplicaSet>,
+    /// For looking up which ReplicaSet names are taken.
+    pub all: &'a Cache,
 }
 
 /// A ReplicaSet while a plan changes it.
@@ -101,7 +104,7 @@ impl Working {
 pub(crate) struct Rollout<'a> {
     pub deployment: &'a Item<Deployment>,
     /// ReplicaSets of everybody.
-    pub others: &'a Shelf<ReplicaSet>,
+    pub others: &'a Cache,
     pub spec: DeploymentSpec,
     pub now: Now,
     /// All but the new one, oldest first.
@@ -111,7 +114,7 @@ pub(crate) struct Rollout<'a> {
     pub delete: Vec<Arc<Item<ReplicaSet>>>,
     /// The Deployment as planned (annotations and status).
     pub next: Deployment,
-    pub notes: Vec<Note>,
+    pub events: Vec<EventRecord>,
 }
 
 impl Rollout<'_> {
@@ -123,8 +126,14 @@ impl Rollout<'_> {
     pub(crate) fn all(&self) -> impl Iterator<Item = &Working> {
         self.old.iter().chain(&self.new)
     }
-    pub(crate) fn note(&mut self, reason: &'static str, message: String) {
-        self.notes.push(Note::new(Resource::Deployment, self.deployment.object.meta(), COMPONENT, reason, message));
+    pub(crate) fn event(&mut self, reason: &'static str, message: String) {
+        self.events.push(EventRecord::new(
+            Resource::Deployment,
+            self.deployment.object.meta(),
+            COMPONENT,
+            reason,
+            message,
+        ));
     }
     pub(crate) fn recreates(&self) -> bool {
         self.spec.strategy.as_ref().and_then(|s| s.type_.as_deref()) == Some("Recreate")
@@ -194,7 +203,7 @@ fn begin<'a>(input: &Input<'a>, spec: DeploymentSpec, now: Now) -> Rollout<'a> {
         create: None,
         delete: Vec::new(),
         next: input.deployment.object.clone(),
-        notes: Vec::new(),
+        events: Vec::new(),
     }
 }
 
@@ -216,9 +225,9 @@ fn step(r: &mut Rollout<'_>) {
 
 fn finish(mut r: Rollout<'_>) -> Plan {
     let again_in = status::sync(&mut r);
-    let mut plan = Plan { notes: std::mem::take(&mut r.notes), ..Plan::default() };
+    let mut plan = Plan { events: std::mem::take(&mut r.events), ..Plan::default() };
     if let Some(wait) = again_in {
-        plan.again(r.now.mono + wait);
+        plan.requeue(r.now.mono + wait);
     }
     for working in r.all().filter(|w| w.changed()) {
         let object = AnyObject::ReplicaSet(Box::new(working.next.clone()));

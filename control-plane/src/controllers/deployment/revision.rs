@@ -11,7 +11,8 @@ use trellis_model::{Resource, alike};
 
 use super::{Rollout, Working, max_surge, status};
 use crate::api::ops::admit::{FOREGROUND, ORPHAN};
-use crate::controllers::object::{HasMeta, Item, controller_ref};
+use crate::reconcile::{Item, controller_ref};
+use trellis_model::Typed as _;
 
 /// Label that tells the ReplicaSets of one Deployment apart.
 pub const HASH_LABEL: &str = "pod-template-hash";
@@ -115,7 +116,7 @@ pub(crate) fn create(r: &mut Rollout<'_>, replicas: i32) {
     let collisions = status.and_then(|s| s.collision_count);
     let hash = pod_template_hash(&without_hash(&r.spec.template), collisions);
     let name = format!("{}-{hash}", r.deployment.name());
-    if let Some(other) = r.others.get(r.deployment.namespace(), &name) {
+    if let Some(other) = r.others.get::<ReplicaSet>(r.deployment.namespace(), &name) {
         if is_awaited(r, other) {
             return;
         }
@@ -133,7 +134,7 @@ pub(crate) fn create(r: &mut Rollout<'_>, replicas: i32) {
     set_sizes(&mut set, r.wanted(), r.wanted() + max_surge(&r.spec));
     set_deployment_number(r, number);
     status::created(r, &name);
-    r.note("ScalingReplicaSet", format!("Scaled up replica set {name} from 0 to {replicas}"));
+    r.event("ScalingReplicaSet", format!("Scaled up replica set {name} from 0 to {replicas}"));
     r.create = Some(set);
 }
 

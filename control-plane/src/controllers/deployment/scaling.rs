@@ -47,7 +47,7 @@ fn tell(r: &mut Rollout<'_>, set: &Working, size: i32) {
     if size != before {
         let way = if size > before { "up" } else { "down" };
         let name = set.name().to_owned();
-        r.note("ScalingReplicaSet", format!("Scaled {way} replica set {name} from {before} to {size}"));
+        r.event("ScalingReplicaSet", format!("Scaled {way} replica set {name} from {before} to {size}"));
     }
 }
 

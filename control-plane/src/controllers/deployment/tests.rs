@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
-use crate::controllers::testing::deployment;
+use crate::simulation::deployment;
 use k8s_openapi::api::apps::v1::{DeploymentStrategy, ReplicaSetStatus, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 

@@ -18,9 +18,10 @@ use trellis_model::Resource;
 use trellis_model::resources::is_finished;
 use trellis_model::taints::{self, Eviction};
 
-use crate::controllers::object::{HasMeta, Item, Note, Now, Plan};
 use crate::controllers::pods;
-use crate::nodes::Standing;
+use crate::nodes::NodeHealth;
+use crate::reconcile::{EventRecord, Item, Now, Plan};
+use trellis_model::Typed as _;
 
 /// Pods evicted in one transaction.
 const BURST: usize = 250;
@@ -30,8 +31,8 @@ const COMPONENT: &str = "taint-eviction-controller";
 pub struct Input<'a> {
     /// The Node.
     pub node: &'a Item<Node>,
-    /// The verdict.
-    pub standing: Standing,
+    /// Its health.
+    pub health: NodeHealth,
     /// Nothing is to be evicted for a node's silence now.
     pub suspended: bool,
     /// The Pods bound to it.
@@ -51,13 +52,13 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
         .flatten()
         .filter(|t| t.effect == taints::NO_EXECUTE && !(input.suspended && silence(t)))
         .collect();
-    let dead = input.standing == Standing::Dead && !input.suspended;
+    let dead = input.health == NodeHealth::Dead && !input.suspended;
     if active.is_empty() && !dead {
         return plan;
     }
     for pod in input.pods {
         if plan.writes.len() == BURST {
-            plan.again(now.mono);
+            plan.requeue(now.mono);
             break;
         }
         if dead && pod.deleting() {
@@ -70,7 +71,7 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
         }
         match due(pod, &active, input.first_seen, now) {
             None => {}
-            Some(at) if at > now.mono => plan.again(at),
+            Some(at) if at > now.mono => plan.requeue(at),
             Some(_) => evict(pod, dead, now, &mut plan),
         }
     }
@@ -97,5 +98,5 @@ fn evict(pod: &Item<Pod>, dead: bool, now: &Now, plan: &mut Plan) {
         true => format!("Removing Pod {}/{}: its node is dead", pod.namespace(), pod.name()),
         false => format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name()),
     };
-    plan.notes.push(Note::new(Resource::Pod, pod.object.meta(), COMPONENT, "TaintManagerEviction", message));
+    plan.events.push(EventRecord::new(Resource::Pod, pod.object.meta(), COMPONENT, "TaintManagerEviction", message));
 }

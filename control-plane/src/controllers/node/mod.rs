@@ -1,7 +1,7 @@
-//! Node lifecycle: what the control plane writes into a Node, from the verdict about it.
+//! Node lifecycle: what the control plane writes into a Node, from its health.
 //!
 //! ```text
-//! standing   Ready             NetworkUnavailable   taints
+//! health     Ready             NetworkUnavailable   taints
 //! Healthy    the agent's word  False, or by `reach`  not-ready:NoSchedule while not Ready
 //! Cut        the agent's word  True                 network-unavailable:NoSchedule
 //! Silent     False             –                    not-ready:NoSchedule, after 40 s :NoExecute
@@ -18,6 +18,7 @@
 //! Cost of a plan: O(conditions + taints).
 
 pub mod cidr;
+mod controller;
 pub mod evict;
 pub mod reach;
 pub mod taints;
@@ -29,8 +30,11 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::{AnyObject, Resource, conditions};
 
-use super::object::{HasMeta, Item, Note, Now, Plan, Write};
-use crate::nodes::Standing;
+use crate::nodes::NodeHealth;
+pub use crate::reconcile::builtin::{is_dead, ready_status};
+use crate::reconcile::{EventRecord, Item, Now, Plan, Write};
+pub use controller::{NodeController, PodRanges};
+use trellis_model::Typed as _;
 
 /// How long a node may be NotReady before its Pods leave: Kubernetes' node-monitor grace
 /// period, since an agent that is only being upgraded is back sooner.
@@ -52,8 +56,8 @@ const JOINED_REASON: &str = "GossipReachable";
 pub struct Input<'a> {
     /// The Node.
     pub node: &'a Item<Node>,
-    /// The verdict.
-    pub standing: Standing,
+    /// Its health.
+    pub health: NodeHealth,
     /// How long this leader has seen it not Ready; `None`: it is Ready.
     pub not_ready_for: Option<Duration>,
     /// Nothing is to be evicted now.
@@ -70,40 +74,29 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
     let before = &input.node.object;
     let mut node = before.clone();
     assign_cidrs(&mut node, input.pod_cidrs);
-    ready_condition(&mut node, input.standing, now);
+    ready_condition(&mut node, input.health, now);
     network_condition(&mut node, input, now);
     let wanted = taints::wanted(&node, input);
     taints::apply(&mut node, wanted, now);
     if let Some(age) = input.not_ready_for
         && age < NOT_READY_GRACE
     {
-        plan.again(now.mono + (NOT_READY_GRACE - age));
+        plan.requeue(now.mono + (NOT_READY_GRACE - age));
     }
     if node != *before {
-        tell(before, &node, &mut plan);
+        record_events(before, &node, &mut plan);
         plan.writes.push(Write::Update { object: AnyObject::Node(Box::new(node)), revision: input.node.revision });
     }
     plan
 }
 
-/// The Ready condition's status: "True", "False", "Unknown", or `None` before the agent spoke.
-pub fn ready_status(node: &Node) -> Option<&str> {
-    let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
-    conditions::find(list, READY).map(|c| c.status.as_str())
-}
-
-/// Whether it is held for dead: what its Pods have said last is not true any more.
-pub fn is_dead(node: &Node) -> bool {
-    ready_status(node) == Some("Unknown")
-}
-
 /// What an earlier leader wrote into its object.
-pub fn prior_standing(node: &Node) -> Standing {
+pub fn prior_health(node: &Node) -> NodeHealth {
     let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
     match conditions::find(list, READY).and_then(|c| c.reason.as_deref()) {
-        Some(DEAD_REASON) => Standing::Dead,
-        Some(SILENT_REASON) => Standing::Silent,
-        _ => Standing::Healthy,
+        Some(DEAD_REASON) => NodeHealth::Dead,
+        Some(SILENT_REASON) => NodeHealth::Silent,
+        _ => NodeHealth::Healthy,
     }
 }
 
@@ -116,19 +109,19 @@ fn assign_cidrs(node: &mut Node, cidrs: &[String]) {
     }
 }
 
-fn ready_condition(node: &mut Node, standing: Standing, now: &Now) {
+fn ready_condition(node: &mut Node, health: NodeHealth, now: &Now) {
     let current = {
         let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
         conditions::find(list, READY).cloned()
     };
     let reason = current.as_ref().and_then(|c| c.reason.as_deref()).unwrap_or_default();
     let ours = reason == DEAD_REASON || reason == SILENT_REASON;
-    let overrule = match standing {
-        Standing::Dead => {
+    let overrule = match health {
+        NodeHealth::Dead => {
             Some(("Unknown", DEAD_REASON, "The agent's lease expired and gossip declares the node dead."))
         }
-        Standing::Silent => Some(("False", SILENT_REASON, "The agent stopped renewing its lease.")),
-        Standing::Healthy | Standing::Cut => None,
+        NodeHealth::Silent => Some(("False", SILENT_REASON, "The agent stopped renewing its lease.")),
+        NodeHealth::Healthy | NodeHealth::Cut => None,
     };
     let Some((status, reason, message)) = overrule else {
         restore_ready(node, ours, now);
@@ -154,7 +147,7 @@ fn restore_ready(node: &mut Node, ours: bool, now: &Now) {
 }
 
 fn network_condition(node: &mut Node, input: &Input<'_>, now: &Now) {
-    if input.standing == Standing::Cut {
+    if input.health == NodeHealth::Cut {
         let message =
             "Gossip declares the node dead, but its agent renews its lease: the pod network does not reach it.";
         set_condition(node, NETWORK_UNAVAILABLE, "True", CUT_REASON, message, now);
@@ -162,7 +155,7 @@ fn network_condition(node: &mut Node, input: &Input<'_>, now: &Now) {
     }
     let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
     let ours = conditions::find(list, NETWORK_UNAVAILABLE).is_some_and(|c| c.reason.as_deref() == Some(CUT_REASON));
-    if input.standing != Standing::Healthy {
+    if input.health != NodeHealth::Healthy {
         return;
     }
     if let Some((status, reason, message)) = reach::condition(node, input.reach) {
@@ -191,24 +184,30 @@ fn set_condition(node: &mut Node, type_: &str, status: &str, reason: &str, messa
     conditions::set(list, new, now.time());
 }
 
-fn tell(before: &Node, after: &Node, plan: &mut Plan) {
+fn record_events(before: &Node, after: &Node, plan: &mut Plan) {
     let name = after.meta().name.clone().unwrap_or_default();
-    let note = |reason: &'static str| {
-        Note::new(Resource::Node, after.meta(), COMPONENT, reason, format!("Node {name} status is now: {reason}"))
+    let event = |reason: &'static str| {
+        EventRecord::new(
+            Resource::Node,
+            after.meta(),
+            COMPONENT,
+            reason,
+            format!("Node {name} status is now: {reason}"),
+        )
     };
     match (ready_status(before), ready_status(after)) {
         (Some("True"), Some("True")) => {}
-        (Some("True"), _) => plan.notes.push(note("NodeNotReady").warning()),
-        (_, Some("True")) => plan.notes.push(note("NodeReady")),
+        (Some("True"), _) => plan.events.push(event("NodeNotReady").warning()),
+        (_, Some("True")) => plan.events.push(event("NodeReady")),
         _ => {}
     }
     if let Some((warning, reason, message)) = reach::news(before, after) {
-        let note = Note::new(Resource::Node, after.meta(), COMPONENT, reason, message);
-        plan.notes.push(if warning { note.warning() } else { note });
+        let event = EventRecord::new(Resource::Node, after.meta(), COMPONENT, reason, message);
+        plan.events.push(if warning { event.warning() } else { event });
     }
     let cidrs = |n: &Node| n.spec.as_ref().and_then(|s| s.pod_cidrs.clone());
     if cidrs(before) != cidrs(after) {
         let message = format!("Node {name} was given the pod CIDRs {}", cidrs(after).unwrap_or_default().join(", "));
-        plan.notes.push(Note::new(Resource::Node, after.meta(), COMPONENT, "PodCIDRAllocated", message));
+        plan.events.push(EventRecord::new(Resource::Node, after.meta(), COMPONENT, "PodCIDRAllocated", message));
     }
 }

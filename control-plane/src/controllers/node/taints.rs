@@ -4,8 +4,8 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use trellis_model::{conditions, taints as keys};
 
 use super::{Input, NETWORK_UNAVAILABLE, NOT_READY_GRACE, ready_status};
-use crate::controllers::object::Now;
-use crate::nodes::Standing;
+use crate::nodes::NodeHealth;
+use crate::reconcile::Now;
 
 /// Keys that the control plane alone decides on.
 const MANAGED: [&str; 7] = [
@@ -30,7 +30,7 @@ pub(super) fn wanted(node: &Node, input: &Input<'_>) -> Vec<(&'static str, &'sta
         Some("True") => {}
         Some("Unknown") => {
             out.push((keys::UNREACHABLE, keys::NO_SCHEDULE));
-            if input.standing == Standing::Dead && !input.suspended {
+            if input.health == NodeHealth::Dead && !input.suspended {
                 out.push((keys::UNREACHABLE, keys::NO_EXECUTE));
             }
         }

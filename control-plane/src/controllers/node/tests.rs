@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::cidr::{CidrAllocator, PodRange};
 use super::*;
-use crate::controllers::testing::{World, node, pod};
+use crate::simulation::{World, node, pod};
 use k8s_openapi::api::core::v1::{Pod, Taint, Toleration};
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,8 +11,8 @@ fn item(n: Node) -> Item<Node> {
     Item { revision: 1, object: n }
 }
 
-fn next(n: &Item<Node>, standing: Standing, not_ready_for: Option<Duration>, suspended: bool) -> Node {
-    let input = Input { node: n, standing, not_ready_for, suspended, pod_cidrs: &[], reach: &reach::Finding::Unknown };
+fn next(n: &Item<Node>, health: NodeHealth, not_ready_for: Option<Duration>, suspended: bool) -> Node {
+    let input = Input { node: n, health, not_ready_for, suspended, pod_cidrs: &[], reach: &reach::Finding::Unknown };
     let now = Now::read();
     let plan = plan(&input, &now);
     let next = match plan.writes.as_slice() {
@@ -33,27 +33,27 @@ fn taints_of(n: &Node) -> Vec<String> {
 #[test]
 fn the_table() {
     let n = item(node("a", "4", "8Gi"));
-    let healthy = next(&n, Standing::Healthy, None, false);
+    let healthy = next(&n, NodeHealth::Healthy, None, false);
     assert_eq!((ready_status(&healthy), taints_of(&healthy)), (Some("True"), vec![]));
 
-    let cut = next(&n, Standing::Cut, None, false);
+    let cut = next(&n, NodeHealth::Cut, None, false);
     assert_eq!((ready_status(&cut), taints_of(&cut)), (Some("True"), vec!["network-unavailable:NoSchedule".into()]));
-    let joined = next(&item(cut), Standing::Healthy, None, false);
+    let joined = next(&item(cut), NodeHealth::Healthy, None, false);
     assert!(taints_of(&joined).is_empty());
 
-    let silent = next(&n, Standing::Silent, Some(Duration::ZERO), false);
+    let silent = next(&n, NodeHealth::Silent, Some(Duration::ZERO), false);
     assert_eq!((ready_status(&silent), taints_of(&silent)), (Some("False"), vec!["not-ready:NoSchedule".into()]));
-    let long = next(&item(silent), Standing::Silent, Some(NOT_READY_GRACE), false);
+    let long = next(&item(silent), NodeHealth::Silent, Some(NOT_READY_GRACE), false);
     assert_eq!(taints_of(&long), vec!["not-ready:NoSchedule", "not-ready:NoExecute"]);
 
-    let dead = next(&n, Standing::Dead, Some(Duration::ZERO), false);
+    let dead = next(&n, NodeHealth::Dead, Some(Duration::ZERO), false);
     assert_eq!(ready_status(&dead), Some("Unknown"));
     assert_eq!(taints_of(&dead), vec!["unreachable:NoSchedule", "unreachable:NoExecute"]);
-    assert_eq!(prior_standing(&dead), Standing::Dead);
-    let held = next(&item(dead.clone()), Standing::Dead, Some(Duration::ZERO), true);
+    assert_eq!(prior_health(&dead), NodeHealth::Dead);
+    let held = next(&item(dead.clone()), NodeHealth::Dead, Some(Duration::ZERO), true);
     assert_eq!(taints_of(&held), vec!["unreachable:NoSchedule"], "nothing is evicted while most are lost");
 
-    let back = next(&item(dead), Standing::Healthy, Some(Duration::ZERO), false);
+    let back = next(&item(dead), NodeHealth::Healthy, Some(Duration::ZERO), false);
     assert_eq!((ready_status(&back), taints_of(&back)), (Some("True"), vec![]));
     assert_eq!(back.metadata.annotations, None);
 }
@@ -62,8 +62,8 @@ fn the_table() {
 fn what_the_agent_said_is_restored() {
     let mut n = node("a", "4", "8Gi");
     n.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = "False".into();
-    let dead = next(&item(n), Standing::Dead, Some(Duration::ZERO), false);
-    let back = next(&item(dead), Standing::Healthy, Some(Duration::ZERO), false);
+    let dead = next(&item(n), NodeHealth::Dead, Some(Duration::ZERO), false);
+    let back = next(&item(dead), NodeHealth::Healthy, Some(Duration::ZERO), false);
     assert_eq!(ready_status(&back), Some("False"));
 }
 
@@ -76,7 +76,7 @@ fn cordon_and_pressure_are_tainted_and_others_taints_are_kept() {
     spec.taints = Some(vec![own]);
     let conditions = n.status.as_mut().unwrap().conditions.as_mut().unwrap();
     conditions.push(NodeCondition { type_: "DiskPressure".into(), status: "True".into(), ..Default::default() });
-    let out = next(&item(n), Standing::Healthy, None, false);
+    let out = next(&item(n), NodeHealth::Healthy, None, false);
     assert_eq!(taints_of(&out), vec!["mine:NoExecute", "unschedulable:NoSchedule", "disk-pressure:NoSchedule"]);
 }
 
@@ -84,10 +84,9 @@ fn cordon_and_pressure_are_tainted_and_others_taints_are_kept() {
 fn a_node_without_routes_says_so_until_it_has_them() {
     let now = Now::read();
     let mut node = item(node("a", "4", "8Gi"));
-    let mut planned = |standing: Standing, finding: reach::Finding| {
+    let mut planned = |health: NodeHealth, finding: reach::Finding| {
         let plan_of = |node: &Item<Node>| {
-            let input =
-                Input { node, standing, not_ready_for: None, suspended: false, pod_cidrs: &[], reach: &finding };
+            let input = Input { node, health, not_ready_for: None, suspended: false, pod_cidrs: &[], reach: &finding };
             super::plan(&input, &now)
         };
         let plan = plan_of(&node);
@@ -98,16 +97,16 @@ fn a_node_without_routes_says_so_until_it_has_them() {
         assert!(again.writes.is_empty(), "planning again yields nothing: {again:?}");
         let list = node.object.status.as_ref().and_then(|s| s.conditions.as_ref());
         let condition = conditions::find(list, NETWORK_UNAVAILABLE).cloned().unwrap_or_default();
-        let told: Vec<&str> = plan.notes.iter().map(|n| n.reason).collect();
+        let told: Vec<&str> = plan.events.iter().map(|n| n.reason).collect();
         (condition.status, condition.reason.unwrap_or_default(), taints_of(&node.object).len(), told.join(" "))
     };
     let is = |a: &str, b: &str, taints: usize, told: &str| (a.to_owned(), b.to_owned(), taints, told.to_owned());
     let (cut, some) = (reach::Finding::CutOff("no route".into()), reach::Finding::SomeUnrouted("not all".into()));
-    let healthy = Standing::Healthy;
+    let healthy = NodeHealth::Healthy;
     assert_eq!(planned(healthy, reach::Finding::Routed), is("", "", 0, ""), "nothing to say");
     assert_eq!(planned(healthy, cut.clone()), is("True", "NoRouteCreated", 1, "FailedToCreateRoute"));
     assert_eq!(planned(healthy, reach::Finding::Unknown), is("True", "NoRouteCreated", 1, ""), "a new leader");
-    assert_eq!(planned(Standing::Cut, cut.clone()), is("True", "GossipUnreachable", 1, ""));
+    assert_eq!(planned(NodeHealth::Cut, cut.clone()), is("True", "GossipUnreachable", 1, ""));
     assert_eq!(planned(healthy, cut), is("True", "NoRouteCreated", 1, "FailedToCreateRoute"));
     assert_eq!(planned(healthy, some), is("False", "PeersWithoutRoute", 0, "FailedToCreateRoute"));
     assert_eq!(planned(healthy, reach::Finding::Routed), is("False", "RouteCreated", 0, "RouteCreated"));
@@ -115,7 +114,7 @@ fn a_node_without_routes_says_so_until_it_has_them() {
 }
 
 fn evictions(
-    standing: Standing,
+    health: NodeHealth,
     suspended: bool,
     taint: &str,
     pods: Vec<Pod>,
@@ -135,10 +134,10 @@ fn evictions(
     let seen = now.mono - age;
     let on: Vec<_> = w.cache.pods_on("a").cloned().collect();
     let first_seen = |_: &Taint| -> Instant { seen };
-    let node = w.cache.nodes.get("", "a").unwrap();
-    let input = evict::Input { node, standing, suspended, pods: &on, first_seen: &first_seen };
+    let node = w.cache.get::<Node>("", "a").unwrap();
+    let input = evict::Input { node, health, suspended, pods: &on, first_seen: &first_seen };
     let plan = evict::plan(&input, &now);
-    (plan.writes, plan.again_at.map(|t| t - now.mono))
+    (plan.writes, plan.requeue_at.map(|t| t - now.mono))
 }
 
 fn tolerant(name: &str, seconds: Option<i64>) -> Pod {
@@ -153,16 +152,16 @@ fn eviction_honours_tolerations() {
     let s = Duration::from_secs;
     let all = || vec![pod("default", "plain"), tolerant("ten", Some(10)), tolerant("ever", None)];
     let names = |w: &[Write]| w.iter().map(|w| w.key().name.to_string()).collect::<Vec<_>>();
-    let (now, again) = evictions(Standing::Healthy, false, "mine", all(), s(0));
+    let (now, again) = evictions(NodeHealth::Healthy, false, "mine", all(), s(0));
     assert_eq!((names(&now), again), (vec!["plain".to_owned()], Some(s(10))));
     assert!(matches!(now[0], Write::Update { .. }), "marked: its agent stops it");
-    let (later, _) = evictions(Standing::Healthy, false, "mine", all(), s(10));
+    let (later, _) = evictions(NodeHealth::Healthy, false, "mine", all(), s(10));
     assert_eq!(names(&later), vec!["plain", "ten"]);
-    let (dead, _) = evictions(Standing::Dead, false, keys::UNREACHABLE, all(), s(0));
+    let (dead, _) = evictions(NodeHealth::Dead, false, keys::UNREACHABLE, all(), s(0));
     assert!(matches!(dead[0], Write::Delete { .. }), "removed: nobody is left to stop it");
-    let (held, _) = evictions(Standing::Dead, true, keys::UNREACHABLE, all(), s(99));
+    let (held, _) = evictions(NodeHealth::Dead, true, keys::UNREACHABLE, all(), s(99));
     assert!(held.is_empty(), "nothing while most nodes are lost");
-    let (own, _) = evictions(Standing::Healthy, true, "mine", all(), s(0));
+    let (own, _) = evictions(NodeHealth::Healthy, true, "mine", all(), s(0));
     assert_eq!(own.len(), 1, "a taint that somebody set counts all the same");
 }
 
@@ -171,7 +170,7 @@ fn a_pod_that_came_after_the_taint_has_its_time_from_then_on() {
     let s = Duration::from_secs;
     let mut late = tolerant("late", Some(3_600));
     late.metadata.creation_timestamp = Some(Now::read().time());
-    let (none, again) = evictions(Standing::Healthy, false, "mine", vec![late], s(7_200));
+    let (none, again) = evictions(NodeHealth::Healthy, false, "mine", vec![late], s(7_200));
     assert!(none.is_empty() && again.is_some(), "{none:?}");
 }
 
@@ -179,9 +178,9 @@ fn a_pod_that_came_after_the_taint_has_its_time_from_then_on() {
 fn terminating_pods_of_a_dead_node_go_whatever_they_tolerate() {
     let mut p = tolerant("t", None);
     p.metadata.deletion_timestamp = Some(Now::read().time());
-    let (w, _) = evictions(Standing::Dead, false, keys::UNREACHABLE, vec![p.clone()], Duration::ZERO);
+    let (w, _) = evictions(NodeHealth::Dead, false, keys::UNREACHABLE, vec![p.clone()], Duration::ZERO);
     assert!(matches!(w[0], Write::Delete { .. }));
-    let (w, _) = evictions(Standing::Silent, false, keys::NOT_READY, vec![p], Duration::ZERO);
+    let (w, _) = evictions(NodeHealth::Silent, false, keys::NOT_READY, vec![p], Duration::ZERO);
     assert!(w.is_empty());
 }
 

@@ -7,6 +7,7 @@
 //! Cost of a plan: O(own Pods + Pods without controller in the namespace), and, when Pods are
 //! deleted, O(Pods of the Deployment) for the ranking.
 
+mod controller;
 pub mod rank;
 pub mod status;
 #[cfg(test)]
@@ -20,9 +21,11 @@ use k8s_openapi::api::core::v1::{Pod, Toleration};
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, defaults, names};
 
-use super::object::{HasMeta, Item, MetaEdit, Note, Now, Plan, TRANSACTION_BYTES, Write, controller_ref};
 use super::pods;
+use crate::reconcile::{EventRecord, Item, MetaEdit, Now, Plan, TRANSACTION_BYTES, Write, controller_ref};
 use crate::store::MAX_OBJECT_BYTES;
+pub use controller::ReplicaSetController;
+use trellis_model::Typed as _;
 
 /// Pods made or deleted in one transaction: the API's limit is 1,000 objects, and half a
 /// megabyte of Pods keeps one log entry short for everybody else.
@@ -33,7 +36,7 @@ const POD_BYTES: usize = TRANSACTION_BYTES - MAX_OBJECT_BYTES;
 const NODE_RETRY: Duration = Duration::from_secs(5);
 const COMPONENT: &str = "replicaset-controller";
 /// One event a Pod is kind to a small cluster; a burst is told once.
-const NOTES_EACH: usize = 10;
+const EVENTS_EACH: usize = 10;
 
 /// What a plan is made from.
 #[derive(Debug)]
@@ -102,7 +105,7 @@ pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Pl
     let (mut new_status, again) = status::compute(input, now);
     status::set_failure(&mut new_status, failure, now);
     if let Some(after) = again {
-        plan.again(now.mono + after.max(Duration::from_millis(1)));
+        plan.requeue(now.mono + after.max(Duration::from_millis(1)));
     }
     match status::write(input.set, new_status) {
         // First: it guards the others, whatever of them must wait for the next transaction.
@@ -143,15 +146,15 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
                 "No Pods are made: spec.template.spec.nodeName is {node}, which does not exist or evicts them at once; \
                  bring it back, name another one or none, or tolerate its NoExecute taints"
             );
-            plan.again(now.mono + NODE_RETRY);
-            plan.notes.push(note(input.set, "FailedCreate", message.clone()).warning());
+            plan.requeue(now.mono + NODE_RETRY);
+            plan.events.push(event(input.set, "FailedCreate", message.clone()).warning());
             return Some(message);
         }
         let missing = (wanted - active.len()).min(BURST);
         let mut new = || Write::Create(new_pod(input.set, random()));
         let first = new();
         // They are all of one size.
-        let fit = (POD_BYTES / first.weight().max(1)).max(1);
+        let fit = (POD_BYTES / first.size().max(1)).max(1);
         plan.writes.push(first);
         plan.writes.extend(std::iter::repeat_with(new).take(missing.min(fit) - 1));
         tell(input.set, plan, "SuccessfulCreate", "Created pod");
@@ -161,7 +164,7 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
         let lost = |node: &str| input.related.is_lost(node);
         let victims = rank::victims(&active, &related, &lost, excess, now);
         plan.writes.extend(victims.into_iter().filter_map(|p| pods::delete(p, now)));
-        plan.cut(BURST, POD_BYTES);
+        plan.truncate(BURST, POD_BYTES);
         tell(input.set, plan, "SuccessfulDelete", "Deleted pod");
     }
     None
@@ -185,16 +188,16 @@ fn wanted(set: &Item<ReplicaSet>) -> usize {
 
 fn tell(set: &Item<ReplicaSet>, plan: &mut Plan, reason: &'static str, what: &str) {
     let names: Vec<String> = plan.writes.iter().map(|w| w.key().name.to_string()).collect();
-    if names.len() <= NOTES_EACH {
-        plan.notes.extend(names.iter().map(|n| note(set, reason, format!("{what}: {n}"))));
+    if names.len() <= EVENTS_EACH {
+        plan.events.extend(names.iter().map(|n| event(set, reason, format!("{what}: {n}"))));
     } else {
-        let (first, more) = names.split_at(NOTES_EACH);
-        plan.notes.push(note(set, reason, format!("{what}s: {} and {} more", first.join(", "), more.len())));
+        let (first, more) = names.split_at(EVENTS_EACH);
+        plan.events.push(event(set, reason, format!("{what}s: {} and {} more", first.join(", "), more.len())));
     }
 }
 
-fn note(set: &Item<ReplicaSet>, reason: &'static str, message: String) -> Note {
-    Note::new(Resource::ReplicaSet, set.object.meta(), COMPONENT, reason, message)
+fn event(set: &Item<ReplicaSet>, reason: &'static str, message: String) -> EventRecord {
+    EventRecord::new(Resource::ReplicaSet, set.object.meta(), COMPONENT, reason, message)
 }
 
 fn new_pod(set: &Item<ReplicaSet>, random: u64) -> AnyObject {

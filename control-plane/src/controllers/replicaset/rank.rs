@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::controllers::cache::node_of;
-use crate::controllers::object::{Item, Now};
 use crate::controllers::pods;
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Item, Now};
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 

@@ -7,9 +7,9 @@ use trellis_model::AnyObject;
 use trellis_model::resources::is_finished;
 
 use super::Input;
-use crate::controllers::cache::node_of;
-use crate::controllers::object::{Item, Now, Write};
 use crate::controllers::pods;
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Item, Now, Write};
 
 /// Kubernetes' condition of a ReplicaSet that cannot make its Pods.
 pub const FAILURE: &str = "ReplicaFailure";

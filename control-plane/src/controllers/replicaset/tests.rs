@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
-use crate::controllers::object::ObjKey;
-use crate::controllers::testing::{Sim, World, deployment, node, pod};
+use crate::reconcile::ObjectKey;
+use crate::simulation::{Sim, World, deployment, node, pod};
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::conditions;
@@ -83,7 +83,7 @@ fn victims_are_ranked_as_in_kubernetes() {
 #[test]
 fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     let mut w = World::new();
-    let set = crate::controllers::testing::object(serde_json::json!({
+    let set = crate::simulation::object(serde_json::json!({
         "apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"namespace": "default", "name": "s", "uid": "set"},
         "spec": {"replicas": 3, "selector": {"matchLabels": {"a": "b"}},
                  "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}},
@@ -96,16 +96,12 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     };
     w.create(labelled("orphan", "b"));
     let mut stranger = labelled("stranger", "x");
-    let set = w.cache.replica_sets.get("default", "s").unwrap().clone();
+    let set = w.cache.get::<ReplicaSet>("default", "s").unwrap().clone();
     stranger.metadata.owner_references = Some(vec![controller_ref(Resource::ReplicaSet, &set.object.metadata)]);
     w.create(stranger);
-    let orphans: Vec<_> = w
-        .cache
-        .uncontrolled(Resource::Pod, "default")
-        .map(|n| w.cache.pods.get("default", n).unwrap().clone())
-        .collect();
+    let orphans: Vec<_> = w.cache.orphan_pods("default").cloned().collect();
     assert_eq!(orphans.len(), 1);
-    let owned = w.cache.pods_of("set");
+    let owned = w.cache.owned_by::<Pod>("set");
     let none: Vec<Arc<Item<Pod>>> = Vec::new();
     let now = w.now();
     let claim =
@@ -122,7 +118,7 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     let creates = scaled.writes.iter().filter(|w| matches!(w, Write::Create(_))).count();
     assert_eq!(creates, 2);
     assert!(scaled.writes.iter().any(|w| w.key() == set.key()));
-    assert_eq!(scaled.notes.len(), 2);
+    assert_eq!(scaled.events.len(), 2);
 }
 
 #[test]
@@ -142,7 +138,7 @@ fn no_pods_are_made_for_a_named_node_that_would_not_keep_them() {
     sim.run();
     assert_eq!((sim.pods().len(), failures(&sim)), (2, 0));
     let taint = |sim: &mut Sim, taints: Option<Vec<Taint>>| {
-        sim.edit(&ObjKey::new(Resource::Node, "", "n0"), |o| {
+        sim.edit(&ObjectKey::new(Resource::Node, "", "n0"), |o| {
             let AnyObject::Node(n) = o else { unreachable!() };
             n.spec.get_or_insert_default().taints = taints;
         });

@@ -14,24 +14,25 @@ use proptest::prelude::*;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::identity::Identity;
 
-use super::deployment::{max_surge, max_unavailable, revision};
-use super::engine::{Engine, FEW_WRITES};
-use super::node::cidr::NEXT;
-use super::node::ready_status;
-use super::object::{MetaEdit, ObjKey, Write, controller_ref};
-use super::pods;
-use super::testing::{Sim, deployment, node, object, pod};
-use super::writer::{WriteError, Written, count_of};
 use crate::api::ops::encode::{IN_CLEAR, key_of};
 use crate::api::ops::{ApiError, Backend as _, Ops, Part, Sealer, Target, WriteOptions};
 use crate::auth::Caller;
+use crate::controllers::deployment::{max_surge, max_unavailable, revision};
+use crate::controllers::node::cidr::NEXT;
+use crate::controllers::node::ready_status;
+use crate::controllers::pods;
 use crate::nodes::GossipView;
+use crate::nodes::health::Signals;
 use crate::nodes::leases::LEASE_TTL;
-use crate::nodes::verdict::Signals;
-use crate::store::{Command, Op, WatchFilter, When};
+use crate::reconcile::engine::FEW_WRITES;
+use crate::reconcile::writer::{WriteError, Written, count_of};
+use crate::reconcile::{MetaEdit, ObjectKey, Write, controller_ref};
+use crate::scheduler::SchedulerController;
+use crate::simulation::{Sim, deployment, node, object, pod};
+use crate::store::{Command, Op, SysWhen, When};
 
-fn dkey(name: &str) -> ObjKey {
-    ObjKey::new(Resource::Deployment, "default", name)
+fn dkey(name: &str) -> ObjectKey {
+    ObjectKey::new(Resource::Deployment, "default", name)
 }
 
 fn edit_deployment(sim: &mut Sim, name: &str, f: impl FnOnce(&mut Deployment)) {
@@ -136,7 +137,7 @@ fn an_old_replica_set_that_is_held_is_only_marked() {
     d.spec.as_mut().unwrap().revision_history_limit = Some(0);
     sim.create(d);
     sim.run();
-    let old = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
+    let old = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     sim.edit(&old, |o| o.meta_mut().finalizers = Some(vec!["example.com/stay".into()]));
     set_image(&mut sim, "web", "v2");
     sim.run();
@@ -154,7 +155,7 @@ fn a_deployment_whose_replica_set_was_released_makes_one_of_another_name() {
     let mut sim = cluster(1);
     sim.create(deployment("web", 1, "1m"));
     sim.run();
-    let released = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
+    let released = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     sim.edit(&released, |o| o.meta_mut().labels = Some([("app".to_owned(), "debug".to_owned())].into()));
     sim.run();
     assert_eq!(sim.get(&released).unwrap().0.meta().owner_references, None);
@@ -265,7 +266,7 @@ fn pods_that_a_deleted_replica_set_leaves_behind_are_adopted_by_the_next() {
     sim.create(deployment("web", 3, "1m"));
     sim.run();
     let uids: Vec<_> = sim.pods().iter().map(|p| p.metadata.uid.clone()).collect();
-    let set = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
+    let set = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     let (before, now) = (sim.get(&set).unwrap().0.uid().to_owned(), sim.now);
     sim.edit(&set, |o| {
         o.meta_mut().finalizers = Some(vec![crate::api::ops::admit::ORPHAN.into()]);
@@ -283,7 +284,7 @@ fn recreate_waits_for_the_pods_of_a_replica_set_that_is_deleted_in_the_foregroun
     d.spec.as_mut().unwrap().strategy.get_or_insert_default().type_ = Some("Recreate".into());
     sim.create(d);
     sim.run();
-    let set = ObjKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
+    let set = ObjectKey::of(Resource::ReplicaSet, sim.all(Resource::ReplicaSet)[0].meta());
     let revision = sim.get(&set).unwrap().1;
     sim.commit(vec![Write::Terminate { key: set, revision, foreground: true }]);
     // No agent has ended them yet.
@@ -368,7 +369,7 @@ fn a_secret_goes_when_its_last_owner_is_known_to_be_gone_and_nobody_holds_it() {
 
         let revision = sim.backend.store().get(&key_of(Resource::Secret, "default", "held")).unwrap().revision;
         let edit = MetaEdit { drop_finalizer: Some("example.com/stay".into()), ..MetaEdit::default() };
-        let key = ObjKey::new(Resource::Secret, "default", "held");
+        let key = ObjectKey::new(Resource::Secret, "default", "held");
         sim.commit(vec![Write::EditMeta { key, revision, edit }]);
         assert_eq!(left(&sim), ["foreign", "shared"], "it was terminating");
     }
@@ -383,14 +384,14 @@ fn a_terminating_namespace_waits_for_a_secret_that_is_held() {
         if outdated {
             outdate(&sim, "s", &[]);
         }
-        let space = ObjKey::new(Resource::Namespace, "", "default");
+        let space = ObjectKey::new(Resource::Namespace, "", "default");
         let revision = sim.get(&space).unwrap().1;
         sim.commit(vec![Write::Terminate { key: space.clone(), revision, foreground: false }]);
         sim.settle();
         let held = sim.backend.store().get(&key_of(Resource::Secret, "default", "s")).expect("it is held");
         assert!(sim.get(&space).is_some());
         let edit = MetaEdit { drop_finalizer: Some("example.com/stay".into()), ..MetaEdit::default() };
-        let key = ObjKey::new(Resource::Secret, "default", "s");
+        let key = ObjectKey::new(Resource::Secret, "default", "s");
         sim.commit(vec![Write::EditMeta { key, revision: held.revision, edit }]);
         sim.settle();
         assert!(sim.get(&space).is_none());
@@ -410,7 +411,7 @@ fn foreground_deletion_leaves_what_has_another_owner() {
             {"name": name, "namespace": "default", "finalizers": finalizers, "ownerReferences": owners});
         object(serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta}))
     };
-    let key = |name: &str| ObjKey::new(Resource::ConfigMap, "default", name);
+    let key = |name: &str| ObjectKey::new(Resource::ConfigMap, "default", name);
     sim.create(map("going", &[crate::api::ops::admit::FOREGROUND], &[]));
     sim.create(map("staying", &[], &[]));
     let [going, staying] = ["going", "staying"].map(|name| sim.get(&key(name)).unwrap().0.uid().to_owned());
@@ -429,7 +430,7 @@ fn foreground_deletion_leaves_what_has_another_owner() {
 fn foreground_deletion_ends_for_objects_that_own_each_other() {
     for circle in [&["a"][..], &["a", "b"], &["a", "b", "c"]] {
         let mut sim = cluster(0);
-        let key = |name: &str| ObjKey::new(Resource::ConfigMap, "default", name);
+        let key = |name: &str| ObjectKey::new(Resource::ConfigMap, "default", name);
         for name in circle {
             let meta = serde_json::json!({"name": name, "namespace": "default"});
             sim.create(object(serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta})));
@@ -479,7 +480,7 @@ fn a_deployment_says_why_its_pods_are_refused() {
     let mut revisions = Vec::new();
     for _ in 0..100 {
         while sim.deliver() | sim.plan() {
-            for job in std::mem::take(&mut sim.jobs) {
+            for job in std::mem::take(&mut sim.pending) {
                 let written = sim.commit(job.writes);
                 sim.engine.on_done(job.id, written, &sim.now);
             }
@@ -513,7 +514,7 @@ fn a_terminating_namespace_is_emptied_and_goes() {
     sim.create(d);
     sim.run();
     assert_eq!(sim.pods().len(), 3);
-    let key = ObjKey::new(Resource::Namespace, "", "x");
+    let key = ObjectKey::new(Resource::Namespace, "", "x");
     let revision = sim.get(&key).unwrap().1;
     sim.commit(vec![Write::Terminate { key: key.clone(), revision, foreground: false }]);
     sim.run();
@@ -532,7 +533,7 @@ fn policies_protect_a_terminating_namespaces_pods_to_their_end() {
     d.metadata.namespace = Some("x".into());
     sim.create(d);
     sim.run();
-    let key = ObjKey::new(Resource::Namespace, "", "x");
+    let key = ObjectKey::new(Resource::Namespace, "", "x");
     let revision = sim.get(&key).unwrap().1;
     sim.commit(vec![Write::Terminate { key: key.clone(), revision, foreground: false }]);
     // Its agent has not stopped the Pod yet.
@@ -552,14 +553,14 @@ fn a_namespace_that_goes_with_its_owner_is_emptied_first() {
     held.metadata.namespace = Some("x".into());
     sim.create(held);
     sim.run();
-    assert!(sim.get(&ObjKey::new(Resource::Namespace, "", "x")).is_none() && sim.pods().is_empty());
+    assert!(sim.get(&ObjectKey::new(Resource::Namespace, "", "x")).is_none() && sim.pods().is_empty());
 }
 
 fn signals(sim: &mut Sim, alive: &[&str], dead: &[&str]) {
     let renewed = alive.iter().map(|n| (Arc::from(*n), sim.now.mono)).collect();
     let all = alive.iter().map(|n| (Arc::from(*n), false)).chain(dead.iter().map(|n| (Arc::from(*n), true)));
     let view = GossipView { dead: all.collect(), healthy: true };
-    sim.engine.on_signals(Signals { renewed, gossip: Some(Arc::new(view)) });
+    sim.signal(Signals { renewed, gossip: Some(Arc::new(view)) });
 }
 
 #[test]
@@ -597,7 +598,7 @@ fn a_silent_node_keeps_its_pods_for_forty_seconds() {
         let renewed = ["n0", "n1"].iter().map(|n| (Arc::from(*n), sim.now.mono)).collect();
         let alive = ["n0", "n1", "n2"].iter().map(|n| (Arc::from(*n), false)).collect();
         let view = GossipView { dead: alive, healthy: true };
-        sim.engine.on_signals(Signals { renewed, gossip: Some(Arc::new(view)) });
+        sim.signal(Signals { renewed, gossip: Some(Arc::new(view)) });
         sim.settle();
     };
     for _ in 0..78 {
@@ -636,7 +637,7 @@ fn nobody_is_evicted_while_most_nodes_say_that_they_are_not_ready() {
     sim.create(deployment("web", 3, "1m"));
     sim.run();
     let say = |sim: &mut Sim, node: &str, ready: &str| {
-        sim.edit(&ObjKey::new(Resource::Node, "", node), |o| {
+        sim.edit(&ObjectKey::new(Resource::Node, "", node), |o| {
             let AnyObject::Node(n) = o else { unreachable!() };
             n.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = ready.into();
         });
@@ -677,7 +678,7 @@ fn a_node_that_is_deleted_and_registers_again_has_its_pods_counted() {
     sim.create(deployment("web", 2, "1m"));
     sim.run();
     let available = |sim: &Sim| sim.get_deployment("web").status.unwrap().available_replicas;
-    let (key, object) = (ObjKey::new(Resource::Node, "", "n0"), sim.get_node("n0"));
+    let (key, object) = (ObjectKey::new(Resource::Node, "", "n0"), sim.get_node("n0"));
     sim.delete(&key);
     sim.settle();
     assert_eq!(available(&sim), Some(1));
@@ -699,7 +700,7 @@ fn a_node_without_a_pod_cidr_gets_that_of_one_that_went() {
     sim.settle();
     assert_eq!(has(&sim), None);
     let freed = sim.get_node("n7").spec.unwrap().pod_cidr;
-    sim.delete(&ObjKey::new(Resource::Node, "", "n7"));
+    sim.delete(&ObjectKey::new(Resource::Node, "", "n7"));
     sim.settle();
     assert_eq!(has(&sim), None, "it rests");
     sim.pass(Duration::from_secs(61));
@@ -711,17 +712,11 @@ fn a_node_without_a_pod_cidr_gets_that_of_one_that_went() {
 fn a_deleted_nodes_pod_cidr_is_not_given_again_by_the_next_leader() {
     let given = |sim: &Sim| sim.backend.store().sys_get(NEXT).map_or(0, |v| count_of(&v.value));
     let next_leader = |sim: &mut Sim, resumes: bool| {
-        sim.engine = Engine::new(sim.engine.config.clone(), 1, 8, &sim.now);
-        let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
-        let (lists, revision) = sim.backend.store().list_kinds(&kinds);
-        for object in lists.iter().flatten() {
-            sim.engine.load(&object.key, object.revision, &object.object, &sim.now).unwrap();
+        if !resumes {
+            let forget = Op::SysPut { key: NEXT.into(), when: SysWhen::Always, value: "0".into() };
+            sim.backend.propose(Command::new(1, vec![forget])).now_or_never().unwrap().unwrap();
         }
-        if resumes {
-            sim.engine.resume_cidrs(given(sim), &sim.now);
-        }
-        sim.engine.on_revision(revision);
-        sim.watcher = sim.backend.store().watch(WatchFilter::kinds(kinds), revision).unwrap();
+        sim.restart_leader();
     };
     let newcomers = |resumes: bool| {
         let mut sim = cluster(3);
@@ -729,14 +724,14 @@ fn a_deleted_nodes_pod_cidr_is_not_given_again_by_the_next_leader() {
         assert!(given(&sim) >= 3, "{}", given(&sim));
         let cidr = |n: &str| sim.get_node(n).spec.unwrap().pod_cidr.unwrap();
         let (gone, last) = ["n0", "n1", "n2"].map(|n| (cidr(n), n)).into_iter().max().unwrap();
-        sim.delete(&ObjKey::new(Resource::Node, "", last));
+        sim.delete(&ObjectKey::new(Resource::Node, "", last));
         next_leader(&mut sim, resumes);
         for name in ["n3", "n4", "n5"] {
             sim.create(node(name, "4", "8Gi"));
         }
         sim.settle();
         let all: Vec<_> = ["n3", "n4", "n5"].map(|n| sim.get_node(n).spec.unwrap().pod_cidr.unwrap()).into();
-        assert!(given(&sim) >= 6, "{}", given(&sim));
+        assert!(!resumes || given(&sim) >= 6, "{}", given(&sim));
         (gone, all)
     };
     let (gone, all) = newcomers(false);
@@ -752,7 +747,7 @@ fn a_pod_with_a_node_name_is_left_alone_and_counted() {
     p.spec.get_or_insert_default().node_name = Some("n0".into());
     sim.create(p);
     sim.settle();
-    assert_eq!(sim.engine.scheduler().node("n0").unwrap().pods, 1);
+    assert_eq!(sim.engine.controller::<SchedulerController>().unwrap().scheduler().node("n0").unwrap().pods, 1);
 }
 
 #[test]
@@ -765,7 +760,7 @@ fn scheduling_rests_while_nothing_can_be_written() {
     for _ in 0..5 {
         signals(&mut sim, &["n0"], &[]);
         sim.plan();
-        let job = sim.jobs.pop().expect("a binding");
+        let job = sim.pending.pop().expect("a binding");
         let source = ApiError::Internal("no majority".into());
         let error = WriteError::NotCommitted { writes: job.writes.len(), first: job.writes[0].key(), source };
         sim.engine.on_done(job.id, Written::Failed(error), &sim.now);
@@ -784,14 +779,14 @@ fn pods_that_wait_are_looked_at_in_several_turns() {
     let mut sim = cluster(1);
     sim.create(deployment("web", 150, "99"));
     sim.settle();
-    sim.edit(&ObjKey::new(Resource::Node, "", "n0"), |o| {
+    sim.edit(&ObjectKey::new(Resource::Node, "", "n0"), |o| {
         o.meta_mut().labels.get_or_insert_default().insert("a".into(), "b".into());
     });
     sim.settle();
     sim.pass(Duration::from_secs(1));
-    assert!(sim.plan() && sim.jobs.is_empty(), "there is nothing new to say about the first of them");
+    assert!(sim.plan() && sim.pending.is_empty(), "there is nothing new to say about the first of them");
     assert_eq!(sim.engine.next_deadline(&sim.now), Some(sim.now.mono), "the others are due now");
-    assert!(!sim.plan() && sim.jobs.is_empty());
+    assert!(!sim.plan() && sim.pending.is_empty());
 }
 
 /// Makes a Pod's spec larger by so many bytes.
@@ -867,18 +862,18 @@ fn big_pods_are_bound_in_as_many_transactions_as_it_takes() {
         let fits = matches!(sim.commit(vec![Write::Create(object)]), Written::Done(_));
         *(if fits { &mut least } else { &mut most }) = size;
         if fits {
-            sim.delete(&ObjKey::new(Resource::Pod, "default", "full"));
+            sim.delete(&ObjectKey::new(Resource::Pod, "default", "full"));
         }
     }
     sim.create(big("full", least));
     for _ in 0..1_000 {
         sim.deliver();
         sim.plan();
-        let Some(job) = (!sim.jobs.is_empty()).then(|| sim.jobs.remove(0)) else { break };
+        let Some(job) = (!sim.pending.is_empty()).then(|| sim.pending.remove(0)) else { break };
         let written = sim.commit(job.writes);
         sim.engine.on_done(job.id, written, &sim.now);
     }
-    assert!(sim.jobs.is_empty(), "what cannot be bound is not tried for ever");
+    assert!(sim.pending.is_empty(), "what cannot be bound is not tried for ever");
     let (bound, not): (Vec<_>, Vec<_>) =
         sim.pods().into_iter().partition(|p| p.spec.as_ref().unwrap().node_name.is_some());
     assert_eq!(bound.len(), 8);
@@ -908,7 +903,7 @@ fn edits_of_objects_that_are_not_decoded_are_halved_until_they_fit() {
             "metadata": {"name": "owner", "namespace": "default", "finalizers": finalizers}}))
     };
     sim.create(owner(vec!["orphan"]));
-    let key = ObjKey::new(Resource::ConfigMap, "default", "owner");
+    let key = ObjectKey::new(Resource::ConfigMap, "default", "owner");
     let uid = sim.get(&key).unwrap().0.uid().to_owned();
     // A ConfigMap holds a megabyte at most.
     for i in 0..9 {
@@ -923,8 +918,8 @@ fn edits_of_objects_that_are_not_decoded_are_halved_until_they_fit() {
     for _ in 0..100 {
         sim.deliver();
         sim.plan();
-        while !sim.jobs.is_empty() {
-            let job = sim.jobs.remove(0);
+        while !sim.pending.is_empty() {
+            let job = sim.pending.remove(0);
             let written = sim.commit(job.writes);
             sim.engine.on_done(job.id, written, &sim.now);
         }
@@ -941,7 +936,7 @@ fn a_namespace_that_others_hold_is_left_to_them() {
     let mut sim = Sim::new();
     sim.create(object(serde_json::json!({"apiVersion": "v1", "kind": "Namespace",
         "metadata": {"name": "dev", "finalizers": ["example.com/stay"]}})));
-    let key = ObjKey::new(Resource::Namespace, "", "dev");
+    let key = ObjectKey::new(Resource::Namespace, "", "dev");
     let revision = sim.get(&key).unwrap().1;
     let done = sim.commit(vec![Write::Terminate { key: key.clone(), revision, foreground: false }]);
     assert!(matches!(done, Written::Done(_)), "{done:?}");
@@ -970,11 +965,11 @@ fn many_pods_are_deleted_although_there_is_always_one_that_changes() {
         sim.deliver();
         sim.plan();
         let pods = sim.pods();
-        sim.edit(&ObjKey::of(Resource::Pod, &pods[turn % pods.len()].metadata), |o| {
+        sim.edit(&ObjectKey::of(Resource::Pod, &pods[turn % pods.len()].metadata), |o| {
             o.meta_mut().annotations.get_or_insert_default().insert("example.com/turn".into(), turn.to_string());
         });
-        while !sim.jobs.is_empty() {
-            sim.commit_job(0);
+        while !sim.pending.is_empty() {
+            sim.commit_pending(0);
         }
         // Longer than any back-off.
         sim.pass(Duration::from_secs(31));
@@ -994,29 +989,24 @@ fn a_turn_plans_no_more_than_its_share() {
     }
     sim.settle();
     // The next leader has all of them to look at, and nothing to write.
-    let mut engine = Engine::new(sim.engine.config.clone(), 1, 8, &sim.now);
-    let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
-    let (lists, revision) = sim.backend.store().list_kinds(&kinds);
-    for o in lists.iter().flatten() {
-        engine.load(&o.key, o.revision, &o.object, &sim.now).unwrap();
-    }
-    engine.on_revision(revision);
+    sim.restart_leader();
+    let engine = &mut sim.engine;
     let mut turns = 1;
-    let all = engine.queue.len();
+    let all = engine.queued();
     assert!(engine.poll(&sim.now).is_empty());
-    assert!(all > engine.queue.len() && all - engine.queue.len() <= 256, "{all} -> {}", engine.queue.len());
+    assert!(all > engine.queued() && all - engine.queued() <= 256, "{all} -> {}", engine.queued());
     assert_eq!(engine.next_deadline(&sim.now), Some(sim.now.mono), "the rest is due now");
     while engine.is_behind() {
         engine.poll(&sim.now);
         turns += 1;
     }
-    assert!(engine.queue.is_empty() && turns >= 2, "{turns}");
+    assert!(engine.queued() == 0 && turns >= 2, "{turns}");
 }
 
 #[test]
 fn a_node_that_goes_and_is_held_still_tells_that_it_is_dead() {
     let mut sim = cluster(3);
-    let held = ObjKey::new(Resource::Node, "", "n2");
+    let held = ObjectKey::new(Resource::Node, "", "n2");
     sim.edit(&held, |o| o.meta_mut().finalizers = Some(vec!["example.com/stay".into()]));
     signals(&mut sim, &["n0", "n1", "n2"], &[]);
     let revision = sim.get(&held).unwrap().1;
@@ -1053,7 +1043,7 @@ proptest! {
         let mut d = deployment("web", replicas, "1m");
         // Both zero is refused by validation.
         let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
-        let strategy = super::deployment::tests::strategy(IntOrString::Int(surge), IntOrString::Int(unavailable));
+        let strategy = crate::controllers::deployment::tests::strategy(IntOrString::Int(surge), IntOrString::Int(unavailable));
         d.spec.as_mut().unwrap().strategy = Some(strategy);
         sim.create(d);
         sim.run();
@@ -1068,7 +1058,7 @@ proptest! {
             match what {
                 0 => { sim.deliver(); }
                 1 => { sim.plan(); }
-                2 | 3 => if !sim.jobs.is_empty() { let n = sim.jobs.len(); sim.commit_job(pick % n); },
+                2 | 3 => if !sim.pending.is_empty() { let n = sim.pending.len(); sim.commit_pending(pick % n); },
                 _ => {
                     let work = sim.agent_work();
                     if !work.is_empty() { let k = work[pick % work.len()].clone(); sim.agent(&k); }

@@ -1,6 +1,6 @@
-//! The verdict about a node, from gossip and lease together. One of them alone evicts nobody.
+//! Node health, from gossip and lease together. Immediate eviction needs both to report the node dead.
 //!
-//! | gossip          | lease   | standing                                            |
+//! | gossip          | lease   | health                                              |
 //! |-----------------|---------|-----------------------------------------------------|
 //! | alive, unknown  | alive   | `Healthy`                                           |
 //! | dead            | alive   | `Cut`: NetworkUnavailable, nothing evicted          |
@@ -43,7 +43,7 @@ pub const MEETING_HOLD: Duration = Duration::from_secs(5);
 
 /// What the control plane holds of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum NodeHealth {
     /// Leases come, gossip does not object.
     Healthy,
     /// Leases come, gossip says dead: its pod network is cut.
@@ -55,27 +55,27 @@ pub enum Standing {
 }
 
 /// The table, without memory.
-pub fn judge(gossip: Liveness, lease_alive: bool) -> Standing {
+pub fn judge(gossip: Liveness, lease_alive: bool) -> NodeHealth {
     match (gossip, lease_alive) {
-        (Liveness::Dead, true) => Standing::Cut,
-        (_, true) => Standing::Healthy,
-        (Liveness::Dead, false) => Standing::Dead,
-        (_, false) => Standing::Silent,
+        (Liveness::Dead, true) => NodeHealth::Cut,
+        (_, true) => NodeHealth::Healthy,
+        (Liveness::Dead, false) => NodeHealth::Dead,
+        (_, false) => NodeHealth::Silent,
     }
 }
 
-/// A node as the assessor follows it.
+/// A node as the monitor follows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Track {
-    /// The standing.
-    pub standing: Standing,
+pub struct HealthRecord {
+    /// The health.
+    pub health: NodeHealth,
     /// Since when this leader holds it.
     pub since: Instant,
     /// Since when gossip, believed and complete, lacks the node; `None`: it does not.
     pub absent_since: Option<Instant>,
 }
 
-impl Track {
+impl HealthRecord {
     /// When a silent node is dead, if gossip lacks it until then.
     fn dead_if_absent(&self) -> Instant {
         let silent = self.since + stretched(ABSENT_HOLD);
@@ -101,10 +101,10 @@ struct Known {
     gossip: Option<Arc<GossipView>>,
 }
 
-/// Follows the standing of every node.
+/// Follows the health of every node.
 #[derive(Debug, Default)]
-pub struct Assessor {
-    tracks: BTreeMap<Arc<str>, Track>,
+pub struct HealthMonitor {
+    tracks: BTreeMap<Arc<str>, HealthRecord>,
     signals: Known,
     lost: usize,
     /// After more than half were lost: until then they may return before anybody is evicted.
@@ -114,12 +114,12 @@ pub struct Assessor {
     gossip_complete: bool,
 }
 
-impl Assessor {
+impl HealthMonitor {
     /// A node exists; `prior` is what an earlier leader wrote into its object. Who was well gets
     /// a whole lease from now on; who was lost stays so until its agent is heard.
-    pub fn add(&mut self, node: &Arc<str>, prior: Standing, now: Instant) {
-        self.tracks.entry(node.clone()).or_insert(Track { standing: prior, since: now, absent_since: None });
-        if matches!(prior, Standing::Healthy | Standing::Cut) {
+    pub fn add(&mut self, node: &Arc<str>, prior: NodeHealth, now: Instant) {
+        self.tracks.entry(node.clone()).or_insert(HealthRecord { health: prior, since: now, absent_since: None });
+        if matches!(prior, NodeHealth::Healthy | NodeHealth::Cut) {
             self.signals.renewed.entry(node.clone()).or_insert(Some(now));
         } else {
             self.signals.renewed.entry(node.clone()).or_insert(None);
@@ -134,7 +134,7 @@ impl Assessor {
     }
 
     /// What is held of `node`.
-    pub fn track(&self, node: &str) -> Option<Track> {
+    pub fn track(&self, node: &str) -> Option<HealthRecord> {
         self.tracks.get(node).copied()
     }
 
@@ -156,7 +156,7 @@ impl Assessor {
         self.signals.gossip = signals.gossip;
     }
 
-    /// Judges every node again and answers those whose standing changed. O(nodes).
+    /// Judges every node again and answers those whose health changed. O(nodes).
     pub fn assess(&mut self, now: Instant) -> Vec<Arc<str>> {
         self.gossip_trusted = self.trust_gossip(now);
         self.gossip_complete = self.knows_the_living(now);
@@ -172,11 +172,11 @@ impl Assessor {
             // Who is not heard yet may be turning from the dead leader to another member, which
             // takes more than one renewal. If many are lost, their leases end together.
             let overdue = age >= overdue_after() && self.signals.heard.contains(&node);
-            if overdue || matches!(next, Standing::Dead | Standing::Silent) {
+            if overdue || matches!(next, NodeHealth::Dead | NodeHealth::Silent) {
                 lost += 1;
             }
-            if next != track.standing {
-                *track = Track { standing: next, since: now, ..*track };
+            if next != track.health {
+                *track = HealthRecord { health: next, since: now, ..*track };
                 changed.push(node);
             }
         }
@@ -189,14 +189,14 @@ impl Assessor {
         changed
     }
 
-    /// When the passing of time alone may change a standing or the suspension. O(nodes).
+    /// When the passing of time alone may change a health or the suspension. O(nodes).
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let anybody_lost = self.lost > 0;
         let steps = self.tracks.iter().filter_map(|(node, track)| {
             let renewed = (*self.signals.renewed.get(node)?)?;
             let age = now.saturating_duration_since(renewed);
-            let marks: &[Duration] = match track.standing {
-                Standing::Dead | Standing::Silent => &[],
+            let marks: &[Duration] = match track.health {
+                NodeHealth::Dead | NodeHealth::Silent => &[],
                 _ if anybody_lost => {
                     &[overdue_after(), lease_ttl(), lease_ttl().saturating_add(stretched(SILENT_HOLD))]
                 }
@@ -204,8 +204,8 @@ impl Assessor {
             };
             marks.iter().find(|m| **m > age).map(|m| renewed + *m)
         });
-        let silent = self.tracks.values().filter(|track| track.standing == Standing::Silent);
-        let absent = silent.map(Track::dead_if_absent).filter(|at| *at > now);
+        let silent = self.tracks.values().filter(|track| track.health == NodeHealth::Silent);
+        let absent = silent.map(HealthRecord::dead_if_absent).filter(|at| *at > now);
         steps.chain(absent).chain(self.held_until.filter(|until| *until > now)).min()
     }
 
@@ -250,23 +250,23 @@ impl Assessor {
     }
 }
 
-fn step(track: Track, gossip: Liveness, age: Duration, now: Instant) -> Standing {
+fn step(track: HealthRecord, gossip: Liveness, age: Duration, now: Instant) -> NodeHealth {
     let alive = age < lease_ttl();
-    let before = track.standing;
+    let before = track.health;
     match judge(gossip, alive) {
         // netd forgot the dead: nothing new was learnt.
-        Standing::Silent if before == Standing::Dead && gossip != Liveness::Alive => Standing::Dead,
-        Standing::Silent
-            if before == Standing::Silent && gossip == Liveness::Absent && now >= track.dead_if_absent() =>
+        NodeHealth::Silent if before == NodeHealth::Dead && gossip != Liveness::Alive => NodeHealth::Dead,
+        NodeHealth::Silent
+            if before == NodeHealth::Silent && gossip == Liveness::Absent && now >= track.dead_if_absent() =>
         {
-            Standing::Dead
+            NodeHealth::Dead
         }
-        Standing::Silent if before != Standing::Silent && age < lease_ttl() + stretched(SILENT_HOLD) => before,
+        NodeHealth::Silent if before != NodeHealth::Silent && age < lease_ttl() + stretched(SILENT_HOLD) => before,
         // An agent that died with its lease fresh may still be renewed by a packet in flight.
         other => other,
     }
 }
 
 #[cfg(test)]
-#[path = "verdict_tests.rs"]
+#[path = "health_tests.rs"]
 mod tests;

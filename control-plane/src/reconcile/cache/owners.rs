@@ -1,4 +1,4 @@
-//! Objects by key, by uid, and by the uids of their owners.
+//! The owner graph: object metadata by key, by uid, and by the uids of the owners.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -6,24 +6,24 @@ use std::sync::Arc;
 use trellis_model::Resource;
 
 use super::meta::Meta;
-use super::object::ObjKey;
+use crate::reconcile::ObjectKey;
 
 /// See the module. A change costs O(log objects), whatever is asked O(log objects + answers).
 #[derive(Debug, Default)]
-pub struct Records {
-    metas: BTreeMap<ObjKey, Arc<Meta>>,
-    uids: HashMap<Arc<str>, ObjKey>,
-    dependents: HashMap<Arc<str>, BTreeSet<ObjKey>>,
+pub struct OwnerGraph {
+    metas: BTreeMap<ObjectKey, Arc<Meta>>,
+    uids: HashMap<Arc<str>, ObjectKey>,
+    dependents: HashMap<Arc<str>, BTreeSet<ObjectKey>>,
 }
 
-impl Records {
+impl OwnerGraph {
     /// One object's metadata.
-    pub fn get(&self, key: &ObjKey) -> Option<&Arc<Meta>> {
+    pub fn get(&self, key: &ObjectKey) -> Option<&Arc<Meta>> {
         self.metas.get(key)
     }
 
     /// All.
-    pub fn iter(&self) -> impl Iterator<Item = (&ObjKey, &Arc<Meta>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ObjectKey, &Arc<Meta>)> {
         self.metas.iter()
     }
 
@@ -32,23 +32,28 @@ impl Records {
         &'a self,
         kind: Resource,
         namespace: &'a str,
-    ) -> impl Iterator<Item = (&'a ObjKey, &'a Arc<Meta>)> {
-        let from = ObjKey::new(kind, namespace, "");
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<Meta>)> {
+        let from = ObjectKey::new(kind, namespace, "");
         self.metas.range(from..).take_while(move |(k, _)| k.kind == kind && *k.namespace == *namespace)
     }
 
+    /// The objects of a kind, by namespace and name.
+    pub fn of_kind(&self, kind: Resource) -> impl Iterator<Item = (&ObjectKey, &Arc<Meta>)> {
+        self.metas.range(ObjectKey::new(kind, "", "")..).take_while(move |(key, _)| key.kind == kind)
+    }
+
     /// Which object has this uid.
-    pub fn key_of_uid(&self, uid: &str) -> Option<&ObjKey> {
+    pub fn key_of_uid(&self, uid: &str) -> Option<&ObjectKey> {
         self.uids.get(uid)
     }
 
     /// The objects that name `uid` among their owners.
-    pub fn dependents(&self, uid: &str) -> impl Iterator<Item = &ObjKey> {
+    pub fn dependents(&self, uid: &str) -> impl Iterator<Item = &ObjectKey> {
         self.dependents.get(uid).into_iter().flatten()
     }
 
     /// Puts or removes one object; answers what was known of it.
-    pub(super) fn put(&mut self, key: &ObjKey, new: Option<Arc<Meta>>) -> Option<Arc<Meta>> {
+    pub(super) fn put(&mut self, key: &ObjectKey, new: Option<Arc<Meta>>) -> Option<Arc<Meta>> {
         let old = match &new {
             Some(meta) => self.metas.insert(key.clone(), meta.clone()),
             None => self.metas.remove(key),

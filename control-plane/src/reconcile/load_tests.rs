@@ -7,15 +7,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
 use crate::api::ops::Backend as _;
-use crate::controllers::engine::Config;
-use crate::controllers::object::{ObjKey, Write};
-use crate::controllers::testing::{Sim, object, pod};
+use crate::controllers::Config;
+use crate::reconcile::Write;
+use crate::simulation::{Sim, object, pod, stored};
 use crate::store::{Command, HistoryLimits, Index, Op, Stored, When};
 
 /// Generous: the machine may be busy.
@@ -54,24 +55,41 @@ fn write(store: &Store, op: Op) {
 }
 
 fn engine() -> Engine {
-    Engine::new(Config::default(), 1, 7, &Now::read())
+    Engine::new(crate::leader::all_controllers(&Config::default()), 1, 7)
+}
+
+fn metadata_reader() -> MetadataReader {
+    let engine = engine();
+    MetadataReader::new(Resource::ALL.iter().copied().filter(|kind| !engine.takes(*kind)).collect())
 }
 
 /// Everything that is asked of a cache, as text.
 fn told(engine: &Engine) -> String {
     let cache = engine.cache();
     let names = 0..NAMES;
-    let metas = Resource::ALL.into_iter().flat_map(|kind| {
-        names.clone().map(move |n| ObjKey::new(kind, if kind.namespaced() { "default" } else { "" }, format!("o{n}")))
+    let metas = Resource::ALL.iter().copied().flat_map(|kind| {
+        names
+            .clone()
+            .map(move |n| ObjectKey::new(kind, if kind.namespaced() { "default" } else { "" }, format!("o{n}")))
     });
     let metas: Vec<_> = metas.map(|k| (cache.meta(&k).cloned(), k)).collect();
     let owned: Vec<Vec<_>> = names.map(|n| cache.dependents(&format!("u{n}")).collect()).collect();
     let on: Vec<Vec<_>> = (0..3).map(|n| cache.pods_on(&format!("n{n}")).map(|p| p.revision).collect()).collect();
-    let (pods, nodes) = (cache.pods.len(), cache.nodes.len());
-    format!("{metas:?} {owned:?} {on:?} {pods} {nodes} {:?} {}", cache.bulk.events, cache.revision())
+    let (pods, nodes) = (cache.count::<Pod>(), cache.count::<Node>());
+    format!("{metas:?} {owned:?} {on:?} {pods} {nodes} {:?} {}", cache.metadata().events, cache.revision())
 }
 
 const NAMES: usize = 8;
+/// Kinds of both phases that the JSON of [`put`] is valid for.
+const KINDS: [Resource; 7] = [
+    Resource::Namespace,
+    Resource::Node,
+    Resource::Pod,
+    Resource::Deployment,
+    Resource::ConfigMap,
+    Resource::Secret,
+    Resource::Event,
+];
 
 fn list<R: Reader>(store: &Store, reader: R, page: usize) -> List<R> {
     List { page, ..List::begin(store.clone(), reader).unwrap() }
@@ -81,18 +99,18 @@ proptest! {
     /// Whatever is written between two pages: at the end it is the state of the last revision.
     #[test]
     fn a_list_among_writes_is_the_state_of_one_revision(
-        steps in prop::collection::vec((0..Resource::ALL.len(), 0..NAMES, prop::option::of(0..NAMES), 0..4usize), 0..200),
+        steps in prop::collection::vec((0..KINDS.len(), 0..NAMES, prop::option::of(0..NAMES), 0..4usize), 0..200),
         page in 1..5usize,
     ) {
         let store = Store::default();
         let (before, meanwhile) = steps.split_at(steps.len() / 2);
         let act = |(i, (kind, name, owner, what)): (usize, &(usize, usize, Option<usize>, usize))| {
-            let kind = Resource::ALL[*kind];
+            let kind = KINDS[*kind];
             let op = if *what == 0 { Op::Delete { key: key(kind, *name), when: When::Always } } else { put(kind, *name, *owner, i) };
             write(&store, op);
         };
         before.iter().enumerate().for_each(act);
-        let (mut decoded, mut rest) = (list(&store, engine(), page), list(&store, Rest::default(), page));
+        let (mut decoded, mut rest) = (list(&store, engine(), page), list(&store, metadata_reader(), page));
         for step in meanwhile.iter().enumerate() {
             act(step);
             if decoded.kind < decoded.kinds.len() { decoded.next_page().unwrap(); }
@@ -105,14 +123,12 @@ proptest! {
         watcher.poll().unwrap().events.iter().for_each(|e| others.change(e).unwrap());
         got.on_revision(own.cursor());
         prop_assert_eq!(own.cursor(), watcher.cursor());
-        got.complete(others.bulk);
+        got.complete(others.cache, &Now::read());
         let mut expected = engine();
-        let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
-        let (lists, revision) = store.list_kinds(&kinds);
-        for o in lists.iter().flatten() {
-            expected.load(&o.key, o.revision, &o.object, &Now::read()).unwrap();
+        for o in Resource::ALL.iter().flat_map(|kind| stored(&store, *kind)) {
+            expected.load(&o).unwrap();
         }
-        expected.on_revision(revision);
+        expected.on_revision(store.revision());
         prop_assert_eq!(told(&got), told(&expected));
     }
 }
@@ -124,10 +140,10 @@ struct Slow {
 }
 
 impl Reader for Slow {
-    fn takes(_: Resource) -> bool {
+    fn takes(&self, _: Resource) -> bool {
         true
     }
-    fn load(&mut self, _: &Versioned, _: &Now) -> Result<(), CacheError> {
+    fn load(&mut self, _: &Versioned) -> Result<(), CacheError> {
         assert_eq!(std::thread::current().name(), Some("controllers-load"), "not where calls run");
         self.loaded.fetch_add(1, Ordering::SeqCst);
         // The sender's end lets it run on.
@@ -137,7 +153,6 @@ impl Reader for Slow {
     fn change(&mut self, _: &Event) -> Result<(), CacheError> {
         Ok(())
     }
-    fn end(&mut self, _: u64) {}
 }
 
 #[tokio::test]
@@ -175,10 +190,10 @@ struct Flooded {
 }
 
 impl Reader for Flooded {
-    fn takes(kind: Resource) -> bool {
+    fn takes(&self, kind: Resource) -> bool {
         kind == Resource::ConfigMap
     }
-    fn load(&mut self, object: &Versioned, _: &Now) -> Result<(), CacheError> {
+    fn load(&mut self, object: &Versioned) -> Result<(), CacheError> {
         if self.attempt == 1 && self.keys.is_empty() {
             (0..20).for_each(|i| write(&self.store, put(Resource::ConfigMap, i, None, 1)));
         }
@@ -188,7 +203,6 @@ impl Reader for Flooded {
     fn change(&mut self, _: &Event) -> Result<(), CacheError> {
         Ok(())
     }
-    fn end(&mut self, _: u64) {}
 }
 
 #[tokio::test]
@@ -203,10 +217,10 @@ async fn a_list_whose_revision_is_compacted_begins_again() {
     assert_eq!(watcher.cursor(), store.revision());
 }
 
-/// The next leader of a simulated cluster, with everything but what is in bulk.
+/// The next leader of a simulated cluster, after the first phase of its load.
 fn next_leader(sim: &mut Sim) {
-    let engine = Engine::without_bulk(Config::default(), 1, 8, &sim.now);
-    let (engine, watcher) = list(sim.backend.store(), engine, PAGE).run(|| true).unwrap().unwrap();
+    let (mut engine, watcher) = list(sim.backend.store(), engine(), PAGE).run(|| true).unwrap().unwrap();
+    engine.start(sim.backend.store().feature_level(), &sim.now);
     (sim.engine, sim.watcher) = (engine, watcher);
 }
 
@@ -217,7 +231,7 @@ fn nothing_is_collected_before_its_owner_could_be_known() {
         sim.create(object(
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "default", "name": "c"}}),
         ));
-        let owner = sim.get(&ObjKey::new(Resource::ConfigMap, "default", "c")).unwrap().0;
+        let owner = sim.get(&ObjectKey::new(Resource::ConfigMap, "default", "c")).unwrap().0;
         let mut owned = pod("default", "p");
         owned.metadata.owner_references = Some(vec![OwnerReference {
             api_version: "v1".into(),
@@ -228,15 +242,13 @@ fn nothing_is_collected_before_its_owner_could_be_known() {
         }]);
         sim.create(owned);
         next_leader(&mut sim);
-        // Comes to rest although there is work that waits: no turn is spent on that.
         sim.settle();
-        assert!(sim.engine.queue.is_empty(), "nothing can be worked on");
-        assert_ne!(sim.engine.queue.len(), 0, "something waits");
+        assert_eq!(sim.engine.queued(), 0);
         assert!(sim.engine.next_deadline(&sim.now).is_none_or(|at| at > sim.now.mono));
         assert_eq!(sim.pods().len(), 1);
-        let (rest, _) = list(sim.backend.store(), Rest::default(), PAGE).run(|| true).unwrap().unwrap();
+        let (rest, _) = list(sim.backend.store(), metadata_reader(), PAGE).run(|| true).unwrap().unwrap();
         // The control: whoever took what it has for everything would delete the Pod.
-        sim.engine.complete(if known { rest.bulk } else { Bulk::default() });
+        sim.engine.complete(if known { rest.cache } else { MetadataCache::default() }, &sim.now);
         sim.settle();
         assert_eq!(sim.pods().len(), usize::from(known));
     }
@@ -251,13 +263,11 @@ fn what_lost_its_owner_while_the_rest_was_read_is_collected() {
         "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": owner.metadata.uid}]}});
     sim.create(object(map));
     next_leader(&mut sim);
-    let (rest, _) = list(sim.backend.store(), Rest::default(), PAGE).run(|| true).unwrap().unwrap();
-    let gone = Write::Delete { key: ObjKey::new(Resource::Pod, "default", "p"), uid: String::new(), revision: None };
+    let (rest, _) = list(sim.backend.store(), metadata_reader(), PAGE).run(|| true).unwrap().unwrap();
+    let gone = Write::Delete { key: ObjectKey::new(Resource::Pod, "default", "p"), uid: String::new(), revision: None };
     sim.commit(vec![gone]);
     sim.deliver();
-    sim.engine.complete(rest.bulk);
-    let now = sim.now;
-    rest.unsettled.iter().for_each(|change| sim.engine.look_at(change, &now));
+    sim.engine.complete(rest.cache, &sim.now);
     sim.settle();
     assert!(sim.all(Resource::ConfigMap).is_empty());
 }
@@ -282,12 +292,11 @@ fn what_half_a_million_config_maps_cost() {
         store.apply([(1, &command[..])]);
     }
     let begun = Instant::now();
-    let kinds: Vec<&str> = Resource::ALL.iter().map(|k| k.name()).collect();
-    let lists = store.list_kinds(&kinds);
+    let lists = stored(&store, Resource::ConfigMap);
     println!("all pointers under one lock: {:?}", begun.elapsed());
     drop(lists);
     let begun = Instant::now();
-    let (rest, _) = list(&store, Rest::default(), PAGE).run(|| true).unwrap().unwrap();
+    let (rest, _) = list(&store, metadata_reader(), PAGE).run(|| true).unwrap().unwrap();
     println!("read in pages: {:?}", begun.elapsed());
     let begun = Instant::now();
     drop(rest);

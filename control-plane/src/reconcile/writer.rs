@@ -6,11 +6,11 @@ use futures::future::BoxFuture;
 use k8s_openapi::jiff::Timestamp;
 use trellis_model::AnyObject;
 
-use super::object::{MetaEdit, ObjKey, Write};
 use crate::api::ops::admit::{FOREGROUND, has_finalizers};
 use crate::api::ops::delete::names_freed;
 use crate::api::ops::encode::{decode, encode, key_of};
 use crate::api::ops::{Admission, ApiError, Backend, Change};
+use crate::reconcile::{MetaEdit, ObjectKey, Write};
 use crate::store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, When};
 
 /// What became of a transaction.
@@ -26,6 +26,16 @@ pub enum Written {
     Failed(WriteError),
 }
 
+impl Written {
+    /// The object that admission refused (validation, quota, Pod security), and why.
+    pub fn refusal(&self) -> Option<(&ObjectKey, &ApiError)> {
+        match self {
+            Self::Failed(WriteError::Refused { key, source }) => Some((key, source)),
+            _ => None,
+        }
+    }
+}
+
 /// Why a transaction was not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
@@ -33,7 +43,7 @@ pub enum WriteError {
     #[error("{key} is refused: {source}")]
     Refused {
         /// The object.
-        key: ObjKey,
+        key: ObjectKey,
         /// Why.
         source: ApiError,
     },
@@ -43,7 +53,7 @@ pub enum WriteError {
         /// How many writes.
         writes: usize,
         /// The first object.
-        first: ObjKey,
+        first: ObjectKey,
         /// Why.
         source: ApiError,
     },
@@ -53,7 +63,7 @@ pub enum WriteError {
         /// How many writes.
         writes: usize,
         /// The first object.
-        first: ObjKey,
+        first: ObjectKey,
         /// Which limit.
         limit: LimitExceeded,
     },
@@ -63,7 +73,7 @@ pub enum WriteError {
         /// How many writes.
         writes: usize,
         /// The first object.
-        first: ObjKey,
+        first: ObjectKey,
         /// Why.
         why: String,
     },
@@ -124,7 +134,7 @@ impl AdmittedWriter {
     }
 
     fn record(&self, object: &AnyObject, now: Timestamp) -> Result<Option<Op>, ApiError> {
-        let key = store_key(&ObjKey::of(object.kind(), object.meta()));
+        let key = store_key(&ObjectKey::of(object.kind(), object.meta()));
         if let Some(old) = self.backend.store().get(&key) {
             let old = decode(&old, self.admission.sealer())?;
             if let Change::Put(p) = self.admission.prepare_trusted_update(&old, object.clone())? {
@@ -137,7 +147,7 @@ impl AdmittedWriter {
 
     fn change(
         &self,
-        key: &ObjKey,
+        key: &ObjectKey,
         revision: u64,
         new: impl FnOnce(&AnyObject) -> Result<AnyObject, ApiError>,
     ) -> Result<Option<Op>, ApiError> {
@@ -151,14 +161,20 @@ impl AdmittedWriter {
         })
     }
 
-    fn reindex(&self, key: &ObjKey, revision: u64) -> Result<Option<Op>, ApiError> {
+    fn reindex(&self, key: &ObjectKey, revision: u64) -> Result<Option<Op>, ApiError> {
         let Some(mut object) = self.old(key, revision)? else { return Ok(None) };
         object.meta_mut().resource_version = None;
         let object = encode(&object, self.admission.sealer())?.stored;
         Ok(Some(Op::Put { key: store_key(key), when: When::Revision(revision), object }))
     }
 
-    fn terminate(&self, key: &ObjKey, revision: u64, foreground: bool, now: Timestamp) -> Result<Option<Op>, ApiError> {
+    fn terminate(
+        &self,
+        key: &ObjectKey,
+        revision: u64,
+        foreground: bool,
+        now: Timestamp,
+    ) -> Result<Option<Op>, ApiError> {
         let Some(old) = self.old(key, revision)? else { return Ok(None) };
         let (key, when) = (store_key(key), When::Revision(revision));
         if !foreground && !has_finalizers(&old) {
@@ -169,7 +185,7 @@ impl AdmittedWriter {
     }
 
     /// The version that a write was planned from; `None`: there is another one now.
-    fn old(&self, key: &ObjKey, revision: u64) -> Result<Option<AnyObject>, ApiError> {
+    fn old(&self, key: &ObjectKey, revision: u64) -> Result<Option<AnyObject>, ApiError> {
         match self.backend.store().get(&store_key(key)) {
             Some(v) if v.revision == revision => decode(&v, self.admission.sealer()).map(Some),
             _ => Ok(None),
@@ -182,14 +198,14 @@ impl AdmittedWriter {
         let found = self.backend.store().sys_get(counter);
         let value = found.as_ref().map_or(0, |v| count_of(&v.value));
         let when = found.map_or(SysWhen::Absent, |v| SysWhen::Revision(v.revision));
-        let put = || Op::SysPut { key: (*counter).to_owned(), when, value: to.to_string().into() };
+        let put = || Op::SysPut { key: counter.clone(), when, value: to.to_string().into() };
         (value <= *above).then(put)
     }
 
     async fn run(&self, writes: Vec<Write>, term: u64) -> Written {
         let now = Timestamp::now();
-        let (raises, writes): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| matches!(w, Write::Raise { .. }));
         let Some(first) = writes.first().map(Write::key) else { return Written::Done(0) };
+        let (raises, writes): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| matches!(w, Write::Raise { .. }));
         let count = writes.len();
         let mut ops = Vec::with_capacity(count);
         for (i, write) in writes.iter().enumerate() {
@@ -202,11 +218,14 @@ impl AdmittedWriter {
         let freed = names_freed(self.backend.store(), &ops);
         ops.extend(freed);
         ops.extend(raises.iter().filter_map(|w| self.raised(w)));
+        if ops.is_empty() {
+            return Written::Done(0);
+        }
         let millis = u64::try_from(now.as_millisecond()).unwrap_or(0);
         match self.backend.propose(Command::new(millis, ops).fenced(term)).await {
             // What was freed or counted beside the objects has revisions of its own.
             Ok(Outcome::Done { revisions, .. }) => Written::Done(revisions.into_iter().take(count).max().unwrap_or(0)),
-            Ok(Outcome::Failed { op, why, .. }) => Written::Conflict(op.min(count - 1), why),
+            Ok(Outcome::Failed { op, why, .. }) => Written::Conflict(op.min(count.saturating_sub(1)), why),
             Ok(Outcome::FencedOut { .. }) => Written::Fenced,
             Ok(Outcome::TooLarge(limit)) | Err(ApiError::TooLarge(limit)) => {
                 Written::Failed(WriteError::TooLarge { writes: count, first, limit })
@@ -228,7 +247,7 @@ pub fn count_of(value: &[u8]) -> u64 {
     std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn store_key(key: &ObjKey) -> crate::store::Key {
+fn store_key(key: &ObjectKey) -> crate::store::Key {
     key_of(key.kind, &key.namespace, &key.name)
 }
 

@@ -1,5 +1,4 @@
-//! Events that controllers tell: made into Event objects, equal ones counted up instead of
-//! repeated, a flood of them dropped rather than queued.
+//! The event recorder: repeated Events are counted in one object, and a flood is dropped instead of queued.
 //!
 //! Best effort by design: an Event that cannot be written is lost, and nothing waits for it.
 
@@ -10,9 +9,9 @@ use k8s_openapi::api::core::v1::{Event, EventSource};
 use trellis_model::names::event_name;
 use trellis_model::{AnyObject, Resource};
 
-use super::object::{Note, Now, ObjKey, TRANSACTION_BYTES, Write};
+use crate::reconcile::{EventRecord, Now, ObjectKey, TRANSACTION_BYTES, Write};
 
-/// Notes that wait to be written; more are dropped and counted.
+/// Events that wait to be written; more are dropped and counted.
 const MAX_PENDING: usize = 4_096;
 /// As Kubernetes bounds it.
 const MAX_MESSAGE_BYTES: usize = 1_024;
@@ -21,14 +20,14 @@ const MAX_REMEMBERED: usize = 2_048;
 /// Events in one transaction: a few hundred bytes each.
 const BATCH: usize = 200;
 
-type Sameness = (String, String, &'static str, String);
+type DedupKey = (String, String, &'static str, String);
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    pending: VecDeque<Note>,
-    remembered: HashMap<Sameness, Remembered>,
-    order: VecDeque<Sameness>,
+    pending: VecDeque<EventRecord>,
+    remembered: HashMap<DedupKey, Remembered>,
+    order: VecDeque<DedupKey>,
     dropped: u64,
     sequence: u64,
     /// Makes names of this leader's Events differ from any other's.
@@ -46,14 +45,14 @@ impl Recorder {
         Self { prefix, ..Self::default() }
     }
 
-    /// Takes notes to be told.
-    pub fn tell(&mut self, notes: impl IntoIterator<Item = Note>) {
-        for note in notes {
+    /// Queues Events for the next batch.
+    pub fn record(&mut self, events: impl IntoIterator<Item = EventRecord>) {
+        for event in events {
             if self.pending.len() >= MAX_PENDING {
                 self.dropped += 1;
                 continue;
             }
-            self.pending.push_back(note);
+            self.pending.push_back(event);
         }
     }
 
@@ -62,7 +61,7 @@ impl Recorder {
         self.pending.is_empty()
     }
 
-    /// Notes dropped because too many waited.
+    /// Events dropped because too many waited.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
@@ -71,32 +70,33 @@ impl Recorder {
     /// says whether Events may still be made in a namespace.
     pub fn batch(&mut self, now: &Now, namespaces: impl Fn(&str) -> bool) -> Vec<Write> {
         let mut writes: Vec<Write> = Vec::new();
-        let mut seen: std::collections::HashSet<ObjKey> = std::collections::HashSet::new();
+        let mut seen: std::collections::HashSet<ObjectKey> = std::collections::HashSet::new();
         let mut bytes = 0;
         while writes.len() < BATCH
             && bytes < TRANSACTION_BYTES
-            && let Some(note) = self.pending.pop_front()
+            && let Some(record) = self.pending.pop_front()
         {
-            let namespace = note.about.namespace.clone().filter(|n| !n.is_empty()).unwrap_or_else(|| "default".into());
+            let namespace =
+                record.about.namespace.clone().filter(|n| !n.is_empty()).unwrap_or_else(|| "default".into());
             if !namespaces(&namespace) {
                 continue;
             }
-            let event = self.event(note, namespace, now);
+            let event = self.event(record, namespace, now);
             let object = AnyObject::Event(Box::new(event));
-            let key = ObjKey::of(Resource::Event, object.meta());
+            let key = ObjectKey::of(Resource::Event, object.meta());
             if seen.insert(key) {
                 let write = Write::Record(object);
-                bytes += write.weight();
+                bytes += write.size();
                 writes.push(write);
             }
         }
         writes
     }
 
-    fn event(&mut self, mut note: Note, namespace: String, now: &Now) -> Event {
-        note.message.truncate(note.message.floor_char_boundary(MAX_MESSAGE_BYTES));
+    fn event(&mut self, mut record: EventRecord, namespace: String, now: &Now) -> Event {
+        record.message.truncate(record.message.floor_char_boundary(MAX_MESSAGE_BYTES));
         let text = |o: &Option<String>| o.clone().unwrap_or_default();
-        let same = (text(&note.about.uid), text(&note.about.name), note.reason, note.message.clone());
+        let same = (text(&record.about.uid), text(&record.about.name), record.reason, record.message.clone());
         if let Some(known) = self.remembered.get_mut(&same) {
             let mut event = (*known.event).clone();
             event.count = Some(event.count.unwrap_or(1) + 1);
@@ -108,19 +108,19 @@ impl Recorder {
         let suffix = format!("{}{:05x}", self.prefix, self.sequence);
         let event = Event {
             metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
-                name: Some(event_name(&text(&note.about.name), &suffix)),
+                name: Some(event_name(&text(&record.about.name), &suffix)),
                 namespace: Some(namespace),
                 ..Default::default()
             },
-            involved_object: note.about,
-            reason: Some(note.reason.to_owned()),
-            message: Some(note.message),
-            type_: Some(if note.warning { "Warning" } else { "Normal" }.to_owned()),
+            involved_object: record.about,
+            reason: Some(record.reason.to_owned()),
+            message: Some(record.message),
+            type_: Some(if record.warning { "Warning" } else { "Normal" }.to_owned()),
             count: Some(1),
             first_timestamp: Some(now.time()),
             last_timestamp: Some(now.time()),
-            source: Some(EventSource { component: Some(note.component.to_owned()), host: None }),
-            reporting_component: Some(note.component.to_owned()),
+            source: Some(EventSource { component: Some(record.component.to_owned()), host: None }),
+            reporting_component: Some(record.component.to_owned()),
             ..Event::default()
         };
         self.remembered.insert(same.clone(), Remembered { event: Arc::new(event.clone()) });
@@ -140,9 +140,9 @@ mod tests {
     use super::*;
     use k8s_openapi::api::core::v1::ObjectReference;
 
-    fn note(name: &str, message: &str) -> Note {
+    fn event(name: &str, message: &str) -> EventRecord {
         let about = ObjectReference { name: Some(name.into()), namespace: Some("ns".into()), ..Default::default() };
-        Note { about, warning: false, reason: "R", message: message.into(), component: "c" }
+        EventRecord { about, warning: false, reason: "R", message: message.into(), component: "c" }
     }
 
     fn count(w: &Write) -> i32 {
@@ -156,16 +156,16 @@ mod tests {
     fn equal_events_are_counted_and_a_flood_is_dropped() {
         let mut r = Recorder::new("1".into());
         let now = Now::read();
-        r.tell([note("a", "x"), note("b", "x")]);
+        r.record([event("a", "x"), event("b", "x")]);
         let first = r.batch(&now, |_| true);
         assert_eq!(first.len(), 2);
-        r.tell([note("a", "x")]);
+        r.record([event("a", "x")]);
         let second = r.batch(&now, |_| true);
         assert_eq!(count(&second[0]), 2);
         assert_eq!(second[0].key(), first[0].key());
-        r.tell((0..MAX_PENDING + 7).map(|i| note("a", &i.to_string())));
+        r.record((0..MAX_PENDING + 7).map(|i| event("a", &i.to_string())));
         assert_eq!(r.dropped(), 7);
-        r.tell([note("z", "gone")]);
+        r.record([event("z", "gone")]);
         while !r.is_empty() {
             assert!(r.batch(&now, |_| false).is_empty());
         }

@@ -5,16 +5,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use trellis_model::AnyObject;
 
 use super::*;
 use crate::api::ops::{Backend, InMemory};
-use crate::controllers::object::Write;
-use crate::controllers::testing::{admission, deployment, node, object};
-use crate::controllers::writer::AdmittedWriter;
 use crate::nodes::GossipView;
 use crate::nodes::leases::RENEW_EVERY;
 use crate::raft::LeaderHooks as _;
+use crate::reconcile::writer::AdmittedWriter;
+use crate::reconcile::{Write, Written};
+use crate::simulation::{admission, deployment, node, object};
 
 /// Generous: the machine may be busy.
 const SOON: Duration = Duration::from_secs(30);
@@ -154,7 +155,7 @@ async fn only_a_leader_acts_and_a_dead_nodes_pods_are_bound_elsewhere() {
     lab.lead(1, false);
     lab.until("the leases end", |l| l.registry.renewals().is_empty()).await;
     for l in [&lab, &control.lab] {
-        l.create(AnyObject::Pod(Box::new(crate::controllers::testing::pod("default", "late")))).await;
+        l.create(AnyObject::Pod(Box::new(crate::simulation::pod("default", "late")))).await;
     }
     control.until_bound(7).await;
     assert_eq!(lab.bound().values().sum::<usize>(), 6);

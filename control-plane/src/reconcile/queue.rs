@@ -51,8 +51,6 @@ pub struct Queue<K> {
     timers: BTreeSet<(Instant, K)>,
     settling: BTreeMap<u64, Vec<K>>,
     sequence: u64,
-    /// Keys of this class and higher ones wait.
-    held_from: Option<u8>,
 }
 
 impl<K: Class + Clone + Ord + Hash> Default for Queue<K> {
@@ -63,17 +61,11 @@ impl<K: Class + Clone + Ord + Hash> Default for Queue<K> {
             timers: BTreeSet::new(),
             settling: BTreeMap::new(),
             sequence: 0,
-            held_from: None,
         }
     }
 }
 
 impl<K: Class + Clone + Ord + Hash> Queue<K> {
-    /// Keys of this class and higher ones are taken in but not given out; `None`: all are.
-    pub fn hold_from(&mut self, class: Option<u8>) {
-        self.held_from = class;
-    }
-
     /// Something about `key` changed.
     pub fn add(&mut self, key: K) {
         let slot = self.slots.entry(key.clone()).or_default();
@@ -170,15 +162,14 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
         if self.is_empty() { self.timers.first().map(|(t, _)| *t) } else { Some(now) }
     }
 
-    /// Keys that wait to be worked on, held ones too.
+    /// The number of due keys.
     pub fn len(&self) -> usize {
         self.due.len()
     }
 
     /// Whether nothing can be worked on now.
     pub fn is_empty(&self) -> bool {
-        // The first one's class is the lowest.
-        self.due.first().is_none_or(|(class, ..)| self.held_from.is_some_and(|held| *class >= held))
+        self.due.is_empty()
     }
 
     fn release(&mut self, key: &K) {

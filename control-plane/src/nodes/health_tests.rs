@@ -12,9 +12,9 @@ fn view(nodes: &[(&str, bool)], healthy: bool) -> Option<Arc<GossipView>> {
     Some(Arc::new(GossipView { dead, healthy }))
 }
 
-fn nodes(a: &mut Assessor, names: &[&str], now: Instant) {
+fn nodes(a: &mut HealthMonitor, names: &[&str], now: Instant) {
     for n in names {
-        a.add(&Arc::from(*n), Standing::Healthy, now);
+        a.add(&Arc::from(*n), NodeHealth::Healthy, now);
     }
 }
 
@@ -26,12 +26,12 @@ fn renewed(names: &[&str], at: Instant) -> BTreeMap<Arc<str>, Instant> {
 fn the_table() {
     use Liveness::*;
     let table = [
-        (Alive, true, Standing::Healthy),
-        (Unknown, true, Standing::Healthy),
-        (Dead, true, Standing::Cut),
-        (Alive, false, Standing::Silent),
-        (Unknown, false, Standing::Silent),
-        (Dead, false, Standing::Dead),
+        (Alive, true, NodeHealth::Healthy),
+        (Unknown, true, NodeHealth::Healthy),
+        (Dead, true, NodeHealth::Cut),
+        (Alive, false, NodeHealth::Silent),
+        (Unknown, false, NodeHealth::Silent),
+        (Dead, false, NodeHealth::Dead),
     ];
     for (gossip, lease, want) in table {
         assert_eq!(judge(gossip, lease), want, "{gossip:?} {lease}");
@@ -41,75 +41,75 @@ fn the_table() {
 #[test]
 fn a_killed_node_is_known_dead_when_its_lease_ends() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b", "c"], t0);
     let gossip = view(&[("a", false), ("b", false), ("c", true)], true);
     let t = t0 + ms(1_199);
     a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip: gossip.clone() });
     let changed = a.assess(t);
     assert_eq!(changed, vec![Arc::from("c")]);
-    assert_eq!(a.track("c").unwrap().standing, Standing::Cut);
+    assert_eq!(a.track("c").unwrap().health, NodeHealth::Cut);
     assert_eq!(a.next_deadline(t), Some(t0 + LEASE_TTL));
     let t = t0 + LEASE_TTL;
     a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip });
     a.assess(t);
-    assert_eq!(a.track("c").unwrap().standing, Standing::Dead);
+    assert_eq!(a.track("c").unwrap().health, NodeHealth::Dead);
     assert!(!a.suspended());
 }
 
 #[test]
 fn the_forgotten_dead_stay_dead_until_they_are_heard() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b"], t0);
-    a.add(&Arc::from("c"), Standing::Dead, t0);
+    a.add(&Arc::from("c"), NodeHealth::Dead, t0);
     let gossip = view(&[("a", false), ("b", false)], true);
     assert!(a.assess(t0).is_empty(), "a new leader does not revive the dead");
     let t = t0 + ms(10_000);
     a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip });
     a.assess(t);
-    assert_eq!(a.track("c").unwrap().standing, Standing::Dead);
+    assert_eq!(a.track("c").unwrap().health, NodeHealth::Dead);
     // Gossip sees it again, the agent does not renew yet.
     a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip: view(&[("c", false)], true) });
     a.assess(t);
-    assert_eq!(a.track("c").unwrap().standing, Standing::Silent);
+    assert_eq!(a.track("c").unwrap().health, NodeHealth::Silent);
     a.set_signals(Signals { renewed: renewed(&["a", "b", "c"], t), gossip: view(&[("c", false)], true) });
     a.assess(t);
-    assert_eq!(a.track("c").unwrap().standing, Standing::Healthy);
+    assert_eq!(a.track("c").unwrap().health, NodeHealth::Healthy);
 }
 
 #[test]
 fn silence_alone_is_held_for_a_failover_of_the_agent() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b", "c"], t0);
     let gossip = view(&[("a", false), ("b", false), ("c", false)], true);
-    let at = |a: &mut Assessor, t: Instant| {
+    let at = |a: &mut HealthMonitor, t: Instant| {
         a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip: gossip.clone() });
         a.assess(t);
-        a.track("c").unwrap().standing
+        a.track("c").unwrap().health
     };
-    assert_eq!(at(&mut a, t0 + LEASE_TTL), Standing::Healthy);
-    assert_eq!(at(&mut a, t0 + LEASE_TTL + SILENT_HOLD), Standing::Silent);
+    assert_eq!(at(&mut a, t0 + LEASE_TTL), NodeHealth::Healthy);
+    assert_eq!(at(&mut a, t0 + LEASE_TTL + SILENT_HOLD), NodeHealth::Silent);
 }
 
 #[test]
 fn a_new_leader_leaves_the_silent_silent_until_they_are_heard() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b"], t0);
-    a.add(&Arc::from("c"), Standing::Silent, t0);
+    a.add(&Arc::from("c"), NodeHealth::Silent, t0);
     a.set_signals(Signals { renewed: BTreeMap::new(), gossip: view(&[("c", false)], true) });
     assert!(a.assess(t0 + ms(100)).is_empty());
     a.set_signals(Signals { renewed: renewed(&["c"], t0 + ms(200)), gossip: view(&[("c", false)], true) });
     assert_eq!(a.assess(t0 + ms(200)), vec![Arc::from("c")]);
-    assert_eq!(a.track("c").unwrap().standing, Standing::Healthy);
+    assert_eq!(a.track("c").unwrap().health, NodeHealth::Healthy);
 }
 
 #[test]
 fn nodes_that_die_together_suspend_eviction_before_the_first_one_is_evicted() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b", "c"], t0);
     // a last renewed 400 ms after b; both are cut off; c is well.
     let gossip = view(&[("a", true), ("b", true), ("c", false)], true);
@@ -118,14 +118,14 @@ fn nodes_that_die_together_suspend_eviction_before_the_first_one_is_evicted() {
     r.insert(Arc::from("c"), t);
     a.set_signals(Signals { renewed: r, gossip });
     a.assess(t);
-    assert_eq!(a.track("b").unwrap().standing, Standing::Dead);
+    assert_eq!(a.track("b").unwrap().health, NodeHealth::Dead);
     assert!(a.suspended());
 }
 
 #[test]
 fn agents_that_turn_from_a_dead_leader_to_another_member_are_not_taken_for_lost() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b", "c", "d", "e"], t0);
     let gossip = view(&[("e", true)], true);
     // a and b were heard soon; c and d had spoken to the dead leader's member, e.
@@ -136,7 +136,7 @@ fn agents_that_turn_from_a_dead_leader_to_another_member_are_not_taken_for_lost(
     let t = t0 + LEASE_TTL;
     a.set_signals(Signals { renewed: renewed(&["c", "d"], t - ms(50)), gossip: gossip.clone() });
     a.assess(t);
-    assert_eq!(a.track("e").unwrap().standing, Standing::Dead);
+    assert_eq!(a.track("e").unwrap().health, NodeHealth::Dead);
     assert!(!a.suspended(), "e is replaced now, not {RETURN_HOLD:?} later");
     // Once heard, a renewal missed by most counts at once.
     let t = t0 + ms(1_150) + OVERDUE_AFTER;
@@ -147,7 +147,7 @@ fn agents_that_turn_from_a_dead_leader_to_another_member_are_not_taken_for_lost(
 #[test]
 fn the_last_to_return_after_a_mass_loss_is_waited_for() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b", "c", "d", "e"], t0);
     let dead = view(&[("c", true), ("d", true), ("e", true)], true);
     let t1 = t0 + ms(3000);
@@ -159,7 +159,7 @@ fn the_last_to_return_after_a_mass_loss_is_waited_for() {
     let t2 = t1 + ms(500);
     a.set_signals(Signals { renewed: renewed(&["a", "b", "c", "d"], t2), gossip: late });
     a.assess(t2);
-    assert_eq!(a.track("e").unwrap().standing, Standing::Dead);
+    assert_eq!(a.track("e").unwrap().health, NodeHealth::Dead);
     assert!(a.suspended(), "e has had no time yet");
     let end = t1 + RETURN_HOLD;
     let names = ["a", "b", "c", "d"];
@@ -174,7 +174,7 @@ fn the_last_to_return_after_a_mass_loss_is_waited_for() {
 #[test]
 fn a_leader_whose_netd_is_cut_off_does_not_believe_it() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b", "c"], t0);
     let gossip = view(&[("a", false), ("b", true), ("c", true)], true);
     a.set_signals(Signals { renewed: renewed(&["a", "b", "c"], t0), gossip });
@@ -184,45 +184,45 @@ fn a_leader_whose_netd_is_cut_off_does_not_believe_it() {
 #[test]
 fn who_never_came_back_and_whom_no_netd_remembers_is_dead_after_a_while() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a", "b"], t0);
-    a.add(&Arc::from("c"), Standing::Silent, t0);
-    let at = |a: &mut Assessor, t: Instant, known: &[(&str, bool)], healthy| {
+    a.add(&Arc::from("c"), NodeHealth::Silent, t0);
+    let at = |a: &mut HealthMonitor, t: Instant, known: &[(&str, bool)], healthy| {
         a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip: view(known, healthy) });
         a.assess(t);
-        a.track("c").unwrap().standing
+        a.track("c").unwrap().health
     };
     let all = [("a", false), ("b", false)];
-    assert_eq!(at(&mut a, t0, &all, true), Standing::Silent);
+    assert_eq!(at(&mut a, t0, &all, true), NodeHealth::Silent);
     let before = t0 + ABSENT_HOLD - ms(1);
-    assert_eq!(at(&mut a, before, &all, true), Standing::Silent);
+    assert_eq!(at(&mut a, before, &all, true), NodeHealth::Silent);
     assert!(a.next_deadline(before).is_some_and(|at| at <= t0 + ABSENT_HOLD), "it wakes by itself");
     let late = t0 + ABSENT_HOLD;
-    assert_eq!(at(&mut a, late, &all[..1], true), Standing::Silent, "a netd that does not know b has just begun");
-    assert_eq!(at(&mut a, late, &all, false), Standing::Silent, "one that doubts itself");
-    assert_eq!(at(&mut a, late, &[("a", false), ("b", false), ("c", false)], true), Standing::Silent);
-    assert_eq!(at(&mut a, late, &all, true), Standing::Silent, "c may be the last one that our netd meets");
+    assert_eq!(at(&mut a, late, &all[..1], true), NodeHealth::Silent, "a netd that does not know b has just begun");
+    assert_eq!(at(&mut a, late, &all, false), NodeHealth::Silent, "one that doubts itself");
+    assert_eq!(at(&mut a, late, &[("a", false), ("b", false), ("c", false)], true), NodeHealth::Silent);
+    assert_eq!(at(&mut a, late, &all, true), NodeHealth::Silent, "c may be the last one that our netd meets");
     let met = late + MEETING_HOLD;
-    assert_eq!(at(&mut a, met - ms(1), &all, true), Standing::Silent);
-    assert_eq!(at(&mut a, met, &all, true), Standing::Dead);
+    assert_eq!(at(&mut a, met - ms(1), &all, true), NodeHealth::Silent);
+    assert_eq!(at(&mut a, met, &all, true), NodeHealth::Dead);
 }
 
 #[test]
 fn a_netd_that_has_just_begun_makes_no_silent_node_dead() {
     let t0 = Instant::now();
-    let mut a = Assessor::default();
+    let mut a = HealthMonitor::default();
     nodes(&mut a, &["a"], t0);
-    a.add(&Arc::from("b"), Standing::Silent, t0);
-    let at = |a: &mut Assessor, t: Instant, known: &[(&str, bool)]| {
+    a.add(&Arc::from("b"), NodeHealth::Silent, t0);
+    let at = |a: &mut HealthMonitor, t: Instant, known: &[(&str, bool)]| {
         a.set_signals(Signals { renewed: renewed(&["a"], t), gossip: view(known, true) });
         a.assess(t);
-        a.track("b").unwrap().standing
+        a.track("b").unwrap().health
     };
     let t = t0 + ABSENT_HOLD * 2;
-    assert_eq!(at(&mut a, t, &[("a", false), ("b", false)]), Standing::Silent);
-    assert_eq!(at(&mut a, t + ms(1), &[("a", false)]), Standing::Silent, "it knows itself alone");
-    assert_eq!(at(&mut a, t + ms(300), &[("a", false), ("b", false)]), Standing::Silent);
-    assert_eq!(at(&mut a, t + MEETING_HOLD * 2, &[("a", false)]), Standing::Silent, "it began once more");
+    assert_eq!(at(&mut a, t, &[("a", false), ("b", false)]), NodeHealth::Silent);
+    assert_eq!(at(&mut a, t + ms(1), &[("a", false)]), NodeHealth::Silent, "it knows itself alone");
+    assert_eq!(at(&mut a, t + ms(300), &[("a", false), ("b", false)]), NodeHealth::Silent);
+    assert_eq!(at(&mut a, t + MEETING_HOLD * 2, &[("a", false)]), NodeHealth::Silent, "it began once more");
 }
 
 proptest! {
@@ -235,7 +235,7 @@ proptest! {
         let names = ["a", "b", "c", "d"];
         let t0 = Instant::now();
         let mut now = t0;
-        let mut a = Assessor::default();
+        let mut a = HealthMonitor::default();
         nodes(&mut a, &names, t0);
         let mut last: BTreeMap<&str, Instant> = names.iter().map(|n| (*n, t0)).collect();
         let mut called_dead: BTreeMap<&str, bool> = BTreeMap::new();
@@ -248,10 +248,10 @@ proptest! {
             a.set_signals(Signals { renewed: r, gossip: view(&v, true) });
             a.assess(now);
             for n in names {
-                let s = a.track(n).unwrap().standing;
+                let s = a.track(n).unwrap().health;
                 let alive = now.duration_since(last[n]) < LEASE_TTL;
-                if alive { prop_assert!(s <= Standing::Cut); }
-                if s == Standing::Dead {
+                if alive { prop_assert!(s <= NodeHealth::Cut); }
+                if s == NodeHealth::Dead {
                     prop_assert!(called_dead.contains_key(n) && !alive);
                 }
             }

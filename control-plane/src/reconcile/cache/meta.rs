@@ -16,9 +16,11 @@ use crate::store::Stored;
 pub struct Meta {
     /// Its revision.
     pub revision: u64,
+    /// The revision at which it was created.
+    pub created: u64,
     /// metadata.uid.
     pub uid: Arc<str>,
-    /// Owners: uid, kind name, blockOwnerDeletion.
+    /// metadata.ownerReferences.
     pub owners: Vec<Owner>,
     /// metadata.finalizers.
     pub finalizers: Vec<String>,
@@ -35,8 +37,10 @@ pub struct Meta {
 pub struct Owner {
     /// The owner's uid.
     pub uid: Arc<str>,
-    /// Its kind is one that is served, so that its absence is known.
-    pub served: bool,
+    /// Its kind, if that is registered. Only then can its absence be known.
+    pub resource: Option<Resource>,
+    /// Its name, if it is the controller.
+    pub controller_name: Option<Arc<str>>,
     /// blockOwnerDeletion.
     pub blocks: bool,
 }
@@ -44,7 +48,8 @@ pub struct Owner {
 fn owner(reference: &OwnerReference) -> Owner {
     Owner {
         uid: Arc::from(reference.uid.as_str()),
-        served: Resource::from_api_version_kind(&reference.api_version, &reference.kind).is_ok(),
+        resource: Resource::from_api_version_kind(&reference.api_version, &reference.kind).ok(),
+        controller_name: (reference.controller == Some(true)).then(|| Arc::from(reference.name.as_str())),
         blocks: reference.block_owner_deletion == Some(true),
     }
 }
@@ -110,7 +115,12 @@ pub(super) fn sealed_meta(revision: u64, stored: &Stored) -> Result<Meta, serde_
     let meta = match index.field(IN_CLEAR) {
         Some(said) => serde_json::from_str::<SlimMeta<'_>>(said)?.meta(revision),
         None => {
-            let owner = |uid: &String| Owner { uid: Arc::from(uid.as_str()), served: true, blocks: false };
+            let owner = |uid: &String| Owner {
+                uid: Arc::from(uid.as_str()),
+                resource: None,
+                controller_name: None,
+                blocks: false,
+            };
             let owners: Vec<Owner> = index.owners.iter().map(owner).collect();
             Meta { revision, outdated: !owners.is_empty(), owners, ..Meta::default() }
         }

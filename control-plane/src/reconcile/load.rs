@@ -12,15 +12,13 @@
 //! key, as of exactly one revision, and after the last one all of it. So neither a long list nor many
 //! writes beside it outlast the store's history, and whoever goes on with the watch is up to date.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use trellis_model::Resource;
 
-use super::bulk::{Bulk, in_bulk, key_of};
-use super::cache::{CacheError, Change};
-use super::engine::Engine;
-use super::object::Now;
+use super::cache::{CacheError, MetadataCache};
+use super::{Engine, Now, ObjectKey};
 use crate::raft::yield_to_calls;
 use crate::store::{Compacted, Event, Key, RevisionError, Store, Versioned, WatchFilter, Watcher};
 
@@ -32,23 +30,23 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// What a list is read into.
 pub(super) trait Reader: Send + 'static {
     /// Whether it takes objects of this kind.
-    fn takes(kind: Resource) -> bool;
-    /// An object of the list. `begun`: when the list began.
-    fn load(&mut self, object: &Versioned, begun: &Now) -> Result<(), CacheError>;
-    /// A change of an object that was read.
+    fn takes(&self, kind: Resource) -> bool;
+    /// An object of the list.
+    fn load(&mut self, object: &Versioned) -> Result<(), CacheError>;
+    /// A change of an object that was already read.
     fn change(&mut self, event: &Event) -> Result<(), CacheError>;
-    /// That was all, as of this revision.
-    fn end(&mut self, revision: u64);
+    /// The list is complete as of this revision.
+    fn end(&mut self, _revision: u64) {}
 }
 
+/// The first phase: the kinds that are cached decoded.
 impl Reader for Engine {
-    fn takes(kind: Resource) -> bool {
-        !in_bulk(kind)
+    fn takes(&self, kind: Resource) -> bool {
+        self.cache().is_typed(kind)
     }
 
-    fn load(&mut self, object: &Versioned, begun: &Now) -> Result<(), CacheError> {
-        // A node's lease runs from the beginning, however long the list is.
-        Engine::load(self, &object.key, object.revision, &object.object, begun)
+    fn load(&mut self, object: &Versioned) -> Result<(), CacheError> {
+        Engine::load(self, object)
     }
 
     fn change(&mut self, event: &Event) -> Result<(), CacheError> {
@@ -60,30 +58,31 @@ impl Reader for Engine {
     }
 }
 
-/// All other objects.
-#[derive(Debug, Default)]
-pub(super) struct Rest {
-    pub bulk: Bulk,
-    /// See [`Bulk::unsettled`].
-    pub unsettled: Vec<Change>,
+/// The second phase: all other kinds.
+#[derive(Debug)]
+pub(super) struct MetadataReader {
+    kinds: Vec<Resource>,
+    pub cache: MetadataCache,
 }
 
-impl Reader for Rest {
-    fn takes(kind: Resource) -> bool {
-        in_bulk(kind)
+impl MetadataReader {
+    pub fn new(kinds: Vec<Resource>) -> Self {
+        Self { kinds, cache: MetadataCache::default() }
+    }
+}
+
+impl Reader for MetadataReader {
+    fn takes(&self, kind: Resource) -> bool {
+        self.kinds.contains(&kind)
     }
 
-    fn load(&mut self, object: &Versioned, _: &Now) -> Result<(), CacheError> {
-        let Some(key) = key_of(&object.key) else { return Ok(()) };
-        self.bulk.put(key, object.revision, Some(&object.object)).map(drop)
+    fn load(&mut self, object: &Versioned) -> Result<(), CacheError> {
+        let Some(key) = ObjectKey::from_store(&object.key) else { return Ok(()) };
+        self.cache.put(key, Some(object)).map(drop)
     }
 
     fn change(&mut self, event: &Event) -> Result<(), CacheError> {
-        self.bulk.apply(event).map(drop)
-    }
-
-    fn end(&mut self, _: u64) {
-        self.unsettled = self.bulk.unsettled();
+        self.cache.apply(event)
     }
 }
 
@@ -108,7 +107,7 @@ pub(super) async fn load<R: Reader>(store: &Store, make: impl Fn() -> R) -> (R, 
     loop {
         match attempt(store.clone(), make()).await {
             Ok(done) => return done,
-            Err(error) => tracing::warn!(%error, "controllers list everything again"),
+            Err(error) => tracing::warn!(%error, "reloading the controller cache"),
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
@@ -139,17 +138,17 @@ struct List<R> {
     after: Option<Key>,
     /// Objects in a page.
     page: usize,
-    begun: Now,
+    begun: Instant,
     objects: usize,
 }
 
 impl<R: Reader> List<R> {
     /// Subscribes; nothing is read yet.
     fn begin(store: Store, reader: R) -> Result<Self, LoadError> {
-        let kinds: Vec<Resource> = Resource::ALL.into_iter().filter(|k| R::takes(*k)).collect();
+        let kinds: Vec<Resource> = Resource::ALL.iter().copied().filter(|k| reader.takes(*k)).collect();
         let filter = WatchFilter::kinds(kinds.iter().map(|k| k.name()));
         let watcher = store.watch(filter, store.revision())?;
-        Ok(Self { store, reader, watcher, kinds, kind: 0, after: None, page: PAGE, begun: Now::read(), objects: 0 })
+        Ok(Self { store, reader, watcher, kinds, kind: 0, after: None, page: PAGE, begun: Instant::now(), objects: 0 })
     }
 
     /// Reads to the end; `None`: nobody wants it any more.
@@ -162,7 +161,7 @@ impl<R: Reader> List<R> {
         }
         let revision = self.watcher.cursor();
         self.reader.end(revision);
-        let (objects, took) = (self.objects, self.begun.mono.elapsed());
+        let (objects, took) = (self.objects, self.begun.elapsed());
         tracing::info!(objects, revision, ?took, kinds = ?self.kinds, "controllers have read the state");
         Ok(Some((self.reader, self.watcher)))
     }
@@ -173,7 +172,7 @@ impl<R: Reader> List<R> {
         let (kind, at) = (self.kinds[self.kind].name(), self.watcher.cursor());
         let page = self.store.list(kind, None, self.after.as_ref(), self.page, Some(at))?;
         for object in &page.items {
-            complain(self.reader.load(object, &self.begun));
+            log_skipped(self.reader.load(object));
         }
         self.objects += page.items.len();
         self.after = page.items.last().filter(|_| page.more).map(|o| o.key.clone());
@@ -189,7 +188,7 @@ impl<R: Reader> List<R> {
             }
             for event in &batch.events {
                 if self.has_read(event) {
-                    complain(self.reader.change(event));
+                    log_skipped(self.reader.change(event));
                 }
             }
         }
@@ -198,7 +197,7 @@ impl<R: Reader> List<R> {
     /// Whether the object of an event lies before the next page.
     fn has_read(&self, event: &Event) -> bool {
         let Some(key) = event.key() else { return false };
-        match self.kinds.iter().position(|k| k.name() == key.kind) {
+        match self.kinds.iter().position(|k| k.name() == key.kind && k.group() == key.group) {
             Some(kind) if kind == self.kind => self.after.as_ref().is_some_and(|after| key <= after),
             Some(kind) => kind < self.kind,
             None => false,
@@ -207,9 +206,9 @@ impl<R: Reader> List<R> {
 }
 
 /// The cache keeps what it had.
-pub(super) fn complain(result: Result<(), CacheError>) {
+pub(super) fn log_skipped(result: Result<(), CacheError>) {
     if let Err(error) = result {
-        tracing::error!(%error, "an object is left out");
+        tracing::error!(%error, "skipping an object");
     }
 }
 

@@ -1,0 +1,66 @@
+//! Connects the Deployment planner to the cache.
+
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::Pod;
+use trellis_model::resources::is_finished;
+use trellis_model::selector::LabelSelector;
+
+use super::{COMPONENT, Input, OwnedSet};
+use crate::controllers::pods;
+use crate::reconcile::{Cache, Context, Controller, EventRecord, Index, Item, ObjectKey, Plan, Watch, Written};
+
+/// ReplicaSets without a controller, by namespace.
+const ORPHANS: Index<ReplicaSet> =
+    Index::new("orphans", |set| set.controller().is_none().then(|| set.namespace().to_owned()).into_iter().collect());
+
+/// Rolls Deployments out. Its plans are atomic: maxSurge and maxUnavailable would not hold for part of a step.
+#[derive(Debug)]
+pub struct DeploymentController;
+
+impl Controller for DeploymentController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::primary::<Deployment>(),
+            Watch::owned::<ReplicaSet>(),
+            Watch::mapped(adopters),
+            Watch::indexed(&ORPHANS),
+        ]
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let cache = cx.cache;
+        let Some(deployment) = cache.by_key::<Deployment>(key) else { return Plan::default() };
+        let count = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
+        let owned = cache.owned_by::<ReplicaSet>(deployment.uid()).into_iter().map(|set| {
+            let own = cache.owned_by::<Pod>(set.uid());
+            let active = count(own.iter().filter(|pod| pods::active(pod)).count());
+            OwnedSet { set, active, living: count(own.iter().filter(|pod| !is_finished(&pod.object)).count()) }
+        });
+        let owned: Vec<OwnedSet> = owned.collect();
+        let orphans: Vec<_> = cache.indexed(&ORPHANS, &key.namespace).cloned().collect();
+        super::plan(&Input { deployment, owned: &owned, orphans: &orphans, all: cache }, cx.now)
+    }
+
+    fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
+        if let (Some((_, reason)), Some(deployment)) = (result.refusal(), cx.cache.by_key::<Deployment>(key)) {
+            let (meta, message) = (&deployment.object.metadata, format!("Error creating: {reason}"));
+            cx.record(EventRecord::new(key.kind, meta, COMPONENT, "ReplicaSetCreateError", message).warning());
+        }
+    }
+}
+
+/// The Deployments that would adopt a ReplicaSet.
+fn adopters(set: &Item<ReplicaSet>, cache: &Cache) -> Vec<ObjectKey> {
+    if set.controller().is_some() || set.deleting() {
+        return Vec::new();
+    }
+    let deployments = cache.in_namespace::<Deployment>(set.namespace()).filter(|deployment| {
+        let selector = deployment.object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
+        selector.is_some_and(|s| !s.is_everything() && s.matches(&set.object.metadata.labels))
+    });
+    deployments.map(|deployment| deployment.key()).collect()
+}

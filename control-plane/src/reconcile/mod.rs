@@ -1,0 +1,45 @@
+//! The framework that the controllers and the scheduler run on, on the leader only.
+//!
+//! ```text
+//!   store watch ──> cache ──> watches ──> queue ──> Controller::reconcile ──> Plan ──> writer
+//!   inputs (leases, samples) ──> Controller::input ──^            Controller::completed <──┘
+//! ```
+//!
+//! - [`controller`]: the trait to implement; [`watch`]: how it declares the kinds that it reads;
+//! - [`cache`]: every object as of exactly one revision;
+//! - [`queue`]: keys, never events; a key is not reconciled again until the cache shows its last write;
+//! - [`plan`]: one transaction, its Events, and when to requeue;
+//! - [`engine`]: all of the above as one state machine without I/O;
+//! - [`writer`]: admits and proposes transactions, fenced by the leader's term;
+//! - [`driver`]: the task that connects store, engine and writer.
+//!
+//! The framework is independent of the kinds that controllers manage. It knows only that Namespaces contain objects,
+//! that Events are recorded, and, in [`builtin`], that Pods run on Nodes.
+
+pub mod builtin;
+pub mod cache;
+pub mod controller;
+pub mod driver;
+pub mod engine;
+pub mod input;
+mod load;
+pub mod object;
+pub mod plan;
+pub mod queue;
+pub mod recorder;
+pub mod watch;
+pub mod writer;
+
+pub use cache::{Cache, Change, Index};
+pub use controller::{Context, Controller, Priority};
+pub use engine::{Engine, Transaction};
+pub use input::{InputSource, Polled};
+pub use object::{Item, Now, ObjectKey, controller_of, controller_ref};
+pub use plan::{EventRecord, MetaEdit, Plan, TRANSACTION_BYTES, Write};
+pub use watch::Watch;
+pub use writer::{AdmittedWriter, ClusterWriter, WriteError, Written};
+
+/// The feature level from which a kind is served.
+pub(crate) fn feature_level(_kind: trellis_model::Resource) -> u32 {
+    crate::store::FIRST_FEATURE_LEVEL
+}

@@ -1,0 +1,193 @@
+//! Runs the scheduler as a controller: batches its decisions into transactions and reports their results back.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::Resource;
+
+use super::pod::PodKey;
+use super::{Decision, Scheduler, write};
+use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, WriteError, Written};
+
+/// Decisions in one transaction.
+const BATCH: usize = 128;
+/// Transactions of bindings in flight. There is at most one of condition updates.
+const MAX_BINDINGS_IN_FLIGHT: usize = 4;
+/// The first backoff after a failed transaction: about one election.
+const BACKOFF_FIRST: Duration = Duration::from_millis(100);
+/// The longest backoff, and so the longest that a Pod waits once the quorum is back.
+const BACKOFF_MAX: Duration = Duration::from_millis(800);
+
+/// Pauses scheduling after a failed transaction, whose Pods would otherwise be retried in a busy loop.
+#[derive(Debug, Default)]
+struct Backoff {
+    until: Option<Instant>,
+    last: Duration,
+}
+
+impl Backoff {
+    fn ends(&self, now: Instant) -> Option<Instant> {
+        self.until.filter(|t| *t > now)
+    }
+
+    fn begin(&mut self, now: Instant) {
+        // Several transactions may fail together.
+        if self.ends(now).is_none() {
+            self.last = (self.last * 2).clamp(BACKOFF_FIRST, BACKOFF_MAX);
+            self.until = Some(now + self.last);
+        }
+    }
+}
+
+/// The Pods of a transaction in flight.
+#[derive(Debug)]
+enum Batch {
+    /// Each with the revision that it was scheduled from.
+    Bindings(Vec<(PodKey, u64)>),
+    Conditions(Vec<PodKey>),
+}
+
+/// See the module. It submits its batches itself and does not use the queue.
+#[derive(Debug)]
+pub struct SchedulerController {
+    scheduler: Scheduler,
+    in_flight: HashMap<ObjectKey, Batch>,
+    next_batch: u64,
+    /// Less than [`BATCH`] after a transaction that was too large.
+    batch_size: usize,
+    backoff: Backoff,
+}
+
+impl Default for SchedulerController {
+    fn default() -> Self {
+        let (scheduler, in_flight, backoff) = Default::default();
+        Self { scheduler, in_flight, next_batch: 0, batch_size: BATCH, backoff }
+    }
+}
+
+impl Controller for SchedulerController {
+    fn name(&self) -> &'static str {
+        "default-scheduler"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::observed::<Pod>(), Watch::observed::<Node>()]
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        let ObjectKey { namespace, name, .. } = &change.key;
+        if change.is::<Pod>() {
+            self.scheduler.pod_changed(&(namespace.clone(), name.clone()), change.after(), cx.now.mono);
+        } else if change.is::<Node>() {
+            self.scheduler.node_changed(name, change.after::<Node>().map(|node| &node.object), cx.now.mono);
+        }
+    }
+
+    fn reconcile(&mut self, _: &ObjectKey, _: &mut Context<'_>) -> Plan {
+        Plan::default()
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Option<Instant> {
+        let now = cx.now.mono;
+        if let Some(end) = self.backoff.ends(now) {
+            return Some(end);
+        }
+        while self.has_room() && self.scheduler.has_work(now) {
+            let decisions = self.scheduler.schedule(self.batch_size, now);
+            if decisions.is_empty() && self.scheduler.has_work(now) {
+                // Thousands of Pods may be waiting, each to be checked against every node: yield in between.
+                return Some(now);
+            }
+            self.submit(decisions, cx);
+        }
+        self.scheduler.next_deadline().filter(|_| self.has_room())
+    }
+
+    fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
+        let Some(batch) = self.in_flight.remove(key) else { return };
+        // The index of a Pod that cannot be written as it is, and must wait for its next version.
+        let mut stale = None;
+        match result {
+            Written::Done(_) => {
+                self.backoff = Backoff::default();
+                self.batch_size = (self.batch_size * 2).min(BATCH);
+                return;
+            }
+            Written::Conflict(index, _) => stale = Some(*index),
+            Written::Fenced => {}
+            Written::Failed(error @ WriteError::TooLarge { writes, .. }) => {
+                tracing::warn!(%error, "cannot write scheduling decisions");
+                self.batch_size = (writes / 2).max(1);
+                if *writes == 1 && matches!(batch, Batch::Conditions(_)) {
+                    return;
+                }
+                stale = (*writes == 1).then_some(0);
+            }
+            Written::Failed(error) => {
+                if !matches!(error, WriteError::NotCommitted { .. }) {
+                    tracing::warn!(%error, "cannot write scheduling decisions");
+                }
+                self.backoff.begin(cx.now.mono);
+            }
+        }
+        match batch {
+            Batch::Bindings(pods) => {
+                for (index, (pod, revision)) in pods.iter().enumerate() {
+                    self.scheduler.bind_failed(pod, (stale == Some(index)).then_some(*revision));
+                }
+            }
+            Batch::Conditions(pods) => pods.iter().for_each(|pod| self.scheduler.condition_failed(pod)),
+        }
+    }
+}
+
+impl SchedulerController {
+    /// The state machine, for tests and metrics.
+    pub fn scheduler(&self) -> &Scheduler {
+        &self.scheduler
+    }
+
+    fn has_room(&self) -> bool {
+        self.in_flight.len() < MAX_BINDINGS_IN_FLIGHT
+            && self.in_flight.values().all(|b| matches!(b, Batch::Bindings(_)))
+    }
+
+    fn submit(&mut self, decisions: Vec<Decision>, cx: &mut Context<'_>) {
+        let (mut bound, mut bindings, mut binding_bytes) = (Vec::new(), Plan::default(), 0);
+        let (mut waiting, mut conditions, mut condition_bytes) = (Vec::new(), Plan::default(), 0);
+        for decision in decisions {
+            match decision {
+                // What does not fit is decided again for the next transaction.
+                Decision::Bind { pod, .. } if binding_bytes >= TRANSACTION_BYTES => {
+                    self.scheduler.bind_failed(&pod.key, None);
+                }
+                Decision::Unschedulable { pod, .. } if condition_bytes >= TRANSACTION_BYTES => {
+                    self.scheduler.condition_failed(&pod.key);
+                }
+                Decision::Bind { pod, node } => {
+                    let (write, event) = write::bind(&pod, &node, cx.now);
+                    binding_bytes += write.size();
+                    bound.push((pod.key.clone(), pod.item.revision));
+                    bindings.writes.push(write);
+                    bindings.events.push(event);
+                }
+                Decision::Unschedulable { pod, message } => {
+                    let Some((write, event)) = write::unschedulable(&pod.item, &message, cx.now) else { continue };
+                    condition_bytes += write.size();
+                    waiting.push(pod.key.clone());
+                    conditions.writes.push(write);
+                    conditions.events.push(event);
+                }
+            }
+        }
+        for (batch, plan) in [(Batch::Bindings(bound), bindings), (Batch::Conditions(waiting), conditions)] {
+            if !plan.writes.is_empty() {
+                self.next_batch += 1;
+                let key = ObjectKey::new(Resource::Pod, "", self.next_batch.to_string());
+                self.in_flight.insert(key.clone(), batch);
+                cx.submit(key, plan);
+            }
+        }
+    }
+}
