@@ -103,7 +103,6 @@ async fn many_concurrent_writes_share_one_fsync() {
     assert!(together <= WRITES / 5, "{together} fsyncs for {WRITES} writes at a time");
 }
 
-/// Under load one follower gets its entries later than the other (`raft/thrift.rs`), whichever that is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn writes_under_load_outlast_either_follower_and_reach_both() {
     let cluster = Cluster::new(3, calm()).await;

@@ -6,7 +6,7 @@
 //! read_barrier ─ reads (one round for many) ─ read index at the leader ─ wait until applied here
 //! ```
 //! Owners: [`log`] what is durable, [`snapshots`] and [`machine`] the state, [`network`] and
-//! [`server`] what members say to each other, [`notices`] and [`thrift`] which of it waits for company,
+//! [`server`] what members say to each other, [`notices`] when commit notices are delayed,
 //! [`membership`] who they are, [`upkeep`] that log and disk stay bounded; [`Consensus`] is all that
 //! others hold.
 //!
@@ -30,7 +30,6 @@ mod server;
 pub mod simdisk;
 mod snapshots;
 mod start;
-mod thrift;
 mod types;
 mod upkeep;
 mod wire;

@@ -34,7 +34,6 @@ use trellis_proto::peer::raft_client::RaftClient;
 
 use super::config::TypeConfig;
 use super::notices::{self, Wanted};
-use super::thrift::{self, Seat, Thrift};
 use super::types::Member;
 use super::wire;
 
@@ -83,8 +82,6 @@ pub(super) struct Peers {
     channels: Arc<Mutex<HashMap<(String, Purpose), Channel>>>,
     /// What followers' callers wait for.
     pub(super) wanted: Wanted,
-    /// Which followers the majority does without.
-    pub(super) thrift: Thrift,
     /// A follower found this member's snapshot damaged; [`upkeep`](super::upkeep) has a new one written.
     pub(super) damaged: Arc<Notify>,
     /// The snapshots on their way.
@@ -102,7 +99,6 @@ impl Peers {
             dialer,
             channels: Arc::default(),
             wanted: Wanted::default(),
-            thrift: Thrift::new(thrift::REST),
             damaged: Arc::default(),
             sending: Default::default(),
             let_go: Arc::new(watch::Sender::new(0)),
@@ -136,7 +132,7 @@ pub(super) struct Network {
 
 impl Network {
     fn link(&self, node: &Member, purpose: Purpose) -> Link {
-        Link { peers: self.peers.clone(), member: node.id, address: node.peer_address.clone(), purpose, failing: false }
+        Link { peers: self.peers.clone(), address: node.peer_address.clone(), purpose, failing: false }
     }
 }
 
@@ -159,7 +155,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// The way to one member for one purpose.
 pub(super) struct Link {
     peers: Peers,
-    member: u64,
     address: String,
     purpose: Purpose,
     /// The last append stream could not be opened.
@@ -239,9 +234,7 @@ impl NetStreamAppend<TypeConfig> for Link {
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
             let (input, lease) = requests::lend(input);
-            let seat = (self.purpose == Purpose::Append).then(|| self.peers.thrift.seat(self.member));
-            let joined = Box::pin(notices::joined(input, &self.peers.wanted, notices::HOLD));
-            let requests = thrift::rested(joined, seat.clone(), self.peers.wanted.clone()).filter_map(move |request| {
+            let requests = notices::joined(input, &self.peers.wanted, notices::HOLD).filter_map(move |request| {
                 counter.fetch_add(1, Ordering::Relaxed);
                 // Cannot fail, see `wire::encode`; dropping it would stall, not corrupt.
                 std::future::ready(wire::append(&request).ok())
@@ -260,7 +253,7 @@ impl NetStreamAppend<TypeConfig> for Link {
                 tracing::info!(member = self.address, "a member takes entries again");
             }
             let let_go = self.peers.let_go.subscribe();
-            let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, lease, seat, let_go));
+            let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, lease, let_go));
             Ok(results)
         })
     }
@@ -273,10 +266,9 @@ fn results<L: Send>(
     replies: Streaming<RaftMessage>,
     sent: Arc<AtomicU64>,
     lease: L,
-    seat: Option<Arc<Seat>>,
     let_go: watch::Receiver<u64>,
 ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
-    let begin = Replies { replies, seat, let_go, received: 0, next: 0 };
+    let begin = Replies { replies, let_go, received: 0, next: 0 };
     futures::stream::unfold(Some(begin), move |state| {
         let _held = &lease;
         let sent = sent.clone();
@@ -293,9 +285,6 @@ fn results<L: Send>(
                     state.received += 1;
                     if let Ok(Some(matched)) = &result {
                         state.next = matched.index + 1;
-                        if let Some(seat) = &state.seat {
-                            seat.answered(state.next);
-                        }
                     }
                     // After a refusal the follower ends the stream, whatever else was sent.
                     let next = result.is_ok().then_some(state);
@@ -310,7 +299,6 @@ fn results<L: Send>(
 /// What a follower answers, and how far it is.
 struct Replies {
     replies: Streaming<RaftMessage>,
-    seat: Option<Arc<Seat>>,
     let_go: watch::Receiver<u64>,
     received: u64,
     /// The entry after the last one that it has.

@@ -51,12 +51,6 @@ impl Wanted {
         self.0.send_modify(|w| w.calls += 1);
         Call(self.clone())
     }
-
-    /// Ends when somebody waits for more than a follower knows that was `told` so much to be committed (index + 1).
-    pub(super) async fn beyond(&self, told: u64) {
-        // No error: the sender is held here.
-        drop(self.0.subscribe().wait_for(|waiting| waiting.beyond(told)).await);
-    }
 }
 
 /// See [`Wanted::call`].
@@ -188,4 +182,4 @@ where
 
 #[cfg(test)]
 #[path = "notices_tests.rs"]
-pub(super) mod tests;
+mod tests;

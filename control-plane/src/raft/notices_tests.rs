@@ -15,7 +15,7 @@ fn id(index: u64) -> LogId {
 }
 
 /// Entries `prev + 1` to `last`, and how far all is committed.
-pub(in crate::raft) fn request(prev: u64, last: u64, committed: u64) -> Append {
+fn request(prev: u64, last: u64, committed: u64) -> Append {
     let entry = |i| Entry::new(id(i), EntryPayload::Normal(Payload(bytes::Bytes::from_static(b"x"))));
     AppendEntriesRequest {
         vote: Vote::new_committed(1, 1),

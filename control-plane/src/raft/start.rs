@@ -112,7 +112,6 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     run(&stop, Box::pin(leader::hear_news(inner.clone())));
     run(&stop, Box::pin(membership::see_through(inner.clone())));
     run(&stop, Box::pin(server::catch_up(raft.clone(), blank.clone())));
-    run(&stop, Box::pin(inner.peers.thrift.clone().follow(raft.clone(), options.id)));
     let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
     run(&stop, Box::pin(upkeep));
     tokio::spawn(async move {

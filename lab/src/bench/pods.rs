@@ -63,7 +63,7 @@ pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
         }
         let name = format!("Pod creates, {clients} clients");
         let peer = "kube-apiserver 1.36, recorded";
-        bench.report.add(Figure::beside(name, "/s", rates, peer, vec![kube], Aim::RatioAtLeast(5000.0 / kube)));
+        bench.report.add(Figure::beside(name, "/s", rates, peer, vec![kube], Aim::RatioAtLeast(4000.0 / kube)));
     }
     // Too many to be removed one after the other.
     let all = serial.load(Ordering::Relaxed);

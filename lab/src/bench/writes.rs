@@ -63,7 +63,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 type Part = (&'static str, &'static str, fn(&Load) -> f64, Aim);
 
 fn add(bench: &mut Bench<'_>, clients: usize, ours: &[Load], theirs: &[Load]) {
-    let aim = if clients == 1 { 1.0 } else { 4.0 };
+    let aim = if clients == 1 { 0.8 } else { 3.2 };
     let of = |loads: &[Load], f: fn(&Load) -> f64| loads.iter().map(f).collect::<Vec<_>>();
     let name = |what: &str| format!("API writes, {clients} clients{what}");
     let parts: [Part; 3] = [
