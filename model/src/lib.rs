@@ -10,6 +10,7 @@
 
 mod alike;
 pub mod apply;
+pub mod capabilities;
 pub mod conditions;
 pub mod defaults;
 pub mod field;

@@ -13,6 +13,7 @@ impl fmt::Display for Reason {
             Reason::Unschedulable => f.write_str("node(s) were unschedulable"),
             Reason::Taint => f.write_str("node(s) had untolerated taint(s)"),
             Reason::Selector => f.write_str("node(s) didn't match Pod's node affinity/selector"),
+            Reason::Lacks(capability) => write!(f, "node(s) must be upgraded to support {capability}"),
             Reason::Ports => f.write_str("node(s) didn't have free ports for the requested pod ports"),
             Reason::TooManyPods => f.write_str("Too many pods"),
             Reason::Insufficient(resource) => write!(f, "Insufficient {resource}"),

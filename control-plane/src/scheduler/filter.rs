@@ -2,6 +2,7 @@
 //! names the reason, and resources name every one that is short.
 
 use k8s_openapi::api::core::v1::Taint;
+use trellis_model::capabilities::Capability;
 use trellis_model::taints::{self, Eviction};
 
 use super::node::NodeInfo;
@@ -16,6 +17,8 @@ pub enum Reason {
     Taint,
     /// Its labels do not match spec.nodeSelector.
     Selector,
+    /// Its daemons are too old for a feature that the Pod uses.
+    Lacks(Capability),
     /// Another Pod in the node's network has a port that this one wants.
     Ports,
     /// It has no room for another Pod.
@@ -39,6 +42,9 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     }
     if !pod.node_selector().all(|(k, v)| offer.labels.get(k) == Some(v)) {
         return refuse(Reason::Selector);
+    }
+    if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {
+        return refuse(Reason::Lacks(capability));
     }
     if pod.ports.iter().any(|port| node.ports.contains_key(port)) {
         return refuse(Reason::Ports);

@@ -5,6 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
+use trellis_model::capabilities::Capabilities;
 use trellis_model::resources::{Amounts, node_allocatable};
 use trellis_model::taints;
 
@@ -29,6 +30,8 @@ pub struct Offer {
     pub allocatable: Amounts,
     /// Most Pods.
     pub max_pods: i64,
+    /// status.declaredFeatures
+    pub capabilities: Capabilities,
 }
 
 impl Offer {
@@ -59,6 +62,7 @@ impl Offer {
             unschedulable: spec.and_then(|s| s.unschedulable) == Some(true),
             allocatable,
             max_pods,
+            capabilities: Capabilities::of_node(node),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
+use trellis_model::capabilities::Capabilities;
 use trellis_model::resources::{Amounts, is_finished, pod_requests};
 
 use crate::reconcile::builtin::node_of;
@@ -33,6 +34,8 @@ pub struct PodInfo {
     pub requests: Amounts,
     /// Ports that it takes of its node.
     pub ports: Vec<HostPort>,
+    /// What its node must support.
+    pub capabilities: Capabilities,
     /// The node it is bound to.
     pub node: Option<Arc<str>>,
     /// uid of its controller: Pods of one workload are spread.
@@ -61,6 +64,7 @@ impl PodInfo {
             uid: Arc::from(item.uid()),
             requests,
             ports: spec.map(host_ports).unwrap_or_default(),
+            capabilities: spec.map(Capabilities::required_by).unwrap_or_default(),
             pending: node.is_none() && !finished && !item.deleting() && ours && !gated,
             counts: node.is_some() && !finished,
             priority: spec.and_then(|s| s.priority).unwrap_or(0),
@@ -89,6 +93,7 @@ impl PodInfo {
         self.uid == other.uid
             && self.requests == other.requests
             && self.ports == other.ports
+            && self.capabilities == other.capabilities
             && self.node_selector().eq(other.node_selector())
             && self.tolerations() == other.tolerations()
             && self.priority == other.priority

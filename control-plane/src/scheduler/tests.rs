@@ -141,6 +141,27 @@ fn nodes_to_be_avoided_are_taken_when_no_other_fits() {
     assert_eq!(decide(&mut s)[0].1, "avoided", "the emptier one, for whom the taint does not count");
 }
 
+fn upgraded(mut node: Node) -> Node {
+    let declared = trellis_model::capabilities::Capabilities::supported().names();
+    node.status.get_or_insert_default().declared_features = Some(declared);
+    node
+}
+
+#[test]
+fn a_pod_waits_for_a_node_with_the_capabilities_that_it_requires() {
+    let mut p = wanting("p", "100m", "64Mi");
+    let port = ContainerPort { container_port: 80, host_port: Some(8080), ..ContainerPort::default() };
+    p.spec.as_mut().unwrap().containers[0].ports = Some(vec![port]);
+    let mut old = node("a", "4", "8Gi");
+    old.status.as_mut().unwrap().declared_features = None;
+    let mut s = Scheduler::new();
+    add_node(&mut s, old.clone());
+    add(&mut s, p);
+    assert_eq!(decide(&mut s)[0].1, "0/1 nodes are available: 1 node(s) must be upgraded to support HostPort.");
+    add_node(&mut s, upgraded(old));
+    assert_eq!(decide(&mut s), [("p".to_owned(), "a".to_owned())]);
+}
+
 #[test]
 fn pods_in_their_nodes_network_do_not_share_a_port() {
     let on_port = |name: &str, host_network: bool, protocol: &str| {
@@ -157,7 +178,7 @@ fn pods_in_their_nodes_network_do_not_share_a_port() {
         p
     };
     let mut s = Scheduler::new();
-    add_node(&mut s, node("a", "4", "8Gi"));
+    add_node(&mut s, upgraded(node("a", "4", "8Gi")));
     add(&mut s, on_port("first", true, "TCP"));
     add(&mut s, on_port("udp", true, "UDP"));
     add(&mut s, on_port("inside", false, "TCP"));

@@ -11,6 +11,7 @@ use k8s_openapi::{
 };
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 use tokio::sync::watch;
+use trellis_model::capabilities::Capabilities;
 use trellis_proto::{
     api::{Consistency, GetRequest, ObjectKey},
     client::Connection,
@@ -259,6 +260,7 @@ impl NodeReporter {
                 kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(ports::AGENT) }),
             }),
             node_info: Some(node_info()),
+            declared_features: Some(Capabilities::supported().names()),
             conditions: Some(self.conditions(old, network)),
             ..old.cloned().unwrap_or_default()
         }

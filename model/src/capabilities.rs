@@ -1,0 +1,127 @@
+//! Node capabilities: Pod features that not every release of the node daemons implements.
+//!
+//! A node agent lists its capabilities in `status.declaredFeatures` of its Node, and the scheduler keeps a Pod off a
+//! node that lacks one that the Pod requires. To add one, add a variant to [`Capability`] and to [`Capability::ALL`].
+
+use std::fmt;
+
+use k8s_openapi::api::core::v1::{Node, PodSpec};
+
+/// A Pod feature that an older node would ignore or fail on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Capability {
+    /// Forwards `hostPort` to a Pod on the pod network.
+    HostPort,
+}
+
+impl Capability {
+    /// Every capability of this release.
+    pub const ALL: &[Self] = &[Self::HostPort];
+
+    /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::HostPort => "HostPort",
+        }
+    }
+
+    fn is_required_by(self, spec: &PodSpec) -> bool {
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        match self {
+            // In the node's network the container listens on the port itself.
+            Self::HostPort => {
+                spec.host_network != Some(true)
+                    && containers.flat_map(|c| c.ports.iter().flatten()).any(|p| p.host_port.is_some_and(|n| n > 0))
+            }
+        }
+    }
+
+    fn bit(self) -> u64 {
+        1 << self as u32
+    }
+}
+
+impl fmt::Display for Capability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// A set of capabilities.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Capabilities(u64);
+
+impl Capabilities {
+    /// What a node of this release supports.
+    pub fn supported() -> Self {
+        Self::matching(|_| true)
+    }
+
+    /// What a Node declares. Names that this release does not know are ignored.
+    pub fn of_node(node: &Node) -> Self {
+        let declared = node.status.as_ref().and_then(|s| s.declared_features.as_deref()).unwrap_or_default();
+        Self::matching(|capability| declared.iter().any(|name| name == capability.name()))
+    }
+
+    /// What a node needs to run a Pod.
+    pub fn required_by(spec: &PodSpec) -> Self {
+        Self::matching(|capability| capability.is_required_by(spec))
+    }
+
+    /// Whether the set has this capability.
+    pub fn contains(self, capability: Capability) -> bool {
+        self.0 & capability.bit() != 0
+    }
+
+    /// The capabilities in `required` that this set lacks.
+    pub fn missing(self, required: Self) -> impl Iterator<Item = Capability> {
+        Self(required.0 & !self.0).iter()
+    }
+
+    /// The value of `status.declaredFeatures`, sorted by name.
+    pub fn names(self) -> Vec<String> {
+        let mut names: Vec<_> = self.iter().map(|capability| capability.name().to_owned()).collect();
+        names.sort();
+        names
+    }
+
+    fn iter(self) -> impl Iterator<Item = Capability> {
+        Capability::ALL.iter().copied().filter(move |capability| self.contains(*capability))
+    }
+
+    fn matching(predicate: impl Fn(Capability) -> bool) -> Self {
+        Self(Capability::ALL.iter().filter(|c| predicate(**c)).fold(0, |bits, c| bits | c.bit()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn required(spec: Value) -> Vec<String> {
+        Capabilities::required_by(&serde_json::from_value(spec).unwrap()).names()
+    }
+
+    #[test]
+    fn host_port_is_required_only_on_the_pod_network() {
+        let with = |port: i32| json!([{"name": "a", "ports": [{"containerPort": 80, "hostPort": port}]}]);
+        assert_eq!(required(json!({"containers": with(80)})), ["HostPort"]);
+        assert_eq!(required(json!({"containers": [], "initContainers": with(80)})), ["HostPort"]);
+        assert_eq!(required(json!({"containers": with(0)})), [""; 0]);
+        assert_eq!(required(json!({"containers": with(80), "hostNetwork": true})), [""; 0]);
+    }
+
+    #[test]
+    fn a_node_has_the_known_capabilities_that_it_declares() {
+        let of = |status: Value| Capabilities::of_node(&serde_json::from_value(json!({"status": status})).unwrap());
+        let all = Capabilities::supported();
+        assert_eq!(of(json!({"declaredFeatures": all.names()})), all);
+        assert_eq!(of(json!({"declaredFeatures": ["FromALaterRelease", "HostPort"]})).names(), ["HostPort"]);
+        assert_eq!(of(json!({})).missing(all).collect::<Vec<_>>(), Capability::ALL);
+        assert_eq!(all.missing(all).next(), None);
+    }
+}
