@@ -77,7 +77,8 @@ async fn serve(args: Args) -> anyhow::Result<()> {
         () = stop.cancelled() => false,
     };
     notify(STOPPING);
+    let failure = running.consensus.failure();
     running.shutdown().await;
-    anyhow::ensure!(!failed, "raft stopped by itself: see the log");
+    anyhow::ensure!(!failed, "raft stopped by itself: {}", failure.as_deref().unwrap_or("see the log"));
     Ok(())
 }

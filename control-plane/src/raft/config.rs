@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use trellis_proto::patience::stretched;
 
 use super::types::Member;
-use crate::store::Outcome;
+use crate::store::{FEATURE_LEVEL, Outcome};
 
 /// What an ordinary log entry carries: an encoded [`Command`](crate::store::Command). It is
 /// encoded once by its proposer and decoded only where it is applied.
@@ -68,6 +68,8 @@ pub struct Tuning {
     pub deadline: Duration,
     /// How long a new member may take to catch up.
     pub catch_up: Duration,
+    /// The feature level that this member advertises. Only tests lower it, to act as an older release.
+    pub feature_level: u32,
 }
 
 impl Default for Tuning {
@@ -92,6 +94,7 @@ impl Default for Tuning {
             deadline: Duration::from_secs(5),
             // 1.5 GB at 25 MB/s.
             catch_up: Duration::from_secs(60),
+            feature_level: FEATURE_LEVEL,
         }
     }
 }

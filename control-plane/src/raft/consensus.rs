@@ -23,6 +23,7 @@ use super::types::{
     LeaderError, LeaderHooks, Leadership, LeaseGrant, Member, MemberError, MemberStatus, NetworkReport, Overview,
     ProposeError, RaftStats,
 };
+use super::version::Advertised;
 use super::{membership, overview, wire};
 use crate::store::{Command, Outcome, Store};
 
@@ -47,6 +48,7 @@ pub(super) struct Inner {
     pub(super) applied: watch::Receiver<Applied>,
     /// Membership changes run one at a time.
     pub(super) changing: Mutex<()>,
+    pub(super) advertised: Advertised,
     pub(super) stopped: CancellationToken,
     /// When a leader was last heard.
     pub(super) heard: std::sync::Mutex<Instant>,
@@ -80,6 +82,7 @@ impl Inner {
             leadership,
             applied,
             changing: Mutex::new(()),
+            advertised: Advertised::default(),
             stopped: CancellationToken::new(),
             heard: std::sync::Mutex::new(Instant::now()),
             lock: std::sync::Mutex::new(Some(lock)),
@@ -303,6 +306,16 @@ impl Consensus {
     /// failed; the process should then end too.
     pub async fn stopped(&self) {
         self.inner.stopped.cancelled().await;
+    }
+
+    /// Why Raft stopped by itself, if it did.
+    pub fn failure(&self) -> Option<String> {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        match &metrics.running_state {
+            Ok(()) | Err(openraft::error::Fatal::Stopped) => None,
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     /// Stops this member.

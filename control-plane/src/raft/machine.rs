@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use super::config::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use super::snapshots::{SnapshotFile, Snapshots, read_state};
 use crate::store::snapshot::Capture;
-use crate::store::{Outcome, Store};
+use crate::store::{ApplyError, Outcome, Store};
 
 /// Entries applied under one lock: readers get in between.
 const APPLY_BATCH: usize = 256;
@@ -88,12 +88,24 @@ impl Machine {
         self.applied.send_replace(applied);
     }
 
-    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) {
-        let commands = batch.iter().filter_map(|(entry, _)| match &entry.payload {
-            EntryPayload::Normal(p) => Some((entry.log_id.committed_leader_id().term, &p.0[..])),
-            _ => None,
-        });
-        let mut outcomes = self.store.apply(commands).into_iter();
+    /// Applies the entries up to the first one that this release cannot apply. That one is an error, which stops Raft.
+    fn apply_batch(&mut self, mut batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let mut commands = Vec::with_capacity(batch.len());
+        let mut failed = None;
+        for (position, (entry, _)) in batch.iter().enumerate() {
+            let EntryPayload::Normal(payload) = &entry.payload else { continue };
+            match Store::decode(&payload.0) {
+                Ok(command) => commands.push((entry.log_id.committed_leader_id().term, command)),
+                Err(error) => {
+                    failed = Some((position, cannot_apply(&format!("log entry {}", entry.log_id.index), &error)));
+                    break;
+                }
+            }
+        }
+        if let Some((position, _)) = &failed {
+            batch.truncate(*position);
+        }
+        let mut outcomes = self.store.apply_commands(commands).into_iter();
         let mut answers = Vec::with_capacity(batch.len());
         for (entry, responder) in batch {
             self.last_applied = Some(entry.log_id);
@@ -115,7 +127,15 @@ impl Machine {
         for (responder, outcome) in answers {
             responder.send(outcome);
         }
+        failed.map_or(Ok(()), |(_, error)| Err(error))
     }
+}
+
+fn cannot_apply(what: &str, error: &ApplyError) -> io::Error {
+    let message =
+        format!("cannot apply {what}: {error}; upgrade this member to the release that the other members run");
+    tracing::error!("{message}");
+    io::Error::new(io::ErrorKind::Unsupported, message)
 }
 
 /// The state at one moment, to be written out while applying goes on.
@@ -203,7 +223,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     }
                 }
             }
-            self.apply_batch(batch);
+            self.apply_batch(batch)?;
             if let Some(e) = failed {
                 return Err(e);
             }
@@ -239,6 +259,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let text = format!("snapshot {} is of another moment than announced", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+        ApplyError::check_feature_level(state.feature_level()).map_err(|e| cannot_apply("the snapshot", &e))?;
         if path.extension().is_some_and(|e| e == "tmp") {
             let snapshots = self.snapshots.clone();
             let adopt = move || snapshots.adopt(&described, snapshots.draft_at(&path)?);
@@ -254,5 +275,53 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let current = self.snapshots.current()?;
         Ok(current.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use bytes::Bytes;
+    use openraft::entry::RaftEntry as _;
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::*;
+    use crate::raft::config::{Entry, Payload};
+    use crate::raft::disk::RealDisk;
+    use crate::store::{Command, FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Op, SysWhen};
+
+    fn machine(dir: &tempfile::TempDir, store: &Store) -> Machine {
+        Machine::new(store.clone(), Snapshots::open(Arc::new(RealDisk), dir.path()).unwrap(), Duration::ZERO)
+    }
+
+    #[tokio::test]
+    async fn applying_stops_before_a_command_that_does_not_decode() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), Store::default());
+        let mut machine = machine(&dir, &store);
+        let put = |key: &str| {
+            let op = Op::SysPut { key: key.into(), when: SysWhen::Always, value: Bytes::new() };
+            Command::new(1, vec![op]).encode().unwrap()
+        };
+        let commands = [put("before"), Bytes::from_static(&[9, 9]), put("after")];
+        let entries = commands.into_iter().zip(1..).map(|(command, index)| {
+            let id = LogId::new(CommittedLeaderId::new(1), index);
+            Ok((Entry::new(id, EntryPayload::Normal(Payload(command))), None))
+        });
+        let error = machine.apply(futures::stream::iter(entries)).await.unwrap_err().to_string();
+        assert!(error.contains("cannot apply log entry 2: command format 9") && error.contains("upgrade"), "{error}");
+        assert_eq!(machine.applied_state().await.unwrap().0.unwrap().index, 1);
+        assert_eq!(machine.applied().borrow().next_index, 2);
+        assert!(store.sys_get("before").is_some() && store.sys_get("after").is_none());
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_at_an_unsupported_feature_level_is_refused() {
+        let (dirs, newer) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Store::default());
+        newer.apply_commands(vec![(1, Command::new(1, vec![Op::SetFeatureLevel(FEATURE_LEVEL + 1)]))]);
+        let built = machine(&dirs[0], &newer).get_snapshot_builder().await.build_snapshot().await.unwrap();
+        let store = Store::default();
+        let error = machine(&dirs[1], &store).install_snapshot(&built.meta, built.snapshot).await.unwrap_err();
+        assert!(error.to_string().contains(&format!("at feature level {}", FEATURE_LEVEL + 1)), "{error}");
+        assert_eq!(store.feature_level(), FIRST_FEATURE_LEVEL);
     }
 }

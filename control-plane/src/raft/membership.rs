@@ -16,6 +16,7 @@ use trellis_proto::patience::stretched;
 use super::config::TypeConfig;
 use super::consensus::Inner;
 use super::types::{LeaderError, Member, MemberError};
+use super::version;
 
 /// A member that lags less than this many entries votes without holding up commits.
 const CAUGHT_UP: u64 = 256;
@@ -120,11 +121,14 @@ pub(super) async fn see_through(inner: Arc<Inner>) {
 
 pub(super) async fn add(inner: &Inner, member: Member) -> Result<(), MemberError> {
     let id = member.id;
-    if !teach(inner, member.clone()).await? {
+    // A member that does not answer yet is checked before it is promoted.
+    let level = version::probe(inner, &member).await;
+    if !teach(inner, member.clone(), level).await? {
         return Ok(());
     }
     // Others take their turns meanwhile: it may never be reached.
     wait_caught_up(inner, id, &member.peer_address).await?;
+    let level = version::probe(inner, &member).await;
     let _one_at_a_time = turn(inner).await?;
     finish(inner).await?;
     if !known(inner).iter().any(|m| m.id == id) {
@@ -133,6 +137,12 @@ pub(super) async fn add(inner: &Inner, member: Member) -> Result<(), MemberError
     if voters(inner).contains(&id) {
         // Somebody else asked for the same.
         return Ok(());
+    }
+    let level =
+        level.ok_or_else(|| MemberError::Busy(format!("member {member} has not reported its feature level")))?;
+    if let Err(too_old) = version::check(inner, &member, level) {
+        inner.raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await.map_err(map)?;
+        return Err(too_old);
     }
     room_for(inner, id)?;
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
@@ -147,7 +157,7 @@ fn room_for(inner: &Inner, id: u64) -> Result<(), MemberError> {
 }
 
 /// Makes it a learner; false: it votes already.
-async fn teach(inner: &Inner, member: Member) -> Result<bool, MemberError> {
+async fn teach(inner: &Inner, member: Member, level: Option<u32>) -> Result<bool, MemberError> {
     let _one_at_a_time = turn(inner).await?;
     finish(inner).await?;
     let members = known(inner);
@@ -162,6 +172,9 @@ async fn teach(inner: &Inner, member: Member) -> Result<bool, MemberError> {
     }
     room_for(inner, member.id)?;
     if !members.iter().any(|o| o.id == member.id) {
+        if let Some(level) = level {
+            version::check(inner, &member, level)?;
+        }
         inner.raft.add_learner(member.id, member, false).await.map_err(map)?;
     }
     Ok(true)

@@ -7,7 +7,8 @@
 //! ```
 //! Owners: [`log`] what is durable, [`snapshots`] and [`machine`] the state, [`network`] and
 //! [`server`] what members say to each other, [`notices`] when commit notices are delayed,
-//! [`membership`] who they are, [`upkeep`] that log and disk stay bounded; [`Consensus`] is all that
+//! [`membership`] who they are, [`version`] which feature level they support,
+//! [`upkeep`] that log and disk stay bounded; [`Consensus`] is all that
 //! others hold.
 //!
 //! A member with an empty folder waits to be added; only [`Consensus::bootstrap`] makes a
@@ -32,6 +33,7 @@ mod snapshots;
 mod start;
 mod types;
 mod upkeep;
+mod version;
 mod wire;
 
 pub use config::{Payload, Tuning, TypeConfig};

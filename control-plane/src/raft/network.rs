@@ -105,6 +105,11 @@ impl Peers {
         }
     }
 
+    /// A channel that is not shared; its connection closes when it is dropped.
+    pub(super) fn dial(&self, address: &str) -> Result<Channel, String> {
+        self.dialer.channel(address)
+    }
+
     pub(super) fn channel(&self, address: &str, purpose: Purpose) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (address.to_string(), purpose);

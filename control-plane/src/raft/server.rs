@@ -17,7 +17,7 @@ use trellis_proto::peer::raft_server::{Raft, RaftServer};
 use trellis_proto::peer::{
     ChangeMembersReply, ChangeMembersRequest, MembersRequest, ProposeReply, ProposeRequest, RaftMessage,
     ReadIndexReply, ReadIndexRequest, RenewLeaseReply, RenewLeaseRequest, ReportNetworkReply, ReportNetworkRequest,
-    change_members_request::Change,
+    VersionReply, VersionRequest, change_members_request::Change,
 };
 
 use super::config::{LogId, SnapshotMeta, TypeConfig, Vote};
@@ -26,6 +26,7 @@ use super::membership;
 use super::snapshots::{Draft, Snapshots};
 use super::types::MemberError;
 use super::wire;
+use crate::store::Store;
 
 /// The leader sends a refused snapshot again at once, and each try fills a full disk anew: it is told so much later.
 /// Less than the time after which it takes a receiver for stalled.
@@ -130,6 +131,10 @@ impl Raft for RaftService {
         wire::message(&reply).map(Response::new)
     }
 
+    async fn version(&self, _: Request<VersionRequest>) -> Result<Response<VersionReply>, Status> {
+        Ok(Response::new(VersionReply { feature_level: self.inner.tuning.feature_level }))
+    }
+
     async fn snapshot(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftMessage>, Status> {
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("an empty snapshot stream"))?;
@@ -230,8 +235,13 @@ pub struct LeaderService {
 #[tonic::async_trait]
 impl Leader for LeaderService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
+        let commands = request.into_inner().commands;
+        // Once committed, a command that cannot be applied would stop every member.
+        if let Some(error) = commands.iter().find_map(|command| Store::decode(command).err()) {
+            return Err(Status::invalid_argument(format!("the leader cannot apply a forwarded command: {error}")));
+        }
         let call = self.inner.peers.wanted.call();
-        let written = self.inner.write_as_leader(request.into_inner().commands).await?;
+        let written = self.inner.write_as_leader(commands).await?;
         call.done(written.next_index);
         // One answer a command: Ok(outcome), or why there is none.
         let outcomes = written.answers.iter().map(wire::encode).collect::<Result<_, _>>()?;

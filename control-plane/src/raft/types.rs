@@ -247,4 +247,16 @@ pub enum MemberError {
         /// How many there may be.
         limit: usize,
     },
+    /// The new member runs a release that is too old for this cluster.
+    #[error(
+        "member {name} supports feature level {supported}, but the cluster is at level {required}; upgrade Trellis on {name} first"
+    )]
+    FeatureLevelTooLow {
+        /// The new member.
+        name: String,
+        /// Its highest level.
+        supported: u32,
+        /// The cluster's level.
+        required: u32,
+    },
 }

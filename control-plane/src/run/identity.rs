@@ -16,8 +16,9 @@ use super::RunError;
 use crate::config::Settings;
 use crate::raft::LogStore;
 use crate::raft::disk::RealDisk;
+use crate::store::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Store};
 
-const VERSION: u32 = 1;
+const FILE: &str = "member.json";
 /// Between two rounds of asking the other members.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
 /// How long one round may take.
@@ -28,6 +29,7 @@ const SAY_EVERY: Duration = Duration::from_secs(10);
 /// What a member knows of itself: `member.json` in its data folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
+    /// The cluster's feature level. Every release refuses a version above its own, which prevents a downgrade.
     version: u32,
     /// Its Raft id.
     pub id: u64,
@@ -39,20 +41,38 @@ pub(super) struct Identity {
 /// Reads the id, or finds one: the cluster's maker has node.json's, everybody else asks the
 /// other members, for as long as it takes.
 pub(super) async fn resolve(settings: &Settings) -> Result<Identity, RunError> {
-    let path = settings.data_dir.join("member.json");
-    if let Some(known) = beside_log(file::read(&path, VERSION)?, &settings.data_dir.join("raft/log")) {
+    let path = settings.data_dir.join(FILE);
+    if let Some(known) = beside_log(file::read(&path, FEATURE_LEVEL)?, &settings.data_dir.join("raft/log")) {
         return Ok(known);
     }
     let me = settings.me()?;
     let alone = settings.node.members.iter().all(|m| m.name == me.name);
     let identity = if settings.bootstrap.is_some() && alone {
-        Identity { version: VERSION, id: me.id, bootstrap: true }
+        Identity { version: FIRST_FEATURE_LEVEL, id: me.id, bootstrap: true }
     } else {
         let id = ask(settings).await?;
-        Identity { version: VERSION, id, bootstrap: false }
+        Identity { version: FIRST_FEATURE_LEVEL, id, bootstrap: false }
     };
     file::write_compact(&path, &identity)?;
     Ok(identity)
+}
+
+/// Records each rise of the cluster's feature level in `member.json`. A release at level 1 ignores the level in the log
+/// and in snapshots; as leader it would delete a Namespace without deleting the kinds that it does not know.
+pub(super) async fn record_feature_level(settings: &Settings, mut identity: Identity, store: &Store) {
+    let path = settings.data_dir.join(FILE);
+    let mut levels = store.watch_feature_level();
+    loop {
+        let Ok(level) = levels.wait_for(|level| *level > identity.version).await.map(|level| *level) else { return };
+        let raised = Identity { version: level, ..identity };
+        match file::write_compact(&path, &raised) {
+            Ok(()) => identity = raised,
+            Err(error) => {
+                tracing::warn!(%error, "cannot record the cluster's feature level; will retry");
+                tokio::time::sleep(SAY_EVERY).await;
+            }
+        }
+    }
 }
 
 /// What is remembered counts for the log that it was made for: without that, this is a new member.
@@ -87,7 +107,7 @@ pub(super) fn request(settings: &Settings, fresh: bool) -> AddMemberRequest {
     let name = settings.node.node_name.clone();
     let (api_address, peer_address) =
         settings.me().map(|m| (m.api_address.clone(), m.peer_address.clone())).unwrap_or_default();
-    AddMemberRequest { name, api_address, peer_address, fresh }
+    AddMemberRequest { name, api_address, peer_address, fresh, feature_level: settings.tuning.feature_level }
 }
 
 async fn ask(settings: &Settings) -> Result<u64, RunError> {
@@ -130,7 +150,7 @@ mod tests {
     #[test]
     fn an_id_counts_beside_its_log_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let known = Identity { version: VERSION, id: 1, bootstrap: true };
+        let known = Identity { version: FIRST_FEATURE_LEVEL, id: 1, bootstrap: true };
         std::fs::write(dir.path().join("1-1.spare"), "").unwrap();
         assert_eq!(beside_log(Some(known), dir.path()), None, "the folder was emptied, and left in its place");
         LogStore::open(std::sync::Arc::new(RealDisk), dir.path(), &crate::raft::Tuning::default()).unwrap();

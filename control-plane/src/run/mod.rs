@@ -1,7 +1,7 @@
 //! One member, started and stopped: this wires the rooms together and decides nothing else.
 //!
 //! ```text
-//! files → id → Raft (2380) → [bootstrap, seed] → API (6443, unix socket) → READY
+//! files → id → Raft (2380) → [bootstrap] → feature level → API (6443, unix socket) → READY
 //!       → beside it: controllers, gossip, renewal, node.json, and asking to be a member
 //! ```
 
@@ -38,6 +38,8 @@ const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
 const END_WITHIN: Duration = Duration::from_millis(500);
 /// The controllers let go of their thread every few milliseconds; this is a third of the unit's watchdog time.
 const PULSE_WITHIN: Duration = Duration::from_secs(10);
+/// A single member raises the feature level with one write to its own disk.
+const RAISE_WITHIN: Duration = Duration::from_secs(20);
 /// Between two tries to seed a cluster.
 const SEED_PAUSE: Duration = Duration::from_millis(200);
 /// How often a member looks whether the cluster is seeded.
@@ -135,11 +137,35 @@ pub async fn start(settings: Settings, stop: CancellationToken) -> Result<Runnin
             tracing::warn!(%error, "making the cluster");
         }
     }
+    negotiate_feature_level(&settings, identity, &consensus, &servers, &mut tasks).await;
     let api_at = port(&me.api_address)?;
     servers::serve_api(&settings, api_at, &consensus, &ops, &servers, &mut tasks).await?;
     let controllers = beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
     tracing::info!(id = identity.id, api = %api_at, peers = %peer_at, "serving");
     Ok(Running { consensus, ops, tasks, servers, controllers })
+}
+
+/// Starts the negotiation. A cluster's only member also waits for its result, so that a new cluster serves every kind
+/// from its first request.
+async fn negotiate_feature_level(
+    settings: &Settings,
+    identity: identity::Identity,
+    consensus: &Consensus,
+    stop: &CancellationToken,
+    tasks: &mut JoinSet<()>,
+) {
+    let (s, c, stop) = (settings.clone(), consensus.clone(), stop.clone());
+    tasks.spawn(async move {
+        let recording = identity::record_feature_level(&s, identity, c.store());
+        stop.run_until_cancelled(async { tokio::join!(c.negotiate_feature_level(), recording) }).await;
+    });
+    if consensus.members().iter().map(|m| m.member.id).eq([identity.id]) {
+        let mut levels = consensus.store().watch_feature_level();
+        let raised = levels.wait_for(|level| *level >= settings.tuning.feature_level);
+        if tokio::time::timeout(RAISE_WITHIN, raised).await.is_err() {
+            tracing::warn!("the feature level has not been raised yet; new kinds are refused until it is");
+        }
+    }
 }
 
 /// What runs beside the servers. Answers the pulse of the controllers' thread.

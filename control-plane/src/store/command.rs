@@ -136,6 +136,9 @@ pub enum CommandDecodeError {
     /// Broken content.
     #[error("command does not decode: {0}")]
     Content(#[from] postcard::Error),
+    /// Fields that this version does not know follow the known ones.
+    #[error("command has {0} unexpected trailing bytes")]
+    Trailing(usize),
 }
 
 impl Command {
@@ -168,7 +171,10 @@ impl Command {
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandDecodeError> {
         match bytes.split_first() {
             None => Err(CommandDecodeError::Empty),
-            Some((&FORMAT, rest)) => Ok(postcard::from_bytes(rest)?),
+            Some((&FORMAT, rest)) => match postcard::take_from_bytes(rest)? {
+                (command, []) => Ok(command),
+                (_, trailing) => Err(CommandDecodeError::Trailing(trailing.len())),
+            },
             Some((&found, _)) => Err(CommandDecodeError::Format { found }),
         }
     }

@@ -5,12 +5,17 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
+use tokio::sync::watch;
+
 use super::history::HistoryLimits;
 use super::page::{self, ListQuery, Page, RevisionError};
 use super::requests::{Requests, Revisions};
 use super::state::State;
 use super::watch::Bells;
-use super::{Command, Compacted, Key, Outcome, SysValue, Versioned, WatchFilter, Watcher};
+use super::{
+    Command, CommandDecodeError, Compacted, FEATURE_LEVEL, GroupKind, Key, Op, Outcome, SysValue, Versioned,
+    WatchFilter, Watcher,
+};
 
 /// The store of one member; cheap to clone.
 #[derive(Debug, Clone)]
@@ -22,6 +27,25 @@ pub struct Store {
 struct Inner {
     state: RwLock<State>,
     bells: Bells,
+    feature_level: watch::Sender<u32>,
+}
+
+/// Why this release cannot apply a command or a snapshot. Skipping it would make the replica diverge.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// A newer release wrote the command, or it is corrupt.
+    #[error(transparent)]
+    Decode(#[from] CommandDecodeError),
+    /// The cluster has moved to a level that this release does not implement.
+    #[error("the cluster is at feature level {0}, but this member only supports level {FEATURE_LEVEL}")]
+    FeatureLevel(u32),
+}
+
+impl ApplyError {
+    /// Refuses a feature level above [`FEATURE_LEVEL`].
+    pub fn check_feature_level(level: u32) -> Result<(), Self> {
+        if level > FEATURE_LEVEL { Err(Self::FeatureLevel(level)) } else { Ok(()) }
+    }
 }
 
 /// Sizes, for metrics.
@@ -52,7 +76,9 @@ impl Default for Store {
 impl Store {
     /// An empty store.
     pub fn new(limits: HistoryLimits) -> Self {
-        Self { inner: Arc::new(Inner { state: RwLock::new(State::new(limits)), bells: Bells::default() }) }
+        let state = State::new(limits);
+        let feature_level = watch::Sender::new(state.feature_level());
+        Self { inner: Arc::new(Inner { state: RwLock::new(state), bells: Bells::default(), feature_level }) }
     }
 
     pub(super) fn bells(&self) -> &Bells {
@@ -66,21 +92,36 @@ impl Store {
         f(&self.inner.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Applies encoded commands in order, each with its entry's term. Only the raft layer
-    /// (and tests) may call this.
+    /// Decodes a command and checks that this release can apply it.
+    pub fn decode(bytes: &[u8]) -> Result<Command, ApplyError> {
+        let command = Command::decode(bytes)?;
+        for op in &command.ops {
+            if let Op::SetFeatureLevel(level) = op {
+                ApplyError::check_feature_level(*level)?;
+            }
+        }
+        Ok(command)
+    }
+
+    /// Applies encoded commands to a store that is not replicated. The outcomes end with [`Outcome::Refused`] at the
+    /// first command that cannot be applied.
     pub fn apply<'a>(&self, batch: impl IntoIterator<Item = (u64, &'a [u8])>) -> Vec<Outcome> {
-        // Decoded before the lock is taken: readers wait for the changes only.
-        let decode = |(term, bytes)| (term, Command::decode(bytes));
-        let commands: Vec<_> = batch.into_iter().map(decode).collect();
+        let mut refused = None;
+        let decoded = batch.into_iter().map_while(|(term, bytes)| {
+            let command = Self::decode(bytes).map_err(|error| refused = Some(Outcome::Refused(error.to_string())));
+            Some((term, command.ok()?))
+        });
+        let mut outcomes = self.apply_commands(decoded.collect());
+        outcomes.extend(refused);
+        outcomes
+    }
+
+    /// Applies commands in order, each with the term of its log entry.
+    pub(crate) fn apply_commands(&self, commands: Vec<(u64, Command)>) -> Vec<Outcome> {
         let mut state = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
         let before = state.revision();
-        let outcomes = commands
-            .into_iter()
-            .map(|(term, command)| match command {
-                Ok(command) => state.apply(term, command),
-                Err(e) => Outcome::Refused(e.to_string()),
-            })
-            .collect();
+        let outcomes = commands.into_iter().map(|(term, command)| state.apply(term, command)).collect();
+        let feature_level = state.feature_level();
         let mut kinds: Vec<String> = Vec::new();
         for kind in state.history().after(before).filter_map(|e| e.key()).map(|k| &k.kind) {
             // A handful at most, and nearly always the last one again.
@@ -91,6 +132,7 @@ impl Store {
         // A change that is out of the history again is told by none of its events: all look for themselves.
         let lost = state.history().floor() > before;
         drop(state);
+        self.publish_feature_level(feature_level);
         self.inner.bells.ring((!lost).then(|| kinds.iter().map(String::as_str)));
         outcomes
     }
@@ -98,13 +140,19 @@ impl Store {
     /// Replaces everything by a restored state. Watchers go on where they are, when the new
     /// history reaches back to there.
     pub fn replace(&self, state: State) {
+        let feature_level = state.feature_level();
         let old = {
             let mut guard = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
             std::mem::replace(&mut *guard, state)
         };
         // Freed outside the lock: it may be hundreds of megabytes.
         drop(old);
+        self.publish_feature_level(feature_level);
         self.inner.bells.ring(None::<std::iter::Empty<&str>>);
+    }
+
+    fn publish_feature_level(&self, level: u32) {
+        self.inner.feature_level.send_if_modified(|published| std::mem::replace(published, level) != level);
     }
 
     /// How much history this store keeps.
@@ -126,49 +174,47 @@ impl Store {
     /// key, `at_revision` the first page's.
     pub fn list(
         &self,
-        kind: &str,
+        kind: impl Into<GroupKind>,
         namespace: Option<&str>,
         after: Option<&Key>,
         limit: usize,
         at_revision: Option<u64>,
     ) -> Result<Page, RevisionError> {
-        let query = ListQuery { kind, namespace, after, limit, at_revision };
+        let query = ListQuery { kind: kind.into(), namespace, after, limit, at_revision };
         self.read(|s| page::list(s, &query))
     }
 
     /// All of a kind's objects, present ones, whose field of
     /// [`INDEXED_FIELDS`](super::INDEXED_FIELDS) has a value other than "", in key order. Costs
     /// O(answers); `None`: not an indexed field.
-    pub fn list_by_field(&self, kind: &str, namespace: Option<&str>, field: &str, value: &str) -> Option<Page> {
+    pub fn list_by_field(
+        &self,
+        kind: impl Into<GroupKind>,
+        namespace: Option<&str>,
+        field: &str,
+        value: &str,
+    ) -> Option<Page> {
+        let kind = kind.into();
         let (mut items, revision) =
-            self.read(|s| s.objects().by_field(kind, field, value).map(|found| (found, s.revision())))?;
+            self.read(|s| s.objects().by_field(&kind, field, value).map(|found| (found, s.revision())))?;
         items.retain(|o| namespace.is_none_or(|ns| o.key.namespace == ns));
         Some(Page { items, revision, more: false })
     }
 
     /// All objects of several kinds at one revision, which is answered.
-    pub fn list_kinds(&self, kinds: &[&str]) -> (Vec<Vec<Arc<Versioned>>>, u64) {
-        self.read(|s| {
-            let of = |kind: &&str| {
-                let first = Key::new("", *kind, "", "");
-                s.objects()
-                    .after(std::ops::Bound::Included(&first))
-                    .take_while(|o| o.key.kind == **kind)
-                    .cloned()
-                    .collect()
-            };
-            (kinds.iter().map(of).collect(), s.revision())
-        })
+    pub fn list_kinds<K: Into<GroupKind> + Clone>(&self, kinds: &[K]) -> (Vec<Vec<Arc<Versioned>>>, u64) {
+        let kinds: Vec<GroupKind> = kinds.iter().cloned().map(Into::into).collect();
+        self.read(|s| (kinds.iter().map(|kind| s.objects().of_kind(kind)).collect(), s.revision()))
     }
 
     /// Objects of a kind whose field has a value. Fields of [`INDEXED_FIELDS`](super::INDEXED_FIELDS)
     /// are looked up, others are searched for.
-    pub fn by_field(&self, kind: &str, field: &str, value: &str) -> Vec<Arc<Versioned>> {
-        if let Some(found) = self.read(|s| s.objects().by_field(kind, field, value)) {
+    pub fn by_field(&self, kind: impl Into<GroupKind>, field: &str, value: &str) -> Vec<Arc<Versioned>> {
+        let kind = kind.into();
+        if let Some(found) = self.read(|s| s.objects().by_field(&kind, field, value)) {
             return found;
         }
-        let (mut lists, _) = self.list_kinds(&[kind]);
-        let mut all = lists.pop().unwrap_or_default();
+        let mut all = self.read(|s| s.objects().of_kind(&kind));
         all.retain(|o| o.object.index.field(field).unwrap_or("") == value);
         all
     }
@@ -186,6 +232,11 @@ impl Store {
     /// The feature level agreed on.
     pub fn feature_level(&self) -> u32 {
         self.read(State::feature_level)
+    }
+
+    /// Follows [`Store::feature_level`], which only rises.
+    pub fn watch_feature_level(&self) -> watch::Receiver<u32> {
+        self.inner.feature_level.subscribe()
     }
 
     /// Newest time of any applied command, Unix milliseconds.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::{Key, Versioned};
+use super::{GroupKind, Key, Versioned};
 
 /// One change of one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,12 +130,13 @@ impl History {
         self.floor
     }
 
-    /// The same for some kinds only (empty: all).
-    pub(super) fn floor_of(&self, kinds: &[String]) -> u64 {
+    /// The same for some kinds only (empty: all). Groups that define the same kind share a floor, which errs on the
+    /// side of listing again.
+    pub(super) fn floor_of(&self, kinds: &[GroupKind]) -> u64 {
         if kinds.is_empty() {
             return self.floor;
         }
-        kinds.iter().filter_map(|k| self.dropped.get(k).copied()).max().unwrap_or(0)
+        kinds.iter().filter_map(|k| self.dropped.get(&k.kind).copied()).max().unwrap_or(0)
     }
 
     /// Events after `revision`, oldest first.

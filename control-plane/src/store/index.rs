@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::ordered::Ordered;
-use super::{Key, Versioned};
+use super::{GroupKind, Key, Versioned};
 
 /// Fields of [`Index::fields`](super::Index::fields) that can be looked up by value.
 /// spec.nodeName: the Pods of a node, asked by each agent and on each node's death.
@@ -73,6 +73,13 @@ impl Objects {
         self.all.after(from)
     }
 
+    /// All objects of a group and kind, in key order.
+    pub(super) fn of_kind(&self, kind: &GroupKind) -> Vec<Arc<Versioned>> {
+        let first = Key::new("", kind.kind.as_str(), "", "");
+        let any_group = self.after(Bound::Included(&first)).take_while(|o| o.key.kind == kind.kind);
+        any_group.filter(|o| kind.contains(&o.key)).cloned().collect()
+    }
+
     /// Puts a new version in place of the old one, which is answered.
     pub(super) fn put(&mut self, object: Arc<Versioned>) -> Option<Arc<Versioned>> {
         self.bytes += object.weight();
@@ -121,7 +128,7 @@ impl Objects {
     }
 
     /// Objects of a kind whose indexed field has this value; `None`: not an indexed field.
-    pub(super) fn by_field(&self, kind: &str, f: &str, value: &str) -> Option<Vec<Arc<Versioned>>> {
+    pub(super) fn by_field(&self, kind: &GroupKind, f: &str, value: &str) -> Option<Vec<Arc<Versioned>>> {
         let field = INDEXED_FIELDS.iter().find(|known| **known == f)?;
         let set = self.by_field.get(field).and_then(|l| l.get(value));
         Some(collect(set, Some(kind)))
@@ -145,6 +152,6 @@ fn remove(lookup: &mut Lookup, value: &str, key: &Key) {
     }
 }
 
-fn collect(set: Option<&BTreeSet<ByKey>>, kind: Option<&str>) -> Vec<Arc<Versioned>> {
-    set.into_iter().flatten().map(|o| &o.0).filter(|o| kind.is_none_or(|k| o.key.kind == k)).cloned().collect()
+fn collect(set: Option<&BTreeSet<ByKey>>, kind: Option<&GroupKind>) -> Vec<Arc<Versioned>> {
+    set.into_iter().flatten().map(|o| &o.0).filter(|o| kind.is_none_or(|k| k.contains(&o.key))).cloned().collect()
 }

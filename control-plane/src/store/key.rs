@@ -5,8 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Identity of one object. Ordered by kind, namespace, name (group last: no two groups share
-/// a kind here), so that one namespace of one kind is one contiguous range.
+/// Identity of one object. Ordered by kind, namespace, name and then group, so that one namespace of
+/// one kind is one contiguous range.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Key {
     /// API group, empty for core.

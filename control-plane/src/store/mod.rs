@@ -18,6 +18,7 @@
 //! (the proposer's; see [`Stored::sealed`]), and the log (`raft/`).
 
 mod command;
+mod group_kind;
 mod handle;
 mod history;
 mod index;
@@ -38,7 +39,8 @@ pub use command::{
     Command, CommandDecodeError, LimitExceeded, MAX_KEY_BYTES, MAX_OBJECT_BYTES, MAX_REQUEST_ID_BYTES,
     MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, SysWhen, When,
 };
-pub use handle::{Store, StoreStats};
+pub use group_kind::GroupKind;
+pub use handle::{ApplyError, Store, StoreStats};
 pub use history::{Event, HistoryLimits};
 pub use index::INDEXED_FIELDS;
 pub use key::Key;
@@ -46,6 +48,6 @@ pub use object::{Index, Stored, Versioned, splice_revision};
 pub use outcome::{Current, OpError, Outcome};
 pub use page::{Page, RevisionError};
 pub use requests::{MAX_REMEMBERED_REQUESTS, REQUEST_MEMORY_MILLIS, Revisions};
-pub use state::{FIRST_FEATURE_LEVEL, State};
+pub use state::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, State};
 pub use system::SysValue;
 pub use watch::{Compacted, WatchBatch, WatchFilter, Watcher};

@@ -32,8 +32,8 @@ pub enum Outcome {
     },
     /// A limit; nothing was changed.
     TooLarge(LimitExceeded),
-    /// The bytes in the log are no command this version understands (the text says why).
-    /// Every member of this version answers alike and changes nothing.
+    /// The bytes are not a command that this version can apply; the text says why. A Raft member stops instead of
+    /// returning this, but a leader at feature level 1 may still send it.
     Refused(String),
 }
 

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::state::State;
-use super::{Key, Versioned};
+use super::{GroupKind, Key, Versioned};
 
 /// One page of a list.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ pub enum RevisionError {
 
 /// What to list.
 pub(super) struct ListQuery<'a> {
-    pub kind: &'a str,
+    pub kind: GroupKind,
     /// `None`: all namespaces.
     pub namespace: Option<&'a str>,
     pub after: Option<&'a Key>,
@@ -51,8 +51,13 @@ pub(super) struct ListQuery<'a> {
 }
 
 impl ListQuery<'_> {
+    /// Keys sort by group last, so this contiguous range also holds other groups' objects of the same kind.
+    fn in_range(&self, key: &Key) -> bool {
+        key.kind == self.kind.kind && self.namespace.is_none_or(|ns| key.namespace == ns)
+    }
+
     fn contains(&self, key: &Key) -> bool {
-        key.kind == self.kind && self.namespace.is_none_or(|ns| key.namespace == ns)
+        self.in_range(key) && self.kind.contains(key)
     }
 }
 
@@ -66,7 +71,7 @@ pub(super) fn list(state: &State, query: &ListQuery<'_>) -> Result<Page, Revisio
     if revision < current && revision < oldest {
         return Err(RevisionError::Compacted { requested: revision, oldest });
     }
-    let first = Key::new("", query.kind, query.namespace.unwrap_or(""), "");
+    let first = Key::new("", query.kind.kind.as_str(), query.namespace.unwrap_or(""), "");
     let from = match query.after {
         Some(after) if *after >= first => Bound::Excluded(after),
         _ => Bound::Included(&first),
@@ -74,7 +79,8 @@ pub(super) fn list(state: &State, query: &ListQuery<'_>) -> Result<Page, Revisio
     let wanted = if query.limit == 0 { usize::MAX } else { query.limit };
     let undone = undo(state, query, revision);
     let mut undone = undone.range::<Key, _>((from, Bound::Unbounded)).peekable();
-    let mut live = state.objects().after(from).take_while(|o| query.contains(&o.key)).peekable();
+    let range = state.objects().after(from).take_while(|o| query.in_range(&o.key));
+    let mut live = range.filter(|o| query.kind.contains(&o.key)).peekable();
     let mut items: Vec<Arc<Versioned>> = Vec::new();
     // Both sides are in key order; where both name a key, the older revision's word counts.
     let more = loop {

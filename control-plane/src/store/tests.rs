@@ -369,3 +369,62 @@ fn a_damaged_snapshot_is_refused_everywhere() {
     let newer = snapshot::read_from(&mut &whole[..], HistoryLimits::default()).unwrap_err();
     assert!(newer.to_string().contains("update this member"), "{newer}");
 }
+
+#[test]
+fn lists_and_watches_respect_the_api_group() {
+    let store = Store::default();
+    let write = |ops| store.apply([(1, &Command::new(1, ops).encode().unwrap()[..])]);
+    let create = |group: &str, name: &str| {
+        let mut object = stored(group, "1");
+        object.index.fields = vec![("spec.nodeName".into(), "n1".into()), ("type".into(), "t".into())];
+        put(Key::new(group, "Event", "ns", name), When::Absent, object)
+    };
+    let (core, other) = (("", "Event"), ("example.com", "Event"));
+    let mut watcher = store.watch(WatchFilter::kind(other), 0).unwrap();
+    write(vec![create("", "a"), create(other.0, "a"), create("", "b"), create(other.0, "c"), create("", "d")]);
+    let names = |objects: &[std::sync::Arc<Versioned>]| -> Vec<String> {
+        objects.iter().map(|o| format!("{}/{}", o.key.group, o.key.name)).collect()
+    };
+    let expected = ["example.com/a", "example.com/c"];
+    let (lists, revision) = store.list_kinds(&[core, other]);
+    assert_eq!(names(&lists[0]), ["/a", "/b", "/d"]);
+    assert_eq!(names(&lists[1]), expected);
+    assert_eq!(names(&store.by_field(other, "spec.nodeName", "n1")), expected);
+    assert_eq!(names(&store.by_field(other, "type", "t")), expected);
+    assert_eq!(names(&store.list_by_field(other, None, "spec.nodeName", "n1").unwrap().items), expected);
+    let watched: Vec<_> = watcher.poll().unwrap().events.into_iter().filter_map(|e| e.new).collect();
+    assert_eq!(names(&watched), expected);
+
+    let first = store.list(other, Some("ns"), None, 1, None).unwrap();
+    write(vec![Op::Delete { key: Key::new("", "Event", "ns", "b"), when: When::Always }]);
+    let second = store.list(other, Some("ns"), Some(&first.items[0].key), 1, Some(revision)).unwrap();
+    assert_eq!((first.more, second.more), (true, false));
+    assert_eq!(names(&[first.items, second.items].concat()), expected);
+    assert!(watcher.poll().unwrap().events.is_empty());
+}
+
+#[test]
+fn a_raised_feature_level_is_published_by_apply_and_by_a_snapshot() {
+    let (store, restored) = (Store::default(), Store::default());
+    let (mut applied, mut installed) = (store.watch_feature_level(), restored.watch_feature_level());
+    let set = |level| store.apply([(1, &Command::new(1, vec![Op::SetFeatureLevel(level)]).encode().unwrap()[..])]);
+    set(FIRST_FEATURE_LEVEL);
+    assert!(!applied.has_changed().unwrap());
+    set(FEATURE_LEVEL);
+    let mut bytes = Vec::new();
+    store.capture().write_to(&mut bytes).unwrap();
+    restored.replace(snapshot::read_from(&mut &bytes[..], HistoryLimits::default()).unwrap());
+    for level in [&mut applied, &mut installed] {
+        assert!(level.has_changed().unwrap());
+        assert_eq!(*level.borrow_and_update(), FEATURE_LEVEL);
+    }
+}
+
+#[test]
+fn commands_of_a_later_release_do_not_decode() {
+    let encoded = |level| Command::new(1, vec![Op::SetFeatureLevel(level)]).encode().unwrap().to_vec();
+    Store::decode(&encoded(FEATURE_LEVEL)).unwrap();
+    assert!(matches!(Store::decode(&encoded(FEATURE_LEVEL + 1)), Err(ApplyError::FeatureLevel(_))));
+    let longer = [encoded(FEATURE_LEVEL), vec![7]].concat();
+    assert!(matches!(Store::decode(&longer), Err(ApplyError::Decode(CommandDecodeError::Trailing(1)))));
+}

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::history::Event;
 use super::state::State;
-use super::{Store, Versioned};
+use super::{GroupKind, Store, Versioned};
 
 /// Most events in one batch, except that a transaction is never cut in two.
 const BATCH_EVENTS: usize = 512;
@@ -18,7 +18,7 @@ const BATCH_EVENTS: usize = 512;
 #[derive(Debug, Clone, Default)]
 pub struct WatchFilter {
     /// Kinds; empty: all.
-    pub kinds: Vec<String>,
+    pub kinds: Vec<GroupKind>,
     /// One namespace; `None`: all.
     pub namespace: Option<String>,
     /// One name; `None`: all.
@@ -29,18 +29,18 @@ pub struct WatchFilter {
 
 impl WatchFilter {
     /// All objects of one kind.
-    pub fn kind(kind: impl Into<String>) -> Self {
+    pub fn kind(kind: impl Into<GroupKind>) -> Self {
         Self { kinds: vec![kind.into()], ..Self::default() }
     }
 
     /// All objects of some kinds.
-    pub fn kinds<K: Into<String>>(kinds: impl IntoIterator<Item = K>) -> Self {
+    pub fn kinds<K: Into<GroupKind>>(kinds: impl IntoIterator<Item = K>) -> Self {
         Self { kinds: kinds.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 
     /// Whether one version matches.
     pub fn matches(&self, v: &Versioned) -> bool {
-        (self.kinds.is_empty() || self.kinds.contains(&v.key.kind))
+        (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind.contains(&v.key)))
             && self.namespace.as_ref().is_none_or(|n| v.key.namespace == *n)
             && self.name.as_ref().is_none_or(|n| v.key.name == *n)
             && self.field.as_ref().is_none_or(|(f, value)| v.object.index.field(f).unwrap_or("") == value)
@@ -158,11 +158,11 @@ struct Ringers {
 const ANY: &str = "";
 
 impl Bells {
-    fn add(&self, kinds: &[String], bell: &Arc<Notify>) {
+    fn add(&self, kinds: &[GroupKind], bell: &Arc<Notify>) {
         let mut map = self.by_kind.lock().unwrap_or_else(PoisonError::into_inner);
-        let any = [ANY.to_string()];
-        for kind in if kinds.is_empty() { &any } else { kinds } {
-            let ringers = map.entry(kind.clone()).or_default();
+        // By kind alone: a change in another group only causes a spurious wake-up.
+        for kind in kinds.iter().map(|k| k.kind.as_str()).chain(kinds.is_empty().then_some(ANY)) {
+            let ringers = map.entry(kind.to_owned()).or_default();
             if ringers.bells.len() >= ringers.sweep_at {
                 ringers.bells.retain(|b| b.strong_count() > 0);
                 ringers.sweep_at = (ringers.bells.len() * 2).max(64);

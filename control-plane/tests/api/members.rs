@@ -204,6 +204,27 @@ async fn members_join_lose_their_log_come_back_and_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_is_at_the_latest_feature_level_and_refuses_older_members() {
+    use trellis_control_plane::store::FEATURE_LEVEL;
+    let bed = Bed::start().await;
+    let status = bed.admin().cluster().status(api::StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!((status.feature_level, status.members[0].feature_level), (FEATURE_LEVEL, Some(FEATURE_LEVEL)));
+    eventually("a release at level 1 refuses the data directory", || async {
+        trellis_proto::file::read::<serde_json::Value>(&bed.data().join("member.json"), 1).is_err()
+    })
+    .await;
+
+    redeem(&bed, &token(&bed).await, "n2").await.unwrap();
+    let old = bed.client(&Identity::Member("n2".into()));
+    let add = api::AddMemberRequest { name: "n2".into(), fresh: true, ..Default::default() };
+    let refused = old.cluster().add_member(add).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
+    let expected = format!("member n2 supports feature level 1, but the cluster is at level {FEATURE_LEVEL}");
+    assert!(refused.message().contains(&expected), "{refused}");
+    assert_eq!(bed.running.as_ref().unwrap().consensus.members().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_first_member_that_lost_its_log_makes_no_second_cluster() {
     let mut bed = Bed::start().await;
     let done = bed.dir.path().join("etc/bootstrap.json.done");

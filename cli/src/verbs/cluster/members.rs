@@ -153,7 +153,7 @@ pub async fn add(global: &Global, args: Add) -> Result<(), CliError> {
         name: args.name.clone(),
         api_address: args.api_address,
         peer_address: args.peer_address,
-        fresh: false,
+        ..AddMemberRequest::default()
     };
     let reply = session
         .conn()?
@@ -241,6 +241,7 @@ mod tests {
             matched_log_index: reachable.map(|_| 7),
             api_address: "a:1".into(),
             peer_address: "a:2".into(),
+            feature_level: reachable.map(|_| 2),
         };
         let all = [m(1, "n1", "leader", Some(true)), m(2, "n2", "follower", Some(false)), m(3, "n3", "follower", None)];
         assert_eq!(

@@ -203,6 +203,7 @@ impl ClusterService {
                 role: "joining".into(),
                 reachable: None,
                 matched_log_index: None,
+                feature_level: None,
             });
         }
         let kek = self.ops.admission().sealer().key().as_bytes();

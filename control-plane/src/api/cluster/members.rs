@@ -17,7 +17,7 @@ use crate::api::names;
 use crate::api::ops::encode::key_of;
 use crate::api::ops::{ApiError, Ops, now_millis};
 use crate::raft::{Consensus, Member, MemberError, MemberStatus};
-use crate::store::{Command, Op, Outcome, SysValue, SysWhen};
+use crate::store::{Command, FIRST_FEATURE_LEVEL, Op, Outcome, SysValue, SysWhen};
 
 /// How long a member that asked may take to listen.
 const ADD_WITHIN: Duration = Duration::from_secs(60);
@@ -36,9 +36,28 @@ impl ClusterService {
 
     /// The membership as this member sees it.
     pub(super) fn members(&self) -> Vec<api::Member> {
-        let mut all: Vec<_> = self.consensus.members().into_iter().map(told).collect();
+        let mut all: Vec<_> = self.consensus.members().into_iter().map(|m| self.describe(m)).collect();
         all.sort_by_key(|m| m.id);
         all
+    }
+
+    /// A member as clients see it.
+    pub(super) fn describe(&self, m: MemberStatus) -> api::Member {
+        let role = match (m.leader, m.voter) {
+            (true, _) => "leader",
+            (false, true) => "follower",
+            (false, false) => "learner",
+        };
+        api::Member {
+            id: m.member.id,
+            name: m.member.name,
+            api_address: m.member.api_address,
+            peer_address: m.member.peer_address,
+            role: role.into(),
+            reachable: m.silent_millis.map(|silent| silent < REACHABLE_MILLIS),
+            matched_log_index: m.matched_index,
+            feature_level: self.consensus.member_feature_level(m.member.id),
+        }
     }
 
     /// The id of a voter that somebody wants to add a second time, as it is.
@@ -59,8 +78,8 @@ impl ClusterService {
         )))
     }
 
-    /// Id and addresses to add a joined member with; a fresh log gets an unused id.
-    pub(super) async fn reserve(&self, r: &api::AddMemberRequest) -> Result<Member, ApiError> {
+    /// Id and addresses to add a joined member with; a fresh log gets an unused id. `own`: the member itself asks.
+    pub(super) async fn reserve(&self, r: &api::AddMemberRequest, own: bool) -> Result<Member, ApiError> {
         self.ops.backend().read_barrier().await?;
         for _ in 0..ATTEMPTS {
             let (record, at) = self.member_record(&r.name).ok_or_else(|| {
@@ -70,6 +89,11 @@ impl ClusterService {
                     r.name
                 ))
             })?;
+            // Such a member is added in the background, so only this reply can tell it why that would fail.
+            let (supported, required) = (r.feature_level.max(FIRST_FEATURE_LEVEL), self.ops.store().feature_level());
+            if own && supported < required {
+                return Err(MemberError::FeatureLevelTooLow { name: r.name.clone(), supported, required }.into());
+            }
             let address = |new: &str, old: &str| if new.is_empty() { old } else { new }.to_owned();
             let mut next = MemberRecord {
                 id: record.id,
@@ -221,24 +245,6 @@ pub(super) async fn add_soon(ops: &Ops, consensus: &Consensus, member: Member) {
             return;
         }
         tokio::time::sleep(ADD_PAUSE).await;
-    }
-}
-
-/// As it is told to clients.
-pub(super) fn told(m: MemberStatus) -> api::Member {
-    let role = match (m.leader, m.voter) {
-        (true, _) => "leader",
-        (false, true) => "follower",
-        (false, false) => "learner",
-    };
-    api::Member {
-        id: m.member.id,
-        name: m.member.name,
-        api_address: m.member.api_address,
-        peer_address: m.member.peer_address,
-        role: role.into(),
-        reachable: m.silent_millis.map(|silent| silent < REACHABLE_MILLIS),
-        matched_log_index: m.matched_index,
     }
 }
 

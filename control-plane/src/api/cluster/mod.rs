@@ -72,7 +72,7 @@ impl ClusterService {
         api::MembersReply {
             leader_id: told.leader_id.unwrap_or(0),
             note: told.note.unwrap_or_default(),
-            members: told.members.into_iter().map(members::told).collect(),
+            members: told.members.into_iter().map(|m| self.describe(m)).collect(),
             ..api::MembersReply::default()
         }
     }
@@ -126,6 +126,7 @@ impl Cluster for ClusterService {
             last_log_index: stats.last_log_index.unwrap_or(0),
             applied_log_index: stats.applied_index.unwrap_or(0),
             version: env!("CARGO_PKG_VERSION").into(),
+            feature_level: self.ops.store().feature_level(),
         }))
     }
 
@@ -147,7 +148,7 @@ impl Cluster for ClusterService {
         if !own && let Some(id) = self.is_member_already(&r).map_err(status)? {
             return Ok(Response::new(api::MembersReply { your_id: id, unchanged: true, ..self.membership().await }));
         }
-        let member = self.reserve(&r).await.map_err(status)?;
+        let member = self.reserve(&r, own).await.map_err(status)?;
         let your_id = member.id;
         if own {
             // It listens only once it knows its id: the answer comes first.

@@ -8,8 +8,8 @@ use openraft::network::{NetStreamAppend, RPCOption};
 use openraft::raft::AppendEntriesRequest;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
-use trellis_proto::peer::RaftMessage;
 use trellis_proto::peer::raft_server::{Raft, RaftServer};
+use trellis_proto::peer::{RaftMessage, VersionReply, VersionRequest};
 
 use super::super::tests::Plain;
 use super::super::{Network, Peers, Purpose};
@@ -45,6 +45,9 @@ impl Raft for Silent {
     }
     async fn transfer_leader(&self, _: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         Err(Status::unimplemented("transfer_leader"))
+    }
+    async fn version(&self, _: Request<VersionRequest>) -> Result<Response<VersionReply>, Status> {
+        Err(Status::unimplemented("version"))
     }
     async fn snapshot(&self, _: Request<Streaming<RaftMessage>>) -> Result<Response<RaftMessage>, Status> {
         Err(Status::unimplemented("snapshot"))
