@@ -2,6 +2,7 @@
 //! leader, scheduler and controllers.
 #![forbid(unsafe_code)]
 
+pub mod admission;
 pub mod api;
 pub mod auth;
 pub mod config;

@@ -16,8 +16,8 @@ const AMOUNT: [&str; 2] = ["sizeLimit", DIVISOR];
 const DIVISOR: &str = "divisor";
 /// Maps of texts, of which an empty one is as good as any other.
 const TEXTS: [&str; 4] = ["labels", "annotations", "matchLabels", "nodeSelector"];
-/// What says something by being there.
-const PRESENT: &str = "emptyDir";
+/// Fields for which `{}` differs from absent. An empty selector matches everything, an absent one nothing.
+const PRESENT: [&str; 5] = ["emptyDir", "labelSelector", "namespaceSelector", "podSelector", "selector"];
 
 /// Equal, or different only in what is written out: zero values, empty lists, `1000m` for `1`. O(size) where they differ.
 pub fn alike<T: Serialize + PartialEq>(a: &T, b: &T) -> bool {
@@ -50,7 +50,7 @@ fn entry(key: String, mut value: Value) -> Option<(String, Value)> {
         Value::Bool(set) => !set && FLAGS.contains(&key.as_str()),
         Value::String(text) => text.is_empty() || text == "0" && key == DIVISOR,
         Value::Array(items) => items.is_empty(),
-        Value::Object(map) => Map::is_empty(map) && key != PRESENT,
+        Value::Object(map) => Map::is_empty(map) && !PRESENT.contains(&key.as_str()),
         Value::Number(number) => number.as_i64() == Some(0) && NUMBERS.contains(&key.as_str()),
     };
     (!silent).then_some((key, value))
@@ -115,6 +115,13 @@ mod tests {
             (part(json!("1")), part(json!("1Ki")), false),
         ] {
             assert_eq!(alike(&spec(json!({}), a.clone()), &spec(json!({}), b.clone())), same, "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn an_empty_selector_differs_from_an_absent_one() {
+        for selector in ["labelSelector", "namespaceSelector"] {
+            assert!(!alike(&json!({"topologyKey": "k", selector: {}}), &json!({"topologyKey": "k"})), "{selector}");
         }
     }
 

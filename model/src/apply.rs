@@ -7,13 +7,13 @@
 //! replaced otherwise. `null` in a manifest removes, but for a value of a ConfigMap or Secret: that is
 //! an empty text, as when the object is made.
 //!
-//! One difference from kubectl: ports of a container are told apart by number and protocol, not by
+//! One difference from kubectl: ports of a container or Service are told apart by number and protocol, not by
 //! number alone, since kubectl loses one of two such ports (kubernetes/kubernetes#39188).
 
 use k8s_openapi::ByteString;
 use serde_json::{Map, Value};
 
-use crate::kind::Kind;
+use crate::resource::{ListMerge, Resource};
 
 /// Where the last applied manifest is kept, as kubectl does.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -101,13 +101,14 @@ pub fn last_applied(live: &Value) -> Option<Value> {
 
 /// The whole of `apply` on an object that exists: `live` with `manifest` merged in, and the
 /// annotation renewed.
-pub fn apply(kind: Kind, live: &Value, manifest: &Value) -> Value {
+pub fn apply(kind: impl Into<Resource>, live: &Value, manifest: &Value) -> Value {
     three_way(kind, last_applied(live).as_ref(), live, &annotated(manifest))
 }
 
 /// The new object: `live`, with what `last` had and `new` has no more removed, and all of `new`
 /// set.
-pub fn three_way(kind: Kind, last: Option<&Value>, live: &Value, new: &Value) -> Value {
+pub fn three_way(kind: impl Into<Resource>, last: Option<&Value>, live: &Value, new: &Value) -> Value {
+    let kind = kind.into();
     let mut new = new.clone();
     if let Some(root) = new.as_object_mut() {
         // The status is written by those who know it.
@@ -134,11 +135,11 @@ pub fn three_way(kind: Kind, last: Option<&Value>, live: &Value, new: &Value) ->
 
 /// Puts the texts of a ConfigMap's or Secret's manifest as the object holds them: `stringData` is in `data`, or a key
 /// that left it would stay there, and null is empty, or the second apply would remove what the first one made.
-fn texts_as_held(kind: Kind, manifest: &mut Map<String, Value>) {
-    if !matches!(kind, Kind::ConfigMap | Kind::Secret) {
+fn texts_as_held(kind: Resource, manifest: &mut Map<String, Value>) {
+    if !matches!(kind, Resource::ConfigMap | Resource::Secret) {
         return;
     }
-    if kind == Kind::Secret
+    if kind == Resource::Secret
         && let Some(Value::Object(plain)) = manifest.shift_remove("stringData")
     {
         let data = manifest.entry("data").or_insert(Value::Null);
@@ -170,7 +171,7 @@ enum ListRule {
 }
 
 struct Merge {
-    kind: Kind,
+    kind: Resource,
 }
 
 impl Merge {
@@ -253,16 +254,19 @@ impl Merge {
 
     /// The path below the Pod's spec, if it is there.
     fn in_pod_spec<'p, 'n>(&self, path: &'p [&'n str]) -> Option<&'p [&'n str]> {
-        match self.kind {
-            Kind::Pod => path.strip_prefix(&["spec"]),
-            Kind::Deployment | Kind::ReplicaSet => path.strip_prefix(&["spec", "template", "spec"]),
-            _ => None,
-        }
+        let prefix = self.kind.info().pod_spec_path;
+        let (head, rest) = path.split_at_checked(prefix.len())?;
+        (!prefix.is_empty() && head == prefix).then_some(rest)
+    }
+
+    /// The kind's own rule for this path.
+    fn declared(&self, path: &[&str]) -> Option<ListMerge> {
+        self.kind.info().list_merges.iter().find(|(at, _)| *at == path).map(|(_, rule)| *rule)
     }
 
     /// `patchStrategy: retainKeys`: choosing another member of a union drops the former.
     fn retains_only_new_keys(&self, path: &[&str]) -> bool {
-        if self.kind == Kind::Deployment && path == ["spec", "strategy"] {
+        if self.declared(path) == Some(ListMerge::RetainKeys) {
             return true;
         }
         matches!(self.in_pod_spec(path), Some(["volumes" | "resourceClaims", "[]"]))
@@ -276,8 +280,10 @@ impl Merge {
                 _ => {}
             }
         }
-        if self.kind == Kind::Node && path == ["spec", "podCIDRs"] {
-            return ListRule::Set;
+        match self.declared(path) {
+            Some(ListMerge::Set) => return ListRule::Set,
+            Some(ListMerge::ByKey(key)) => return ListRule::Keyed(key),
+            Some(ListMerge::RetainKeys) | None => {}
         }
         match self.in_pod_spec(path) {
             Some(
@@ -307,7 +313,7 @@ impl Merge {
 
 fn identity(value: &Value, key: &str) -> Option<String> {
     let id = value.get(key)?;
-    if key == "containerPort" {
+    if matches!(key, "containerPort" | "port") {
         let protocol = value.get("protocol").and_then(Value::as_str).unwrap_or("TCP");
         return Some(format!("{id}/{protocol}"));
     }

@@ -79,6 +79,11 @@ impl FieldError {
         Self::new(field, "FieldValueTooLong", format!("Too long: may not be more than {max} bytes"))
     }
 
+    /// The list has more than `max` items.
+    pub fn too_many(field: &Path, actual: usize, max: usize) -> Self {
+        Self::new(field, "FieldValueTooMany", format!("Too many: {actual}: must have at most {max} items"))
+    }
+
     /// The value names something that is not there.
     pub fn not_found(field: &Path, value: &str) -> Self {
         Self::new(field, "FieldValueNotFound", format!("Not found: {}", quoted(value)))

@@ -5,36 +5,39 @@
 //! arguments alone, so that the control plane, the daemons and the command line all decide the
 //! same. Randomness and time are given by the caller.
 //!
-//! The rules followed are those of Kubernetes 1.35 for the kinds that [`Kind`] lists.
+//! The rules followed are those of Kubernetes 1.35 for the kinds that [`Resource`] lists.
 #![forbid(unsafe_code)]
 
 mod alike;
 pub mod apply;
 pub mod capabilities;
+mod compat;
 pub mod conditions;
 pub mod defaults;
 pub mod field;
 pub mod hash;
-pub mod kind;
+mod kinds;
 pub mod merge;
 pub mod names;
-pub mod object;
-mod plain;
 pub mod policy;
 pub mod quantity;
 pub mod resource;
 pub mod resources;
 pub mod selector;
+pub mod service;
 pub mod strict;
+pub mod table;
 pub mod taints;
 pub mod validate;
 pub mod warnings;
 
 pub use alike::alike;
+pub use alike::alike as semantically_equal;
+pub use compat::{kind, object};
 pub use field::FieldError;
 pub use k8s_openapi;
 pub use kind::{Kind, UnknownKind};
 pub use names::{NodeName, PodUid, Revision};
 pub use object::{DecodeError, Object};
 pub use quantity::Quantity;
-pub use resource::{AnyObject, Resource, Typed};
+pub use resource::{AnyObject, ObjectError, Resource, Subresource, Typed};

@@ -1,16 +1,27 @@
-//! The kinds that the API serves.
+//! The resource registry: which kinds the API serves, and the rules of each.
+//!
+//! A kind is one [`Strategy`] in `kinds/<group>/<kind>.rs` and one line in `kinds/mod.rs`. That line generates its
+//! variants of [`Resource`] and [`AnyObject`], through which all generic code reaches the strategy.
 
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Event, Namespace, Node, Pod, Secret};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
+mod info;
+mod lookup;
+mod object;
+pub(crate) mod registry;
+
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
-pub use crate::kind::Kind as Resource;
-pub use crate::object::Object as AnyObject;
+use crate::field::FieldError;
 
-/// The Rust type of a served kind.
+pub use crate::kinds::{AnyObject, Resource};
+pub use info::{Column, ListMerge, NameRule, ResourceInfo, Scope, Subresource};
+pub use lookup::UnknownKind;
+pub use object::ObjectError;
+
+/// The Rust type of a served kind. The registry implements it.
 pub trait Typed: Clone + PartialEq + Serialize + DeserializeOwned + Into<AnyObject> + Send + Sync + 'static {
     /// The kind.
     const RESOURCE: Resource;
@@ -22,20 +33,55 @@ pub trait Typed: Clone + PartialEq + Serialize + DeserializeOwned + Into<AnyObje
     fn from_any(object: &AnyObject) -> Option<&Self>;
 }
 
-macro_rules! typed {
-    ($($name:ident),*) => {$(
-        impl Typed for $name {
-            const RESOURCE: Resource = Resource::$name;
-            fn meta(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-            fn meta_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-            fn from_any(object: &AnyObject) -> Option<&Self> {
-                if let AnyObject::$name(o) = object { Some(o) } else { None }
-            }
-        }
-    )*};
+/// Everything that is special about one kind.
+///
+/// | Request | Calls, in order |
+/// |---|---|
+/// | create | `set_defaults`, `prepare_create`, `validate`, `validate_create` |
+/// | update | `copy_status` from the old object, `prepare_update`, `set_defaults`, `validate`, `validate_update` |
+/// | status update | `copy_status` into the old object, `set_defaults`, `validate`, `validate_update` |
+///
+/// Admission plugins run before validation. A method has a default only where leaving it out does no harm.
+pub trait Strategy: Typed {
+    /// Names, scope, subresources and table columns.
+    const INFO: ResourceInfo;
+
+    /// Fills in what the manifest left out. Must be idempotent.
+    fn set_defaults(&mut self);
+
+    /// Replaces what a client may not set on a new object, usually the status.
+    fn prepare_create(&mut self);
+
+    /// Carries server-owned fields over from the stored object.
+    fn prepare_update(&mut self, _old: &Self) {}
+
+    /// Replaces the status with that of `from`. Does nothing if the kind has no status subresource.
+    fn copy_status(&mut self, from: &Self);
+
+    /// Whether the change from `old` increments `metadata.generation`.
+    fn spec_changed(&self, old: &Self) -> bool;
+
+    /// Rules for every version of the object, except those for metadata.
+    fn validate(&self, out: &mut Vec<FieldError>);
+
+    /// Additional rules for a new object.
+    fn validate_create(&self, _out: &mut Vec<FieldError>) {}
+
+    /// Rules for a change, such as immutable fields.
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>);
+
+    /// Warnings about a manifest or merge patch as written. The Pod spec at
+    /// [`ResourceInfo::pod_spec_path`] is checked for every kind.
+    fn warnings(_manifest: &Value, _out: &mut Vec<String>) {}
+
+    /// Values of [`ResourceInfo::selectable_fields`].
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
+
+    /// One cell for each of [`ResourceInfo::columns`].
+    fn row(&self, now: Timestamp) -> Vec<String>;
 }
-typed!(Namespace, Node, Pod, ReplicaSet, Deployment, NetworkPolicy, ConfigMap, Secret, Event);
+
+#[cfg(test)]
+mod tests;

@@ -8,7 +8,11 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use crate::kind::Kind;
+use crate::resource::Resource;
+
+mod suspicious;
+
+pub(crate) use suspicious::host_bits;
 
 /// What Trellis acts on below a Pod's spec. `x.**`: `x` and all below it.
 const POD_SPEC: &[&str] = &[
@@ -33,11 +37,13 @@ const POD_SPEC: &[&str] = &[
     "securityContext.fsGroupChangePolicy",
     "securityContext.supplementalGroups.**",
     "securityContext.supplementalGroupsPolicy",
+    "securityContext.appArmorProfile.**",
     "securityContext.seccompProfile.**",
     "securityContext.sysctls.**",
     "activeDeadlineSeconds",
     "dnsConfig.**",
     "dnsPolicy",
+    "enableServiceLinks",
     "hostAliases.**",
     "hostIPC",
     "hostNetwork",
@@ -50,6 +56,9 @@ const POD_SPEC: &[&str] = &[
     "restartPolicy",
     "schedulerName",
     "schedulingGates.**",
+    "serviceAccount",
+    "serviceAccountName",
+    "setHostnameAsFQDN",
     "shareProcessNamespace",
     "subdomain",
     "terminationGracePeriodSeconds",
@@ -76,6 +85,8 @@ const CONTAINER: &[&str] = &[
     "lifecycle.stopSignal",
     "ports.[].name",
     "ports.[].containerPort",
+    "ports.[].hostIP",
+    "ports.[].hostPort",
     "ports.[].protocol",
     "resources.limits.cpu",
     "resources.limits.memory",
@@ -86,6 +97,7 @@ const CONTAINER: &[&str] = &[
     "restartPolicy",
     "readinessProbe.**",
     "stdin",
+    "stdinOnce",
     "terminationMessagePath",
     "terminationMessagePolicy",
     "tty",
@@ -103,6 +115,7 @@ const CONTAINER: &[&str] = &[
     "securityContext.procMount",
     "securityContext.readOnlyRootFilesystem",
     "securityContext.allowPrivilegeEscalation",
+    "securityContext.appArmorProfile.**",
     "securityContext.seccompProfile.**",
 ];
 
@@ -123,18 +136,12 @@ const PROBE: &[&str] = &[
 const FALSE_ASKS: &[&str] = &["hostUsers"];
 
 /// Default values: asking for them asks for nothing.
-const DEFAULTS: &[(&str, &str)] = &[
-    ("enableServiceLinks", "true"),
-    ("preemptionPolicy", "\"PreemptLowerPriority\""),
-    ("serviceAccountName", "\"default\""),
-    ("serviceAccount", "\"default\""),
-    ("os", "{\"name\":\"linux\"}"),
-    ("hostUsers", "true"),
-];
+const DEFAULTS: &[(&str, &str)] =
+    &[("preemptionPolicy", "\"PreemptLowerPriority\""), ("os", "{\"name\":\"linux\"}"), ("hostUsers", "true")];
 
 /// Fields of patterns, one level deep per name.
 #[derive(Default)]
-pub(crate) struct Tree {
+struct Tree {
     below: BTreeMap<&'static str, Tree>,
     /// Everything from here on is acted on.
     whole: bool,
@@ -158,16 +165,6 @@ impl Tree {
             at = at.below.entry(part).or_default();
         }
         at.whole = true;
-    }
-
-    /// Everything from here on is acted on.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.whole
-    }
-
-    /// What is acted on below that field; "[]": in each item.
-    pub(crate) fn below(&self, name: &str) -> Option<&Tree> {
-        self.below.get(name)
     }
 
     fn unacted(&self, value: &Value, path: &str, out: &mut Vec<String>) {
@@ -196,7 +193,7 @@ impl Tree {
 }
 
 /// The field is there, and asks for no more than its absence would.
-pub(crate) fn asks_nothing(path: &str, value: &Value) -> bool {
+fn asks_nothing(path: &str, value: &Value) -> bool {
     let name = path.rsplit('.').next().unwrap_or(path);
     let empty = match value {
         Value::Null => true,
@@ -212,24 +209,6 @@ pub(crate) fn asks_nothing(path: &str, value: &Value) -> bool {
 
 static POD_TREE: LazyLock<Tree> = LazyLock::new(|| Tree::of(POD_SPEC));
 static CONTAINER_TREE: LazyLock<Tree> = LazyLock::new(container_tree);
-/// A Pod's fields that give rise to no word, whatever they say.
-pub(crate) static PLAIN_POD: LazyLock<Tree> = LazyLock::new(|| {
-    let mut spec = Tree::of(POD_SPEC);
-    for list in ["containers", "initContainers"] {
-        let mut container = container_tree();
-        container.below.remove("restartPolicy");
-        if let Some(mount) = container.below.get_mut("volumeMounts").and_then(|m| m.below.get_mut("[]")) {
-            mount.below.remove("mountPropagation");
-        }
-        spec.below.insert(list, Tree { below: [("[]", container)].into(), whole: false });
-    }
-    if let Some(volume) = spec.below.get_mut("volumes").and_then(|v| v.below.get_mut("[]")) {
-        volume.below.insert("emptyDir", Tree::default());
-    }
-    let mut pod = Tree::of(&["apiVersion", "kind", "metadata.**", "status.**"]);
-    pod.below.insert("spec", spec);
-    pod
-});
 
 fn container_tree() -> Tree {
     let mut container = Tree::of(CONTAINER);
@@ -239,20 +218,39 @@ fn container_tree() -> Tree {
     container
 }
 
-/// One warning for each field of the manifest, as written and before defaults, that Trellis does
-/// not act on yet.
-pub fn unacted(kind: Kind, manifest: &Value) -> Vec<String> {
-    let mut paths = Vec::new();
-    let spec = manifest.get("spec");
-    match kind {
-        Kind::Pod => pod_spec(spec, "spec", &mut paths),
-        Kind::Deployment | Kind::ReplicaSet => {
-            let inner = spec.and_then(|s| s.get("template")).and_then(|t| t.get("spec"));
-            pod_spec(inner, "spec.template.spec", &mut paths);
-        }
-        Kind::Namespace | Kind::Node | Kind::NetworkPolicy | Kind::ConfigMap | Kind::Secret | Kind::Event => {}
+/// Every warning about a manifest or merge patch, as written and before defaults: unsupported fields, values that are
+/// probably mistakes, and the kind's own warnings.
+pub fn for_manifest(kind: Resource, manifest: &Value) -> Vec<String> {
+    let mut out = unacted(kind, manifest);
+    if let Some((spec, path)) = pod_spec_in(kind, manifest) {
+        suspicious::pod_spec(spec, &path, &mut out);
     }
-    paths.into_iter().map(|p| format!("{p}: Trellis does not act on this field yet")).collect()
+    (kind.descriptor().warnings)(manifest, &mut out);
+    out
+}
+
+/// One warning for each field of the manifest's Pod spec that Trellis does not support.
+pub fn unacted(kind: impl Into<Resource>, manifest: &Value) -> Vec<String> {
+    let mut paths = Vec::new();
+    if let Some((spec, path)) = pod_spec_in(kind.into(), manifest) {
+        pod_spec(Some(spec), &path, &mut paths);
+    }
+    paths.iter().map(|path| unsupported(path)).collect()
+}
+
+/// The warning for a field that is stored but has no effect.
+pub(crate) fn unsupported(path: &str) -> String {
+    format!("{path}: Trellis does not act on this field yet")
+}
+
+/// The elements of a JSON array with their indexes; none for any other value.
+pub(crate) fn items(value: &Value) -> impl Iterator<Item = (usize, &Value)> {
+    value.as_array().into_iter().flatten().enumerate()
+}
+
+fn pod_spec_in(kind: Resource, manifest: &Value) -> Option<(&Value, String)> {
+    let path = Some(kind.info().pod_spec_path).filter(|path| !path.is_empty())?;
+    Some((path.iter().try_fold(manifest, |value, field| value.get(field))?, path.join(".")))
 }
 
 fn pod_spec(spec: Option<&Value>, path: &str, out: &mut Vec<String>) {
@@ -299,7 +297,7 @@ fn empty_dir(volume: &Value, path: &str, out: &mut Vec<String>) {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
-    use crate::object::Object;
+    use crate::{Kind, Object};
     use serde_json::json;
 
     fn paths(v: &Value) -> Vec<String> {
@@ -329,7 +327,6 @@ mod tests {
                 "spec.template.spec.topologySpreadConstraints",
                 "spec.template.spec.volumes[0].nfs",
                 "spec.template.spec.volumes[3].emptyDir.medium",
-                "spec.template.spec.containers[0].ports[0].hostPort",
                 "spec.template.spec.containers[0].livenessProbe.terminationGracePeriodSeconds",
                 "spec.template.spec.containers[0].volumeDevices",
                 "spec.template.spec.containers[0].volumeMounts[1].mountPropagation",

@@ -20,8 +20,8 @@ use tower::Service;
 
 use crate::{
     api::{
-        cluster_client::ClusterClient, images_client::ImagesClient, nodes_client::NodesClient, pods_client::PodsClient,
-        resources_client::ResourcesClient,
+        cluster_client::ClusterClient, discovery_client::DiscoveryClient, images_client::ImagesClient,
+        nodes_client::NodesClient, pods_client::PodsClient, resources_client::ResourcesClient,
     },
     patience::stretched,
     status::{details, refused_by_tls, retryable},
@@ -179,6 +179,12 @@ impl Connection {
     #[must_use]
     pub fn resources(&self) -> ResourcesClient<Chan> {
         ResourcesClient::new(self.chan()).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
+    }
+
+    /// The served kinds, and objects with their table rows.
+    #[must_use]
+    pub fn discovery(&self) -> DiscoveryClient<Chan> {
+        DiscoveryClient::new(self.chan()).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
     }
 
     /// Logs, exec, port-forward.

@@ -1,20 +1,13 @@
-//! The API: gRPC services over the operations in [`ops`]. A handler decodes, calls and maps the
-//! error; what an operation does is not decided here.
+//! The API server. [`ops`] implements the operations for any kind and transport; [`grpc`] carries them.
 
-pub mod agents;
-mod answers;
 pub mod backend;
 pub mod cluster;
-pub mod images;
-pub mod intake;
+pub mod grpc;
+pub mod limits;
 pub mod names;
-pub mod nodes;
-mod onward;
 pub mod ops;
-pub mod oversize;
-pub mod pods;
-pub mod resources;
-pub mod session;
-pub mod status;
-pub mod unsent;
-mod writes;
+
+// Paths of release 0.1.
+pub use grpc::{agents, images, nodes, oversize, pods, resources, status};
+pub use grpc::{request_limiter as intake, response_buffer as unsent};
+pub use limits as session;

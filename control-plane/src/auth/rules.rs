@@ -3,8 +3,8 @@
 //! | role | may |
 //! |---|---|
 //! | admin, member, this process | everything |
-//! | agent of n | read Pods bound to n, and the ConfigMaps and Secrets they refer to; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; create Events |
-//! | netd of n | read Nodes, Namespaces, NetworkPolicies; read Pods in the network projection |
+//! | agent of n | read Pods bound to n, and the ConfigMaps and Secrets they refer to; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events |
+//! | netd of n | read Nodes, Namespaces, NetworkPolicies, Services, EndpointSlices; read Pods in the network projection |
 //! | nobody | nothing |
 //!
 //! Beside objects, every role may ask for the cluster's status (the members' addresses) and renew
@@ -90,7 +90,15 @@ pub fn resources(caller: &Caller, verb: Verb, kind: Resource) -> Option<Rule> {
         Identity::Admin(_) | Identity::Member(_) => Some(Rule::Any),
         Identity::Agent(node) => agent(node, verb, kind),
         Identity::Netd(_) => match kind {
-            Resource::Node | Resource::Namespace | Resource::NetworkPolicy if verb.is_read() => Some(Rule::Any),
+            Resource::Node
+            | Resource::Namespace
+            | Resource::NetworkPolicy
+            | Resource::Service
+            | Resource::EndpointSlice
+                if verb.is_read() =>
+            {
+                Some(Rule::Any)
+            }
             Resource::Pod if verb.is_read() => Some(Rule::NetworkProjection),
             _ => None,
         },
@@ -107,6 +115,7 @@ fn agent(node: &str, verb: Verb, kind: Resource) -> Option<Rule> {
         // No List: it would tell the names of what no Pod here refers to.
         (Resource::ConfigMap | Resource::Secret, Verb::Get | Verb::Watch) => Some(Rule::ReferencedOn(node)),
         (Resource::Event, Verb::Create) => Some(Rule::Any),
+        (Resource::Service, Verb::Get | Verb::List | Verb::Watch) => Some(Rule::Any),
         _ => None,
     }
 }

@@ -43,7 +43,8 @@ fn an_agent_may_do_what_its_node_needs() {
             Resource::Node => "nnnnnn.",
             Resource::ConfigMap | Resource::Secret => "r.r....",
             Resource::Event => "...a...",
-            Resource::Namespace | Resource::NetworkPolicy | Resource::ReplicaSet | Resource::Deployment => ".......",
+            Resource::Service => "aaa....",
+            _ => ".......",
         };
         assert_eq!(line, expected, "{kind}");
     }
@@ -56,6 +57,7 @@ fn a_netd_may_read_what_makes_the_network() {
     for (kind, line) in matrix(&caller) {
         let expected = match kind {
             Resource::Node | Resource::Namespace | Resource::NetworkPolicy => "aaa....",
+            Resource::Service | Resource::EndpointSlice => "aaa....",
             Resource::Pod => "ppp....",
             _ => ".......",
         };

@@ -40,6 +40,6 @@ pub use watch::Watch;
 pub use writer::{AdmittedWriter, ClusterWriter, WriteError, Written};
 
 /// The feature level from which a kind is served.
-pub(crate) fn feature_level(_kind: trellis_model::Resource) -> u32 {
-    crate::store::FIRST_FEATURE_LEVEL
+pub(crate) fn feature_level(kind: trellis_model::Resource) -> u32 {
+    kind.info().feature_level
 }

@@ -7,7 +7,6 @@ use k8s_openapi::jiff::Timestamp;
 use trellis_model::AnyObject;
 
 use crate::api::ops::admit::{FOREGROUND, has_finalizers};
-use crate::api::ops::delete::names_freed;
 use crate::api::ops::encode::{decode, encode, key_of};
 use crate::api::ops::{Admission, ApiError, Backend, Change};
 use crate::reconcile::{MetaEdit, ObjectKey, Write};
@@ -101,6 +100,7 @@ impl std::fmt::Debug for AdmittedWriter {
 impl AdmittedWriter {
     /// A writer that proposes to `backend`.
     pub fn new(backend: Arc<dyn Backend>, admission: Admission) -> Self {
+        let admission = admission.with_plugins(backend.store().clone());
         Self { backend, admission }
     }
 
@@ -215,8 +215,9 @@ impl AdmittedWriter {
                 Err(source) => return Written::Failed(WriteError::Refused { key: write.key(), source }),
             }
         }
-        let freed = names_freed(self.backend.store(), &ops);
-        ops.extend(freed);
+        if let Err(source) = self.admission.extend(&mut ops) {
+            return Written::Failed(WriteError::Refused { key: first, source });
+        }
         ops.extend(raises.iter().filter_map(|w| self.raised(w)));
         if ops.is_empty() {
             return Written::Done(0);

@@ -16,6 +16,7 @@ use tonic::transport::server::Connected as _;
 use tonic::{Request, Status};
 use tower::ServiceExt as _;
 use trellis_proto::api::cluster_server::ClusterServer;
+use trellis_proto::api::discovery_server::DiscoveryServer;
 use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::nodes_server::NodesServer;
 use trellis_proto::api::pods_server::PodsServer;
@@ -28,6 +29,7 @@ use trellis_proto::tls::{ClientAuth, server_config};
 use super::RunError;
 use crate::api::agents::Agents;
 use crate::api::cluster::{ClusterService, refuse_replaced};
+use crate::api::grpc::discovery::DiscoveryService;
 use crate::api::images::ImagesService;
 use crate::api::intake::take_in;
 use crate::api::nodes::NodesService;
@@ -233,12 +235,14 @@ fn api_routes(
     let (health, health_service) = tonic_health::server::health_reporter();
     tasks.spawn(tell_health(health, consensus.clone(), stop.clone()));
     let resources = ResourcesService::new(ops.clone(), limits.clone(), consensus.leadership(), stop.clone());
+    let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
+        .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
         .add_service(InterceptedService::new(images, require_identity))

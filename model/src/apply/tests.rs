@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
+use crate::Kind;
 use proptest::prelude::*;
 use serde_json::json;
 

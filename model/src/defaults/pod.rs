@@ -19,7 +19,7 @@ const REPLACED_SECONDS: i64 = 0;
 /// The same of one that nobody replaces, as in Kubernetes: a machine that only starts again still has it.
 const ALONE_SECONDS: i64 = 300;
 
-pub(super) fn pod(o: &mut Pod) {
+pub(crate) fn pod(o: &mut Pod) {
     let replaced = o.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
     let Some(spec) = o.spec.as_mut() else { return };
     pod_spec(spec);
@@ -32,7 +32,7 @@ pub(super) fn pod(o: &mut Pod) {
 }
 
 /// What a Pod and a Pod template have in common.
-pub(super) fn pod_spec(spec: &mut PodSpec) {
+pub(crate) fn pod_spec(spec: &mut PodSpec) {
     text(&mut spec.dns_policy, "ClusterFirst");
     text(&mut spec.restart_policy, "Always");
     text(&mut spec.scheduler_name, "default-scheduler");

@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::*;
+use crate::Object;
 use crate::kind::Kind;
 use serde_json::{Value, json};
 

@@ -2,8 +2,8 @@
 //! kind be selected by.
 
 use super::SelectorError;
-use crate::kind::Kind;
-use crate::object::Object;
+use crate::compat::{Object, fields_of};
+use crate::resource::Resource;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Term {
@@ -36,8 +36,9 @@ impl FieldSelector {
     }
 
     /// Refuses fields that the kind cannot be selected by.
-    pub fn check(&self, kind: Kind) -> Result<(), SelectorError> {
-        let known = supported_fields(kind);
+    pub fn check(&self, kind: impl Into<Resource>) -> Result<(), SelectorError> {
+        let kind = kind.into();
+        let known: Vec<&str> = kind.selectable_fields().collect();
         match self.terms.iter().find(|t| !known.contains(&t.field.as_str())) {
             None => Ok(()),
             Some(t) => Err(SelectorError::FieldNotSupported {
@@ -115,104 +116,12 @@ fn unescape(value: &str) -> Result<String, &'static str> {
     Ok(out)
 }
 
-/// Fields by which objects of the kind can be selected, as in Kubernetes.
-pub fn supported_fields(kind: Kind) -> &'static [&'static str] {
-    match kind {
-        Kind::Namespace => &["metadata.name", "status.phase"],
-        Kind::Node => &["metadata.name", "spec.unschedulable"],
-        Kind::Pod => &[
-            "metadata.name",
-            "metadata.namespace",
-            "spec.nodeName",
-            "spec.restartPolicy",
-            "spec.schedulerName",
-            "spec.serviceAccountName",
-            "spec.hostNetwork",
-            "status.phase",
-            "status.podIP",
-            "status.nominatedNodeName",
-        ],
-        Kind::ReplicaSet => &["metadata.name", "metadata.namespace", "status.replicas"],
-        Kind::Deployment | Kind::NetworkPolicy | Kind::ConfigMap => &["metadata.name", "metadata.namespace"],
-        Kind::Secret => &["metadata.name", "metadata.namespace", "type"],
-        Kind::Event => &[
-            "metadata.name",
-            "metadata.namespace",
-            "involvedObject.kind",
-            "involvedObject.namespace",
-            "involvedObject.name",
-            "involvedObject.uid",
-            "involvedObject.apiVersion",
-            "involvedObject.resourceVersion",
-            "involvedObject.fieldPath",
-            "reason",
-            "reportingComponent",
-            "source",
-            "type",
-        ],
-    }
-}
-
-/// The selectable fields of an object, without metadata.name and metadata.namespace when empty.
-pub fn fields_of(object: &Object) -> Vec<(&'static str, String)> {
-    let text = |o: &Option<String>| o.clone().unwrap_or_default();
-    let mut out = vec![("metadata.name", object.name().to_owned())];
-    if object.kind().namespaced() {
-        out.push(("metadata.namespace", object.namespace().to_owned()));
-    }
-    match object {
-        Object::Namespace(o) => {
-            let phase = o.status.as_ref().and_then(|s| s.phase.clone());
-            out.push(("status.phase", phase.unwrap_or_default()));
-        }
-        Object::Node(o) => {
-            let off = o.spec.as_ref().and_then(|s| s.unschedulable).unwrap_or(false);
-            out.push(("spec.unschedulable", off.to_string()));
-        }
-        Object::Pod(o) => {
-            if let Some(s) = &o.spec {
-                out.push(("spec.nodeName", text(&s.node_name)));
-                out.push(("spec.restartPolicy", text(&s.restart_policy)));
-                out.push(("spec.schedulerName", text(&s.scheduler_name)));
-                out.push(("spec.serviceAccountName", text(&s.service_account_name)));
-                out.push(("spec.hostNetwork", s.host_network.unwrap_or(false).to_string()));
-            }
-            if let Some(s) = &o.status {
-                out.push(("status.phase", text(&s.phase)));
-                out.push(("status.podIP", text(&s.pod_ip)));
-                out.push(("status.nominatedNodeName", text(&s.nominated_node_name)));
-            }
-        }
-        Object::ReplicaSet(o) => {
-            let n = o.status.as_ref().map_or(0, |s| s.replicas);
-            out.push(("status.replicas", n.to_string()));
-        }
-        Object::Secret(o) => out.push(("type", text(&o.type_))),
-        Object::Event(o) => {
-            let i = &o.involved_object;
-            out.push(("involvedObject.kind", text(&i.kind)));
-            out.push(("involvedObject.namespace", text(&i.namespace)));
-            out.push(("involvedObject.name", text(&i.name)));
-            out.push(("involvedObject.uid", text(&i.uid)));
-            out.push(("involvedObject.apiVersion", text(&i.api_version)));
-            out.push(("involvedObject.resourceVersion", text(&i.resource_version)));
-            out.push(("involvedObject.fieldPath", text(&i.field_path)));
-            out.push(("reason", text(&o.reason)));
-            out.push(("reportingComponent", text(&o.reporting_component)));
-            let source = o.source.as_ref().and_then(|s| s.component.clone());
-            let source = source.filter(|s| !s.is_empty());
-            out.push(("source", source.unwrap_or_else(|| text(&o.reporting_component))));
-            out.push(("type", text(&o.type_)));
-        }
-        Object::Deployment(_) | Object::NetworkPolicy(_) | Object::ConfigMap(_) => {}
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
+    use crate::Kind;
+    use crate::compat::supported_fields;
     use serde_json::json;
 
     fn pod() -> Object {

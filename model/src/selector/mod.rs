@@ -5,7 +5,8 @@ mod label;
 
 use std::collections::BTreeMap;
 
-pub use field::{FieldSelector, fields_of, supported_fields};
+pub use crate::compat::{fields_of, supported_fields};
+pub use field::FieldSelector;
 pub use label::{LabelSelector, Op, Requirement};
 
 /// Why a selector cannot be used.

@@ -6,9 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::{IMMUTABLE, complain, shown};
 use crate::field::{FieldError, Path};
-use crate::kind::Kind;
 use crate::names;
-use crate::object::Object;
+use crate::resource::AnyObject;
 
 /// All annotations of an object together, keys and values (apimachinery's
 /// TotalAnnotationSizeLimitB).
@@ -16,14 +15,11 @@ const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 /// Finalizers that need no domain.
 const STANDARD_FINALIZERS: &[&str] = &["foregroundDeletion", "kubernetes", "orphan"];
 
-pub(super) fn create(object: &Object, out: &mut Vec<FieldError>) {
+pub(crate) fn create(object: &AnyObject, out: &mut Vec<FieldError>) {
     let meta = object.meta();
     let path = Path::new("metadata");
     let kind = object.kind();
-    let check = |name: &str| match kind {
-        Kind::Namespace => names::check_dns1123_label(name),
-        _ => names::check_dns1123_subdomain(name),
-    };
+    let check = |name: &str| kind.info().name_rule.check(name);
     if let Some(prefix) = meta.generate_name.as_deref().filter(|p| !p.is_empty()) {
         // A prefix may end in what the suffix makes good.
         let probe = format!("{}x", prefix.trim_end_matches(['-', '.']));
@@ -83,7 +79,7 @@ fn common(meta: &ObjectMeta, path: &Path, out: &mut Vec<FieldError>) {
     }
 }
 
-pub(super) fn update(old: &Object, new: &Object, out: &mut Vec<FieldError>) {
+pub(crate) fn update(old: &AnyObject, new: &AnyObject, out: &mut Vec<FieldError>) {
     let path = Path::new("metadata");
     let (a, b) = (old.meta(), new.meta());
     let mut same = |field: &str, a: &Option<String>, b: &Option<String>| {
@@ -118,7 +114,7 @@ pub(super) fn update(old: &Object, new: &Object, out: &mut Vec<FieldError>) {
 }
 
 /// Rules for a map of labels.
-pub(super) fn labels(labels: Option<&BTreeMap<String, String>>, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn labels(labels: Option<&BTreeMap<String, String>>, path: &Path, out: &mut Vec<FieldError>) {
     for (k, v) in labels.into_iter().flatten() {
         complain(out, path, k, names::check_qualified_name(k));
         complain(out, path, v, names::check_label_value(v));
@@ -126,7 +122,7 @@ pub(super) fn labels(labels: Option<&BTreeMap<String, String>>, path: &Path, out
 }
 
 /// Rules for a map of annotations.
-pub(super) fn annotations(map: Option<&BTreeMap<String, String>>, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn annotations(map: Option<&BTreeMap<String, String>>, path: &Path, out: &mut Vec<FieldError>) {
     let mut total = 0;
     for (k, v) in map.into_iter().flatten() {
         complain(out, path, k, names::check_qualified_name(&k.to_ascii_lowercase()));
@@ -138,7 +134,7 @@ pub(super) fn annotations(map: Option<&BTreeMap<String, String>>, path: &Path, o
 }
 
 /// Rules for a metav1.LabelSelector.
-pub(super) fn selector(s: &LabelSelector, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn selector(s: &LabelSelector, path: &Path, out: &mut Vec<FieldError>) {
     labels(s.match_labels.as_ref(), &path.child("matchLabels"), out);
     for (i, e) in s.match_expressions.iter().flatten().enumerate() {
         let p = path.child("matchExpressions").index(i);

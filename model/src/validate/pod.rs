@@ -8,7 +8,7 @@ use super::{complain, container, dns, meta, not_negative, one_of, security, volu
 use crate::field::{FieldError, Path};
 use crate::names;
 
-pub(super) fn pod(o: &Pod, out: &mut Vec<FieldError>) {
+pub(crate) fn pod(o: &Pod, out: &mut Vec<FieldError>) {
     let path = Path::new("spec");
     match &o.spec {
         Some(s) => pod_spec(s, true, &path, out),
@@ -16,7 +16,7 @@ pub(super) fn pod(o: &Pod, out: &mut Vec<FieldError>) {
     }
 }
 
-pub(super) fn template(t: &PodTemplateSpec, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn template(t: &PodTemplateSpec, path: &Path, out: &mut Vec<FieldError>) {
     if let Some(m) = &t.metadata {
         meta::labels(m.labels.as_ref(), &path.child("metadata").child("labels"), out);
         meta::annotations(m.annotations.as_ref(), &path.child("metadata").child("annotations"), out);
@@ -145,5 +145,5 @@ fn toleration(t: &Toleration, path: &Path, out: &mut Vec<FieldError>) {
         ));
     }
     let effect = Some(effect.as_str()).filter(|e| !e.is_empty());
-    one_of(out, &path.child("effect"), effect, super::node::EFFECTS);
+    one_of(out, &path.child("effect"), effect, super::TAINT_EFFECTS);
 }

@@ -9,7 +9,7 @@ use crate::field::{FieldError, Path};
 
 const MAY_CHANGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-pub(super) fn only_on_create(pod: &Pod, out: &mut Vec<FieldError>) {
+pub(crate) fn only_on_create(pod: &Pod, out: &mut Vec<FieldError>) {
     let has = pod.spec.as_ref().and_then(|s| s.ephemeral_containers.as_ref());
     if has.is_some_and(|e| !e.is_empty()) {
         let p = Path::new("spec").child("ephemeralContainers");
@@ -26,7 +26,7 @@ fn gated(spec: &PodSpec) -> bool {
     spec.scheduling_gates.as_ref().is_some_and(|g| !g.is_empty())
 }
 
-pub(super) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
+pub(crate) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
     let path = Path::new("spec");
     let (Some(a), Some(b)) = (&old.spec, &new.spec) else { return };
     deadline(a, b, &path, out);

@@ -3,6 +3,7 @@
 
 use super::tests::{deployment, object, pod, problems};
 use super::*;
+use crate::Object;
 use serde_json::json;
 
 /// Each bad value is refused with just these words at this field, each good one is not.

@@ -15,7 +15,7 @@ const DOWNWARD_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
 
 /// Checks volumes; answers their names.
-pub(super) fn volumes(list: &[Volume], path: &Path, out: &mut Vec<FieldError>) -> BTreeSet<String> {
+pub(crate) fn volumes(list: &[Volume], path: &Path, out: &mut Vec<FieldError>) -> BTreeSet<String> {
     let mut names_seen = BTreeSet::new();
     for (i, v) in list.iter().enumerate() {
         let p = path.index(i);
@@ -205,7 +205,7 @@ fn file(text: &str, path: &Path, out: &mut Vec<FieldError>) {
 }
 
 /// A path that stays below where it starts.
-pub(super) fn local_path(text: &str, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn local_path(text: &str, path: &Path, out: &mut Vec<FieldError>) {
     if text.starts_with('/') {
         out.push(FieldError::invalid(path, text, "must be a relative path"));
     }
@@ -215,7 +215,7 @@ pub(super) fn local_path(text: &str, path: &Path, out: &mut Vec<FieldError>) {
 }
 
 /// Complaints about a key of a ConfigMap or Secret.
-pub(super) fn check_config_key(key: &str) -> Vec<String> {
+pub(crate) fn check_config_key(key: &str) -> Vec<String> {
     let mut out = Vec::new();
     if key.len() > names::SUBDOMAIN_MAX_BYTES {
         out.push(format!("must be no more than {} bytes", names::SUBDOMAIN_MAX_BYTES));

@@ -30,7 +30,7 @@ impl Ops {
         match &rule {
             // Many are narrowed by a selector; one to be made under a generated name has none yet.
             Rule::Named(name) if *name != target.name && (!target.name.is_empty() || verb == Verb::Create) => {
-                Err(refuse(caller, verb, target, "it may do so with its own alone"))
+                Err(refuse(caller, verb, target, "a node agent can only access its own Node"))
             }
             Rule::ReferencedOn(node) if !self.referenced(node, target) => {
                 Err(refuse(caller, verb, target, "no Pod bound to its node refers to it"))
@@ -66,7 +66,7 @@ impl Ops {
                 Err(refuse(caller, verb, target, "the Pod is not bound to its node"))
             }
             Rule::Named(name) if object.key.name != *name => {
-                Err(refuse(caller, verb, target, "it may do so with its own alone"))
+                Err(refuse(caller, verb, target, "a node agent can only access its own Node"))
             }
             _ => Ok(()),
         }
@@ -85,7 +85,7 @@ impl Ops {
         let Rule::Named(own) = rule else { return Ok(()) };
         let verb = if old.is_some() { Verb::Update } else { Verb::Create };
         if new.name() != own {
-            return Err(refuse(caller, verb, target, "it may do so with its own alone"));
+            return Err(refuse(caller, verb, target, "a node agent can only access its own Node"));
         }
         let AnyObject::Node(new) = new else { return Ok(()) };
         let restricted = |labels: &Option<std::collections::BTreeMap<String, String>>| {

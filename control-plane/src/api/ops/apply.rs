@@ -129,7 +129,7 @@ impl Ops {
         self.rule(caller, Verb::Create, target)?;
         let mut answer = self.create_object(caller, target, object, options).await?;
         answer.effect = Effect::Created;
-        answer.warnings.clone_from(&edit.warnings);
+        answer.warnings.splice(..0, edit.warnings.iter().cloned());
         Ok(answer)
     }
 }

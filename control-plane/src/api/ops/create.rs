@@ -5,10 +5,9 @@ use sha2::{Digest as _, Sha256};
 use trellis_model::{AnyObject, Resource};
 
 use super::encode::{decode, key_of};
-use super::{
-    Answer, ApiError, Call, Committed, Effect, Ops, Prepared, Target, WRITE_ATTEMPTS, WriteOptions, admit, now,
-};
-use crate::auth::{Caller, Verb};
+use super::{Answer, ApiError, Call, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, admit, now};
+use crate::admission::Rejection;
+use crate::auth::{Caller, Rule, Verb};
 use crate::store::{Key, Op, Stored, Versioned, When};
 
 /// Letters of generated suffixes: no vowels, so no words (Kubernetes' `rand.SafeEncodeString`).
@@ -18,13 +17,16 @@ const SUFFIX_LEN: usize = 5;
 /// Longest `generateName` that is kept: the whole must fit a DNS label.
 const MAX_PREFIX: usize = 63 - SUFFIX_LEN;
 
-/// What came of one try to create.
-enum Tried {
+/// Attempts of a create whose preconditions fail. Creates in one Namespace can contend for its quota.
+const CREATE_ATTEMPTS: usize = 64;
+
+/// The outcome of one attempt.
+enum Attempt {
     Created(Answer),
-    /// The generated name is taken: the object, to be named and admitted anew.
-    Taken(AnyObject),
-    /// The Namespace changed meanwhile: the object, to be admitted anew.
-    Stale(AnyObject),
+    /// The generated name is taken.
+    NameTaken,
+    /// The Namespace, or something that a plugin read, has changed.
+    Stale,
 }
 
 impl Ops {
@@ -47,7 +49,7 @@ impl Ops {
             return Err(ApiError::BadRequest(message.into()));
         }
         let mut answer = self.create_object(caller, target, object, options).await?;
-        answer.warnings = warnings;
+        answer.warnings.splice(..0, warnings);
         Ok(answer)
     }
 
@@ -65,74 +67,74 @@ impl Ops {
         let target = &place(&mut object, target)?;
         let rule = self.rule(caller, Verb::Create, target)?;
         let call = Call { caller, target, options };
-        let generated = target.name.is_empty();
-        let mut names_taken = 0;
-        for attempt in 0..WRITE_ATTEMPTS {
-            // As long as the name is the same, so is the request: who repeats it finds what it made.
+        self.require_served(target.kind).await?;
+        let (mut names_taken, mut fresh) = (0, false);
+        for _ in 0..CREATE_ATTEMPTS {
+            // The request id changes only with the name, so a client that retries finds the object it created.
             let request_id = call.request_id(names_taken)?;
-            if generated {
+            if target.name.is_empty() {
                 generate_name(&mut object, request_id.as_deref())?;
             }
-            let prepared = self.inner.admission.prepare_create(object, now())?;
-            self.allows_change(caller, target, &rule, None, &prepared.object)?;
-            object = match self.try_create(&call, prepared, request_id).await? {
-                Tried::Created(answer) => return Ok(answer),
-                Tried::Taken(object) => {
-                    names_taken += 1;
-                    object
+            match self.try_create(&call, &rule, object.clone(), request_id).await {
+                Ok(Attempt::Created(answer)) => return Ok(answer),
+                Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
+                Ok(Attempt::NameTaken) => {
+                    let prefix = object.meta().generate_name.as_deref().unwrap_or_default();
+                    let message = format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
+                    return Err(ApiError::conflict(target.kind, "", message));
                 }
-                Tried::Stale(object) if attempt + 1 < WRITE_ATTEMPTS => object,
-                Tried::Stale(_) => return Err(ApiError::modified(Resource::Namespace, &target.namespace)),
-            };
+                Err(rejection) if fresh || !rejection.depends_on_store => return Err(rejection.error),
+                Ok(Attempt::Stale) | Err(_) => {
+                    self.backend().read_barrier().await?;
+                    fresh = true;
+                }
+            }
         }
-        let message = format!(
-            "no free name found in {WRITE_ATTEMPTS} tries for generateName {:?}",
-            object.meta().generate_name.as_deref().unwrap_or_default()
-        );
-        Err(ApiError::conflict(target.kind, "", message))
+        let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
+        Err(ApiError::conflict(target.kind, object.name(), why))
     }
 
     async fn try_create(
         &self,
         call: &Call<'_>,
-        mut prepared: Prepared,
+        rule: &Rule,
+        object: AnyObject,
         request_id: Option<String>,
-    ) -> Result<Tried, ApiError> {
+    ) -> Result<Attempt, Rejection> {
         let kind = call.target.kind;
-        let key = prepared.key.clone();
-        let generated = call.target.name.is_empty();
-        // A retried create is answered before anything else can refuse it.
-        if let Some(id) = &request_id
-            && let Some(revisions) = self.store().remembered(id)
-        {
-            return self.replayed(kind, &key, &revisions).map(Tried::Created);
+        let key = key_of(kind, object.namespace(), object.name());
+        let name_taken =
+            || if call.target.name.is_empty() { Ok(Attempt::NameTaken) } else { Err(self.taken(kind, &key).into()) };
+        // A retried create is answered before anything can reject it, such as its own allocations.
+        if let Some(revisions) = request_id.as_ref().and_then(|id| self.store().remembered(id)) {
+            return Ok(Attempt::Created(self.replayed(kind, &key, &revisions)?));
         }
-        let check = self.namespace_check(kind, &key.namespace).await?;
-        if call.options.dry_run {
-            return match self.store().get(&key) {
-                None => Ok(Tried::Created(Self::answer_prepared(prepared, 0, Effect::Created))),
-                Some(_) if generated => Ok(Tried::Taken(prepared.object)),
-                Some(_) => Err(self.taken(kind, &key)),
-            };
-        }
+        // Read before plugins read the Namespace, so that the precondition covers what they saw.
+        let namespace = self.namespace_check(kind, &key.namespace).await;
+        let mut prepared = self.admission().admit_create(object, now())?;
+        self.allows_change(call.caller, call.target, rule, None, &prepared.object)?;
         // The answer needs no index.
         let index = std::mem::take(&mut prepared.stored.index);
-        let object = Stored { index, ..prepared.stored.clone() };
-        let put = Op::Put { key: key.clone(), when: When::Absent, object };
-        let ops = std::iter::once(put).chain(check).collect();
-        match self.commit(request_id, ops).await? {
-            Committed::Done { revisions, replayed: true } => self.replayed(kind, &key, &revisions).map(Tried::Created),
-            Committed::Done { revisions, .. } => {
-                let revision = revisions.first().copied().unwrap_or_default();
-                Ok(Tried::Created(Self::answer_prepared(prepared, revision, Effect::Created)))
-            }
-            Committed::Failed { op: 0, .. } if generated => Ok(Tried::Taken(prepared.object)),
-            Committed::Failed { op: 0, .. } => Err(self.taken(kind, &key)),
-            Committed::Failed { .. } => {
-                self.backend().read_barrier().await?;
-                Ok(Tried::Stale(prepared.object))
-            }
+        let put = Op::Put { key: key.clone(), when: When::Absent, object: Stored { index, ..prepared.stored.clone() } };
+        let mut ops = std::iter::once(put).chain(namespace?).collect();
+        let extended = self.admission().extend(&mut ops).map_err(Rejection::by_plugin);
+        if (call.options.dry_run || extended.is_err()) && self.store().get(&key).is_some() {
+            return name_taken();
         }
+        extended?;
+        let revision = if call.options.dry_run {
+            0
+        } else {
+            match self.propose(request_id, ops).await? {
+                Committed::Done { revisions, replayed: true } => {
+                    return Ok(Attempt::Created(self.replayed(kind, &key, &revisions)?));
+                }
+                Committed::Done { revisions, .. } => revisions.first().copied().unwrap_or_default(),
+                Committed::Failed { op: 0, .. } => return name_taken(),
+                Committed::Failed { .. } => return Ok(Attempt::Stale),
+            }
+        };
+        Ok(Attempt::Created(Self::answer_prepared(prepared, revision, Effect::Created)))
     }
 
     /// The refusal of a name that another object has, perhaps not for long.

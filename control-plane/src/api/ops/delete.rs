@@ -76,6 +76,7 @@ impl Ops {
         options: &WriteOptions,
     ) -> Result<Deleted, ApiError> {
         target.one()?;
+        self.require_served(target.kind).await?;
         let rule = self.rule(caller, Verb::Delete, target)?;
         let call = Call { caller, target, options };
         let request_id = call.request_id(0)?;

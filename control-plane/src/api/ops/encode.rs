@@ -4,12 +4,10 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::Serialize;
-use serde_json::Value;
-use trellis_model::k8s_openapi::ByteString;
-use trellis_model::k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use serde::Serializer as _;
+use serde_json::value::RawValue;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use trellis_model::selector::{FieldSelector, LabelSelector, fields_of};
+use trellis_model::selector::{FieldSelector, LabelSelector};
 use trellis_model::{AnyObject, Resource};
 
 use super::{ApiError, Sealer};
@@ -18,19 +16,6 @@ use crate::store::{INDEXED_FIELDS, Index, Key, Stored, Versioned};
 /// Field of a Secret's index: what garbage collection must know of its metadata, as JSON, since all the rest is
 /// encrypted. It stands there when there is something to say; older versions never wrote it.
 pub const IN_CLEAR: &str = "metadata";
-
-/// Selectable fields that are kept beside each object; the others are read out of its JSON
-/// when somebody selects by them, which is rare.
-fn kept_fields(kind: Resource) -> &'static [&'static str] {
-    match kind {
-        Resource::Pod => &["spec.nodeName", "status.phase"],
-        Resource::Namespace => &["status.phase"],
-        Resource::Node => &["spec.unschedulable"],
-        Resource::Secret => &["type"],
-        Resource::Event => &["involvedObject.uid", "involvedObject.kind", "involvedObject.name"],
-        _ => &[],
-    }
-}
 
 /// The store's key of an object.
 pub fn key_of(kind: Resource, namespace: &str, name: &str) -> Key {
@@ -64,9 +49,13 @@ pub struct Encoded {
 pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> {
     let kind = object.kind();
     let key = key_of(kind, object.namespace(), object.name());
-    let plain = Bytes::from(canonical(object));
     let (api_version, name) = (kind.api_version(), kind.name());
     let head = format!("{{\"apiVersion\":\"{api_version}\",\"kind\":\"{name}\",\"metadata\":{{");
+    let mut plain = object.encode();
+    if !plain.starts_with(head.as_bytes()) {
+        plain = metadata_first(&plain).map_err(|e| ApiError::Internal(format!("cannot encode {key}: {e}")))?;
+    }
+    let plain = Bytes::from(plain);
     if !plain.starts_with(head.as_bytes()) || object.name().is_empty() {
         return Err(ApiError::Internal(format!("{key} is not encoded as expected")));
     }
@@ -77,89 +66,25 @@ pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> 
     Ok(Encoded { key, stored, plain })
 }
 
-/// The object's JSON, beginning with apiVersion, kind and metadata whatever its kind: the types
-/// of kinds without a spec write their other fields first.
-fn canonical(object: &AnyObject) -> Vec<u8> {
-    let written = match object {
-        AnyObject::ConfigMap(o) => serde_json::to_vec(&ConfigMapJson::of(o)),
-        AnyObject::Secret(o) => serde_json::to_vec(&SecretJson::of(o)),
-        AnyObject::Event(_) => return metadata_moved(object),
-        _ => return object.encode(),
-    };
-    // Maps of strings and bytes always serialise.
-    written.unwrap_or_default()
-}
-
-/// A ConfigMap's fields in the order in which they are stored. Taking the type apart names every field it has.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ConfigMapJson<'a> {
-    api_version: &'static str,
-    kind: &'static str,
-    metadata: &'a ObjectMeta,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    binary_data: &'a Option<BTreeMap<String, ByteString>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    data: &'a Option<BTreeMap<String, String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    immutable: &'a Option<bool>,
-}
-
-impl<'a> ConfigMapJson<'a> {
-    fn of(map: &'a ConfigMap) -> Self {
-        let ConfigMap { binary_data, data, immutable, metadata } = map;
-        let (api_version, kind) = (Resource::ConfigMap.api_version(), Resource::ConfigMap.name());
-        Self { api_version, kind, metadata, binary_data, data, immutable }
-    }
-}
-
-/// The same of a Secret.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct SecretJson<'a> {
-    api_version: &'static str,
-    kind: &'static str,
-    metadata: &'a ObjectMeta,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    data: &'a Option<BTreeMap<String, ByteString>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    immutable: &'a Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    string_data: &'a Option<BTreeMap<String, String>>,
-    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
-    type_: &'a Option<String>,
-}
-
-impl<'a> SecretJson<'a> {
-    fn of(secret: &'a Secret) -> Self {
-        let Secret { data, immutable, metadata, string_data, type_ } = secret;
-        let (api_version, kind) = (Resource::Secret.api_version(), Resource::Secret.name());
-        Self { api_version, kind, metadata, data, immutable, string_data, type_ }
-    }
-}
-
-/// Any object, by way of a tree of values: for kinds with many fields.
-fn metadata_moved(object: &AnyObject) -> Vec<u8> {
-    let Value::Object(mut from) = object.to_value() else { return object.encode() };
-    let mut ordered = serde_json::Map::with_capacity(from.len());
-    for first in ["apiVersion", "kind", "metadata"] {
-        if let Some(value) = from.shift_remove(first) {
-            ordered.insert(first.to_owned(), value);
-        }
-    }
-    ordered.extend(from);
-    // A map of values always serialises.
-    serde_json::to_vec(&ordered).unwrap_or_default()
+/// The JSON with apiVersion, kind and metadata first and the other fields in alphabetical order. The generated types
+/// write all fields after `kind` alphabetically, so `data` or `addressType` come before `metadata`.
+fn metadata_first(json: &[u8]) -> serde_json::Result<Vec<u8>> {
+    let mut fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(json)?;
+    let head = ["apiVersion", "kind", "metadata"].map(|name| fields.remove_entry(name));
+    let mut out = Vec::with_capacity(json.len());
+    serde_json::Serializer::new(&mut out).collect_map(head.into_iter().flatten().chain(fields))?;
+    Ok(out)
 }
 
 fn index(object: &AnyObject) -> Index {
     let meta = object.meta();
     let labels = meta.labels.iter().flatten().map(|(k, v)| (k.clone(), v.clone())).collect();
-    let kept = kept_fields(object.kind());
+    let kept = object.kind().info().indexed_fields;
     let mut fields = if kept.is_empty() {
         Vec::new()
     } else {
-        fields_of(object)
+        object
+            .fields()
             .into_iter()
             .filter(|(name, value)| kept.contains(name) && !value.is_empty())
             .map(|(name, value)| (name.to_owned(), value))
@@ -272,10 +197,10 @@ impl Selectors {
             match field {
                 "metadata.name" => Some(object.key.name.as_str()),
                 "metadata.namespace" => Some(object.key.namespace.as_str()),
-                kept if kept_fields(kind).contains(&kept) => index.field(kept),
+                kept if kind.info().indexed_fields.contains(&kept) => index.field(kept),
                 other => {
                     let all: &Vec<(&'static str, String)> =
-                        rest.get_or_init(|| decode(object, sealer).map(|o| fields_of(&o)).unwrap_or_default());
+                        rest.get_or_init(|| decode(object, sealer).map(|o| o.fields()).unwrap_or_default());
                     all.iter().find(|(name, _)| *name == other).map(|(_, v)| v.as_str())
                 }
             }
@@ -296,8 +221,21 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn every_kind_can_take_its_revision() {
+        let sealer = Sealer::new(trellis_proto::pki::Key::generate());
+        for kind in Resource::ALL {
+            let (mut object, _) = AnyObject::from_value(kind, &json!({"metadata": {"name": "x"}})).unwrap();
+            object.set_defaults();
+            let encoded = encode(&object, &sealer).unwrap();
+            let served = crate::store::splice_revision(&encoded.plain, encoded.stored.splice_at, 7);
+            object.meta_mut().resource_version = Some("7".into());
+            assert_eq!(AnyObject::decode(kind, &served).unwrap(), object);
+        }
+    }
+
+    #[test]
     fn kinds_without_a_spec_are_written_with_all_their_fields_metadata_first() {
-        let meta = json!({"name": "x", "namespace": "default", "labels": {"a": "b"}});
+        let meta = json!({"labels": {"a": "b"}, "name": "x", "namespace": "default"});
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta,
             "binaryData": {"b": "AAE="}, "data": {"k": "v", "metadata": "\"{}"}, "immutable": true});
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta,
@@ -305,10 +243,8 @@ mod tests {
         for (kind, value) in [(Resource::ConfigMap, map), (Resource::Secret, secret)] {
             let (object, unknown) = AnyObject::from_value(kind, &value).unwrap();
             assert!(unknown.is_empty());
-            let written = canonical(&object);
-            assert_eq!(serde_json::from_slice::<Value>(&written).unwrap(), value);
-            // To the letter as by the slow way, which older members took: equal content must stay equal.
-            assert_eq!(String::from_utf8(written).unwrap(), String::from_utf8(metadata_moved(&object)).unwrap());
+            // Byte for byte what release 0.1 stored: the store compares bytes to detect a change.
+            assert_eq!(String::from_utf8(metadata_first(&object.encode()).unwrap()).unwrap(), value.to_string());
         }
     }
 }

@@ -196,8 +196,8 @@ impl Call<'_> {
 impl Ops {
     /// Operations on a backend, sealing Secrets with `sealer`.
     pub fn new(backend: Arc<dyn Backend>, sealer: Sealer) -> Self {
-        let (admission, projections) = (Admission::new(sealer), Projections::default());
-        Self { inner: Arc::new(Inner { backend, admission, projections }) }
+        let admission = Admission::new(sealer).with_plugins(backend.store().clone());
+        Self { inner: Arc::new(Inner { backend, admission, projections: Projections::default() }) }
     }
 
     /// The local replica.
@@ -233,12 +233,33 @@ impl Ops {
     fn answer_prepared(prepared: Prepared, revision: u64, effect: Effect) -> Answer {
         let splice_at = prepared.stored.splice_at;
         let json = crate::store::splice_revision(&prepared.plain, splice_at, revision);
-        Answer { key: prepared.key, revision, json, warnings: Vec::new(), effect }
+        Answer { key: prepared.key, revision, json, warnings: prepared.warnings, effect }
     }
 
+    /// Refuses a kind that some member does not know yet: an old leader would delete a Namespace without seeing it.
+    async fn require_served(&self, kind: Resource) -> Result<(), ApiError> {
+        let needed = kind.info().feature_level;
+        if self.store().feature_level() < needed {
+            // This replica may only be behind.
+            self.backend().read_barrier().await?;
+        }
+        let level = self.store().feature_level();
+        if level < needed {
+            return Err(ApiError::BadRequest(format!(
+                "{} need feature level {needed}, but the cluster is at level {level}: upgrade every control-plane member",
+                kind.qualified_plural()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Proposes `ops` with what admission plugins add to them.
     async fn commit(&self, request_id: Option<String>, mut ops: Vec<Op>) -> Result<Committed, ApiError> {
-        let freed = delete::names_freed(self.store(), &ops);
-        ops.extend(freed);
+        self.admission().extend(&mut ops)?;
+        self.propose(request_id, ops).await
+    }
+
+    async fn propose(&self, request_id: Option<String>, ops: Vec<Op>) -> Result<Committed, ApiError> {
         let command = Command { request_id, now_millis: now_millis(), fence_term: None, ops };
         command.check_limits()?;
         match self.backend().propose(command).await? {

@@ -8,6 +8,7 @@ use super::create::place;
 use super::{
     Answer, ApiError, Call, Change, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, access, encode,
 };
+use crate::admission::Rejection;
 use crate::auth::{Caller, Rule, Verb};
 use crate::store::{Op, OpError, Versioned, When};
 
@@ -102,6 +103,7 @@ impl Ops {
         target.one()?;
         let verb = if part == Part::Status { Verb::UpdateStatus } else { Verb::Update };
         let rule = self.rule(caller, verb, target)?;
+        self.require_served(target.kind).await?;
         let request_id = call.request_id(0)?;
         let done_before = || request_id.as_ref().is_some_and(|id| self.store().remembered(id).is_some());
         let mut fresh = false;
@@ -119,6 +121,12 @@ impl Ops {
                 return self.answer(&current, Effect::Configured);
             }
             let step = self.step(call, part, &rule, edit, &current);
+            if !fresh && step.as_ref().is_err_and(|rejection| rejection.depends_on_store) {
+                self.backend().read_barrier().await?;
+                fresh = true;
+                continue;
+            }
+            let step = step.map_err(|rejection| rejection.error);
             let conflict = matches!(step, Err(ApiError::Conflict { .. }));
             if !fresh && (conflict || matches!(step, Ok(Step::Same(_)))) {
                 // What looks like a conflict, or like no change, may be an old replica's view.
@@ -141,10 +149,12 @@ impl Ops {
                 Step::Write(write, warnings) => (write, warnings),
             };
             if let Some(mut answer) = self.write(write, &current, options, request_id.clone()).await? {
-                answer.warnings = warnings;
+                answer.warnings.splice(..0, warnings);
                 return Ok(answer);
             }
-            if edit.revision().is_some() {
+            // With a revision given, only a precondition that a plugin added is worth another attempt.
+            let unchanged = self.store().get(&current.key).is_some_and(|now| now.revision == current.revision);
+            if edit.revision().is_some() && !unchanged {
                 break;
             }
             self.backend().read_barrier().await?;
@@ -161,15 +171,15 @@ impl Ops {
         rule: &Rule,
         edit: &dyn Edit,
         current: &Versioned,
-    ) -> Result<Step, ApiError> {
+    ) -> Result<Step, Rejection> {
         let Call { caller, target, .. } = call;
         if edit.revision().is_some_and(|wanted| wanted != current.revision) {
-            return Err(ApiError::modified(target.kind, &target.name));
+            return Err(ApiError::modified(target.kind, &target.name).into());
         }
         let old = encode::decode(current, self.sealer())?;
         let (mut new, warnings) = edit.edit(&old)?;
         place(&mut new, target)?;
-        match self.inner.admission.prepare_update(&old, new, part)? {
+        match self.inner.admission.admit_update(&old, new, part)? {
             Change::None => Ok(Step::Same(warnings)),
             Change::Put(prepared) => {
                 self.allows_change(caller, target, rule, Some(&old), &prepared.object)?;
@@ -177,7 +187,7 @@ impl Ops {
             }
             // An agent has no finalizer of its own to take from its Node.
             Change::Remove if matches!(rule, Rule::Named(_)) => {
-                Err(access::refuse(caller, Verb::Update, target, "an agent may not remove its Node"))
+                Err(access::refuse(caller, Verb::Update, target, "an agent may not remove its Node").into())
             }
             Change::Remove => Ok(Step::Write(Write::Remove, warnings)),
         }

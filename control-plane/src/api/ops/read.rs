@@ -54,6 +54,7 @@ impl Ops {
     /// [`ApiError::NotFound`], [`ApiError::Forbidden`], [`ApiError::Unavailable`].
     pub async fn get(&self, caller: &Caller, target: &Target, stale: bool) -> Result<Answer, ApiError> {
         target.one()?;
+        self.require_served(target.kind).await?;
         if !stale {
             self.backend().read_barrier().await?;
         }
@@ -119,6 +120,7 @@ impl Ops {
     pub async fn list(&self, caller: &Caller, target: &Target, args: &ListArgs) -> Result<Listed, ApiError> {
         let texts = (&*args.label_selector, &*args.field_selector, args.network);
         let (_, selectors, network) = self.selection(caller, Verb::List, target, texts)?;
+        self.require_served(target.kind).await?;
         if !args.stale {
             self.backend().read_barrier().await?;
         }

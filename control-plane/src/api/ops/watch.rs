@@ -104,6 +104,9 @@ impl Ops {
             self.backend().read_barrier().await?;
         }
         let sights = self.sights(caller, target, args)?;
+        for sight in &sights {
+            self.require_served(sight.target.kind).await?;
+        }
         let now = self.store().revision();
         if from > now {
             // Its changes would be taken for old ones until the cluster is there again.

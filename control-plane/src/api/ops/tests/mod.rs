@@ -3,6 +3,7 @@
 
 mod access;
 mod reads;
+mod services;
 mod watches;
 mod writes;
 

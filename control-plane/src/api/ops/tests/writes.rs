@@ -277,7 +277,7 @@ async fn spec_and_status_are_written_apart() {
     assert_eq!(status["status"]["phase"], "Running");
     assert_eq!(status["metadata"]["labels"]["x"], "y");
     assert_eq!(status["metadata"]["generation"], 1);
-    assert!(Part::parse(Resource::ConfigMap, "status").is_err());
+    assert!(admit::subresource(Resource::ConfigMap, "status").is_err());
 }
 
 #[tokio::test]

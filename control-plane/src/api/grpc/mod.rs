@@ -1,0 +1,15 @@
+//! The gRPC transport. A handler decodes the request, calls an operation and maps the error.
+
+pub mod agents;
+mod answers;
+pub mod discovery;
+pub mod images;
+pub mod nodes;
+pub mod oversize;
+pub mod pods;
+mod proxy;
+pub mod request_limiter;
+pub mod resources;
+pub mod response_buffer;
+pub mod status;
+mod writes;

@@ -1,0 +1,4 @@
+//! The `apps` API group.
+
+mod deployment;
+mod replica_set;

@@ -1,0 +1,94 @@
+//! ReplicaSet.
+
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::ReplicaSet;
+
+use crate::defaults::pod::pod_spec;
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::table;
+use crate::validate::not_negative;
+use crate::validate::workload::{selector_unchanged, workload_template};
+
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("DESIRED"),
+    Column::new("CURRENT"),
+    Column::new("READY"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
+];
+
+impl Strategy for ReplicaSet {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["rs"],
+        categories: &["all"],
+        subresources: &[Subresource::Status, Subresource::Scale],
+        has_generation: true,
+        pod_spec_path: &["spec", "template", "spec"],
+        selector_path: &["spec", "selector"],
+        selectable_fields: &["status.replicas"],
+        ..ResourceInfo::new(Scope::Namespaced, 1, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {
+        let Some(spec) = self.spec.as_mut() else { return };
+        spec.replicas.get_or_insert(1);
+        if let Some(s) = spec.template.as_mut().and_then(|t| t.spec.as_mut()) {
+            pod_spec(s);
+        }
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = None;
+    }
+
+    fn copy_status(&mut self, from: &Self) {
+        self.status.clone_from(&from.status);
+    }
+
+    fn spec_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let path = Path::new("spec");
+        let Some(s) = &self.spec else {
+            out.push(FieldError::required(&path, ""));
+            return;
+        };
+        not_negative(out, &path.child("replicas"), s.replicas.map(i64::from));
+        not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
+        match &s.template {
+            Some(t) => workload_template(&s.selector, t, "replicaset", &path, out),
+            None => out.push(FieldError::required(&path.child("template"), "")),
+        }
+    }
+
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
+            selector_unchanged(&old.selector, &new.selector, out);
+        }
+    }
+
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        vec![("status.replicas", self.status.as_ref().map_or(0, |s| s.replicas).to_string())]
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
+        let [containers, images] = table::containers(spec.and_then(|s| s.template.as_ref()));
+        vec![
+            table::name(&self.metadata),
+            spec.and_then(|s| s.replicas).unwrap_or(1).to_string(),
+            status.map_or(0, |s| s.replicas).to_string(),
+            status.and_then(|s| s.ready_replicas).unwrap_or(0).to_string(),
+            table::age_of(&self.metadata, now),
+            containers,
+            images,
+            table::selector(&spec.map(|s| s.selector.clone()).unwrap_or_default()),
+        ]
+    }
+}

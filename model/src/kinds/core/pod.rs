@@ -1,0 +1,131 @@
+//! Pod. The rules for its spec, which workloads share, are in `defaults` and `validate`.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+
+use crate::field::FieldError;
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::table;
+use crate::{defaults, resources, validate};
+
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("READY"),
+    Column::new("STATUS"),
+    Column::new("RESTARTS"),
+    Column::new("AGE"),
+    Column::wide("IP"),
+    Column::wide("NODE"),
+    Column::wide("NOMINATED NODE"),
+    Column::wide("READINESS GATES"),
+];
+
+impl Strategy for Pod {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["po"],
+        categories: &["all"],
+        subresources: &[Subresource::Status],
+        has_generation: true,
+        pod_spec_path: &["spec"],
+        selectable_fields: &[
+            "spec.nodeName",
+            "spec.restartPolicy",
+            "spec.schedulerName",
+            "spec.serviceAccountName",
+            "spec.hostNetwork",
+            "status.phase",
+            "status.podIP",
+            "status.nominatedNodeName",
+        ],
+        indexed_fields: &["spec.nodeName", "status.phase"],
+        ..ResourceInfo::new(Scope::Namespaced, 1, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {
+        defaults::pod::pod(self);
+    }
+
+    fn prepare_create(&mut self) {
+        let spec = self.spec.as_ref();
+        let gated = spec.and_then(|s| s.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty());
+        let condition = || PodCondition {
+            type_: "PodScheduled".to_owned(),
+            status: "False".to_owned(),
+            reason: Some("SchedulingGated".to_owned()),
+            message: Some("Scheduling is blocked due to non-empty scheduling gates".to_owned()),
+            last_transition_time: self.metadata.creation_timestamp.clone(),
+            ..PodCondition::default()
+        };
+        self.status = Some(PodStatus {
+            phase: Some("Pending".to_owned()),
+            qos_class: spec.map(|s| resources::qos_class(s).to_owned()),
+            conditions: gated.then(|| vec![condition()]),
+            ..PodStatus::default()
+        });
+    }
+
+    fn copy_status(&mut self, from: &Self) {
+        self.status.clone_from(&from.status);
+    }
+
+    fn spec_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        validate::pod::pod(self, out);
+    }
+
+    fn validate_create(&self, out: &mut Vec<FieldError>) {
+        validate::pod_update::only_on_create(self, out);
+    }
+
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        validate::pod_update::update(old, self, out);
+    }
+
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        let mut out = Vec::new();
+        if let Some(s) = &self.spec {
+            out.push(("spec.nodeName", table::text(&s.node_name)));
+            out.push(("spec.restartPolicy", table::text(&s.restart_policy)));
+            out.push(("spec.schedulerName", table::text(&s.scheduler_name)));
+            out.push(("spec.serviceAccountName", table::text(&s.service_account_name)));
+            out.push(("spec.hostNetwork", s.host_network.unwrap_or(false).to_string()));
+        }
+        if let Some(s) = &self.status {
+            out.push(("status.phase", table::text(&s.phase)));
+            out.push(("status.podIP", table::text(&s.pod_ip)));
+            out.push(("status.nominatedNodeName", table::text(&s.nominated_node_name)));
+        }
+        out
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let summary = table::pod_status::columns(&validate::shown(self), now);
+        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
+        let or_none = |text: Option<&String>| table::or_none(text.cloned().unwrap_or_default());
+        vec![
+            table::name(&self.metadata),
+            summary.ready,
+            summary.status,
+            summary.restarts,
+            table::age_of(&self.metadata, now),
+            or_none(status.and_then(|s| s.pod_ip.as_ref())),
+            or_none(spec.and_then(|s| s.node_name.as_ref())),
+            or_none(status.and_then(|s| s.nominated_node_name.as_ref())),
+            readiness_gates(self),
+        ]
+    }
+}
+
+/// `1/2`: how many of the readiness gates are true.
+fn readiness_gates(pod: &Pod) -> String {
+    let gates = pod.spec.as_ref().and_then(|s| s.readiness_gates.as_deref()).unwrap_or_default();
+    if gates.is_empty() {
+        return table::NONE.to_owned();
+    }
+    let conditions = pod.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
+    let met = gates.iter().filter(|g| conditions.iter().any(|c| c.type_ == g.condition_type && c.status == "True"));
+    format!("{}/{}", met.count(), gates.len())
+}

@@ -1,0 +1,43 @@
+//! ServiceAccount.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ServiceAccount;
+use serde_json::Value;
+
+use crate::field::FieldError;
+use crate::resource::{Column, ListMerge, ResourceInfo, Scope, Strategy};
+use crate::{table, warnings};
+
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
+
+impl Strategy for ServiceAccount {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["sa"],
+        list_merges: &[(&["secrets"], ListMerge::ByKey("name"))],
+        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {}
+
+    fn prepare_create(&mut self) {}
+
+    fn copy_status(&mut self, _: &Self) {}
+
+    fn spec_changed(&self, _: &Self) -> bool {
+        false
+    }
+
+    fn validate(&self, _: &mut Vec<FieldError>) {}
+
+    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
+
+    fn warnings(manifest: &Value, out: &mut Vec<String>) {
+        if manifest["automountServiceAccountToken"] == true {
+            out.push(warnings::unsupported("automountServiceAccountToken"));
+        }
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        vec![table::name(&self.metadata), table::age_of(&self.metadata, now)]
+    }
+}

@@ -1,0 +1,23 @@
+//! The served kinds: one strategy file each, under its API group.
+
+mod apps;
+mod core;
+mod discovery;
+mod networking;
+
+// In the order in which objects are best created.
+crate::resource::registry::registry! {
+    core::v1::Namespace,
+    core::v1::Node,
+    core::v1::ServiceAccount,
+    core::v1::ConfigMap,
+    core::v1::Secret,
+    networking::v1::NetworkPolicy,
+    core::v1::Service,
+    core::v1::Endpoints,
+    discovery::v1::EndpointSlice,
+    core::v1::Pod,
+    apps::v1::ReplicaSet,
+    apps::v1::Deployment,
+    core::v1::Event,
+}

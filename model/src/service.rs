@@ -1,0 +1,77 @@
+//! What a Service's type implies, for validation, allocation and the data plane.
+
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+use k8s_openapi::api::core::v1::ServiceSpec;
+
+/// The ports that NodePort and LoadBalancer Services get on every node.
+pub const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
+/// The most ports of one Service.
+/// Every node port takes an operation in the transaction that stores the Service, and an update may replace them all.
+pub const MAX_PORTS: usize = 400;
+/// `spec.clusterIP` of a headless Service.
+pub const HEADLESS: &str = "None";
+
+/// `spec.type`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceType {
+    /// Reachable inside the cluster.
+    ClusterIp,
+    /// Also on a port of every node.
+    NodePort,
+    /// Also on the Service's own port of every node.
+    LoadBalancer,
+    /// Only a CNAME record.
+    ExternalName,
+}
+
+impl ServiceType {
+    /// The type of a Service. An absent or invalid one counts as `ClusterIP`.
+    pub fn of(spec: &ServiceSpec) -> Self {
+        match spec.type_.as_deref() {
+            Some("NodePort") => Self::NodePort,
+            Some("LoadBalancer") => Self::LoadBalancer,
+            Some("ExternalName") => Self::ExternalName,
+            _ => Self::ClusterIp,
+        }
+    }
+
+    /// Whether its ports may have a `nodePort`.
+    pub fn has_node_ports(self) -> bool {
+        matches!(self, Self::NodePort | Self::LoadBalancer)
+    }
+}
+
+/// Whether the Service has DNS records but no virtual IP.
+pub fn is_headless(spec: &ServiceSpec) -> bool {
+    spec.cluster_ip.as_deref() == Some(HEADLESS)
+}
+
+/// The virtual IP, if the Service has one.
+pub fn cluster_ip(spec: &ServiceSpec) -> Option<Ipv4Addr> {
+    spec.cluster_ip.as_deref()?.parse().ok()
+}
+
+/// Whether clients outside the cluster can reach it, so that `externalTrafficPolicy` applies.
+pub fn is_externally_accessible(spec: &ServiceSpec) -> bool {
+    match ServiceType::of(spec) {
+        ServiceType::NodePort | ServiceType::LoadBalancer => true,
+        ServiceType::ClusterIp => spec.external_ips.as_ref().is_some_and(|ips| !ips.is_empty()),
+        ServiceType::ExternalName => false,
+    }
+}
+
+/// Whether a port without a `nodePort` gets one.
+pub fn allocates_node_ports(spec: &ServiceSpec) -> bool {
+    match ServiceType::of(spec) {
+        ServiceType::NodePort => true,
+        ServiceType::LoadBalancer => spec.allocate_load_balancer_node_ports != Some(false),
+        ServiceType::ClusterIp | ServiceType::ExternalName => false,
+    }
+}
+
+/// Whether it has a `healthCheckNodePort`.
+pub fn needs_health_check(spec: &ServiceSpec) -> bool {
+    ServiceType::of(spec) == ServiceType::LoadBalancer && spec.external_traffic_policy.as_deref() == Some("Local")
+}
