@@ -51,11 +51,7 @@ impl ServedSince {
         // In this order, so that the revision is not from before the level rose.
         let (level, revision) = (store.feature_level(), store.revision());
         let mut since = Self::default();
-        for kind in Resource::ALL
-            .iter()
-            .copied()
-            .filter(|kind| is_new(*kind) && crate::reconcile::feature_level(*kind) <= level)
-        {
+        for kind in Resource::ALL.iter().copied().filter(|kind| is_new(*kind) && kind.info().feature_level <= level) {
             let counter = format!("served-since/{}", kind.qualified_plural());
             match store.sys_get(&counter) {
                 Some(found) => drop(since.recorded.insert(kind, count_of(&found.value))),
@@ -69,7 +65,7 @@ impl ServedSince {
 }
 
 fn is_new(kind: Resource) -> bool {
-    crate::reconcile::feature_level(kind) > FIRST_FEATURE_LEVEL
+    kind.info().feature_level > FIRST_FEATURE_LEVEL
 }
 
 /// The reconcile key for recording [`ServedSince`]; no object has an empty name.

@@ -11,6 +11,8 @@ pub mod pod_gc;
 pub mod pods;
 pub mod replicaset;
 pub mod retention;
+pub mod service;
+pub mod service_account;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +30,12 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(node::NodeController::default()),
         Box::new(replicaset::ReplicaSetController::default()),
         Box::new(deployment::DeploymentController),
+        Box::new(service::EndpointSliceController),
+        Box::new(service::EndpointsController::default()),
+        Box::new(service::MirroringController),
+        Box::new(service::LoadBalancerController),
+        Box::new(service::DnsServiceController),
+        Box::new(service_account::ServiceAccountController),
         Box::new(namespace::NamespaceController),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),

@@ -112,9 +112,7 @@ fn a_rolling_update_keeps_its_bounds_when_leaders_are_lost() {
 
 #[test]
 fn serving_a_kind_deletes_no_older_object_that_names_it_as_owner() {
-    for kind in
-        Resource::ALL.iter().copied().filter(|kind| crate::reconcile::feature_level(*kind) > FIRST_FEATURE_LEVEL)
-    {
+    for kind in Resource::ALL.iter().copied().filter(|kind| kind.info().feature_level > FIRST_FEATURE_LEVEL) {
         let dependent = |name: &str| {
             let owner = json!({"apiVersion": kind.api_version(), "kind": kind.name(), "name": "o", "uid": "absent"});
             object(json!({"apiVersion": "v1", "kind": "ConfigMap",

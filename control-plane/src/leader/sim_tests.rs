@@ -314,7 +314,7 @@ fn other_kinds_are_collected_too() {
     sim.delete(&dkey("web"));
     sim.settle();
     assert!(sim.all(Resource::ConfigMap).is_empty());
-    let (lists, _) = crate::api::ops::Backend::store(&*sim.backend).list_kinds(&["Secret"]);
+    let (lists, _) = crate::api::ops::Backend::store(&*sim.backend).list_kinds(&[("", "Secret")]);
     assert!(lists[0].is_empty(), "its content is encrypted, its owners are not");
 }
 
@@ -354,7 +354,7 @@ fn a_secret_goes_when_its_last_owner_is_known_to_be_gone_and_nobody_holds_it() {
             }
         }
         let left = |sim: &Sim| -> Vec<String> {
-            let (lists, _) = sim.backend.store().list_kinds(&["Secret"]);
+            let (lists, _) = sim.backend.store().list_kinds(&[("", "Secret")]);
             lists[0].iter().map(|s| s.key.name.clone()).collect()
         };
         sim.settle();

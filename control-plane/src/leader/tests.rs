@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trellis_model::AnyObject;
+use trellis_model::{AnyObject, Resource};
 
 use super::*;
 use crate::api::ops::{Backend, InMemory};
@@ -15,7 +15,8 @@ use crate::nodes::leases::RENEW_EVERY;
 use crate::raft::LeaderHooks as _;
 use crate::reconcile::writer::AdmittedWriter;
 use crate::reconcile::{Write, Written};
-use crate::simulation::{admission, deployment, node, object};
+use crate::simulation::{admission, deployment, latest_level, node, object, stored};
+use crate::store::{Command, Op};
 
 /// Generous: the machine may be busy.
 const SOON: Duration = Duration::from_secs(30);
@@ -57,7 +58,7 @@ impl Lab {
 
     /// Pods bound, by node.
     fn bound(&self) -> BTreeMap<String, usize> {
-        let (lists, _) = self.backend.store().list_kinds(&["Pod"]);
+        let (lists, _) = self.backend.store().list_kinds(&[("", "Pod")]);
         let mut out = BTreeMap::new();
         for pod in &lists[0] {
             if let Some(n) = pod.object.index.field("spec.nodeName") {
@@ -185,6 +186,17 @@ async fn leadership_that_comes_and_goes_while_the_state_is_read_leaves_nothing_u
     agents.iter().for_each(tokio::task::JoinHandle::abort);
     lab.stop.cancel();
     task.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn controllers_start_when_the_feature_level_rises() {
+    let control = Control::leading().await;
+    control.until_bound(6).await;
+    let services = |lab: &Lab| stored(lab.backend.store(), Resource::Service).len();
+    assert_eq!(services(&control.lab), 0);
+    control.lab.backend.propose(Command::new(1, vec![Op::SetFeatureLevel(latest_level())])).await.unwrap();
+    control.lab.until("kube-dns is created", |lab| services(lab) == 1).await;
+    control.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

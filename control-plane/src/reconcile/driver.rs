@@ -22,8 +22,6 @@ use crate::store::{Compacted, Store, WatchBatch, WatchFilter, Watcher};
 
 /// The longest time between two reads of an input source.
 const INPUT_INTERVAL: Duration = Duration::from_secs(5);
-/// A change of the feature level wakes no watch, so it is polled while a controller waits for one.
-const FEATURE_LEVEL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a leader whose term was fenced checks its leadership again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -115,8 +113,10 @@ impl Session<'_> {
         for (index, source) in self.driver.inputs.iter().enumerate() {
             changes.push(source.changes().zip(futures::stream::repeat(index)));
         }
+        let mut feature_level = store.watch_feature_level();
         loop {
-            if self.engine.start(store.feature_level(), &Now::read()) {
+            let level = *feature_level.borrow_and_update();
+            if self.engine.start(level, &Now::read()) {
                 self.inputs.fill(None);
             }
             self.read_inputs();
@@ -139,6 +139,7 @@ impl Session<'_> {
                 }
                 Some(done) = self.commits.join_next() => self.finished(done),
                 Some(((), index)) = changes.next() => self.inputs[index] = None,
+                Ok(()) = feature_level.changed() => {}
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
@@ -162,10 +163,9 @@ impl Session<'_> {
     }
 
     fn next_wake(&self, now: &Now) -> Instant {
-        let idle = if self.engine.awaits_feature_level() { FEATURE_LEVEL_INTERVAL } else { INPUT_INTERVAL };
         let inputs = (0..self.inputs.len()).filter_map(|index| self.input_due(index));
         let deadlines = inputs.chain(self.engine.next_deadline(now).map(Instant::from));
-        deadlines.fold(Instant::from(now.mono + idle), Instant::min)
+        deadlines.fold(Instant::from(now.mono + INPUT_INTERVAL), Instant::min)
     }
 
     /// Joins the metadata cache to the engine, and returns one watch for all kinds.
@@ -186,7 +186,7 @@ impl Session<'_> {
             }
             tokio::task::yield_now().await;
         }
-        let all = WatchFilter::kinds(Resource::ALL.iter().map(|kind| kind.name()));
+        let all = WatchFilter::kinds(Resource::ALL.iter().map(|kind| (kind.group(), kind.name())));
         let watcher = self.driver.store.watch(all, typed.cursor())?;
         self.engine.complete(reader.cache, &Now::read());
         self.inputs.fill(None);

@@ -122,8 +122,7 @@ impl Engine {
             let mut watches = controller.watches();
             let needs_metadata = watches.iter().any(|watch| watch.schema.is_none());
             watches.iter_mut().filter_map(|watch| watch.schema.take()).for_each(|schema| cache.register(schema));
-            let levels =
-                watches.iter().filter_map(|watch| watch.resource).map(|kind| crate::reconcile::feature_level(kind));
+            let levels = watches.iter().filter_map(|watch| watch.resource).map(|kind| kind.info().feature_level);
             let feature_level = levels.max().unwrap_or(FIRST_FEATURE_LEVEL);
             let priority = controller.priority();
             Registration { controller, index, priority, watches, feature_level, needs_metadata, started: false }
@@ -192,11 +191,6 @@ impl Engine {
             self.start_controllers(now);
         }
         changed
-    }
-
-    /// Whether a controller is waiting for a higher feature level.
-    pub fn awaits_feature_level(&self) -> bool {
-        self.controllers.iter().any(|entry| Some(entry.feature_level) > self.feature_level)
     }
 
     /// Adds all remaining objects, as of the cache's revision, and starts the controllers that need them.

@@ -146,7 +146,7 @@ impl<R: Reader> List<R> {
     /// Subscribes; nothing is read yet.
     fn begin(store: Store, reader: R) -> Result<Self, LoadError> {
         let kinds: Vec<Resource> = Resource::ALL.iter().copied().filter(|k| reader.takes(*k)).collect();
-        let filter = WatchFilter::kinds(kinds.iter().map(|k| k.name()));
+        let filter = WatchFilter::kinds(kinds.iter().map(|k| (k.group(), k.name())));
         let watcher = store.watch(filter, store.revision())?;
         Ok(Self { store, reader, watcher, kinds, kind: 0, after: None, page: PAGE, begun: Instant::now(), objects: 0 })
     }
@@ -169,8 +169,8 @@ impl<R: Reader> List<R> {
     /// Brings what is read up to the present, and adds a page of the same revision.
     fn next_page(&mut self) -> Result<(), LoadError> {
         self.follow()?;
-        let (kind, at) = (self.kinds[self.kind].name(), self.watcher.cursor());
-        let page = self.store.list(kind, None, self.after.as_ref(), self.page, Some(at))?;
+        let (kind, at) = (self.kinds[self.kind], self.watcher.cursor());
+        let page = self.store.list((kind.group(), kind.name()), None, self.after.as_ref(), self.page, Some(at))?;
         for object in &page.items {
             log_skipped(self.reader.load(object));
         }

@@ -38,8 +38,3 @@ pub use object::{Item, Now, ObjectKey, controller_of, controller_ref};
 pub use plan::{EventRecord, MetaEdit, Plan, TRANSACTION_BYTES, Write};
 pub use watch::Watch;
 pub use writer::{AdmittedWriter, ClusterWriter, WriteError, Written};
-
-/// The feature level from which a kind is served.
-pub(crate) fn feature_level(kind: trellis_model::Resource) -> u32 {
-    kind.info().feature_level
-}

@@ -37,12 +37,12 @@ use crate::store::{Command, FIRST_FEATURE_LEVEL, Op, Store, Versioned, WatchFilt
 
 /// All stored objects of a kind.
 pub fn stored(store: &Store, kind: Resource) -> Vec<Arc<Versioned>> {
-    store.list(kind.name(), None, None, 0, None).unwrap().items
+    store.list((kind.group(), kind.name()), None, None, 0, None).unwrap().items
 }
 
 /// The feature level at which every kind is served.
 pub fn latest_level() -> u32 {
-    Resource::ALL.iter().map(|kind| crate::reconcile::feature_level(*kind)).max().unwrap()
+    Resource::ALL.iter().map(|kind| kind.info().feature_level).max().unwrap()
 }
 
 fn watch_all(store: &Store) -> Watcher {

@@ -56,8 +56,11 @@ impl Controller for ReplicaSetController {
 
     fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
         let (Some((pod, reason)), Some(set)) = (result.refusal(), cx.cache.by_key::<ReplicaSet>(key)) else { return };
-        // Each attempt generates another name; without it the message is stable.
-        let message = format!("Error creating: {reason}").replace(&*pod.name, &format!("{}-", key.name));
+        let mut message = format!("Error creating: {reason}");
+        if pod.kind == Resource::Pod {
+            // Each attempt generates another name; without it the message is stable.
+            message = message.replace(&*pod.name, &format!("{}-", key.name));
+        }
         cx.record(super::event(set, "FailedCreate", message.clone()).warning());
         self.refused.insert(key.clone(), message);
     }

@@ -161,6 +161,11 @@ impl Cache {
         items.into_iter().flatten().filter_map(AnyItem::downcast)
     }
 
+    /// The number of objects that `index` lists under `value`, in constant time.
+    pub fn count_indexed<T: Typed>(&self, index: &Index<T>, value: &str) -> usize {
+        self.store(T::RESOURCE).map_or(0, |store| store.count_indexed(index.name, value))
+    }
+
     /// The values under which `index` lists any object, in no particular order.
     pub fn index_values<'a, T: Typed>(&'a self, index: &Index<T>) -> impl Iterator<Item = &'a str> + use<'a, T> {
         self.store(T::RESOURCE).map(|store| store.index_values(index.name)).into_iter().flatten()

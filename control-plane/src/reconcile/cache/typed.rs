@@ -131,6 +131,10 @@ impl TypedStore {
         names.into_iter().flatten().filter_map(|(namespace, name)| self.get(namespace, name))
     }
 
+    pub(super) fn count_indexed(&self, index: &str, value: &str) -> usize {
+        self.index(index).and_then(|index| index.entries.get(value)).map_or(0, BTreeSet::len)
+    }
+
     pub(super) fn index_values(&self, index: &str) -> impl Iterator<Item = &str> + use<'_> {
         self.index(index).into_iter().flat_map(|index| index.entries.keys()).map(String::as_str)
     }

@@ -1,0 +1,126 @@
+//! From a Service's Pods to endpoints, grouped by their resolved ports.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_model::resources::is_finished;
+use trellis_model::service::is_headless;
+
+use super::selection;
+use crate::controllers::pods;
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Cache, Item};
+
+pub(super) const IPV4: &str = "IPv4";
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+
+/// Endpoints that can share a slice or a subset.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Group {
+    pub address_type: &'static str,
+    pub ports: Vec<EndpointPort>,
+    pub endpoints: Vec<Endpoint>,
+}
+
+/// Adds an endpoint to its group.
+pub(super) fn add(groups: &mut Vec<Group>, address_type: &'static str, ports: Vec<EndpointPort>, endpoint: Endpoint) {
+    match groups.iter_mut().find(|group| group.address_type == address_type && group.ports == ports) {
+        Some(group) => group.endpoints.push(endpoint),
+        None => groups.push(Group { address_type, ports, endpoints: vec![endpoint] }),
+    }
+}
+
+/// The endpoints of a Service with a selector. Pods on a lost node are left out, even with
+/// `publishNotReadyAddresses`.
+pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
+    let Some(spec) = &service.object.spec else {
+        return Vec::new();
+    };
+    let mut groups = Vec::new();
+    for pod in selection::pods_of(service, cache) {
+        let (Some(ip), Some(node)) = (pod_ip(&pod.object), node_of(pod)) else {
+            continue;
+        };
+        if cache.is_node_lost(node) {
+            continue;
+        }
+        let (serving, terminating) = (pods::ready(&pod.object), pod.deleting());
+        let ready = spec.publish_not_ready_addresses == Some(true) || (serving && !terminating);
+        let in_subdomain = pod.object.spec.as_ref().filter(|s| s.subdomain.as_deref() == Some(service.name()));
+        let endpoint = Endpoint {
+            addresses: vec![ip.to_owned()],
+            conditions: Some(EndpointConditions {
+                ready: Some(ready),
+                serving: Some(serving),
+                terminating: Some(terminating),
+            }),
+            hostname: in_subdomain.and_then(|s| s.hostname.clone()).filter(|name| !name.is_empty()),
+            node_name: Some(node.to_owned()),
+            zone: cache.get::<Node>("", node).and_then(|node| zone(node)).map(str::to_owned),
+            target_ref: Some(ObjectReference {
+                kind: Some("Pod".into()),
+                namespace: Some(pod.namespace().into()),
+                name: Some(pod.name().into()),
+                uid: Some(pod.uid().into()),
+                ..ObjectReference::default()
+            }),
+            ..Endpoint::default()
+        };
+        let ports = spec.ports.iter().flatten().filter_map(|port| resolve(port, &pod.object)).collect();
+        add(&mut groups, IPV4, ports, endpoint);
+    }
+    groups
+}
+
+/// The labels that a Service passes on to its EndpointSlices and Endpoints.
+pub(super) fn labels(service: &Service) -> BTreeMap<String, String> {
+    let mut labels = service.metadata.labels.clone().unwrap_or_default();
+    labels.remove(HEADLESS_LABEL);
+    if service.spec.as_ref().is_some_and(is_headless) {
+        labels.insert(HEADLESS_LABEL.into(), String::new());
+    }
+    labels
+}
+
+/// The IPv4 address of an unfinished Pod; a finished Pod's may already belong to another. An address that endpoint
+/// validation refuses counts as none, so that one Pod's status cannot block its whole Service.
+pub(super) fn pod_ip(pod: &Pod) -> Option<&str> {
+    let status = pod.status.as_ref().filter(|_| !is_finished(pod))?;
+    let mut ips = status.pod_ip.iter().chain(status.pod_ips.iter().flatten().map(|ip| &ip.ip)).map(String::as_str);
+    ips.find(|ip| ip.parse().is_ok_and(is_routable))
+}
+
+pub(super) fn is_routable(ip: Ipv4Addr) -> bool {
+    !(ip.is_unspecified() || ip.is_loopback() || ip.is_link_local() || ip.is_multicast())
+}
+
+pub(super) fn zone(node: &Item<Node>) -> Option<&str> {
+    node.label("topology.kubernetes.io/zone")
+}
+
+/// The port that a Service port targets on this Pod; `None` if the Pod has no port of that name and protocol.
+fn resolve(port: &ServicePort, pod: &Pod) -> Option<EndpointPort> {
+    let protocol = port.protocol.as_deref().unwrap_or("TCP");
+    let number = match &port.target_port {
+        None => port.port,
+        Some(IntOrString::Int(number)) => *number,
+        Some(IntOrString::String(name)) => {
+            let spec = pod.spec.as_ref()?;
+            let sidecars =
+                spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+            let mut ports = spec.containers.iter().chain(sidecars).flat_map(|c| c.ports.iter().flatten());
+            ports
+                .find(|p| p.name.as_ref() == Some(name) && p.protocol.as_deref().unwrap_or("TCP") == protocol)?
+                .container_port
+        }
+    };
+    Some(EndpointPort {
+        name: Some(port.name.clone().unwrap_or_default()),
+        port: Some(number),
+        protocol: Some(protocol.to_owned()),
+        app_protocol: port.app_protocol.clone(),
+    })
+}
