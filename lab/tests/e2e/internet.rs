@@ -26,7 +26,7 @@ pub const ADDRESS: &str = "192.0.2.10";
 pub const PROXIED_NAME: &str = "proxied.example";
 /// A name that resolves to the machine's loopback address, where the registry also listens.
 pub const LOOPBACK_NAME: &str = "loopback.example";
-const HUB: &str = "registry-1.docker.io";
+const HUB: &str = "index.docker.io";
 const TOOLS: &[&str] =
     &["docker-registry", "skopeo", "umoci", "nginx", "busybox", "curl", "ip", "nsenter", "unshare", "slirp4netns"];
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
