@@ -7,6 +7,7 @@
 
 mod cluster;
 mod harness;
+mod images;
 mod internet;
 mod pty;
 mod scenarios;

@@ -1,0 +1,157 @@
+//! Stand-ins for public images, built from this machine's Debian packages and imported on every node.
+//!
+//! ```text
+//! images::import(cluster, &[images::nginx("nginx:1.27"), Builder::new("postgres:15").tree("/usr/lib/postgresql")]);
+//! ```
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use trellis_lab::workload::{
+    image::{self, Entry, Image},
+    web,
+};
+
+use crate::cluster::{Cluster, LIMIT, run};
+
+pub const NGINX: &str = "/usr/sbin/nginx";
+pub const REDIS: [&str; 2] = ["/usr/bin/redis-server", "/usr/bin/redis-cli"];
+
+const NGINX_CONF: &str = "user nobody nogroup;
+pid /tmp/nginx.pid;
+error_log stderr;
+events {}
+http {
+    types { text/html html; }
+    access_log /dev/stdout;
+    include /etc/nginx/conf.d/*.conf;
+}
+";
+const NGINX_SITE: &str = "server { listen 80; location / { root /usr/share/nginx/html; } }\n";
+
+/// An image with busybox and all its applets, to which programs and files are added.
+pub struct Builder {
+    name: String,
+    /// By path, so that a folder precedes its contents.
+    entries: BTreeMap<String, Entry>,
+}
+
+impl Builder {
+    /// `name` is written as in a manifest, such as `busybox:1.37`. Without arguments, the image runs `sh`.
+    pub fn new(name: &str) -> Self {
+        let busybox = web::busybox().unwrap();
+        let name = if name.contains('/') { name.to_owned() } else { format!("docker.io/library/{name}") };
+        let mut this = Self { name, entries: BTreeMap::new() }.entry(Entry::program("bin/busybox", &busybox));
+        for applet in run(Command::new(&busybox).arg("--list"), LIMIT).ok().lines().filter(|name| *name != "busybox") {
+            this = this.entry(Entry::link(&format!("bin/{applet}"), "busybox"));
+        }
+        for folder in ["proc", "sys", "dev", "run", "root"] {
+            this = this.entry(Entry::folder(folder, 0));
+        }
+        this.entry(Entry { mode: 0o1777, ..Entry::folder("tmp", 0) })
+            .file("/etc/passwd", "root:x:0:0::/root:/bin/sh\nnobody:x:65534:65534::/:/bin/sh\n")
+            .file("/etc/group", "root:x:0:\nnogroup:x:65534:\n")
+            .command("sh")
+    }
+
+    /// Adds or replaces an entry, and adds the folders above it.
+    pub fn entry(mut self, entry: Entry) -> Self {
+        for parent in Path::new(&entry.path).ancestors().skip(1).filter_map(Path::to_str).filter(|p| !p.is_empty()) {
+            self.entries.entry(parent.to_owned()).or_insert_with(|| Entry::folder(parent, 0));
+        }
+        self.entries.insert(entry.path.clone(), entry);
+        self
+    }
+
+    /// Adds a text file.
+    pub fn file(self, path: &str, text: &str) -> Self {
+        self.entry(Entry::text(path.trim_start_matches('/'), 0o644, text))
+    }
+
+    /// Copies a program of this machine to the same path, with its shared libraries.
+    pub fn program(self, path: &str) -> Self {
+        self.program_at(Path::new(path), path)
+    }
+
+    /// Copies a program of this machine to `path`, with its shared libraries.
+    pub fn program_at(mut self, source: &Path, path: &str) -> Self {
+        // ldd fails for a static program, which needs nothing.
+        let linked = run(Command::new("ldd").arg(source), LIMIT).stdout;
+        for library in linked.split_whitespace().filter_map(|word| word.strip_prefix('/')) {
+            self = self.entry(Entry::program(library, &Path::new("/").join(library)));
+        }
+        self.entry(Entry::program(path.trim_start_matches('/'), source))
+    }
+
+    /// Copies a folder of this machine to the same path. Libraries of programs in it are not added.
+    #[allow(dead_code, reason = "for software that needs its data files")]
+    pub fn tree(mut self, path: &str) -> Self {
+        for child in fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()) {
+            let name = child.to_str().unwrap();
+            if child.is_dir() {
+                self = self.tree(name);
+            } else if child.is_file() {
+                self = self.entry(Entry::program(name.trim_start_matches('/'), &child));
+            }
+        }
+        self
+    }
+
+    /// Sets the shell words that run without arguments. As in the public images, a Pod's `args` replace them, or are
+    /// appended if they begin with an option.
+    pub fn command(self, words: &str) -> Self {
+        let script = format!("#!/bin/sh\ncase ${{1:--}} in -*) exec {words} \"$@\" ;; esac\nexec \"$@\"\n");
+        self.entry(Entry::text("entrypoint", 0o755, &script))
+    }
+
+    /// Writes an OCI archive into `folder` and returns its path.
+    pub fn write(&self, folder: &Path) -> PathBuf {
+        let image = Image {
+            name: self.name.clone(),
+            layers: vec![self.entries.values().cloned().collect()],
+            entrypoint: vec!["/entrypoint".to_owned()],
+            user: String::new(),
+            env: vec!["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin".to_owned()],
+        };
+        let path = folder.join(format!("{}.tar", self.name.replace(['/', ':'], "-")));
+        image::write(&image, &path).unwrap();
+        path
+    }
+}
+
+/// Serves /usr/share/nginx/html on port 80, as configured in /etc/nginx/conf.d/default.conf.
+pub fn nginx(name: &str) -> Builder {
+    Builder::new(name)
+        .program(NGINX)
+        .file("/etc/nginx/nginx.conf", NGINX_CONF)
+        .file("/etc/nginx/conf.d/default.conf", NGINX_SITE)
+        .file("/usr/share/nginx/html/index.html", "<h1>Welcome to nginx!</h1>\n")
+        .entry(Entry::folder("var/lib/nginx", 0))
+        .entry(Entry::folder("var/log/nginx", 0))
+        .command("nginx -g 'daemon off;'")
+}
+
+/// Accepts clients from anywhere on port 6379.
+pub fn redis(name: &str) -> Builder {
+    let image = REDIS.into_iter().fold(Builder::new(name), Builder::program);
+    image.entry(Entry::folder("data", 0)).command("redis-server --protected-mode no --dir /data")
+}
+
+/// The reason to skip a scenario if one of these programs is not installed.
+pub fn missing(programs: &[&str]) -> Option<String> {
+    let missing = programs.iter().find(|program| !Path::new(program).exists())?;
+    Some(format!("{missing} is not installed (make test installs it where it may)"))
+}
+
+/// Imports the images on every node.
+#[track_caller]
+pub fn import(cluster: &Cluster, images: &[Builder]) {
+    for image in images {
+        let archive = image.write(cluster.folder());
+        cluster.trellis(&["image", "import", archive.to_str().unwrap(), "--all-nodes"]).ok();
+    }
+}
