@@ -4,7 +4,9 @@ mod by_hand;
 mod cli;
 mod containers;
 mod daemons;
+mod dns;
 mod faults;
+mod guestbook;
 mod lab_verbs;
 mod logs;
 mod manual;
@@ -63,6 +65,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_policy_admits_whom_it_names_and_nobody_else", body: policy::ingress },
     Scenario { name: "a_policy_holds_from_a_new_pods_first_packet", body: policy::from_the_first_packet },
     Scenario { name: "a_new_pods_first_syn_is_admitted_by_policy", body: policy::first_syn_is_admitted },
+    Scenario { name: "dns_resolves_with_glibc_musl_and_dig", body: dns::resolvers },
+    Scenario {
+        name: "the_guestbook_survives_a_rolling_update_and_a_dead_node",
+        body: guestbook::survives_an_update_and_a_dead_node,
+    },
     Scenario { name: "daemons_die_and_containers_run_on", body: daemons::die },
     Scenario { name: "a_silent_agent_is_not_ready_and_a_dead_node_unknown", body: nodes::not_ready_then_unknown },
     Scenario { name: "deleted_routes_and_links_come_back", body: nodes::drift },

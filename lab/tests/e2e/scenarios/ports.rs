@@ -26,6 +26,8 @@ use crate::{
 
 /// How HTTP/2 begins (RFC 9113, section 3.4), with no settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// netd's DNS server. It listens on the pod gateway, for this node and its Pods only.
+const DNS: u16 = 553;
 /// A listening socket's state in /proc/net/tcp.
 const LISTEN: &str = "0A";
 /// The state of a UDP socket that speaks to no one peer.
@@ -106,8 +108,8 @@ pub fn no_anonymous_port(cluster: &mut Cluster) -> Outcome {
             documented.extend([ports::API, ports::PEER]);
         }
         let pid = cluster.lab.init_of(&node.name).unwrap().pid;
-        assert_eq!(listening(pid, "tcp"), documented, "{}", node.name);
-        assert_eq!(listening(pid, "udp"), BTreeSet::from([ports::GOSSIP]), "{}", node.name);
+        assert_eq!(listening(pid, "tcp"), &documented | &BTreeSet::from([DNS]), "{}", node.name);
+        assert_eq!(listening(pid, "udp"), BTreeSet::from([ports::GOSSIP, DNS]), "{}", node.name);
         for port in documented {
             let to = SocketAddr::from((node.address, port));
             let name = if port == ports::AGENT { agent_server_name(&node.name) } else { MEMBER_SERVER_NAME.to_owned() };
