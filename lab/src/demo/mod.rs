@@ -1,6 +1,5 @@
-//! `trellis-lab demo`: what the project is for, before one's eyes. A web application whose image
-//! is built here runs three times, each Pod is asked from another node, a node loses its power,
-//! and the time until everything answers again is told from the cluster's own events.
+//! `trellis-lab demo`: runs three replicas of a locally built web application behind a Service, cuts a node's power,
+//! and prints a timeline of the cluster's events until the Service reaches three replicas again.
 
 mod timeline;
 
@@ -12,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use trellis_proto::{node_config::Role, patience::stretched};
 
 use self::timeline::{Event, Watchers};
@@ -27,7 +26,7 @@ use crate::{
     workload::web,
 };
 
-/// The Deployment's name.
+/// The name of the Deployment and of the Service.
 const NAME: &str = "web";
 const REPLICAS: usize = 3;
 /// The aim is five seconds; after this the demonstration has failed.
@@ -62,6 +61,7 @@ pub fn run(backend: &dyn Backend, layout: &Layout, bin_dir: &Path, kill: bool) -
     stage.deploy()?;
     let pods = stage.wait_for_pods()?;
     stage.ask_each(&pods)?;
+    stage.show_service(&pods)?;
     let victim = if kill { Some(stage.kill_one(&pods)?) } else { None };
     stage.say_what_to_try(victim.as_deref());
     Ok(())
@@ -85,10 +85,12 @@ impl Stage<'_> {
         println!("1. An image, built here: no registry, no internet");
         let archive = web::write_archive(&self.layout.root)?;
         self.trellis(&["image", "import", &archive.display().to_string(), "--all-nodes"])?;
-        println!("\n2. A Deployment of {REPLICAS} replicas");
+        println!("\n2. A Deployment of {REPLICAS} replicas, and a Service");
         let manifest = self.layout.root.join("demo-web.json");
-        let text = serde_json::to_vec_pretty(&web::deployment(NAME, 3))
-            .map_err(|e| Error::Format { what: "the Deployment".to_owned(), why: e.to_string() })?;
+        let objects =
+            json!({"apiVersion": "v1", "kind": "List", "items": [web::service(NAME), web::deployment(NAME, 3)]});
+        let text = serde_json::to_vec_pretty(&objects)
+            .map_err(|e| Error::Format { what: "the manifest".to_owned(), why: e.to_string() })?;
         std::fs::write(&manifest, text).map_err(Error::io(manifest.display().to_string()))?;
         self.trellis(&["apply", "-f", &manifest.display().to_string()])
     }
@@ -159,6 +161,32 @@ impl Stage<'_> {
         Ok(())
     }
 
+    /// Sends requests to the Service until each of `pods` has answered one. Returns its address and the answers.
+    fn reach_all(&self, pods: &[Pod], from: &str) -> Result<(SocketAddr, BTreeSet<String>)> {
+        let service = self.api.get("Service", "default", NAME)?.unwrap_or_default();
+        let ip = service["spec"]["clusterIP"].as_str().and_then(|ip| ip.parse().ok());
+        let ip = ip.ok_or_else(|| Error::Format { what: format!("Service {NAME}"), why: "no ClusterIP".to_owned() })?;
+        let address = SocketAddr::new(ip, web::SERVICE_PORT);
+        let mut answers = BTreeSet::new();
+        wait::until(&format!("an answer of each Pod through Service {NAME}"), stretched(LIMIT), || {
+            let answer = self.backend.http_get(from, address, "/", stretched(ASK_LIMIT)).map_err(|e| e.to_string())?;
+            answers.insert(answer.body.trim().to_owned());
+            let missing = pods.iter().find(|pod| !answers.iter().any(|answer| answer.contains(&pod.name)));
+            missing.map_or(Ok(()), |pod| Err(format!("none from {}", pod.name)))
+        })?;
+        Ok((address, answers))
+    }
+
+    fn show_service(&self, pods: &[Pod]) -> Result<()> {
+        let Some(client) = pods.first() else { return Ok(()) };
+        println!("\n4. The Service gives them one address and one name");
+        let (address, answers) = self.reach_all(pods, &client.node)?;
+        for answer in answers {
+            println!("   {address} -> {answer}");
+        }
+        self.trellis(&["exec", &client.name, "--", "wget", "-qO-", &format!("http://{NAME}")])
+    }
+
     /// A node that carries a Pod and can be lost.
     fn choose_victim(&self, pods: &[Pod]) -> Result<String> {
         let spare = spare_nodes(self.backend.topology())?;
@@ -172,7 +200,7 @@ impl Stage<'_> {
     fn kill_one(&self, before: &[Pod]) -> Result<String> {
         let victim = self.choose_victim(before)?;
         let lost = before.iter().filter(|p| p.node == victim).count();
-        println!("\n4. {victim} loses its power, and {lost} of the Pods with it");
+        println!("\n5. {victim} loses its power, and {lost} of the Pods with it");
         println!("$ trellis-lab kill {victim}");
         let observers: Vec<String> = self.alive()?.into_iter().filter(|n| *n != victim).collect();
         let sockets = observers.iter().filter_map(|n| self.backend.membership_socket(n)).collect();
@@ -194,6 +222,12 @@ impl Stage<'_> {
             let event = Event { after: begin.elapsed(), what: format!("answering: {answer}") };
             println!("   {:>6.2} s  {}", event.after.as_secs_f64(), event.what);
         }
+        let (address, _) = self.reach_all(&pods, from)?;
+        println!(
+            "   {:>6.2} s  the Service at {address} reaches all {} Pods",
+            begin.elapsed().as_secs_f64(),
+            pods.len()
+        );
         Ok(victim)
     }
 
@@ -216,6 +250,7 @@ impl Stage<'_> {
         }
         println!("  trellis get pods -o wide");
         println!("  trellis get nodes");
+        println!("  trellis describe service {NAME}");
         println!("  trellis scale deployment {NAME} --replicas=6");
         println!("  trellis logs deployment/{NAME}");
         if let Some(victim) = victim {

@@ -11,6 +11,8 @@ use crate::{Error, Result};
 pub const IMAGE: &str = "trellis.local/demo/web:1";
 /// The port it serves.
 pub const PORT: u16 = 8080;
+/// The port of its Service.
+pub const SERVICE_PORT: u16 = 80;
 /// The unprivileged user it runs as.
 const USER: u64 = 1000;
 /// A shell and a web server in one program that needs no library.
@@ -105,6 +107,16 @@ pub fn deployment(name: &str, replicas: u32) -> Value {
                 },
             },
         },
+    })
+}
+
+/// A Service for the Pods of [`deployment`].
+#[must_use]
+pub fn service(name: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": name, "labels": {"app": name}},
+        "spec": {"selector": {"app": name}, "ports": [{"name": "http", "port": SERVICE_PORT, "targetPort": "http"}]},
     })
 }
 

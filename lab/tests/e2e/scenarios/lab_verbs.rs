@@ -112,5 +112,8 @@ pub fn demo(cluster: &mut Cluster) -> Outcome {
     let answers = events.iter().filter(|e| e.starts_with("answering: pod ")).count();
     let ready = events.iter().filter(|e| e.starts_with("running: ")).count();
     assert_eq!(answers, ready, "each new Pod answers: {said}");
+    assert!(before.contains("wget -qO- http://web\npod web-"), "a Pod reaches the Service by name: {said}");
+    first("the Service at ");
+    cluster.api.delete("Service", "default", "web", None).unwrap();
     Outcome::Passed
 }
