@@ -5,6 +5,7 @@
 //! Nothing here passes or fails: the table says which aims were met.
 
 mod beside;
+mod dns;
 mod etcd;
 mod failover;
 mod load;
@@ -15,6 +16,7 @@ mod podman;
 mod podns;
 mod pods;
 mod report;
+mod services;
 mod starts;
 mod traffic;
 mod writes;
@@ -70,6 +72,9 @@ const GROUPS: &[Group] = &[
     ("pod-start", starts::run),
     ("pod-start-beside-podman", beside::run),
     ("pod-network", network::run),
+    ("service-throughput", services::throughput),
+    ("dns", dns::run),
+    ("service-scale", services::scale),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
 ];

@@ -106,7 +106,7 @@ impl Reference {
 
     /// From the first Pod to the second.
     pub(super) fn ends(&self) -> Ends {
-        Ends { client: self.pods[0].tid, server: self.pods[1].tid, address: host(1, 2) }
+        Ends { client: self.pods[0].tid, server: self.pods[1].tid, address: host(1, 2), service: None }
     }
 }
 

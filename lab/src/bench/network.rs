@@ -19,7 +19,7 @@ use crate::{Error, Result, backend::Backend, wait, workload};
 /// told. Odd, so that the median is a round's.
 const ROUNDS: usize = 151;
 /// Each of ours and of the peer's, every round: thousands of round trips.
-const LENGTH: Duration = Duration::from_millis(100);
+pub(super) const LENGTH: Duration = Duration::from_millis(100);
 /// Connections at once: one, and more than the machine has cores.
 const STREAMS: [usize; 2] = [1, 4];
 const LIMIT: Duration = Duration::from_secs(60);
@@ -27,7 +27,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 const SHARE: f64 = 0.95;
 const PEER: &str = "routed veth, no rules";
 
-pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
+/// Starts a Pod on each of two nodes.
+pub(super) fn pod_pair(bench: &Bench<'_>) -> Result<Ends> {
     workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
     let nodes = &bench.lab.topology().nodes;
     let [.., one, other] = nodes.as_slice() else {
@@ -39,7 +40,11 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let IpAddr::V4(address) = address else {
         return Err(Error::Topology(format!("{address} is not IPv4")));
     };
-    let ours = Ends { client, server, address };
+    Ok(Ends { client, server, address, service: None })
+}
+
+pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
+    let ours = pod_pair(bench)?;
     let reference = Reference::build(bench.lab.underlay()?, bench.lab.topology().subnet)?;
     let theirs = reference.ends();
     for streams in STREAMS {
@@ -58,12 +63,12 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 }
 
 /// Who goes first changes every round: the first finds caches as the other left them.
-fn in_turn(
+pub(super) fn in_turn<T: Copy>(
     bench: &Bench<'_>,
     what: &str,
-    ours: Ends,
-    theirs: Ends,
-    measure: impl Fn(Ends) -> Result<f64>,
+    ours: T,
+    theirs: T,
+    measure: impl Fn(T) -> Result<f64>,
 ) -> Result<(Vec<f64>, Vec<f64>)> {
     let (mut a, mut b) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS {
@@ -80,7 +85,7 @@ fn in_turn(
 }
 
 /// A Pod on that node: a process in its namespace, and its address.
-fn start(bench: &Bench<'_>, name: &str, node: &str) -> Result<(i32, IpAddr)> {
+pub(super) fn start(bench: &Bench<'_>, name: &str, node: &str) -> Result<(i32, IpAddr)> {
     let mut pod: Value = pods::pod(name, &json!({}));
     pod["spec"]["nodeName"] = json!(node);
     bench.api.apply(&pod)?;

@@ -5,7 +5,7 @@
 
 use std::{
     io::{Read, Write},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream},
     thread,
     time::{Duration, Instant},
 };
@@ -27,19 +27,46 @@ pub(super) struct Ends {
     pub(super) server: i32,
     /// The receiver's address.
     pub(super) address: Ipv4Addr,
+    /// The sender connects to this Service, which leads to the same port of the receiver.
+    pub(super) service: Option<SocketAddrV4>,
 }
 
 impl Ends {
+    /// The receiver's listener, and the address that the sender connects to.
+    fn listen(self) -> Result<(TcpListener, SocketAddr)> {
+        let local = SocketAddrV4::new(self.address, self.service.map_or(0, |service| service.port()));
+        let io = move || Error::io(format!("listen on {local}"));
+        let listener = netns::inside(self.server, move || TcpListener::bind(local).map_err(io()))?;
+        let address = self.service.map_or_else(|| listener.local_addr(), |service| Ok(service.into())).map_err(io())?;
+        Ok((listener, address))
+    }
+
+    /// Connections per second, opened and closed one after the other for `length`.
+    pub(super) fn connections(self, length: Duration) -> Result<f64> {
+        let (listener, address) = self.listen()?;
+        let connect = move || -> std::io::Result<()> {
+            let client = TcpStream::connect_timeout(&address, SILENCE)?;
+            let _server = listener.accept()?;
+            // Closing with a reset leaves no port in TIME_WAIT.
+            rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO))?;
+            drop(client);
+            Ok(())
+        };
+        netns::inside(self.client, move || {
+            let (begin, mut count) = (Instant::now(), 0_u32);
+            while begin.elapsed() < length {
+                connect().map_err(Error::io(format!("connect to {address}")))?;
+                count += 1;
+            }
+            Ok(f64::from(count) / begin.elapsed().as_secs_f64())
+        })
+    }
+
     /// `count` connections: the client's ends and the server's.
     fn connect(self, count: usize) -> Result<Vec<(TcpStream, TcpStream)>> {
         let what = format!("traffic to {}", self.address);
         let io = |what: &str| Error::io(what.to_owned());
-        let any = SocketAddr::new(self.address.into(), 0);
-        let shown = what.clone();
-        let listener = netns::inside(self.server, move || {
-            TcpListener::bind(any).map_err(Error::io(format!("listen for {shown}")))
-        })?;
-        let address = listener.local_addr().map_err(io(&what))?;
+        let (listener, address) = self.listen()?;
         let mut pairs = Vec::with_capacity(count);
         for _ in 0..count {
             let shown = what.clone();
@@ -143,7 +170,8 @@ mod tests {
             crate::netlink::up_by_name(&net, "lo").await
         })
         .unwrap();
-        let ends = Ends { client: own, server: own, address: Ipv4Addr::LOCALHOST };
+        let ends = Ends { client: own, server: own, address: Ipv4Addr::LOCALHOST, service: None };
+        assert!(ends.connections(Duration::from_millis(50)).unwrap() > 0.0);
         for streams in [1, 3] {
             assert!(ends.throughput(streams, Duration::from_millis(50)).unwrap() > 0.01);
         }

@@ -37,6 +37,7 @@ pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
     let group = match kind {
         "Deployment" | "ReplicaSet" => "apps",
         "NetworkPolicy" => "networking.k8s.io",
+        "EndpointSlice" => "discovery.k8s.io",
         _ => "",
     };
     ObjectKey { group: group.to_owned(), kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
