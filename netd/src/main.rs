@@ -15,7 +15,7 @@ use trellis_netd::engine::{self, Config, Engine, Event, gossip_seeds};
 use trellis_netd::member::Member;
 use trellis_netd::store::Store;
 use trellis_netd::withdraw::withdraw;
-use trellis_netd::{api, drift, handoff, renew, serve, services};
+use trellis_netd::{api, dns, drift, handoff, renew, serve, services};
 use trellis_proto::client::Connection;
 use trellis_proto::file::FileError;
 use trellis_proto::node_config::NodeConfig;
@@ -195,6 +195,8 @@ fn start_engine(arguments: &Arguments, node: &NodeConfig) -> anyhow::Result<Runn
     let config = Config { node_name: node.node_name.clone(), advertise, short_path };
     let (engine, outputs) = Engine::start(config, store.clone())?;
     drift::watch(&events)?;
+    let resolvers = dns::Resolvers::File("/etc/resolv.conf".into());
+    dns::start(outputs.zone.clone(), resolvers, outputs.pod_cidr.clone()).context("cannot start the DNS server")?;
     let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run(queue))?;
     Ok(Running { advertise, store, events, outputs, thread, ending: watch::Sender::new(false) })
 }

@@ -134,7 +134,7 @@ impl PodNetwork for PodNetworkService {
             pod_cidr: status.pod_cidr.map(|cidr| cidr.to_string()).unwrap_or_default(),
             applied_revision: status.applied_revision,
             repairs: status.repairs,
-            cluster_dns: None,
+            cluster_dns: Some(status.cluster_dns.map(|address| address.to_string()).unwrap_or_default()),
         }))
     }
 }

@@ -1,8 +1,9 @@
 //! The cluster's DNS server. Every node runs one for its own Pods.
 //!
 //! The engine writes Services into the [`zone`] as they change, and redirects the ClusterIP of
-//! `kube-system/kube-dns` to the node's pod gateway on [`PORT`]. The server runs on its own thread. It shares only
-//! the zone's lock with the engine, which holds it for one Service at a time.
+//! `kube-system/kube-dns` to the node's pod gateway on [`DNS_SERVER_PORT`]. That port is below 1024, so no
+//! unprivileged process can take it while netd restarts. The server runs on its own thread. It shares only the zone's
+//! lock with the engine, which holds it for one Service at a time.
 
 mod cache;
 mod clients;
@@ -11,6 +12,7 @@ mod respond;
 mod server;
 #[cfg(test)]
 mod server_tests;
+mod sync;
 #[cfg(test)]
 mod tests;
 pub mod zone;
@@ -27,10 +29,8 @@ pub use self::forward::Resolvers;
 use self::server::{Server, Sockets};
 use self::zone::{Service, Zone};
 use crate::ipam::Ipam;
+use crate::services::DNS_SERVER_PORT;
 
-/// The port that the server binds. Port 53 stays free for a resolver on the node, and a port below 1024 cannot be
-/// taken by an unprivileged process while netd restarts.
-pub const PORT: u16 = 553;
 /// The delay between attempts to bind.
 const BIND_RETRY: Duration = Duration::from_secs(1);
 
@@ -75,7 +75,7 @@ async fn run(server: Arc<Server>, mut pod_cidr: watch::Receiver<Option<Ipv4Netwo
 }
 
 async fn bind(pod_cidr: Ipv4Network) -> Sockets {
-    let address = SocketAddrV4::new(Ipam::new(pod_cidr).gateway(), PORT);
+    let address = SocketAddrV4::new(Ipam::new(pod_cidr).gateway(), DNS_SERVER_PORT);
     let mut attempts = 0_u32;
     loop {
         match Sockets::bind(address) {

@@ -168,11 +168,6 @@ impl Zone {
         }
     }
 
-    /// The namespace and name of every Service.
-    pub fn keys(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.services.keys().filter_map(|key| key.split_once('.')).map(|(name, namespace)| (namespace, name))
-    }
-
     /// The ClusterIP of `kube-system/kube-dns`, to which Pods send their queries.
     pub fn server_address(&self) -> Option<Ipv4Addr> {
         match self.services.get("kube-dns.kube-system")?.target {

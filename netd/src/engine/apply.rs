@@ -116,6 +116,8 @@ impl Engine {
         let changed = self.cluster.services.take_changed();
         let listed = super::has_listed(&self.listed, &Kind::OPTIONAL);
         let repairs = self.services.sync(inputs!(self), &changed, listed, &mut self.conntrack);
+        // After the rules, so that a name never resolves to a ClusterIP that does not work yet.
+        self.zone.sync(&self.cluster.services, changed.iter().map(String::as_str));
         self.count_repairs(repairs);
     }
 

@@ -83,6 +83,8 @@ pub struct Status {
     pub applied_revision: u64,
     /// Repairs of drift since start.
     pub repairs: u64,
+    /// The address on which this node serves DNS.
+    pub cluster_dns: Option<Ipv4Addr>,
 }
 
 /// What the engine is told.
@@ -187,6 +189,8 @@ pub struct Outputs {
     pub unrouted: watch::Receiver<super::Unrouted>,
     /// What each `healthCheckNodePort` answers.
     pub health_checks: watch::Receiver<crate::services::HealthChecks>,
+    /// What the DNS server answers from.
+    pub zone: crate::dns::SharedZone,
 }
 
 /// Who this node is.

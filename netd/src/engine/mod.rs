@@ -35,6 +35,7 @@ use trellis_gossip::View;
 
 use self::checkpoint::CheckpointWriter;
 use crate::cluster::{Cluster, Incoming, Kind, ObjectError};
+use crate::dns::SharedZone;
 use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
@@ -77,6 +78,7 @@ pub struct Engine {
     policy: Enforcer,
     masquerade: Masquerader,
     services: Proxy,
+    zone: SharedZone,
     fast_path: short::Short,
 
     /// The next pass compares everything with the kernel.
@@ -115,6 +117,9 @@ impl Engine {
         for error in cluster.restored() {
             tracing::error!(%error, "stored object not understood");
         }
+        // Before the DNS server starts, so that it never denies a name that it knew before the restart.
+        let zone = SharedZone::default();
+        zone.sync(&cluster.services, cluster.services.keys());
         let engine = Self {
             cluster,
             listed: BTreeSet::new(),
@@ -128,6 +133,7 @@ impl Engine {
             policy: Enforcer::open()?,
             masquerade: Masquerader::open()?,
             services: Proxy::open()?,
+            zone,
             fast_path: short::Short::new(config.short_path),
             checkpoint: CheckpointWriter::new(store),
             config,
@@ -147,6 +153,7 @@ impl Engine {
             applied: engine.applied.subscribe(),
             unrouted: engine.routes.watch_unrouted(),
             health_checks: engine.services.watch_health_checks(),
+            zone: engine.zone.clone(),
         };
         Ok((engine, outputs))
     }
@@ -314,6 +321,7 @@ impl Engine {
             pod_cidr: self.pods.ipam.as_ref().map(Ipam::cidr),
             applied_revision: *self.applied.borrow(),
             repairs: self.repairs,
+            cluster_dns: self.zone.read().server_address(),
         }
     }
 }
