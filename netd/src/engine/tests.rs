@@ -195,3 +195,34 @@ fn while_pods_are_attached_only_a_changed_filter_is_looked_at_before_the_tick() 
         assert!(!looks_after(&mut engine, Event::Tick), "once");
     });
 }
+
+#[test]
+fn endpoint_churn_causes_no_kernel_pass() {
+    with_engine("endpoint_churn_causes_no_kernel_pass", |mut engine| {
+        let change = |engine: &mut Engine, kind, json: serde_json::Value| {
+            let object = Incoming { namespace: "default".into(), name: "web".into(), json: json.to_string().into() };
+            engine.on_event(Event::Changed { kind, revision: 2, object });
+        };
+        engine.pods.ipam = Some(Ipam::new(OLD.parse().unwrap()));
+        engine.on_event(Event::Listed { revision: 1, objects: Kind::ALL.map(|kind| (kind, Vec::new())).into() });
+        let spec = json!({"clusterIP": "10.96.0.9", "ports": [{"port": 80}]});
+        change(&mut engine, Kind::Service, json!({"metadata": {}, "spec": spec}));
+        engine.check_nftables();
+        engine.work();
+        for n in 1..5 {
+            let commits = engine.services.table.commits();
+            let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "web"}}, "addressType": "IPv4",
+                               "ports": [{"port": 80}], "endpoints": [{"addresses": [format!("10.244.2.{n}")]}]});
+            change(&mut engine, Kind::EndpointSlice, slice);
+            assert!(!engine.resync && !engine.needs_pass());
+            engine.work();
+            assert_eq!(engine.services.table.commits(), commits + 1);
+            engine.on_event(Event::NftablesChanged);
+            assert!(!engine.resync && !engine.services.verify, "netd's own transaction is not drift");
+        }
+        assert_eq!(*engine.applied.borrow(), 1, "only the required kinds advance the applied revision");
+        crate::services::open_table().unwrap().delete().unwrap();
+        engine.on_event(Event::NftablesChanged);
+        assert!(engine.resync && engine.services.verify, "another program's is");
+    });
+}
