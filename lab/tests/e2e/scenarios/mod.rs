@@ -21,6 +21,7 @@ mod reboot;
 mod registry;
 mod renewal;
 mod routes;
+mod services;
 mod slice;
 mod streams;
 mod terminal;
@@ -69,6 +70,11 @@ pub const ALL: &[Scenario] = &[
     Scenario {
         name: "the_guestbook_survives_a_rolling_update_and_a_dead_node",
         body: guestbook::survives_an_update_and_a_dead_node,
+    },
+    Scenario { name: "a_service_answers_on_every_kind_of_address", body: services::every_address },
+    Scenario {
+        name: "a_service_drops_dead_nodes_without_a_control_plane",
+        body: services::dead_node_without_control_plane,
     },
     Scenario { name: "daemons_die_and_containers_run_on", body: daemons::die },
     Scenario { name: "a_silent_agent_is_not_ready_and_a_dead_node_unknown", body: nodes::not_ready_then_unknown },
