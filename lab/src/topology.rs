@@ -134,7 +134,7 @@ impl Topology {
         let Some(path) = path else { return Self::build(File::default(), options) };
         let shown = path.display().to_string();
         let text = std::fs::read_to_string(path).map_err(Error::io(shown.clone()))?;
-        Self::parse(&text, path.extension().is_some_and(|e| e == "toml"), &shown, options)
+        Self::parse(&text, path.extension().is_some_and(|e| e.eq_ignore_ascii_case("toml")), &shown, options)
     }
 
     fn parse(text: &str, is_toml: bool, what: &str, options: &Options) -> Result<Self> {
@@ -285,6 +285,14 @@ mod tests {
         assert_eq!(t.control_planes().count(), 3);
         assert_eq!(t.nodes[0].address, Ipv4Addr::new(172, 30, 0, 11));
         assert_eq!(t.name, "lab");
+    }
+
+    #[test]
+    fn the_extension_is_case_insensitive() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("t.TOML");
+        std::fs::write(&path, "name='edge'\n").unwrap();
+        assert_eq!(Topology::load(Some(&path), &Options::default()).unwrap().name, "edge");
     }
 
     #[test]
