@@ -6,11 +6,12 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::error::CliError;
 use crate::verbs::{
-    api_resources, apply, cluster, completion, config, cordon, cp, create, delete, describe, diff, drain, edit, events,
-    exec, get, image, label, logs, node, patch, port_forward, rollout, run, scale, set, taint, version, wait,
+    api_resources, apply, cluster, cluster_info, completion, config, cordon, cp, create, delete, describe, diff, drain,
+    edit, events, exec, expose, get, image, label, logs, node, patch, port_forward, replace, rollout, run, scale, set,
+    taint, version, wait,
 };
 
-/// Talks to a Trellis cluster: Pods, Deployments and what belongs to them, in Kubernetes' words.
+/// Controls a Trellis cluster, with the commands and flags of kubectl.
 #[derive(Parser, Debug)]
 #[command(
     name = "trellis",
@@ -18,7 +19,7 @@ use crate::verbs::{
     // An option given again counts as it was given last: an alias may be added to.
     args_override_self = true,
     max_term_width = 100,
-    after_help = "Exit codes: 0 done; 1 refused or failed; 2 wrong usage; 3 not found; 4 conflict;\n5 control plane not reachable; 124 timed out; 141 nobody reads the output;\nexec passes on its command's."
+    after_help = "Exit codes: 0 success; 1 failure; 2 usage error; 3 not found; 4 conflict;\n5 control plane unreachable; 124 timed out; 141 stdout was closed.\nexec, attach and run -i exit with the remote process's code."
 )]
 pub struct Cli {
     #[command(flatten)]
@@ -30,13 +31,13 @@ pub struct Cli {
 /// Options of every verb.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Global {
-    /// Context to use instead of the current one
+    /// Context to use [default: the current one]
     #[arg(long, global = true, env = "TRELLIS_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
-    /// File with the contexts [default: $TRELLIS_CONFIG or ~/.config/trellis/config.json]
+    /// Configuration file with the contexts [default: $TRELLIS_CONFIG or ~/.config/trellis/config.json]
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Namespace instead of the context's
+    /// Namespace to use [default: the context's]
     #[arg(short, long, global = true, value_name = "NAME")]
     pub namespace: Option<String>,
 }
@@ -44,61 +45,67 @@ pub struct Global {
 /// The verbs.
 #[derive(Subcommand, Debug)]
 pub enum Verb {
-    /// Make objects as files say: create them, or merge changes into them
+    /// Create or update objects from manifests
     #[command(after_help = apply::EXAMPLES)]
     Apply(apply::Args),
-    /// Create objects from files, or a Deployment, Namespace, ConfigMap or Secret by name
+    /// Create objects from manifests or from flags
     #[command(after_help = create::EXAMPLES)]
     Create(create::Args),
-    /// List objects, or print some whole
+    /// Replace objects with the contents of manifests
+    #[command(after_help = replace::EXAMPLES)]
+    Replace(replace::Args),
+    /// Create a Service for a workload, Pod or Service
+    #[command(after_help = expose::EXAMPLES)]
+    Expose(expose::Args),
+    /// List or print objects
     #[command(after_help = get::EXAMPLES)]
     Get(get::Args),
-    /// Show one object with its events
+    /// Show the details and Events of objects
     #[command(after_help = describe::EXAMPLES)]
     Describe(describe::Args),
     /// Show what apply would change
     #[command(after_help = diff::EXAMPLES)]
     Diff(diff::Args),
-    /// Change some fields of objects
+    /// Update fields of objects
     #[command(after_help = patch::EXAMPLES)]
     Patch(patch::Args),
-    /// Start a single Pod, and a command in it if you like
+    /// Run an image in a new Pod
     #[command(after_help = run::EXAMPLES)]
     Run(run::Args),
-    /// Change objects in an editor
+    /// Edit objects in a text editor
     #[command(after_help = edit::EXAMPLES)]
     Edit(edit::Args),
     /// Delete objects
     #[command(after_help = delete::EXAMPLES)]
     Delete(delete::Args),
-    /// Print what a container wrote
+    /// Print a container's logs
     #[command(after_help = logs::EXAMPLES)]
     Logs(logs::Args),
     /// Run a command in a container
     #[command(after_help = exec::EXAMPLES)]
     Exec(exec::Args),
-    /// Copy files into a container, or out of it
+    /// Copy files to or from a container
     #[command(after_help = cp::EXAMPLES)]
     Cp(cp::Args),
-    /// Carry local connections to a Pod's port
+    /// Forward local ports to a Pod
     #[command(name = "port-forward", after_help = port_forward::EXAMPLES)]
     PortForward(port_forward::Args),
     /// Set the number of replicas
     #[command(after_help = scale::EXAMPLES)]
     Scale(scale::Args),
-    /// Give containers another image
+    /// Set the images, environment or resources of containers
     #[command(after_help = set::EXAMPLES)]
     Set(set::Args),
-    /// Watch, repeat or list the rollouts of a Deployment
+    /// Manage the rollout of a workload
     #[command(after_help = rollout::EXAMPLES)]
     Rollout(rollout::Args),
-    /// Let no new Pods onto a node
+    /// Mark nodes as unschedulable
     #[command(after_help = cordon::EXAMPLES)]
     Cordon(cordon::Args),
-    /// Let new Pods onto a node again
+    /// Mark nodes as schedulable
     #[command(after_help = cordon::UNCORDON_EXAMPLES)]
     Uncordon(cordon::Args),
-    /// Cordon a node and move its Pods elsewhere
+    /// Cordon nodes and evict their Pods
     #[command(after_help = drain::EXAMPLES)]
     Drain(drain::Args),
     /// Add or remove taints of nodes
@@ -110,31 +117,34 @@ pub enum Verb {
     /// Set or remove annotations
     #[command(after_help = label::ANNOTATE_EXAMPLES)]
     Annotate(label::Args),
-    /// Wait until objects are as wanted
+    /// Wait for a condition on objects
     #[command(after_help = wait::EXAMPLES)]
     Wait(wait::Args),
     /// List events, oldest first
     #[command(after_help = events::EXAMPLES)]
     Events(events::Args),
-    /// List the kinds of objects
+    /// List the resource types that the server supports
     #[command(name = "api-resources", after_help = api_resources::EXAMPLES)]
     ApiResources(api_resources::Args),
-    /// Make, join and change the cluster itself
+    /// Show the addresses of the control plane and cluster DNS
+    #[command(name = "cluster-info", after_help = cluster_info::EXAMPLES)]
+    ClusterInfo,
+    /// Create, join and manage a cluster
     #[command(after_help = cluster::EXAMPLES)]
     Cluster(cluster::Args),
-    /// This machine as a node: check it, reset it
+    /// Check or reset this machine
     #[command(after_help = node::EXAMPLES)]
     Node(node::Args),
-    /// Import and list images on nodes
+    /// Import, list and remove images on nodes
     #[command(after_help = image::EXAMPLES)]
     Image(image::Args),
-    /// Look at and change contexts
+    /// View and modify contexts
     #[command(after_help = config::EXAMPLES)]
     Config(config::Args),
-    /// Print a completion script
+    /// Print a shell completion script
     #[command(after_help = completion::EXAMPLES)]
     Completion(completion::Args),
-    /// Print versions
+    /// Print the client and server versions
     #[command(after_help = version::EXAMPLES)]
     Version(version::Args),
 }
@@ -170,6 +180,8 @@ impl Cli {
         match self.verb {
             Verb::Apply(a) => apply::run(g, a).await,
             Verb::Create(a) => create::run(g, a).await,
+            Verb::Replace(a) => replace::run(g, a).await,
+            Verb::Expose(a) => expose::run(g, a).await,
             Verb::Get(a) => get::run(g, a).await,
             Verb::Describe(a) => describe::run(g, a).await,
             Verb::Diff(a) => diff::run(g, a).await,
@@ -192,7 +204,8 @@ impl Cli {
             Verb::Annotate(a) => label::run(g, a, label::Field::Annotations).await,
             Verb::Wait(a) => wait::run(g, a).await,
             Verb::Events(a) => events::run(g, a).await,
-            Verb::ApiResources(a) => api_resources::run(&a),
+            Verb::ApiResources(a) => api_resources::run(g, &a).await,
+            Verb::ClusterInfo => cluster_info::run(g).await,
             Verb::Cluster(a) => cluster::run(g, a).await,
             Verb::Node(a) => node::run(a),
             Verb::Image(a) => image::run(g, a).await,
@@ -255,7 +268,14 @@ mod tests {
             ("set image deploy/a b=c", 1),
             ("set image deploy/a b", 2),
             ("set image deploy a b=c d-", 2),
-            ("set image pod/a b=c", 2),
+            ("set image pod/a b=c", 1),
+            ("set image secret/a b=c", 2),
+            ("set env deploy/a", 2),
+            ("set resources deploy/a", 2),
+            ("set resources deploy/a --limits=cpu=lots", 2),
+            ("expose configmap/a", 2),
+            ("replace", 2),
+            ("logs a --tail=-2", 2),
             ("get pods --sort-by={.a", 2),
             ("get pods -o custom-columns=NAME", 2),
             ("delete pod a --dry-run", 1),

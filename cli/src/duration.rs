@@ -29,7 +29,9 @@ pub fn limit(text: &str) -> Result<Duration, String> {
 /// Whole seconds, a fraction of one counted as one.
 pub fn seconds(text: &str) -> Result<u64, String> {
     match signed(text)? {
-        (true, duration) if !duration.is_zero() => Err(format!("{text:?} is negative: write a duration such as 30s")),
+        (true, duration) if !duration.is_zero() => {
+            Err(format!("{text:?} is negative; expected a duration such as 30s"))
+        }
         (_, duration) => Ok(duration.as_secs() + u64::from(duration.subsec_nanos() > 0)),
     }
 }
@@ -41,7 +43,7 @@ fn signed(text: &str) -> Result<(bool, Duration), String> {
         (None, Some(rest)) => (false, rest),
         (None, None) => (false, text),
     };
-    let bad = || format!("{text:?} is no duration: write 30s, 500ms, 1h30m");
+    let bad = || format!("{text:?} is not a duration such as 30s, 500ms or 1h30m");
     // Seconds without a unit.
     let all = if rest.bytes().all(|b| b.is_ascii_digit()) { format!("{rest}s") } else { rest.to_owned() };
     let nanos = nanoseconds(&all).ok_or_else(bad)?;
@@ -106,7 +108,7 @@ mod tests {
             assert_eq!(limit(text), Ok(Duration::from_nanos(nanos)), "{text}");
         }
         for bad in ["", "-", "5x", "m", "1h30", "1.5", ".s", "1..5s", "s1", "--1s", "1 s"] {
-            assert!(limit(bad).is_err_and(|e| e.contains("is no duration")), "{bad:?}: {:?}", limit(bad));
+            assert!(limit(bad).is_err_and(|e| e.contains("is not a duration")), "{bad:?}: {:?}", limit(bad));
         }
         for long in ["293000d", "99999999999999999999999999999999999999999999h", "18446744073709551615"] {
             assert!(limit(long).is_err_and(|e| e.contains("292 years")), "{long:?}: {:?}", limit(long));

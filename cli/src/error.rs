@@ -67,13 +67,18 @@ impl CliError {
     }
 
     /// What the server says of an object that is not there.
-    pub fn not_found(kind: trellis_model::Kind, name: &str) -> Self {
+    pub fn not_found(kind: crate::kinds::Kind, name: &str) -> Self {
         Status::not_found(format!("{} {name:?} not found", kind.qualified_plural())).into()
     }
 
     /// Whether the server says that there is no such object.
     pub fn is_not_found(&self) -> bool {
         matches!(self, CliError::Server(s) if s.code() == Code::NotFound)
+    }
+
+    /// Whether the server refused the object as invalid.
+    pub fn is_invalid(&self) -> bool {
+        matches!(self, CliError::Server(s) if s.code() == Code::InvalidArgument)
     }
 
     /// Whether somebody else changed the object meanwhile.

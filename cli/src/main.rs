@@ -18,9 +18,12 @@ macro_rules! eprintln {
 mod cli;
 mod duration;
 mod error;
+mod kinds;
 mod machine;
 mod manifest;
 mod output;
+#[cfg(test)]
+mod reference;
 mod session;
 mod switches;
 mod target;
@@ -53,7 +56,7 @@ fn main() -> ExitCode {
     let runtime = match runtime() {
         Ok(r) => r,
         Err(e) => {
-            eprintln!("error: the async runtime cannot start: {e}");
+            eprintln!("error: cannot start the async runtime: {e}");
             return ExitCode::FAILURE;
         }
     };

@@ -1,29 +1,27 @@
 //! A connection to the cluster of a context, and the calls that verbs make, with objects as JSON.
 
+mod watch;
+
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use serde_json::Value;
-use tonic::{Response, Status};
-use trellis_model::Kind;
+use tokio::sync::OnceCell;
+use tonic::{Code, Status};
+use trellis_proto::api::discovery_client::DiscoveryClient;
 use trellis_proto::api::resources_client::ResourcesClient;
 use trellis_proto::api::{
     self, ApplyOutcome, ApplyRequest, CreateRequest, DeleteRequest, EventType, GetRequest, ListRequest, PatchRequest,
-    WatchRequest,
+    TableRow, UpdateRequest,
 };
 use trellis_proto::client::{Chan, Connection, Contexts, Expiring, MESSAGE_LIMIT_BYTES, request_id};
 
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::{Kind, Kinds, builtin};
 
 /// Objects per page of a list.
 const PAGE: u32 = 500;
-/// A watch that has said nothing for so long, bookmarks included, is taken up elsewhere.
-const WATCH_SILENCE: Duration = Duration::from_secs(15);
-/// One that has lasted as long has worked.
-const WATCH_WORKS: Duration = Duration::from_secs(1);
-/// A watch that cannot be taken up again within this time ends.
-const WATCH_RETRY: Duration = Duration::from_secs(30);
 
 /// Which objects of a kind.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +43,32 @@ pub struct Change {
     pub event: EventType,
     /// The object, Null for a bookmark.
     pub object: Value,
+    /// Its table cells, from [`Session::watch_rows`].
+    pub cells: Vec<String>,
+}
+
+/// An object with one table cell for each of its kind's columns.
+#[derive(Clone, Debug)]
+pub struct Row {
+    pub object: Value,
+    pub cells: Vec<String>,
+}
+
+/// How a whole object is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Write {
+    Create,
+    Apply,
+    Replace,
+}
+
+/// The server's reply to a write.
+#[derive(Debug)]
+pub struct Written {
+    pub object: Value,
+    pub outcome: ApplyOutcome,
+    /// Not printed yet.
+    pub warnings: Vec<String>,
 }
 
 /// The cluster of a context.
@@ -56,8 +80,8 @@ pub struct Session {
     pub namespace: String,
     /// Whether the namespace was asked for with -n.
     pub namespace_given: bool,
-    /// Nobody wants to hear of unknown fields.
-    pub ignore_unknown: bool,
+    /// The result of discovery, fetched on first use.
+    kinds: Arc<OnceCell<Kinds>>,
     /// The context's certificate, until its renewal was tried.
     expiring: Arc<Mutex<Option<Expiring>>>,
 }
@@ -79,23 +103,50 @@ pub fn key(kind: Kind, namespace: Option<&str>, name: &str) -> api::ObjectKey {
 }
 
 fn decode(object: Option<api::Object>) -> Result<Value, CliError> {
-    let object = object.ok_or_else(|| Status::internal("the reply holds no object"))?;
+    let object = object.ok_or_else(|| Status::internal("the reply contains no object"))?;
     serde_json::from_slice(&object.json)
         .map_err(|e| Status::internal(format!("the reply's object is not JSON: {e}")).into())
 }
 
-/// What the server says of a field that the kind does not have begins so.
-const UNKNOWN_FIELD: &str = "unknown field ";
+fn discovery(chan: Chan) -> DiscoveryClient<Chan> {
+    DiscoveryClient::new(chan).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
+}
+
+/// Makes the Discovery call `rows` if cells are wanted. Otherwise, or if this member predates Discovery, makes the
+/// equivalent Resources call `plain`.
+async fn rows_or<T>(
+    table: bool,
+    rows: impl Future<Output = Result<T, Status>>,
+    plain: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    if table {
+        match rows.await {
+            Err(status) if status.code() == Code::Unimplemented => {}
+            reply => return reply,
+        }
+    }
+    plain.await
+}
+
+fn without_cells(object: api::Object) -> TableRow {
+    TableRow { object: Some(object), cells: Vec::new() }
+}
+
+/// Decodes a row. If cells are wanted and the server sent none, they are computed here.
+fn decode_row(kind: Kind, TableRow { object, cells }: TableRow, table: bool) -> Result<Row, CliError> {
+    let object = decode(object)?;
+    Ok(if table && cells.is_empty() { builtin::row(kind, object) } else { Row { object, cells } })
+}
+
+/// Whether a warning from the server is about a field that the kind does not have.
+pub fn is_unknown_field(warning: &str) -> bool {
+    warning.starts_with("unknown field ")
+}
 
 /// The namespace of calls that name none. On the wire an empty one means all of them: `-n "$NS"` without NS must
 /// not delete everywhere.
 fn namespace_of<'a>(asked: &'a str, contexts: &'a str) -> &'a str {
     [asked, contexts].into_iter().find(|n| !n.is_empty()).unwrap_or("default")
-}
-
-/// Whether a watch that broke so, or could not be opened, is taken up again after that much silence.
-fn resumes(broken: &Status, silent: Duration) -> bool {
-    silent <= WATCH_RETRY && trellis_proto::status::retryable(broken)
 }
 
 impl Session {
@@ -117,9 +168,36 @@ impl Session {
             conn,
             namespace: namespace_of(asked, &namespace).to_owned(),
             namespace_given: !asked.is_empty(),
-            ignore_unknown: false,
+            kinds: Arc::default(),
             expiring: Arc::new(Mutex::new(expiring)),
         }
+    }
+
+    /// A session whose calls all fail.
+    #[cfg(test)]
+    pub fn without_context() -> Session {
+        Session::open(&Global { config: Some("/nonexistent/config.json".into()), ..Global::default() })
+    }
+
+    /// Makes [`Session::kinds`] answer without asking the server.
+    pub fn skip_discovery(&mut self) {
+        self.kinds = Arc::new(OnceCell::from(builtin::all().clone()));
+    }
+
+    /// The kinds that the server serves. Without a context these are the compiled-in kinds, so that usage errors
+    /// are still reported first.
+    pub async fn kinds(&self) -> Result<&Kinds, CliError> {
+        if self.conn.is_err() {
+            return Ok(builtin::all());
+        }
+        let discover = || async {
+            match self.ask(api::DiscoverRequest {}, |c, r| async move { discovery(c).discover(r).await }).await {
+                Ok(reply) => Ok(Kinds::from(reply.into_inner())),
+                Err(CliError::Server(s)) if s.code() == Code::Unimplemented => Ok(builtin::before_discovery()),
+                Err(e) => Err(e),
+            }
+        };
+        self.kinds.get_or_try_init(discover).await
     }
 
     /// The connection. To be asked for before a loop that goes on after errors: without a context each
@@ -141,30 +219,49 @@ impl Session {
     async fn ask<R, T, F, Fut>(&self, request: R, send: F) -> Result<T, CliError>
     where
         R: Clone,
-        F: Fn(ResourcesClient<Chan>, R) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        F: Fn(Chan, R) -> Fut,
+        Fut: Future<Output = Result<T, Status>>,
     {
         let conn = self.conn()?;
-        let (answer, ()) = tokio::join!(conn.call(|c| send(client(c), request.clone())), self.renew(conn));
-        Ok(answer?.into_inner())
-    }
-
-    fn warn(&self, warnings: &[String]) {
-        for w in warnings.iter().filter(|w| !(self.ignore_unknown && w.starts_with(UNKNOWN_FIELD))) {
-            eprintln!("Warning: {w}");
-        }
+        let (answer, ()) = tokio::join!(conn.call(|c| send(c, request.clone())), self.renew(conn));
+        Ok(answer?)
     }
 
     /// One object.
     pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Value, CliError> {
-        let request = GetRequest { key: Some(key(kind, Some(namespace), name)), consistency: 0 };
-        let reply = self.ask(request, |mut c, r| async move { c.get(r).await }).await?;
-        decode(reply.object)
+        Ok(self.fetch(kind, namespace, name, false).await?.object)
+    }
+
+    /// One object with its table cells.
+    pub async fn get_row(&self, kind: Kind, namespace: &str, name: &str) -> Result<Row, CliError> {
+        self.fetch(kind, namespace, name, true).await
+    }
+
+    async fn fetch(&self, kind: Kind, namespace: &str, name: &str, table: bool) -> Result<Row, CliError> {
+        let request = GetRequest { key: Some(key(kind, Some(namespace), name)), ..Default::default() };
+        let send = |c: Chan, r: GetRequest| async move {
+            let rows = async { Ok(discovery(c.clone()).get_row(r.clone()).await?.into_inner()) };
+            let plain = async {
+                Ok(TableRow { object: client(c.clone()).get(r.clone()).await?.into_inner().object, cells: Vec::new() })
+            };
+            rows_or(table, rows, plain).await
+        };
+        decode_row(kind, self.ask(request, send).await?, table)
     }
 
     /// All objects of the query, and the revision that they are a snapshot of.
     pub async fn list(&self, kind: Kind, query: &Query) -> Result<(Vec<Value>, u64), CliError> {
-        let mut items = Vec::new();
+        let (rows, revision) = self.pages(kind, query, false).await?;
+        Ok((rows.into_iter().map(|row| row.object).collect(), revision))
+    }
+
+    /// Like [`Session::list`], with table cells.
+    pub async fn list_rows(&self, kind: Kind, query: &Query) -> Result<(Vec<Row>, u64), CliError> {
+        self.pages(kind, query, true).await
+    }
+
+    async fn pages(&self, kind: Kind, query: &Query, table: bool) -> Result<(Vec<Row>, u64), CliError> {
+        let mut rows = Vec::new();
         let mut token = String::new();
         loop {
             let request = ListRequest {
@@ -175,44 +272,47 @@ impl Session {
                 continue_token: token.clone(),
                 ..Default::default()
             };
-            let reply = self.ask(request, |mut c, r| async move { c.list(r).await }).await?;
-            for object in reply.items {
-                items.push(decode(Some(object))?);
+            let send = |c: Chan, r: ListRequest| async move {
+                let rows = async { Ok(discovery(c.clone()).list_rows(r.clone()).await?.into_inner()) };
+                let plain = async {
+                    let api::ListReply { items, revision, continue_token } =
+                        client(c.clone()).list(r.clone()).await?.into_inner();
+                    Ok(api::ListRowsReply {
+                        rows: items.into_iter().map(without_cells).collect(),
+                        revision,
+                        continue_token,
+                    })
+                };
+                rows_or(table, rows, plain).await
+            };
+            let reply = self.ask(request, send).await?;
+            for row in reply.rows {
+                rows.push(decode_row(kind, row, table)?);
             }
             if reply.continue_token.is_empty() {
-                return Ok((items, reply.revision));
+                return Ok((rows, reply.revision));
             }
             token = reply.continue_token;
         }
     }
 
-    /// Creates an object; prints warnings.
-    pub async fn create(&self, kind: Kind, object: &Value, dry_run: bool) -> Result<Value, CliError> {
+    /// Writes a whole object. Concurrent writes share one stream.
+    pub async fn write(&self, how: Write, kind: Kind, object: &Value, dry_run: bool) -> Result<Written, CliError> {
         let (namespace, name) = identity(object);
-        let request = CreateRequest {
-            key: Some(key(kind, Some(namespace), name)),
-            json: object.to_string().into(),
-            request_id: request_id(),
-            dry_run,
+        let key = Some(key(kind, Some(namespace), name));
+        let request = CreateRequest { key, json: object.to_string().into(), request_id: request_id(), dry_run };
+        let send = |chan: Chan, CreateRequest { key, json, request_id, dry_run }| async move {
+            match how {
+                Write::Create => chan.create(CreateRequest { key, json, request_id, dry_run }).await,
+                Write::Apply => chan.apply(ApplyRequest { key, json, request_id, dry_run }).await,
+                Write::Replace => {
+                    chan.update(UpdateRequest { key, json, request_id, dry_run, ..Default::default() }).await
+                }
+            }
         };
-        let reply = self.ask(request, |mut c, r| async move { c.create(r).await }).await?;
-        self.warn(&reply.warnings);
-        decode(reply.object)
-    }
-
-    /// Applies a manifest; prints warnings.
-    pub async fn apply(&self, kind: Kind, object: &Value, dry_run: bool) -> Result<(Value, ApplyOutcome), CliError> {
-        let (namespace, name) = identity(object);
-        let request = ApplyRequest {
-            key: Some(key(kind, Some(namespace), name)),
-            json: object.to_string().into(),
-            request_id: request_id(),
-            dry_run,
-        };
-        let reply = self.ask(request, |mut c, r| async move { c.apply(r).await }).await?;
-        self.warn(&reply.warnings);
+        let reply = self.ask(request, send).await?;
         let outcome = reply.outcome();
-        Ok((decode(reply.object)?, outcome))
+        Ok(Written { object: decode(reply.object)?, outcome, warnings: reply.warnings })
     }
 
     /// Merges a JSON merge patch into an object; prints warnings.
@@ -231,8 +331,8 @@ impl Session {
             request_id: request_id(),
             dry_run,
         };
-        let reply = self.ask(request, |mut c, r| async move { c.patch(r).await }).await?;
-        self.warn(&reply.warnings);
+        let reply = self.ask(request, |c, r| async move { client(c).patch(r).await }).await?.into_inner();
+        warn(&reply.warnings);
         decode(reply.object)
     }
 
@@ -254,74 +354,10 @@ impl Session {
             foreground: how.foreground,
             ..Default::default()
         };
-        let reply = self.ask(request, |mut c, r| async move { c.delete(r).await }).await?;
+        let reply = self.ask(request, |c, r| async move { client(c).delete(r).await }).await?.into_inner();
         let object = decode(reply.object)?;
         let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         Ok((reply.removed, uid))
-    }
-
-    /// Follows changes after `revision`, over members that die, until `each` answers false.
-    pub async fn watch(
-        &self,
-        kind: Kind,
-        query: &Query,
-        revision: u64,
-        mut each: impl FnMut(Change) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
-        let mut revision = revision;
-        let mut silent_since = tokio::time::Instant::now();
-        loop {
-            let request = WatchRequest {
-                key: Some(key(kind, query.namespace.as_deref(), query.name.as_deref().unwrap_or_default())),
-                label_selector: query.labels.clone(),
-                field_selector: query.fields.clone(),
-                from_revision: revision,
-                ..WatchRequest::default()
-            };
-            let opened = self
-                .conn()?
-                .call(|c| {
-                    let request = request.clone();
-                    async move { client(c).watch(request).await }
-                })
-                .await;
-            let broken = match opened {
-                Err(s) => s,
-                Ok(reply) => {
-                    let mut stream = reply.into_inner();
-                    let opened_at = tokio::time::Instant::now();
-                    let broken = loop {
-                        match tokio::time::timeout(WATCH_SILENCE, stream.message()).await {
-                            Ok(Ok(Some(event))) => {
-                                silent_since = tokio::time::Instant::now();
-                                revision = revision.max(event.revision);
-                                let kind = event.r#type();
-                                let object = match event.object {
-                                    Some(o) => decode(Some(o))?,
-                                    None => Value::Null,
-                                };
-                                if !each(Change { event: kind, object })? {
-                                    return Ok(());
-                                }
-                            }
-                            Ok(Ok(None)) => break Status::unavailable("the watch ended"),
-                            Ok(Err(s)) => break s,
-                            Err(_) => break Status::unavailable("the watch is silent"),
-                        }
-                    };
-                    // The time runs from the break: this process may have been stopped since the last event.
-                    if opened_at.elapsed() >= WATCH_WORKS {
-                        silent_since = tokio::time::Instant::now();
-                    }
-                    broken
-                }
-            };
-            if !resumes(&broken, silent_since.elapsed()) {
-                return Err(broken.into());
-            }
-            self.conn()?.next_endpoint();
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
     }
 
     /// The namespace for calls about `kind`: None where it has none.
@@ -345,6 +381,11 @@ pub struct Deletion {
     pub dry_run: bool,
 }
 
+/// Prints the server's warnings.
+pub fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|w| eprintln!("Warning: {w}"));
+}
+
 /// Namespace and name of an object.
 pub fn identity(object: &Value) -> (&str, &str) {
     let text = |f: &str| object["metadata"][f].as_str().unwrap_or_default();
@@ -362,18 +403,7 @@ mod tests {
         }
         let config = Some("/nonexistent/config.json".into());
         let session = Session::open(&Global { config, namespace: Some(String::new()), ..Global::default() });
-        assert_eq!(session.namespace_for(Kind::Pod, false).as_deref(), Some("default"));
+        assert_eq!(session.namespace_for(Kind::POD, false).as_deref(), Some("default"));
         assert!(!session.namespace_given, "manifests may name any");
-    }
-
-    #[test]
-    fn a_watch_is_taken_up_again_while_there_is_hope() {
-        let soon = Duration::from_secs(10);
-        let nobody = Status::unavailable("no member of the control plane answered within 10s");
-        assert!(resumes(&nobody, soon), "an election, or members that start again, take longer than one call");
-        assert!(!resumes(&nobody, WATCH_RETRY + Duration::from_millis(1)));
-        for hopeless in [Status::out_of_range("compacted"), Status::permission_denied("no"), Status::not_found("x")] {
-            assert!(!resumes(&hopeless, soon), "{hopeless}");
-        }
     }
 }

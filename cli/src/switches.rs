@@ -10,6 +10,7 @@ pub fn plain(mut command: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
     // What follows belongs to another program.
     let end = words.iter().position(|w| w == "--").unwrap_or(words.len());
     let others = words.split_off(end);
+    hoist_create_type(command, &mut words);
     let mut known: Vec<&Arg> = command.get_arguments().collect();
     let mut out: Vec<OsString> = Vec::with_capacity(words.len() + others.len());
     // The first word is this program's name: as little a verb or a switch as an option's value.
@@ -31,6 +32,30 @@ pub fn plain(mut command: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
     }
     out.extend(others);
     out
+}
+
+/// `create` takes its type by any of the kind's names, and after the type's own flags. This moves the type to where
+/// clap expects a subcommand.
+fn hoist_create_type(root: &Command, words: &mut Vec<OsString>) {
+    let first_operand = |words: &[OsString], from: usize, known: &[&Arg]| {
+        let mut is_value = false;
+        (from..words.len()).find(|i| {
+            let (text, skip) = (words[*i].to_str().unwrap_or_default(), is_value);
+            is_value = !skip && known.iter().any(|a| takes_the_next(a, text));
+            !skip && !text.starts_with('-')
+        })
+    };
+    let mut known: Vec<&Arg> = root.get_arguments().collect();
+    let verb = first_operand(words, 1, &known).filter(|at| words[*at] == "create");
+    let (Some(verb), Some(create)) = (verb, root.find_subcommand("create")) else { return };
+    known.extend(create.get_arguments().chain(create.get_subcommands().flat_map(Command::get_arguments)));
+    let Some(at) = first_operand(words, verb + 1, &known) else { return };
+    let Ok(kind) = crate::kinds::builtin::all().named(words[at].to_str().unwrap_or_default()) else { return };
+    let name = kind.name().to_ascii_lowercase();
+    if create.find_subcommand(&name).is_some() {
+        words.remove(at);
+        words.insert(verb + 1, name.into());
+    }
 }
 
 /// The switch of a word such as `--all=true`, and whether it is on.

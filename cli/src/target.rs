@@ -1,8 +1,8 @@
 //! What a person names: `pods`, `po x y`, `deploy/web pod/x`, `pods,deploy`.
 
-use trellis_model::Kind;
-
 use crate::error::CliError;
+use crate::kinds::{Kind, Kinds};
+use crate::session::Session;
 
 /// A kind, and one of its objects or all.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,37 +22,19 @@ impl Target {
     }
 }
 
-/// The kinds that `all` stands for.
-const ALL: [Kind; 3] = [Kind::Pod, Kind::Deployment, Kind::ReplicaSet];
-
-/// The kind of a word, or an error that lists what there is.
-pub fn kind(word: &str) -> Result<Kind, CliError> {
-    Kind::from_resource_name(word).ok_or_else(|| {
-        let known: Vec<&str> = Kind::ALL.iter().map(|k| k.plural()).collect();
-        CliError::Usage(format!(
-            "the server doesn't have a resource type {word:?}: it has {} (see `trellis api-resources`)",
-            known.join(", ")
-        ))
-    })
-}
-
 /// Reads the arguments of a verb that takes resources.
-pub fn parse(args: &[String]) -> Result<Vec<Target>, CliError> {
+pub fn parse(served: &Kinds, args: &[String]) -> Result<Vec<Target>, CliError> {
     let Some(first) = args.first() else {
         return Err(CliError::Usage(
-            "you must name the resource, as in `pods`, `pod web-1` or `deployment/web`".into(),
+            "you must specify a resource, such as `pods`, `pod web-1` or `deployment/web`".into(),
         ));
     };
     if args.iter().any(|a| a.contains('/')) {
-        return args.iter().map(|a| slashed(a)).collect();
+        return args.iter().map(|a| slashed(served, a)).collect();
     }
     let mut kinds = Vec::new();
     for word in first.split(',').filter(|w| !w.is_empty()) {
-        if word == "all" {
-            kinds.extend(ALL);
-        } else {
-            kinds.push(kind(word)?);
-        }
+        kinds.extend(served.expand(word)?);
     }
     let names = &args[1..];
     if names.is_empty() {
@@ -65,22 +47,22 @@ pub fn parse(args: &[String]) -> Result<Vec<Target>, CliError> {
     Ok(out)
 }
 
-fn slashed(arg: &str) -> Result<Target, CliError> {
+fn slashed(served: &Kinds, arg: &str) -> Result<Target, CliError> {
     match arg.split_once('/') {
         Some((k, n)) if !k.is_empty() && !n.is_empty() && !n.contains('/') => {
-            Ok(Target::new(kind(k)?, Some(n.to_owned())))
+            Ok(Target::new(served.named(k)?, Some(n.to_owned())))
         }
         _ => Err(CliError::Usage(format!(
-            "there is no need to mix forms: {arg:?} is not TYPE/NAME like the other arguments"
+            "{arg:?} is not of the form TYPE/NAME; use that form for all arguments or for none"
         ))),
     }
 }
 
 /// Reads one object of a verb whose usual kind is `default`: `x`, `pod/x`.
-pub fn one(arg: &str, default: Kind) -> Result<(Kind, String), CliError> {
+pub async fn one(session: &Session, arg: &str, default: Kind) -> Result<(Kind, String), CliError> {
     match arg.contains('/') {
         false => Ok((default, arg.to_owned())),
-        true => slashed(arg).map(|t| (t.kind, t.name.unwrap_or_default())),
+        true => slashed(session.kinds().await?, arg).map(|t| (t.kind, t.name.unwrap_or_default())),
     }
 }
 
@@ -99,18 +81,21 @@ mod tests {
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
     }
+    fn parse(args: &[String]) -> Result<Vec<Target>, CliError> {
+        super::parse(crate::kinds::builtin::all(), args)
+    }
     fn t(kind: Kind, name: &str) -> Target {
         Target::new(kind, Some(name.to_owned()).filter(|n| !n.is_empty()))
     }
 
     #[test]
     fn forms() {
-        assert_eq!(parse(&words("pods")).unwrap(), [t(Kind::Pod, "")]);
-        assert_eq!(parse(&words("po x y")).unwrap(), [t(Kind::Pod, "x"), t(Kind::Pod, "y")]);
-        assert_eq!(parse(&words("deploy/web pod/x")).unwrap(), [t(Kind::Deployment, "web"), t(Kind::Pod, "x")]);
-        assert_eq!(parse(&words("po,deployments.apps")).unwrap(), [t(Kind::Pod, ""), t(Kind::Deployment, "")]);
-        assert_eq!(parse(&words("all")).unwrap().len(), 3);
-        for bad in ["", "foo", "pod/x y", "pod/", "services", "pod/x/y"] {
+        assert_eq!(parse(&words("pods")).unwrap(), [t(Kind::POD, "")]);
+        assert_eq!(parse(&words("po x y")).unwrap(), [t(Kind::POD, "x"), t(Kind::POD, "y")]);
+        assert_eq!(parse(&words("deploy/web pod/x")).unwrap(), [t(Kind::DEPLOYMENT, "web"), t(Kind::POD, "x")]);
+        assert_eq!(parse(&words("po,deployments.apps")).unwrap(), [t(Kind::POD, ""), t(Kind::DEPLOYMENT, "")]);
+        assert!(parse(&words("all")).unwrap().contains(&t(Kind::SERVICE, "")));
+        for bad in ["", "foo", "pod/x y", "pod/", "pod/x/y"] {
             assert!(parse(&words(bad)).is_err(), "{bad}");
         }
     }

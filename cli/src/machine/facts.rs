@@ -173,7 +173,10 @@ pub fn judge(facts: &Facts) -> Vec<Line> {
     };
     match missing(NAMESPACES, &facts.namespaces) {
         none if none.is_empty() => say(Grade::Ok, "namespaces: all".to_owned()),
-        some => say(Grade::Fail, format!("namespaces: the kernel has no {}: take one that has", some.join(", "))),
+        some => say(
+            Grade::Fail,
+            format!("namespaces: the kernel lacks {}; use a kernel that supports them", some.join(", ")),
+        ),
     }
     for (name, module, _) in FEATURES {
         if facts.features.contains(*name) {
@@ -181,7 +184,7 @@ pub fn judge(facts: &Facts) -> Vec<Line> {
         } else {
             say(
                 Grade::Fail,
-                format!("{name}: neither in the kernel nor as module {module}: install the kernel's modules"),
+                format!("{name}: not built in, and module {module} is missing; install the kernel's modules"),
             );
         }
     }
@@ -195,16 +198,16 @@ pub fn judge(facts: &Facts) -> Vec<Line> {
         say(Grade::Fail, format!("cgroups: no hierarchy has all of cpu, memory and pids: {how}"));
     }
     for text in &facts.ports_taken {
-        say(Grade::Fail, format!("{text}: stop that, or let it use another port"));
+        say(Grade::Fail, format!("{text}: stop that process or move it to another port"));
     }
     if facts.ports_taken.is_empty() {
         say(Grade::Ok, "ports free".to_owned());
     }
     match facts.clock_kept {
-        Some(true) => say(Grade::Ok, "clock kept right".to_owned()),
+        Some(true) => say(Grade::Ok, "clock synchronized".to_owned()),
         _ => say(
             Grade::Warn,
-            "clock: nothing seems to keep it right; certificates need it within some minutes: apt-get install systemd-timesyncd".to_owned(),
+            "clock: not synchronized, but certificates need it accurate to a few minutes; try apt-get install systemd-timesyncd".to_owned(),
         ),
     }
     let enough = |have: u64, want: u64| if have >= want { Grade::Ok } else { Grade::Warn };
@@ -220,7 +223,7 @@ fn kernel(release: &str) -> Line {
     let mut numbers = release.split(['.', '-', '+']).map(str::parse::<u32>);
     let version = match (numbers.next(), numbers.next()) {
         (Some(Ok(major)), Some(Ok(minor))) => (major, minor),
-        _ => return Line { grade: Grade::Warn, text: format!("kernel {release}: its version cannot be read") },
+        _ => return Line { grade: Grade::Warn, text: format!("kernel {release}: cannot parse the version") },
     };
     if version >= KERNEL_MIN {
         return Line { grade: Grade::Ok, text: format!("kernel {release}") };

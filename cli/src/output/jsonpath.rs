@@ -1,11 +1,18 @@
 //! Templates of `-o jsonpath=`, as kubectl has them: text, and in braces what is looked for in the object.
 
+use std::cmp::Ordering;
+
 use serde_json::Value;
 
 use crate::error::CliError;
 use crate::yaml;
 
-/// A template that has been read.
+/// Longest template. It also bounds the recursion of the parser.
+const MAX_TEMPLATE_BYTES: usize = 4096;
+/// Most values that one step may select; repeated unions and descents multiply them.
+const MAX_MATCHES: usize = 10_000_000;
+
+/// A parsed template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template(Vec<Piece>);
 
@@ -29,13 +36,20 @@ enum Step {
     Slice(isize, Option<isize>),
     /// `[*]`, `.*`
     Every,
-    /// `[?(@.a=="b")]`, or with `!=`: the items where the field is equal, or is not.
-    Where { field: Vec<Step>, equal: bool, to: Value },
+    /// `..`: the value and every object or array below it.
+    Descend,
+    /// `[0,2]`, `['a','b']`
+    Union(Vec<Step>),
+    /// `[?(@.a=="b")]`: the items whose field compares in one of these ways. Without a test, those that have it.
+    Where { field: Vec<Step>, test: Option<(&'static [Ordering], Value)> },
 }
 
 impl Template {
     /// Reads a template; one without braces is a path alone, whose first dot may be missing.
     pub fn parse(text: &str) -> Result<Template, String> {
+        if text.len() > MAX_TEMPLATE_BYTES {
+            return Err(format!("the template is longer than {MAX_TEMPLATE_BYTES} bytes"));
+        }
         if text.contains(['{', '}']) {
             return Reader(text).pieces(false).map(Template);
         }
@@ -97,6 +111,9 @@ fn find<'v>(path: &[Step], from: &'v Value) -> Result<Vec<&'v Value>, String> {
         let mut next: Vec<&Value> = Vec::new();
         for value in found {
             next.extend(follow(step, value)?);
+            if next.len() > MAX_MATCHES {
+                return Err(format!("the path matches more than {MAX_MATCHES} values"));
+            }
         }
         next.retain(|v| !v.is_null());
         found = next;
@@ -121,20 +138,52 @@ fn follow<'v>(step: &Step, from: &'v Value) -> Result<Vec<&'v Value>, String> {
             let missing = || format!("array index out of bounds: slice from {from}, length {}", list.len());
             items.map(|i| i.iter().collect()).ok_or_else(missing)
         }
-        (Step::Where { field, equal, to }, Value::Array(list)) => {
+        (Step::Descend, Value::Array(_) | Value::Object(_)) => {
+            let mut out = vec![from];
+            for child in follow(&Step::Every, from)? {
+                out.extend(follow(step, child)?);
+            }
+            Ok(out)
+        }
+        (Step::Descend, _) => Ok(Vec::new()),
+        (Step::Union(steps), _) => Ok(steps.iter().map(|s| follow(s, from)).collect::<Result<Vec<_>, _>>()?.concat()),
+        (Step::Where { field, test }, Value::Array(list)) => {
             let mut out = Vec::new();
             for item in list {
-                // An item without the field is neither equal nor different.
+                // An item without the field passes no test.
                 if let [value] = find(field, item)?.as_slice()
-                    && (*value == to) == *equal
+                    && test.as_ref().is_none_or(|(accepted, to)| passes(value, accepted, to))
                 {
                     out.push(item);
                 }
             }
             Ok(out)
         }
-        (Step::Item(_) | Step::Slice(..) | Step::Where { .. }, _) => Err("what stands before [ is no list".to_owned()),
+        (Step::Item(_) | Step::Slice(..) | Step::Where { .. }, _) => {
+            Err("cannot index a value that is not an array".to_owned())
+        }
     }
+}
+
+const NOT_EQUAL: &[Ordering] = &[Ordering::Less, Ordering::Greater];
+/// Comparison operators with the orderings that they accept; longer ones first.
+const OPERATORS: [(&str, &[Ordering]); 6] = [
+    ("==", &[Ordering::Equal]),
+    ("!=", NOT_EQUAL),
+    ("<=", &[Ordering::Less, Ordering::Equal]),
+    (">=", &[Ordering::Greater, Ordering::Equal]),
+    ("<", &[Ordering::Less]),
+    (">", &[Ordering::Greater]),
+];
+
+fn passes(value: &Value, accepted: &[Ordering], to: &Value) -> bool {
+    let order = match (value, to) {
+        (Value::Number(a), Value::Number(b)) => a.as_f64().partial_cmp(&b.as_f64()),
+        (Value::String(a), Value::String(b)) => Some(a.cmp(b)),
+        (Value::Bool(a), Value::Bool(b)) => Some(a.cmp(b)),
+        _ => None,
+    };
+    order.map_or(accepted == NOT_EQUAL, |order| accepted.contains(&order))
 }
 
 /// Where an item stands that may be counted from the end.
@@ -216,6 +265,10 @@ impl Reader<'_> {
         loop {
             if self.eat("[") {
                 out.push(self.bracket()?);
+            } else if self.0.starts_with("..") {
+                // The second dot starts the next step.
+                self.eat(".");
+                out.push(Step::Descend);
             } else if self.eat(".*") {
                 out.push(Step::Every);
             } else if self.eat(".") {
@@ -227,7 +280,7 @@ impl Reader<'_> {
             } else if begun {
                 return Ok(out);
             } else {
-                return Err(self.wrong("expected a path, as .status.podIP,"));
+                return Err(self.wrong("expected a path such as .status.podIP"));
             }
             begun = true;
         }
@@ -244,48 +297,61 @@ impl Reader<'_> {
 
     /// What follows `[`, and its end.
     fn bracket(&mut self) -> Result<Step, String> {
+        let mut steps = vec![self.subscript()?];
         self.spaces();
-        let step = if self.eat("*") {
-            Step::Every
-        } else if self.eat("?(") {
-            self.condition()?
-        } else if let Some(name) = self.quoted()? {
-            Step::Field(name)
-        } else {
-            let (number, rest) = self.0.split_at(self.0.find(']').unwrap_or(self.0.len()));
-            let wrong = self.wrong("expected a number, *, a name in quotes or ?(@.a==\"b\")");
-            let at = |text: &str| text.trim().parse::<isize>().map_err(|_| wrong.clone());
-            self.0 = rest;
-            match number.split_once(':') {
-                None => Step::Item(at(number)?),
-                Some((from, "")) => Step::Slice(at(from)?, None),
-                Some(("", to)) => Step::Slice(0, Some(at(to)?)),
-                Some((from, to)) => Step::Slice(at(from)?, Some(at(to)?)),
-            }
-        };
-        self.expect("]").map(|()| step)
+        while self.eat(",") {
+            steps.push(self.subscript()?);
+            self.spaces();
+        }
+        self.expect("]")?;
+        Ok(if steps.len() == 1 { steps.remove(0) } else { Step::Union(steps) })
+    }
+
+    fn subscript(&mut self) -> Result<Step, String> {
+        self.spaces();
+        if self.eat("*") {
+            return Ok(Step::Every);
+        }
+        if self.eat("?(") {
+            return self.condition();
+        }
+        if let Some(name) = self.quoted()? {
+            return Ok(Step::Field(name));
+        }
+        let (number, rest) = self.0.split_at(self.0.find([']', ',']).unwrap_or(self.0.len()));
+        let wrong = self.wrong("expected a number, *, a name in quotes or ?(@.a==\"b\")");
+        let at = |text: &str| text.trim().parse::<isize>().map_err(|_| wrong.clone());
+        self.0 = rest;
+        Ok(match number.split_once(':') {
+            None => Step::Item(at(number)?),
+            Some(("", "")) => Step::Slice(0, None),
+            Some((from, "")) => Step::Slice(at(from)?, None),
+            Some(("", to)) => Step::Slice(0, Some(at(to)?)),
+            Some((from, to)) => Step::Slice(at(from)?, Some(at(to)?)),
+        })
     }
 
     fn condition(&mut self) -> Result<Step, String> {
         self.spaces();
         let field = self.path()?;
         self.spaces();
-        let equal = self.eat("==");
-        if !equal && !self.eat("!=") {
-            return Err(self.wrong("expected == or !="));
+        if self.eat(")") {
+            return Ok(Step::Where { field, test: None });
         }
+        let operator = OPERATORS.into_iter().find(|(symbol, _)| self.eat(symbol));
+        let (_, accepted) = operator.ok_or_else(|| self.wrong("expected ==, !=, <, <=, > or >="))?;
         self.spaces();
         let to = match self.quoted()? {
             Some(text) => Value::String(text),
             None => self.bare()?,
         };
-        self.expect(")").map(|()| Step::Where { field, equal, to })
+        self.expect(")").map(|()| Step::Where { field, test: Some((accepted, to)) })
     }
 
     fn bare(&mut self) -> Result<Value, String> {
         let (word, rest) = self.0.split_at(self.0.find([')', ' ']).unwrap_or(self.0.len()));
         let value = serde_json::from_str::<Value>(word).ok().filter(|v| v.is_number() || v.is_boolean());
-        let value = value.ok_or_else(|| self.wrong("expected a text in quotes, a number, true or false"))?;
+        let value = value.ok_or_else(|| self.wrong("expected a quoted string, a number, true or false"))?;
         self.0 = rest;
         Ok(value)
     }
@@ -293,7 +359,7 @@ impl Reader<'_> {
     /// A text in quotes of either kind, if one follows.
     fn quoted(&mut self) -> Result<Option<String>, String> {
         let Some(quote) = ['"', '\''].into_iter().find(|q| self.0.starts_with(*q)) else { return Ok(None) };
-        let unclosed = self.wrong("the quotes are not closed");
+        let unclosed = self.wrong("unterminated string");
         self.character();
         let mut out = String::new();
         loop {
@@ -359,6 +425,10 @@ mod tests {
             ("{.status.conditions[?(@.seen!=false)].type}", "Ready"),
             (r#"{range .spec.containers[*]}{.name}{"\t"}{.ports[*]}{"\n"}{end}."#, "a\t80 81\nb\t\n."),
             ("{range .spec.containers[*]}{range .ports[*]}<{@}>{end}{end}", "<80><81>"),
+            ("{..name}", "web-1 a b"),
+            ("{.spec..ports[0]}{..absent}", "80"),
+            ("{.spec.containers[1,0]['name','image']}", "b x a"),
+            ("{.status.conditions[?(@.n>=2)].type} {.status.conditions[?(@.seen)].type}", "Initialized Ready"),
             ("{.absent.too}{.spec.nodeName}{.status.reason}{.absent[0]}", ""),
         ] {
             let filled = Template::parse(template).unwrap_or_else(|e| panic!("{template}: {e}")).fill(&pod());
@@ -372,7 +442,7 @@ mod tests {
         assert_eq!(told("{.items[0].a}"), "error: jsonpath: array index out of bounds: index 0, length 0");
         assert!(told("{.items[-1]}").contains("index -1, length 0"));
         assert!(told("{.items[-1:]}").contains("slice from -1, length 0"));
-        assert!(told("{[0]}").contains("is no list"));
+        assert!(told("{[0]}").contains("not an array"));
     }
 
     #[test]
@@ -380,14 +450,13 @@ mod tests {
         for (template, want) in [
             ("{.a", "expected } at the end"),
             ("{.a b}", "expected } at: b}"),
-            ("{a}", "expected a path, as .status.podIP, at: a}"),
-            ("{}", "expected a path, as .status.podIP, at: }"),
-            ("{end}", "expected a path, as .status.podIP, at: end}"),
-            ("{..a}", "expected a name at: .a}"),
+            ("{a}", "expected a path such as .status.podIP at: a}"),
+            ("{}", "expected a path such as .status.podIP at: }"),
+            ("{end}", "expected a path such as .status.podIP at: end}"),
             ("{.a[0}", "expected a number, *, a name in quotes or ?(@.a==\"b\") at: 0}"),
-            ("{.a['b}", "the quotes are not closed at: 'b}"),
-            ("{.a[?(@.b=1)]}", "expected == or != at: =1)]}"),
-            ("{.a[?(@.b==c)]}", "expected a text in quotes, a number, true or false at: c)]}"),
+            ("{.a['b}", "unterminated string at: 'b}"),
+            ("{.a[?(@.b=1)]}", "expected ==, !=, <, <=, > or >= at: =1)]}"),
+            ("{.a[?(@.b==c)]}", "expected a quoted string, a number, true or false at: c)]}"),
             ("{range .a[*]}{.b}", "expected the {end} of a {range} at the end"),
         ] {
             assert_eq!(Template::parse(template).unwrap_err(), want, "{template}");

@@ -1,9 +1,7 @@
 //! What verbs print: tables with kubectl's columns, whole objects as JSON or YAML, names.
 
-pub mod age;
 pub mod columns;
 pub mod jsonpath;
-pub mod pod_status;
 pub mod table;
 
 use std::ffi::OsStr;
@@ -15,9 +13,9 @@ use jsonpath::Template;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use trellis_model::Kind;
 
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::yaml;
 
 /// How objects are printed.
@@ -25,11 +23,11 @@ use crate::yaml;
 pub enum Format {
     /// A table with more columns
     Wide,
-    /// Whole objects
+    /// Complete objects
     Json,
-    /// Whole objects
+    /// Complete objects
     Yaml,
-    /// TYPE/NAME, one a line
+    /// One TYPE/NAME per line
     Name,
 }
 
@@ -224,7 +222,7 @@ mod tests {
     #[test]
     fn objects_of_which_more_may_follow() {
         let objects = [json!({"metadata": {"name": "a"}}), json!({"metadata": {"name": "b"}})];
-        let shown = |format| apart(format, Kind::Event, &objects);
+        let shown = |format| apart(format, Kind::EVENT, &objects);
         assert_eq!(shown(Some(Format::Name)).as_deref(), Some("event/a\nevent/b\n"));
         assert_eq!(
             shown(Some(Format::Yaml)).as_deref(),

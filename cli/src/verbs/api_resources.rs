@@ -1,45 +1,57 @@
-//! `api-resources`: the kinds there are.
+//! `api-resources`: the kinds that the server serves.
 
-use trellis_model::Kind;
-
+use crate::cli::Global;
 use crate::error::CliError;
-use crate::output::{self, table};
+use crate::kinds::Kind;
+use crate::output::{self, table::Table};
+use crate::session::Session;
 
 pub const EXAMPLES: &str = "Examples:
   trellis api-resources
-  trellis api-resources --namespaced=false -o name";
+  trellis api-resources --namespaced=false -o name
+  trellis api-resources --api-group=apps";
 
 /// Arguments of `api-resources`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Only kinds that live in a Namespace, or only those that do not
-    #[arg(long)]
+    /// List only namespaced (true) or only cluster-scoped (false) resources
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     namespaced: Option<bool>,
-    /// Print names only
+    /// List only resources of this API group; empty for the core group
+    #[arg(long, value_name = "GROUP")]
+    api_group: Option<String>,
+    /// List only resources in all of these categories
+    #[arg(long, value_delimiter = ',')]
+    categories: Vec<String>,
+    /// Output format
     #[arg(short, long, value_parser = ["name", "wide"])]
     output: Option<String>,
+    /// Do not print headers
+    #[arg(long)]
+    no_headers: bool,
 }
 
-/// Prints the kinds that this release serves.
-pub fn run(args: &Args) -> Result<(), CliError> {
-    let mut kinds: Vec<Kind> =
-        Kind::ALL.into_iter().filter(|k| args.namespaced.is_none_or(|n| n == k.namespaced())).collect();
+/// Prints the kinds.
+pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+    let session = Session::open(global);
+    let mut kinds: Vec<Kind> = session.kinds().await?.iter().collect();
+    kinds.retain(|k| {
+        args.namespaced.is_none_or(|n| n == k.namespaced())
+            && args.api_group.as_ref().is_none_or(|g| g == k.group())
+            && args.categories.iter().all(|c| k.categories().contains(c))
+    });
     kinds.sort_by_key(|k| (k.group(), k.plural()));
-    if args.output.as_deref() == Some("name") {
-        let names: String = kinds.iter().map(|k| format!("{}\n", k.qualified_plural())).collect();
-        return output::print(&names);
-    }
-    let rows: Vec<Vec<String>> = kinds
-        .iter()
-        .map(|k| {
-            vec![
-                k.plural().to_owned(),
-                k.short_names().join(","),
-                k.api_version().to_owned(),
-                k.namespaced().to_string(),
-                k.name().to_owned(),
-            ]
-        })
-        .collect();
-    output::print(&table::render(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"], &rows))
+    let width = match args.output.as_deref() {
+        Some("name") => return output::print(&kinds.iter().map(|k| k.qualified_plural() + "\n").collect::<String>()),
+        Some(_) => 6,
+        None => 5,
+    };
+    let row = |k: &Kind| {
+        let (plural, name, namespaced) = (k.plural().to_owned(), k.name().to_owned(), k.namespaced().to_string());
+        [plural, k.short_names().join(","), k.api_version(), namespaced, name, k.categories().join(",")][..width]
+            .to_vec()
+    };
+    let headers = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "CATEGORIES"];
+    let rows: Vec<_> = kinds.iter().map(row).collect();
+    output::print(&Table::new(headers.into_iter().take(width)).render(&rows, !args.no_headers))
 }

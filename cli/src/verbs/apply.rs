@@ -1,54 +1,29 @@
-//! `apply`: make objects as manifests say.
+//! `apply`: creates objects or merges changes into them.
 
-use trellis_proto::api::ApplyOutcome;
-
-use super::Failures;
-use super::write::{self, Teller};
+use super::write;
 use crate::cli::Global;
 use crate::error::CliError;
-use crate::manifest::{self, Loaded, Validate};
-use crate::session::Session;
+use crate::manifest::{self, Source};
+use crate::session::{Session, Write};
 
 pub const EXAMPLES: &str = "Examples:
-  trellis apply -f web.yaml            create what is missing, change what differs
-  trellis apply -f manifests/ -R       every manifest of a folder and its folders
-  cat web.yaml | trellis apply -f -    from stdin";
+  trellis apply -f web.yaml
+  trellis apply -f manifests/ -R       # every manifest in a directory tree
+  trellis apply -k overlays/staging    # a kustomization
+  cat web.yaml | trellis apply -f -";
 
 /// Arguments of `apply`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
     #[command(flatten)]
-    write: write::WriteArgs,
+    source: Source,
+    #[command(flatten)]
+    options: write::Options,
 }
 
-/// Applies every manifest; goes on after an error, unless nobody answers.
+/// Applies every manifest.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let args = args.write;
-    let mut session = Session::open(global);
-    session.ignore_unknown = args.validate == Validate::Ignore;
-    let Loaded { mut manifests, unusable } = manifest::load("apply", &args.source, &session, args.validate)?;
-    session.conn()?;
-    manifest::in_order(&mut manifests);
-    let mut failures = Failures::of(&unusable);
-    let mut teller = Teller::new(&args);
-    for (i, m) in manifests.iter().enumerate() {
-        match session.apply(m.kind, &m.object, args.dry_run.is_on()).await {
-            Ok((object, outcome)) => {
-                let done = match outcome {
-                    ApplyOutcome::Created => "created",
-                    ApplyOutcome::Unchanged => "unchanged",
-                    _ => "configured",
-                };
-                teller.tell(m.kind, object, done)?;
-            }
-            Err(e) => {
-                failures.add_of(&e, (manifests.len() > 1).then_some(m.origin.as_str()));
-                if write::hopeless(&e, &manifests[i + 1..]) {
-                    break;
-                }
-            }
-        }
-    }
-    teller.end()?;
-    failures.end()
+    let session = Session::open(global);
+    let loaded = manifest::load("apply", &args.source, &session, args.options.validate).await?;
+    write::all(&session, loaded, Write::Apply, &args.options, None).await
 }

@@ -21,13 +21,13 @@ pub struct Choice<'a> {
 
 impl Choice<'_> {
     /// Reads the resources of a verb that takes them.
-    pub fn targets(&self, resources: &[String]) -> Result<Vec<Target>, CliError> {
+    pub async fn targets(&self, session: &Session, resources: &[String]) -> Result<Vec<Target>, CliError> {
         let refused = |why: &str| Err(CliError::Usage(why.to_owned()));
         let selected = !(self.labels.is_empty() && self.fields.is_empty());
         if self.all && selected {
             return refused("cannot set --all and --selector at the same time");
         }
-        let targets = target::parse(resources)?;
+        let targets = target::parse(session.kinds().await?, resources)?;
         if targets.iter().any(|t| t.name.is_some()) && (self.all || selected) {
             return refused("name cannot be provided when a selector is specified");
         }
@@ -40,18 +40,18 @@ impl Choice<'_> {
     }
 
     /// Reads the resources, or the manifests that name them; and why some of the manifests name nothing.
-    pub fn targets_or_manifests(
+    pub async fn targets_or_manifests(
         &self,
         verb: &str,
         resources: &[String],
         source: &Source,
         session: &Session,
     ) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
-        if source.filename.is_empty() {
-            return Ok((self.targets(resources)?, Vec::new()));
+        if source.is_empty() {
+            return Ok((self.targets(session, resources).await?, Vec::new()));
         }
         self.of_manifests(resources)?;
-        let Loaded { manifests, unusable } = manifest::load(verb, source, session, Validate::Ignore)?;
+        let Loaded { manifests, unusable } = manifest::load(verb, source, session, Validate::Ignore).await?;
         let target = |m: &manifest::Manifest| {
             let (namespace, name) = identity(&m.object);
             Target { kind: m.kind, name: Some(name.to_owned()), namespace: Some(namespace.to_owned()) }
@@ -83,8 +83,8 @@ mod tests {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
-    #[test]
-    fn what_contradicts_itself_is_refused() {
+    #[tokio::test]
+    async fn what_contradicts_itself_is_refused() {
         let labels = Choice { labels: "app=web", ..NONE };
         let fields = Choice { fields: "spec.nodeName=n1", ..NONE };
         let all = Choice { all: true, ..NONE };
@@ -108,7 +108,7 @@ mod tests {
             (Choice { labels: "app=web", ..looks }, "deploy", None),
             (Choice { labels: "app=web", ..looks }, "deploy/web", named),
         ] {
-            match (choice.targets(&words(resources)), refusal) {
+            match (choice.targets(&Session::without_context(), &words(resources)).await, refusal) {
                 (Ok(targets), None) => assert!(!targets.is_empty(), "{choice:?} {resources}"),
                 (Err(CliError::Usage(told)), Some(words)) => assert!(told.contains(words), "{resources}: {told}"),
                 (other, _) => panic!("{choice:?} {resources}: {other:?}"),

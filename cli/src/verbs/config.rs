@@ -27,40 +27,40 @@ pub struct Args {
 enum Action {
     /// List the contexts
     GetContexts {
-        /// json, yaml or name
+        /// Output format
         #[arg(short, long, value_enum)]
         output: Option<Format>,
     },
     /// Print the current context's name
     CurrentContext,
-    /// Make a context the current one
+    /// Switch to a context
     UseContext {
-        /// Its name
+        /// Name of the context
         name: String,
     },
     /// Change a context's namespace or endpoints
     SetContext {
-        /// Its name
+        /// Name of the context
         #[arg(required_unless_present = "current")]
         name: Option<String>,
-        /// The current one
+        /// Modify the current context
         #[arg(long, conflicts_with = "name")]
         current: bool,
         /// Replace the endpoints: https://IP:PORT or unix:///PATH (repeatable)
         #[arg(long, value_name = "URL")]
         endpoint: Vec<String>,
     },
-    /// Forget a context
+    /// Delete a context
     DeleteContext {
-        /// Its name
+        /// Name of the context
         name: String,
     },
-    /// Print the whole file, keys left out
+    /// Print the configuration file without credentials
     View {
-        /// With keys and certificates
+        /// Include keys and certificates
         #[arg(long)]
         raw: bool,
-        /// json or yaml
+        /// Output format
         #[arg(short, long, value_enum)]
         output: Option<Format>,
     },

@@ -1,11 +1,11 @@
 //! `cordon` and `uncordon`: whether a node takes new Pods.
 
 use serde_json::{Value, json};
-use trellis_model::Kind;
 
 use super::{DryRun, Failures, select_all};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
 use crate::target::Target;
@@ -19,13 +19,13 @@ pub const UNCORDON_EXAMPLES: &str = "Examples:
 /// Arguments of `cordon` and `uncordon`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Nodes
+    /// Node names
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// Labels of the nodes
+    /// Label selector for nodes, such as zone=a
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -34,10 +34,10 @@ pub struct Args {
 pub fn targets(nodes: &[String], selector: &str) -> Result<Vec<Target>, CliError> {
     let strip = |n: &String| n.split_once('/').map_or(n.clone(), |(_, n)| n.to_owned());
     match (nodes.is_empty(), selector.is_empty()) {
-        (true, true) => Err(CliError::Usage("name a node, or select nodes with -l".into())),
-        (false, false) => Err(CliError::Usage("either nodes by name or by -l, not both".into())),
-        (true, false) => Ok(vec![Target::new(Kind::Node, None)]),
-        (false, true) => Ok(nodes.iter().map(|n| Target::new(Kind::Node, Some(strip(n)))).collect()),
+        (true, true) => Err(CliError::Usage("specify a node name or a selector (-l)".into())),
+        (false, false) => Err(CliError::Usage("cannot specify both node names and a selector (-l)".into())),
+        (true, false) => Ok(vec![Target::new(Kind::NODE, None)]),
+        (false, true) => Ok(nodes.iter().map(|n| Target::new(Kind::NODE, Some(strip(n)))).collect()),
     }
 }
 
@@ -62,6 +62,6 @@ pub async fn set(session: &Session, node: &Value, on: bool, dry_run: DryRun) -> 
     }
     let value = if on { Value::Bool(true) } else { Value::Null };
     let patch = json!({"spec": {"unschedulable": value}});
-    session.patch(Kind::Node, "", name, &patch, dry_run.is_on()).await?;
+    session.patch(Kind::NODE, "", name, &patch, dry_run.is_on()).await?;
     output::print(&format!("node/{name} {word}{}\n", dry_run.suffix()))
 }

@@ -7,33 +7,40 @@ use std::{fs, thread};
 
 use serde_json::Value;
 use tar::{Archive, Builder, EntryType};
-use trellis_model::Kind;
 use trellis_proto::api::ExecStart;
 
 use super::exec::{self, Input};
 use super::{container, pod_of};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
-use crate::session::{Session, identity};
+use crate::session::Session;
 
 pub const EXAMPLES: &str = "Examples:
-  trellis cp page.html web-1:/srv/
-  trellis cp web-1:/var/log/app ./logs
+  trellis cp page.html web-1:/srv/                 # into an existing directory
+  trellis cp site/. web-1:/srv                     # the contents of a directory
+  trellis cp web-1:/var/log/app ./logs             # ./logs gets the contents of app
   trellis cp -c sidecar conf staging/web-1:/etc/app";
 
 /// Arguments of `cp`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// File or folder, here or in a container as [NAMESPACE/]POD:PATH
+    /// Source: a local path, or [NAMESPACE/]POD:PATH
     #[arg(value_name = "FROM")]
     from: String,
-    /// Where to; a folder that is there takes it under its name
+    /// Destination: a local path, or [NAMESPACE/]POD:PATH
     #[arg(value_name = "TO")]
     to: String,
-    /// The container; not needed when there is one
+    /// Container name [default: the Pod's default container]
     #[arg(short, long)]
     container: Option<String>,
+    /// Do not preserve ownership and permissions in the container
+    #[arg(long)]
+    no_preserve: bool,
+    /// How often to resume an interrupted copy from a container; negative means without limit
+    #[arg(long, default_value = "0", allow_negative_numbers = true)]
+    retries: i64,
 }
 
 /// A place in a container.
@@ -57,17 +64,17 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let (from, to) = (place(&args.from), place(&args.to));
     let there = match (&from, &to) {
         (Some(place), None) | (None, Some(place)) => place,
-        _ => return Err(CliError::Usage("one of both must be in a container, as POD:PATH, and the other here".into())),
+        _ => return Err(CliError::Usage("exactly one of the source and the destination must be POD:PATH".into())),
     };
     if let Some(namespace) = there.namespace {
         session.namespace = namespace.to_owned();
     }
-    let pod = pod_of(&session, Kind::Pod, there.pod).await?;
+    let pod = pod_of(&session, Kind::POD, there.pod).await?;
     let container = container::meant(&pod, args.container.as_deref())?;
     let remote = Remote { session: &session, pod: &pod, container };
     match from {
-        Some(place) => remote.fetch(place.path, Path::new(&args.to)).await,
-        None => remote.send(Path::new(&args.from), there.path).await,
+        Some(place) => remote.fetch(place.path, Path::new(&args.to), args.retries).await,
+        None => remote.send(&args.from, there.path, args.no_preserve).await,
     }
 }
 
@@ -84,94 +91,133 @@ impl Remote<'_> {
         input: Option<Input>,
         output: &mut dyn FnMut(&[u8]) -> Result<(), CliError>,
     ) -> Result<i32, CliError> {
-        let (namespace, name) = identity(self.pod);
         let start = ExecStart {
-            namespace: namespace.to_owned(),
-            pod: name.to_owned(),
             container: self.container.clone(),
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             stdin: input.is_some(),
-            ..ExecStart::default()
+            ..exec::start_in(self.pod)
         };
         exec::converse(self.session, start, input, output).await
     }
 
-    async fn send(&self, from: &Path, to: &str) -> Result<(), CliError> {
-        let told = |e: io::Error| CliError::Local(format!("{}: {e}", from.display()));
-        let whole = from.canonicalize().map_err(told)?;
-        let own = whole.file_name().unwrap_or_default();
-        // What the image has no `test` for is taken for a name.
-        let is_folder = to.ends_with('/') || self.call(&["test", "-d", to], None, &mut |_| Ok(())).await? == 0;
-        let target = if is_folder { Path::new(to).join(own) } else { PathBuf::from(to) };
-        let (folder, name) = split(&target);
-        let name = name.unwrap_or_else(|| PathBuf::from(own));
+    async fn send(&self, from: &str, to: &str, no_preserve: bool) -> Result<(), CliError> {
+        let failed = |e: io::Error| CliError::Local(format!("{from}: {e}"));
+        fs::symlink_metadata(from).map_err(failed)?;
+        // Without `test` in the image, only a trailing slash marks a directory.
+        let is_dir = match self.call(&["test", "-d", to], None, &mut |_| Ok(())).await {
+            Ok(code @ (0 | 1)) => code == 0,
+            Err(e) if e.is_unreachable() => return Err(e),
+            _ => to.ends_with('/'),
+        };
+        let (dir, name) = placement(from, to, is_dir);
         let (reader, writer) = io::pipe().map_err(CliError::local)?;
-        let packing = thread::spawn(move || pack(&whole, &name, writer));
-        let folder = folder.to_string_lossy();
-        let code = self.call(&["tar", "-xmf", "-", "-C", &folder], Some(Box::new(reader)), &mut output::write).await?;
+        let source = PathBuf::from(from);
+        let packing = thread::spawn(move || pack(&source, name.as_deref(), writer));
+        let dir = dir.to_string_lossy();
+        let mut tar = vec!["tar", "-xmf", "-", "-C", &dir];
+        if no_preserve {
+            tar.extend(["--no-same-permissions", "--no-same-owner"]);
+        }
+        let code = self.call(&tar, Some(Box::new(reader)), &mut output::write).await?;
         let packed = output::at_the_readers_pace(|| packing.join());
-        ended(code)?;
-        packed.unwrap_or_else(|_| Err(io::Error::other("packing it failed"))).map_err(told)
+        match packed.unwrap_or_else(|_| Err(io::Error::other("cannot create the archive"))) {
+            // A broken pipe only means that tar exited, and its exit code says more.
+            Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(failed(e)),
+            _ => ended(code),
+        }
     }
 
-    async fn fetch(&self, from: &str, to: &Path) -> Result<(), CliError> {
-        let (folder, name) = split(Path::new(from));
-        let to = match &name {
-            Some(name) if to.is_dir() => to.join(name),
-            _ => to.to_owned(),
-        };
+    async fn fetch(&self, from: &str, to: &Path, retries: i64) -> Result<(), CliError> {
+        // A trailing slash or dot also follows a symbolic link to a directory.
+        let (dir, name) = if from.ends_with('/') { (PathBuf::from(from), None) } else { split(from) };
         let (reader, mut writer) = io::pipe().map_err(CliError::local)?;
         let unpacking = thread::spawn({
-            let (to, is_named) = (to.clone(), name.is_some());
+            let (to, is_named) = (to.components().collect::<PathBuf>(), name.is_some());
             move || unpack(reader, &to, is_named)
         });
-        let name = name.unwrap_or_else(|| PathBuf::from("."));
-        let (folder, name) = (folder.to_string_lossy(), name.to_string_lossy());
-        let mut pass = |data: &[u8]| {
-            // The thread that reads says why it has ended.
-            output::at_the_readers_pace(|| writer.write_all(data)).map_err(|_| CliError::Exit(1))
+        // The "./" keeps a name from being read as a flag.
+        let name = name.map_or_else(|| ".".to_owned(), |name| format!("./{}", name.display()));
+        let dir = dir.to_string_lossy();
+        let (mut received, mut attempts) = (0, 0);
+        let code = loop {
+            let offset = format!("+{}", received + 1);
+            let command = match received {
+                0 => vec!["tar", "-cf", "-", "-C", &dir, &name],
+                _ => vec!["sh", "-c", r#"tar -cf - -C "$1" "$2" | tail -c "$3""#, "sh", &dir, &name, &offset],
+            };
+            let mut pass = |data: &[u8]| {
+                received += data.len();
+                // The unpacking thread reports why it stopped.
+                output::at_the_readers_pace(|| writer.write_all(data)).map_err(|_| CliError::Exit(1))
+            };
+            match self.call(&command, None, &mut pass).await {
+                Err(e) if e.is_unreachable() && (retries < 0 || attempts < retries) => {
+                    attempts += 1;
+                    eprintln!("Resuming copy at {received} bytes, retry {attempts}");
+                    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                }
+                result => break result,
+            }
         };
-        let code = self.call(&["tar", "-cf", "-", "-C", &folder, &name], None, &mut pass).await;
         drop(writer);
         let unpacked = output::at_the_readers_pace(|| unpacking.join());
-        let told = |e: io::Error| CliError::Local(format!("{}: {e}", to.display()));
-        unpacked.unwrap_or_else(|_| Err(io::Error::other("unpacking it failed"))).map_err(told)?;
-        ended(code?)
+        let unpacked = unpacked.unwrap_or_else(|_| Err(io::Error::other("cannot extract the archive")));
+        match (code, unpacked) {
+            (Ok(_) | Err(CliError::Exit(_)), Err(e)) => Err(CliError::Local(format!("{}: {e}", to.display()))),
+            (code, _) => ended(code?),
+        }
     }
 }
 
 fn ended(code: i32) -> Result<(), CliError> {
     match code {
         0 => Ok(()),
-        126 | 127 => Err(CliError::Local("the container's image has no tar, which cp needs".into())),
-        code => Err(CliError::Local(format!("tar in the container ended with exit code {code}"))),
+        126 | 127 => Err(CliError::Local("cp needs tar in the container's image".into())),
+        code => Err(CliError::Local(format!("tar in the container failed with exit code {code}"))),
     }
 }
 
-/// The folder, and the name in it; None: the path is a folder's only, as `/` or `..`.
-fn split(path: &Path) -> (PathBuf, Option<PathBuf>) {
+/// Splits a path into its parent and its name. A path that ends in `.` or `..`, or the root, has no name: it stands
+/// for the directory's contents.
+fn split(text: &str) -> (PathBuf, Option<PathBuf>) {
+    let path = Path::new(text);
     match (path.parent(), path.file_name()) {
-        (Some(folder), Some(name)) => {
-            let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-            (folder.to_owned(), Some(PathBuf::from(name)))
+        // Path ignores a trailing "/.".
+        (Some(parent), Some(name)) if !text.trim_end_matches('/').ends_with("/.") => {
+            let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+            (parent.to_owned(), Some(PathBuf::from(name)))
         }
         _ => (path.to_owned(), None),
     }
 }
 
-fn pack(from: &Path, name: &Path, to: impl Write) -> io::Result<()> {
+/// The remote directory to extract in, and the name that the source gets there; `None` sends only its contents.
+fn placement(from: &str, to: &str, to_is_dir: bool) -> (PathBuf, Option<PathBuf>) {
+    match split(to) {
+        (parent, Some(name)) if !to_is_dir => (parent, Some(name)),
+        _ => (PathBuf::from(to), split(from).1),
+    }
+}
+
+fn pack(from: &Path, name: Option<&Path>, to: impl Write) -> io::Result<()> {
     let mut archive = Builder::new(to);
     archive.follow_symlinks(false);
-    if from.is_dir() {
-        archive.append_dir_all(name, from)?
-    } else {
-        archive.append_path_with_name(from, name)?
+    // Not every tar can extract sparse entries.
+    archive.sparse(false);
+    let mut add = |path: &Path, name: &Path| match fs::symlink_metadata(path)?.is_dir() {
+        true => archive.append_dir_all(name, path),
+        false => archive.append_path_with_name(path, name),
+    };
+    match name {
+        Some(name) => add(from, name)?,
+        // No entry for the directory itself, so the destination keeps its owner and mode.
+        None => from.read_dir()?.try_for_each(|e| e.and_then(|e| add(&e.path(), e.file_name().as_ref())))?,
     }
     archive.into_inner()?.flush()
 }
 
-/// Writes what an archive holds: its first folder or file gets the name `to` where it has one of its own. Links are left
-/// out: they may lead anywhere, and so may what comes behind them.
+/// Extracts an archive whose top entry becomes `to`; a single file goes into `to` if that is a directory. Symbolic
+/// links are skipped, because later entries could be written through them.
 fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
     let place = |path: &Path| {
         let parts: Vec<&OsStr> = path
@@ -179,29 +225,38 @@ fn unpack(from: impl Read, to: &Path, is_named: bool) -> io::Result<()> {
             .filter(|part| *part != Component::CurDir)
             .map(|part| match part {
                 Component::Normal(name) => Ok(name),
-                _ => Err(io::Error::other(format!("the archive names {}, which is outside of it", path.display()))),
+                _ => Err(io::Error::other(format!("the archive entry {} is outside the destination", path.display()))),
             })
             .collect::<Result<_, _>>()?;
         // Joined with nothing, it would be a folder's.
         Ok::<_, io::Error>(parts.iter().skip(usize::from(is_named)).fold(to.to_owned(), |at, part| at.join(part)))
     };
-    for entry in Archive::new(from).entries()? {
+    let mut archive = Archive::new(from);
+    for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
-        let at = place(&path)?;
+        let mut at = place(&path)?;
         match entry.header().entry_type() {
             EntryType::Directory => fs::create_dir_all(&at)?,
             EntryType::Link => {
-                let other = entry.link_name()?.ok_or_else(|| io::Error::other("a link without a name"))?;
+                let other = entry.link_name()?.ok_or_else(|| io::Error::other("a hard link has no target"))?;
                 fs::copy(place(&other)?, &at)?;
             }
             kind if kind.is_file() => {
+                if at == to && to.is_dir() {
+                    at.extend(path.file_name());
+                }
+                at.parent().map(fs::create_dir_all).transpose()?;
                 entry.unpack(&at)?;
             }
-            _ => eprintln!("Warning: {} is no file and no folder: it is left out", path.display()),
+            _ => eprintln!(
+                "Warning: skipping {}: not a regular file or directory",
+                output::escaped(&path.to_string_lossy())
+            ),
         }
     }
-    Ok(())
+    // tar pads the archive, and the sender fails if nobody reads the padding.
+    io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
 }
 
 #[cfg(test)]
@@ -234,7 +289,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc", at("from/link")).unwrap();
         let packed = |from: &str, name: &str| {
             let mut archive = Vec::new();
-            pack(&at(from), Path::new(name), &mut archive).unwrap();
+            pack(&at(from), (name != ".").then_some(Path::new(name)), &mut archive).unwrap();
             archive
         };
         unpack(&*packed("from", "name"), &at("to"), true).unwrap();
@@ -242,6 +297,10 @@ mod tests {
         assert!(!at("to/link").exists(), "links are left out");
         unpack(&*packed("from/sub/a", "a"), &at("b"), true).unwrap();
         assert_eq!(fs::read_to_string(at("b")).unwrap(), "x");
+        unpack(&*packed("from/sub/a", "a"), &at("new/dir/c"), true).unwrap();
+        unpack(&*packed("from/sub/a", "a"), &at("new"), true).unwrap();
+        unpack(&*packed("from", "name"), &at("new"), true).unwrap();
+        assert!(["new/dir/c", "new/a", "new/sub/a"].iter().all(|path| at(path).is_file()));
         unpack(&*packed("from", "."), &at("root"), false).unwrap();
         assert_eq!(fs::read_to_string(at("root/sub/a")).unwrap(), "x");
     }
@@ -262,15 +321,19 @@ mod tests {
     }
 
     #[test]
-    fn folders_and_names() {
-        for (path, folder, name) in [
-            ("/srv/a", "/srv", Some("a")),
-            ("/srv/", "/", Some("srv")),
-            ("a", ".", Some("a")),
-            ("/", "/", None),
-            ("..", "..", None),
+    fn a_source_goes_where_kubectl_puts_it() {
+        for (from, to, to_is_dir, dir, name) in [
+            ("a", "/srv", true, "/srv", Some("a")),
+            ("x/a/", "/srv/", true, "/srv", Some("a")),
+            ("a", "/srv/b", false, "/srv", Some("b")),
+            ("a", "/srv/b/", false, "/srv", Some("b")),
+            ("a", "b", false, ".", Some("b")),
+            ("a", "/", false, "/", Some("a")),
+            ("a/.", "/srv", true, "/srv", None),
+            (".", "/srv", true, "/srv", None),
+            ("a/.", "/www", false, "/", Some("www")),
         ] {
-            assert_eq!(split(Path::new(path)), (PathBuf::from(folder), name.map(PathBuf::from)), "{path}");
+            assert_eq!(placement(from, to, to_is_dir), (dir.into(), name.map(PathBuf::from)), "{from} {to}");
         }
     }
 }

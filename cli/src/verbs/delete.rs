@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use trellis_model::Kind;
 
 use super::choice::Choice;
 use super::until::{self, Awaited};
@@ -12,6 +11,7 @@ use super::{DryRun, Failures};
 use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output;
 use crate::session::{Deletion, Query, Session, identity};
@@ -31,40 +31,40 @@ pub struct Args {
     resources: Vec<String>,
     #[command(flatten)]
     source: Source,
-    /// Labels of the objects
+    /// Label selector, such as app=web
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Fields of the objects, as in status.phase=Failed
+    /// Field selector, such as status.phase=Failed
     #[arg(long, default_value = "", hide_default_value = true)]
     field_selector: String,
-    /// All objects of the type in the namespace
+    /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
     /// In all namespaces, with -l, --field-selector or --all
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Seconds that Pods may take to end; 0 counts as 1 without --force
+    /// Seconds that Pods get to terminate; 0 counts as 1 without --force
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
     grace_period: Option<i64>,
-    /// End now: a grace period of 1
+    /// Same as --grace-period=1
     #[arg(long, conflicts_with = "grace_period")]
     now: bool,
-    /// With --grace-period=0: do not wait for the node to confirm
+    /// Remove Pods from the API at once, without waiting for their node to stop them
     #[arg(long)]
     force: bool,
     /// Wait until the objects are gone
     #[arg(long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: bool,
-    /// How long to wait; 0: without end
+    /// How long to wait; 0 means no limit
     #[arg(long, value_parser = duration::limit, default_value = "0", allow_hyphen_values = true)]
     timeout: Duration,
-    /// A missing object is no error
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// What becomes of dependents: they go afterwards, before the object itself, or they stay
+    /// Delete dependents after the object (background), before it (foreground), or keep them (orphan)
     #[arg(long, default_value = "background", value_parser = ["background", "foreground", "orphan"])]
     cascade: String,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -115,7 +115,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         let deadline = (!args.timeout.is_zero()).then(|| Instant::now() + args.timeout);
         let late = until::until(&session, leaving, "", deadline, |a, now| Ok(a.is_gone(now))).await?;
         for a in late {
-            failures.add(&CliError::Timeout(format!("waiting for {} to be gone", a.id())));
+            failures.add(&CliError::Timeout(format!("waiting for {} to be deleted", a.id())));
         }
     }
     failures.end()
@@ -123,7 +123,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 fn deletion(args: &Args) -> Result<Deletion, CliError> {
     if args.force && (args.now || args.grace_period.is_some_and(|g| g > 0)) {
-        return Err(CliError::Usage("--force and a grace period above 0 contradict each other: leave one out".into()));
+        return Err(CliError::Usage("--force cannot be used with a grace period greater than 0".into()));
     }
     let grace = match (args.now, args.force, args.grace_period) {
         (true, ..) => Some(1),
@@ -156,15 +156,16 @@ async fn victims(session: &Session, args: &Args) -> Result<(Vec<Victim>, Vec<Cli
         (kind, ns.to_owned(), name.to_owned())
     };
     let choice = Choice { labels: &args.selector, fields: &args.field_selector, all: args.all, ..Choice::default() };
-    if !args.source.filename.is_empty() {
+    if !args.source.is_empty() {
         choice.of_manifests(&args.resources)?;
-        let Loaded { mut manifests, unusable } = manifest::load("delete", &args.source, session, Validate::Ignore)?;
+        let Loaded { mut manifests, unusable } =
+            manifest::load("delete", &args.source, session, Validate::Ignore).await?;
         // Last: it is emptied as soon as it is to go, and what is in it would not be found any more.
-        manifests.sort_by_key(|m| m.kind == Kind::Namespace);
+        manifests.sort_by_key(|m| m.kind == Kind::NAMESPACE);
         return Ok((manifests.iter().map(|m| id(m.kind, &m.object)).collect(), unusable));
     }
     let mut out = Vec::new();
-    let targets = choice.targets(&args.resources)?;
+    let targets = choice.targets(session, &args.resources).await?;
     if args.all_namespaces && targets.iter().any(|t| t.name.is_some()) {
         return Err(CliError::Usage("a resource cannot be deleted by name across all namespaces".into()));
     }

@@ -5,20 +5,20 @@ use std::process::Command;
 use std::{env, fs};
 
 use serde_json::{Value, json};
-use trellis_model::Kind;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_proto::client::request_id;
 
 use super::Failures;
-use super::write::hopeless;
+use super::write::gives_up;
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};
-use crate::session::{Session, identity};
+use crate::session::{self, Session, Write, identity};
 
 pub const EXAMPLES: &str = "Examples:
-  trellis diff -f web.yaml                       exit code 1: there is a difference
+  trellis diff -f web.yaml                       # exits with 1 if there are differences
   KUBECTL_EXTERNAL_DIFF='colordiff -u' trellis diff -f manifests/ -R";
 
 /// The exit code of differences, as of diff(1).
@@ -56,7 +56,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 async fn compared(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let Loaded { mut manifests, unusable } = manifest::load("apply", &args.source, &session, Validate::Warn)?;
+    let Loaded { mut manifests, unusable } = manifest::load("apply", &args.source, &session, Validate::Warn).await?;
     session.conn()?;
     manifest::in_order(&mut manifests);
     let folder = Folder(env::temp_dir().join(format!("trellis-diff-{}", request_id())));
@@ -74,7 +74,10 @@ async fn compared(global: &Global, args: Args) -> Result<(), CliError> {
             other => other.map(Some),
         };
         let both = match now {
-            Ok(now) => session.apply(m.kind, &m.object, true).await.map(|(then, _)| (now, then)),
+            Ok(now) => session.write(Write::Apply, m.kind, &m.object, true).await.map(|then| {
+                session::warn(&then.warnings);
+                (now, then.object)
+            }),
             Err(e) => Err(e),
         };
         match both {
@@ -86,7 +89,7 @@ async fn compared(global: &Global, args: Args) -> Result<(), CliError> {
             }
             Err(e) => {
                 failures.add_of(&e, (manifests.len() > 1).then_some(m.origin.as_str()));
-                if hopeless(&e, &manifests[i + 1..]) {
+                if gives_up(&e, manifests.len() - i - 1) {
                     break;
                 }
             }
@@ -105,7 +108,7 @@ fn write(path: &Path, object: Option<Value>) -> Result<(), CliError> {
 
 /// Without what changes with every write, and Secrets' values masked. Pure.
 fn shown(kind: Kind, mut now: Option<Value>, mut then: Value) -> (Option<Value>, Value) {
-    if kind == Kind::Secret {
+    if kind == Kind::SECRET {
         let before = now.as_ref().map(|o| o["data"].clone()).unwrap_or_default();
         let after = then["data"].clone();
         let mask = |object: &mut Value, other: &Value, side: &str| {
@@ -149,7 +152,7 @@ fn differ(live: &Path, merged: &Path) -> Result<bool, CliError> {
     match output::at_the_readers_pace(|| command.status()).map_err(CliError::local)?.code() {
         Some(0) => Ok(false),
         Some(1) => Ok(true),
-        _ => Err(CliError::Local(format!("{program:?} failed; KUBECTL_EXTERNAL_DIFF names another program"))),
+        _ => Err(CliError::Local(format!("{program:?} failed; set KUBECTL_EXTERNAL_DIFF to use another program"))),
     }
 }
 
@@ -165,11 +168,11 @@ mod tests {
             json!({"metadata": {"name": "a", "resourceVersion": version, "annotations": annotations}, "data": data})
         };
         let (now, then) = (object("1", json!({"a": "x"})), object("2", json!({"a": "x"})));
-        let (now, then) = shown(Kind::ConfigMap, Some(now), then);
+        let (now, then) = shown(Kind::CONFIG_MAP, Some(now), then);
         assert_eq!(now.unwrap(), then);
         let (now, then) =
             (object("1", json!({"a": "x", "b": "x"})), object("2", json!({"a": "x", "b": "y", "c": "z"})));
-        let (now, then) = shown(Kind::Secret, Some(now), then);
+        let (now, then) = shown(Kind::SECRET, Some(now), then);
         assert_eq!(now.unwrap()["data"], json!({"a": "***", "b": "*** (before)"}));
         assert_eq!(then["data"], json!({"a": "***", "b": "*** (after)", "c": "***"}));
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use trellis_model::Kind;
 
 use super::until::{self, Awaited};
 use super::{DryRun, Failures, cordon, select_all};
 use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Deletion, Query, Session, identity};
 
@@ -21,31 +21,31 @@ pub const EXAMPLES: &str = "Examples:
 /// Arguments of `drain`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Nodes
+    /// Node names
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// Labels of the nodes
+    /// Label selector for nodes, such as zone=a
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Also Pods that nothing will make again
+    /// Also delete Pods that have no controller
     #[arg(long)]
     force: bool,
-    /// Also Pods with emptyDir volumes, whose data is lost
+    /// Also delete Pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     delete_emptydir_data: bool,
-    /// Accepted for kubectl's sake: there are no DaemonSets
+    /// Accepted for compatibility with kubectl; has no effect
     #[arg(long)]
     ignore_daemonsets: bool,
-    /// Seconds that Pods may take to end; -1: their own
+    /// Seconds that Pods get to terminate; -1 uses each Pod's own setting
     #[arg(long, default_value = "-1", allow_negative_numbers = true)]
     grace_period: i64,
-    /// Only Pods with these labels
+    /// Label selector for the Pods to evict
     #[arg(long, default_value = "", hide_default_value = true)]
     pod_selector: String,
-    /// How long to wait; 0: without end
+    /// How long to wait; 0 means no limit
     #[arg(long, value_parser = duration::limit, default_value = "0", allow_hyphen_values = true)]
     timeout: Duration,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -108,7 +108,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         labels: args.pod_selector.clone(),
         fields: format!("spec.nodeName={node}"),
     };
-    let (pods, _) = session.list(Kind::Pod, &query).await?;
+    let (pods, _) = session.list(Kind::POD, &query).await?;
     let full = |p: &Value| {
         let (ns, name) = identity(p);
         format!("{ns}/{name}")
@@ -117,7 +117,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         pods.iter().filter_map(|p| obstacle(p, args).map(|why| format!("{why}: {}", full(p)))).collect();
     if !stuck.is_empty() {
         return Err(CliError::Local(format!(
-            "unable to drain node {node:?}:\n  {}\nThe node stays cordoned; `trellis uncordon {node}` lets Pods onto it again.",
+            "unable to drain node {node:?}:\n  {}\nThe node stays cordoned; `trellis uncordon {node}` makes it schedulable again.",
             stuck.join("\n  ")
         )));
     }
@@ -136,8 +136,8 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
             foreground: false,
         };
         output::print(&format!("evicting pod {}{}\n", full(pod), args.dry_run.suffix()))?;
-        match session.delete(Kind::Pod, namespace, name, &how).await {
-            Ok(_) => leaving.push(Awaited::new(Kind::Pod, namespace, name, &uid)),
+        match session.delete(Kind::POD, namespace, name, &how).await {
+            Ok(_) => leaving.push(Awaited::new(Kind::POD, namespace, name, &uid)),
             // Gone or replaced meanwhile: what was wanted.
             Err(e) if e.is_not_found() || e.is_conflict() => {}
             Err(e) => return Err(e),
@@ -156,7 +156,7 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
     });
     let late = late.await?;
     for a in &late {
-        failures.add(&CliError::Timeout(format!("waiting for {} of {} to be gone", a.id(), a.namespace)));
+        failures.add(&CliError::Timeout(format!("waiting for {} in namespace {} to be deleted", a.id(), a.namespace)));
     }
     if !late.is_empty() {
         return Ok(());

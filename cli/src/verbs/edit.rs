@@ -6,12 +6,12 @@ use std::{env, fs, io, process::Command};
 
 use serde_json::{Map, Value};
 use tonic::Status;
-use trellis_model::Kind;
 use trellis_proto::client::request_id;
 
 use super::{Failures, select, unless_changed};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output::{self, Format};
 use crate::session::{Session, identity};
 use crate::{target, yaml};
@@ -20,8 +20,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis edit deploy/web
   EDITOR='code --wait' trellis edit configmap settings";
 
-const HEAD: &str = "# Lines that begin with # are left out, and an empty file changes nothing.\n\
-    # What is refused is opened again, with the reason here.\n#\n";
+const HEAD: &str = "# Lines that start with # are ignored, and an empty file cancels the edit.\n\
+    # If saving fails, this file is reopened with the error.\n#\n";
 /// The exit code of what better words may mend.
 const REFUSED: u8 = 1;
 
@@ -36,9 +36,9 @@ pub struct Args {
 /// Opens one object after the other.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let targets = target::parse(&args.resources)?;
+    let targets = target::parse(session.kinds().await?, &args.resources)?;
     if let Some(t) = targets.iter().find(|t| t.name.is_none()) {
-        return Err(CliError::Usage(format!("name the {} to edit, as in `trellis edit TYPE/NAME`", t.kind)));
+        return Err(CliError::Usage(format!("specify which {} to edit: `trellis edit TYPE/NAME`", t.kind)));
     }
     let mut failures = Failures::new();
     for (kind, object) in select(&session, &targets, "", &mut failures).await? {
@@ -93,7 +93,7 @@ fn open(editor: &str, path: &Path) -> Result<(), CliError> {
     let ended = Command::new("sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(path).status();
     match ended.map_err(CliError::local)? {
         status if status.success() => Ok(()),
-        status => Err(CliError::Local(format!("the editor {editor:?} failed ({status}); EDITOR names another"))),
+        status => Err(CliError::Local(format!("the editor {editor:?} failed ({status}); set EDITOR to use another"))),
     }
 }
 
@@ -135,7 +135,7 @@ async fn save(session: &Session, kind: Kind, object: &Value, patch: &Value) -> R
         let now = session.get(kind, namespace, name).await?;
         if own(&now) != own(object) {
             let id = output::name_of(kind, object);
-            return Err(Status::aborted(format!("{id} was changed by somebody else meanwhile")).into());
+            return Err(Status::aborted(format!("{id} was modified during the edit; edit the latest version")).into());
         }
         let mut patch = patch.clone();
         patch["metadata"]["resourceVersion"] = now["metadata"]["resourceVersion"].clone();

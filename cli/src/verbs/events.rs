@@ -1,14 +1,13 @@
 //! `events`: what happened, oldest first.
 
-use jiff::Timestamp;
 use serde_json::Value;
-use trellis_model::Kind;
 use trellis_proto::api::EventType;
 
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output::{self, Format, columns, table::Table};
-use crate::session::{Change, Query, Session, identity};
+use crate::session::{Change, Query, Row, Session, identity};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
@@ -25,16 +24,16 @@ pub struct Args {
     /// Only these types: Normal, Warning
     #[arg(long, value_delimiter = ',')]
     types: Vec<String>,
-    /// All namespaces
+    /// List objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Go on with new ones
+    /// After listing, watch for new events
     #[arg(short, long)]
     watch: bool,
-    /// How to print
+    /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
-    /// No header line
+    /// Do not print headers
     #[arg(long)]
     no_headers: bool,
 }
@@ -42,14 +41,15 @@ pub struct Args {
 /// Lists events, then follows them.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let mut query = Query { namespace: session.namespace_for(Kind::Event, args.all_namespaces), ..Default::default() };
+    let mut query = Query { namespace: session.namespace_for(Kind::EVENT, args.all_namespaces), ..Default::default() };
     if let Some(about) = &args.about {
-        let (kind, name) = target::one(about, Kind::Pod)?;
+        let (kind, name) = target::one(&session, about, Kind::POD).await?;
         query.fields = format!("involvedObject.kind={},involvedObject.name={name}", kind.name());
     }
-    let (mut items, revision) = session.list(Kind::Event, &query).await?;
-    items.retain(|e| wanted(e, &args));
-    items.sort_by_key(columns::last_seen);
+    let kind = session.kinds().await?.complete(Kind::EVENT);
+    let (mut items, revision) = session.list_rows(kind, &query).await?;
+    items.retain(|e| wanted(&e.object, &args));
+    items.sort_by_cached_key(|e| columns::last_seen(&e.object));
     if items.is_empty() && !args.watch && !matches!(args.output, Some(Format::Json | Format::Yaml)) {
         match &query.namespace {
             Some(ns) => eprintln!("No events found in {ns} namespace."),
@@ -57,55 +57,60 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    let mut shower = Shower::new(&args);
-    output::print(&shower.first(&items, Timestamp::now()))?;
+    let mut printer = Printer::new(kind, &args);
+    output::print(&printer.first(&items))?;
     if !args.watch {
         return Ok(());
     }
     session
-        .watch(Kind::Event, &query, revision, |Change { event, object }| {
+        .watch_rows(kind, &query, revision, |Change { event, object, cells }| {
             if matches!(event, EventType::Added | EventType::Modified) && wanted(&object, &args) {
-                output::print(&shower.more(std::slice::from_ref(&object), false, Timestamp::now()))?;
+                output::print(&printer.more(&[Row { object, cells }], false))?;
             }
             Ok(true)
         })
         .await
 }
 
-/// Shows events as they were asked for.
-struct Shower<'a> {
+/// Formats events as the flags ask.
+struct Printer<'a> {
+    kind: Kind,
     args: &'a Args,
     table: Table,
 }
 
-impl<'a> Shower<'a> {
-    fn new(args: &'a Args) -> Self {
-        let mut headers = columns::headers(Kind::Event, args.output == Some(Format::Wide));
+impl<'a> Printer<'a> {
+    fn new(kind: Kind, args: &'a Args) -> Self {
+        let mut headers = columns::headers(kind, args.output == Some(Format::Wide));
         if args.all_namespaces {
-            headers.insert(0, "NAMESPACE");
+            headers.insert(0, "NAMESPACE".to_owned());
         }
-        Shower { args, table: Table::new(headers) }
+        Printer { kind, args, table: Table::new(headers) }
     }
 
-    /// What there is: one List, unless more may follow.
-    fn first(&mut self, events: &[Value], now: Timestamp) -> String {
+    /// The existing events: as JSON or YAML they form one List, unless more may follow.
+    fn first(&mut self, events: &[Row]) -> String {
         match self.args.output {
-            Some(f @ (Format::Json | Format::Yaml)) if !self.args.watch => output::whole(f, events.to_vec(), false),
-            _ => self.more(events, !self.args.no_headers, now),
+            Some(f @ (Format::Json | Format::Yaml)) if !self.args.watch => output::whole(f, objects(events), false),
+            _ => self.more(events, !self.args.no_headers),
         }
     }
 
-    fn more(&mut self, events: &[Value], header: bool, now: Timestamp) -> String {
-        let row = |e: &Value| {
-            let mut row = columns::row(Kind::Event, e, self.args.output == Some(Format::Wide), now);
+    fn more(&mut self, events: &[Row], header: bool) -> String {
+        let cells = |event: &Row| {
+            let mut cells = columns::cells(self.kind, event, self.args.output == Some(Format::Wide));
             if self.args.all_namespaces {
-                row.insert(0, identity(e).0.to_owned());
+                cells.insert(0, identity(&event.object).0.to_owned());
             }
-            row
+            cells
         };
-        let text = output::apart(self.args.output, Kind::Event, events);
-        text.unwrap_or_else(|| self.table.more(&events.iter().map(row).collect::<Vec<_>>(), header))
+        let rows: Vec<_> = events.iter().map(cells).collect();
+        output::apart(self.args.output, self.kind, &objects(events)).unwrap_or_else(|| self.table.more(&rows, header))
     }
+}
+
+fn objects(rows: &[Row]) -> Vec<Value> {
+    rows.iter().map(|row| row.object.clone()).collect()
 }
 
 fn wanted(event: &Value, args: &Args) -> bool {
@@ -130,7 +135,8 @@ mod tests {
         let events = [json!({"metadata": {"name": "a"}}), json!({"metadata": {"name": "b"}})];
         let first = |flags: &[&str]| {
             let args = P::parse_from([&["x"], flags].concat()).a;
-            Shower::new(&args).first(&events, Timestamp::UNIX_EPOCH)
+            let kind = crate::kinds::builtin::all().complete(Kind::EVENT);
+            Printer::new(kind, &args).first(&events.clone().map(|e| crate::kinds::builtin::row(kind, e)))
         };
         assert_eq!(first(&["-o", "name"]), "event/a\nevent/b\n");
         assert_eq!(first(&["-o", "name", "-w"]), "event/a\nevent/b\n");

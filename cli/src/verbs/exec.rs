@@ -7,12 +7,12 @@ use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use trellis_model::Kind;
 use trellis_proto::api::{ExecInput, ExecStart, TerminalSize, exec_input::Input as Sent, exec_output::Output};
 
 use super::{container, pod_of};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
 use crate::target;
@@ -33,16 +33,16 @@ pub struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     target: String,
-    /// The container; not needed when there is one
+    /// Container name [default: the Pod's default container]
     #[arg(short, long)]
     container: Option<String>,
-    /// Pass stdin on
+    /// Pass stdin to the container
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the command a terminal; only with -i
+    /// Allocate a terminal; needs -i
     #[arg(short = 't', long)]
     tty: bool,
-    /// What to run
+    /// Command and arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -89,7 +89,7 @@ impl Ending {
 }
 
 /// Whether the command gets a terminal. Not without stdin: nobody would read ours, whose Ctrl-C is mere input then.
-fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> bool {
+pub fn gets_terminal((stdin, tty): (bool, bool), stdin_is_terminal: bool) -> bool {
     let wanted = tty && stdin;
     if wanted && !stdin_is_terminal {
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
@@ -105,7 +105,7 @@ fn size() -> Option<TerminalSize> {
 /// Runs the command.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let (kind, name) = target::one(&args.target, Kind::Pod)?;
+    let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     let pod = pod_of(&session, kind, &name).await?;
     let container = container::meant(&pod, args.container.as_deref())?;
     in_container(&session, &pod, container, args.command, (args.stdin, args.tty)).await
@@ -120,33 +120,40 @@ pub async fn in_container(
     (stdin, tty): (bool, bool),
 ) -> Result<(), CliError> {
     let tty = gets_terminal((stdin, tty), io::stdin().is_terminal());
+    let start = ExecStart { container, command, stdin, tty, ..start_in(pod) };
+    exit_with(interact(session, start).await?)
+}
+
+/// The first message of a stream to this Pod.
+pub fn start_in(pod: &Value) -> ExecStart {
     let (namespace, name) = identity(pod);
-    let start = ExecStart {
-        namespace: namespace.to_owned(),
-        pod: name.to_owned(),
-        container,
-        command,
-        stdin,
-        tty,
-        size: if tty { size() } else { None },
-    };
-    let mut print = output::write;
-    let input = stdin.then(|| Box::new(io::stdin()) as Input);
-    let conversation = converse(session, start, input, &mut print);
-    let code = if tty {
-        let mut ending = Ending::listen().map_err(CliError::local)?;
-        // Whichever ends first, the conversation is dropped, and the terminal is as it was.
-        tokio::select! {
-            code = conversation => code?,
-            signalled = ending.came() => return Err(CliError::Exit(signalled)),
-        }
-    } else {
-        conversation.await?
-    };
+    ExecStart { namespace: namespace.to_owned(), pod: name.to_owned(), ..ExecStart::default() }
+}
+
+/// Makes a remote exit code this program's.
+pub fn exit_with(code: i32) -> Result<(), CliError> {
     match u8::try_from(code) {
         Ok(0) => Ok(()),
         Ok(c) => Err(CliError::Exit(c)),
         Err(_) => Err(CliError::Exit(1)),
+    }
+}
+
+/// Connects this program's stdin, stdout and terminal to a remote process, and returns its exit code.
+pub async fn interact(session: &Session, mut start: ExecStart) -> Result<i32, CliError> {
+    let tty = start.tty;
+    start.size = if tty { size() } else { None };
+    let mut print = output::write;
+    let input = start.stdin.then(|| Box::new(io::stdin()) as Input);
+    let conversation = converse(session, start, input, &mut print);
+    if !tty {
+        return conversation.await;
+    }
+    let mut ending = Ending::listen().map_err(CliError::local)?;
+    // Dropping the conversation restores the terminal.
+    tokio::select! {
+        code = conversation => code,
+        signalled = ending.came() => Err(CliError::Exit(signalled)),
     }
 }
 
@@ -195,7 +202,7 @@ pub async fn converse(
     }
     drop(raw);
     drop(tx);
-    code.ok_or_else(|| CliError::Local("the connection ended before the command did".into()))
+    code.ok_or_else(|| CliError::Local("the connection closed before the process exited".into()))
 }
 
 /// Reads on a thread of its own: a read of stdin cannot be cancelled, and the process must end

@@ -3,25 +3,24 @@
 use std::cell::RefCell;
 use std::fmt::Write as _;
 
-use jiff::Timestamp;
 use serde_json::Value;
-use trellis_model::Kind;
 use trellis_model::quantity::Quantity;
 use trellis_proto::api::EventType;
 
 use super::choice::Choice;
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::manifest::Source;
 use crate::output::{self, Format, Output, OutputParser, columns, jsonpath::Template, table::Table};
-use crate::session::{Change, Query, Session, identity};
+use crate::session::{Change, Query, Row, Session, identity};
 use crate::target::Target;
 
 pub const EXAMPLES: &str = "Examples:
-  trellis get pods                     Pods of the namespace
-  trellis get po -A -o wide            of all namespaces, with address and node
+  trellis get pods
+  trellis get po -A -o wide            # all namespaces, with IP and node
   trellis get deploy,rs -l app=web
-  trellis get pod web-1 -o yaml        one, whole
+  trellis get pod web-1 -o yaml
   trellis get pod web-1 -o jsonpath='{.status.podIP}'
   trellis get pods --sort-by=.metadata.creationTimestamp
   trellis get pods -o custom-columns='NAME:.metadata.name,IMAGE:.spec.containers[*].image'
@@ -35,34 +34,37 @@ pub struct Args {
     resources: Vec<String>,
     #[command(flatten)]
     source: Source,
-    /// All namespaces
+    /// List objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Labels, as in app=web,tier in (a,b),!canary
+    /// Label selector, such as app=web,tier in (a,b),!canary
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Fields, as in status.phase!=Running
+    /// Field selector, such as status.phase!=Running
     #[arg(long, default_value = "", hide_default_value = true)]
     field_selector: String,
-    /// Order by a field, as in .metadata.creationTimestamp
+    /// Sort by a JSONPath, such as .metadata.creationTimestamp
     #[arg(long, value_name = "FIELD", value_parser = field)]
     sort_by: Option<(String, Template)>,
-    /// Go on with every change
+    /// After listing, watch for changes
     #[arg(short, long)]
     watch: bool,
-    /// Only changes, not what is there
+    /// Watch for changes without listing first
     #[arg(long)]
     watch_only: bool,
-    /// How to print, also jsonpath=TEMPLATE or custom-columns=HEADER:FIELD,…
+    /// Output format; also jsonpath=TEMPLATE or custom-columns=HEADER:FIELD,…
     #[arg(short, long, value_parser = OutputParser)]
     output: Option<Output>,
-    /// No header line
+    /// Do not print headers
     #[arg(long)]
     no_headers: bool,
-    /// Labels as the last column
+    /// Show all labels as the last column
     #[arg(long)]
     show_labels: bool,
-    /// A missing object is no error
+    /// Show the values of these labels as columns
+    #[arg(short = 'L', long, value_name = "KEY", value_delimiter = ',')]
+    label_columns: Vec<String>,
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
 }
@@ -109,7 +111,7 @@ fn natural(text: &str) -> String {
 fn sort<T>(args: &Args, found: &mut [T], object: fn(&T) -> &Value) -> Result<(), CliError> {
     let Some((name, field)) = &args.sort_by else { return Ok(()) };
     if !found.is_empty() && found.iter().all(|o| place(field, object(o)).is_none()) {
-        return Err(CliError::Local(format!("--sort-by: none of the objects has a field {name}")));
+        return Err(CliError::Local(format!("--sort-by: no object has a field {name}")));
     }
     found.sort_by_cached_key(|o| place(field, object(o)));
     Ok(())
@@ -118,14 +120,14 @@ fn sort<T>(args: &Args, found: &mut [T], object: fn(&T) -> &Value) -> Result<(),
 /// Lists, prints or watches.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let (targets, unusable) = targets(&args, &session)?;
+    let (targets, unusable) = targets(&args, &session).await?;
     let mut failures = super::Failures::of(&unusable);
     if args.watch || args.watch_only {
         failures.end()?;
         return watch(&session, &args, &targets).await;
     }
     session.conn()?;
-    let mut found: Vec<(Kind, Value)> = Vec::new();
+    let mut found: Vec<(Kind, Row)> = Vec::new();
     for t in &targets {
         match fetch(&session, &args, t).await {
             Ok(items) => found.extend(items.into_iter().map(|o| (t.kind, o))),
@@ -136,9 +138,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             Err(e) => return Err(e),
         }
     }
-    sort(&args, &mut found, |(_, o)| o)?;
+    sort(&args, &mut found, |(_, row)| &row.object)?;
     let single = targets.len() == 1 && targets[0].name.is_some();
-    let objects = |found: Vec<(Kind, Value)>| found.into_iter().map(|(_, o)| o).collect::<Vec<_>>();
+    let objects = |found: Vec<(Kind, Row)>| found.into_iter().map(|(_, row)| row.object).collect::<Vec<_>>();
     match &args.output {
         Some(Output::As(Format::Json | Format::Yaml) | Output::Found(_)) if single && found.is_empty() => {}
         Some(Output::As(format @ (Format::Json | Format::Yaml))) => {
@@ -148,36 +150,29 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             output::print(&template.fill(&output::together(objects(found), single))?)?;
         }
         Some(Output::As(Format::Name)) => {
-            for (k, o) in &found {
-                output::print(&format!("{}\n", output::name_of(*k, o)))?;
+            for (k, row) in &found {
+                output::print(&format!("{}\n", output::name_of(*k, &row.object)))?;
             }
         }
         _ => {
             if found.is_empty() && !single && failures.count == 0 {
                 super::nothing_found(&session, &targets, args.all_namespaces);
             }
-            output::print(&tables(&args, &found, targets_kinds(&targets) > 1))?;
+            output::print(&tables(&args, &found, targets.iter().any(|t| t.kind != targets[0].kind)))?;
         }
     }
     failures.end()
 }
 
 /// What is asked for, and why some of the manifests ask for nothing.
-fn targets(args: &Args, session: &Session) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
+async fn targets(args: &Args, session: &Session) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
     let choice = Choice { labels: &args.selector, fields: &args.field_selector, all: false, type_alone: true };
-    let (targets, unusable) = choice.targets_or_manifests("get", &args.resources, &args.source, session)?;
+    let (targets, unusable) = choice.targets_or_manifests("get", &args.resources, &args.source, session).await?;
     let named = targets.iter().any(|t| t.name.is_some() && t.namespace.is_none());
     if named && args.all_namespaces {
         return Err(CliError::Usage("a resource cannot be retrieved by name across all namespaces".into()));
     }
     Ok((targets, unusable))
-}
-
-fn targets_kinds(targets: &[Target]) -> usize {
-    let mut kinds: Vec<Kind> = targets.iter().map(|t| t.kind).collect();
-    kinds.sort();
-    kinds.dedup();
-    kinds.len()
 }
 
 fn query(session: &Session, args: &Args, t: &Target) -> Query {
@@ -193,15 +188,15 @@ fn namespace_of<'a>(session: &'a Session, t: &'a Target) -> &'a str {
     t.namespace.as_deref().unwrap_or(&session.namespace)
 }
 
-async fn fetch(session: &Session, args: &Args, t: &Target) -> Result<Vec<Value>, CliError> {
+async fn fetch(session: &Session, args: &Args, t: &Target) -> Result<Vec<Row>, CliError> {
     match &t.name {
-        Some(name) => Ok(vec![session.get(t.kind, namespace_of(session, t), name).await?]),
+        Some(name) => Ok(vec![session.get_row(t.kind, namespace_of(session, t), name).await?]),
         None => {
-            let (mut items, _) = session.list(t.kind, &query(session, args, t)).await?;
-            if t.kind == Kind::Event {
-                items.sort_by_key(columns::last_seen);
+            let (mut rows, _) = session.list_rows(t.kind, &query(session, args, t)).await?;
+            if t.kind == Kind::EVENT {
+                rows.sort_by_cached_key(|row| columns::last_seen(&row.object));
             }
-            Ok(items)
+            Ok(rows)
         }
     }
 }
@@ -210,37 +205,38 @@ fn header(args: &Args, kind: Kind) -> Vec<String> {
     if let Some(Output::Columns(columns)) = &args.output {
         return columns.iter().map(|(header, _)| header.clone()).collect();
     }
-    let wide = args.format() == Some(Format::Wide);
-    let mut out: Vec<String> = columns::headers(kind, wide).into_iter().map(str::to_owned).collect();
+    let mut out = columns::headers(kind, args.format() == Some(Format::Wide));
     if args.all_namespaces && kind.namespaced() {
         out.insert(0, "NAMESPACE".to_owned());
     }
+    out.extend(args.label_columns.iter().map(|key| key.rsplit('/').next().unwrap_or_default().to_uppercase()));
     if args.show_labels {
         out.push("LABELS".to_owned());
     }
     out
 }
 
-fn cells(args: &Args, kind: Kind, o: &Value, prefixed: bool) -> Vec<String> {
+fn cells(args: &Args, kind: Kind, row: &Row, prefixed: bool) -> Vec<String> {
     if let Some(Output::Columns(columns)) = &args.output {
-        return output::custom_row(columns, o);
+        return output::custom_row(columns, &row.object);
     }
-    let wide = args.format() == Some(Format::Wide);
-    let mut out = columns::row(kind, o, wide, Timestamp::now());
-    if prefixed && kind != Kind::Event {
-        out[0] = output::name_of(kind, o);
+    let mut out = columns::cells(kind, row, args.format() == Some(Format::Wide));
+    if prefixed && kind.columns().first().is_some_and(|c| !c.wide && c.name.eq_ignore_ascii_case("name")) {
+        out[0] = output::name_of(kind, &row.object);
     }
     if args.all_namespaces && kind.namespaced() {
-        out.insert(0, identity(o).0.to_owned());
+        out.insert(0, identity(&row.object).0.to_owned());
     }
+    let labels = &row.object["metadata"]["labels"];
+    out.extend(args.label_columns.iter().map(|key| labels[key].as_str().unwrap_or_default().to_owned()));
     if args.show_labels {
-        out.push(columns::labels(o));
+        out.push(columns::pairs(labels));
     }
     out
 }
 
 /// One table per kind, with an empty line between them; one for all where the columns are the caller's own.
-fn tables(args: &Args, found: &[(Kind, Value)], prefixed: bool) -> String {
+fn tables(args: &Args, found: &[(Kind, Row)], prefixed: bool) -> String {
     if let (Some(Output::Columns(_)), Some((first, _))) = (&args.output, found.first()) {
         let rows: Vec<_> = found.iter().map(|(k, o)| cells(args, *k, o, prefixed)).collect();
         return Table::new(header(args, *first)).render(&rows, !args.no_headers);
@@ -270,17 +266,18 @@ async fn watch(session: &Session, args: &Args, targets: &[Target]) -> Result<(),
     if let Some(name) = &t.name {
         query.fields = format!("metadata.name={name}");
     }
-    let (mut items, revision) = session.list(t.kind, &query).await?;
-    sort(args, &mut items, |o| o)?;
+    let (mut items, revision) = session.list_rows(t.kind, &query).await?;
+    sort(args, &mut items, |row| &row.object)?;
     if t.name.is_some() && items.is_empty() {
         // Says NotFound in the server's words.
         session.get(t.kind, namespace_of(session, t), t.name.as_deref().unwrap_or_default()).await?;
     }
     let table = RefCell::new(Table::new(header(args, t.kind)));
-    let show = |rows: &[Value], first: bool| -> Result<(), CliError> {
-        let text = match (&args.output, output::apart(args.format(), t.kind, rows)) {
+    let show = |rows: &[Row], first: bool| -> Result<(), CliError> {
+        let objects: Vec<Value> = rows.iter().map(|row| row.object.clone()).collect();
+        let text = match (&args.output, output::apart(args.format(), t.kind, &objects)) {
             (Some(Output::Found(template)), _) => {
-                rows.iter().map(|o| template.fill(o)).collect::<Result<String, _>>()?
+                objects.iter().map(|o| template.fill(o)).collect::<Result<String, _>>()?
             }
             (_, Some(text)) => text,
             _ => {
@@ -296,9 +293,9 @@ async fn watch(session: &Session, args: &Args, targets: &[Target]) -> Result<(),
         show(&items, true)?;
     }
     session
-        .watch(t.kind, &query, revision, |Change { event, object }| {
+        .watch_rows(t.kind, &query, revision, |Change { event, object, cells }| {
             if event != EventType::Bookmark && object.is_object() {
-                show(std::slice::from_ref(&object), false)?;
+                show(&[Row { object, cells }], false)?;
             }
             Ok(true)
         })
@@ -333,6 +330,16 @@ mod tests {
             assert_eq!(sorted(by).unwrap(), want, "{by}");
         }
         assert!(sorted(".x").unwrap_err().to_string().ends_with("has a field .x"));
+    }
+
+    #[test]
+    fn a_kind_unknown_to_this_build_gets_the_servers_columns() {
+        let kind = crate::kinds::tests::widget();
+        let object = json!({"metadata": {"name": "w", "labels": {"a.io/tier": "web"}}});
+        let found = [(kind, Row { object, cells: ["w", "round", "7"].map(str::to_owned).to_vec() })];
+        let shown = |flags: &[&str], prefixed| tables(&P::parse_from([&["x"], flags].concat()).a, &found, prefixed);
+        assert_eq!(shown(&["-L", "a.io/tier"], false), "NAME   SIZE   TIER\nw      7      web\n");
+        assert_eq!(shown(&["-owide", "--no-headers"], true), "widget.example.com/w   round   7\n");
     }
 
     #[test]

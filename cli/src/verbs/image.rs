@@ -10,7 +10,6 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
-use trellis_model::Kind;
 use trellis_proto::api::{Image, ImportRequest, ListImagesRequest, RemoveImageRequest, images_client::ImagesClient};
 use trellis_proto::status::retryable;
 
@@ -19,6 +18,7 @@ use progress::{Progress, Sent};
 use super::Failures;
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output::{self, Format, table};
 use crate::session::{Query, Session, identity};
 use crate::yaml;
@@ -49,11 +49,11 @@ pub struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Action {
-    /// Bring an OCI or docker archive (tar; plain, gzip or zstd) onto nodes
+    /// Import an OCI or Docker archive (tar; plain, gzip or zstd) to nodes
     Import {
-        /// The archive; - is stdin
+        /// Archive file, or - for stdin
         file: String,
-        /// A node (repeatable)
+        /// Node name (repeatable)
         #[arg(long, required_unless_present = "all_nodes")]
         node: Vec<String>,
         /// Every node
@@ -62,10 +62,10 @@ enum Action {
     },
     /// Remove images that no Pod refers to
     Remove {
-        /// Names or ids
+        /// Image names or IDs
         #[arg(required = true)]
         image: Vec<String>,
-        /// A node (repeatable)
+        /// Node name (repeatable)
         #[arg(long, required_unless_present = "all_nodes")]
         node: Vec<String>,
         /// Every node that has them
@@ -74,10 +74,10 @@ enum Action {
     },
     /// List the images of nodes
     List {
-        /// A node (repeatable); all when left out
+        /// Node name (repeatable) [default: all nodes]
         #[arg(long)]
         node: Vec<String>,
-        /// How to print
+        /// Output format
         #[arg(short, long, value_enum)]
         output: Option<Format>,
     },
@@ -103,7 +103,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 }
 
 async fn node_names(session: &Session) -> Result<Vec<String>, CliError> {
-    let (nodes, _) = session.list(Kind::Node, &Query::default()).await?;
+    let (nodes, _) = session.list(Kind::NODE, &Query::default()).await?;
     if nodes.is_empty() {
         return Err(CliError::Local("the cluster has no nodes yet".into()));
     }
@@ -112,7 +112,7 @@ async fn node_names(session: &Session) -> Result<Vec<String>, CliError> {
 
 async fn import(session: &Session, file: &str, nodes: Vec<String>) -> Result<(), CliError> {
     if file == "-" && nodes.len() > 1 {
-        return Err(CliError::Usage("stdin can be read once: name one --node, or give a file".into()));
+        return Err(CliError::Usage("stdin can be imported to only one --node; use a file for several".into()));
     }
     let mut size = None;
     if file != "-" {
@@ -121,9 +121,7 @@ async fn import(session: &Session, file: &str, nodes: Vec<String>) -> Result<(),
         let about = opened.metadata().map_err(|e| CliError::Local(format!("{file}: {e}")))?;
         if !about.is_file() && !about.is_dir() {
             // It is opened more than once.
-            return Err(CliError::Usage(format!(
-                "{file} can be read once, as a pipe: `… | trellis image import - --node NODE` takes such an archive"
-            )));
+            return Err(CliError::Usage(format!("{file} is a pipe; use `… | trellis image import - --node NODE`")));
         }
         checked(&mut opened, file)?;
         size = Some(about.len());
@@ -205,7 +203,7 @@ async fn import_in_turn(
 
 async fn import_to(session: &Session, file: &str, node: &str, sent: [Sent; 2]) -> Result<Vec<Image>, CliError> {
     // A stream cannot be sent twice: this call finds a member that answers, and whether there is such a node.
-    session.get(Kind::Node, "", node).await?;
+    session.get(Kind::NODE, "", node).await?;
     let input: Box<dyn Read + Send> = match file {
         "-" => {
             let first = checked(&mut std::io::stdin(), "stdin")?;
@@ -245,7 +243,7 @@ fn checked(input: &mut impl Read, name: &str) -> Result<Vec<u8>, CliError> {
         _ => "it is neither a tar archive nor one compressed with gzip or zstd",
     };
     Err(CliError::Local(format!(
-        "{name}: no image can be imported from this: {what}; make an archive with `docker save -o app.tar app:1`, or \
+        "{name}: not an image archive: {what}; create one with `docker save -o app.tar app:1`, or \
          `skopeo copy … oci-archive:app.tar`"
     )))
 }

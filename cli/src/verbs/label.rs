@@ -12,7 +12,7 @@ use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
   trellis label pod web-1 tier=front
-  trellis label pods --all canary-            remove it everywhere
+  trellis label pods --all canary-            # remove the label from every Pod
   trellis label node n1 zone=b --overwrite";
 pub const ANNOTATE_EXAMPLES: &str = "Examples:
   trellis annotate deploy/web owner=team-a
@@ -33,19 +33,19 @@ pub struct Args {
     /// TYPE NAME… or TYPE/NAME…, then KEY=VALUE to set, KEY- to remove
     #[arg(value_name = "RESOURCE|CHANGE", required = true)]
     args: Vec<String>,
-    /// Replace values that are there
+    /// Overwrite existing values
     #[arg(long)]
     overwrite: bool,
-    /// All objects of the type in the namespace
+    /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
-    /// Only print what is set
+    /// Print the current values instead of changing them
     #[arg(long)]
     list: bool,
-    /// Labels of the objects
+    /// Label selector, such as app=web
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -61,7 +61,7 @@ fn changes(words: &[String]) -> Result<Map<String, Value>, CliError> {
             }
         };
         if k.is_empty() || out.insert(k.to_owned(), v).is_some() {
-            return Err(CliError::Usage(format!("{w:?}: each key once, and not empty")));
+            return Err(CliError::Usage(format!("{w:?}: a key must not be empty or repeated")));
         }
     }
     Ok(out)
@@ -78,7 +78,7 @@ pub async fn run(global: &Global, args: Args, field: Field) -> Result<(), CliErr
     let changes = changes(&words)?;
     // To list is to look.
     let choice = Choice { labels: &args.selector, all: args.all, type_alone: args.list, ..Choice::default() };
-    let targets = choice.targets(&resources)?;
+    let targets = choice.targets(&session, &resources).await?;
     if changes.is_empty() && !args.list {
         return Err(CliError::Usage(format!("at least one {one} update is required")));
     }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use resume::{Part, Resume};
 use serde_json::Value;
-use trellis_model::Kind;
 use trellis_proto::api::{LogsRequest, pods_client::PodsClient};
 
 use super::{Failures, container, pod_among};
 use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session, identity};
 use crate::target;
@@ -40,31 +40,31 @@ pub struct Args {
     /// The same as -c
     #[arg(value_name = "CONTAINER", conflicts_with_all = ["container", "all_containers"])]
     inline: Option<String>,
-    /// Pods with these labels
+    /// Label selector for Pods, such as app=web
     #[arg(short = 'l', long, conflicts_with = "target")]
     selector: Option<String>,
-    /// The container; not needed when there is one
+    /// Container name [default: the Pod's default container]
     #[arg(short, long)]
     container: Option<String>,
     /// All containers of the Pod
     #[arg(long, conflicts_with = "container")]
     all_containers: bool,
-    /// Go on with what is written
+    /// Stream new lines as they are written
     #[arg(short, long)]
     follow: bool,
-    /// The container's run before this one
+    /// Print the logs of the container's previous instance
     #[arg(short, long)]
     previous: bool,
-    /// Only the last lines; -1: all [default: -1, with -l 10 of each container]
-    #[arg(long, value_name = "LINES", allow_negative_numbers = true)]
+    /// Number of recent lines to print; -1 means all [default: -1, or 10 with -l]
+    #[arg(long, value_name = "LINES", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
     tail: Option<i64>,
-    /// Only what is newer, as in 5m
+    /// Print only lines newer than this, such as 5m
     #[arg(long, value_parser = duration::seconds)]
     since: Option<u64>,
-    /// The time before each line
+    /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
-    /// Pod and container before each line
+    /// Prefix each line with its Pod and container
     #[arg(long)]
     prefix: bool,
 }
@@ -74,23 +74,23 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     let pods = match (&args.target, &args.selector) {
         (Some(t), _) => {
-            let (kind, name) = target::one(t, Kind::Pod)?;
+            let (kind, name) = target::one(&session, t, Kind::POD).await?;
             let (pod, among) = pod_among(&session, kind, &name).await?;
             if among > 1 {
-                eprintln!("Found {among} pods, using {}", output::name_of(Kind::Pod, &pod));
+                eprintln!("Found {among} pods, using {}", output::name_of(Kind::POD, &pod));
             }
             vec![pod]
         }
         (None, selector) if selector.as_deref().is_none_or(|s| s.trim().is_empty()) => {
-            return Err(CliError::Usage("-l is empty: name a Pod, or the labels of those whose logs are meant".into()));
+            return Err(CliError::Usage("the selector is empty; specify a Pod or a label selector".into()));
         }
         (None, selector) => {
             let query = Query {
-                namespace: session.namespace_for(Kind::Pod, false),
+                namespace: session.namespace_for(Kind::POD, false),
                 labels: selector.clone().unwrap_or_default(),
                 ..Default::default()
             };
-            session.list(Kind::Pod, &query).await?.0
+            session.list(Kind::POD, &query).await?.0
         }
     };
     let mut sources = Vec::new();
@@ -152,11 +152,18 @@ fn request(pod: &Value, container: &str, args: &Args) -> (LogsRequest, String) {
         follow: args.follow,
         previous: args.previous,
         timestamps: args.timestamps,
-        tail_lines: u32::try_from(tail).ok(),
+        tail_lines: (tail >= 0).then(|| u32::try_from(tail).unwrap_or(u32::MAX)),
         // As for kubectl, 0 is no limit.
         since_seconds: args.since.filter(|s| *s > 0).and_then(|s| i64::try_from(s).ok()),
     };
     (request, format!("[pod/{name}/{container}] "))
+}
+
+/// Prints a container's whole log, until the container exits if `follow` is set.
+pub async fn print(session: &Session, pod: &Value, container: &str, follow: bool) -> Result<(), CliError> {
+    let (namespace, name) = identity(pod);
+    let (namespace, pod, container) = (namespace.to_owned(), name.to_owned(), container.to_owned());
+    stream(session, LogsRequest { namespace, pod, container, follow, ..Default::default() }, None).await
 }
 
 /// Prints a log; followed, it goes on through another member when the one in between dies.
@@ -273,6 +280,8 @@ mod tests {
             ("a", None, "b"),
             ("a c", None, "c"),
             ("a -c c --tail=3", Some(3), "c"),
+            ("a --tail=0", Some(0), "b"),
+            ("a --tail -1", None, "b"),
             ("-l x=y", Some(10), "b"),
             ("-l x=y --tail=-1", None, "b"),
         ] {

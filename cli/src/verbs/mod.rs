@@ -4,6 +4,7 @@ pub mod api_resources;
 pub mod apply;
 mod choice;
 pub mod cluster;
+pub mod cluster_info;
 pub mod completion;
 pub mod config;
 mod container;
@@ -17,6 +18,7 @@ pub mod drain;
 pub mod edit;
 pub mod events;
 pub mod exec;
+pub mod expose;
 pub mod get;
 pub mod image;
 pub mod label;
@@ -24,6 +26,7 @@ pub mod logs;
 pub mod node;
 pub mod patch;
 pub mod port_forward;
+pub mod replace;
 pub mod rollout;
 pub mod run;
 pub mod scale;
@@ -38,11 +41,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use trellis_model::Kind;
 use trellis_proto::api::EventType;
 
 use self::until::Seen;
 use crate::error::CliError;
+use crate::kinds::{self, Kind};
 use crate::session::{Query, Session, identity};
 use crate::target::Target;
 
@@ -95,8 +98,7 @@ fn nothing_found(session: &Session, targets: &[Target], all_namespaces: bool) {
     }
 }
 
-/// The running Pod that a Pod's, Deployment's or ReplicaSet's name means: of several the first
-/// that is ready.
+/// The named Pod, or the best of the Pods that the named workload or Service selects.
 async fn pod_of(session: &Session, kind: Kind, name: &str) -> Result<Value, CliError> {
     pod_among(session, kind, name).await.map(|(pod, _)| pod)
 }
@@ -107,18 +109,17 @@ const FIRST_POD_WITHIN: Duration = Duration::from_secs(20);
 /// The same, and how many Pods it was chosen from.
 async fn pod_among(session: &Session, kind: Kind, name: &str) -> Result<(Value, usize), CliError> {
     let object = session.get(kind, &session.namespace, name).await?;
-    if kind == Kind::Pod {
+    if kind == Kind::POD {
         return Ok((object, 1));
     }
-    if !matches!(kind, Kind::Deployment | Kind::ReplicaSet) {
-        return Err(CliError::Usage(format!("a {kind} has no Pods: name a pod, deployment or replicaset")));
-    }
-    let labels = crate::output::columns::selector(&object["spec"]["selector"]);
+    let selector = kind.selector_of(&object);
+    let selector = selector.ok_or_else(|| CliError::Usage(format!("{kind} {name:?} has no Pod selector")))?;
+    let labels = kinds::selector_text(selector)?;
     let namespace = Some(identity(&object).0.to_owned());
     let query = Query { namespace, labels, ..Default::default() };
     let patience = if object["spec"]["replicas"] == 0 { Duration::ZERO } else { FIRST_POD_WITHIN };
     let mut pods = Vec::new();
-    until::follow(session, Kind::Pod, &query, Some(Instant::now() + patience), |seen| {
+    until::follow(session, Kind::POD, &query, Some(Instant::now() + patience), |seen| {
         match seen {
             Seen::All(items) => pods = items.to_vec(),
             Seen::Change(c) if c.event != EventType::Deleted => pods.push(c.object.clone()),
@@ -217,13 +218,13 @@ impl Failures {
 /// Only try, on the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum DryRun {
-    /// Really do it
+    /// Persist the change
     #[default]
     #[value(alias = "false")]
     None,
-    /// Let the server check and answer without doing it
+    /// Send the request to the server without persisting it
     Server,
-    /// The same, but `create` only prints and asks no server
+    /// Like server, but create and run contact no server
     #[value(alias = "true")]
     Client,
 }

@@ -1,12 +1,13 @@
 //! `patch`: changes some fields of objects.
 
 use serde_json::Value;
-use trellis_model::{Kind, apply, merge};
+use trellis_model::merge;
 
 use super::edit::difference;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::{Kind, builtin};
 use crate::session::{Session, identity};
 use crate::{output, target, yaml};
 
@@ -21,16 +22,16 @@ pub struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE", required = true)]
     resources: Vec<String>,
-    /// The change, as JSON or YAML
+    /// The patch, as JSON or YAML
     #[arg(short, long, required_unless_present = "patch_file", conflicts_with = "patch_file")]
     patch: Option<String>,
-    /// File with the change
+    /// File that contains the patch
     #[arg(long, value_name = "FILE")]
     patch_file: Option<String>,
-    /// How the change is written
+    /// Patch type
     #[arg(long = "type", value_enum, default_value = "strategic")]
     form: Form,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -38,31 +39,31 @@ pub struct Args {
 /// How a change is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Form {
-    /// Fields to set; null removes; items of lists are found by their names
+    /// Strategic merge patch: list items are matched by name
     Strategic,
-    /// Fields to set; null removes; lists are replaced (RFC 7386)
+    /// JSON merge patch (RFC 7386): lists are replaced
     Merge,
-    /// A list of operations (RFC 6902)
+    /// JSON patch (RFC 6902): a list of operations
     Json,
 }
 
 /// Changes one object after the other.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let targets = target::parse(&args.resources)?;
+    let targets = target::parse(session.kinds().await?, &args.resources)?;
     if let Some(t) = targets.iter().find(|t| t.name.is_none()) {
-        return Err(CliError::Usage(format!("name the {} to patch, as in `trellis patch TYPE/NAME`", t.kind)));
+        return Err(CliError::Usage(format!("specify which {} to patch: `trellis patch TYPE/NAME`", t.kind)));
     }
     let text = match (&args.patch, &args.patch_file) {
         (Some(text), _) => text.clone(),
         (None, file) => {
             let file = file.as_deref().unwrap_or_default();
-            std::fs::read_to_string(file).map_err(|e| CliError::Local(format!("{file}: {e}")))?
+            crate::manifest::read_file(file.as_ref())?.text
         }
     };
-    let change = match yaml::parse(&text).map_err(|e| CliError::Usage(format!("the patch: {e}")))?.as_slice() {
+    let change = match yaml::parse(&text).map_err(|e| CliError::Usage(format!("invalid patch: {e}")))?.as_slice() {
         [one] => one.clone(),
-        all => return Err(CliError::Usage(format!("the patch: expected one document, not {}", all.len()))),
+        all => return Err(CliError::Usage(format!("invalid patch: expected one document, not {}", all.len()))),
     };
     let mut failures = Failures::new();
     for (kind, object) in select(&session, &targets, "", &mut failures).await? {
@@ -84,18 +85,20 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 /// The object as the change makes it. Pure.
 fn patched(kind: Kind, now: &Value, change: &Value, form: Form) -> Result<Value, CliError> {
-    let wrong = |why: String| Err(CliError::Usage(format!("the patch: {why}")));
+    let wrong = |why: String| Err(CliError::Usage(format!("invalid patch: {why}")));
     if form != Form::Json && !change.is_object() {
-        return wrong("expected fields, as in spec: {replicas: 3}; operations need --type=json".to_owned());
+        return wrong(
+            "expected an object, such as spec: {replicas: 3}; a list of operations needs --type=json".to_owned(),
+        );
     }
     let mut out = now.clone();
     match form {
         Form::Merge => merge::rfc7386(&mut out, change),
         Form::Strategic => {
             if let Some(directive) = directive(change) {
-                return wrong(format!("{directive:?} is not understood: remove items with --type=json"));
+                return wrong(format!("{directive:?} is not supported; use --type=json to remove list items"));
             }
-            out = apply::three_way(kind, None, now, change);
+            out = builtin::strategic_merge(kind, now, change);
         }
         Form::Json => {
             let operations = serde_json::from_value::<json_patch::Patch>(change.clone());
@@ -135,7 +138,7 @@ mod tests {
         };
         let now = web(json!([{"name": "a", "image": "x:1", "tty": true}, {"name": "b", "image": "y:1"}]));
         let of = |form: Form, change: Value| {
-            let out = patched(Kind::Deployment, &now, &change, form).unwrap();
+            let out = patched(Kind::DEPLOYMENT, &now, &change, form).unwrap();
             out["spec"]["template"]["spec"]["containers"].clone()
         };
         let change = json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "image": "x:2"}]}}}});
@@ -146,12 +149,12 @@ mod tests {
         let removed = json!([{"name": "b", "image": "y:1"}]);
         assert_eq!(of(Form::Json, json!([{"op": "remove", "path": path}])), removed);
         for (form, change, why) in [
-            (Form::Json, change, "the patch"),
-            (Form::Json, json!([{"op": "remove", "path": "/spec/none"}]), "the patch"),
+            (Form::Json, change, "invalid patch"),
+            (Form::Json, json!([{"op": "remove", "path": "/spec/none"}]), "invalid patch"),
             (Form::Merge, json!([]), "--type=json"),
             (Form::Strategic, json!({"spec": {"x": [{"$patch": "delete"}]}}), "\"$patch\""),
         ] {
-            let told = patched(Kind::Deployment, &now, &change, form).unwrap_err().to_string();
+            let told = patched(Kind::DEPLOYMENT, &now, &change, form).unwrap_err().to_string();
             assert!(told.contains(why), "{told}");
         }
     }

@@ -8,13 +8,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use trellis_model::Kind;
 use trellis_proto::api::{EventType, PortForwardData, PortForwardStart, pods_client::PodsClient};
 use trellis_proto::client::Connection;
 
 use super::pod_of;
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Change, Query, Session, identity};
 use crate::target;
@@ -22,7 +22,8 @@ use crate::target;
 pub const EXAMPLES: &str = "Examples:
   trellis port-forward pod/web-1 8080:80
   trellis port-forward deploy/web 8080:http
-  trellis port-forward web-1 :80                       any free local port
+  trellis port-forward service/web 8080:80
+  trellis port-forward web-1 :80                       # any free local port
   trellis port-forward web-1 80 --listen unix:///run/web.sock";
 
 /// Messages of one connection on their way, in each direction.
@@ -40,7 +41,7 @@ pub struct Args {
     /// POD or TYPE/NAME
     #[arg(value_name = "POD|TYPE/NAME")]
     target: String,
-    /// [LOCAL:]REMOTE ports; REMOTE may be a port's name, LOCAL empty
+    /// Ports to forward; REMOTE may be a port name, and an empty LOCAL picks a free port
     #[arg(value_name = "[LOCAL:]REMOTE", required = true)]
     ports: Vec<String>,
     /// Local addresses to listen on
@@ -64,9 +65,13 @@ enum Listener {
 /// Listens and forwards until it is interrupted.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let (kind, name) = target::one(&args.target, Kind::Pod)?;
+    let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
     check(&args)?;
     let pod = pod_of(&session, kind, &name).await?;
+    let service = match kind == Kind::SERVICE {
+        true => Some(session.get(kind, &session.namespace, &name).await?),
+        false => None,
+    };
     let (namespace, name) = identity(&pod);
     let phase = pod["status"]["phase"].as_str().unwrap_or("Pending");
     if phase != "Running" {
@@ -76,7 +81,10 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     }
     let mut listeners = Vec::new();
     for p in &args.ports {
-        let (local, remote) = ports(p, |name| named(&pod, name))?;
+        let (local, remote) = match &service {
+            Some(service) => service_ports(p, service, &pod)?,
+            None => ports(p, |name| named(&pod, name))?,
+        };
         let start = PortForwardStart { namespace: namespace.to_owned(), pod: name.to_owned(), port: u32::from(remote) };
         for l in listen(&args, local).await? {
             output::print(&format!("Forwarding from {} -> {remote}\n", l.1))?;
@@ -114,12 +122,12 @@ async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
     let query = Query { namespace: Some(namespace.to_owned()), fields, ..Default::default() };
     let lost = |why: String| Err(CliError::Local(format!("lost connection to pod {namespace}/{name}: {why}")));
     let ended = |o: &Value| match o["status"]["phase"].as_str() {
-        Some(phase @ ("Succeeded" | "Failed")) => Some(format!("it has ended ({phase})")),
-        _ if o["metadata"]["uid"] != pod["metadata"]["uid"] => Some("it was made anew".to_owned()),
+        Some(phase @ ("Succeeded" | "Failed")) => Some(format!("the Pod has terminated ({phase})")),
+        _ if o["metadata"]["uid"] != pod["metadata"]["uid"] => Some("the Pod was recreated".to_owned()),
         _ => None,
     };
     loop {
-        let (now, revision) = match session.list(Kind::Pod, &query).await {
+        let (now, revision) = match session.list(Kind::POD, &query).await {
             Ok(found) => found,
             // Connections that stand may live on without a control plane; new ones tell for themselves.
             Err(_) => {
@@ -128,7 +136,7 @@ async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
             }
         };
         match now.first() {
-            None => return lost("it is gone".to_owned()),
+            None => return lost("the Pod was deleted".to_owned()),
             Some(o) => {
                 if let Some(why) = ended(o) {
                     return lost(why);
@@ -136,9 +144,9 @@ async fn until_gone(session: &Session, pod: &Value) -> Result<(), CliError> {
             }
         }
         let mut why = None;
-        let watched = session.watch(Kind::Pod, &query, revision, |Change { event, object }| {
+        let watched = session.watch(Kind::POD, &query, revision, |Change { event, object, .. }| {
             why = match event {
-                EventType::Deleted => Some("it is gone".to_owned()),
+                EventType::Deleted => Some("the Pod was deleted".to_owned()),
                 EventType::Bookmark => None,
                 _ => ended(&object),
             };
@@ -160,7 +168,7 @@ fn check(args: &Args) -> Result<(), CliError> {
     if let Some(l) = &args.listen {
         unix_path(l).ok_or_else(|| CliError::Usage(format!("--listen={l}: expected unix:///PATH")))?;
         if args.ports.len() > 1 {
-            return Err(CliError::Usage("--listen takes one port".into()));
+            return Err(CliError::Usage("--listen can forward only one port".into()));
         }
     }
     args.ports.iter().try_for_each(|p| ports(p, |_| Some(1)).map(drop))
@@ -175,16 +183,38 @@ fn ports(text: &str, named: impl Fn(&str) -> Option<u16>) -> Result<(u16, u16), 
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
     let bad = |why: &str| CliError::Usage(format!("port {text:?}: {why}"));
     let number = match remote.parse::<u16>() {
-        Ok(0) => return Err(bad("the remote port is 1 to 65535")),
+        Ok(0) => return Err(bad("the remote port must be 1 to 65535")),
         Ok(n) => n,
-        Err(_) => named(remote).ok_or_else(|| bad("no container of the Pod has a port of that name"))?,
+        Err(_) => named(remote).ok_or_else(|| bad("there is no port with that name"))?,
     };
     let local = match local {
         "" => 0,
         l if l == remote => number,
-        l => l.parse().map_err(|_| bad("the local port is 0 to 65535"))?,
+        l => l.parse().map_err(|_| bad("the local port must be 0 to 65535"))?,
     };
     Ok((local, number))
+}
+
+/// Like [`ports`], but the remote port is the Service's, and is translated to its target port in the Pod.
+fn service_ports(text: &str, service: &Value, pod: &Value) -> Result<(u16, u16), CliError> {
+    let number = |v: &Value| v.as_u64().and_then(|n| u16::try_from(n).ok());
+    let all = service["spec"]["ports"].as_array().into_iter().flatten();
+    let tcp: Vec<&Value> = all.filter(|p| p["protocol"].as_str().is_none_or(|p| p == "TCP")).collect();
+    let (local, port) = ports(text, |name| tcp.iter().find(|p| p["name"] == name).and_then(|p| number(&p["port"])))?;
+    let Some(entry) = tcp.iter().find(|p| p["port"] == port) else {
+        return Err(CliError::Local(format!(
+            "Service {} does not have a TCP service port {port}",
+            identity(service).1
+        )));
+    };
+    let target = match &entry["targetPort"] {
+        // Clients of a headless Service connect to the Pod directly.
+        _ if service["spec"]["clusterIP"] == "None" => port,
+        Value::String(name) => named(pod, name)
+            .ok_or_else(|| CliError::Local(format!("Pod {} does not have a port named {name:?}", identity(pod).1)))?,
+        other => number(other).filter(|n| *n > 0).unwrap_or(port),
+    };
+    Ok((local, target))
 }
 
 fn named(pod: &Value, name: &str) -> Option<u16> {
@@ -328,6 +358,20 @@ mod tests {
         let first = session.for_bulk();
         first.next_endpoint();
         assert_eq!((first.in_use(), session.in_use(), session.for_bulk().in_use()), (1, 0, 0));
+    }
+
+    #[test]
+    fn a_service_port_leads_to_its_target_port() {
+        let pod = json!({"spec":{"containers":[{"ports":[{"name":"web","containerPort":8080}]}]}});
+        let service = json!({"spec": {"ports": [
+            {"name": "http", "port": 80, "targetPort": "web"}, {"port": 81, "targetPort": 9000},
+            {"port": 82, "targetPort": "absent"}, {"port": 53, "protocol": "UDP"}]}});
+        for (text, want) in [("80", (80, 8080)), ("1:http", (1, 8080)), (":81", (0, 9000))] {
+            assert_eq!(service_ports(text, &service, &pod).unwrap(), want, "{text}");
+        }
+        for bad in ["8080", "web", "82", "53"] {
+            assert!(service_ports(bad, &service, &pod).is_err(), "{bad}");
+        }
     }
 
     #[test]

@@ -2,163 +2,212 @@
 
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::Instant;
-use trellis_model::Kind;
 
+use super::expose::label_map;
 use super::until::{self, Awaited};
-use super::{DryRun, condition, exec};
+use super::{condition, exec, write};
 use crate::cli::Global;
-use crate::duration;
 use crate::error::CliError;
-use crate::output::{self, Format};
-use crate::session::{Deletion, Session, identity};
+use crate::kinds::Kind;
+use crate::manifest::Loaded;
+use crate::session::{self, Deletion, Session, Write, identity};
+use crate::{duration, yaml};
 
 pub const EXAMPLES: &str = "Examples:
-  trellis run web --image=nginx:1.29 --port=80
+  trellis run web --image=nginx:1.29 --port=80 --expose
   trellis run -it --rm shell --image=busybox:1.37 -- sh
   trellis run job --image=busybox:1.37 --restart=Never -- echo done
   trellis run web --image=nginx:1.29 --dry-run=client -o yaml";
 
-/// What the container does while a command runs beside it with -i: some 68 years of nothing, for every `sleep`.
-const WAITS: [&str; 2] = ["sleep", "2147483647"];
-
 /// Arguments of `run`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// The Pod's name, and its container's
+    /// Name of the Pod and of its container
     #[arg(value_name = "NAME")]
     name: String,
-    /// The container's image
+    /// Container image
     #[arg(long)]
     image: String,
+    /// When to pull the image
+    #[arg(long, value_name = "POLICY", value_parser = ["Always", "IfNotPresent", "Never"])]
+    image_pull_policy: Option<String>,
     /// Port that the container listens on
     #[arg(long)]
     port: Option<u16>,
+    /// Also create a ClusterIP Service for --port
+    #[arg(long, requires = "port")]
+    expose: bool,
     /// Environment variable (repeatable)
     #[arg(long, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// Labels instead of run=NAME
+    /// Labels of the Pod [default: run=NAME]
     #[arg(short, long, value_name = "KEY=VALUE,…")]
     labels: Option<String>,
-    /// When the container is started again
+    /// JSON merge patch to apply to the Pod
+    #[arg(long, value_name = "JSON")]
+    overrides: Option<String>,
+    /// Restart policy of the Pod
     #[arg(long, default_value = "Always", value_parser = ["Always", "OnFailure", "Never"])]
     restart: String,
-    /// What follows -- replaces the image's entrypoint, rather than only its arguments
+    /// Use COMMAND as the entrypoint, not as arguments to the image's entrypoint
     #[arg(long)]
     command: bool,
-    /// Run the command with our stdin, beside a `sleep` that keeps the Pod; its exit code is ours
-    #[arg(short = 'i', long, requires = "words", conflicts_with = "dry_run")]
+    /// Pass stdin to the container; implies --attach
+    #[arg(short = 'i', long)]
     stdin: bool,
-    /// Give the command a terminal; only with -i
+    /// Allocate a terminal; needs -i
     #[arg(short = 't', long, requires = "stdin")]
     tty: bool,
-    /// Delete the Pod when the command has ended; only with -i
+    /// Show the container's output until it exits, and exit with its code
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    attach: Option<bool>,
+    /// Keep the container's stdin open after the first attach ends
     #[arg(long, requires = "stdin")]
+    leave_stdin_open: bool,
+    /// Delete the Pod afterwards; needs -i or --attach
+    #[arg(long)]
     rm: bool,
-    /// How long the Pod may take to run, with -i
+    /// Print only the container's output
+    #[arg(short, long)]
+    quiet: bool,
+    /// How long to wait for the container to start before attaching
     #[arg(long, value_parser = duration::limit, default_value = "1m", allow_hyphen_values = true)]
     pod_running_timeout: Duration,
-    /// Only let the server check
-    #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
-    dry_run: DryRun,
-    /// Print the object instead of what was done
-    #[arg(short, long, value_enum)]
-    output: Option<Format>,
-    /// What the container runs
-    #[arg(last = true, value_name = "COMMAND")]
+    #[command(flatten)]
+    options: write::Options,
+    /// Arguments of the container, or with --command its whole command
+    #[arg(value_name = "COMMAND")]
     words: Vec<String>,
 }
 
-/// Makes the Pod, and runs the command in it if one is to be talked to.
+impl Args {
+    fn attaches(&self) -> bool {
+        self.attach.unwrap_or(self.stdin)
+    }
+}
+
+/// Creates the Pod, and attaches to it if asked to.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let mut pod = pod(&args)?;
-    if session.namespace_given || args.dry_run != DryRun::Client {
-        pod["metadata"]["namespace"] = json!(session.namespace);
+    let mut pod = pod(&args).map_err(CliError::Usage)?;
+    // A control plane without discovery has no attach either. There the command runs by exec beside a sleep.
+    let by_exec = args.attaches() && args.stdin && !args.words.is_empty();
+    if by_exec {
+        pod["spec"]["containers"][0]["command"] = json!(["sleep", "2147483647"]);
+        pod["spec"]["containers"][0]["args"] = Value::Null;
+        pod["spec"]["containers"][0]["stdinOnce"] = Value::Null;
     }
-    let made = match args.dry_run {
-        DryRun::Client => pod,
-        other => session.create(Kind::Pod, &pod, other.is_on()).await?,
-    };
-    if !args.stdin {
-        return match args.output {
-            Some(format @ (Format::Json | Format::Yaml)) => output::print(&output::whole(format, vec![made], true)),
-            Some(Format::Name) => output::print(&format!("pod/{}\n", args.name)),
-            _ => output::print(&format!("pod/{} created{}\n", args.name, args.dry_run.suffix())),
-        };
+    let mut manifests = Vec::new();
+    if args.expose {
+        let port = json!({"port": args.port, "protocol": "TCP", "targetPort": args.port});
+        let spec = json!({"ports": [port], "selector": pod["metadata"]["labels"]});
+        manifests.push(args.options.manifest(
+            &session,
+            Kind::SERVICE,
+            json!({"metadata": {"name": args.name}, "spec": spec}),
+        ));
     }
-    let talk = async {
-        running(&session, &made, args.pod_running_timeout).await?;
-        let command = args.words.clone();
-        exec::in_container(&session, &made, args.name.clone(), command, (true, args.tty)).await
+    manifests.push(args.options.manifest(&session, Kind::POD, pod));
+    if !args.attaches() {
+        return write::all(&session, Loaded { manifests, unusable: Vec::new() }, Write::Create, &args.options, None)
+            .await;
+    }
+    let mut created: Vec<(Kind, Value)> = Vec::new();
+    let attached = async {
+        for m in &manifests {
+            let written = session.write(Write::Create, m.kind, &m.object, false).await?;
+            session::warn(&written.warnings);
+            created.push((m.kind, written.object));
+        }
+        let Some((_, pod)) = created.last() else { return Ok(()) };
+        let pod = started(&session, pod, args.pod_running_timeout).await?;
+        if by_exec {
+            return exec::in_container(&session, &pod, args.name.clone(), args.words.clone(), (true, args.tty)).await;
+        }
+        super::logs::print(&session, &pod, &args.name, true).await
     };
-    let ended = tokio::select! {
-        ended = talk => ended,
-        // In a terminal of its own the command gets it as a key.
+    let result = tokio::select! {
+        result = attached => result,
+        // With a terminal, Ctrl-C goes to the container instead.
         _ = tokio::signal::ctrl_c() => Err(CliError::Exit(130)),
     };
-    if args.rm {
-        let uid = made["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
+    for (kind, object) in created.iter().rev().filter(|_| args.rm) {
+        let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         let how = Deletion { grace_period_seconds: Some(1), uid, ..Deletion::default() };
-        session.delete(Kind::Pod, identity(&made).0, &args.name, &how).await?;
-        eprintln!("pod {:?} deleted", args.name);
+        let (namespace, name) = identity(object);
+        match session.delete(*kind, namespace, name, &how).await {
+            Err(e) if !e.is_not_found() => return Err(e),
+            _ if args.quiet => {}
+            _ => eprintln!("{} {name:?} deleted", kind.qualified_singular()),
+        }
     }
-    ended
+    result
 }
 
-/// As kubectl makes it; pure.
-fn pod(args: &Args) -> Result<Value, CliError> {
-    let pair = |text: &str, option: &str| match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(CliError::Usage(format!("{option}={text}: expected KEY=VALUE"))),
+/// The Pod that kubectl would create.
+fn pod(args: &Args) -> Result<Value, String> {
+    if args.rm && !args.attaches() {
+        return Err("--rm needs --stdin or --attach".into());
+    }
+    if args.attaches() && args.options.dry_run.is_on() {
+        return Err("--dry-run cannot be used with --stdin or --attach".into());
+    }
+    let labels =
+        args.labels.as_ref().map_or_else(|| Ok(json!({"run": args.name})), |text| label_map("--labels", text))?;
+    let variable = |text: &String| match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok(json!({"name": name, "value": value})),
+        _ => Err(format!("--env={text}: expected KEY=VALUE")),
     };
-    let labels = match &args.labels {
-        None => Map::from_iter([("run".to_owned(), json!(args.name))]),
-        Some(text) => {
-            let each = text.split(',').filter(|l| !l.is_empty());
-            each.map(|l| pair(l, "--labels").map(|(k, v)| (k, json!(v)))).collect::<Result<_, _>>()?
-        }
-    };
+    let env = args.env.iter().map(variable).collect::<Result<Vec<_>, _>>()?;
     let mut container = json!({"name": args.name, "image": args.image});
-    if !args.env.is_empty() {
-        let each = args.env.iter().map(|e| pair(e, "--env").map(|(name, value)| json!({"name": name, "value": value})));
-        container["env"] = Value::Array(each.collect::<Result<_, _>>()?);
+    for (field, is_set, value) in [
+        ("env", !env.is_empty(), json!(env)),
+        ("ports", args.port.is_some(), json!([{"containerPort": args.port}])),
+        ("imagePullPolicy", args.image_pull_policy.is_some(), json!(args.image_pull_policy)),
+        (if args.command { "command" } else { "args" }, !args.words.is_empty(), json!(args.words)),
+        ("stdin", args.stdin, json!(true)),
+        ("stdinOnce", args.stdin && !args.leave_stdin_open, json!(true)),
+        ("tty", args.tty, json!(true)),
+    ] {
+        if is_set {
+            container[field] = value;
+        }
     }
-    if let Some(port) = args.port {
-        container["ports"] = json!([{"containerPort": port}]);
+    let spec = json!({"containers": [container], "restartPolicy": args.restart});
+    let mut pod = json!({"metadata": {"name": args.name, "labels": labels}, "spec": spec});
+    if let Some(text) = &args.overrides {
+        match yaml::parse(text).map_err(|why| format!("--overrides: {why}"))?.as_slice() {
+            [patch] if patch.is_object() => trellis_model::merge::rfc7386(&mut pod, patch),
+            _ => return Err("--overrides: expected one JSON object".into()),
+        }
+        if !(pod["metadata"].is_object() && pod["spec"]["containers"][0].is_object()) {
+            return Err("--overrides: the Pod must keep its metadata and a container".into());
+        }
     }
-    if args.stdin {
-        container["command"] = json!(WAITS);
-    } else if !args.words.is_empty() {
-        container[if args.command { "command" } else { "args" }] = json!(args.words);
-    }
-    let mut spec = json!({"containers": [container], "restartPolicy": args.restart});
-    if args.stdin {
-        // Nothing is to be asked to end.
-        spec["terminationGracePeriodSeconds"] = json!(1);
-    }
-    Ok(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": args.name, "labels": labels}, "spec": spec}))
+    Ok(pod)
 }
 
-/// Waits until a command can run in the Pod; says why it takes so long when it took too long.
-async fn running(session: &Session, pod: &Value, at_most: Duration) -> Result<(), CliError> {
+/// Waits until the first container has started, and returns the Pod as it is then.
+async fn started(session: &Session, pod: &Value, timeout: Duration) -> Result<Value, CliError> {
     let (namespace, name) = identity(pod);
-    let awaited = Awaited::new(Kind::Pod, namespace, name, "");
-    let mut waits = String::new();
-    let late = until::until(session, vec![awaited], "", Some(Instant::now() + at_most), |a, now| {
-        let now = now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?;
-        waits = why_not(now);
-        match now["status"]["phase"].as_str() {
-            Some(phase @ ("Succeeded" | "Failed")) => {
-                Err(CliError::Local(format!("pod {name:?} has ended ({phase}): see `trellis logs {name}`")))
-            }
-            _ => Ok(condition(now, "Ready").is_some_and(|c| c["status"] == "True")),
+    let awaited = Awaited::new(Kind::POD, namespace, name, "");
+    let mut latest = Value::Null;
+    let late = until::until(session, vec![awaited], "", Some(Instant::now() + timeout), |a, now| {
+        latest = now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?.clone();
+        let status = &latest["status"]["containerStatuses"][0];
+        let has_run = ["/state/running", "/state/terminated", "/lastState/terminated"]
+            .iter()
+            .any(|at| status.pointer(at).is_some());
+        if !has_run && latest["status"]["phase"] == "Failed" {
+            return Err(CliError::Local(format!("pod {name:?} failed to start; see `trellis describe pod {name}`")));
         }
+        Ok(has_run)
     });
     match late.await?.is_empty() {
-        true => Ok(()),
-        false => Err(CliError::Timeout(format!("waiting for pod {name:?} to run{waits}"))),
+        true => Ok(latest),
+        false => Err(CliError::Timeout(format!("waiting for pod {name:?} to run{}", why_not(&latest)))),
     }
 }
 
@@ -184,7 +233,7 @@ mod tests {
 
     fn made(typed: &str) -> Result<Value, String> {
         let args = P::try_parse_from(["x"].into_iter().chain(typed.split(' '))).map_err(|e| e.to_string())?.a;
-        pod(&args).map_err(|e| e.to_string())
+        pod(&args)
     }
 
     #[test]
@@ -198,9 +247,13 @@ mod tests {
         assert_eq!(entry["spec"]["containers"][0]["command"], json!(["sh", "-c", "y"]));
         assert_eq!(entry["metadata"]["labels"], json!({"a": "b", "c": ""}));
         let shell = made("s --image=x -it --rm -- sh").unwrap();
-        assert_eq!(shell["spec"]["containers"][0]["command"], json!(WAITS));
+        let container =
+            json!({"name": "s", "image": "x", "args": ["sh"], "stdin": true, "stdinOnce": true, "tty": true});
+        assert_eq!(shell["spec"]["containers"][0], container);
+        assert_eq!(made(r#"s --image=x --overrides={"spec":{"nodeName":"n1"}}"#).unwrap()["spec"]["nodeName"], "n1");
         for (typed, why) in [
-            ("s --image=x -it", "COMMAND"),
+            ("s --image=x -i --dry-run", "--dry-run cannot"),
+            ("s --image=x --expose", "--port"),
             ("s --image=x --rm -- sh", "--stdin"),
             ("s --image=x --env=A", "--env=A: expected KEY=VALUE"),
             ("s", "--image"),

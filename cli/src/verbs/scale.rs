@@ -1,12 +1,12 @@
 //! `scale`: the number of replicas.
 
 use serde_json::{Value, json};
-use trellis_model::Kind;
 
 use super::choice::Choice;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
 
@@ -22,19 +22,19 @@ pub struct Args {
     /// TYPE NAME… or TYPE/NAME…
     #[arg(value_name = "RESOURCE", required = true)]
     resources: Vec<String>,
-    /// How many
+    /// Desired number of replicas
     #[arg(long)]
     replicas: u32,
-    /// Only if there are so many wanted now
+    /// Scale only if the current desired number is this
     #[arg(long)]
     current_replicas: Option<u32>,
-    /// Labels of the objects
+    /// Label selector, such as app=web
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// All objects of the type in the namespace
+    /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -43,14 +43,14 @@ pub struct Args {
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
-    let targets = choice.targets(&args.resources)?;
-    if let Some(t) = targets.iter().find(|t| !matches!(t.kind, Kind::Deployment | Kind::ReplicaSet)) {
-        return Err(CliError::Usage(format!("a {} has no replicas: scale a deployment or replicaset", t.kind)));
+    let targets = choice.targets(&session, &args.resources).await?;
+    if let Some(t) = targets.iter().find(|t| !t.kind.has_subresource("scale")) {
+        return Err(CliError::Usage(format!("{} cannot be scaled", t.kind.qualified_plural())));
     }
     let mut failures = Failures::new();
     let found = select(&session, &targets, &args.selector, &mut failures).await?;
     if found.is_empty() && failures.count == 0 {
-        return Err(CliError::Local("nothing to scale".into()));
+        return Err(CliError::Local("no objects passed to scale".into()));
     }
     for (kind, object) in found {
         if let Some(o) = failures.take(one(&session, kind, &object, &args).await)? {

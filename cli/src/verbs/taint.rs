@@ -1,20 +1,20 @@
 //! `taint`: add, change and remove taints of nodes.
 
 use serde_json::{Value, json};
-use trellis_model::Kind;
 
 use super::choice::Choice;
 use super::{DryRun, Failures, select, unless_changed};
 use crate::cli::Global;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};
 use crate::target;
 
 pub const EXAMPLES: &str = "Examples:
   trellis taint nodes n1 dedicated=gpu:NoSchedule
-  trellis taint node n1 dedicated:NoSchedule-    remove one
-  trellis taint node n1 dedicated-               remove all with the key";
+  trellis taint node n1 dedicated:NoSchedule-    # remove one taint
+  trellis taint node n1 dedicated-               # remove every taint with the key";
 
 /// Arguments of `taint`.
 #[derive(clap::Args, Debug)]
@@ -22,16 +22,16 @@ pub struct Args {
     /// node NAME… and KEY[=VALUE]:EFFECT to add, KEY[:EFFECT]- to remove
     #[arg(value_name = "NODE|TAINT", required = true)]
     args: Vec<String>,
-    /// Replace the value of a taint that is there
+    /// Overwrite existing taints
     #[arg(long)]
     overwrite: bool,
     /// All nodes
     #[arg(long)]
     all: bool,
-    /// Labels of the nodes
+    /// Label selector for nodes, such as zone=a
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// Only let the server check
+    /// Check the request without persisting it
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
 }
@@ -102,8 +102,8 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     let (resources, changes) = target::split_changes(&taint_words(&args.args));
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
-    let targets = choice.targets(&resources)?;
-    if targets.iter().any(|t| t.kind != Kind::Node) {
+    let targets = choice.targets(&session, &resources).await?;
+    if targets.iter().any(|t| t.kind != Kind::NODE) {
         return Err(CliError::Usage("only nodes have taints: `trellis taint node NAME …`".into()));
     }
     if changes.is_empty() {
@@ -130,7 +130,7 @@ fn taint_words(args: &[String]) -> Vec<String> {
 async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Result<(), CliError> {
     let removed = edits.iter().all(|e| matches!(e, Edit::Remove { .. }));
     unless_changed(async || {
-        let node = session.get(Kind::Node, "", name).await?;
+        let node = session.get(Kind::NODE, "", name).await?;
         let before = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
         let after =
             edited(&before, edits, args.overwrite).map_err(|e| CliError::Local(format!("node {name:?}: {e}")))?;
@@ -139,7 +139,7 @@ async fn one(session: &Session, name: &str, edits: &[Edit], args: &Args) -> Resu
             "metadata": {"resourceVersion": node["metadata"]["resourceVersion"]},
             "spec": {"taints": if after.is_empty() { Value::Null } else { Value::Array(after) }},
         });
-        session.patch(Kind::Node, "", name, &patch, args.dry_run.is_on()).await
+        session.patch(Kind::NODE, "", name, &patch, args.dry_run.is_on()).await
     })
     .await?;
     let word = if removed { "untainted" } else { "tainted" };

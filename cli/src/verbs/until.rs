@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 use tokio::time::Instant;
-use trellis_model::Kind;
 use trellis_proto::api::EventType;
 
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::session::{Change, Query, Session, identity};
 
 /// What there is, and then what becomes of it.
@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn awaited(name: &str) -> Awaited {
-        Awaited::new(Kind::Pod, "default", name, "1")
+        Awaited::new(Kind::POD, "default", name, "1")
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
             };
             pending.look(&seen, &mut gone).unwrap()
         };
-        let change = |event, object| Change { event, object };
+        let change = |event, object| Change { event, object, cells: Vec::new() };
         assert!(!look(Seen::All(&[pod("a", "1"), pod("c", "1"), pod("d", "1")])), "b is not there");
         assert!(!look(Seen::Change(&change(EventType::Modified, pod("a", "1")))));
         assert!(!look(Seen::Change(&change(EventType::Deleted, pod("d", "1")))), "nobody's");
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn as_little_as_possible_is_watched() {
-        let node = Awaited::new(Kind::Node, "default", "n1", "");
+        let node = Awaited::new(Kind::NODE, "default", "n1", "");
         let shown = |group: &[Awaited], fields: &str| {
             let q = query(group, fields);
             (q.namespace, q.fields)
@@ -195,13 +195,13 @@ mod tests {
         let default = Some("default".to_owned());
         assert_eq!(shown(&[awaited("a")], ""), (default.clone(), "metadata.name=a".to_owned()));
         assert_eq!(shown(&[awaited("a"), awaited("b")], ""), (default, String::new()));
-        let elsewhere = Awaited::new(Kind::Pod, "other", "a", "1");
+        let elsewhere = Awaited::new(Kind::POD, "other", "a", "1");
         assert_eq!(
             shown(&[awaited("a"), elsewhere.clone()], "spec.nodeName=n1"),
             (None, "spec.nodeName=n1".to_owned())
         );
         assert_eq!(shown(std::slice::from_ref(&node), ""), (None, "metadata.name=n1".to_owned()));
         let groups = by_kind(vec![awaited("a"), node.clone(), elsewhere.clone()]);
-        assert_eq!(groups, [(Kind::Pod, vec![awaited("a"), elsewhere]), (Kind::Node, vec![node])]);
+        assert_eq!(groups, [(Kind::POD, vec![awaited("a"), elsewhere]), (Kind::NODE, vec![node])]);
     }
 }

@@ -16,10 +16,10 @@ pub const EXAMPLES: &str = "Examples:
 /// Arguments of `version`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Only this program's: ask nobody
+    /// Print only the client version
     #[arg(long)]
     client: bool,
-    /// json or yaml
+    /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
 }

@@ -35,13 +35,13 @@ pub struct Args {
     /// condition=NAME[=VALUE], jsonpath='{.a.b}'[=VALUE], create, delete
     #[arg(long = "for", value_name = "WHAT", value_parser = parse)]
     wanted: Wanted,
-    /// How long; 0: look once, negative: a week
+    /// How long to wait; 0 checks once, and a negative value waits a week
     #[arg(long, value_parser = duration::limit, default_value = "30s", allow_hyphen_values = true)]
     timeout: Duration,
-    /// Labels of the objects
+    /// Label selector, such as app=web
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: String,
-    /// All objects of the type in the namespace
+    /// Select every object of the type in the namespace
     #[arg(long)]
     all: bool,
     /// In all namespaces, with -l or --all
@@ -65,7 +65,7 @@ fn parse(text: &str) -> Result<Wanted, String> {
     if let Some(rest) = text.strip_prefix("jsonpath=") {
         let (path, value) = path_and_value(rest);
         if value == Some("") {
-            return Err("what the field shall be is missing after the =".to_owned());
+            return Err("expected a value after =".to_owned());
         }
         // As for kubectl, the first dot may be missing here.
         let path = path.strip_prefix('{').and_then(|p| p.strip_suffix('}')).unwrap_or(path);
@@ -115,7 +115,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     let deadline = Instant::now() + args.timeout;
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
-    let (targets, unusable) = choice.targets_or_manifests("wait", &args.resources, &args.source, &session)?;
+    let (targets, unusable) = choice.targets_or_manifests("wait", &args.resources, &args.source, &session).await?;
     if args.all_namespaces && targets.iter().any(|t| t.name.is_some()) {
         return Err(CliError::Usage("a resource cannot be waited for by name across all namespaces".into()));
     }
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn what_is_not_there() {
-        let awaited = Awaited::new(trellis_model::Kind::Pod, "default", "p", "1");
+        let awaited = Awaited::new(crate::kinds::Kind::POD, "default", "p", "1");
         let of = |uid: &str| json!({"metadata": {"uid": uid}});
         let see = |w: &str, now: Option<&Value>| look(&parse(w).unwrap(), &awaited, now).map_err(|e| e.exit_code());
         assert_eq!(see("condition=Ready", None), Err(3));

@@ -19,7 +19,7 @@ use crate::error::CliError;
 pub struct Args {
     #[command(flatten)]
     place: Place,
-    /// Where this machine's configuration is
+    /// Directory of the node configuration
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
 }
@@ -27,7 +27,7 @@ pub struct Args {
 /// Where an administrator's context goes.
 #[derive(clap::Args, Debug, Clone)]
 pub struct Place {
-    /// File that the administrator's context goes into [default: as --config]
+    /// File to write the administrator's context to [default: the same as --config]
     #[arg(long, value_name = "FILE")]
     context_out: Option<PathBuf>,
     /// Name of the context [default: the cluster's]
@@ -58,7 +58,7 @@ impl Place {
                 // It may be all that its administrator has.
                 let free = (1..).map(|n| format!("{name}-old{n}")).find(|n| !all.contexts.contains_key(n));
                 let free = free.unwrap_or_default();
-                eprintln!("Context {name:?} was that of another cluster: it is {free:?} from now on.");
+                eprintln!("Context {name:?} belonged to another cluster and was renamed to {free:?}.");
                 all.contexts.insert(free, other);
             }
             all.contexts.insert(name.clone(), context);
@@ -89,7 +89,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
         .into_inner();
     let made = KeyAnd { pem: reply.certificate, ..asked };
     let (name, path) = args.place.keep(global, &config, credentials.ca_pem(), made)?;
-    eprintln!("Context {name:?} is in {} and is the current one.", path.display());
+    eprintln!("Context {name:?} was written to {} and is now current.", path.display());
     Ok(())
 }
 
@@ -102,7 +102,7 @@ fn member(config_dir: &Path) -> Result<(NodeConfig, Arc<Credentials>), CliError>
     if !config.is_control_plane() {
         let members: Vec<_> = config.members.iter().map(|m| m.name.as_str()).collect();
         return Err(CliError::Local(format!(
-            "node {:?} is no member of the control plane: run this on one of {}",
+            "node {:?} is not a member of the control plane: run this on one of {}",
             config.node_name,
             members.join(", ")
         )));

@@ -20,24 +20,24 @@ use crate::output;
 /// Arguments of `cluster init`.
 #[derive(clap::Args, Debug, Clone)]
 pub struct Args {
-    /// The cluster's name
+    /// Name of the cluster
     #[arg(long, default_value = "trellis")]
     name: String,
     #[command(flatten)]
     machine: Machine,
-    /// Addresses of Pods
+    /// CIDR range of Pod IPs
     #[arg(long, default_value = "10.244.0.0/16")]
     pod_cidr: IpNetwork,
-    /// Prefix length of each node's part of them
+    /// Prefix length of each node's Pod CIDR
     #[arg(long, default_value = "24")]
     node_prefix: u8,
-    /// Addresses of Services
+    /// CIDR range of Service cluster IPs
     #[arg(long, default_value = "10.96.0.0/16")]
     service_cidr: IpNetwork,
-    /// How long certificates live, an administrator's a week at least; they are renewed at two thirds of it
+    /// Certificate lifetime (at least a week for administrators); renewal starts after two thirds of it
     #[arg(long, value_parser = duration::seconds, default_value = "365d", value_name = "DURATION")]
     certificate_lifetime: u64,
-    /// What runs here (repeatable) [default: both]
+    /// Role of this machine (repeatable) [default: both]
     #[arg(long, value_parser = ["control-plane", "worker"])]
     role: Vec<String>,
     #[command(flatten)]
@@ -63,11 +63,11 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
             // A run that was interrupted after writing it may have left these undone.
             owners::settle(&m.config_dir)?;
             start(m)?;
-            eprintln!("This machine already is node {node:?} of cluster {:?}; nothing was changed.", args.name);
+            eprintln!("This machine is already node {node:?} of cluster {:?}; nothing was changed.", args.name);
             return Ok(());
         }
         return Err(CliError::Local(format!(
-            "{} says that this machine is node {:?} of cluster {:?}: `trellis node reset` undoes that, to make another cluster",
+            "{} says that this machine is node {:?} of cluster {:?}; run `trellis node reset` before creating another cluster",
             NodeConfig::path(&m.config_dir).display(),
             c.node_name,
             c.cluster_name
@@ -110,11 +110,11 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     // The context is that of whom sudo made of the caller.
     let sudo = if std::env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
     eprintln!(
-        "Context {name:?} is in {} and is the current one.\n{}\n  \
-         {sudo}trellis cluster token create      a token for another machine\n  \
+        "Context {name:?} was written to {} and is now current.\n{}\n  \
+         {sudo}trellis cluster token create      # to join another machine\n  \
          {sudo}trellis get nodes",
         path.display(),
-        if start(m)? { format!("{daemons} start. Then:") } else { format!("Start {daemons} here, then:") }
+        if start(m)? { format!("{daemons} are starting. Next:") } else { format!("Start {daemons} here, then:") }
     );
     Ok(())
 }
@@ -122,7 +122,7 @@ pub fn run(global: &Global, args: &Args) -> Result<(), CliError> {
 fn check(args: &Args) -> Result<(), CliError> {
     if !args.role.is_empty() && !args.role.iter().any(|r| r == "control-plane") {
         return Err(CliError::Usage(
-            "the first machine carries the control plane: --role must include control-plane".into(),
+            "the first machine must run the control plane: --role must include control-plane".into(),
         ));
     }
     let why = trellis_model::names::check_dns1123_label(&args.name).into_iter().next();
@@ -132,7 +132,7 @@ fn check(args: &Args) -> Result<(), CliError> {
     let lifetime = args.certificate_lifetime;
     if !LIFETIME_SECONDS.contains(&lifetime) {
         return Err(CliError::Usage(format!(
-            "--certificate-lifetime: {lifetime} s is not between {} s and ten years, the CA's own life",
+            "--certificate-lifetime: {lifetime} s is not between {} s and ten years, the lifetime of the CA",
             LIFETIME_SECONDS.start()
         )));
     }

@@ -28,7 +28,7 @@ const CLOCK_OFF: Duration = Duration::from_secs(1_800);
 /// Arguments of `cluster join`.
 #[derive(clap::Args, Debug, Clone)]
 pub struct Args {
-    /// The token of `trellis cluster token create`
+    /// Join token from `trellis cluster token create`
     #[arg(long, env = "TRELLIS_JOIN_TOKEN", hide_env_values = true)]
     token: String,
     /// A member of the control plane: ADDRESS[:PORT] or unix:///PATH (repeatable)
@@ -36,10 +36,10 @@ pub struct Args {
     server: Vec<String>,
     #[command(flatten)]
     machine: Machine,
-    /// Become a member of the control plane too
+    /// Also join the control plane
     #[arg(long)]
     control_plane: bool,
-    /// Run no Pods here
+    /// Do not run Pods on this machine
     #[arg(long)]
     no_worker: bool,
 }
@@ -59,11 +59,11 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
             // A run that was interrupted after writing it may have left these undone.
             owners::settle(&m.config_dir)?;
             start(m)?;
-            eprintln!("This machine already is node {node:?} of cluster {:?}; nothing was changed.", c.cluster_name);
+            eprintln!("This machine is already node {node:?} of cluster {:?}; nothing was changed.", c.cluster_name);
             return Ok(());
         }
         return Err(CliError::Local(format!(
-            "{} says that this machine is node {:?} of cluster {:?}: `trellis node reset` undoes that, to join as another",
+            "{} says that this machine is node {:?} of cluster {:?}; run `trellis node reset` before joining again",
             NodeConfig::path(&m.config_dir).display(),
             c.node_name,
             c.cluster_name
@@ -83,7 +83,7 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
         .into_inner();
     let told = pki::fingerprint(&reply.ca_certificate).map_err(CliError::local)?;
     if !told.eq_ignore_ascii_case(hash) {
-        return Err(CliError::Local("the server's CA is not the one that the token names: nothing was written".into()));
+        return Err(CliError::Local("the server's CA does not match the token; nothing was written".into()));
     }
     clock_agrees(&reply, SystemTime::now())?;
     store(args, &node, &pending, &reply)?;
@@ -95,7 +95,7 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     };
     owners::settle(&m.config_dir)?;
     if start(m)? {
-        eprintln!("{daemons} start; they wait for each other.");
+        eprintln!("{daemons} are starting; they wait for each other.");
     } else {
         eprintln!("Start {daemons} here; they wait for each other.");
     }
@@ -115,7 +115,7 @@ pub fn clock_agrees(reply: &JoinReply, now: SystemTime) -> Result<(), CliError> 
     }
     Err(CliError::Local(format!(
         "this machine's clock is {} minutes {which} the control plane's: nothing was written; set it (`timedatectl \
-         set-ntp true`, or `date -s`) and run the same command again: the token still holds for it",
+         set-ntp true`, or `date -s`) and run the same command again: the token is still valid",
         off.as_secs() / 60
     )))
 }
@@ -136,7 +136,7 @@ pub fn ca_hash(token: &str) -> Result<&str, CliError> {
             Err(CliError::Usage(format!("the token has format {v}, this release reads v1: install a newer release")))
         }
         _ => Err(CliError::Usage(
-            "the token is not whole: it looks like trellis.v1.ID.SECRET.HASH; make one with `trellis cluster token create`"
+            "the token is malformed: expected trellis.v1.ID.SECRET.HASH; create one with `trellis cluster token create`"
                 .into(),
         )),
     }
@@ -233,7 +233,7 @@ fn store(args: &Args, node: &str, pending: &Pending, reply: &JoinReply) -> Resul
         };
         if certificate.is_empty() {
             return Err(CliError::Local(format!(
-                "the server gave no certificate for {file}: is the token one with --control-plane?"
+                "the server returned no certificate for {file}; was the token created with --control-plane?"
             )));
         }
         write(dir, &format!("pki/{file}.key"), key.as_bytes())?;

@@ -23,7 +23,7 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(90);
 /// How to print.
 #[derive(clap::Args, Debug)]
 pub struct List {
-    /// How to print
+    /// Output format
     #[arg(short, long, value_enum)]
     output: Option<Format>,
 }
@@ -31,12 +31,12 @@ pub struct List {
 /// A member to add.
 #[derive(clap::Args, Debug)]
 pub struct Add {
-    /// Its node's name
+    /// Name of the member's node
     name: String,
-    /// HOST:PORT of its API [default: as it joined]
+    /// API address, HOST:PORT [default: the address that it joined with]
     #[arg(long, default_value = "", hide_default_value = true)]
     api_address: String,
-    /// HOST:PORT for its peers [default: as it joined]
+    /// Raft peer address, HOST:PORT [default: the address that it joined with]
     #[arg(long, default_value = "", hide_default_value = true)]
     peer_address: String,
 }
@@ -44,12 +44,12 @@ pub struct Add {
 /// What to do with tokens.
 #[derive(clap::Subcommand, Debug)]
 pub enum Token {
-    /// Make a single-use token with which a machine joins
+    /// Create a single-use join token
     Create {
-        /// How long it may be used
+        /// How long the token is valid
         #[arg(long, value_parser = duration::seconds, default_value = "1h")]
         ttl: u64,
-        /// The machine may become a member of the control plane
+        /// Allow the machine to join the control plane
         #[arg(long)]
         control_plane: bool,
     },
@@ -78,7 +78,8 @@ async fn ask(session: &Session) -> Result<StatusReply, CliError> {
 
 fn value(m: &Member) -> Value {
     json!({"id": m.id, "name": m.name, "role": m.role, "apiAddress": m.api_address,
-        "peerAddress": m.peer_address, "reachable": m.reachable, "matchedLogIndex": m.matched_log_index})
+        "peerAddress": m.peer_address, "reachable": m.reachable, "matchedLogIndex": m.matched_log_index,
+        "featureLevel": m.feature_level})
 }
 
 fn members_table(members: &[Member]) -> String {
@@ -103,7 +104,7 @@ fn members_table(members: &[Member]) -> String {
 /// Why figures are missing, for a person.
 fn tell(note: &str) {
     if !note.is_empty() {
-        eprintln!("Warning: no leader was found, so this is one member's own view: {note}");
+        eprintln!("Warning: no leader was found, so this is only one member's view: {note}");
     }
 }
 
@@ -124,9 +125,12 @@ pub async fn list(global: &Global, args: &List) -> Result<(), CliError> {
 pub async fn status(global: &Global, args: &List) -> Result<(), CliError> {
     let r = ask(&Session::open(global)).await?;
     tell(&r.note);
+    // A member that predates feature levels reports 0.
+    let feature_level = r.feature_level.max(1);
     let all = || {
         json!({"clusterName": r.cluster_name, "version": r.version, "term": r.term, "leaderId": r.leader_id,
             "revision": r.revision, "lastLogIndex": r.last_log_index, "appliedLogIndex": r.applied_log_index,
+            "featureLevel": feature_level,
             "members": r.members.iter().map(value).collect::<Vec<_>>()})
     };
     let leader = r.members.iter().find(|m| m.id == r.leader_id).map_or("none", |m| m.name.as_str());
@@ -134,7 +138,7 @@ pub async fn status(global: &Global, args: &List) -> Result<(), CliError> {
         Some(Format::Json) => output::json_text(&all()),
         Some(Format::Yaml) => yaml::write(&all()),
         _ => format!(
-            "Cluster:   {}\nVersion:   {}\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n\n{}",
+            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n\n{}",
             r.cluster_name,
             r.version,
             r.term,
@@ -164,7 +168,7 @@ pub async fn add(global: &Global, args: Add) -> Result<(), CliError> {
         .await?
         .into_inner();
     if reply.unchanged {
-        eprintln!("{:?} is a member already: nothing was changed", args.name);
+        eprintln!("{:?} is already a member; nothing was changed", args.name);
     } else {
         eprintln!("member {:?} added", args.name);
     }
@@ -185,7 +189,7 @@ pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
         .await?
         .into_inner();
     eprintln!(
-        "{member:?} removed; stop trellis-control-plane there if it runs. Its machine may join anew once its folders are \
+        "{member:?} removed; stop trellis-control-plane there if it runs. The machine can rejoin once its directories are \
          empty and its Node, if there is one, is deleted (`trellis delete node {member}`)"
     );
     tell(&reply.note);
@@ -221,7 +225,7 @@ pub async fn token(global: &Global, action: Token) -> Result<(), CliError> {
     let server = session.conn()?.endpoints().into_iter().find_map(|e| e.strip_prefix("https://").map(str::to_owned));
     let more = if control_plane { " --control-plane" } else { "" };
     eprintln!(
-        "Good for one machine{until}. On it:\n  sudo trellis cluster join --token TOKEN --server {}{more}",
+        "Valid for one machine{until}. Run on that machine:\n  sudo trellis cluster join --token TOKEN --server {}{more}",
         server.unwrap_or_else(|| "ADDRESS".to_owned())
     );
     Ok(())

@@ -22,10 +22,10 @@ pub const EXAMPLES: &str = "Examples:
   sudo trellis cluster join --token trellis.v1.… --server 192.168.1.10
   trellis cluster status
   trellis cluster members -o json
-  trellis cluster remove n3            then stop its control plane, and empty its folders
-  trellis cluster add n3               for one that has joined, but could not be reached then
+  trellis cluster remove n3            # then stop its control plane and delete its data
+  trellis cluster add n3               # a machine that was unreachable when it joined
   trellis cluster transfer-leader n2
-  sudo trellis cluster context         on a member, for who has lost the administrator's context";
+  sudo trellis cluster context         # on a member, to recover administrator access";
 
 /// Label of Nodes that carry the control plane, as kubeadm sets it.
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -39,32 +39,32 @@ pub struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Action {
-    /// Make a new cluster, with this machine as its first member
+    /// Create a cluster with this machine as its first member
     Init(init::Args),
-    /// Make this machine part of a cluster
+    /// Join this machine to a cluster
     Join(join::Args),
-    /// Join tokens
+    /// Manage join tokens
     Token {
         #[command(subcommand)]
         action: members::Token,
     },
     /// List the members of the control plane
     Members(members::List),
-    /// Add a member that has joined already
+    /// Add a joined machine to the control plane
     Add(members::Add),
     /// Remove a member, or a machine that joined and never became a Node
     Remove {
-        /// Name or id
+        /// Member name or ID
         member: String,
     },
-    /// Let another member lead
+    /// Transfer leadership to another member
     TransferLeader {
-        /// Name or id; left out: the one that is most up to date
+        /// Member name or ID [default: the most up-to-date follower]
         member: Option<String>,
     },
-    /// Show how the cluster is
+    /// Show the status of the control plane
     Status(members::List),
-    /// Make an administrator's context anew, as root on a member: for a lost or expired one
+    /// Recreate a lost or expired administrator context (as root on a member)
     Context(context::Args),
 }
 
@@ -82,28 +82,28 @@ fn sent_from(peer: &str) -> Option<IpAddr> {
 /// What `init` and `join` ask about this machine.
 #[derive(clap::Args, Debug, Clone)]
 struct Machine {
-    /// Name of this machine's Node [default: the host's name]
+    /// Name of this machine's Node [default: the hostname]
     #[arg(long)]
     node_name: Option<String>,
-    /// Address at which other machines reach this one [default: the one from which it reaches the cluster; for the first machine that of the default route]
+    /// IP address that other machines use to reach this one [default: the source address of the route to the cluster, or for init of the default route]
     #[arg(long, value_name = "IP")]
     advertise_address: Option<IpAddr>,
-    /// Where the configuration is written
+    /// Directory to write the node configuration to
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
-    /// Leave the services as they are: do not start them, now or at boot
+    /// Do not start or enable the systemd services
     #[arg(long)]
     no_start: bool,
-    /// Serve the API on this unix socket too
+    /// Also serve the API on this Unix socket
     #[arg(long, value_name = "PATH")]
     api_unix_socket: Option<PathBuf>,
-    /// Labels of the Node, as in zone=a,disk=ssd
+    /// Labels of the Node, such as zone=a,disk=ssd
     #[arg(long, value_delimiter = ',', value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Taints of the Node, as in dedicated=gpu:NoSchedule
+    /// Taints of the Node, such as dedicated=gpu:NoSchedule
     #[arg(long, value_delimiter = ',', value_name = "KEY[=VALUE]:EFFECT")]
     taints: Vec<String>,
-    /// Registries spoken to over plain HTTP
+    /// Registries that may be reached without verified TLS
     #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]")]
     insecure_registries: Vec<String>,
 }
@@ -141,7 +141,7 @@ impl Machine {
         if let Some(ip) = self.advertise_address {
             if ip.is_unspecified() || ip.is_loopback() {
                 return Err(CliError::Usage(format!(
-                    "--advertise-address={ip}: other machines cannot reach this one there"
+                    "--advertise-address={ip}: other machines cannot reach this address"
                 )));
             }
             return Ok(ip);
@@ -149,7 +149,9 @@ impl Machine {
         let endpoints: Vec<String> = servers.iter().map(|s| join::endpoint(s)).collect();
         let peers = endpoints.iter().filter_map(|e| e.strip_prefix("https://"));
         peers.chain([TEST_NET]).find_map(sent_from).ok_or_else(|| {
-            CliError::Usage("this machine has no route to guess its address from: give --advertise-address".into())
+            CliError::Usage(
+                "cannot detect this machine's address because it has no route; specify --advertise-address".into(),
+            )
         })
     }
 
@@ -218,7 +220,7 @@ fn ports_free(config_dir: &Path, roles: &[Role]) -> Result<(), CliError> {
     }
     match ports::taken(roles) {
         none if none.is_empty() => Ok(()),
-        some => Err(CliError::Local(format!("{}: stop that first; nothing was written", some.join("; ")))),
+        some => Err(CliError::Local(format!("{}: free the ports first; nothing was written", some.join("; ")))),
     }
 }
 

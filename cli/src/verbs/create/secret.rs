@@ -6,25 +6,50 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use super::config_map::{self, Data};
 use crate::error::CliError;
+use crate::kinds::Kind;
 
 /// Where docker keeps the hub's password.
 const HUB: &str = "https://index.docker.io/v1/";
 const DOCKER_CONFIG: &str = ".dockerconfigjson";
 
-/// What a docker-registry or tls Secret is made of.
 #[derive(clap::Args, Debug)]
-pub(super) struct Parts {
+pub struct Args {
+    /// generic (the default), docker-registry or tls, then the name of the Secret
+    #[arg(value_name = "[TYPE] NAME", required = true)]
+    words: Vec<String>,
+    #[command(flatten)]
+    data: Data,
+    #[command(flatten)]
+    parts: Parts,
+}
+
+pub fn object(args: &Args) -> Result<Value, CliError> {
+    let (sort, name) = Sort::named(&args.words.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let mut object = json!({"metadata": {"name": name}});
+    if sort == Sort::Generic {
+        config_map::fill(&args.data, Kind::SECRET, &mut object)?;
+    } else if !(args.data.from_literal.is_empty() && args.data.from_env_file.is_empty()) {
+        return Err(CliError::Usage("--from-literal and --from-env-file are for a generic Secret".to_owned()));
+    }
+    args.parts.fill(sort, &args.data.from_file, &mut object)?;
+    Ok(object)
+}
+
+// Flags of docker-registry and tls Secrets.
+#[derive(clap::Args, Debug)]
+struct Parts {
     /// Registry of a docker-registry Secret [default: Docker Hub's]
     #[arg(long, value_name = "URL", requires = "docker_username")]
     docker_server: Option<String>,
-    /// User there
+    /// Registry user name
     #[arg(long, value_name = "NAME", requires = "docker_password")]
     docker_username: Option<String>,
-    /// Password or token there
+    /// Registry password or token
     #[arg(long, value_name = "TEXT", requires = "docker_username")]
     docker_password: Option<String>,
-    /// Mail address there, which registries of today ignore
+    /// Registry email address
     #[arg(long, value_name = "ADDRESS", requires = "docker_username")]
     docker_email: Option<String>,
     /// Certificate of a tls Secret (PEM)
@@ -40,7 +65,7 @@ pub(super) struct Parts {
 
 /// kubectl's sub-commands of `create secret`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sort {
+enum Sort {
     Generic,
     DockerRegistry,
     Tls,
@@ -48,13 +73,13 @@ pub(super) enum Sort {
 
 impl Sort {
     /// What `create secret` is given, and the Secret's name: without a sort it is generic.
-    pub(super) fn named<'a>(words: &[&'a str]) -> Result<(Self, &'a str), CliError> {
+    fn named<'a>(words: &[&'a str]) -> Result<(Self, &'a str), CliError> {
         match words {
             [name] if Self::called(name).is_none() => Ok((Self::Generic, *name)),
             [sort, name] => match Self::called(sort) {
                 Some(sort) => Ok((sort, *name)),
                 None => Err(CliError::Usage(format!(
-                    "a Secret is generic, docker-registry or tls, not {sort:?}: for others use `trellis create -f FILE`"
+                    "the type must be generic, docker-registry or tls, not {sort:?}; for others use `trellis create -f FILE`"
                 ))),
             },
             _ => Err(CliError::Usage("exactly one NAME is required for a Secret".to_owned())),
@@ -72,28 +97,27 @@ impl Sort {
 }
 
 impl Parts {
-    /// Adds to a Secret of that sort what makes it one; `None`: the object is no Secret. `files` are those of `--from-file`.
-    pub(super) fn fill(&self, sort: Option<Sort>, files: &[String], secret: &mut Value) -> Result<(), CliError> {
+    /// Adds to a Secret of that sort what makes it one. `files` are those of `--from-file`.
+    fn fill(&self, sort: Sort, files: &[String], secret: &mut Value) -> Result<(), CliError> {
         let unfit = |option: &str, of: &str| Err(CliError::Usage(format!("{option} is for a {of} Secret")));
         match sort {
-            _ if sort != Some(Sort::DockerRegistry) && self.docker_username.is_some() => {
+            _ if sort != Sort::DockerRegistry && self.docker_username.is_some() => {
                 unfit("--docker-username", "docker-registry")
             }
-            _ if sort != Some(Sort::Tls) && self.cert.is_some() => unfit("--cert", "tls"),
-            _ if sort != Some(Sort::Generic) && self.kind.is_some() => unfit("--type", "generic"),
-            None => Ok(()),
-            Some(Sort::Generic) => {
+            _ if sort != Sort::Tls && self.cert.is_some() => unfit("--cert", "tls"),
+            _ if sort != Sort::Generic && self.kind.is_some() => unfit("--type", "generic"),
+            Sort::Generic => {
                 if let Some(kind) = &self.kind {
                     secret["type"] = json!(kind);
                 }
                 Ok(())
             }
-            Some(Sort::DockerRegistry) => {
+            Sort::DockerRegistry => {
                 secret["type"] = json!("kubernetes.io/dockerconfigjson");
                 secret["data"] = json!({ DOCKER_CONFIG: STANDARD.encode(self.docker_config(files)?) });
                 Ok(())
             }
-            Some(Sort::Tls) => {
+            Sort::Tls => {
                 let (Some(cert), Some(key), []) = (&self.cert, &self.key, files) else {
                     let told = "a tls Secret needs --cert=FILE and --key=FILE, and nothing else";
                     return Err(CliError::Usage(told.to_owned()));
@@ -126,7 +150,7 @@ impl Parts {
                 }
                 // With a credential helper docker writes down only where it has been.
                 Err(CliError::Local(format!(
-                    "{}: no registry has a password in it; say --docker-username and --docker-password",
+                    "{}: the file contains no registry credentials; use --docker-username and --docker-password",
                     path.display()
                 )))
             }

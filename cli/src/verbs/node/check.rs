@@ -11,13 +11,13 @@ use crate::output;
 /// Arguments of `node check`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// What is to run here (repeatable) [default: both]
+    /// Role to check for (repeatable) [default: both]
     #[arg(long, value_parser = ["control-plane", "worker"])]
     role: Vec<String>,
-    /// Where the configuration is
+    /// Directory of the node configuration
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
-    /// Where the data will lie
+    /// Data directory
     #[arg(long, default_value = "/var/lib/trellis", value_name = "DIR")]
     data_dir: PathBuf,
 }
@@ -52,6 +52,6 @@ pub fn run(args: &Args) -> Result<(), CliError> {
     output::print(&text)?;
     match lines.iter().filter(|l| l.grade == Grade::Fail).count() {
         0 => Ok(()),
-        n => Err(CliError::Local(format!("this machine cannot carry a node yet: {n} of the checks failed, see above"))),
+        n => Err(CliError::Local(format!("this machine is not ready to be a node: {n} of the checks above failed"))),
     }
 }

@@ -6,8 +6,8 @@ mod reset;
 use crate::error::CliError;
 
 pub const EXAMPLES: &str = "Examples:
-  trellis node check              can this machine carry a node?
-  sudo trellis node reset         undo `cluster init` or `cluster join` here";
+  trellis node check
+  sudo trellis node reset         # undo `cluster init` or `cluster join` here";
 
 /// Arguments of `node`.
 #[derive(clap::Args, Debug)]
@@ -18,9 +18,9 @@ pub struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Action {
-    /// Look whether this machine can carry a node: kernel, cgroups, ports, clock, room
+    /// Check that this machine can be a node: kernel, cgroups, ports, clock, memory and disk
     Check(check::Args),
-    /// End this machine's Pods and forget its cluster: configuration, keys, network, data
+    /// Stop this machine's Pods and remove its configuration, keys, network setup and data
     Reset(reset::Args),
 }
 

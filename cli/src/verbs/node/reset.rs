@@ -22,22 +22,22 @@ const RUN: &[&str] = &["shims", "agent", "netd/attach.sock", "netd/handoff.sock"
 /// Arguments of `node reset`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Keep images, logs, and the Raft log
     #[arg(long)]
     keep_data: bool,
-    /// Seconds that containers may take to end before they are killed
+    /// Seconds that containers get to terminate before they are killed
     #[arg(long, default_value_t = 20)]
     grace_period: u64,
-    /// Where the configuration is
+    /// Directory of the node configuration
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
-    /// Where the data is
+    /// Data directory
     #[arg(long, default_value = "/var/lib/trellis", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Where the sockets are
+    /// Directory of the sockets
     #[arg(long, default_value = "/run/trellis", env = "TRELLIS_RUN_DIR", value_name = "DIR")]
     run_dir: PathBuf,
 }
@@ -45,11 +45,11 @@ pub struct Args {
 /// Resets, step by step, each said when it is done.
 pub fn run(args: &Args) -> Result<(), CliError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(CliError::Usage("ending Pods and removing a node's files is root's to do: use sudo".into()));
+        return Err(CliError::Usage("node reset must run as root; use sudo".into()));
     }
     let node = NodeConfig::load(&args.config_dir).ok();
     if node.is_none() && !anything_left(args) {
-        eprintln!("This machine is no node, and nothing of one is left; nothing was changed.");
+        eprintln!("This machine has no node configuration or data; nothing was changed.");
         return Ok(());
     }
     if !args.yes {
@@ -90,13 +90,13 @@ fn anything_left(args: &Args) -> bool {
 
 fn confirm(args: &Args, node: Option<&NodeConfig>) -> Result<(), CliError> {
     let who = node.map_or_else(
-        || "What is left of a node on this machine".to_owned(),
+        || "The leftover node state on this machine".to_owned(),
         |n| format!("Node {:?} of cluster {:?}", n.node_name, n.cluster_name),
     );
     let data = if args.keep_data { "" } else { ", and its data: images, logs, and on a member the Raft log" };
     let question = format!("{who} will be removed: its Pods, network, configuration and keys{data}.");
     if !std::io::stdin().is_terminal() {
-        return Err(CliError::Usage(format!("{question} Say --yes to do it without being asked")));
+        return Err(CliError::Usage(format!("{question} Pass --yes to confirm")));
     }
     // Who does not see it cannot answer it either.
     write!(std::io::stderr(), "{question} Go on? [y/N] ").map_err(CliError::local)?;
@@ -127,7 +127,7 @@ fn withdraw_network(args: &Args) -> Result<(), CliError> {
 fn daemon(args: &Args, name: &str, data: &str) -> Result<Command, CliError> {
     let program = services::program(name).ok_or_else(|| {
         CliError::Local(format!(
-            "{name} is neither beside this program nor in /usr/lib/trellis or /usr/local/lib/trellis"
+            "{name} was not found in this program's directory, /usr/lib/trellis or /usr/local/lib/trellis"
         ))
     })?;
     let mut command = Command::new(program);
@@ -163,11 +163,11 @@ fn afterwards(node: &NodeConfig) -> String {
     let name = &node.node_name;
     let others = node.members.iter().any(|m| m.name != *name);
     if node.is_control_plane() && !others {
-        return format!("It was the only member: cluster {:?} is no more.", node.cluster_name);
+        return format!("This was the only member, so cluster {:?} no longer exists.", node.cluster_name);
     }
     let member = if node.is_control_plane() { format!("  trellis cluster remove {name}\n") } else { String::new() };
     format!(
-        "Tell cluster {:?}, wherever you have its context:\n{member}  trellis delete node {name}",
+        "To remove it from cluster {:?}, run this where you have its context:\n{member}  trellis delete node {name}",
         node.cluster_name
     )
 }
@@ -206,6 +206,6 @@ mod tests {
         let member = afterwards(&node(&[Role::ControlPlane, Role::Worker], &["n1", "n2"]));
         assert!(member.contains("cluster remove n1") && member.contains("delete node n1"), "{member}");
         let last = afterwards(&node(&[Role::ControlPlane], &["n1"]));
-        assert!(last.contains("is no more") && !last.contains("delete node"), "{last}");
+        assert!(last.contains("no longer exists") && !last.contains("delete node"), "{last}");
     }
 }

@@ -69,8 +69,8 @@ pub fn removed_and_back(cluster: &mut Cluster) -> Outcome {
     refused(cluster.trellis(&["cluster", "remove", "ghost"]), "there is no member \"ghost\"");
     refused(cluster.trellis(&["cluster", "add", "ghost"]), "no machine has joined as control-plane member \"ghost\"");
     let again = cluster.trellis(&["cluster", "add", &victim]);
-    assert!(again.code == 0 && again.stderr.contains("is a member already"), "{again:?}");
-    refused(cluster.trellis(&["cluster", "add", &victim, "--peer-address", "172.30.0.99:2380"]), "is a member already");
+    assert!(again.code == 0 && again.stderr.contains("is already a member"), "{again:?}");
+    refused(cluster.trellis(&["cluster", "add", &victim, "--peer-address", "172.30.0.99:2380"]), "is already a member");
 
     // Through itself: whoever removes a member may well be connected to it.
     let removed = trellis(cluster, &[&victim], &["cluster", "remove", &victim]);

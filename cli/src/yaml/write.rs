@@ -1,84 +1,6 @@
-//! YAML as kubectl reads it, and as it writes it.
-//!
-//! kubectl reads YAML 1.1 (goyaml v2): unquoted yes, no, on, off are booleans, `0644` is octal.
-//! It writes keys sorted, lists not indented.
+//! Writes YAML as kubectl does: keys sorted, lists not indented.
 
 use serde_json::{Map, Value};
-
-/// Every document of a text; JSON is YAML. Empty documents are skipped.
-pub fn parse(text: &str) -> Result<Vec<Value>, String> {
-    if text.trim_start().starts_with('{') {
-        // Several JSON objects in a row are what tools print.
-        let documents: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text).into_iter().collect();
-        if let Ok(documents) = documents {
-            return Ok(documents.into_iter().map(whole_numbers).collect());
-        }
-    }
-    let mut options = serde_saphyr::Options::default();
-    options.legacy_octal_numbers = true;
-    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options).map_err(|e| {
-        let told = in_our_words(&e.to_string());
-        told.strip_prefix("error: ").map(str::to_owned).unwrap_or(told)
-    })?;
-    Ok(documents.into_iter().filter(|d| !d.is_null()).map(whole_numbers).collect())
-}
-
-/// A whole number is one however it is written: Helm renders `runAsUser: 1.00065e+09`.
-fn whole_numbers(value: Value) -> Value {
-    match value {
-        Value::Object(m) => Value::Object(m.into_iter().map(|(k, v)| (k, whole_numbers(v))).collect()),
-        Value::Array(a) => Value::Array(a.into_iter().map(whole_numbers).collect()),
-        Value::Number(n) if n.is_f64() => n.as_f64().and_then(whole).map_or(Value::Number(n), Value::from),
-        v => v,
-    }
-}
-
-/// None: it has a fraction, or is beyond an i64.
-fn whole(n: f64) -> Option<i64> {
-    // With a precision each digit is written; without one only those that tell it from its neighbours.
-    if n.fract() == 0.0 { format!("{n:.0}").parse().ok() } else { None }
-}
-
-/// What the parser says to programmers, for people.
-fn in_our_words(told: &str) -> String {
-    told.replace(", set DuplicateKeyPolicy in Options if acceptable", "")
-        .replace("tabs disallowed within this context (block indentation)", "a tab: YAML is indented with spaces")
-}
-
-/// The documents of a text, each on its own: one that cannot be read leaves the others as they are.
-pub fn documents(text: &str) -> Vec<Result<Value, String>> {
-    match parse(text) {
-        Ok(all) => all.into_iter().map(Ok).collect(),
-        // Only a text that cannot be read as a whole is cut, where YAML says a document begins.
-        Err(whole) => match cut(text) {
-            pieces if pieces.len() < 2 => vec![Err(whole)],
-            pieces => pieces
-                .iter()
-                .flat_map(|p| match parse(p) {
-                    Ok(all) => all.into_iter().map(Ok).collect(),
-                    Err(e) => vec![Err(e)],
-                })
-                .collect(),
-        },
-    }
-}
-
-/// One text per document, each after as many empty lines as stood before it, so that errors name
-/// the line of the file.
-fn cut(text: &str) -> Vec<String> {
-    let mut pieces = vec![String::new()];
-    for (at, line) in text.lines().enumerate() {
-        let begins = line.strip_prefix("---").is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']));
-        if begins {
-            pieces.push("\n".repeat(at));
-        }
-        if let Some(piece) = pieces.last_mut() {
-            piece.push_str(line);
-            piece.push('\n');
-        }
-    }
-    pieces
-}
 
 /// Keys in alphabetical order at every depth, as kubectl prints them.
 pub fn sorted(value: &Value) -> Value {
@@ -159,11 +81,16 @@ fn leaf(v: &Value, indent: usize) -> String {
     }
 }
 
+/// YAML 1.1 treats these as line breaks or does not allow them unescaped.
+fn needs_escape(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+}
+
 fn is_literal(s: &str) -> bool {
     // Not lines(): it takes a CR for a part of the line's end, which a block would lose.
     s.contains('\n')
         && !s.starts_with([' ', '\n'])
-        && s.split('\n').all(|l| !l.ends_with(' ') && !l.contains('\t') && !l.chars().any(char::is_control))
+        && s.split('\n').all(|l| !l.ends_with(' ') && !l.contains('\t') && !l.chars().any(needs_escape))
 }
 
 fn literal(s: &str, indent: usize) -> String {
@@ -182,7 +109,7 @@ fn literal(s: &str, indent: usize) -> String {
 /// JSON's quotes are YAML's too, once the controls that JSON lets pass are escaped.
 fn quoted(s: &str) -> String {
     let escape = |c: char| match u32::from(c) {
-        n @ 0x7f..=0x9f => format!("\\u{n:04x}"),
+        n @ (0x7f..=0x9f | 0x2028 | 0x2029 | 0xfeff | 0xfffe | 0xffff) => format!("\\u{n:04x}"),
         _ => c.to_string(),
     };
     Value::String(s.to_owned()).to_string().chars().map(escape).collect()
@@ -199,10 +126,11 @@ fn scalar_text(s: &str) -> String {
     let numeric = s.contains(|c: char| c.is_ascii_digit())
         && s.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
         && (s.parse::<f64>().is_ok()
+            || !super::scalar::plain(s).is_ok_and(|v| v.is_string())
             || s.replace('_', "").trim_start_matches(['+', '-']).chars().all(|c| {
                 c.is_ascii_hexdigit() || matches!(c, 'x' | 'o' | ':' | '.' | '-' | 'T' | 'Z' | 'i' | 'n' | 'f')
             }));
-    if s.chars().any(char::is_control) {
+    if s.chars().any(needs_escape) {
         return quoted(s);
     }
     let dash_word = s.starts_with('-') && s.len() > 1 && !s.starts_with("- ") && !s.starts_with("---");
@@ -228,57 +156,8 @@ fn scalar_text(s: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
+    use crate::yaml::parse;
     use serde_json::json;
-
-    #[test]
-    fn errors_are_for_people() {
-        let told = parse("a: 1\na: 2\n").unwrap_err();
-        assert!(told.contains("duplicate mapping key: a") && !told.contains("Options"), "{told}");
-        let told = parse("a:\n\tb: 1\n").unwrap_err();
-        assert!(told.contains("line 2") && told.contains("indented with spaces"), "{told}");
-    }
-
-    #[test]
-    fn reads_as_kubectl_does() {
-        let text = "a: yes\nb: 'yes'\nc: 0644\nd: off\ne: 1.5\nf: ~\ng: \"0644\"\nh: 10\ni: 1Gi\nj: 3.14.1\n---\n# nothing\n---\nk: [1, two]\n";
-        assert_eq!(
-            parse(text).unwrap(),
-            [
-                json!({"a":true,"b":"yes","c":420,"d":false,"e":1.5,"f":null,"g":"0644","h":10,"i":"1Gi","j":"3.14.1"}),
-                json!({"k":[1,"two"]})
-            ]
-        );
-        assert_eq!(parse("{\"a\":1}\n{\"b\":2}").unwrap().len(), 2);
-        assert_eq!(parse("{a: 1}").unwrap(), [json!({"a":1})]);
-        assert!(parse("a: 1\na: 2").is_err(), "a key twice is a mistake");
-        assert!(parse("a: [").is_err());
-        assert_eq!(parse("").unwrap(), Vec::<Value>::new());
-    }
-
-    #[test]
-    fn whole_numbers_may_be_written_as_floats() {
-        let text = "a: 1.00065e+09\nb: [3.0, {c: -2.0}]\nd: 1.5\ne: 1e300\nf: '3.0'\n";
-        let want = json!({"a": 1_000_650_000, "b": [3, {"c": -2}], "d": 1.5, "e": 1e300, "f": "3.0"});
-        assert_eq!(parse(text).unwrap(), [want]);
-        assert_eq!(parse("{\"a\": 3.0, \"b\": 1e19}").unwrap(), [json!({"a": 3, "b": 1e19})]);
-    }
-
-    #[test]
-    fn a_broken_document_leaves_the_others() {
-        let read = documents("a: 1\n---\nb: {\n--- # two\nc: |\n  --- text\n");
-        assert_eq!(read.len(), 3);
-        assert_eq!(read[0], Ok(json!({"a":1})));
-        let told = read[1].clone().unwrap_err();
-        assert!(told.contains("line 3"), "{told}");
-        assert_eq!(read[2], Ok(json!({"c":"--- text\n"})));
-        assert_eq!(documents("b: {").len(), 1);
-    }
-
-    #[test]
-    fn anchors_and_blocks() {
-        let text = "base: &b\n  x: 1\nuse: *b\ntext: |\n  one\n  two\n";
-        assert_eq!(parse(text).unwrap()[0], json!({"base":{"x":1},"use":{"x":1},"text":"one\ntwo\n"}));
-    }
 
     #[test]
     fn writes_as_kubectl_does() {
@@ -362,6 +241,11 @@ mod tests {
             "0b1",
             "0o17",
             "off",
+            "0X1F",
+            "1_0.5",
+            "a\u{2028}b",
+            "a\u{2028}b\nc",
+            "\u{feff}a",
         ];
         for s in hard {
             let v = json!({"k": s, "l": [s, {"m": s}]});

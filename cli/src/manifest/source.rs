@@ -1,0 +1,187 @@
+//! Reads manifest text from files, directories, stdin and kustomize.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::error::CliError;
+use crate::yaml;
+
+/// Largest file, or stream on stdin.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Programs that can build a kustomization, in order of preference, with their subcommand.
+const KUSTOMIZERS: [(&str, &str); 2] = [("kustomize", "build"), ("kubectl", "kustomize")];
+
+/// Where manifests come from.
+#[derive(clap::Args, Debug, Clone, Default)]
+pub struct Source {
+    /// YAML or JSON file, directory, or - for stdin (repeatable, or comma-separated)
+    #[arg(short, long = "filename", value_name = "FILE", value_delimiter = ',')]
+    filename: Vec<String>,
+    /// Read directories given with -f recursively
+    #[arg(short = 'R', long)]
+    recursive: bool,
+    /// Build this kustomization directory (needs kustomize or kubectl)
+    #[arg(short, long, value_name = "DIR", conflicts_with_all = ["filename", "recursive"])]
+    kustomize: Option<PathBuf>,
+}
+
+/// The text of one input.
+#[derive(Debug)]
+pub struct Input {
+    /// Its name in messages.
+    pub origin: String,
+    pub text: String,
+}
+
+impl Source {
+    /// Whether neither -f nor -k was given.
+    pub fn is_empty(&self) -> bool {
+        self.filename.is_empty() && self.kustomize.is_none()
+    }
+
+    /// The inputs as the user named them.
+    pub fn names(&self) -> String {
+        self.kustomize.as_ref().map_or_else(|| self.filename.join(", "), |dir| dir.display().to_string())
+    }
+
+    /// Reads every input. `verb` is the running command, for a hint.
+    pub fn read(&self, verb: &str) -> Result<Vec<Input>, CliError> {
+        if let Some(dir) = &self.kustomize {
+            return Ok(vec![kustomize(dir, &KUSTOMIZERS)?]);
+        }
+        if self.filename.is_empty() {
+            return Err(CliError::Usage("must specify one of -f FILE (- for stdin) and -k DIR".into()));
+        }
+        if let Some(url) = self.filename.iter().find(|f| f.starts_with("http://") || f.starts_with("https://")) {
+            return Err(CliError::Usage(format!(
+                "URLs are not supported; use: curl -fsSL {url} | trellis {verb} -f -"
+            )));
+        }
+        let mut inputs = Vec::new();
+        for name in &self.filename {
+            if name == "-" {
+                inputs.push(input("stdin".to_owned(), io::stdin())?);
+                continue;
+            }
+            for path in files(Path::new(name), self.recursive)? {
+                inputs.push(read_file(&path)?);
+            }
+        }
+        Ok(inputs)
+    }
+}
+
+/// Reads one UTF-8 or UTF-16 file.
+pub fn read_file(path: &Path) -> Result<Input, CliError> {
+    input(path.display().to_string(), File::open(path).map_err(|e| failed(path, &e))?)
+}
+
+fn failed(path: &Path, why: &io::Error) -> CliError {
+    CliError::Local(format!("{}: {why}", path.display()))
+}
+
+fn input(origin: String, from: impl Read) -> Result<Input, CliError> {
+    let mut bytes = Vec::new();
+    let text = match from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes) {
+        Err(e) => Err(e.to_string()),
+        Ok(n) if n as u64 > MAX_FILE_BYTES => Err(format!("larger than the limit of {} MiB", MAX_FILE_BYTES >> 20)),
+        Ok(_) => yaml::decode(bytes),
+    };
+    match text {
+        Ok(text) => Ok(Input { origin, text }),
+        Err(why) => Err(CliError::Local(format!("{origin}: {why}"))),
+    }
+}
+
+fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>, CliError> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut found = Vec::new();
+    walk(path, recursive, &mut found)?;
+    if found.is_empty() {
+        let hint = if recursive { "" } else { " (use -R to include subdirectories)" };
+        let path = path.display();
+        return Err(CliError::Local(format!("{path}: the directory contains no .yaml, .yml or .json file{hint}")));
+    }
+    Ok(found)
+}
+
+fn walk(dir: &Path, recursive: bool, found: &mut Vec<PathBuf>) -> Result<(), CliError> {
+    let entries = dir.read_dir().and_then(|entries| entries.map(|e| e.map(|e| e.path())).collect());
+    let mut entries: Vec<PathBuf> = entries.map_err(|e| failed(dir, &e))?;
+    entries.sort();
+    for path in entries {
+        if !path.is_dir() {
+            if path.extension().is_some_and(|e| ["yaml", "yml", "json"].iter().any(|x| e.eq_ignore_ascii_case(x))) {
+                found.push(path);
+            }
+        } else if recursive && path.is_symlink() {
+            // As in kubectl. A link can form a cycle.
+            eprintln!("Warning: skipping {}: symbolic links to directories are not followed", path.display());
+        } else if recursive {
+            walk(&path, recursive, found)?;
+        }
+    }
+    Ok(())
+}
+
+fn kustomize(dir: &Path, programs: &[(&str, &str)]) -> Result<Input, CliError> {
+    if !dir.is_dir() {
+        return Err(CliError::Local(format!("{}: -k needs a directory with a kustomization.yaml", dir.display())));
+    }
+    for (program, subcommand) in programs {
+        let mut command = Command::new(program);
+        // The "./" keeps a name from being read as a flag or a URL.
+        command.arg(subcommand).arg(Path::new(".").join(dir)).stdin(Stdio::null()).stdout(Stdio::piped());
+        let cannot_run = |e: io::Error| CliError::Local(format!("cannot run {program}: {e}"));
+        let mut child = match command.spawn() {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+            other => other.map_err(cannot_run)?,
+        };
+        let built = child.stdout.take().map(|out| input(dir.display().to_string(), out));
+        let status = child.wait().map_err(cannot_run)?;
+        return match built.transpose()? {
+            Some(input) if status.success() => Ok(input),
+            _ => Err(CliError::Local(format!("{program} {subcommand} {} failed ({status})", dir.display()))),
+        };
+    }
+    Err(CliError::Local("-k needs kustomize or kubectl on PATH; install one of them".into()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use super::*;
+
+    #[test]
+    fn a_directory_gives_its_manifests_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("sub")).unwrap();
+        std::os::unix::fs::symlink("..", dir.path().join("sub/loop")).unwrap();
+        for name in ["b.YAML", "a.json", "notes.txt", "sub/c.yml"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
+        let paths = |names: &[&str]| names.iter().map(|n| dir.path().join(n)).collect::<Vec<_>>();
+        assert_eq!(files(dir.path(), false).unwrap(), paths(&["a.json", "b.YAML"]));
+        assert_eq!(files(dir.path(), true).unwrap(), paths(&["a.json", "b.YAML", "sub/c.yml"]));
+    }
+
+    #[test]
+    fn an_endless_input_is_refused() {
+        let error = input("stdin".into(), io::repeat(b'a')).unwrap_err();
+        assert_eq!(error.to_string(), "error: stdin: larger than the limit of 64 MiB");
+    }
+
+    #[test]
+    fn the_first_installed_kustomizer_is_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let absent = ("/nonexistent/kustomize", "build");
+        let built = kustomize(dir.path(), &[absent, ("echo", "build")]).unwrap();
+        assert_eq!(built.text, format!("build {}\n", dir.path().display()));
+        assert!(kustomize(dir.path(), &[("false", "build")]).unwrap_err().to_string().contains("failed"));
+        assert!(kustomize(dir.path(), &[absent]).unwrap_err().to_string().contains("needs kustomize or kubectl"));
+    }
+}

@@ -1,0 +1,109 @@
+//! `create`: new objects from manifests or from flags.
+//!
+//! To add `create KIND`, write a file with its flags, and add a variant to [`Generator`] and an example.
+
+mod config_map;
+mod deployment;
+mod secret;
+mod service;
+#[cfg(test)]
+mod tests;
+
+use serde_json::{Value, json};
+
+use super::{DryRun, write};
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::manifest::{self, Loaded, Source};
+use crate::session::{Session, Write};
+
+pub const EXAMPLES: &str = "Examples:
+  trellis create -f web.yaml
+  trellis create configmap settings --from-literal=colour=green --from-file=app.toml
+  trellis create deployment web --image=nginx:1.29 --replicas=3 --port=80
+  trellis create namespace staging
+  trellis create secret generic password --from-literal=pw=correct-horse
+  trellis create secret docker-registry registry --from-file=$HOME/.docker/config.json
+  trellis create secret tls site --cert=site.crt --key=site.key
+  trellis create service clusterip web --tcp=80:8080
+  trellis create service nodeport web --tcp=80:8080 --node-port=30080
+  trellis create service externalname db --external-name=db.example.com
+  trellis create serviceaccount builder";
+
+/// Arguments of `create`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    options: write::Options,
+    #[command(subcommand)]
+    generator: Option<Generator>,
+}
+
+// Subcommands are named after their kind in lower case; the kind's other names work too.
+#[derive(clap::Subcommand, Debug)]
+#[command(rename_all = "lower")]
+enum Generator {
+    /// Create a ConfigMap from files or literal values
+    ConfigMap(config_map::Args),
+    /// Create a Deployment
+    Deployment(deployment::Args),
+    /// Create a Namespace
+    Namespace {
+        /// Name of the Namespace
+        name: String,
+    },
+    /// Create a generic, docker-registry or tls Secret
+    Secret(secret::Args),
+    /// Create a Service that selects the label app=NAME
+    Service(service::Args),
+    /// Create a ServiceAccount
+    ServiceAccount {
+        /// Name of the ServiceAccount
+        name: String,
+    },
+    #[command(external_subcommand)]
+    Other(Vec<String>),
+}
+
+impl Generator {
+    /// The object, without its type and namespace.
+    fn object(&self) -> Result<(Kind, Value), CliError> {
+        let bare = |name: &str| json!({"metadata": {"name": name}});
+        Ok(match self {
+            Generator::ConfigMap(args) => (Kind::CONFIG_MAP, config_map::object(args)?),
+            Generator::Deployment(args) => (Kind::DEPLOYMENT, deployment::object(args)?),
+            Generator::Namespace { name } => (Kind::NAMESPACE, bare(name)),
+            Generator::Secret(args) => (Kind::SECRET, secret::object(args)?),
+            Generator::Service(args) => (Kind::SERVICE, service::object(args)?),
+            Generator::ServiceAccount { name } => (Kind::SERVICE_ACCOUNT, bare(name)),
+            Generator::Other(words) => {
+                let word = words.first().map_or("", String::as_str);
+                return Err(CliError::Usage(format!(
+                    "cannot create {word:?} from flags; use `trellis create -f FILE`"
+                )));
+            }
+        })
+    }
+}
+
+/// Creates every object.
+pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+    let mut session = Session::open(global);
+    if args.options.dry_run == DryRun::Client {
+        session.skip_discovery();
+    }
+    let loaded = match &args.generator {
+        None => manifest::load("create", &args.source, &session, args.options.validate).await?,
+        Some(_) if !args.source.is_empty() => {
+            return Err(CliError::Usage("-f and -k cannot be used with a type".into()));
+        }
+        Some(generator) => {
+            let (kind, object) = generator.object()?;
+            Loaded { manifests: vec![args.options.manifest(&session, kind, object)], unusable: Vec::new() }
+        }
+    };
+    write::all(&session, loaded, Write::Create, &args.options, None).await
+}

@@ -1,0 +1,165 @@
+#![allow(clippy::unwrap_used)]
+
+use base64::Engine;
+use clap::Parser;
+
+use super::*;
+use crate::cli::{Cli, Verb};
+
+fn parse<'a>(words: impl Iterator<Item = &'a str>) -> Cli {
+    Cli::try_parse_from(crate::switches::plain(&crate::cli::command(), words.map(Into::into).collect())).unwrap()
+}
+
+fn generated(args: &Args, session: &Session) -> Result<manifest::Manifest, CliError> {
+    let (kind, object) = args.generator.as_ref().unwrap().object()?;
+    Ok(args.options.manifest(session, kind, object))
+}
+
+/// There is no context: whoever asks a server fails.
+fn line(typed: &str) -> Cli {
+    let config = ["trellis", "--config", "/nonexistent/config.json", "create", "configmap", "a"];
+    Cli::try_parse_from(config.into_iter().chain(typed.split_whitespace())).unwrap()
+}
+
+#[tokio::test]
+async fn a_client_dry_run_asks_no_server() {
+    line("--dry-run=client -o yaml").run().await.unwrap();
+    line("--dry-run=server -o yaml").run().await.unwrap_err();
+    line("").run().await.unwrap_err();
+}
+
+fn made(what: &str) -> Value {
+    let words = ["trellis", "--config", "/nonexistent/config.json", "create"].into_iter().chain(what.split(' '));
+    let Cli { global, verb: Verb::Create(args) } = parse(words) else { panic!("{what}") };
+    generated(&args, &Session::open(&global)).unwrap().object
+}
+
+fn refused(what: &str) -> String {
+    let words = ["trellis", "--config", "/nonexistent/config.json", "create"].into_iter().chain(what.split(' '));
+    let Cli { global, verb: Verb::Create(args) } = parse(words) else { panic!("{what}") };
+    let Err(error) = generated(&args, &Session::open(&global)) else { panic!("{what}") };
+    error.to_string()
+}
+
+#[test]
+fn a_deployment_has_a_container_for_each_image() {
+    let web = made("deployment web --image=docker.io/my_org/my_web:1.2 --replicas=3 --port=80 -- run --fast");
+    let container = json!({"name": "my-web", "image": "docker.io/my_org/my_web:1.2",
+        "command": ["run", "--fast"], "ports": [{"containerPort": 80}]});
+    let labels = json!({"app": "web"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+    let want = json!({"replicas": 3, "selector": {"matchLabels": labels}, "template": template});
+    assert_eq!(web["spec"], want);
+    let two = made("deploy web --image=a@sha256:0 --image=localhost:5000/b");
+    let containers = json!([{"name": "a", "image": "a@sha256:0"}, {"name": "b", "image": "localhost:5000/b"}]);
+    assert_eq!(two["spec"]["template"]["spec"]["containers"], containers);
+}
+
+#[test]
+fn a_folder_stands_for_its_files() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join("sub")).unwrap();
+    std::fs::write(folder.path().join("a.toml"), "x").unwrap();
+    let path = folder.path().display();
+    assert_eq!(made(&format!("configmap a --from-file={path}"))["data"], json!({"a.toml": "x"}));
+    assert_eq!(made(&format!("configmap a --from-file=b={path}/a.toml"))["data"], json!({"b": "x"}));
+}
+
+#[test]
+fn a_secret_opens_a_registry_or_holds_a_certificate() {
+    let text = |secret: &Value, key: &str| {
+        let encoded = secret["data"][key].as_str().unwrap();
+        String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).unwrap()).unwrap()
+    };
+    let given = made("secret docker-registry r --docker-server=r.example --docker-username=me --docker-password=pw");
+    assert_eq!(given["type"], "kubernetes.io/dockerconfigjson");
+    let config: Value = serde_json::from_str(&text(&given, ".dockerconfigjson")).unwrap();
+    let auth = json!({"username": "me", "password": "pw", "auth": "bWU6cHc="});
+    assert_eq!(config, json!({"auths": {"r.example": auth}}));
+
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("config.json");
+    std::fs::write(&file, config.to_string()).unwrap();
+    let file = file.display();
+    let taken = made(&format!("secret docker-registry r --from-file={file}"));
+    assert_eq!(serde_json::from_str::<Value>(&text(&taken, ".dockerconfigjson")).unwrap(), config);
+    assert!(refused(&format!("secret tls t --cert={file} --key=/nonexistent/key")).contains("/nonexistent/key"));
+    let tls = made(&format!("secret tls t --cert={file} --key={file}"));
+    assert_eq!((&tls["type"], text(&tls, "tls.crt")), (&json!("kubernetes.io/tls"), text(&tls, "tls.key")));
+    assert_eq!(made("secret generic g --type=a/b --from-literal=k=v")["type"], "a/b");
+
+    // As docker leaves it where a helper keeps the passwords.
+    std::fs::write(folder.path().join("config.json"), r#"{"auths":{"r.example":{}},"credsStore":"x"}"#).unwrap();
+    let why = refused(&format!("secret docker-registry r --from-file={file}"));
+    assert!(why.contains("no registry credentials"), "{why}");
+}
+
+#[test]
+fn what_does_not_fit_a_secret_is_refused() {
+    for (what, why) in [
+        ("secret tls", "exactly one NAME"),
+        ("secret ssh a", "generic, docker-registry or tls"),
+        ("secret tls a", "--cert=FILE"),
+        ("secret docker-registry a", "--docker-username"),
+        ("secret tls a --from-literal=k=v", "are for a generic Secret"),
+        ("secret tls a --cert=a --key=b --from-file=c", "a tls Secret needs"),
+        ("secret generic a --docker-username=a --docker-password=b", "is for a docker-registry Secret"),
+    ] {
+        let said = refused(what);
+        assert!(said.contains(why), "{what}: {said}");
+    }
+}
+
+#[test]
+fn what_is_only_printed_has_the_namespace_that_was_asked_for() {
+    for (typed, want) in [
+        ("--dry-run=client", Value::Null),
+        ("--dry-run=client -n b", json!("b")),
+        ("--dry-run=server", json!("default")),
+        ("", json!("default")),
+    ] {
+        let Cli { global, verb: Verb::Create(args) } = line(typed) else { panic!("{typed}") };
+        let made = generated(&args, &Session::open(&global)).unwrap();
+        assert_eq!(made.object["metadata"]["namespace"], want, "{typed}");
+    }
+}
+
+#[test]
+fn the_type_may_have_any_of_its_names_and_follow_its_flags() {
+    for typed in
+        ["--from-literal k=v -n b ConfigMap a", "cm a --from-literal=k=v", "-o yaml configmaps --from-literal=k=v a"]
+    {
+        assert_eq!(made(typed)["data"], json!({"k": "v"}), "{typed}");
+    }
+    assert_eq!(made("sa robot")["kind"], "ServiceAccount");
+    assert_eq!(made("secret --from-literal=k=v generic --type=a/b s")["metadata"]["name"], "s");
+}
+
+#[test]
+fn an_env_file_gives_one_key_for_each_line() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let typed = format!("configmap a --from-env-file={}", file.path().display());
+    std::fs::write(file.path(), "\u{feff}# comment\r\n A=b=c\r\n\r\nB='d'\n").unwrap();
+    assert_eq!(made(&typed)["data"], json!({"A": "b=c", "B": "'d'"}));
+    std::fs::write(file.path(), "A=b\nexport B=c\n").unwrap();
+    assert!(refused(&typed).ends_with("line 2: expected KEY=VALUE"));
+}
+
+#[test]
+fn services_match_kubectls() {
+    let port = json!({"name": "80-http", "nodePort": 30080, "port": 80, "protocol": "TCP", "targetPort": "http"});
+    let want = json!({"type": "NodePort", "selector": {"app": "n"}, "ports": [port]});
+    assert_eq!(made("service nodeport n --tcp=80:http --node-port=30080")["spec"], want);
+    let want = json!({"type": "ExternalName", "selector": {"app": "n"}, "externalName": "a.b"});
+    assert_eq!(made("svc externalname n --external-name=a.b")["spec"], want);
+    assert_eq!(made("service clusterip n --clusterip=None")["spec"]["clusterIP"], "None");
+    assert_eq!(made("service loadbalancer n --tcp=80,81:8081")["spec"]["ports"][1]["targetPort"], 8081);
+    for (typed, why) in [
+        ("service clusterip n", "at least one --tcp"),
+        ("service clusterip n --tcp=http", "1 to 65535"),
+        ("service clusterip n --tcp=80 --node-port=30080", "--node-port is only for"),
+        ("service externalname n", "--external-name"),
+    ] {
+        assert!(refused(typed).contains(why), "{typed}");
+    }
+}

@@ -1,0 +1,76 @@
+//! `describe node`: its Pods and the resources that they take.
+
+use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::quantity::Quantity;
+use trellis_model::resources::{self, Amounts};
+
+use super::Description;
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::output::{columns, table};
+use crate::session::{Query, Row, Session, identity};
+
+pub async fn describe(session: &Session, node: &Value, out: &mut Description<'_>) -> Result<(), CliError> {
+    out.columns(&["Status", "Roles"]);
+    let kind = session.kinds().await?.complete(Kind::POD);
+    let query = Query { fields: format!("spec.nodeName={}", identity(node).1), ..Default::default() };
+    let (pods, _) = session.list_rows(kind, &query).await?;
+    let line = |pod: &Row| {
+        let (namespace, name) = identity(&pod.object);
+        let cell = |header| columns::cell(kind, pod, header);
+        vec![format!("  {namespace}"), name.to_owned(), cell("Ready"), cell("Status")]
+    };
+    let table = table::render(["  Namespace", "Name", "Ready", "Status"], &pods.iter().map(line).collect::<Vec<_>>());
+    let pods: Vec<Value> = pods.into_iter().map(|row| row.object).collect();
+    out.body.push_str(&format!("Pods:  ({} in total)\n{table}{}", pods.len(), allocated(node, &pods)));
+    Ok(())
+}
+
+/// Requests and limits of the node's unfinished Pods, as a share of what it can allocate.
+fn allocated(node: &Value, pods: &[Value]) -> String {
+    let typed = |v: &Value| serde_json::from_value::<Pod>(v.clone()).ok().filter(|p| !resources::is_finished(p));
+    let (mut requests, mut limits) = (Amounts::default(), Amounts::default());
+    for spec in pods.iter().filter_map(typed).filter_map(|p| p.spec) {
+        requests.add(&resources::pod_requests(&spec));
+        limits.add(&resources::pod_limits(&spec));
+    }
+    let has = serde_json::from_value::<Node>(node.clone()).map(|n| resources::node_allocatable(&n)).unwrap_or_default();
+    let cell = |amount: i64, has: i64, shown: fn(i64) -> Quantity| {
+        let percent = if has > 0 { i128::from(amount) * 100 / i128::from(has) } else { 0 };
+        format!("{} ({percent}%)", shown(amount))
+    };
+    let row = |name: &str, of: fn(&Amounts) -> i64, shown: fn(i64) -> Quantity| {
+        vec![format!("  {name}"), cell(of(&requests), of(&has), shown), cell(of(&limits), of(&has), shown)]
+    };
+    let rows = [
+        row("cpu", |a| a.cpu_milli, Quantity::from_milli),
+        row("memory", |a| a.memory_bytes, Quantity::from_bytes),
+        row("ephemeral-storage", |a| a.ephemeral_storage_bytes, Quantity::from_bytes),
+    ];
+    format!("Allocated resources:\n{}", table::render(["  Resource", "Requests", "Limits"], &rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn what_a_nodes_pods_take() {
+        let node = json!({"metadata":{"name":"n1"},"status":{"allocatable":{"cpu":"2","memory":"1Gi","ephemeral-storage":"10Gi"}}});
+        let pod = |phase: &str| {
+            json!({"metadata":{"name":"p"},"status":{"phase":phase},"spec":{"containers":[
+                {"name":"a","resources":{"requests":{"cpu":"100m","memory":"64Mi"},"limits":{"memory":"128Mi"}}},
+                {"name":"b","resources":{"requests":{"cpu":"150m"}}}]}})
+        };
+        assert_eq!(
+            allocated(&node, &[pod("Running"), pod("Succeeded"), pod("Pending")]),
+            "Allocated resources:\n  \
+             Resource            Requests      Limits\n  \
+             cpu                 500m (25%)    0 (0%)\n  \
+             memory              128Mi (12%)   256Mi (25%)\n  \
+             ephemeral-storage   0 (0%)        0 (0%)\n"
+        );
+    }
+}

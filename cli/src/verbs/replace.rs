@@ -1,0 +1,82 @@
+//! `replace`: overwrites existing objects, or deletes and recreates them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::until::{self, Awaited};
+use super::write;
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::manifest::{self, Manifest, Source};
+use crate::session::{Deletion, Session, Write, identity};
+use crate::{duration, output};
+
+pub const EXAMPLES: &str = "Examples:
+  trellis replace -f web.yaml
+  trellis replace --force -f pod.yaml    # delete and recreate, to change immutable fields";
+
+/// Arguments of `replace`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    options: write::Options,
+    /// Delete the objects, wait until they are gone, and create them again
+    #[arg(long)]
+    force: bool,
+    /// With --force: seconds that Pods get to terminate [default: each Pod's own]
+    #[arg(long, value_name = "SECONDS", requires = "force", allow_negative_numbers = true)]
+    grace_period: Option<i64>,
+    /// With --force: how long to wait for deletion [default: 5m]
+    #[arg(long, value_parser = duration::limit, requires = "force")]
+    timeout: Option<Duration>,
+}
+
+/// Replaces every manifest.
+pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+    if args.force && args.options.dry_run.is_on() {
+        return Err(CliError::Usage("--dry-run cannot be used with --force".into()));
+    }
+    let session = Session::open(global);
+    let mut loaded = manifest::load("replace", &args.source, &session, args.options.validate).await?;
+    if !args.force {
+        return write::all(&session, loaded, Write::Replace, &args.options, None).await;
+    }
+    for m in &mut loaded.manifests {
+        if let Some(metadata) = m.object["metadata"].as_object_mut() {
+            metadata.retain(|field, _| !matches!(field.as_str(), "resourceVersion" | "uid"));
+        }
+        // Delete nothing if the replacement would be refused as invalid. Other refusals, such as AlreadyExists,
+        // are expected while the old object is there, and so is a Service's "already allocated".
+        match session.write(Write::Create, m.kind, &m.object, true).await {
+            Err(e) if e.is_invalid() && m.kind != Kind::SERVICE || e.is_unreachable() => return Err(e),
+            _ => {}
+        }
+    }
+    delete(&session, &loaded.manifests, &args).await?;
+    write::all(&session, loaded, Write::Create, &args.options, Some("replaced")).await
+}
+
+async fn delete(session: &Session, manifests: &[Manifest], args: &Args) -> Result<(), CliError> {
+    let how = Deletion { grace_period_seconds: args.grace_period.filter(|g| *g >= 0), ..Deletion::default() };
+    let mut leaving = Vec::new();
+    for m in manifests {
+        let (namespace, name) = identity(&m.object);
+        match session.delete(m.kind, namespace, name, &how).await {
+            Ok((removed, uid)) => {
+                if args.options.output.is_none() {
+                    output::print(&format!("{} {name:?} deleted\n", m.kind.qualified_singular()))?;
+                }
+                leaving.extend((!removed).then(|| Awaited::new(m.kind, namespace, name, &uid)));
+            }
+            Err(e) if e.is_not_found() => {}
+            Err(e) => return Err(e),
+        }
+    }
+    let timeout = args.timeout.filter(|t| !t.is_zero()).unwrap_or(Duration::from_secs(300));
+    let late = until::until(session, leaving, "", Some(Instant::now() + timeout), |a, now| Ok(a.is_gone(now))).await?;
+    late.first().map_or(Ok(()), |a| Err(CliError::Timeout(format!("waiting for {} to be deleted", a.id()))))
+}

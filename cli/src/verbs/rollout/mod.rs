@@ -1,0 +1,312 @@
+//! `rollout`: status, restart, pause, history and undo.
+//!
+//! To support another kind, implement [`Workload`] in a file of its own and add a line to [`workload`].
+
+mod deployment;
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::choice::Choice;
+use super::until::{self, Awaited};
+use super::{Failures, select, unless_changed};
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::kinds::{self, Kind};
+use crate::manifest::Source;
+use crate::output::{self, Format, columns, table};
+use crate::session::{Query, Session, identity};
+use crate::target::Target;
+use crate::{duration, yaml};
+
+pub const EXAMPLES: &str = "Examples:
+  trellis rollout status deploy/web --timeout=60s
+  trellis rollout status -f web.yaml
+  trellis rollout restart deploy/web
+  trellis rollout restart deploy -l app=web
+  trellis rollout pause deploy/web
+  trellis rollout resume deploy/web
+  trellis rollout history deploy/web
+  trellis rollout history deploy/web --revision=2
+  trellis rollout undo deploy/web";
+
+/// The template annotation that `restart` sets; changing the template starts a rollout.
+const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+
+/// How one kind rolls out.
+trait Workload {
+    /// kubectl's status line, and whether the rollout is complete. An error means that it failed.
+    fn progress(&self, object: &Value) -> Result<(String, bool), String>;
+    /// Whether the kind has `spec.paused`.
+    fn can_pause(&self) -> bool;
+    /// The kind of the owned objects that record revisions. They match the workload's selector.
+    fn revision_kind(&self) -> Kind;
+    fn revision_number(&self, revision: &Value) -> Option<u64>;
+    /// The Pod template that a revision records.
+    fn template(&self, revision: &Value) -> Value;
+    /// The merge patch that restores a revision; `None` if the object already matches it.
+    fn rollback(&self, object: &Value, revision: &Value) -> Option<Value>;
+}
+
+fn workload(kind: Kind) -> Result<&'static dyn Workload, CliError> {
+    match kind.id() {
+        ("apps", "Deployment") => Ok(&deployment::Deployment),
+        _ => Err(CliError::Usage(format!("{} do not support rollouts", kind.qualified_plural()))),
+    }
+}
+
+/// Arguments of `rollout`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Args, Debug)]
+struct Which {
+    /// TYPE NAME… or TYPE/NAME…; TYPE alone means every such object in the namespace
+    #[arg(value_name = "RESOURCE")]
+    resources: Vec<String>,
+    #[command(flatten)]
+    source: Source,
+    /// Label selector, such as app=web
+    #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
+    selector: String,
+}
+
+impl Which {
+    async fn targets(&self, session: &Session) -> Result<(Vec<Target>, Vec<CliError>), CliError> {
+        let choice = Choice { labels: &self.selector, type_alone: true, ..Choice::default() };
+        let (mut targets, unusable) =
+            choice.targets_or_manifests("rollout", &self.resources, &self.source, session).await?;
+        // A file usually holds Services and ConfigMaps beside its workloads.
+        if !self.source.is_empty() && targets.iter().any(|t| workload(t.kind).is_ok()) {
+            targets.retain(|t| workload(t.kind).is_ok());
+        }
+        targets.iter().try_for_each(|t| workload(t.kind).map(drop))?;
+        Ok((targets, unusable))
+    }
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum Action {
+    /// Show the status of a rollout, and wait until it is complete
+    Status {
+        #[command(flatten)]
+        which: Which,
+        /// Wait until the rollout is complete
+        #[arg(short, long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        watch: bool,
+        /// How long to wait; 0 waits until the progress deadline
+        #[arg(long, value_parser = duration::limit, default_value = "0", allow_hyphen_values = true)]
+        timeout: Duration,
+    },
+    /// Replace every Pod, following the update strategy
+    Restart {
+        #[command(flatten)]
+        which: Which,
+    },
+    /// Stop rolling out changes to the Pod template
+    Pause {
+        #[command(flatten)]
+        which: Which,
+    },
+    /// Resume a paused rollout
+    Resume {
+        #[command(flatten)]
+        which: Which,
+    },
+    /// List revisions, or show one
+    History {
+        #[command(flatten)]
+        which: Which,
+        /// Show this revision's Pod template
+        #[arg(long, default_value = "0", hide_default_value = true)]
+        revision: u64,
+        /// Print the objects that record the revisions in this format
+        #[arg(short, long, value_enum)]
+        output: Option<Format>,
+    },
+    /// Roll back to an earlier revision
+    Undo {
+        #[command(flatten)]
+        which: Which,
+        /// The revision to restore; 0 means the previous one
+        #[arg(long, default_value = "0")]
+        to_revision: u64,
+    },
+}
+
+/// Runs the action on each workload.
+pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+    let session = &Session::open(global);
+    let which = match &args.action {
+        Action::Status { which, .. }
+        | Action::Restart { which }
+        | Action::Pause { which }
+        | Action::Resume { which }
+        | Action::History { which, .. }
+        | Action::Undo { which, .. } => which,
+    };
+    let (targets, unusable) = which.targets(session).await?;
+    let mut failures = Failures::of(&unusable);
+    for (kind, object) in select(session, &targets, &which.selector, &mut failures).await? {
+        let rollout = Rollout { session, kind, workload: workload(kind)?, object };
+        let done = match &args.action {
+            Action::Status { watch, timeout, .. } => rollout.status(*watch, *timeout).await,
+            Action::Restart { .. } => rollout.restart().await,
+            Action::Pause { .. } => rollout.pause(true).await,
+            Action::Resume { .. } => rollout.pause(false).await,
+            Action::History { revision, output, .. } => rollout.history(*revision, *output).await,
+            Action::Undo { to_revision, .. } => rollout.undo(*to_revision).await,
+        };
+        failures.take(done)?;
+    }
+    failures.end()
+}
+
+struct Rollout<'a> {
+    session: &'a Session,
+    kind: Kind,
+    workload: &'static dyn Workload,
+    object: Value,
+}
+
+impl Rollout<'_> {
+    fn id(&self) -> String {
+        output::name_of(self.kind, &self.object)
+    }
+
+    async fn patch(&self, patch: &Value) -> Result<(), CliError> {
+        let (namespace, name) = identity(&self.object);
+        self.session.patch(self.kind, namespace, name, patch, false).await.map(drop)
+    }
+
+    async fn status(&self, watch: bool, timeout: Duration) -> Result<(), CliError> {
+        let (namespace, name) = identity(&self.object);
+        let deadline = (!timeout.is_zero()).then(|| Instant::now() + timeout);
+        let mut last = String::new();
+        let awaited = Awaited::new(self.kind, namespace, name, "");
+        let late = until::until(self.session, vec![awaited], "", deadline, |a, now| {
+            let object = now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?;
+            let (text, done) = self.workload.progress(object).map_err(CliError::Local)?;
+            if text != last {
+                output::print(&format!("{text}\n"))?;
+                last = text;
+            }
+            Ok(done || !watch)
+        });
+        match late.await?.is_empty() {
+            true => Ok(()),
+            false => {
+                Err(CliError::Timeout(format!("waiting for {} {name:?} to roll out", self.kind.name().to_lowercase())))
+            }
+        }
+    }
+
+    async fn restart(&self) -> Result<(), CliError> {
+        refuse_if_paused(&self.object, "restart")?;
+        let now = Timestamp::now().to_string();
+        self.patch(&json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}})).await?;
+        output::print(&format!("{} restarted\n", self.id()))
+    }
+
+    async fn pause(&self, wanted: bool) -> Result<(), CliError> {
+        let refuse = |why: &str| {
+            Err(CliError::Local(format!("{} {:?} {why}", self.kind.qualified_plural(), identity(&self.object).1)))
+        };
+        if !self.workload.can_pause() {
+            return refuse("cannot be paused or resumed");
+        }
+        if (self.object["spec"]["paused"] == true) == wanted {
+            return refuse(if wanted { "is already paused" } else { "is not paused" });
+        }
+        self.patch(&json!({"spec": {"paused": wanted}})).await?;
+        output::print(&format!("{} {}\n", self.id(), if wanted { "paused" } else { "resumed" }))
+    }
+
+    /// The revisions, oldest first.
+    async fn revisions(&self) -> Result<Vec<(u64, Value)>, CliError> {
+        let labels = self.kind.selector_of(&self.object).map(kinds::selector_text).transpose()?.unwrap_or_default();
+        let query = Query { namespace: Some(identity(&self.object).0.to_owned()), labels, ..Default::default() };
+        let (mut all, _) = self.session.list(self.workload.revision_kind(), &query).await?;
+        let uid = &self.object["metadata"]["uid"];
+        all.retain(|r| r["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|o| o["uid"] == *uid));
+        let mut out: Vec<_> = all.into_iter().filter_map(|r| Some((self.workload.revision_number(&r)?, r))).collect();
+        out.sort_by_key(|(n, _)| *n);
+        Ok(out)
+    }
+
+    async fn history(&self, revision: u64, format: Option<Format>) -> Result<(), CliError> {
+        let mut all = self.revisions().await?;
+        if revision > 0 {
+            all = vec![pick(&self.id(), &all, revision)?.clone()];
+        }
+        let text = match (format, all.first()) {
+            (Some(format @ (Format::Json | Format::Yaml)), _) => {
+                output::whole(format, all.into_iter().map(|(_, r)| r).collect(), revision > 0)
+            }
+            (Some(Format::Name), _) => {
+                all.iter().map(|(_, r)| output::name_of(self.workload.revision_kind(), r) + "\n").collect()
+            }
+            (_, Some((_, one))) if revision > 0 => {
+                let template: String =
+                    yaml::write(&self.workload.template(one)).lines().map(|l| format!("  {l}\n")).collect();
+                format!("{} with revision #{revision}\nPod Template:\n{template}\n", self.id())
+            }
+            _ => {
+                let row = |(n, r): &(u64, Value)| {
+                    let cause = r["metadata"]["annotations"]["kubernetes.io/change-cause"].as_str();
+                    vec![n.to_string(), columns::one_line(cause.unwrap_or(columns::NONE).to_owned())]
+                };
+                let rows: Vec<_> = all.iter().map(row).collect();
+                format!("{} \n{}\n", self.id(), table::render(["REVISION", "CHANGE-CAUSE"], &rows))
+            }
+        };
+        output::print(&text)
+    }
+
+    async fn undo(&self, to: u64) -> Result<(), CliError> {
+        let (namespace, name) = identity(&self.object);
+        let result = unless_changed(async || {
+            let now = self.session.get(self.kind, namespace, name).await?;
+            refuse_if_paused(&now, "rollback")?;
+            let all = self.revisions().await?;
+            let (n, revision) = pick(&self.id(), &all, to)?;
+            Ok(match self.workload.rollback(&now, revision) {
+                None => format!("skipped rollback (current template already matches revision {n})"),
+                Some(patch) => {
+                    self.patch(&patch).await?;
+                    format!("rolled back to revision {n}")
+                }
+            })
+        });
+        output::print(&format!("{} {}\n", self.id(), result.await?))
+    }
+}
+
+fn refuse_if_paused(object: &Value, action: &str) -> Result<(), CliError> {
+    let name = identity(object).1;
+    match object["spec"]["paused"] == true {
+        false => Ok(()),
+        true => Err(CliError::Local(format!(
+            "you cannot {action} a paused deployment; resume it first with `trellis rollout resume deployment/{name}`"
+        ))),
+    }
+}
+
+/// Finds revision `number`; 0 means the one before the newest.
+fn pick<'a>(id: &str, all: &'a [(u64, Value)], number: u64) -> Result<&'a (u64, Value), CliError> {
+    let found = match number {
+        0 => all.iter().rev().nth(1),
+        n => all.iter().find(|(r, _)| *r == n),
+    };
+    found.ok_or_else(|| {
+        let known: Vec<String> = all.iter().map(|(n, _)| n.to_string()).collect();
+        let asked = if number == 0 { "a previous revision".to_owned() } else { format!("revision {number}") };
+        CliError::Local(format!("unable to find {asked} of {id}; available revisions: {}", known.join(", ")))
+    })
+}
