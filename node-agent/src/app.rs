@@ -90,10 +90,10 @@ pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(manager::run(ctx, network_tx));
     notify(READY);
-    tracing::info!(node = config.node_name, version = env!("CARGO_PKG_VERSION"), "node agent runs");
+    tracing::info!(node = config.node_name, version = env!("CARGO_PKG_VERSION"), "node agent started");
     stop.await;
     notify(STOPPING);
-    tracing::info!("node agent ends; its Pods run on");
+    tracing::info!("node agent stopping; Pods keep running");
     Ok(())
 }
 

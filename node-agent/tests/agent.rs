@@ -485,3 +485,47 @@ async fn port_10250_serves_members_and_nobody_else() {
     node.api.terminate("door", 0);
     gone(&node, "door", &uid).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nested_volumes_stay_mounted_through_an_update() {
+    let Some(node) = Node::start("nested").await else { return };
+    node.import_busybox().await;
+    let config = |text: &str| node.api.put(&key("ConfigMap", "conf"), json!({"data": {"a": text, "b": "covered"}}));
+    config("old ");
+    node.api.put(&key("Secret", "tls"), json!({"data": {"k": "aW5uZXIg"}}));
+    let mut c = container("a", "sleep 1000");
+    c["volumeMounts"] = json!([{"name": "tls", "mountPath": "/conf/tls"}, {"name": "conf", "mountPath": "conf/"},
+        {"name": "tls", "mountPath": "/conf/b", "subPath": "k"}]);
+    let volumes =
+        json!([{"name": "conf", "configMap": {"name": "conf"}}, {"name": "tls", "secret": {"secretName": "tls"}}]);
+    let uid = node.api.bind("nested", json!({"containers": [c], "volumes": volumes}));
+    node.api.until("nested", "running", running).await;
+    let read = async || exec(&node, "nested", &["cat", "/conf/a", "/conf/tls/k", "/conf/b"], None, false).await.1;
+    assert_eq!(read().await, "old inner inner ");
+    config("new ");
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !read().await.starts_with("new") {
+        assert!(Instant::now() < deadline, "the update did not arrive");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(read().await, "new inner inner ");
+    node.api.terminate("nested", 0);
+    gone(&node, "nested", &uid).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filling_shared_memory_is_an_oom_kill_with_back_off() {
+    let Some(node) = Node::start("shm").await else { return };
+    node.import_busybox().await;
+    let mut c = container("a", "exec busybox dd if=/dev/zero of=/dev/shm/f bs=4k count=15000");
+    c["resources"] = json!({"limits": {"memory": "32Mi", "cpu": "1"}});
+    c["securityContext"] = json!({"privileged": true});
+    let uid = node.api.bind("shm", json!({"containers": [c]}));
+    let first = |p: &Value| p["status"]["containerStatuses"][0].clone();
+    let pod =
+        node.api.until("shm", "backing off", |p| first(p)["state"]["waiting"]["reason"] == "CrashLoopBackOff").await;
+    assert_eq!(first(&pod)["lastState"]["terminated"]["reason"], "OOMKilled", "{pod:#}");
+    assert_eq!(first(&pod)["restartCount"], 1);
+    node.api.terminate("shm", 0);
+    gone(&node, "shm", &uid).await;
+}

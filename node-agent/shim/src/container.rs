@@ -227,7 +227,8 @@ impl Shim {
             self.note(note);
         }
         let Some(pid) = said.pid.filter(|_| said.error.is_none()) else {
-            let message = said.error.unwrap_or_else(|| "the helper that made it died".to_owned());
+            let message =
+                said.error.unwrap_or_else(|| "the runtime process was killed while creating the container".to_owned());
             self.note(&format!("container {id}: {message}"));
             self.discard(id, true);
             self.answer(conn, &refuse(ErrorCode::Failed, message), Vec::new());

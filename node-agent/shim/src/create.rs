@@ -17,12 +17,13 @@ use rustix::fs::{AtFlags, FileType};
 use rustix::pty::OpenptFlags;
 use trellis_sandbox::{cgroup, devices, mounts, process, subpath};
 use trellis_shim_protocol::client::receive_with_fds;
-use trellis_shim_protocol::{CreateContainer, Rootfs, defaults};
+use trellis_shim_protocol::{CreateContainer, Rootfs, defaults, volumes};
 
 use crate::dev;
 use crate::diagnostics::Diagnostics;
 use crate::filter::{self, Confined};
 use crate::helper::{Report, report};
+use crate::mount_points;
 use crate::payload::Payload;
 use crate::reason::concise;
 use crate::spec::{Pids, Surroundings, keep_cgroup_options, prepare};
@@ -97,13 +98,15 @@ impl Create {
         if !self.request.cgroup_namespace && self.v1_groups.is_empty() {
             keep_cgroup_options(&mut spec, &mounts::all().map_err(|e| e.to_string())?);
         }
-        self.mount_sub_paths(&mut spec)?;
+        let volumes = volumes::of(&spec);
+        self.mount_sub_paths(&mut spec, &volumes)?;
         let volume_on_dev = dev::set_aside(&mut spec)?;
         if matches!(self.request.rootfs, Rootfs::Overlay { .. }) {
             make_way(&spec, &rootfs)?;
         }
         make_cwd(&spec, &rootfs)?;
         self.mount_writable(&mut spec, &rootfs, notes);
+        mount_points::prepare(&mut spec, &rootfs, &volumes)?;
         clamp_oom_score(&mut spec, notes);
         let save = |spec: &Spec, name| {
             spec.save(self.bundle.join(name)).map_err(|e| format!("cannot write the bundle's {name}: {e}"))
@@ -159,7 +162,7 @@ impl Create {
 
     /// Mounts each sub path, as it is now, where no container can change it, and lets the spec's
     /// mount take it from there. What is mounted here goes with the bundle.
-    fn mount_sub_paths(&self, spec: &mut Spec) -> Result<(), String> {
+    fn mount_sub_paths(&self, spec: &mut Spec, volumes: &volumes::Volumes) -> Result<(), String> {
         let own = self.bundle.join("sub-paths");
         if !self.request.sub_paths.is_empty() {
             fs::create_dir_all(&own).map_err(|e| format!("cannot make folder {}: {e}", own.display()))?;
@@ -170,7 +173,10 @@ impl Create {
             let mount = all
                 .find(|m| *m.destination() == sub.destination)
                 .ok_or_else(|| format!("no mount at {} for a sub path", sub.destination.display()))?;
-            subpath::mount(&sub.volume, &sub.path, &target).map_err(|e| e.to_string())?;
+            // Without the path itself: subPathExpr may have put a Secret's value in it.
+            let failed = |why: String| mount_points::failure(volumes, &sub.destination, &why);
+            subpath::mount(&sub.volume, &sub.path, &target)
+                .map_err(|e| failed(format!("cannot open its subPath: {}", e.source)))?;
             mount.set_source(Some(target));
         }
         Ok(())

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use libcontainer::oci_spec::runtime::{LinuxNamespaceType, PosixRlimitType, Process, Spec};
 use libcontainer::syscall::syscall::create_syscall;
-use libcontainer::{capabilities, seccomp};
+use libcontainer::{apparmor, capabilities, seccomp};
 use rustix::process::DumpableBehavior;
 use rustix::pty::OpenptFlags;
 use rustix::thread::ThreadNameSpaceType;
@@ -136,7 +136,7 @@ impl ExecJob {
             return NotStarted::Container("the container's spec has no process".to_owned());
         };
         if let Err(e) = self.identity(spec, process, program) {
-            let error = format!("cannot start {:?} in container {}: {e}", self.request.argv, self.request.id);
+            let error = format!("cannot exec in container {}: {e}", self.request.id);
             return NotStarted::Container(error);
         }
         let env = self.environment(process);
@@ -150,6 +150,9 @@ impl ExecJob {
         let user = process.user();
         let uid = self.request.uid.unwrap_or(user.uid());
         let gid = self.request.gid.unwrap_or(user.gid());
+        if let Some(profile) = process.apparmor_profile() {
+            apparmor::apply_profile(profile).map_err(|e| text(&e))?;
+        }
         rustix::process::setsid().map_err(|e| text(&e))?;
         match &self.stdio {
             Some([stdin, stdout, stderr]) => {

@@ -6,6 +6,7 @@ use trellis_shim_protocol::{Exit, Happening, Phase, Reply};
 
 use crate::clock;
 use crate::conn::Waiting;
+use crate::descendants::OutputDrain;
 use crate::helper::Purpose;
 use crate::logs::READ_BYTES;
 use crate::server::Shim;
@@ -104,6 +105,7 @@ impl Shim {
                 if let Some(record) = self.execs.get_mut(&id) {
                     record.exit = Some(exit.clone());
                 }
+                self.drains.iter_mut().filter(|d| d.exec_id == id).for_each(OutputDrain::command_exited);
                 self.answer_waiting(&Waiting::Exec(id), &Reply::Exited(exit));
                 self.forget_old_execs();
                 true

@@ -23,11 +23,28 @@ pub fn concise(error: &str, events: &str) -> String {
         return cause.to_owned();
     }
     // The first event is the innermost; the others are its echo on the way out.
-    let first = events.split("; ").next().unwrap_or_default().trim();
-    if first.is_empty() || cause.contains(first) {
-        return format!("cannot make the container: {cause}");
+    let first = without_debug_output(events.split("; ").next().unwrap_or_default().trim());
+    if first.is_empty() || cause.contains(&first) {
+        return format!("cannot create the container: {cause}");
     }
-    format!("cannot make the container: {cause}: {first}")
+    format!("cannot create the container: {cause}: {first}")
+}
+
+/// libcontainer logs structs and fields with `Debug`. Keeps the text before them, a mount's destination, and the cause.
+fn without_debug_output(event: &str) -> String {
+    let is_debug = |word: &str| word.contains(['{', '=']) || word == "Mount" || word.starts_with("Some(");
+    if !event.split(' ').any(is_debug) {
+        return event.to_owned();
+    }
+    let quoted_after = |key: &str| event.split_once(key)?.1.split('"').next();
+    let is_errno =
+        |word: &&str| word.len() > 2 && word.starts_with('E') && word.bytes().all(|b| b.is_ascii_uppercase());
+    let cause = quoted_after("message: \"")
+        .or_else(|| event.split(|c: char| !c.is_ascii_alphanumeric()).find(is_errno))
+        .or_else(|| Some(event.rsplit_once("}: ")?.1).filter(|rest| !rest.split(' ').any(is_debug)));
+    let words = event.split(' ').take_while(|word| !is_debug(word)).chain(quoted_after("destination: \""));
+    let text = words.collect::<Vec<_>>().join(" ");
+    cause.map_or_else(|| text.clone(), |cause| format!("{text}: {cause}"))
 }
 
 #[cfg(test)]
@@ -53,11 +70,28 @@ mod tests {
                       failed to initialize container process: failed to prepare rootfs";
         assert_eq!(
             concise(&format!("{WRAPPED}failed to prepare rootfs"), events),
-            "cannot make the container: failed to prepare rootfs: failed to canonicalize \"/x\": No such file or \
+            "cannot create the container: failed to prepare rootfs: failed to canonicalize \"/x\": No such file or \
              directory (os error 2)"
         );
-        assert_eq!(concise("failed to create container: x", ""), "cannot make the container: x");
-        assert_eq!(concise("x. error during cleanup: busy", "y"), "cannot make the container: x: y");
-        assert_eq!(concise("x: y", "y; z"), "cannot make the container: x: y");
+        assert_eq!(concise("failed to create container: x", ""), "cannot create the container: x");
+        assert_eq!(concise("x. error during cleanup: busy", "y"), "cannot create the container: x: y");
+        assert_eq!(concise("x: y", "y; z"), "cannot create the container: x: y");
+    }
+
+    #[test]
+    fn debug_structures_are_left_out() {
+        for (event, wanted) in [
+            (
+                r#"failed to mount Mount { destination: "/www", typ: Some("bind") }: io error"#,
+                "failed to mount /www: io error",
+            ),
+            ("failed to set capabilities err=Nix(EPERM)", "failed to set capabilities: EPERM"),
+            (
+                r#"failed to open err=Os { code: 2, kind: NotFound, message: "No such file" }"#,
+                "failed to open: No such file",
+            ),
+        ] {
+            assert_eq!(without_debug_output(event), wanted);
+        }
     }
 }

@@ -5,9 +5,10 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use trellis_sandbox::{netns, process};
-use trellis_shim_protocol::{ErrorCode, Exec, Phase, Reply, Request, VERSION, negotiate};
+use trellis_shim_protocol::{ErrorCode, Exec, KILL_TREE, Phase, Reply, Request, VERSION, negotiate};
 
 use crate::conn::Waiting;
+use crate::descendants::{self, OutputDrain};
 use crate::exec::ExecJob;
 use crate::helper::{Helper, Purpose, Report};
 use crate::server::{ExecRecord, Shim, refuse};
@@ -130,6 +131,10 @@ impl Shim {
             bound_to: request.kill_on_disconnect.then_some(conn),
             container: request.id.clone(),
         };
+        let exec_id = self.next_id;
+        self.next_id += 1;
+        let has_room = self.drains.len() < MAX_RUNNING_EXECS;
+        self.drains.extend(stdio.as_ref().filter(|_| has_room).and_then(|stdio| OutputDrain::open(exec_id, stdio)));
         let job = ExecJob {
             bundle: self.bundle(&request.id),
             filters: self.config.filters.clone(),
@@ -142,8 +147,6 @@ impl Shim {
         let mut job = Some(job);
         let pid = process::fork_child(&keep, || job.take().map_or(1, ExecJob::run)).map_err(|e| failed(&e))?;
         drop(job);
-        let exec_id = self.next_id;
-        self.next_id += 1;
         self.helpers.push(Helper::new(pid, ours, Purpose::Exec(exec_id), conn).map_err(|e| failed(&e))?);
         self.execs.insert(exec_id, record);
         Ok(())
@@ -164,7 +167,9 @@ impl Shim {
             }
             (_, error) => {
                 self.execs.remove(&exec_id);
-                let message = error.unwrap_or_else(|| "the helper that started it died".to_owned());
+                let message = error.unwrap_or_else(|| {
+                    "the exec helper process was killed; the container may be out of memory".to_owned()
+                });
                 self.answer(conn, &refuse(ErrorCode::Failed, message), Vec::new());
             }
         }
@@ -175,6 +180,10 @@ impl Shim {
             return refuse(ErrorCode::NotFound, format!("no exec {exec_id}"));
         };
         if record.exit.is_some() || record.pid == 0 {
+            return Reply::Done;
+        }
+        if signal == KILL_TREE {
+            descendants::kill_tree(&self.surface.group.child(&record.container), record.pid);
             return Reply::Done;
         }
         match process::kill(record.pid, signal) {

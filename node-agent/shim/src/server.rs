@@ -16,6 +16,7 @@ use trellis_shim_protocol::{ErrorCode, Event, Exit, HELPER_TIMEOUT, Moment, Repl
 use crate::clock;
 use crate::conn::{Conn, Waiting};
 use crate::container::Container;
+use crate::descendants::OutputDrain;
 use crate::helper::Helper;
 use crate::logs::READ_BYTES;
 use crate::requests::MAX_RUNNING_EXECS;
@@ -64,6 +65,7 @@ pub struct Shim {
     pub started_at: Moment,
     pub containers: BTreeMap<String, Container>,
     pub execs: BTreeMap<u64, ExecRecord>,
+    pub drains: Vec<OutputDrain>,
     pub helpers: Vec<Helper>,
     pub conns: BTreeMap<u64, Conn>,
     pub events: VecDeque<Event>,
@@ -85,6 +87,7 @@ enum Token {
     Conn(u64),
     Helper(i32),
     Output(String, usize),
+    Drain(u64),
 }
 
 impl Shim {
@@ -99,6 +102,7 @@ impl Shim {
             started_at: clock::now(),
             containers: BTreeMap::new(),
             execs: BTreeMap::new(),
+            drains: Vec::new(),
             helpers: Vec::new(),
             conns: BTreeMap::new(),
             events: VecDeque::new(),
@@ -126,6 +130,11 @@ impl Shim {
                         if let Some(helper) = self.helpers.iter_mut().find(|h| h.pid == pid) {
                             helper.listen();
                         }
+                    }
+                    Token::Drain(id) => {
+                        // Without IN it is a hangup: the last writer has gone.
+                        let readable = flags.contains(PollFlags::IN);
+                        self.drains.retain(|d| d.exec_id != id || (readable && d.discard(&mut self.buffer)));
                     }
                     Token::Output(id, which) => {
                         self.read_output(&id, which);
@@ -169,7 +178,13 @@ impl Shim {
                 }
             }
         }
-        let timeout = self.next_deadline().map(|d| {
+        let now = Instant::now();
+        for drain in &self.drains {
+            tokens.push(Token::Drain(drain.exec_id));
+            fds.push(PollFd::new(&drain.fd, if drain.is_active(now) { PollFlags::IN } else { PollFlags::empty() }));
+        }
+        let handovers = self.drains.iter().filter_map(|d| d.from).filter(|from| *from > now);
+        let timeout = handovers.chain(self.next_deadline()).min().map(|d| {
             let left = d.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
             Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) }
         });
@@ -188,7 +203,7 @@ impl Shim {
     fn check_deadlines(&mut self) {
         let now = Instant::now();
         for helper in self.helpers.iter_mut().filter(|h| h.deadline <= now) {
-            helper.said.error = Some(format!("it took longer than {} s and was given up", HELPER_TIMEOUT.as_secs()));
+            helper.said.error = Some(format!("the container runtime timed out after {} s", HELPER_TIMEOUT.as_secs()));
             helper.ended = true;
             helper.kill();
         }

@@ -62,6 +62,10 @@ pub fn prepare(spec: &mut Spec, around: &Surroundings<'_>) -> Result<(), SpecErr
     if process.args().as_ref().is_none_or(Vec::is_empty) {
         return Err(SpecError("has no process.args: neither image nor Pod names a program"));
     }
+    // libcontainer would panic, and print the value to the container's log.
+    if process.env().iter().flatten().any(|entry| entry.contains('\0') || entry.starts_with('=')) {
+        return Err(SpecError("has an environment variable with a NUL byte or without a name"));
+    }
     // libcontainer takes "present" for "true" when it decides whether to load the seccomp
     // filter after capabilities were dropped, where false then fails with EACCES.
     if process.no_new_privileges() == Some(false) {
@@ -325,5 +329,14 @@ mod tests {
             s.process_mut().as_mut().unwrap().set_args(None);
         });
         assert!(error.unwrap_err().to_string().contains("process.args"));
+    }
+
+    #[test]
+    fn a_nul_in_the_environment_is_refused_without_the_value() {
+        let error = prepared(|s| {
+            s.process_mut().as_mut().unwrap().set_env(Some(vec!["KEY=hidden\0".to_owned()]));
+        });
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains("NUL") && !error.contains("hidden"), "{error}");
     }
 }

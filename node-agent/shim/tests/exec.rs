@@ -6,8 +6,8 @@ use std::fs;
 use std::io::Read;
 use std::os::fd::AsFd;
 
-use common::{Pod, WITHIN, pod};
-use trellis_shim_protocol::{ErrorCode, Exec};
+use common::{Pod, WITHIN, pod, until};
+use trellis_shim_protocol::{ErrorCode, Exec, KILL_TREE};
 
 fn exec(pod: &Pod, argv: &[&str]) -> (i32, String) {
     let (reader, writer) = std::io::pipe().unwrap();
@@ -60,4 +60,37 @@ fn a_missing_working_directory_is_made_inside() {
     assert_eq!(pod.lines("a", "stdout"), ["/tmp/deep/er"]);
     assert!(pod.data.path().join("rw/a/upper/tmp/deep/er").is_dir());
     assert!(!std::path::Path::new("/tmp/deep/er").exists());
+}
+
+/// Starts `script` as the agent starts a hook or probe, but stops reading its output at once.
+fn hook(pod: &Pod, script: &str) -> u64 {
+    let (_reader, writer) = std::io::pipe().unwrap();
+    let null = fs::File::open("/dev/null").unwrap();
+    let exec = Exec { id: "a".to_owned(), argv: ["sh", "-c", script].map(str::to_owned).to_vec(), ..Exec::default() };
+    pod.client().exec(exec, [null.as_fd(), writer.as_fd(), writer.as_fd()]).unwrap()
+}
+
+#[test]
+fn killing_an_exec_tree_spares_other_processes() {
+    let Some(pod) = pod("killing_an_exec_tree_spares_other_processes") else { return };
+    pod.run("a", "sleep 1000 & wait");
+    let count = |n: u32| exec(&pod, &["sh", "-c", &format!("ps | grep -c ' /bin/sleep {n}$' >&2")]).1;
+    hook(&pod, "/bin/sleep 555 &");
+    // A child, an orphan in the same session, and a child in a new session.
+    let probe = hook(&pod, "/bin/sleep 777 & (/bin/sleep 777 &); busybox setsid /bin/sleep 777 & wait");
+    until("the children run", || count(777) == "3\n" && count(555) == "1\n");
+    pod.client().signal_exec(probe, KILL_TREE).unwrap();
+    assert_eq!(pod.client().wait_exec(probe, Some(WITHIN)).unwrap().code, 137);
+    until("the children are gone", || count(777) == "0\n");
+    assert_eq!(count(555), "1\n");
+}
+
+#[test]
+fn a_background_job_keeps_writing_after_its_hook_has_exited() {
+    let Some(pod) = pod("a_background_job_keeps_writing_after_its_hook_has_exited") else { return };
+    pod.run("a", "sleep 1000");
+    // More than a pipe holds.
+    let id = hook(&pod, "(seq 100000 && echo ok > /tmp/done) &");
+    assert_eq!(pod.client().wait_exec(id, Some(WITHIN)).unwrap().code, 0);
+    until("the job has finished", || pod.data.path().join("rw/a/upper/tmp/done").exists());
 }

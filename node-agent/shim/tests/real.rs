@@ -375,7 +375,7 @@ fn what_cannot_be_run_is_an_error_in_words() {
         serde_json::json!({"destination": "/x", "type": "bind", "source": "/no/such/source", "options": ["rbind"]});
     request.spec["mounts"].as_array_mut().unwrap().push(mount);
     let error = pod.client().create(request).unwrap_err().to_string();
-    assert!(error.contains("/no/such/source") && error.matches("rootfs").count() == 1 && error.len() < 200, "{error}");
+    assert!(error.starts_with("cannot mount /x: /no/such/source: No such file"), "{error}");
     let mut request = pod.request("../x", "");
     request.id = "../x".to_owned();
     assert_eq!(pod.client().create(request).unwrap_err().code(), Some(ErrorCode::Invalid));

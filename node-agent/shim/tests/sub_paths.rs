@@ -51,7 +51,7 @@ fn seen(pod: &Pod, volume: &Path, number: u32, by_descriptor: bool) -> Option<St
     }
     let mut client = pod.client();
     if let Err(e) = client.create(request) {
-        assert!(!by_descriptor || e.to_string().contains("part of"), "{e}");
+        assert!(!by_descriptor || e.to_string().contains("subPath"), "{e}");
         return None;
     }
     client.start(&id).unwrap();
@@ -116,7 +116,7 @@ fn files_and_folders_are_mounted_and_a_missing_one_is_named() {
     // An absolute link means the volume's root.
     assert_eq!(run("c", "link", "cat /mnt/file").unwrap(), "deep");
     let error = run("d", "nothing", "true").unwrap_err();
-    assert!(error.contains("nothing") && error.contains("volume"), "{error}");
+    assert!(error.contains("/mnt") && error.contains("subPath: No such file"), "{error}");
     for id in ["a", "b", "c"] {
         pod.client().delete(id, true).unwrap();
     }

@@ -1,17 +1,28 @@
-//! A probe's GET, as the kubelet asks: redirects on the same host are followed, one to another host
-//! is an answer that people are warned of.
-use super::run::{Healthy, connect};
+//! The HTTP GET of probes and lifecycle hooks, with the kubelet's rules.
+use super::run::{Verdict, connect, sources, timed_out};
+use http_body_util::{BodyExt, Empty};
+use hyper::{
+    Request, Response,
+    body::{Bytes, Incoming},
+    header::{self, HeaderMap, HeaderName, HeaderValue},
+};
+use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme, client::danger as verify, pki_types as pki};
-use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tonic::transport::Uri;
+use std::{error::Error, io, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+use url::{Position, Url};
 
-/// How much of an answer is read: the head and enough to say what is wrong (kubelet: 10 KiB).
+/// How much of a response body is read.
 pub(super) const ANSWER_LIMIT: usize = 10 * 1024;
-/// Requests of one try (Go's client, which the kubelet uses).
+/// Requests per attempt, redirects included.
 const REQUESTS_MAX: usize = 10;
-/// Statuses whose Location is gone to; other 3xx are answers.
+/// Other 3xx statuses are final.
 const REDIRECTS: [u16; 5] = [301, 302, 303, 307, 308];
+const HEADERS_MAX: usize = 1000;
 
 /// A GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,156 +35,160 @@ pub struct HttpTry {
     pub path: String,
     /// https.
     pub tls: bool,
-    /// Besides the usual ones, or instead of them.
+    /// Added to the default headers, or replacing them.
     pub headers: Vec<(String, String)>,
-    /// Any answer will do, whatever its status: a hook tells the app something, and asks nothing.
-    pub any_status: bool,
+    /// A lifecycle hook: any response is a success.
+    pub hook: bool,
 }
 
-/// Asks, and follows; `Err` says why it is unhealthy.
-pub(super) async fn get(first: &HttpTry, pod_ip: &str) -> Result<Healthy, String> {
-    match last_status(first, pod_ip).await? {
-        _ if first.any_status => Ok(None),
-        200..300 => Ok(None),
-        code @ 300..400 => Ok(Some(format!("HTTP probe ended at a redirect that is not followed: status {code}"))),
-        code => Err(format!("HTTP probe failed with statuscode: {code}")),
+/// Runs one attempt. As in the kubelet, a body that stalls or breaks off is neither a success nor a failure: that is
+/// the outer `Err`.
+pub(super) async fn get(get: &HttpTry, pod_ip: &str, timeout: Duration) -> Result<Verdict, String> {
+    let deadline = Instant::now() + timeout;
+    // Dropping it closes the connections.
+    let mut connections = JoinSet::new();
+    let response = match timeout_at(deadline, follow(get, pod_ip, &mut connections)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(why)) => return Ok(Err(why)),
+        Err(_) => return Ok(Err(timed_out(timeout))),
+    };
+    let status = response.status().as_u16();
+    let body = timeout_at(deadline, read_body(response)).await.unwrap_or_else(|_| Err(timed_out(timeout)));
+    if get.hook {
+        return Ok(Ok(None));
     }
+    body.map_err(|why| format!("cannot read the response body: {why}"))?;
+    Ok(match status {
+        200..300 => Ok(None),
+        300..400 => Ok(Some(format!("Probe terminated redirects with statuscode: {status}"))),
+        _ => Err(format!("HTTP probe failed with statuscode: {status}")),
+    })
 }
 
-/// The status of the answer that leads no further.
-async fn last_status(first: &HttpTry, pod_ip: &str) -> Result<u16, String> {
-    let mut get = first.clone();
+/// Follows redirects while they stay on the same host.
+async fn follow(get: &HttpTry, pod_ip: &str, connections: &mut JoinSet<()>) -> Result<Response<Incoming>, String> {
+    let (mut url, mut headers) = (first_url(get, pod_ip)?, headers(get)?);
     for _ in 0..REQUESTS_MAX {
-        let (code, location) = once(&get, pod_ip).await?;
-        let next = match location.filter(|_| REDIRECTS.contains(&code)) {
-            Some(location) => redirected(&get, pod_ip, &location)?,
-            None => None,
+        let response = send(&url, &headers, get.hook, connections).await?;
+        let location = response.headers().get(header::LOCATION).filter(|value| !value.is_empty());
+        let Some(location) = location.filter(|_| REDIRECTS.contains(&response.status().as_u16())) else {
+            return Ok(response);
         };
-        match next {
-            Some(next) => get = next,
-            None => return Ok(code),
+        let location = String::from_utf8_lossy(location.as_bytes()).into_owned();
+        let next = url.join(&location).map_err(|e| format!("invalid Location header {location:?}: {e}"))?;
+        if next.host() != url.host() {
+            return Ok(response);
         }
+        if Url::parse(&location).is_ok() {
+            // A custom Host header only survives relative redirects.
+            headers.remove(header::HOST);
+        }
+        url = next;
     }
     Err(format!("stopped after {REQUESTS_MAX} redirects"))
 }
 
-/// Where a redirect leads, if it stays on the host.
-fn redirected(from: &HttpTry, pod_ip: &str, location: &str) -> Result<Option<HttpTry>, String> {
-    let bad = || format!("redirected to {location:?}, which is not a URL");
-    let location = location.split('#').next().unwrap_or_default();
-    let scheme = if from.tls { "https" } else { "http" };
-    let absolute = match location.strip_prefix("//") {
-        Some(rest) => format!("{scheme}://{rest}"),
-        None if location.contains("://") => location.to_owned(),
-        None => {
-            let path = from.path.split('?').next().unwrap_or("/");
-            let path = match location.chars().next() {
-                None => from.path.clone(),
-                Some('/') => location.to_owned(),
-                Some('?') => format!("{path}{location}"),
-                Some(_) => format!("{}/{location}", path.rsplit_once('/').map_or("", |(folder, _)| folder)),
-            };
-            return Ok(Some(HttpTry { path, ..from.clone() }));
-        }
-    };
-    let url: Uri = absolute.parse().map_err(|_| bad())?;
-    let host = url.host().ok_or_else(bad)?.trim_matches(['[', ']']);
-    let tls = match url.scheme_str() {
-        Some("http") => false,
-        Some("https") => true,
-        _ => return Err(bad()),
-    };
-    let own = if from.host.is_empty() { pod_ip } else { &from.host };
-    if !host.eq_ignore_ascii_case(own) {
-        return Ok(None);
-    }
-    let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
-    let path = url.path_and_query().map_or("/", |p| p.as_str());
-    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    Ok(Some(HttpTry { port, path, tls, ..from.clone() }))
+fn first_url(get: &HttpTry, pod_ip: &str) -> Result<Url, String> {
+    let host = if get.host.is_empty() { pod_ip } else { &get.host };
+    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    let invalid = |e: url::ParseError| format!("invalid host {host:?}: {e}");
+    let scheme = if get.tls { "https" } else { "http" };
+    let origin = format!("{scheme}://{}:{}", url::Host::parse(&host).map_err(invalid)?, get.port);
+    let mut url = Url::parse(&origin).map_err(invalid)?;
+    let target = get.path.split('#').next().unwrap_or_default();
+    let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
+    url.set_path(path);
+    url.set_query(query);
+    Ok(url)
 }
 
-async fn once(get: &HttpTry, pod_ip: &str) -> Result<(u16, Option<String>), String> {
-    let stream = connect(&get.host, pod_ip, get.port).await?;
-    if !get.tls {
-        return exchange(get, pod_ip, stream).await;
-    }
-    let name = pki::ServerName::try_from(if get.host.is_empty() { pod_ip } else { &get.host }.to_owned())
-        .map_err(|e| e.to_string())?;
-    let connector = tokio_rustls::TlsConnector::from(unverified());
-    let stream = connector.connect(name, stream).await.map_err(|e| format!("TLS: {e}"))?;
-    exchange(get, pod_ip, stream).await
-}
-
-/// Status, and Location where there may be one.
-async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
-    get: &HttpTry,
-    pod_ip: &str,
-    mut s: S,
-) -> Result<(u16, Option<String>), String> {
-    s.write_all(request(get, pod_ip).as_bytes()).await.map_err(|e| format!("write: {e}"))?;
-    let mut answer = Vec::new();
-    let mut buffer = [0; 1024];
-    while answer.len() < ANSWER_LIMIT {
-        match s.read(&mut buffer).await {
-            Ok(0) => break,
-            Ok(n) => answer.extend_from_slice(&buffer[..n]),
-            // A server that resets after its answer has answered.
-            Err(_) if status_code(&answer).is_some() => break,
-            Err(e) => return Err(format!("read: {e}")),
-        }
-        match status_code(&answer) {
-            Some(300..400) if head(&answer).is_none() => {}
-            Some(_) => break,
-            None => {}
-        }
-    }
-    match status_code(&answer) {
-        Some(code @ 300..400) => Ok((code, location(head(&answer).unwrap_or(&answer)))),
-        Some(code) => Ok((code, None)),
-        None => Err("the answer is not HTTP".into()),
-    }
-}
-
-fn request(get: &HttpTry, pod_ip: &str) -> String {
-    let has = |name: &str| get.headers.iter().any(|(n, _)| n.eq_ignore_ascii_case(name));
-    let mut text = format!("GET {} HTTP/1.1\r\nConnection: close\r\n", get.path);
-    if !has("Host") {
-        let host = if get.host.is_empty() { pod_ip } else { &get.host };
-        text += &format!("Host: {host}:{}\r\n", get.port);
-    }
-    if !has("User-Agent") {
-        text += concat!("User-Agent: trellis-probe/", env!("CARGO_PKG_VERSION"), "\r\n");
-    }
-    if !has("Accept") {
-        text += "Accept: */*\r\n";
-    }
+fn headers(get: &HttpTry) -> Result<HeaderMap, String> {
+    let mut headers = HeaderMap::new();
     for (name, value) in &get.headers {
-        text += &format!("{name}: {value}\r\n");
+        let parsed = HeaderName::from_bytes(name.as_bytes()).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
+        let added = parsed.and_then(|(name, value)| headers.try_append(name, value).ok());
+        added.ok_or_else(|| format!("invalid HTTP header {name:?}"))?;
     }
-    text + "\r\n"
+    // Applications recognise probes by these names, for example to keep them out of access logs.
+    let agent = if get.hook { "kube-lifecycle/1.35" } else { "kube-probe/1.35" };
+    for (name, default) in [(header::USER_AGENT, agent), (header::ACCEPT, "*/*"), (header::CONNECTION, "close")] {
+        headers.entry(name).or_insert(HeaderValue::from_static(default));
+    }
+    for name in [header::USER_AGENT, header::ACCEPT, header::HOST] {
+        if headers.get(&name).is_some_and(HeaderValue::is_empty) {
+            headers.remove(name);
+        }
+    }
+    Ok(headers)
 }
 
-/// The answer up to its body, once it is there.
-fn head(answer: &[u8]) -> Option<&[u8]> {
-    let end = answer.windows(4).position(|w| w == b"\r\n\r\n")?;
-    Some(&answer[..end])
+async fn send(
+    url: &Url,
+    headers: &HeaderMap,
+    hook: bool,
+    connections: &mut JoinSet<()>,
+) -> Result<Response<Incoming>, String> {
+    let ("http" | "https", Some(host), Some(port)) = (url.scheme(), url.host_str(), url.port_or_known_default()) else {
+        return Err(format!("redirected to unsupported protocol scheme {:?}", url.scheme()));
+    };
+    let host = host.trim_matches(['[', ']']);
+    let mut request = Request::get(&url[Position::BeforePath..Position::AfterQuery]);
+    if !headers.contains_key(header::HOST) {
+        request = request.header(header::HOST, &url[Position::BeforeHost..Position::AfterPort]);
+    }
+    let mut request = request.body(Empty::new()).map_err(|e| format!("invalid request path: {e}"))?;
+    request.headers_mut().extend(headers.clone());
+    let stream = connect(host, host, port).await?;
+    if url.scheme() == "http" {
+        return exchange(stream, request, connections).await;
+    }
+    let name = pki::ServerName::try_from(host.to_owned()).map_err(|e| e.to_string())?;
+    match tokio_rustls::TlsConnector::from(unverified()).connect(name, stream).await {
+        Ok(stream) => exchange(stream, request, connections).await,
+        // The kubelet repeats a hook over HTTP, without credentials, if the server does not speak TLS.
+        Err(e)
+            if hook && matches!(e.get_ref().and_then(|e| e.downcast_ref()), Some(rustls::Error::InvalidMessage(_))) =>
+        {
+            request.headers_mut().remove(header::AUTHORIZATION);
+            exchange(connect(host, host, port).await?, request, connections).await
+        }
+        Err(e) => Err(format!("TLS handshake failed: {e}")),
+    }
 }
 
-fn location(head: &[u8]) -> Option<String> {
-    let text = String::from_utf8_lossy(head);
-    let mut headers = text.lines().skip(1).filter_map(|l| l.split_once(':'));
-    let (_, value) = headers.find(|(name, _)| name.trim().eq_ignore_ascii_case("location"))?;
-    // It becomes part of a request line.
-    Some(value.trim().to_owned()).filter(|v| !v.is_empty() && !v.contains(char::is_whitespace))
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Empty<Bytes>>,
+    connections: &mut JoinSet<()>,
+) -> Result<Response<Incoming>, String> {
+    let failed = |e: hyper::Error| format!("HTTP request failed: {}", sources(&e));
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    builder.title_case_headers(true).max_headers(HEADERS_MAX);
+    builder.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    // Queued before the connection is polled, in case the server responds without waiting for the request.
+    let response = sender.send_request(request);
+    // Its errors also reach the response and the body.
+    connections.spawn(async move { drop(connection.await) });
+    response.await.map_err(failed)
 }
 
-fn status_code(answer: &[u8]) -> Option<u16> {
-    let end = answer.iter().position(|b| *b == b'\n')?;
-    let line = std::str::from_utf8(&answer[..end]).ok()?;
-    let mut words = line.split_ascii_whitespace();
-    words.next().filter(|w| w.starts_with("HTTP/"))?;
-    words.next()?.parse().ok()
+async fn read_body(response: Response<Incoming>) -> Result<(), String> {
+    let framed = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].iter().any(|h| response.headers().contains_key(h));
+    let is_eof = |e: &hyper::Error| {
+        e.source().and_then(|e| e.downcast_ref::<io::Error>()).is_some_and(|e| e.kind() == io::ErrorKind::UnexpectedEof)
+    };
+    let (mut body, mut read) = (response.into_body(), 0);
+    while read < ANSWER_LIMIT {
+        match body.frame().await {
+            None => break,
+            Some(Ok(frame)) => read += frame.data_ref().map_or(0, Bytes::len),
+            // Many TLS servers end such a body by closing the socket without close_notify.
+            Some(Err(e)) if !framed && is_eof(&e) => break,
+            Some(Err(e)) => return Err(sources(&e)),
+        }
+    }
+    Ok(())
 }
 
 /// Kubernetes does not verify a probe's certificate: it asks whether the app answers, not who it is.
@@ -229,6 +244,26 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use std::sync::Mutex;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    async fn get(request: &HttpTry, pod_ip: &str) -> Verdict {
+        super::get(request, pod_ip, Duration::from_secs(20)).await.unwrap()
+    }
+
+    /// Accepts one connection, sends `response` and keeps the connection open. Yields the request.
+    async fn stalling(response: String) -> (u16, tokio::task::JoinHandle<String>) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let task = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut request = vec![0; 4096];
+            let n = stream.read(&mut request).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
+            drop(stream.read(&mut [0]).await);
+            String::from_utf8_lossy(&request[..n]).into_owned()
+        });
+        (port, task)
+    }
 
     /// A server that answers by path; `{port}` in an answer is its own. What it was asked for.
     async fn server(answer: fn(&str) -> &'static str) -> (u16, Arc<Mutex<Vec<String>>>) {
@@ -238,7 +273,7 @@ mod tests {
         let told = Arc::clone(&asked);
         tokio::spawn(async move {
             while let Ok((mut s, _)) = listener.accept().await {
-                let mut buffer = [0; 512];
+                let mut buffer = [0; 4096];
                 let n = s.read(&mut buffer).await.unwrap_or(0);
                 let text = String::from_utf8_lossy(&buffer[..n]).into_owned();
                 let path = text.split(' ').nth(1).unwrap_or_default().to_owned();
@@ -251,7 +286,7 @@ mod tests {
     }
 
     fn try_of(port: u16, path: &str) -> HttpTry {
-        HttpTry { host: String::new(), port, path: path.into(), tls: false, headers: Vec::new(), any_status: false }
+        HttpTry { host: String::new(), port, path: path.into(), tls: false, headers: Vec::new(), hook: false }
     }
 
     #[tokio::test]
@@ -266,7 +301,7 @@ mod tests {
         let error = get(&try_of(port, "/busy"), "127.0.0.1").await.unwrap_err();
         assert_eq!(error, "HTTP probe failed with statuscode: 503");
         assert!(get(&try_of(port, "/ssh"), "127.0.0.1").await.is_err());
-        let hook = |path| HttpTry { any_status: true, ..try_of(port, path) };
+        let hook = |path| HttpTry { hook: true, ..try_of(port, path) };
         assert_eq!(get(&hook("/busy"), "127.0.0.1").await, Ok(None), "any answer is one to a hook");
         assert!(get(&hook("/ssh"), "127.0.0.1").await.is_err());
     }
@@ -278,7 +313,8 @@ mod tests {
             "/bad" => "HTTP/1.1 500 Oh\r\n\r\n",
             "/a/well" => "HTTP/1.1 301 Moved\r\nlocation: next?x=1\r\n\r\n",
             "/a/next?x=1" => "HTTP/1.1 308 Moved\r\nLocation: http://127.0.0.1:{port}/good#part\r\n\r\n",
-            "/good" => "HTTP/1.1 200 OK\r\n\r\n",
+            "/login" => "HTTP/1.1 302 Found\r\nLocation: /a/../sso?next=http://app.invalid/\r\n\r\n",
+            "/good" | "/sso?next=http://app.invalid/" => "HTTP/1.1 200 OK\r\n\r\n",
             "/round" => "HTTP/1.1 307 Again\r\nLocation: /round\r\n\r\n",
             "/away" => "HTTP/1.1 302 Found\r\nLocation: https://login.example/\r\n\r\n",
             "/bare" => "HTTP/1.1 302 Found\r\n\r\n",
@@ -296,8 +332,43 @@ mod tests {
         assert_eq!(asked.lock().unwrap().len(), 10);
         for (path, code) in [("/away", 302), ("/bare", 302), ("/same", 304)] {
             let warning = get(&try_of(port, path), "127.0.0.1").await.unwrap().unwrap();
-            assert_eq!(warning, format!("HTTP probe ended at a redirect that is not followed: status {code}"));
+            assert_eq!(warning, format!("Probe terminated redirects with statuscode: {code}"));
         }
-        assert!(get(&try_of(port, "/ftp"), "127.0.0.1").await.unwrap_err().contains("not a URL"));
+        assert!(get(&try_of(port, "/ftp"), "127.0.0.1").await.unwrap_err().contains("unsupported protocol"));
+        assert_eq!(get(&try_of(port, "/login"), "127.0.0.1").await, Ok(None));
+    }
+
+    #[tokio::test]
+    async fn a_stalled_body_is_not_a_success_but_only_its_start_is_awaited() {
+        let head = "HTTP/1.1 200 OK\r\nContent-Length: 99999\r\n\r\n";
+        let (port, _) = stalling(head.to_owned()).await;
+        let error = super::get(&try_of(port, "/"), "127.0.0.1", Duration::from_secs(2)).await.unwrap_err();
+        assert!(error.contains("response body"), "{error}");
+        let (port, _) = stalling(format!("{head}{}", "x".repeat(ANSWER_LIMIT))).await;
+        assert_eq!(get(&try_of(port, "/"), "127.0.0.1").await, Ok(None));
+    }
+
+    #[tokio::test]
+    async fn paths_are_escaped_and_headers_follow_the_kubelet() {
+        let (port, request) = stalling("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n".into()).await;
+        let with = |headers: &[(&str, &str)]| HttpTry {
+            headers: headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+            ..try_of(port, "/a b?q=é#fragment")
+        };
+        assert_eq!(get(&with(&[("host", "app"), ("Accept", "")]), "127.0.0.1").await, Ok(None));
+        let request = request.await.unwrap();
+        assert!(request.starts_with("GET /a%20b?q=%C3%A9 HTTP/1.1\r\n"), "{request}");
+        assert!(request.contains("Host: app\r\n") && request.contains("User-Agent: kube-probe/"), "{request}");
+        assert!(!request.contains("Accept"), "{request}");
+        assert_eq!(get(&with(&[("Token", "a\r\nb")]), "127.0.0.1").await, Err("invalid HTTP header \"Token\"".into()));
+        assert_eq!(first_url(&try_of(81, "/"), "fd00::1").unwrap().as_str(), "http://[fd00::1]:81/");
+    }
+
+    #[tokio::test]
+    async fn only_a_hook_falls_back_from_https_to_http() {
+        let (port, _) = server(|_| "HTTP/1.1 400 Bad Request\r\n\r\n").await;
+        let probe = HttpTry { tls: true, ..try_of(port, "/") };
+        assert!(get(&probe, "127.0.0.1").await.unwrap_err().contains("TLS"));
+        assert_eq!(get(&HttpTry { hook: true, ..probe }, "127.0.0.1").await, Ok(None));
     }
 }

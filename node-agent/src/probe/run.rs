@@ -51,7 +51,7 @@ pub fn action(probe: &Probe, container: &Container) -> Result<Action, String> {
             path,
             tls: scheme.as_deref().is_some_and(|s| s.eq_ignore_ascii_case("https")),
             headers,
-            any_status: false,
+            hook: false,
         }));
     }
     if let Some(TCPSocketAction { host, port }) = &probe.tcp_socket {
@@ -75,28 +75,33 @@ fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, String
             .map(|p| p.container_port)
             .or_else(|| name.parse().ok()),
     };
-    number
-        .and_then(|n| u16::try_from(n).ok())
-        .filter(|n| *n > 0)
-        .ok_or_else(|| format!("port {port:?} is neither a number nor a port name of the container"))
+    number.and_then(|n| u16::try_from(n).ok()).filter(|n| *n > 0).ok_or_else(|| match port {
+        IntOrString::Int(number) => format!("invalid port number {number}"),
+        IntOrString::String(name) => format!("the container has no port named {name:?}"),
+    })
 }
 
 /// Healthy; with a text, people are to be warned.
 pub type Healthy = Option<String>;
 
-/// Tries over the network; `Err` says why it is unhealthy.
-pub async fn network(action: &Action, pod_ip: &str, timeout: Duration) -> Result<Healthy, String> {
-    let run = async {
-        match action {
-            Action::Http(get) => http::get(get, pod_ip).await,
-            Action::Tcp { host, port } => connect(host, pod_ip, *port).await.map(|_| None),
-            Action::Grpc { port, service } => grpc(pod_ip, *port, service).await.map(|()| None),
-            Action::Exec(_) => Ok(None),
+/// The result of an attempt; `Err` says why it failed.
+pub type Verdict = Result<Healthy, String>;
+
+/// Runs one attempt over the network. The outer `Err` is an attempt without a result, which the caller discards.
+pub async fn network(action: &Action, pod_ip: &str, timeout: Duration) -> Result<Verdict, String> {
+    let finished = match action {
+        Action::Http(get) => return http::get(get, pod_ip, timeout).await,
+        Action::Tcp { host, port } => {
+            tokio::time::timeout(timeout, connect(host, pod_ip, *port)).await.map(|r| r.map(drop))
         }
+        Action::Grpc { port, service } => tokio::time::timeout(timeout, grpc(pod_ip, *port, service)).await,
+        Action::Exec(_) => return Err("an exec probe does not use the network".into()),
     };
-    tokio::time::timeout(timeout, run)
-        .await
-        .unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs())))
+    Ok(finished.unwrap_or_else(|_| Err(timed_out(timeout))).map(|()| None))
+}
+
+pub(super) fn timed_out(timeout: Duration) -> String {
+    format!("timed out after {} s", timeout.as_secs())
 }
 
 pub(super) async fn connect(host: &str, pod_ip: &str, port: u16) -> Result<TcpStream, String> {
@@ -124,7 +129,7 @@ async fn grpc(pod_ip: &str, port: u16, service: &str) -> Result<(), String> {
 }
 
 /// The error that lies deepest says what happened.
-fn sources(error: &dyn std::error::Error) -> String {
+pub(super) fn sources(error: &dyn std::error::Error) -> String {
     let mut deepest = error;
     while let Some(inner) = deepest.source() {
         deepest = inner;
@@ -164,7 +169,7 @@ mod tests {
         let ask = |service: &str, port: u16| {
             let grpc = GRPCAction { port: i32::from(port), service: Some(service.to_owned()) };
             let action = action(&Probe { grpc: Some(grpc), ..Default::default() }, &Container::default()).unwrap();
-            async move { network(&action, "127.0.0.1", limit).await }
+            async move { network(&action, "127.0.0.1", limit).await.unwrap() }
         };
         assert_eq!(ask("good", port).await, Ok(None));
         assert_eq!(ask("", port).await, Ok(None), "the server as a whole");

@@ -3,7 +3,7 @@
 use super::shim::{Shim, ShimError};
 use std::{os::fd::OwnedFd, time::Duration};
 use tokio::{io::AsyncReadExt, net::unix::pipe};
-use trellis_shim_protocol::Exec;
+use trellis_shim_protocol::{Exec, KILL_TREE};
 
 /// How much of a probe's output an event may quote.
 const OUTPUT_LIMIT_BYTES: usize = 4 * 1024;
@@ -58,7 +58,10 @@ pub async fn run(shim: &Shim, id: &str, argv: Vec<String>, timeout: Duration) ->
     match tokio::time::timeout(timeout, waited).await {
         Ok(exit) => Ok(Outcome::Exited(exit?.code, String::from_utf8_lossy(&text).trim_end().to_owned())),
         Err(_) => {
-            shim.signal_exec(exec_id, 9).await?;
+            if shim.signal_exec(exec_id, KILL_TREE).await.is_err() {
+                // An older shim can only kill the first process.
+                shim.signal_exec(exec_id, 9).await?;
+            }
             Ok(Outcome::TimedOut)
         }
     }

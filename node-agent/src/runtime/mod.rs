@@ -1,5 +1,6 @@
 //! What makes Pods: the shim's client, the OCI spec, netd's client, what a container finds in
 //! `/etc`, and the image's user database.
+pub mod apparmor;
 pub mod etc;
 pub mod exec;
 #[cfg(test)]

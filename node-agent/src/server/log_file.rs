@@ -4,12 +4,16 @@
 use jiff::Timestamp;
 use std::{
     fs::{self, File},
-    io::{self, Read, Seek, SeekFrom},
+    io::{self, Seek, SeekFrom},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
 /// Read at once when looking for the beginning of the tail.
 const BLOCK_BYTES: u64 = 64 * 1024;
+
+/// Enough of a record to hold its time, stream and tag.
+const HEAD_BYTES: u64 = 64;
 
 /// One line's parts.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,56 +67,51 @@ pub fn files(path: &Path) -> Vec<PathBuf> {
     out
 }
 
-/// Which of `files` (oldest first) the last `lines` lines begin in; it is set to that place.
+/// Which of `files` (oldest first) the last `lines` lines begin in; it is set to that place. A line that the shim split
+/// into several records counts once.
 pub fn tail<'a>(
     files: impl DoubleEndedIterator<Item = &'a mut File> + ExactSizeIterator,
     lines: u32,
 ) -> io::Result<usize> {
-    let mut left = u64::from(lines);
-    for (index, file) in files.enumerate().rev() {
-        let length = file.metadata()?.len();
-        let begin = if left == 0 { Some(length) } else { last_lines(file, length, &mut left)? };
-        // All of the oldest, if there are not that many.
-        if begin.is_some() || index == 0 {
-            file.seek(SeekFrom::Start(begin.unwrap_or(0)))?;
-            return Ok(index);
+    let mut files: Vec<&mut File> = files.collect();
+    let Some(newest) = files.last() else { return Ok(0) };
+    let mut begin = (files.len() - 1, newest.metadata()?.len());
+    let (mut left, mut is_last_record) = (lines, true);
+    for (index, file) in files.iter().enumerate().rev() {
+        let found = records_backwards(file, |offset, partial| {
+            if std::mem::take(&mut is_last_record) || !partial {
+                let Some(fewer) = left.checked_sub(1) else { return true };
+                left = fewer;
+            }
+            begin = (index, offset);
+            false
+        })?;
+        if found {
+            break;
         }
-        file.rewind()?;
     }
-    Ok(0)
+    files[begin.0].seek(SeekFrom::Start(begin.1))?;
+    Ok(begin.0)
 }
 
-/// The offset where the last `left` lines begin, or `None` with `left` reduced by those there are.
-fn last_lines(file: &mut File, length: u64, left: &mut u64) -> io::Result<Option<u64>> {
+/// Calls `stop` with each record's offset and partial flag, last record first, until it returns true.
+fn records_backwards(file: &File, mut stop: impl FnMut(u64, bool) -> bool) -> io::Result<bool> {
+    let length = file.metadata()?.len();
     let mut end = length;
-    // A newline at the very end closes the last line; it begins no further one.
-    let mut seen_end = false;
     while end > 0 {
         let start = end.saturating_sub(BLOCK_BYTES);
-        let mut block = vec![0; usize::try_from(end - start).unwrap_or(0)];
-        file.seek(SeekFrom::Start(start))?;
-        file.read_exact(&mut block)?;
-        for at in (0..block.len()).rev().filter(|at| block[*at] == b'\n') {
-            let offset = start + at as u64;
-            if offset + 1 == length && !seen_end {
-                seen_end = true;
-                continue;
-            }
-            *left -= 1;
-            if *left == 0 {
-                return Ok(Some(offset + 1));
+        let mut block = vec![0; ((end + HEAD_BYTES).min(length) - start) as usize];
+        file.read_exact_at(&mut block, start)?;
+        let after_newlines = (0..(end - start) as usize).rev().filter(|at| block[*at] == b'\n').map(|at| at + 1);
+        for at in after_newlines.chain((start == 0).then_some(0)).filter(|at| start + (*at as u64) < length) {
+            let record = block[at..].split(|b| *b == b'\n').next().unwrap_or_default();
+            if stop(start + at as u64, parse(record).is_some_and(|line| line.partial)) {
+                return Ok(true);
             }
         }
         end = start;
     }
-    if length > 0 {
-        // The first line of a file begins with the file.
-        *left -= 1;
-        if *left == 0 {
-            return Ok(Some(0));
-        }
-    }
-    Ok(None)
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -162,5 +161,23 @@ mod tests {
         fs::write(&path, "").unwrap();
         assert_eq!(begin(1), (1, 2));
         assert_eq!(tail([].into_iter(), 1).unwrap(), 0);
+    }
+
+    #[test]
+    fn the_tail_counts_a_split_line_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let record = |tag: &str, bytes: usize| format!("2026-01-01T00:00:00Z stdout {tag} {}\n", "x".repeat(bytes));
+        let (first, part) = (record("F", 5), record("P", 16 * 1024));
+        let paths = [dir.path().join("0.log.1"), dir.path().join("0.log")];
+        fs::write(&paths[0], first.clone() + &part).unwrap();
+        // Whether or not the last line is complete.
+        for end in [record("F", 1), String::new()] {
+            fs::write(&paths[1], part.repeat(9) + &end).unwrap();
+            for (lines, offset) in [(1, first.len() as u64), (2, 0)] {
+                let mut open = paths.each_ref().map(|path| File::open(path).unwrap());
+                assert_eq!(tail(open.iter_mut(), lines).unwrap(), 0);
+                assert_eq!(open[0].stream_position().unwrap(), offset);
+            }
+        }
     }
 }

@@ -6,24 +6,30 @@
 //! volume/..data -> ..2026_11_21_10_00_00.7   replaced by rename: the moment of change
 //! volume/app.conf -> ..data/app.conf         what the container opens
 //! ```
+//!
+//! Removing a mount point unmounts what a container has there. So mount points of nested volumes, and the directories
+//! above them, are real entries outside `..data` that updates leave alone.
 use super::payload::Payload;
 use rustix::fs::{Gid, chown};
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fs, io,
     os::unix::fs::{PermissionsExt, symlink},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_tmp";
 
+/// Mount points inside a volume: `true` for a directory, `false` for what may be a file.
+pub type MountPoints = BTreeMap<PathBuf, bool>;
+
 /// Makes `dir` hold `payload`; `group` owns it where fsGroup is set. Answers whether anything changed.
-pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bool> {
+pub fn write(dir: &Path, payload: &Payload, group: Option<u32>, nested: &MountPoints) -> io::Result<bool> {
     fs::create_dir_all(dir)?;
     own(dir, group, 0o755, true)?;
     if current(dir).as_ref() == Some(&masked(payload, group)) {
-        link_names(dir, payload)?;
+        publish(dir, payload, group, nested)?;
         return Ok(false);
     }
     let stamp = jiff::Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S").to_string();
@@ -55,8 +61,8 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
     drop(fs::remove_file(dir.join(DATA_NEXT)));
     symlink(&fresh, dir.join(DATA_NEXT))?;
     fs::rename(dir.join(DATA_NEXT), dir.join(DATA))?;
-    link_names(dir, payload)?;
-    remove_stale(dir, payload, &fresh)?;
+    publish(dir, payload, group, nested)?;
+    remove_stale(dir, &fresh)?;
     tracing::debug!(dir = %dir.display(), was = ?old, "volume content replaced");
     Ok(true)
 }
@@ -110,32 +116,53 @@ fn collect(root: &Path, below: &str, out: &mut Payload) -> io::Result<()> {
     Ok(())
 }
 
-fn top_names(payload: &Payload) -> BTreeSet<&str> {
-    payload.keys().filter_map(|path| path.split('/').next()).collect()
-}
-
-fn link_names(dir: &Path, payload: &Payload) -> io::Result<()> {
-    for name in top_names(payload) {
-        match symlink(Path::new(DATA).join(name), dir.join(name)) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-            _ => {}
+/// Makes each file visible under its own path, through a link as near the top as the mount points allow.
+fn publish(dir: &Path, payload: &Payload, group: Option<u32>, nested: &MountPoints) -> io::Result<()> {
+    let existing_is_fine = |result: io::Result<()>| match result {
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        other => other,
+    };
+    for (path, file) in payload {
+        let (mut prefix, mut up) = (PathBuf::new(), PathBuf::new());
+        for name in Path::new(path) {
+            prefix.push(name);
+            let entry = dir.join(&prefix);
+            if entry.is_symlink() {
+                break;
+            } else if !nested.keys().any(|point| point.starts_with(&prefix)) {
+                existing_is_fine(symlink(up.join(DATA).join(&prefix), &entry))?;
+                break;
+            } else if prefix != Path::new(path) || nested.get(&prefix) != Some(&false) || entry.is_dir() {
+                existing_is_fine(fs::create_dir(&entry).and_then(|()| own(&entry, group, 0o755, true)))?;
+            } else if fs::read(&entry).ok().as_ref() != Some(&file.data) {
+                // In place, for containers that mount nothing over this file.
+                fs::write(&entry, &file.data)?;
+                own(&entry, group, file.mode, false)?;
+            }
+            up.push("..");
+        }
+    }
+    for point in nested.keys().filter(|point| !payload.keys().any(|path| Path::new(path) == *point)) {
+        if dir.join(point).symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.len() > 0) {
+            fs::write(dir.join(point), "")?;
         }
     }
     Ok(())
 }
 
-fn remove_stale(dir: &Path, payload: &Payload, fresh: &str) -> io::Result<()> {
-    let wanted = top_names(payload);
+/// Removes earlier versions and the links to files that are gone, and nothing that could be a mount point.
+fn remove_stale(dir: &Path, fresh: &str) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if name == DATA || name == fresh || wanted.contains(name.as_str()) {
+        let (name, path, kind) = (entry.file_name(), entry.path(), entry.file_type()?);
+        if name == DATA || name == fresh {
             continue;
-        }
-        if entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
-        } else {
-            fs::remove_file(entry.path())?;
+        } else if kind.is_dir() && name.as_encoded_bytes().starts_with(b"..") {
+            fs::remove_dir_all(path)?;
+        } else if kind.is_dir() {
+            remove_stale(&path, fresh)?;
+        } else if kind.is_symlink() && !path.exists() {
+            fs::remove_file(path)?;
         }
     }
     Ok(())

@@ -13,6 +13,17 @@ use std::{
 };
 use trellis_model::Quantity;
 
+/// `source` with a sizeLimit of at most `memory_bytes`, if it is in memory.
+pub fn capped(source: &EmptyDirVolumeSource, memory_bytes: i64) -> EmptyDirVolumeSource {
+    let mut capped = source.clone();
+    if source.medium.as_deref() == Some("Memory") {
+        let own = source.size_limit.as_ref().and_then(|q| Quantity::parse(&q.0).ok()).map(Quantity::bytes);
+        let bytes = own.filter(|bytes| *bytes > 0).map_or(memory_bytes, |bytes| bytes.min(memory_bytes));
+        capped.size_limit.get_or_insert_default().0 = bytes.to_string();
+    }
+    capped
+}
+
 /// Makes an emptyDir; one that exists is kept with what is in it, and with the owner and mode that
 /// the Pod may have given it.
 pub fn empty_dir(

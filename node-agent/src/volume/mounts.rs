@@ -1,10 +1,13 @@
 //! A container's volumeMounts as mounts of its OCI spec, parents before children.
-use super::{Places, VolumeError, subpath};
+use super::{Places, VolumeError, atomic::MountPoints, subpath};
 use crate::runtime::spec::expand::expand_whole;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use oci_spec::runtime::Mount;
-use std::path::Path;
-use trellis_shim_protocol::{SubPath, defaults};
+use std::path::{Component, Path, PathBuf};
+use trellis_shim_protocol::{
+    SubPath, defaults,
+    volumes::{Volume, Volumes},
+};
 
 /// What a container's volumeMounts amount to.
 #[derive(Debug, Default)]
@@ -13,6 +16,43 @@ pub struct Mounts {
     pub mounts: Vec<Mount>,
     /// Those of `mounts` that are a part of their volume: the shim looks for it again.
     pub sub_paths: Vec<SubPath>,
+    /// The volume behind each of `mounts`.
+    pub volumes: Volumes,
+}
+
+/// A mount path as the kubelet reads it: relative to the root, without `.`, `..` and extra slashes.
+pub fn clean(path: &str) -> PathBuf {
+    let mut clean = PathBuf::from("/");
+    for part in Path::new(path).components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::ParentDir => drop(clean.pop()),
+            _ => {}
+        }
+    }
+    clean
+}
+
+/// The paths in `volume` on which some container of the Pod mounts another volume.
+pub fn nested_in(pod: &Pod, volume: &str) -> MountPoints {
+    let mut nested = MountPoints::new();
+    let Some(spec) = &pod.spec else { return nested };
+    let is_host_path = |name: &str| spec.volumes.iter().flatten().any(|v| v.name == name && v.host_path.is_some());
+    let is_set = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
+    for c in spec.init_containers.iter().flatten().chain(&spec.containers) {
+        let mounts = c.volume_mounts.as_deref().unwrap_or_default();
+        for inner in mounts {
+            let path = clean(&inner.mount_path);
+            let above = mounts.iter().filter_map(|m| Some((m, path.strip_prefix(clean(&m.mount_path)).ok()?)));
+            let closest = above.filter(|(_, rest)| *rest != Path::new("")).min_by_key(|(_, rest)| rest.iter().count());
+            if let Some((outer, rest)) = closest.filter(|(m, _)| m.name == volume && !is_set(&m.sub_path_expr)) {
+                let inside = Path::new(outer.sub_path.as_deref().unwrap_or_default()).join(rest);
+                let is_dir = !(is_set(&inner.sub_path) || is_set(&inner.sub_path_expr) || is_host_path(&inner.name));
+                nested.insert(inside, is_dir);
+            }
+        }
+    }
+    nested
 }
 
 /// All mounts of `c`.
@@ -20,9 +60,12 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
     let volumes = pod.spec.as_ref().and_then(|s| s.volumes.as_deref()).unwrap_or_default();
     let mut out = Vec::new();
     let mut sub_paths = Vec::new();
+    let mut named = Volumes::new();
     for m in c.volume_mounts.iter().flatten() {
         let volume = volumes.iter().find(|v| v.name == m.name).ok_or_else(|| VolumeError::Unknown(m.name.clone()))?;
         let root = places.of(volume);
+        let destination = clean(&m.mount_path);
+        named.insert(destination.clone(), Volume::new(&m.name, volume.host_path.is_none()));
         let sub = match (&m.sub_path_expr, &m.sub_path) {
             (Some(text), _) if !text.is_empty() => {
                 let lacking = |variable| VolumeError::NoValue { volume: m.name.clone(), variable, expr: text.clone() };
@@ -36,10 +79,11 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
         } else {
             let real = subpath::resolve(&root, &sub).map_err(|source| VolumeError::SubPath {
                 volume: m.name.clone(),
-                sub_path: sub.clone(),
+                // Unexpanded: a variable may hold a Secret's value.
+                sub_path: m.sub_path_expr.clone().filter(|expr| !expr.is_empty()).unwrap_or_else(|| sub.clone()),
                 source,
             })?;
-            sub_paths.push(SubPath { destination: m.mount_path.clone().into(), volume: root, path: sub.into() });
+            sub_paths.push(SubPath { destination: destination.clone(), volume: root, path: sub.into() });
             real
         };
         // What the control plane writes is not the container's to change, as in Kubernetes.
@@ -49,10 +93,10 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
             || volume.downward_api.is_some();
         let read_only = payload || m.read_only == Some(true);
         let in_run = volume.secret.is_some() || volume.projected.is_some();
-        out.push(mount(&source, &m.mount_path, read_only, in_run, m.mount_propagation.as_deref()));
+        out.push(mount(&source, &destination.to_string_lossy(), read_only, in_run, m.mount_propagation.as_deref()));
     }
     out.sort_by_key(|m: &Mount| m.destination().components().count());
-    Ok(Mounts { mounts: out, sub_paths })
+    Ok(Mounts { mounts: out, sub_paths, volumes: named })
 }
 
 /// Can a file of the agent's be mounted where it should be, given the volume that is mounted above it? What is there
@@ -127,5 +171,28 @@ mod tests {
             assert_eq!(freed, m.source().as_ref().unwrap().starts_with("/run"), "{m:?}");
         }
         assert_eq!(mounts.len(), 3);
+    }
+
+    #[test]
+    fn nested_mounts_are_found_however_their_paths_are_written() {
+        let pod: Pod =
+            serde_json::from_value(serde_json::json!({"spec": {"containers": [{"name": "c", "volumeMounts": [
+            {"name": "outer", "mountPath": "conf/"}, {"name": "inner", "mountPath": "/x/../conf//tls"},
+            {"name": "other", "mountPath": "/conf/tls/deeper"}, {"name": "other", "mountPath": "/config"},
+            {"name": "other", "mountPath": "/conf/a", "subPath": "a"}]}]}}))
+            .unwrap();
+        assert_eq!(nested_in(&pod, "outer"), MountPoints::from([("a".into(), false), ("tls".into(), true)]));
+        assert_eq!(nested_in(&pod, "inner"), MountPoints::from([("deeper".into(), true)]));
+    }
+
+    #[test]
+    fn an_error_does_not_show_what_a_sub_path_expands_to() {
+        let pod: Pod = serde_json::from_value(serde_json::json!({"spec": {"volumes": [{"name": "e", "emptyDir": {}}],
+            "containers": [{"name": "c", "volumeMounts": [{"name": "e", "mountPath": "/e", "subPathExpr": "$(KEY)"}]}]}}))
+        .unwrap();
+        let places = Places { disk: "/disk".into(), memory: "/run/memory".into() };
+        let env = [("KEY".to_owned(), "../hidden".to_owned())];
+        let error = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env).unwrap_err().to_string();
+        assert!(error.contains("$(KEY)") && !error.contains("hidden"), "{error}");
     }
 }

@@ -102,13 +102,13 @@ fn content_is_replaced_as_a_whole() {
         content(items, &refs(config)).unwrap()
     };
     let one = make(json!({"data": {"a": "1", "gone": "x"}}));
-    assert!(atomic::write(&volume, &one, None).unwrap());
-    assert!(!atomic::write(&volume, &one, None).unwrap(), "nothing changed");
+    assert!(atomic::write(&volume, &one, None, &BTreeMap::new()).unwrap());
+    assert!(!atomic::write(&volume, &one, None, &BTreeMap::new()).unwrap(), "nothing changed");
     let first = fs::read_link(volume.join("..data")).unwrap();
     assert_eq!(fs::read_to_string(volume.join("a")).unwrap(), "1");
     // A reader that has the old folder open keeps a consistent view by the link alone.
     assert_eq!(fs::read_link(volume.join("a")).unwrap(), Path::new("..data/a"));
-    assert!(atomic::write(&volume, &make(json!({"data": {"a": "2", "new": "y"}})), None).unwrap());
+    assert!(atomic::write(&volume, &make(json!({"data": {"a": "2", "new": "y"}})), None, &BTreeMap::new()).unwrap());
     assert_ne!(fs::read_link(volume.join("..data")).unwrap(), first);
     assert_eq!(fs::read_to_string(volume.join("a")).unwrap(), "2");
     assert_eq!(fs::read_to_string(volume.join("new")).unwrap(), "y");
@@ -125,11 +125,11 @@ fn fs_group_may_read() {
         eprintln!("SKIPPED: fs_group_may_read: needs root to change groups");
         return;
     }
-    atomic::write(dir.path(), &content, Some(1234)).unwrap();
+    atomic::write(dir.path(), &content, Some(1234), &BTreeMap::new()).unwrap();
     let meta = fs::metadata(dir.path().join("key")).unwrap();
     assert_eq!(meta.permissions().mode() & 0o777, 0o440);
     assert_eq!(std::os::unix::fs::MetadataExt::gid(&meta), 1234);
-    assert!(!atomic::write(dir.path(), &content, Some(1234)).unwrap());
+    assert!(!atomic::write(dir.path(), &content, Some(1234), &BTreeMap::new()).unwrap());
 }
 
 #[test]
@@ -220,4 +220,39 @@ fn empty_dirs_on_disk_and_in_memory_come_and_go() {
     local::remove(&volumes).unwrap();
     assert!(!volumes.exists() && dir.path().join("precious/file").exists());
     local::remove(&volumes).unwrap();
+}
+
+#[test]
+fn mount_points_survive_an_update() {
+    use std::os::unix::fs::MetadataExt;
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let nested = BTreeMap::from([("tls".into(), true), ("sub/tls".into(), true), ("covered".into(), false)]);
+    let write = |text: &str, paths: &[&str]| {
+        let file = || payload::File { data: text.as_bytes().to_vec(), mode: 0o644 };
+        let content = paths.iter().map(|path| ((*path).to_owned(), file())).collect();
+        assert!(atomic::write(dir.path(), &content, None, &nested).unwrap());
+    };
+    write("old", &["sub/a", "sub/gone", "covered"]);
+    // As the shim does.
+    fs::create_dir(at("tls")).unwrap();
+    fs::create_dir(at("sub/tls")).unwrap();
+    let inodes = || ["tls", "sub/tls", "covered"].map(|name| fs::metadata(at(name)).unwrap().ino());
+    let before = inodes();
+    write("new", &["sub/a", "covered"]);
+    assert_eq!(inodes(), before);
+    assert_eq!(["sub/a", "covered"].map(|name| fs::read_to_string(at(name)).unwrap()), ["new", "new"]);
+    assert!(!at("sub/gone").is_symlink());
+    write("new", &["sub/a"]);
+    assert_eq!((inodes(), fs::read(at("covered")).unwrap().len()), (before, 0));
+}
+
+#[test]
+fn a_memory_volume_is_capped_at_the_memory_limit() {
+    for (size_limit, wanted) in
+        [(None, "67108864"), (Some("1Gi"), "67108864"), (Some("0"), "67108864"), (Some("1Ki"), "1024")]
+    {
+        let source = serde_json::from_value(json!({"medium": "Memory", "sizeLimit": size_limit})).unwrap();
+        assert_eq!(local::capped(&source, 64 << 20).size_limit.unwrap().0, wanted);
+    }
 }

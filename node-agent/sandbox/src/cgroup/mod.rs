@@ -242,7 +242,7 @@ impl Cgroup {
                 return Err(SandboxError::new(
                     "kill all processes of cgroup",
                     self.path.display(),
-                    io::Error::other(format!("still there: {left:?}")),
+                    io::Error::other(format!("{} processes did not exit", left.len())),
                 ));
             }
             std::thread::sleep(pause);

@@ -22,6 +22,7 @@ pub mod launch;
 pub mod records;
 pub mod seccomp;
 pub mod types;
+pub mod volumes;
 
 pub use client::{Client, ClientError, EventStream};
 pub use records::*;
@@ -64,3 +65,7 @@ mod tests {
         assert_eq!(negotiate(&offered_versions()), Some(VERSION));
     }
 }
+
+/// As the signal of [`Request::SignalExec`]: SIGKILL for the process, its session and their descendants. Older shims
+/// answer with an error, and the caller then sends a plain SIGKILL.
+pub const KILL_TREE: i32 = -9;

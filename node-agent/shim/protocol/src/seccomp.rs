@@ -56,6 +56,9 @@ timerfd_create timerfd_gettime timerfd_gettime64 timerfd_settime timerfd_settime
 truncate truncate64 ugetrlimit umask uname unlink unlinkat uretprobe utime utimensat
 utimensat_time64 utimes vfork vmsplice wait4 waitid waitpid write writev";
 
+/// Private calls of 32-bit ARM, whose C libraries cannot start without `set_tls`.
+const ARM: &str = "arm_fadvise64_64 arm_sync_file_range breakpoint cacheflush get_tls set_tls";
+
 /// What each capability opens besides (moby's profile).
 const BY_CAPABILITY: &[(Capability, &str)] = &[
     (Capability::DacReadSearch, "open_by_handle_at"),
@@ -118,11 +121,16 @@ fn architectures() -> Vec<Arch> {
     }
 }
 
+fn architecture_rule(architectures: &[Arch]) -> Option<LinuxSyscall> {
+    (architectures.contains(&Arch::ScmpArchArm) || cfg!(target_arch = "arm")).then(|| allow(words(ARM)))
+}
+
 /// The default filter for a container that has the given capabilities.
 #[must_use]
 pub fn seccomp(capabilities: &Capabilities) -> LinuxSeccomp {
     use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpMaskedEq, ScmpCmpNe};
     let mut rules = vec![allow(words(ALLOWED))];
+    rules.extend(architecture_rule(&architectures()));
     for value in PERSONALITIES {
         let mut rule = allow(words("personality"));
         rule.set_args(Some(vec![when(0, ScmpCmpEq, value, None)]));
@@ -152,4 +160,16 @@ pub fn seccomp(capabilities: &Capabilities) -> LinuxSeccomp {
         .set_architectures(Some(architectures()))
         .set_syscalls(Some(rules));
     filter
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_filter_that_admits_32_bit_arm_allows_its_private_calls() {
+        let rule = architecture_rule(&[Arch::ScmpArchAarch64, Arch::ScmpArchArm]).unwrap_or_default();
+        assert_eq!(rule.action(), LinuxSeccompAction::ScmpActAllow);
+        assert!(["set_tls", "cacheflush"].iter().all(|call| rule.names().iter().any(|name| name == call)));
+    }
 }

@@ -183,6 +183,8 @@ pub enum Request {
     /// Runs a process in a running container. Without a terminal the frame carries three
     /// descriptors: stdin, stdout, stderr. Answer: [`Reply::ExecStarted`]; with a terminal it
     /// carries one descriptor, the pty's master, on which the agent reads, writes and resizes.
+    /// If stdout and stderr are one pipe, the shim discards what is still unread or written to it from two seconds
+    /// after the process has exited.
     Exec(Box<Exec>),
     /// Answers [`Reply::Exited`] when the process has ended. Use a connection of its own.
     WaitExec {
@@ -193,7 +195,7 @@ pub enum Request {
     SignalExec {
         /// From [`Reply::ExecStarted`].
         exec_id: u64,
-        /// Signal number.
+        /// Signal number, or [`crate::KILL_TREE`].
         signal: i32,
     },
     /// Reopens a container's log by its path, after somebody else moved it away. Answer: [`Reply::Done`].

@@ -1,6 +1,7 @@
 //! What is due: derived from the recorded state after every event.
 use super::{
     super::{
+        backoff::RESET_AFTER,
         event::{Effect, Event, Now, StopKind},
         plan::{RestartPolicy, Role},
     },
@@ -160,6 +161,13 @@ impl Machine {
         }
         let text = "Pod sandbox changed, it will be killed and re-created.".to_owned();
         out.push(note("SandboxChanged", text, None));
+        let ready_since = self.sandbox_lost_at.replace(now.mono).map(|lost| lost + self.sandbox_backoff.current());
+        if ready_since.is_some_and(|since| now.mono < since + RESET_AFTER) {
+            let text = format!("Back-off {}s re-creating the Pod sandbox", self.sandbox_backoff.advance().as_secs());
+            out.push(warn("BackOff", text, None));
+        } else {
+            self.sandbox_backoff.reset();
+        }
         // Everything in it died with it, unseen. What is still being started is awaited: its start
         // must not come to pass in the next sandbox.
         for c in &mut self.containers {
@@ -256,7 +264,8 @@ impl Machine {
         self.sandbox = Step::new();
         self.network = Step::new();
         self.attached = false;
-        self.initialized = false;
+        self.initialized &= self.containers.iter().all(|c| c.plan.role == Role::Main);
+        self.delay_new_sandbox();
         for c in self.containers.iter_mut().filter(|c| c.plan.role == Role::Init) {
             // A new sandbox is initialised anew, as Kubernetes does it.
             if !c.image.is_busy() {
@@ -264,6 +273,24 @@ impl Machine {
             }
             if let State::Ended(e) = std::mem::replace(&mut c.state, waiting("PodInitializing")) {
                 c.last = Some(e);
+            }
+        }
+    }
+
+    /// Applies the back-off of a sandbox that keeps dying, and shows it on the containers that wait for it.
+    fn delay_new_sandbox(&mut self) {
+        let wait = self.sandbox_backoff.current();
+        let Some(until) = self.sandbox_lost_at.map(|lost| lost + wait).filter(|until| *until > self.seen) else {
+            return;
+        };
+        self.sandbox.at = StepAt::Until(until);
+        for c in self.containers.iter_mut().filter(|c| c.plan.role != Role::Init) {
+            if let State::Ended(ended) = &c.state
+                && restarts(c, ended, self.plan.restart)
+            {
+                c.last = Some(ended.clone());
+                let message = format!("back-off {}s re-creating the Pod sandbox", wait.as_secs());
+                c.state = State::Waiting { reason: "CrashLoopBackOff".into(), message, until: Some(until) };
             }
         }
     }

@@ -41,6 +41,7 @@ pub use record::{Ended, Record, State};
 pub use recover::{Persisted, ShimContainer, ShimReport};
 
 use super::{
+    backoff::Backoff,
     event::{Effect, Event, Note, Now},
     plan::{PodPlan, Role},
 };
@@ -76,6 +77,9 @@ pub struct Machine {
     volumes: Step,
     sandbox: Step,
     network: Step,
+    /// When a sandbox was last lost, and the delay before the next one; the first is replaced at once.
+    sandbox_lost_at: Option<Duration>,
+    sandbox_backoff: Backoff,
     /// Attach was tried: netd must be told at the end.
     network_touched: bool,
     /// netd has acknowledged this sandbox's network once. It stands while it is handed over again, to
@@ -114,6 +118,8 @@ impl Machine {
             volumes: Step::new(),
             sandbox: Step::new(),
             network: Step::new(),
+            sandbox_lost_at: None,
+            sandbox_backoff: Backoff::standard(),
             network_touched: false,
             attached: false,
             initialized: false,

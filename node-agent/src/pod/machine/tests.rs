@@ -665,6 +665,30 @@ fn a_lost_sandbox_is_cleaned_up_and_made_anew() {
 }
 
 #[test]
+fn a_sandbox_that_keeps_dying_is_recreated_with_back_off() {
+    let mut m = running(RestartPolicy::Always);
+    let mut now = 0.0;
+    for (attempt, (ran, wait)) in (1..).zip([(1.0, 0.0), (1.0, 10.0), (1.0, 20.0), (1.0, 40.0), (700.0, 0.0)]) {
+        now += ran;
+        for event in [Event::SandboxLost, Event::NetworkDetached, Event::CleanedUp] {
+            m.on_event(event, at(now));
+        }
+        let mut effects = acts(m.on_event(Event::VolumesReady, at(now)));
+        if wait > 0.0 {
+            assert_eq!((effects, reason(&m, "a").as_str(), m.phase()), (vec![], "CrashLoopBackOff", Phase::Running));
+            now += wait;
+            assert_eq!(m.next_deadline(), Some(at(now).mono));
+            effects = acts(m.on_event(Event::Tick, at(now)));
+        }
+        assert_eq!(effects, [Effect::CreateSandbox]);
+        m.on_event(Event::SandboxCreated, at(now));
+        m.on_event(attached(), at(now));
+        assert_eq!(acts(m.on_event(ready("a"), at(now))), [start("a", attempt)]);
+        m.on_event(started("a", attempt, now), at(now));
+    }
+}
+
+#[test]
 fn an_init_container_whose_sandbox_died_runs_again_unless_never() {
     let roles = [("i", Role::Init), ("a", Role::Main)];
     let shim_died = |policy: RestartPolicy, away: bool| {

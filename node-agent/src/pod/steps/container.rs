@@ -11,9 +11,9 @@ use crate::{
     image,
     probe::run as probe,
     runtime::{
-        etc, exec,
+        apparmor, etc, exec,
         shim::{self, Shim},
-        spec::{self, env, user},
+        spec::{self, capabilities, env, user},
     },
     volume::mounts,
 };
@@ -128,7 +128,7 @@ pub async fn start(step: Step, c: &Container, image: &Arc<Image>, id: String, at
         }
     };
     let Ok(_slot) = step.ctx.starts.acquire().await else {
-        return Event::ConfigFailed { container, attempt, message: "the agent is ending".into() };
+        return Event::ConfigFailed { container, attempt, message: "the node agent is shutting down".into() };
     };
     match step.shim.create_and_start(create).await {
         Ok(state) => {
@@ -156,6 +156,12 @@ async fn prepare(
     let links = step.pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     facts.service_variables = step.ctx.services.read(|known| known.variables(step.namespace(), links)).await?;
     let env = env::resolve(&step.pod, c, &refs, &facts).map_err(|e| e.to_string())?;
+    for (name, _) in env.iter().filter(|(_, value)| value.contains(char::REPLACEMENT_CHARACTER)) {
+        let text = format!(
+            "Environment variable {name:?} is not valid UTF-8; invalid bytes were replaced. Mount binary data as a volume."
+        );
+        step.note(true, "InvalidEnvironmentVariable", text, Some(&c.name));
+    }
     let (step, c, image, id) = (step.clone(), c.clone(), Arc::clone(image), id.to_owned());
     // Reads the image's user database and makes files.
     let made = tokio::task::spawn_blocking(move || build(&step, &c, &image, &id, attempt, env));
@@ -198,7 +204,16 @@ fn build(
         hostname: etc::hostname(&step.pod),
         node_memory_bytes: step.ctx.machine.memory_bytes,
     };
-    let spec = spec::build(input).map_err(|e| e.to_string())?;
+    let mut spec = spec::build(input).map_err(|e| e.to_string())?;
+    trellis_shim_protocol::volumes::annotate(&mut spec, &volumes.volumes);
+    let missing = capabilities::restrict(&mut spec, c, &capabilities::AVAILABLE);
+    if !missing.is_empty() {
+        let text = format!("The container runs without capabilities that this node lacks: {}", missing.join(", "));
+        step.note(true, "CapabilityUnavailable", text, Some(&c.name));
+    }
+    if let Some(process) = spec.process_mut() {
+        process.set_apparmor_profile(apparmor::profile(&step.pod, c)?);
+    }
     let writable = spec::image_volumes(&image.config, &spec);
     let (upper, work) = (own.join("upper"), own.join("work"));
     let signal = image.config.config().as_ref().and_then(|config| config.stop_signal().as_deref());
@@ -228,7 +243,7 @@ fn files(step: &Step, c: &Container, own: &Path) -> std::io::Result<Vec<Mount>> 
         .map(|name| defaults::bind(&etc.join(name).to_string_lossy(), &format!("/etc/{name}"), false))
         .collect();
     let place = c.termination_message_path.as_deref().unwrap_or(TERMINATION_LOG);
-    out.push(defaults::bind(&message.to_string_lossy(), place, false));
+    out.push(defaults::bind(&message.to_string_lossy(), &mounts::clean(place).to_string_lossy(), false));
     Ok(out)
 }
 
@@ -267,7 +282,7 @@ async fn run_hook(
     };
     let mut action = probe::action(&as_probe, c)?;
     if let probe::Action::Http(get) = &mut action {
-        get.any_status = true;
+        get.hook = true;
     }
     try_action(&step.shim, id, &action, &step.pod_ips(), limit).await?.map(drop)
 }
@@ -283,7 +298,7 @@ pub async fn try_action(
 ) -> Result<Result<probe::Healthy, String>, String> {
     let probe::Action::Exec(argv) = action else {
         let ip = ips.first().map(String::as_str).unwrap_or("127.0.0.1");
-        return Ok(probe::network(action, ip, limit).await);
+        return probe::network(action, ip, limit).await;
     };
     let began = std::time::Instant::now();
     Ok(match exec::run(shim, id, argv.clone(), limit).await {
@@ -308,7 +323,12 @@ pub async fn stop(step: &Step, c: &Container, id: String, signal: i32, kind: Sto
         match tokio::time::timeout(grace, run).await {
             Ok(Ok(())) => {}
             Ok(Err(why)) => step.note(true, "FailedPreStopHook", format!("PreStopHook failed: {why}"), Some(&c.name)),
-            Err(_) => step.note(true, "FailedPreStopHook", "PreStopHook did not end in time".into(), Some(&c.name)),
+            Err(_) => step.note(
+                true,
+                "FailedPreStopHook",
+                "PreStopHook did not finish within the grace period".into(),
+                Some(&c.name),
+            ),
         }
     }
     let everybody = kind == StopKind::Kill;

@@ -10,7 +10,11 @@ use super::{
     foreign::{self, Unwanted},
 };
 use crate::{
-    runtime::{etc, shim::Shim, spec::resources},
+    runtime::{
+        etc,
+        shim::Shim,
+        spec::{capabilities, resources},
+    },
     volume,
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -21,8 +25,12 @@ use std::{
     time::Duration,
 };
 use trellis_model::validate::dotted_sysctl;
-use trellis_sandbox::{Cleanup, cgroup::CgroupRoot, cleanup as remove_leftovers};
-use trellis_shim_protocol::{ContainerState, Happening, Phase, SOCKET, SandboxConfig, SandboxState};
+use trellis_sandbox::{
+    Cleanup,
+    cgroup::{CgroupRoot, Cgroups},
+    cleanup as remove_leftovers,
+};
+use trellis_shim_protocol::{ContainerState, Exit, Happening, Moment, Phase, SOCKET, SandboxConfig, SandboxState};
 
 /// How long processes and cgroups may take to vanish.
 const VANISH_WITHIN: Duration = Duration::from_secs(10);
@@ -30,6 +38,10 @@ const VANISH_WITHIN: Duration = Duration::from_secs(10);
 const STATE_VERSION: u32 = 1;
 /// Between two looks at a shim whose event stream broke.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+/// Added to the Pod's memory limit on a node that cannot protect the shim with `oom_score_adj`. A container then
+/// reaches its own limit first, and the OOM killer picks a process in it.
+const SHIM_MEMORY_BYTES: u64 = 8 << 20;
 
 /// The Pod's cgroup below the root.
 pub fn cgroup_path(uid: &str) -> String {
@@ -48,7 +60,7 @@ pub async fn create(step: Step) -> Event {
         return Event::SandboxFailed { message };
     }
     let Ok(_slot) = step.ctx.starts.acquire().await else {
-        return Event::SandboxFailed { message: "the agent is ending".into() };
+        return Event::SandboxFailed { message: "the node agent is shutting down".into() };
     };
     // The shim makes its folder before all else, and it is removed after all else: without it there
     // is nothing to look for.
@@ -78,6 +90,9 @@ fn config(step: &Step) -> SandboxConfig {
     config.filters = Some(step.ctx.run_dir.join("agent").join("filters"));
     config.hostname = if host_network { String::new() } else { etc::hostname(&step.pod) };
     config.limits = resources::pod_cgroup(&step.pod);
+    if !capabilities::AVAILABLE.contains(&oci_spec::runtime::Capability::SysResource) {
+        config.limits.memory_bytes = config.limits.memory_bytes.map(|bytes| bytes.saturating_add(SHIM_MEMORY_BYTES));
+    }
     config.host_network = host_network;
     config.host_ipc = spec.host_ipc.unwrap_or(false);
     config.host_pid = spec.host_pid.unwrap_or(false);
@@ -130,7 +145,7 @@ pub async fn cleanup(step: Step, keep_logs: bool, keep_volumes: bool) -> Event {
     match removed.await {
         Ok(Ok(())) => Event::CleanedUp,
         Ok(Err(error)) => failed(format!("removing the Pod's files: {error}")),
-        Err(_) => failed("the agent is ending".into()),
+        Err(_) => failed("the node agent is shutting down".into()),
     }
 }
 
@@ -156,7 +171,7 @@ pub async fn remove(ctx: &Context, uid: &str) -> Result<(), String> {
         && let Err(error) = Shim::at(&dir).shutdown().await
     {
         // It may hang; what follows kills it by its cgroup.
-        tracing::warn!(uid, %error, "the shim did not end by itself");
+        tracing::warn!(uid, %error, "the shim did not shut down; killing it");
     }
     let what = Cleanup {
         cgroup_root: CgroupRoot::parse(&ctx.cgroup_root),
@@ -199,7 +214,7 @@ pub async fn report(inquiry: Inquiry<'_>, ids: &mut HashMap<String, (String, u32
             Ok(state) => break state,
             Err(error) if error.is_gone() => return last_words(shim, pod, dir).await,
             Err(error) if unwanted.borrow().is_some() => {
-                tracing::error!(%error, "a shim does not answer and its Pod is to go: taken for dead");
+                tracing::error!(%error, "the shim of a deleted Pod does not respond; treating it as dead");
                 if error.is_other_version() {
                     foreign::end(cgroup_root, pod.metadata.uid.as_deref().unwrap_or_default(), &unwanted).await;
                 }
@@ -213,7 +228,7 @@ pub async fn report(inquiry: Inquiry<'_>, ids: &mut HashMap<String, (String, u32
             }
             Err(error) => {
                 let wait = pause.advance();
-                tracing::warn!(%error, ?wait, "a shim does not answer: asking again");
+                tracing::warn!(%error, ?wait, "the shim does not respond; retrying");
                 wait
             }
         };
@@ -295,8 +310,19 @@ async fn left(path: PathBuf) -> Vec<ContainerState> {
     }
 }
 
+/// The exit of the containers that died with their shim, if the OOM killer killed it. It can where it has no
+/// protection (no CAP_SYS_RESOURCE) and files in memory fill the Pod's limit.
+fn oom_exit(cgroup_root: &str, uid: &str) -> Option<Exit> {
+    let cgroups = Cgroups::detect(&CgroupRoot::parse(cgroup_root)).ok()?;
+    let pod = cgroups.group(&cgroup_path(uid));
+    let shim = if cgroups.is_v2() { pod.child("shim") } else { pod };
+    let wall_nanos = u64::try_from(jiff::Timestamp::now().as_nanosecond()).ok()?;
+    let at = Moment { wall_nanos, ..Moment::default() };
+    (shim.oom_kills() > 0).then_some(Exit { code: 137, signal: Some(9), oom_killed: true, at })
+}
+
 /// Tells the worker of every exit, whatever happens to the stream; returns when the shim is gone.
-pub async fn follow(shim: Shim, tx: Mailbox) {
+pub async fn follow(shim: Shim, tx: Mailbox, cgroup_root: String, uid: String) {
     let mut after = 0;
     loop {
         match shim.events(after).await {
@@ -319,8 +345,9 @@ pub async fn follow(shim: Shim, tx: Mailbox) {
         match shim.state().await {
             Err(error) if error.is_gone() => {
                 // What it had seen last may not have been told.
+                let oom = oom_exit(&cgroup_root, &uid);
                 for c in left(shim.state_file()).await {
-                    if let Some(exit) = c.exit
+                    if let Some(exit) = c.exit.or_else(|| oom.clone().filter(|_| c.phase == Phase::Running))
                         && tx.send(Message::ShimExit(c.id, exit)).await.is_err()
                     {
                         return;

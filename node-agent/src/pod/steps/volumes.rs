@@ -2,8 +2,11 @@
 use super::Step;
 use crate::{
     api::refs::Held,
-    runtime::spec::env::{Facts, Refs},
-    volume::{self, Places, VolumeError, atomic, local, payload},
+    runtime::spec::{
+        env::{Facts, Refs},
+        resources,
+    },
+    volume::{self, Places, VolumeError, atomic, local, mounts, payload},
 };
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use std::{path::Path, sync::Arc, time::Duration};
@@ -94,7 +97,7 @@ impl<'a> Writer<'a> {
         let Some(content) = payload::of(v, &self.step.pod, self.refs, &self.facts)? else { return Ok(false) };
         let path = self.places.of(v);
         let failed = |source| VolumeError::Io { volume: v.name.clone(), path: path.clone(), source };
-        atomic::write(&path, &content, self.group).map_err(failed)?;
+        atomic::write(&path, &content, self.group, &mounts::nested_in(&self.step.pod, &v.name)).map_err(failed)?;
         Ok(true)
     }
 }
@@ -102,11 +105,13 @@ impl<'a> Writer<'a> {
 fn make_all(step: &Step, refs: &Refs) -> Result<(), VolumeError> {
     let writer = Writer::new(step, refs);
     private(&writer.places.memory);
+    let limit = resources::pod_cgroup(&step.pod).memory_bytes.and_then(|bytes| i64::try_from(bytes).ok());
+    let memory_bytes = limit.unwrap_or(i64::MAX).min(writer.facts.allocatable_memory_bytes);
     for v in step.pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()) {
         if writer.payload(v)? {
             continue;
         } else if let Some(source) = &v.empty_dir {
-            local::empty_dir(&writer.places.of(v), &v.name, source, writer.group)?;
+            local::empty_dir(&writer.places.of(v), &v.name, &local::capped(source, memory_bytes), writer.group)?;
         } else if let Some(source) = &v.host_path {
             local::host_path(&v.name, source)?;
         } else {

@@ -140,7 +140,8 @@ impl Worker {
             return;
         }
         let (shim, tx) = (self.shim.clone(), self.tx.clone());
-        self.events = Some(self.tasks.spawn(steps::sandbox::follow(shim, tx)));
+        let (cgroup_root, uid) = (self.ctx.cgroup_root.clone(), self.pod.metadata.uid.clone().unwrap_or_default());
+        self.events = Some(self.tasks.spawn(steps::sandbox::follow(shim, tx, cgroup_root, uid)));
     }
 
     pub(super) fn container(&self, name: &str) -> Option<Container> {

@@ -85,9 +85,7 @@ pub fn resolve(pod: &Pod, c: &Container, refs: &Refs, facts: &Facts) -> Result<V
         if let Some(r) = &from.secret_ref {
             match refs.secrets.get(&r.name) {
                 Some(s) => {
-                    // What is not text cannot be a variable; Kubernetes skips it, too.
-                    let text = |v: &[u8]| String::from_utf8(v.to_vec()).ok();
-                    let data = s.data.iter().flatten().filter_map(|(k, v)| Some((k.as_str(), text(&v.0)?)));
+                    let data = s.data.iter().flatten().map(|(k, v)| (k.as_str(), text(&v.0)));
                     push_all(&mut out, prefix, data);
                 }
                 None if r.optional == Some(true) => {}
@@ -110,11 +108,31 @@ pub fn resolve(pod: &Pod, c: &Container, refs: &Refs, facts: &Facts) -> Result<V
 fn push_all<'a>(out: &mut Vec<(String, String)>, prefix: &str, data: impl Iterator<Item = (&'a str, String)>) {
     for (key, value) in data {
         let name = format!("{prefix}{key}");
-        // What the kernel cannot carry as a variable is left out, as in Kubernetes.
-        if !name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0') {
+        if !name.is_empty() && !name.contains(['=', '\0']) {
             out.push((name, value));
         }
     }
+}
+
+/// An OCI spec is JSON, so each byte that is not UTF-8 becomes U+FFFD, as it does with containerd.
+fn text(bytes: &[u8]) -> String {
+    let chunks = bytes.utf8_chunks();
+    chunks.flat_map(|c| c.valid().chars().chain(c.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER))).collect()
+}
+
+/// Quotes like Go's `%q`, which readers of downward API files expect.
+fn quote(value: &str) -> String {
+    let escape = |c: char| match c {
+        '"' | '\\' | '\n' | '\r' | '\t' => c.escape_default().to_string(),
+        '\x07' => "\\a".to_owned(),
+        '\x08' => "\\b".to_owned(),
+        '\x0b' => "\\v".to_owned(),
+        '\x0c' => "\\f".to_owned(),
+        c if c.is_ascii_control() => format!("\\x{:02x}", u32::from(c)),
+        c if c.is_control() || (c.is_whitespace() && c != ' ') => format!("\\u{:04x}", u32::from(c)),
+        c => c.to_string(),
+    };
+    format!("\"{}\"", value.chars().map(escape).collect::<String>())
 }
 
 fn missing(kind: &'static str, name: &str) -> SpecError {
@@ -161,12 +179,7 @@ fn from_source(
             return if optional { Ok(None) } else { Err(missing("secret", &r.name)) };
         };
         return match secret.data.as_ref().and_then(|d| d.get(&r.key)) {
-            Some(value) => String::from_utf8(value.0.clone()).map(Some).map_err(|_| SpecError::NotText {
-                variable: variable.to_owned(),
-                kind: "Secret",
-                name: r.name.clone(),
-                key: r.key.clone(),
-            }),
+            Some(value) => Ok(Some(text(&value.0))),
             None if optional => Ok(None),
             None => Err(SpecError::MissingKey { kind: "Secret", namespace, name: r.name.clone(), key: r.key.clone() }),
         };
@@ -185,7 +198,7 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Option<String> {
     let meta = &pod.metadata;
     let spec = pod.spec.as_ref();
     let lines = |map: &Option<BTreeMap<String, String>>| {
-        let all: Vec<String> = map.iter().flatten().map(|(k, v)| format!("{k}={v:?}")).collect();
+        let all: Vec<String> = map.iter().flatten().map(|(k, v)| format!("{k}={}", quote(v))).collect();
         all.join("\n")
     };
     if let Some((map, key)) = path.strip_suffix("']").and_then(|p| p.split_once("['")) {

@@ -3,6 +3,7 @@
 //!
 //! The defaults (capabilities, seccomp filter, masked paths, devices, mounts) are the protocol
 //! crate's; namespaces, root and cgroup path are the shim's.
+pub mod capabilities;
 pub mod devices;
 pub mod env;
 pub mod expand;
@@ -47,20 +48,11 @@ pub enum SpecError {
         /// The key.
         key: String,
     },
-    /// A value that is not text.
-    #[error("env {variable}: the value of key {key} in {kind} {name} is not UTF-8 text")]
-    NotText {
-        /// The variable.
-        variable: String,
-        /// ConfigMap or Secret.
-        kind: &'static str,
-        /// Its name.
-        name: String,
-        /// The key.
-        key: String,
-    },
+    /// A variable, argument or path that the kernel cannot pass to a process. The value may be a Secret's.
+    #[error("{0} contains a NUL byte")]
+    Nul(String),
     /// A field path that is not supported.
-    #[error("env {variable}: field {path} cannot be had here")]
+    #[error("env {variable}: unsupported field {path}")]
     Field {
         /// The variable.
         variable: String,
@@ -133,10 +125,11 @@ pub fn build(input: Input<'_>) -> Result<Spec, SpecError> {
         .filter(|d| !d.is_empty())
         .or_else(|| config.working_dir().clone().filter(|d| !d.is_empty()))
         .unwrap_or_else(|| "/".into());
+    refuse_nul(&env, &argv, &cwd)?;
     let mut spec = defaults::base_spec(argv);
     let privileged = security::is_privileged(c);
     let mut mounts = spec.mounts().clone().unwrap_or_default();
-    security::adjust_mounts(&mut mounts, privileged, input.pod);
+    security::adjust_mounts(&mut mounts, privileged);
     // A volume on a default mount's place replaces it; one on /sys, most often the node's, brings its own cgroups along.
     let replaces = |v: &Mount, m: &Mount| {
         v.destination() == m.destination()
@@ -148,7 +141,7 @@ pub fn build(input: Input<'_>) -> Result<Spec, SpecError> {
     mounts.sort_by_key(|m| m.destination().components().count());
     spec.set_mounts(Some(mounts));
     if let Some(process) = spec.process_mut() {
-        process.set_env(Some(env)).set_cwd(PathBuf::from(cwd));
+        process.set_env(Some(env)).set_cwd(Path::new("/").join(cwd));
         process.set_user(input.user.to_oci());
         process.set_terminal(Some(c.tty == Some(true)));
     }
@@ -158,6 +151,20 @@ pub fn build(input: Input<'_>) -> Result<Spec, SpecError> {
     }
     resources::apply(&mut spec, input.pod, c, input.node_memory_bytes);
     Ok(spec)
+}
+
+fn refuse_nul(env: &[String], argv: &[String], cwd: &str) -> Result<(), SpecError> {
+    if let Some(entry) = env.iter().find(|entry| entry.contains('\0')) {
+        let name = entry.split('=').next().unwrap_or_default();
+        return Err(SpecError::Nul(format!("environment variable {name:?}")));
+    }
+    if let Some(index) = argv.iter().position(|word| word.contains('\0')) {
+        return Err(SpecError::Nul(format!("argument {index} of the command")));
+    }
+    if cwd.contains('\0') {
+        return Err(SpecError::Nul("the working directory".to_owned()));
+    }
+    Ok(())
 }
 
 /// The folders that the image declares as volumes, where the root is read-only: its programs count on writing there.
@@ -177,7 +184,9 @@ fn argv(input: &Input<'_>) -> Result<Vec<String>, SpecError> {
     };
     let (command, args) = (lookup(&c.command), lookup(&c.args));
     let image = |list: &Option<Vec<String>>| list.clone().unwrap_or_default();
-    let mut argv = if command.is_empty() { image(config.entrypoint()) } else { command.clone() };
+    // `ENTRYPOINT [""]` is how a Dockerfile clears the entrypoint of its base image.
+    let entrypoint = config.entrypoint().clone().filter(|words| *words != [""]);
+    let mut argv = if command.is_empty() { image(&entrypoint) } else { command.clone() };
     if !args.is_empty() {
         argv.extend(args);
     } else if command.is_empty() {
@@ -213,5 +222,5 @@ fn environment(input: &Input<'_>, image: &[String]) -> Vec<String> {
     if !all.iter().any(|(n, _)| n == "HOME") {
         all.push(("HOME".into(), input.user.home.clone()));
     }
-    all.into_iter().map(|(n, v)| format!("{n}={v}")).collect()
+    all.into_iter().filter(|(n, _)| !n.is_empty()).map(|(n, v)| format!("{n}={v}")).collect()
 }

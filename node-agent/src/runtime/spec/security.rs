@@ -9,25 +9,12 @@ pub fn is_privileged(c: &Container) -> bool {
     c.security_context.as_ref().and_then(|s| s.privileged).unwrap_or(false)
 }
 
-/// Privileged containers may write to /sys and see cgroups; one on the node's network cannot
-/// mount a sysfs of its own, so it gets the node's, with all that is mounted below: cgroups, debugfs,
-/// bpf. Plain `ro` would be about the topmost mount only.
-pub fn adjust_mounts(mounts: &mut Vec<Mount>, privileged: bool, pod: &Pod) {
-    let host_network = pod.spec.as_ref().and_then(|s| s.host_network).unwrap_or(false);
-    for m in mounts.iter_mut() {
-        let under_sys = m.destination().starts_with("/sys");
-        if privileged && under_sys {
-            let options = m.options().clone().unwrap_or_default();
-            m.set_options(Some(options.into_iter().filter(|o| o != "ro").collect()));
-        }
-        if host_network && m.destination().as_os_str() == "/sys" {
-            let mode = if privileged { "rw" } else { "rro" };
-            *m = defaults::mount("/sys", "bind", "/sys", &["rbind", "rnosuid", "rnoexec", "rnodev", mode]);
-        }
-    }
-    if host_network && privileged {
-        // The node's /sys brings its cgroups along; others see their own there, whose limits programs go by.
-        mounts.retain(|m| m.destination().as_os_str() != "/sys/fs/cgroup");
+/// Privileged containers may write to /sys and their cgroups. A Pod on the host network gets a new sysfs like any
+/// other: a bind of the node's would bring the node's cgroup mounts, and a JVM would size its heap by those.
+pub fn adjust_mounts(mounts: &mut [Mount], privileged: bool) {
+    for m in mounts.iter_mut().filter(|m| privileged && m.destination().starts_with("/sys")) {
+        let options = m.options().clone().unwrap_or_default();
+        m.set_options(Some(options.into_iter().filter(|o| o != "ro").collect()));
     }
 }
 

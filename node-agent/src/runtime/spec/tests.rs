@@ -34,10 +34,11 @@ fn facts() -> Facts {
 
 fn refs() -> Refs {
     let cm: ConfigMap = serde_json::from_value(json!({"data": {"color": "red", "size": "xl"}})).unwrap();
+    let nul: Secret = serde_json::from_value(json!({"data": {"KEY": "aGlkZGVuAHg="}})).unwrap();
     let secret: Secret = serde_json::from_value(json!({"data": {"password": "aHVudGVyMg==", "blob": "/w=="}})).unwrap();
     Refs {
         config_maps: BTreeMap::from([("cfg".to_owned(), Arc::new(cm))]),
-        secrets: BTreeMap::from([("sec".to_owned(), Arc::new(secret))]),
+        secrets: BTreeMap::from([("sec".to_owned(), Arc::new(secret)), ("nul".to_owned(), Arc::new(nul))]),
     }
 }
 
@@ -152,7 +153,6 @@ fn missing_references_are_named() {
     let fail = |source: Value| built(env(source), json!({})).unwrap_err().to_string();
     assert_eq!(fail(json!({"configMapKeyRef": {"name": "no", "key": "k"}})), "configmap \"no\" not found");
     assert_eq!(fail(json!({"secretKeyRef": {"name": "sec", "key": "k"}})), "couldn't find key k in Secret shop/sec");
-    assert!(fail(json!({"secretKeyRef": {"name": "sec", "key": "blob"}})).contains("not UTF-8"));
     assert!(fail(json!({"fieldRef": {"fieldPath": "spec.magic"}})).contains("spec.magic"));
 }
 
@@ -253,18 +253,43 @@ fn an_images_volumes_matter_where_the_root_is_read_only() {
 }
 
 #[test]
-fn the_nodes_sys_is_read_only_with_all_that_is_mounted_below() {
-    let sys = |context: Value| {
-        let mut pod = one(json!({"command": ["x"], "securityContext": context.clone()}));
+fn the_host_network_brings_none_of_the_nodes_mounts() {
+    for privileged in [false, true] {
+        let mut pod = one(json!({"command": ["x"], "securityContext": {"privileged": privileged}}));
+        let usual = built(pod.clone(), json!({})).unwrap();
         pod["hostNetwork"] = json!(true);
-        let spec = built(pod, json!({})).unwrap();
-        let mounts = spec["mounts"].as_array().unwrap().clone();
-        let own_cgroups = mounts.iter().any(|m| m["destination"] == "/sys/fs/cgroup");
-        assert_eq!(own_cgroups, context["privileged"] != true, "programs go by their limits");
-        mounts.into_iter().find(|m| m["destination"] == "/sys").unwrap()["options"].clone()
-    };
-    assert_eq!(sys(json!({})), json!(["rbind", "rnosuid", "rnoexec", "rnodev", "rro"]));
-    assert_eq!(sys(json!({"privileged": true})), json!(["rbind", "rnosuid", "rnoexec", "rnodev", "rw"]));
+        assert_eq!(built(pod, json!({})).unwrap()["mounts"], usual["mounts"]);
+    }
+}
+
+#[test]
+fn an_empty_entrypoint_is_ignored() {
+    let spec = built(one(json!({})), json!({"Entrypoint": [""], "Cmd": ["cmd"]})).unwrap();
+    assert_eq!(spec["process"]["args"], json!(["cmd"]));
+}
+
+#[test]
+fn a_nul_byte_is_refused_without_showing_the_value() {
+    let key = json!([{"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "nul", "key": "KEY"}}}]);
+    for (container, what) in [
+        (json!({"env": key, "args": ["$(KEY)"]}), "environment variable \"KEY\""),
+        (json!({"envFrom": [{"secretRef": {"name": "nul"}}]}), "environment variable \"KEY\""),
+        (json!({"args": ["a", "b\u{0}"]}), "argument 1 of the command"),
+        (json!({"workingDir": "/\u{0}"}), "the working directory"),
+    ] {
+        let error = built(one(container), json!({"Cmd": ["x"]})).unwrap_err();
+        assert_eq!(error.to_string(), format!("{what} contains a NUL byte"));
+    }
+}
+
+#[test]
+fn bytes_that_are_not_text_are_replaced_or_quoted() {
+    let spec = built(one(json!({"envFrom": [{"secretRef": {"name": "sec"}}]})), json!({"Cmd": ["x"], "Env": ["=x"]}));
+    let env = spec.unwrap()["process"]["env"].as_array().unwrap().clone();
+    assert!(env.contains(&json!("blob=\u{fffd}")) && !env.contains(&json!("=x")), "{env:?}");
+    let mut pod = pod(one(json!({})));
+    pod.metadata.annotations = Some(BTreeMap::from([("a".to_owned(), "\"é\u{1b}\n".to_owned())]));
+    assert_eq!(field(&pod, "metadata.annotations", &facts()).unwrap(), r#"a="\"é\x1b\n""#);
 }
 
 #[test]
