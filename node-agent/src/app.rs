@@ -150,7 +150,8 @@ fn context(settings: &Settings, config: &NodeConfig, credentials: &Arc<Credentia
     insecure.extend(settings.insecure_registries.clone());
     let limits = unpack::Limits { layer_bytes: settings.image_max_layer_bytes, ..unpack::Limits::default() };
     let options = Options { insecure_registries: insecure, limits, ..Options::default() };
-    let images = ImageStore::open(&settings.data_dir.join("images"), options)?;
+    let images = ImageStore::open(&settings.data_dir.join("images"), options)?
+        .with_registry_config(settings.config_dir.join("registries.json"));
     Ok(Arc::new(Context {
         netd: Netd::new(&settings.run_dir)?,
         images,

@@ -3,6 +3,8 @@
 //! The archive is first copied to a file (decompressed), then its parts are read in place by
 //! offset; nothing of it is unpacked but the layers themselves.
 
+mod oci;
+
 use std::{
     collections::{BTreeMap, HashMap},
     fs::{self, File},
@@ -36,7 +38,7 @@ const MANIFESTS_MAX: usize = 4096;
 const ITSELF: &str = "(the archive itself)";
 
 impl ImageStore {
-    /// Imports every image of an archive file that fits this machine. Blocking.
+    /// Imports every image of an archive file, each in the variant that fits this machine best. Blocking.
     ///
     /// All or nothing an image: one that is refused leaves those before it in place.
     pub fn import(&self, archive: &Path) -> Result<Vec<Arc<Image>>, ImageError> {
@@ -53,9 +55,9 @@ impl ImageStore {
         // The other half is for its layers, which are unpacked beside it.
         let plain = decompressed(archive, place, self.disk()?.available_bytes / 2)?;
         let parts = Parts::read(&plain, name, &self.shared.options.limits)?;
-        let found = if parts.has("index.json") { oci_images(&parts)? } else { docker_images(&parts)? };
+        let found = if parts.has("index.json") { oci::images(&parts)? } else { docker_images(&parts)? };
         if found.is_empty() {
-            return Err(parts.malformed("no image for this machine is in it".to_owned()));
+            return Err(parts.malformed("the archive contains no container image".to_owned()));
         }
         parts.few_enough(found.len(), "images for this machine", IMAGES_MAX)?;
         found.into_iter().map(|image| self.import_one(&parts, image)).collect()
@@ -212,11 +214,11 @@ impl<'a> Parts<'a> {
             // A hard link names its target from the archive's root.
             self.files.get(&at.join("/")).or_else(|| self.files.get(target))
         };
-        self.files
-            .get(path)
-            .or_else(linked)
-            .copied()
-            .ok_or_else(|| self.malformed(format!("{path:?} is named but not in the archive")))
+        self.files.get(path).or_else(linked).copied().ok_or_else(|| self.missing(path))
+    }
+
+    fn missing(&self, path: &str) -> ImageError {
+        self.malformed(format!("{path:?} is named but not in the archive"))
     }
 
     fn open(&self, path: &str) -> Result<io::Take<File>, ImageError> {
@@ -269,93 +271,11 @@ impl<'a> Parts<'a> {
 }
 
 #[derive(Deserialize)]
-struct Descriptor {
-    digest: String,
-    #[serde(default)]
-    annotations: HashMap<String, String>,
-    platform: Option<Platform>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    os: String,
-    architecture: String,
-}
-
-impl Platform {
-    fn is_ours(&self) -> bool {
-        let ours = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => other,
-        };
-        self.os == "linux" && self.architecture == ours
-    }
-}
-
-/// An index (`manifests`) or a manifest (`config`, `layers`).
-#[derive(Deserialize)]
-struct Document {
-    #[serde(default)]
-    manifests: Vec<Descriptor>,
-    config: Option<Descriptor>,
-    #[serde(default)]
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerImage {
     config: String,
     repo_tags: Option<Vec<String>>,
     layers: Vec<String>,
-}
-
-fn oci_images(parts: &Parts<'_>) -> Result<Vec<Found>, ImageError> {
-    let index: Document = parts.json("index.json")?;
-    // `docker save` writes both formats; its own file has the names.
-    let tags: HashMap<String, Vec<String>> = if parts.has("manifest.json") {
-        let images: Vec<DockerImage> = parts.json("manifest.json")?;
-        images.into_iter().map(|i| (i.config, i.repo_tags.unwrap_or_default())).collect()
-    } else {
-        HashMap::new()
-    };
-    let (mut found, mut read) = (Vec::new(), 0);
-    for descriptor in index.manifests {
-        let name = ["io.containerd.image.name", "org.opencontainers.image.ref.name"]
-            .iter()
-            .find_map(|key| descriptor.annotations.get(*key).cloned());
-        // An index in the index holds one manifest a platform.
-        let mut queue = vec![(descriptor, 0)];
-        while let Some((descriptor, depth)) = queue.pop() {
-            if descriptor.platform.as_ref().is_some_and(|p| !p.is_ours()) || depth > 2 {
-                continue;
-            }
-            read += 1;
-            parts.few_enough(read, "manifests", MANIFESTS_MAX)?;
-            let document: Document = parts.blob(&descriptor.digest)?;
-            queue.extend(document.manifests.into_iter().map(|d| (d, depth + 1)));
-            let Some(config) = document.config else { continue };
-            parts.few_enough(found.len() + 1, "images for this machine", IMAGES_MAX)?;
-            parts.few_enough(document.layers.len(), "layers in one image", LAYERS_MAX)?;
-            let path = parts.blob_path(&config.digest)?;
-            let mut names: Vec<String> = name.iter().cloned().collect();
-            names.extend(tags.get(&path).into_iter().flatten().cloned());
-            let layers = document
-                .layers
-                .into_iter()
-                .map(|l| Ok((parts.blob_path(&l.digest)?, Some(l.digest))))
-                .collect::<Result<_, ImageError>>()?;
-            found.push(Found {
-                names,
-                config: path,
-                config_digest: Some(config.digest),
-                manifest_digest: Some(descriptor.digest),
-                layers,
-            });
-        }
-    }
-    Ok(found)
 }
 
 fn docker_images(parts: &Parts<'_>) -> Result<Vec<Found>, ImageError> {

@@ -14,17 +14,22 @@
 #![forbid(unsafe_code)]
 
 mod archive;
+mod download;
 mod error;
 pub mod gc;
+mod hosts;
 mod layer;
 mod lent;
 mod members;
 mod name;
+mod platform;
 mod pull;
+mod rate_limit;
 mod registry;
 mod relay;
 mod remote;
 mod store;
+mod tls;
 pub mod unpack;
 
 pub use error::ImageError;

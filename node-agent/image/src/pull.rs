@@ -13,9 +13,8 @@ use std::{
 use futures::{StreamExt, TryStreamExt, stream};
 use oci_client::{
     Reference,
-    client::current_platform_resolver,
     errors::OciDistributionError,
-    manifest::{OciDescriptor, OciImageManifest, OciManifest},
+    manifest::{ImageIndexEntry, OciDescriptor, OciImageManifest, OciManifest},
 };
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
@@ -24,7 +23,11 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use crate::{
     Image, ImageError, ImageStore,
     archive::DOCUMENT_MAX_BYTES,
-    layer, registry,
+    download,
+    hosts::{Endpoint, Hosts},
+    layer,
+    platform::{self, Platform},
+    registry,
     remote::{Remote, RemoteError, at_most},
     store::{Held, NewImage, parse_config},
     unpack::UnpackError,
@@ -34,6 +37,11 @@ use crate::{
 const LAYERS_AT_ONCE: usize = 3;
 /// Kubernetes' runtimes allow 127; overlayfs itself 500.
 pub(crate) const LAYERS_MAX: usize = 128;
+
+/// Indexes within an index.
+pub(crate) const INDEX_DEPTH_MAX: usize = 2;
+/// The user name by which Docker's credential helpers mark an identity token.
+pub(crate) const IDENTITY_TOKEN_USER: &str = "<token>";
 
 /// Who we are to a registry.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -48,6 +56,14 @@ pub enum Auth {
         /// Password or access token.
         password: String,
     },
+}
+
+impl Auth {
+    /// An OAuth 2 refresh token: `identitytoken` in a Docker configuration.
+    #[must_use]
+    pub fn identity_token(token: &str) -> Self {
+        Self::Basic { user: IDENTITY_TOKEN_USER.to_owned(), password: token.to_owned() }
+    }
 }
 
 impl std::fmt::Debug for Auth {
@@ -123,20 +139,56 @@ struct Pull<'a> {
 
 impl Pull<'_> {
     async fn run(&self) -> Result<Arc<Image>, ImageError> {
-        let insecure = &self.store.shared.options.insecure_registries;
-        let remote = Remote::new(&self.reference, self.auth, insecure).map_err(|e| self.registry(&e))?;
-        if let Some(image) = self.unchanged(&remote).await? {
+        let shared = &self.store.shared;
+        let hosts = shared.registry_config.get().map(|file| Hosts::load(file)).transpose()?.unwrap_or_default();
+        let (mirrors, registry) = hosts.endpoints(&self.reference, self.auth, &shared.options.insecure_registries);
+        let mut failures = String::new();
+        for mirror in &mirrors {
+            let reason = match self.try_endpoint(mirror).await {
+                Ok(image) => return Ok(image),
+                Err(ImageError::Registry { reason, .. } | ImageError::Refused { reason, .. }) => reason,
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(image = self.name, mirror = mirror.host, reason, "cannot pull from a mirror");
+            failures += &format!("; mirror {}: {reason}", mirror.host);
+        }
+        self.try_endpoint(&registry).await.map_err(|mut error| {
+            if let ImageError::Registry { reason, .. } | ImageError::Refused { reason, .. } = &mut error {
+                reason.push_str(&failures);
+            }
+            error
+        })
+    }
+
+    /// Falls back to the endpoint's next scheme only if the server has not responded at all.
+    async fn try_endpoint(&self, endpoint: &Endpoint) -> Result<Arc<Image>, ImageError> {
+        let mut schemes = endpoint.schemes.iter();
+        loop {
+            let scheme = schemes.next().copied().unwrap_or("https");
+            let remote = Remote::new(endpoint, scheme, Arc::clone(&self.store.shared.blocked));
+            let remote = Arc::new(remote.map_err(|e| self.registry(&e))?);
+            match self.try_remote(&remote).await {
+                Err(error) if schemes.len() > 0 && !remote.has_responded() => {
+                    tracing::debug!(%error, "trying plain HTTP")
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_remote(&self, remote: &Arc<Remote>) -> Result<Arc<Image>, ImageError> {
+        if let Some(image) = self.unchanged(remote).await? {
             return Ok(image);
         }
-        let (manifest, manifest_digest, served) = self.manifest(&remote).await?;
-        let config = self.config(&remote, &manifest.config).await?;
+        let (manifest, manifest_digest, served) = self.manifest(remote).await?;
+        let config = self.config(remote, &manifest.config).await?;
         let found = layer::digest(Sha256::new_with_prefix(&config));
         if found != manifest.config.digest {
             return Err(self.wrong_digest("configuration", found, &manifest.config.digest));
         }
         let config: serde_json::Value = serde_json::from_slice(&config).map_err(|e| self.malformed(e.to_string()))?;
         let diff_ids = self.diff_ids(&manifest, &config)?;
-        let held = self.layers(&remote, &manifest, &diff_ids).await?;
+        let held = self.layers(remote, &manifest, &diff_ids).await?;
         let new = NewImage {
             id: manifest.config.digest,
             manifest_digest,
@@ -168,17 +220,22 @@ impl Pull<'_> {
     /// The image's manifest and its digest, of an index the one for this machine; and the digest of what the
     /// registry has under the image's name, the manifest or the index.
     async fn manifest(&self, remote: &Remote) -> Result<(OciImageManifest, String, String), ImageError> {
-        let (index, served) = match self.document(remote, self.which()).await? {
-            (OciManifest::Image(manifest), digest) => return Ok((manifest, digest.clone(), digest)),
-            (OciManifest::ImageIndex(index), digest) => (index, digest),
-        };
-        let Some(digest) = current_platform_resolver(&index.manifests) else {
-            let none = OciDistributionError::ImageManifestNotFoundError("no entry for this platform".into());
-            return Err(self.registry(&none));
-        };
-        match self.document(remote, &digest).await? {
-            (OciManifest::Image(manifest), digest) => Ok((manifest, digest, served)),
-            (OciManifest::ImageIndex(_), _) => Err(self.malformed("its index leads to an index".to_owned())),
+        let (mut document, served) = self.document(remote, self.which()).await?;
+        let (mut digest, mut depth) = (served.clone(), 0);
+        loop {
+            let index = match document {
+                OciManifest::Image(manifest) => return Ok((manifest, digest, served)),
+                OciManifest::ImageIndex(index) if depth <= INDEX_DEPTH_MAX => index,
+                OciManifest::ImageIndex(_) => {
+                    return Err(self.malformed("its indexes are nested too deeply".to_owned()));
+                }
+            };
+            let Some(best) = best_entry(&index.manifests) else {
+                let none = OciDistributionError::ImageManifestNotFoundError("no entry for this platform".into());
+                return Err(self.registry(&none));
+            };
+            (document, digest) = self.document(remote, &best.digest).await?;
+            depth += 1;
         }
     }
 
@@ -198,13 +255,14 @@ impl Pull<'_> {
     }
 
     /// The configuration's bytes: no more of them than the manifest says, and than one may have.
-    async fn config(&self, remote: &Remote, descriptor: &OciDescriptor) -> Result<Vec<u8>, ImageError> {
+    async fn config(&self, remote: &Arc<Remote>, descriptor: &OciDescriptor) -> Result<Vec<u8>, ImageError> {
         let size = u64::try_from(descriptor.size).unwrap_or(u64::MAX);
         if size > DOCUMENT_MAX_BYTES {
             let reason = format!("its configuration has {size} bytes, the limit is {DOCUMENT_MAX_BYTES}");
             return Err(self.malformed(reason));
         }
-        let blob = remote.blob(&descriptor.digest).await.map_err(|e| self.refused("configuration", e))?;
+        let blob =
+            download::blob(remote, &descriptor.digest, size).await.map_err(|e| self.refused("configuration", e))?;
         match at_most(blob, size).await {
             Ok((bytes, true)) => Ok(bytes),
             Ok((_, false)) => {
@@ -233,7 +291,7 @@ impl Pull<'_> {
 
     async fn layers(
         &self,
-        remote: &Remote,
+        remote: &Arc<Remote>,
         manifest: &OciImageManifest,
         diff_ids: &[String],
     ) -> Result<Vec<Held>, ImageError> {
@@ -250,7 +308,7 @@ impl Pull<'_> {
 
     async fn layer(
         &self,
-        remote: &Remote,
+        remote: &Arc<Remote>,
         descriptor: &OciDescriptor,
         diff_id: &str,
         progress: Arc<Mutex<Progress>>,
@@ -271,14 +329,15 @@ impl Pull<'_> {
 
     async fn fetch(
         &self,
-        remote: &Remote,
+        remote: &Arc<Remote>,
         descriptor: &OciDescriptor,
         diff_id: &str,
         progress: &Arc<Mutex<Progress>>,
     ) -> Result<Held, ImageError> {
         let shared = Arc::clone(&self.store.shared);
         let slot = Arc::clone(&shared.slots).acquire_owned().await;
-        let blob = remote.blob(&descriptor.digest).await.map_err(|e| self.refused("layer", e))?;
+        let size = u64::try_from(descriptor.size).unwrap_or(0);
+        let blob = download::blob(remote, &descriptor.digest, size).await.map_err(|e| self.refused("layer", e))?;
         // Where nobody waits for it any more, the layer ends early, and gives its place to another.
         let (_waiting, nobody_waits) = oneshot::channel::<()>();
         let blob = blob.take_until(nobody_waits);
@@ -339,6 +398,17 @@ impl Pull<'_> {
     fn wrong_digest(&self, what: &'static str, found: String, expected: &str) -> ImageError {
         ImageError::Digest { name: self.name.to_owned(), what, found, expected: expected.to_owned() }
     }
+}
+
+fn best_entry(entries: &[ImageIndexEntry]) -> Option<&ImageIndexEntry> {
+    let rank = |entry: &ImageIndexEntry| match &entry.platform {
+        Some(p) => {
+            Platform { os: p.os.to_string(), architecture: p.architecture.to_string(), variant: p.variant.clone() }
+                .rank()
+        }
+        None => Some(platform::UNSPECIFIED),
+    };
+    entries.iter().filter_map(|entry| Some((rank(entry)?, entry))).min_by_key(|(rank, _)| *rank).map(|(_, entry)| entry)
 }
 
 fn update(progress: &Mutex<Progress>, tell: &OnProgress, change: impl FnOnce(&mut Progress)) {

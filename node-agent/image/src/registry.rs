@@ -13,6 +13,7 @@ enum Kind {
     Missing,
     Platform,
     PlainHttp,
+    Certificate,
     Other,
 }
 
@@ -37,13 +38,19 @@ pub(crate) fn explain(name: &str, registry: &str, auth: &Auth, error: &OciDistri
             ImageError::Registry { name, registry, reason }
         }
         (Kind::Platform, _) => {
-            let reason = format!("its index has no image for linux on {}", std::env::consts::ARCH);
+            let reason = format!("its index has no image for linux/{}", crate::platform::native());
             ImageError::Registry { name, registry, reason }
         }
         (Kind::PlainHttp, _) => {
             let reason = format!(
                 "it speaks plain HTTP, not TLS: if that is meant, name {registry} in insecure_registries \
                  of this node's node.json (--insecure-registries of init and join)"
+            );
+            ImageError::Registry { name, registry, reason }
+        }
+        (Kind::Certificate, _) => {
+            let reason = format!(
+                "{words}; to trust a private CA or a self-signed certificate, set ca_file in this node's registries.json"
             );
             ImageError::Registry { name, registry, reason }
         }
@@ -74,6 +81,7 @@ fn kind(error: &OciDistributionError) -> Kind {
         E::ImageManifestNotFoundError(_) => Kind::Missing,
         // What rustls says of bytes that are no TLS.
         other if chain(other).contains("InvalidContentType") => Kind::PlainHttp,
+        other if chain(other).contains("invalid peer certificate") => Kind::Certificate,
         _ => Kind::Other,
     }
 }
@@ -113,6 +121,8 @@ fn quote(error: &OciDistributionError) -> String {
             });
             said.collect::<Vec<_>>().join("; ")
         }
+        // rustls prints this one with Debug.
+        other if chain(other).contains("CaUsedAsEndEntity") => "the certificate is self-signed".to_owned(),
         other => chain(other),
     };
     let line: Vec<&str> = text.split_whitespace().collect();

@@ -18,14 +18,15 @@
 
 use std::{
     collections::HashMap,
-    io,
-    sync::{Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use futures::{Stream, TryStreamExt};
 use oci_client::{
-    Reference,
     errors::{OciDistributionError as Error, OciEnvelope},
     manifest::{
         IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE,
@@ -33,11 +34,21 @@ use oci_client::{
 };
 use reqwest::{
     Client, Method, Response, StatusCode, Url,
-    header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, WWW_AUTHENTICATE},
+    header::{
+        ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE,
+    },
     redirect::Policy,
 };
 
-use crate::{Auth, registry, relay::Relay};
+use crate::{
+    Auth,
+    hosts::{Endpoint, Trust},
+    pull::IDENTITY_TOKEN_USER,
+    rate_limit::{self, Blocked},
+    registry,
+    relay::Relay,
+    tls,
+};
 
 const USER_AGENT: &str = concat!("trellis/", env!("CARGO_PKG_VERSION"));
 /// A registry that says nothing for so long is taken for dead.
@@ -104,37 +115,74 @@ pub(crate) struct Remote {
     password: Option<HeaderValue>,
     /// By origin, what each host wanted to see the last time it asked.
     authorizations: Mutex<HashMap<String, HeaderValue>>,
+    /// An identity token, in place of a password.
+    refresh_token: Option<String>,
+    /// The registry's certificate is checked, so credentials must not leave over plain HTTP.
+    verified: bool,
+    /// Of a mirror: the registry that it stands in for.
+    upstream: Option<String>,
+    blocked: Arc<Blocked>,
+    /// Registry and user, which is what registries count requests by.
+    rate_limit_key: String,
+    responded: AtomicBool,
 }
 
 impl Remote {
-    pub fn new(reference: &Reference, auth: &Auth, insecure: &[String]) -> Result<Self, Error> {
+    pub fn new(endpoint: &Endpoint, scheme: &str, blocked: Arc<Blocked>) -> Result<Self, Error> {
         // Err means that a provider is installed already, which is as good.
         drop(rustls::crypto::ring::default_provider().install_default());
-        let (registry, repository) = (reference.resolve_registry(), reference.repository().to_owned());
+        let registry = endpoint.host.as_str();
+        let repository = endpoint.path.split_once("/v2/").map_or("", |(_, repository)| repository).to_owned();
         let client = Client::builder()
             .user_agent(USER_AGENT)
             .read_timeout(READ_TIMEOUT)
             .connect_timeout(CONNECT_TIMEOUT)
             .redirect(Policy::none()); // see `follow`
+        let client = match &endpoint.trust {
+            Trust::File(file) if scheme == "https" => {
+                client.tls_backend_preconfigured(tls::trusting(file).map_err(|e| Error::GenericError(Some(e)))?)
+            }
+            Trust::Unverified => client.tls_danger_accept_invalid_certs(true),
+            Trust::File(_) | Trust::System => client,
+        };
         // A proxy's own machine is not this one.
         let http = if is_here(registry) { client.no_proxy() } else { client }.build()?;
-        let scheme = if insecure.iter().any(|i| i == registry) { "http" } else { "https" };
-        let base = format!("{scheme}://{registry}/v2/{repository}");
-        let password = match auth {
+        let base = format!("{scheme}://{registry}{}", endpoint.path);
+        let (password, refresh_token, user) = match &endpoint.auth {
+            Auth::Basic { user, password } if user == IDENTITY_TOKEN_USER => {
+                (None, Some(password.clone()), user.as_str())
+            }
             Auth::Basic { user, password } => {
                 let shown = http.get(&base).basic_auth(user, Some(password)).build()?;
-                shown.headers().get(AUTHORIZATION).cloned()
+                (shown.headers().get(AUTHORIZATION).cloned(), None, user.as_str())
             }
-            Auth::Anonymous => None,
+            Auth::Anonymous => (None, None, ""),
         };
-        let origin = origin(&parsed(&base)?);
-        let relay = Relay::from_env(USER_AGENT, READ_TIMEOUT)?;
-        Ok(Self { http, relay, base, repository, origin, password, authorizations: Mutex::default() })
+        Ok(Self {
+            origin: origin(&parsed(&base)?),
+            http,
+            relay: Relay::from_env(USER_AGENT, READ_TIMEOUT)?,
+            base,
+            repository,
+            password,
+            authorizations: Mutex::default(),
+            refresh_token,
+            verified: scheme == "https" && endpoint.trust != Trust::Unverified,
+            upstream: endpoint.upstream.clone(),
+            blocked,
+            rate_limit_key: format!("{registry} {user}"),
+            responded: AtomicBool::new(false),
+        })
+    }
+
+    /// Whether any request got an HTTP response, whatever its status.
+    pub fn has_responded(&self) -> bool {
+        self.responded.load(Ordering::Relaxed)
     }
 
     /// A manifest or index by tag or digest, and the digest that the registry says it has.
     pub async fn manifest(&self, which: &str) -> Result<(Vec<u8>, Option<String>), RemoteError> {
-        let response = self.ask(Method::GET, &format!("manifests/{which}"), &MANIFEST_TYPES.join(", ")).await?;
+        let response = self.ask(Method::GET, &format!("manifests/{which}"), &MANIFEST_TYPES.join(", "), 0).await?;
         let digest = promised(&response);
         Ok((whole(response, MANIFEST_MAX_BYTES).await?, digest))
     }
@@ -142,7 +190,7 @@ impl Remote {
     /// The digest that the registry says a manifest or index has, which is not fetched; `None` where only
     /// fetching it can tell.
     pub async fn digest(&self, which: &str) -> Result<Option<String>, RemoteError> {
-        match self.ask(Method::HEAD, &format!("manifests/{which}"), &MANIFEST_TYPES.join(", ")).await {
+        match self.ask(Method::HEAD, &format!("manifests/{which}"), &MANIFEST_TYPES.join(", "), 0).await {
             Ok(response) => Ok(promised(&response)),
             Err(error) if error.is_for_all_methods() => Err(error),
             // Not every registry knows HEAD, and none can say in its answer what is wrong: GET brings the words.
@@ -150,21 +198,25 @@ impl Remote {
         }
     }
 
-    /// A blob's bytes as they come; nobody has checked them.
-    pub async fn blob(
-        &self,
-        digest: &str,
-    ) -> Result<impl Stream<Item = io::Result<bytes::Bytes>> + use<>, RemoteError> {
-        let response = self.ask(Method::GET, &format!("blobs/{digest}"), "*/*").await?;
-        Ok(response.bytes_stream().map_err(io::Error::other))
+    /// Requests a blob from `offset` on; the registry may send all of it.
+    pub async fn blob(&self, digest: &str, offset: u64) -> Result<Response, RemoteError> {
+        self.ask(Method::GET, &format!("blobs/{digest}"), "*/*", offset).await
     }
 
-    async fn ask(&self, method: Method, path: &str, accept: &str) -> Result<Response, RemoteError> {
+    async fn ask(&self, method: Method, path: &str, accept: &str, offset: u64) -> Result<Response, RemoteError> {
+        if let Some(left) = self.blocked.remaining(&self.rate_limit_key) {
+            let why =
+                format!("rate limited (HTTP 429); the registry accepts requests again in {} s", left.as_secs() + 1);
+            return Err(Error::GenericError(Some(why)).into());
+        }
         let mut url = parsed(&format!("{}/{path}", self.base))?;
+        if let Some(upstream) = &self.upstream {
+            url.query_pairs_mut().append_pair("ns", upstream);
+        }
         let mut answered = Vec::new();
         loop {
             let known = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let response = self.follow(&method, url, accept, &known).await?;
+            let response = self.follow(&method, url, accept, offset, &known).await?;
             if response.status() != StatusCode::UNAUTHORIZED {
                 return good(response).await;
             }
@@ -191,6 +243,7 @@ impl Remote {
         method: &Method,
         mut url: Url,
         accept: &str,
+        offset: u64,
         shown: &HashMap<String, HeaderValue>,
     ) -> Result<Response, RemoteError> {
         for _ in 0..=REDIRECTS_MAX {
@@ -198,13 +251,16 @@ impl Remote {
             if let Some(own) = shown.get(&origin(&url)) {
                 request = request.header(AUTHORIZATION, own.clone());
             }
-            let response = self.send(request.build()?).await?;
+            if offset > 0 {
+                request = request.header(RANGE, format!("bytes={offset}-"));
+            }
+            let response = self.send_with_retries(request.build()?).await?;
             match sent_on(&response) {
                 Some(next) => url = next,
                 None => return Ok(response),
             }
         }
-        let why = format!("it sends on more than {REDIRECTS_MAX} times, at last to {}", origin(&url));
+        let why = format!("more than {REDIRECTS_MAX} redirects, the last to {}", origin(&url));
         Err(Error::GenericError(Some(why)).into())
     }
 
@@ -215,6 +271,33 @@ impl Remote {
             return Ok(response);
         }
         Ok(self.http.execute(request).await?)
+    }
+
+    /// Sends a request again after 429, and after 503 with `Retry-After`.
+    async fn send_with_retries(&self, request: reqwest::Request) -> Result<Response, RemoteError> {
+        let mut retries = 0;
+        loop {
+            // Only a streamed body cannot be cloned, and none is sent here.
+            let copy =
+                request.try_clone().ok_or_else(|| Error::GenericError(Some("cannot repeat a request".into())))?;
+            let response = self.send(copy).await?;
+            self.responded.store(true, Ordering::Relaxed);
+            let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+            let delay = header.and_then(|text| rate_limit::retry_after(text, jiff::Timestamp::now()));
+            let limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
+            if !(limited || response.status() == StatusCode::SERVICE_UNAVAILABLE && delay.is_some()) {
+                return Ok(response);
+            }
+            let Some(wait) = rate_limit::wait(delay, retries) else {
+                if let Some(delay) = delay.filter(|_| limited) {
+                    self.blocked.block(&self.rate_limit_key, delay);
+                }
+                return Ok(response);
+            };
+            tracing::info!(host = origin(request.url()), seconds = wait.as_secs(), "the registry is busy; waiting");
+            tokio::time::sleep(wait).await;
+            retries += 1;
+        }
     }
 
     /// What to show to a host that asks so; `None` when there is nothing to show.
@@ -234,7 +317,7 @@ impl Remote {
             // There the repository may have another name, and only that registry knows it.
             let scopes = param("scope").filter(|_| !own);
             let scopes = scopes.unwrap_or_else(|| format!("repository:{}:pull", self.repository));
-            return match self.token(&realm, param("service"), &scopes, password).await {
+            return match self.token(&realm, param("service"), &scopes, own).await {
                 // Says nothing about the user's credentials, which it has not seen.
                 Err(RemoteError::Registry(Error::AuthenticationFailure(_))) if !own => Ok(None),
                 shown => shown.map(Some),
@@ -249,21 +332,32 @@ impl Remote {
         realm: &str,
         service: Option<String>,
         scopes: &str,
-        password: Option<&HeaderValue>,
+        own: bool,
     ) -> Result<HeaderValue, RemoteError> {
         let mut url = parsed(realm)?;
+        let (password, refresh_token) =
+            (self.password.as_ref().filter(|_| own), self.refresh_token.as_ref().filter(|_| own));
+        if (password.is_some() || refresh_token.is_some()) && self.verified && url.scheme() != "https" {
+            let why = format!("refusing to send credentials over plain HTTP to {realm}");
+            return Err(Error::AuthenticationFailure(why).into());
+        }
+        let realm = url.clone();
         for scope in scopes.split_whitespace() {
             url.query_pairs_mut().append_pair("scope", scope);
         }
         if let Some(service) = service {
             url.query_pairs_mut().append_pair("service", &service);
         }
-        if password.is_some() && self.base.starts_with("https:") && url.scheme() != "https" {
-            let why = format!("it would have the password in the clear, at {realm}");
-            return Err(Error::AuthenticationFailure(why).into());
-        }
-        let shown: HashMap<_, _> = password.map(|password| (origin(&url), password.clone())).into_iter().collect();
-        let response = self.follow(&Method::GET, url, "*/*", &shown).await?;
+        let response = if let Some(token) = refresh_token {
+            // The same parameters, as a form. No redirect is followed: it would carry the token elsewhere.
+            let grant = [("grant_type", "refresh_token"), ("client_id", "trellis"), ("refresh_token", token.as_str())];
+            url.query_pairs_mut().extend_pairs(grant);
+            let request = self.http.post(realm).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+            self.send_with_retries(request.body(url.query().unwrap_or_default().to_owned()).build()?).await?
+        } else {
+            let shown: HashMap<_, _> = password.map(|password| (origin(&url), password.clone())).into_iter().collect();
+            self.follow(&Method::GET, url, "*/*", 0, &shown).await?
+        };
         let status = response.status();
         if status != StatusCode::OK {
             return Err(registry::no_token(status.as_u16(), beginning(response).await).into());
@@ -310,14 +404,14 @@ fn sent_on(response: &Response) -> Option<Url> {
 
 /// The registry sends on to one that does not let everybody in: a Secret for the first is of no use there.
 fn closed(asking: &str) -> RemoteError {
-    let why = format!("it sends on to {asking}, which asks for credentials: use the name that the image has there");
+    let why = format!("it redirects to {asking}, which asks for credentials: use the name that the image has there");
     Error::GenericError(Some(why)).into()
 }
 
 /// The answer, or what it says that is wrong.
 async fn good(response: Response) -> Result<Response, RemoteError> {
     let (status, url) = (response.status(), response.url().to_string());
-    if status == StatusCode::OK {
+    if matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT) {
         return Ok(response);
     }
     if status == StatusCode::UNAUTHORIZED {
@@ -372,6 +466,7 @@ pub(crate) async fn at_most<E>(
 mod tests {
     use super::*;
     use futures::stream;
+    use std::io;
 
     #[test]
     fn no_proxy_is_asked_for_what_is_on_this_machine() {

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fs::{self, File},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Instant,
 };
 
@@ -24,6 +24,7 @@ use crate::{
     ImageError,
     layer::{self, Unpacked},
     lent::{self, Lent},
+    rate_limit::Blocked,
     unpack::Limits,
 };
 
@@ -33,7 +34,7 @@ const VERSION: &str = "1\n";
 /// How a store behaves.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Registries spoken to over plain HTTP, by `host[:port]`; all others get HTTPS.
+    /// Registries, by `host[:port]`, to try over unverified HTTPS and then plain HTTP.
     pub insecure_registries: Vec<String>,
     /// Bounds on each layer.
     pub limits: Limits,
@@ -98,6 +99,8 @@ impl std::fmt::Debug for ImageStore {
 pub(crate) struct Shared {
     pub folder: PathBuf,
     pub options: Options,
+    pub registry_config: OnceLock<PathBuf>,
+    pub blocked: Arc<Blocked>,
     pub slots: Arc<Semaphore>,
     index: Mutex<Index>,
     /// One pull of a name at a time; the entry goes with its last waiter.
@@ -193,12 +196,22 @@ impl ImageStore {
         let shared = Shared {
             folder: folder.to_owned(),
             options,
+            registry_config: OnceLock::new(),
+            blocked: Arc::default(),
             slots,
             index: Mutex::new(index),
             pulls: Mutex::default(),
             unpacking: Mutex::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
+    }
+
+    /// Reads mirrors and certificates from this `registries.json` at every pull. The file need not exist. Only the
+    /// first call on a store has an effect.
+    #[must_use]
+    pub fn with_registry_config(self, file: PathBuf) -> Self {
+        self.shared.registry_config.get_or_init(|| file);
+        self
     }
 
     /// The image of this name (in any form), if the node has it.

@@ -2,6 +2,9 @@
 //! do not know HEAD, ones that hold layers back, and ones that never stop talking.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+#[path = "registry/transport.rs"]
+mod transport;
+
 use std::{
     collections::HashMap,
     path::Path,
@@ -39,6 +42,12 @@ enum Answer {
     SentOn(String),
     /// This, and nothing besides.
     Bare(&'static str),
+    /// The connection breaks twice; `offsets` records where each request wanted to start.
+    Breaking {
+        body: Vec<u8>,
+        ranges: bool,
+        offsets: Arc<Mutex<Vec<usize>>>,
+    },
 }
 
 struct Registry {
@@ -54,6 +63,8 @@ struct Registry {
     /// Requests of either kind that got past the token.
     heads: AtomicU64,
     gets: AtomicU64,
+    /// Answers the next request with 429 and this Retry-After.
+    retry_after: Mutex<Option<u32>>,
 }
 
 /// `user:secret`
@@ -67,8 +78,9 @@ impl Registry {
         let paths: HashMap<_, _> = paths.into_iter().collect();
         let repository = paths.keys().find_map(|path| path.strip_prefix("/v2/")?.split('/').next());
         let repository = repository.unwrap_or_default().to_owned();
-        let (sent, heads, gets) = Default::default();
-        let registry = Arc::new(Self { name, paths: Mutex::new(paths), repository, wants, sent, heads, gets });
+        let (sent, heads, gets, retry_after) = Default::default();
+        let registry =
+            Arc::new(Self { name, paths: Mutex::new(paths), repository, wants, sent, heads, gets, retry_after });
         let serving = Arc::clone(&registry);
         tokio::spawn(async move {
             while let Ok((peer, _)) = listener.accept().await {
@@ -90,7 +102,11 @@ impl Registry {
     }
 
     async fn serve(&self, mut peer: TcpStream) -> std::io::Result<()> {
-        let mut head = Vec::new();
+        let mut head = vec![peer.read_u8().await?];
+        if !head[0].is_ascii_uppercase() {
+            // A TLS handshake.
+            return self.say(&mut peer, "GET", "400 Bad Request", "", b"").await;
+        }
         while !head.ends_with(b"\r\n\r\n") {
             head.push(peer.read_u8().await?);
         }
@@ -106,6 +122,20 @@ impl Registry {
             "{} was shown {shown}",
             self.name
         );
+        if method == "POST" {
+            let length = head.lines().find_map(|l| l.strip_prefix("content-length: ")).unwrap();
+            let mut form = vec![0; length.parse().unwrap()];
+            peer.read_exact(&mut form).await?;
+            let form = String::from_utf8(form).unwrap();
+            let wanted =
+                ["grant_type=refresh_token", "refresh_token=r3fresh", "service=here", "scope=repository%3Aweb%3Apull"];
+            let (status, body) = match path == "/token" && wanted.iter().all(|pair| form.split('&').any(|p| p == *pair))
+            {
+                true => ("200 OK", format!(r#"{{"access_token": "{token}"}}"#)),
+                false => ("400 Bad Request", r#"{"error": "invalid_grant"}"#.to_owned()),
+            };
+            return self.say(&mut peer, method, status, "", body.as_bytes()).await;
+        }
         if path.starts_with("/token?") && self.answer("/token").is_none() {
             let scope = format!("scope=repository%3A{}%3Apull", self.repository);
             assert!(path.contains(&scope) && path.contains("service=here"), "{path}");
@@ -123,6 +153,12 @@ impl Registry {
         }
         let is_head = method == "HEAD";
         (if is_head { &self.heads } else { &self.gets }).fetch_add(1, Ordering::Relaxed);
+        let retry_after = self.retry_after.lock().unwrap().take();
+        if let Some(seconds) = retry_after {
+            return self
+                .say(&mut peer, method, "429 Too Many Requests", &format!("Retry-After: {seconds}\r\n"), b"")
+                .await;
+        }
         let to_head = self.answer("HEAD");
         let told = to_head.is_none() && path.contains("/manifests/");
         let answer = to_head.filter(|_| is_head).or_else(|| self.answer(path.split('?').next().unwrap()));
@@ -144,6 +180,19 @@ impl Registry {
                 self.say(&mut peer, method, "307 Temporary Redirect", &to, b"").await
             }
             Some(Answer::Bare(status)) => self.say(&mut peer, method, status, "", b"").await,
+            Some(Answer::Breaking { body, ranges, offsets }) => {
+                let range = head.lines().find_map(|l| l.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
+                offsets.lock().unwrap().push(range.unwrap_or(0));
+                let end = body.len() * offsets.lock().unwrap().len() / 3;
+                let (start, status) = match range.filter(|_| *ranges) {
+                    Some(start) => {
+                        (start, format!("206 Partial Content\r\nContent-Range: bytes {start}-{}/*", body.len() - 1))
+                    }
+                    None => (0, "200 OK".to_owned()),
+                };
+                let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len() - start);
+                peer.write_all(&[head.as_bytes(), &body[start..end]].concat()).await
+            }
             Some(Answer::Promise(bytes)) => {
                 peer.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {bytes}\r\n\r\n").as_bytes()).await?;
                 tokio::io::copy(&mut peer, &mut tokio::io::sink()).await.map(drop)
@@ -311,12 +360,12 @@ async fn a_registry_may_send_on_to_others_and_each_is_shown_only_its_own() {
     let closed = Registry::start(Some(BOB), image()).await;
     let first = Registry::start(None, sent_on("web", &format!("http://{}/v2/web", closed.name))).await;
     let refused = first.pull(&bob).await.unwrap_err().to_string();
-    let said = format!("it sends on to http://{}, which asks for credentials", closed.name);
+    let said = format!("it redirects to http://{}, which asks for credentials", closed.name);
     assert!(refused.contains(&said), "{refused}");
 
     let circle = Registry::start(None, sent_on("web", "/v2/web")).await;
     let refused = circle.pull(&bob).await.unwrap_err().to_string();
-    assert!(refused.contains("sends on more than 10 times"), "{refused}");
+    assert!(refused.contains("more than 10 redirects"), "{refused}");
 }
 
 /// Registries allow so many manifests an hour, and a container that crashes asks at each start.

@@ -42,6 +42,7 @@ struct DockerAuth {
     username: String,
     password: String,
     auth: String,
+    identitytoken: String,
 }
 
 /// The credentials that the pull secrets hold for the registry of `full_name`, most specific first.
@@ -59,8 +60,9 @@ pub fn credentials(full_name: &str, secrets: &[Arc<Secret>]) -> Vec<Auth> {
         let auths = match auths {
             Ok(auths) => auths,
             Err(error) => {
-                // The text itself is secret; the parser's words name only positions.
-                tracing::warn!(secret = secret.metadata.name, %error, "pull secret is not a docker config");
+                // The parser's own message may quote the Secret.
+                let (line, column) = (error.line(), error.column());
+                tracing::warn!(secret = secret.metadata.name, line, column, "pull secret is not a valid Docker config");
                 continue;
             }
         };
@@ -115,6 +117,9 @@ fn part_fits(glob: &str, part: &str) -> bool {
 }
 
 fn basic(auth: DockerAuth) -> Option<Auth> {
+    if !auth.identitytoken.is_empty() {
+        return Some(Auth::identity_token(&auth.identitytoken));
+    }
     if !auth.username.is_empty() {
         return Some(Auth::Basic { user: auth.username, password: auth.password });
     }
@@ -222,6 +227,7 @@ mod tests {
     fn secrets_give_credentials_for_their_registry_only() {
         let config = r#"{"auths": {
             "https://index.docker.io/v1/": {"auth": "aHViOnB3"},
+            "oauth.example": {"username": "00000000", "identitytoken": "t"},
             "r.example:5000": {"username": "u", "password": "p"},
             "r.example:5000/team": {"username": "t", "password": "p"}}}"#;
         let secret: Secret = serde_json::from_value(serde_json::json!({
@@ -241,6 +247,7 @@ mod tests {
         assert_eq!(users("docker.io/library/nginx:1"), ["hub"]);
         assert_eq!(users("r.example:5000/team/app:1"), ["t", "u"]);
         assert_eq!(users("r.example:5000/other:1"), ["u"]);
+        assert_eq!(credentials("oauth.example/app:1", &secrets), [Auth::identity_token("t")]);
         assert!(users("quay.io/x:1").is_empty());
     }
 

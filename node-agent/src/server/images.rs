@@ -52,9 +52,12 @@ pub async fn import(ctx: &Arc<Context>, mut stream: Streaming<api::ImportRequest
     let archive = path.0.clone();
     let done = tokio::task::spawn_blocking(move || store.import(&archive)).await;
     let images = done
-        .map_err(|_| Status::unavailable("the agent is ending"))?
+        .map_err(|_| Status::unavailable("the node agent is shutting down"))?
         .map_err(|e| Status::invalid_argument(e.to_string()))?;
     tracing::info!(received, images = images.len(), "archive imported");
+    for warning in images.iter().filter_map(|image| image.platform_warning()) {
+        tracing::warn!("{warning}");
+    }
     ctx.imported.notify_one();
     Ok(api::ImportReply { images: images.iter().map(|i| describe(ctx, i)).collect() })
 }
@@ -102,7 +105,7 @@ pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImag
         tracing::info!(image = asked, id = image.id, "removed an image, as asked");
         Ok(api::RemoveImageReply { image: Some(describe(&own, &image)) })
     });
-    removed.await.map_err(|_| Status::unavailable("the agent is ending"))?
+    removed.await.map_err(|_| Status::unavailable("the node agent is shutting down"))?
 }
 
 fn describe(ctx: &Context, image: &Image) -> api::Image {

@@ -103,9 +103,7 @@ fn kind(entry: &Member, path: &Path, shown: &str) -> Result<Kind, UnpackError> {
         T::Link => {
             let target = target()?;
             let shown_target = String::from_utf8_lossy(&target).into_owned();
-            // Archives name the target from the root; some write it with a leading slash.
-            let stripped = target.strip_prefix(b"/").unwrap_or(&target);
-            let path = clean(stripped)
+            let path = clean(&target)
                 .filter(|p| !p.as_os_str().is_empty())
                 .ok_or_else(|| UnpackError::HardLink { entry: shown.to_owned(), target: shown_target })?;
             Kind::HardLink(path)
@@ -132,19 +130,18 @@ fn whiteout(path: &Path) -> Option<(PathBuf, Result<Kind, UnpackError>)> {
     Some((folder, kind))
 }
 
-/// A relative path of normal components, or None if it is absolute, climbs, or holds a NUL.
+/// The path inside the root, of normal components only; `None` if it climbs out of the root or holds a NUL. A leading
+/// slash, as ko, Buildpacks and Nix write it, means the root.
 fn clean(raw: &[u8]) -> Option<PathBuf> {
     use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
-    // The root itself is called "/" by some writers (umoci); below it no name begins so.
-    let root = raw.iter().all(|b| *b == b'/');
-    if (raw.starts_with(b"/") && !root) || raw.contains(&0) {
+    if raw.contains(&0) {
         return None;
     }
     let mut path = PathBuf::new();
     for part in raw.split(|b| *b == b'/') {
         match part {
             b"" | b"." => {}
-            b".." => return None,
+            b".." => path.pop().then_some(())?,
             name => path.push(OsStr::from_bytes(name)),
         }
     }
@@ -177,21 +174,13 @@ impl Extensions {
                 "mtime" => all.mtime = time(text()?),
                 _ => {
                     let Some(name) = key.strip_prefix("SCHILY.xattr.") else { continue };
-                    bytes += name.len() + value.len();
-                    if bytes > limits.xattr_bytes {
-                        let limit = limits.xattr_bytes as u64;
-                        return Err(UnpackError::TooMany {
-                            entry: shown.to_owned(),
-                            what: "bytes of attributes",
-                            limit,
-                        });
-                    }
-                    if name.starts_with("trusted.") {
-                        return Err(UnpackError::Attribute { entry: shown.to_owned(), name: name.to_owned() });
-                    }
-                    // The host's own labels are not the image's to give.
-                    if name == "security.capability" || name.starts_with("user.") {
+                    // Others would instruct overlayfs (trusted.*) or are the host's to give (SELinux labels).
+                    let allowed = name == "security.capability" || name.starts_with("user.");
+                    if allowed && bytes + name.len() + value.len() <= limits.xattr_bytes {
+                        bytes += name.len() + value.len();
                         all.xattrs.push((name.to_owned(), value.to_vec()));
+                    } else {
+                        tracing::debug!(entry = shown, name, "skipping an extended attribute");
                     }
                 }
             }

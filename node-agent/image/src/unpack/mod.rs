@@ -5,10 +5,10 @@
 //! overlayfs' own (a 0/0 character device; `trusted.overlay.opaque` on a folder), following the
 //! OCI image specification, "layer.md".
 //!
-//! Refused, with the entry's name: absolute and `..` paths, ancestors that are symbolic links,
+//! Refused, with the entry's name: paths that climb out of the root, ancestors that are symbolic links,
 //! hard links out of the layer or through symbolic links, device nodes outside of `dev/` (those in it are
-//! left out), `trusted.*` attributes, sparse files, headers that contradict each other, more entries
-//! or bytes than the limits.
+//! left out), sparse files, headers that contradict each other, more entries
+//! or bytes than the limits. Extended attributes that cannot or must not be set are skipped.
 
 mod entry;
 mod padded;
@@ -67,10 +67,7 @@ pub enum UnpackError {
         source: io::Error,
     },
     /// The path leaves the root.
-    #[error(
-        "entry {entry:?} has a path that is absolute or climbs with \"..\": refused; rebuild the image \
-         with names relative to its root (\"app/x\", not \"/app/x\")"
-    )]
+    #[error("entry {entry:?} has a path that leaves the image's root; rebuild the image without it")]
     Escapes {
         /// Path of the entry.
         entry: String,
@@ -121,7 +118,7 @@ pub enum UnpackError {
         /// Which.
         what: String,
     },
-    /// An attribute that would speak to overlayfs.
+    /// No longer returned: such attributes are skipped.
     #[error("entry {entry:?} sets the attribute {name:?}, which an image may not")]
     Attribute {
         /// Path of the entry.

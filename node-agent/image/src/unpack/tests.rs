@@ -101,8 +101,20 @@ fn files_folders_links_owners_modes_and_times() {
 }
 
 #[test]
-fn absolute_and_climbing_paths_are_refused() {
-    for path in ["/etc/passwd", "../victim", "a/../../victim", "a/.."] {
+fn absolute_paths_resolve_inside_the_root() {
+    let dir = good(|t| {
+        raw(t, "/ko-app/", EntryType::Directory, None, b"");
+        file(t, "/ko-app/app", "x");
+        file(t, "//nix/store/../victim", "y");
+        raw(t, "/again", EntryType::Link, Some("/ko-app/app"), b"");
+    });
+    let read = |path: &str| fs::read_to_string(dir.path().join("root").join(path)).unwrap();
+    assert_eq!(["ko-app/app", "nix/victim", "again"].map(read), ["x", "y", "x"]);
+}
+
+#[test]
+fn climbing_paths_are_refused() {
+    for path in ["/../victim", "../victim", "a/../../victim"] {
         let e = bad(|t| file(t, path, "x"));
         assert!(matches!(e, UnpackError::Escapes { .. }), "{path}: {e}");
         assert!(e.to_string().contains(path) && e.to_string().contains("rebuild the image"), "{e}");
@@ -291,14 +303,20 @@ fn a_type_that_contradicts_an_earlier_entry_is_refused() {
 }
 
 #[test]
-fn attributes_for_overlayfs_are_refused_and_capabilities_kept() {
-    let e = bad(|t| {
-        pax(t, &[("SCHILY.xattr.trusted.overlay.redirect", b"/etc")]);
-        file(t, "f", "x");
-    });
-    assert!(matches!(e, UnpackError::Attribute { .. }), "{e}");
+fn attributes_that_cannot_be_set_are_skipped_and_capabilities_kept() {
     if !root() {
         return;
+    }
+    let large = vec![b'x'; 100 << 10];
+    for (name, value) in
+        [("trusted.overlay.redirect", &b"/etc"[..]), ("security.capability", b"bad"), ("user.large", &large)]
+    {
+        let dir = good(|t| {
+            pax(t, &[(&format!("SCHILY.xattr.{name}"), value)]);
+            file(t, "f", "x");
+        });
+        let file = dir.path().join("root/f");
+        assert!(file.exists() && rustix::fs::getxattr(&file, name, &mut [0_u8; 0][..]).is_err(), "{name}");
     }
     // vfs_cap_data, version 2, effective, CAP_NET_BIND_SERVICE.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];

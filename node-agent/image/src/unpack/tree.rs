@@ -303,9 +303,11 @@ impl<'a> Tree<'a> {
         fchmod(fd, Mode::from_raw_mode(header.mode)).map_err(disk(shown))?;
         for (name, value) in &header.xattrs {
             match fsetxattr(fd, name, value, XattrFlags::empty()) {
-                // The file system keeps no user attributes: the file works without.
-                Err(Errno::OPNOTSUPP) if name.starts_with("user.") => {}
-                other => other.map_err(disk(shown))?,
+                Ok(()) => {}
+                Err(error) if name.starts_with("user.") => {
+                    tracing::debug!(entry = shown, name, %error, "skipping an extended attribute")
+                }
+                Err(error) => tracing::warn!(entry = shown, %error, "cannot set file capabilities; skipping them"),
             }
         }
         Ok(())

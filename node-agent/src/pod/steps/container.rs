@@ -81,6 +81,9 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
                 format!("Container image \"{name}\" already present on machine")
             };
             step.note(false, "Pulled", text, Some(&c.name));
+            if let Some(warning) = image.platform_warning() {
+                step.note(true, "PlatformMismatch", warning, Some(&c.name));
+            }
             Message::Image(c.name.clone(), name, image)
         }
         Err(error) => failed(image::reason(&error), image::failure(&name, &error)),
