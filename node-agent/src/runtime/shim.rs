@@ -54,7 +54,7 @@ pub enum ShimError {
         source: CodecError,
     },
     /// The agent is going down.
-    #[error("interrupted: the agent is ending")]
+    #[error("interrupted: the node agent is shutting down")]
     Ending,
 }
 

@@ -99,7 +99,7 @@ async fn killed(shim: &Shim, exec_id: u64) {
 async fn finish<E: std::fmt::Display>(mut guard: Guard, exit: Result<Exit, E>, tx: &Tx) {
     let output = match exit {
         Ok(exit) => Ok(ExecOutput { output: Some(Output::ExitCode(exit.code)) }),
-        Err(error) => Err(Status::unavailable(format!("the process' end is not known: {error}"))),
+        Err(error) => Err(Status::unavailable(format!("cannot get the command's exit code: {error}"))),
     };
     guard.armed = false;
     drop(tx.send(output).await);

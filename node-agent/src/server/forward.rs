@@ -57,7 +57,7 @@ async fn connect(service: &Service, view: &PodView, port: u16) -> Result<TcpStre
     });
     let stream = made
         .await
-        .map_err(|_| refused("the agent is ending".into()))?
+        .map_err(|_| refused("the node agent is shutting down".into()))?
         .map_err(|e| refused(e.to_string()))?
         .map_err(refused)?;
     stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(|e| refused(e.to_string()))
