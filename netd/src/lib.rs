@@ -14,6 +14,8 @@ pub mod dns;
 pub mod doorkeeper;
 pub mod drift;
 pub mod engine;
+#[cfg(test)]
+mod fixture_tests;
 pub mod handoff;
 pub mod kernel;
 pub mod masquerade;

@@ -18,6 +18,8 @@
 pub mod api;
 pub mod app;
 pub mod end;
+#[cfg(test)]
+mod fixture_tests;
 pub mod image;
 pub mod pod;
 pub mod probe;

@@ -17,15 +17,12 @@
 //! Left out on purpose: what the objects mean (crate `trellis-model`, `api/`), encryption
 //! (the proposer's; see [`Stored::sealed`]), and the log (`raft/`).
 
-mod command;
+mod format;
 mod group_kind;
 mod handle;
 mod history;
 mod index;
-mod key;
-mod object;
 mod ordered;
-mod outcome;
 mod page;
 mod requests;
 pub mod snapshot;
@@ -35,17 +32,15 @@ mod system;
 mod tests;
 mod watch;
 
-pub use command::{
-    Command, CommandDecodeError, LimitExceeded, MAX_KEY_BYTES, MAX_OBJECT_BYTES, MAX_REQUEST_ID_BYTES,
-    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, SysWhen, When,
+pub use format::{
+    Command, CommandDecodeError, Current, Index, Key, LimitExceeded, MAX_KEY_BYTES, MAX_OBJECT_BYTES,
+    MAX_REQUEST_ID_BYTES, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, OpError, Outcome, Stored, SysWhen, Versioned,
+    When, splice_revision,
 };
 pub use group_kind::GroupKind;
 pub use handle::{ApplyError, Store, StoreStats};
 pub use history::{Event, HistoryLimits};
 pub use index::INDEXED_FIELDS;
-pub use key::Key;
-pub use object::{Index, Stored, Versioned, splice_revision};
-pub use outcome::{Current, OpError, Outcome};
 pub use page::{Page, RevisionError};
 pub use requests::{MAX_REMEMBERED_REQUESTS, REQUEST_MEMORY_MILLIS, Revisions};
 pub use state::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, State};

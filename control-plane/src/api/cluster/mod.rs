@@ -19,7 +19,7 @@ use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::server::peer;
 use trellis_proto::tls::Credentials;
 
-pub use config::{Bootstrap, ClusterConfig, MemberRecord, seed};
+pub use config::{Bootstrap, ClusterConfig, MemberRecord, Registration, seed};
 pub use replaced::refuse_replaced;
 
 use super::names;

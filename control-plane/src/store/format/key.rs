@@ -52,6 +52,7 @@ impl PartialOrd for Key {
     }
 }
 
+/// The text is the associated data of Secret encryption: changing it makes stored Secrets unreadable.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.namespace.is_empty() {

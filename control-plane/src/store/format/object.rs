@@ -14,7 +14,7 @@ pub struct Index {
     /// metadata.labels, sorted by the proposer.
     pub labels: Vec<(String, String)>,
     /// Selectable fields, e.g. ("spec.nodeName", "n1"). Those in
-    /// [`INDEXED_FIELDS`](super::INDEXED_FIELDS) can be looked up.
+    /// [`INDEXED_FIELDS`](crate::store::INDEXED_FIELDS) can be looked up.
     pub fields: Vec<(String, String)>,
     /// Uids of metadata.ownerReferences.
     pub owners: Vec<String>,

@@ -1,0 +1,36 @@
+//! State written by the release at feature level 1 (see `fixtures/README.md`).
+#![allow(clippy::unwrap_used)]
+
+use std::{fs, net::Ipv4Addr, path::Path};
+
+use crate::store::Store;
+
+const POD_UID: &str = "132bb8a5-0e7f-4f93-b03d-a0f079e5be8f";
+const POD_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
+
+#[test]
+fn released_state_opens_and_is_complete() {
+    // A copy, because the store renames a file that it cannot parse.
+    let dir = tempfile::tempdir().unwrap();
+    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-1/netd")).unwrap() {
+        let file = file.unwrap();
+        fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
+    }
+    let store = Store::open(dir.path()).unwrap();
+
+    let ipam = store.load_ipam().unwrap().unwrap();
+    assert_eq!(ipam.cidr().to_string(), "10.244.1.0/24");
+    assert_eq!(ipam.in_use().collect::<Vec<_>>(), [(POD_UID, POD_IP)]);
+
+    let mut cluster = store.load_cluster().unwrap().unwrap();
+    assert!(cluster.restored().is_empty());
+    assert!(cluster.is_complete(), "netd would not restore routes and policy without the control plane");
+    assert_eq!(cluster.nodes.keys().collect::<Vec<_>>(), ["n1", "n2", "n3"]);
+    assert_eq!(cluster.node_of(ipam.cidr()).as_deref(), Some("n3"));
+    assert_eq!(cluster.policies().len(), 1);
+    assert!(cluster.shows_pod(POD_UID) && cluster.local.contains_key(POD_UID));
+
+    assert_eq!(store.load_epoch().unwrap(), 1_798_223_547_923);
+    let heard: Vec<_> = store.load_heard().unwrap().iter().map(|h| (h.source.to_string(), h.counter)).collect();
+    assert_eq!(heard, [("172.30.0.11:7946".to_owned(), 325), ("172.30.0.12:7946".to_owned(), 316)]);
+}
