@@ -22,3 +22,74 @@ fn who_has_no_cargo_is_told_how_to_get_it() {
     assert!(matches!(lines[..], ["missing: cargo", way] if way.starts_with("get it: curl ")), "{told}");
     assert_eq!(ran.status.code(), Some(1));
 }
+
+/// Runs `scripts/test-summary`; returns whether it succeeded, and its output.
+fn summarize(log: &str, allow_list: Option<&str>) -> (bool, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/test-summary"));
+    for (name, text) in [("log", Some(log)), ("allowed", allow_list)] {
+        if let Some(text) = text {
+            fs::write(dir.path().join(name), text).unwrap();
+            command.arg(name);
+        }
+    }
+    let ran = command.current_dir(dir.path()).output().unwrap();
+    (ran.status.success(), String::from_utf8(ran.stdout).unwrap())
+}
+
+/// Two unit tests with the same reason, one of which skips twice, an ignored test, a scenario and a step.
+const LOG_WITH_SKIPS: &str = "     Running unittests src/lib.rs (target/debug/deps/a)
+test slow ... ignored, a measurement
+successes:
+---- unpack::owners stdout ----
+SKIPPED: not root
+SKIPPED: owners: no xattrs
+---- unpack::devices stdout ----
+SKIPPED: not root
+successes:
+test result: ok. 5 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out
+     Running tests/e2e/main.rs (target/debug/deps/e2e)
+SKIPPED: e2e pulls: no registry
+test pulls ... ok
+test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out
+exit: 0
+SKIPPED: three virtual machines: no QEMU
+step: 77 three virtual machines
+not run: make test-vm: slow
+";
+
+#[test]
+fn skips_are_counted_per_test() {
+    let (succeeded, output) = summarize(LOG_WITH_SKIPS, None);
+    assert!(succeeded && output.ends_with("\n4 passed, 0 failed, 6 skipped\n"), "{output}");
+    for line in ["unpack::owners: no xattrs", "unpack::devices: not root", "e2e pulls: no registry"] {
+        assert!(output.contains(&format!("\nskipped: {line}\n")), "{output}");
+    }
+}
+
+#[test]
+fn a_skip_that_is_not_on_the_allow_list_is_a_failure() {
+    let most = "# e2e\n\nslow: ignored\nnot root\nno QEMU\nmake test-vm\n";
+    let (succeeded, output) = summarize(LOG_WITH_SKIPS, Some(most));
+    assert!(!succeeded && output.ends_with("\n4 passed, 2 failed, 4 skipped\n"), "{output}");
+    assert!(output.contains("FAILED:  skipped, but not in allowed: e2e pulls: no registry\n"), "{output}");
+    let (succeeded, output) = summarize(LOG_WITH_SKIPS, Some(&format!("{most}no xattrs\ne2e pulls\n")));
+    assert!(succeeded && output.ends_with("\n4 passed, 0 failed, 6 skipped\n"), "{output}");
+}
+
+#[test]
+fn every_kind_of_failure_fails_the_summary() {
+    let passing = "test result: ok. 1 passed; 0 failed; 0 ignored\n";
+    let failing = "test a ... FAILED\nfailures:\n---- a stdout ----\nSKIPPED: a part\n\
+                   test result: FAILED. 1 passed; 1 failed; 0 ignored\n";
+    for (log, cause) in [
+        (format!("{failing}exit: 101\n"), "a"),
+        (format!("{passing}exit: 101\n"), "cargo test itself, see above"),
+        (format!("step: 1 rustfmt and clippy\n{passing}exit: 0\n"), "rustfmt and clippy"),
+        (passing.to_owned(), "the log ends before cargo test did"),
+    ] {
+        let (succeeded, output) = summarize(&log, None);
+        let expected = format!("FAILED:  {cause}\n1 passed, 1 failed, 0 skipped\n");
+        assert!(!succeeded && output.ends_with(&expected), "{output}");
+    }
+}
