@@ -13,10 +13,10 @@ ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLI
 FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_proxy --preserve-env=no_proxy --preserve-env=TMPDIR)
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-vm bench check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-upgrade test-vm bench check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
-	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
+	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
 
 build: ## Build all programs (PROFILE=dev)
 	@scripts/need build

@@ -65,6 +65,11 @@ impl Ran {
 impl Cluster {
     /// Five nodes; an error that begins with SKIPPED where this machine cannot carry them.
     pub fn up() -> Result<Self, String> {
+        Self::up_with(2, None)
+    }
+
+    /// Three members and `workers` workers, running the programs in `bin_dir` or else the current build.
+    pub fn up_with(workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
         if !nix::unistd::geteuid().is_root() {
             return Err("SKIPPED: a lab needs root".to_owned());
         }
@@ -72,9 +77,10 @@ impl Cluster {
         let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
         let topology = folder.path().join("topology.toml");
         let plain = [REGISTRY, REGISTRY_BASIC, REGISTRY_TOKEN, REGISTRY_LYING];
-        let text = format!("control_planes = 3\nworkers = 2\ninsecure_registries = {plain:?}\n");
+        let text = format!("control_planes = 3\nworkers = {workers}\ninsecure_registries = {plain:?}\n");
         fs::write(&topology, text).map_err(|e| e.to_string())?;
-        let ran = run(lab_command(&name, folder.path()).arg("up").arg("-f").arg(&topology), LIMIT * 3);
+        let bin_dir = bin_dir.into_iter().flat_map(|dir| [Path::new("--bin-dir"), dir]);
+        let ran = run(lab_command(&name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir), LIMIT * 3);
         eprint!("{}", ran.stderr);
         let opened = Namespaces::open(&name, EXE.into()).map_err(|e| e.to_string());
         if ran.code != 0 {

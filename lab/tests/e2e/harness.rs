@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, scenarios};
 
 /// How a scenario ended that did not fail.
 pub enum Outcome {
@@ -23,8 +23,10 @@ pub struct Scenario {
     pub body: Body,
 }
 
-pub fn main(all: &[Scenario]) -> ExitCode {
+pub fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
+    let upgrade = args.iter().any(|a| a == "--upgrade");
+    let all = if upgrade { scenarios::UPGRADE } else { scenarios::ALL };
     if args.iter().any(|a| a == "--list") {
         for scenario in all {
             println!("{}: test", scenario.name);
@@ -42,25 +44,37 @@ pub fn main(all: &[Scenario]) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let begin = Instant::now();
-    let mut cluster = match Cluster::up() {
+    let passed = if upgrade {
+        let programs = scenarios::upgrade::programs();
+        let lab = || Cluster::up_with(1, Some(programs.as_ref().map_err(String::clone)?.path()));
+        chosen.chunks(1).map(|one| run_on(lab(), one)).sum()
+    } else {
+        run_on(Cluster::up(), &chosen)
+    };
+    eprintln!("all scenarios took {:.1} s", begin.elapsed().as_secs_f64());
+    summary(passed, chosen.len() - passed, all.len() - chosen.len());
+    if passed == chosen.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs scenarios on one lab and takes it down. Returns how many passed or were skipped.
+fn run_on(lab: Result<Cluster, String>, chosen: &[&Scenario]) -> usize {
+    let mut cluster = match lab {
         Ok(cluster) => cluster,
         Err(why) if why.starts_with("SKIPPED") => {
-            for scenario in &chosen {
+            for scenario in chosen {
                 eprintln!("SKIPPED: e2e {}: {}", scenario.name, why.trim_start_matches("SKIPPED: "));
                 println!("test {} ... ok", scenario.name);
             }
-            summary(chosen.len(), 0, all.len() - chosen.len());
-            return ExitCode::SUCCESS;
+            return chosen.len();
         }
         Err(why) => {
             eprintln!("the lab did not come up: {why}");
             println!("test {} ... FAILED", chosen[0].name);
-            summary(0, chosen.len(), all.len() - chosen.len());
-            return ExitCode::FAILURE;
+            return 0;
         }
     };
-    let (mut passed, mut failed) = (0, 0);
-    for scenario in &chosen {
+    let mut passed = 0;
+    for scenario in chosen {
         let started = Instant::now();
         match panic::catch_unwind(AssertUnwindSafe(|| (scenario.body)(&mut cluster))) {
             Ok(outcome) => {
@@ -73,16 +87,12 @@ pub fn main(all: &[Scenario]) -> ExitCode {
             Err(_) => {
                 println!("test {} ... FAILED", scenario.name);
                 cluster.tell_what_is();
-                failed += 1;
             }
         }
         eprintln!("  {} took {:.1} s", scenario.name, started.elapsed().as_secs_f64());
         cluster.tidy();
     }
-    drop(cluster);
-    eprintln!("all scenarios took {:.1} s", begin.elapsed().as_secs_f64());
-    summary(passed, failed, all.len() - chosen.len());
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    passed
 }
 
 /// The words that names are looked for. Flags are libtest's and mean nothing here, nor do their values.

@@ -3,6 +3,7 @@
 //! One lab serves all scenarios, one after the other, so this is a program of its own rather than
 //! libtest's: it prints the same lines. `cargo test -p trellis-lab --test e2e -- NAME…` runs the
 //! scenarios whose name contains one of the words. Needs root.
+//! With `--upgrade` it runs the upgrade scenarios instead, each on a lab of its own.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod cluster;
@@ -14,5 +15,5 @@ mod scenarios;
 mod web_server;
 
 fn main() -> std::process::ExitCode {
-    harness::main(scenarios::ALL)
+    harness::main()
 }

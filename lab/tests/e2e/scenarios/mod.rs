@@ -27,10 +27,17 @@ mod slice;
 mod streams;
 mod terminal;
 mod trust;
+pub mod upgrade;
 mod wires;
 mod workloads;
 
 use crate::harness::Scenario;
+
+/// Selected by `--upgrade`, instead of [`ALL`].
+pub const UPGRADE: &[Scenario] = &[
+    Scenario { name: "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", body: upgrade::old_leader },
+    Scenario { name: "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", body: upgrade::new_leader },
+];
 
 pub const ALL: &[Scenario] = &[
     // First: seconds after the others joined through n1, they must do without it.

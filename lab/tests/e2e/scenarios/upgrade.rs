@@ -1,0 +1,311 @@
+//! Rolling upgrades from the previous release. Each scenario has a lab of its own; `make test-upgrade` runs them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use trellis_lab::{
+    backend::Backend,
+    cluster::{contexts, up},
+    node::NODE_BIN,
+    programs::Programs,
+    wait,
+    workload::web,
+};
+
+use crate::{
+    cluster::{Cluster, EXE, LIMIT, Pod, Ran, run},
+    harness::Outcome,
+};
+
+const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
+const WORKER: &str = "n4";
+/// Subdirectory of the lab's programs that has the current build.
+const NEW: &str = "new";
+
+/// The released programs, with the current ones in a subdirectory. Every node mounts this directory.
+pub fn programs() -> Result<TempDir, String> {
+    let old = std::env::var_os("TRELLIS_OLD_BIN_DIR").ok_or("TRELLIS_OLD_BIN_DIR is not set; use make test-upgrade")?;
+    let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+    let both = [
+        (Programs::within(Path::new(&old)), dir.path().to_owned()),
+        (Programs::of(Path::new(EXE)), dir.path().join(NEW)),
+    ];
+    for (programs, to) in both {
+        programs.and_then(|programs| programs.gather(&to)).map_err(|e| e.to_string())?;
+        // The control plane does not run as root.
+        fs::set_permissions(&to, Permissions::from_mode(0o755)).map_err(|e| e.to_string())?;
+    }
+    Ok(dir)
+}
+
+/// The released version leads until its member is the last one, and the worker follows the control plane.
+pub fn old_leader(cluster: &mut Cluster) -> Outcome {
+    let mut upgrade = Upgrade::begin(cluster);
+    for node in ["n2", "n3"] {
+        upgrade.node(node);
+        upgrade.check_with_leader("n1");
+        upgrade.services_are_refused(node);
+    }
+    upgrade.node("n1");
+    upgrade.wait_for_feature_level();
+    upgrade.check_with_leader("n1");
+
+    // The worker still runs the released daemons, beside Services that it does not know.
+    let address = upgrade.create_service();
+    upgrade.fetch(&upgrade.pod_on("n2").name, &address);
+    upgrade.check_with_leader("n2");
+    let mut pod = pod_on(WORKER, "host-port");
+    pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": web::PORT, "hostPort": 8088}]);
+    upgrade.apply(&upgrade.new_cli, &pod).ok();
+    upgrade.cluster.wait_pod("host-port", "to be unschedulable", |pod| {
+        pod["status"]["conditions"].to_string().contains("must be upgraded to support HostPort")
+    });
+
+    upgrade.node(WORKER);
+    upgrade.cluster.wait_ready("default", "app=host-port", 1);
+    upgrade.check_with_leader("n2");
+    upgrade.service_works_everywhere(&address);
+    upgrade.downgrade_is_refused("n3");
+    Outcome::Passed
+}
+
+/// The worker goes first, and the new version leads while released members follow.
+pub fn new_leader(cluster: &mut Cluster) -> Outcome {
+    let mut upgrade = Upgrade::begin(cluster);
+    upgrade.node(WORKER);
+    upgrade.check_with_leader("n1");
+    for node in ["n1", "n2"] {
+        upgrade.node(node);
+        upgrade.check_with_leader("n1");
+        upgrade.services_are_refused("n1");
+    }
+    // A released member must be able to take over from what the new leader wrote.
+    upgrade.check_with_leader("n3");
+    upgrade.check_with_leader("n1");
+    upgrade.node("n3");
+    upgrade.wait_for_feature_level();
+    upgrade.check_with_leader("n1");
+    let address = upgrade.create_service();
+    upgrade.service_works_everywhere(&address);
+    Outcome::Passed
+}
+
+struct Upgrade<'a> {
+    cluster: &'a Cluster,
+    old_cli: PathBuf,
+    new_cli: PathBuf,
+    /// The Pods that the released version started, one on each node.
+    pods: Vec<Pod>,
+    processes: BTreeMap<String, String>,
+    upgraded: Vec<&'static str>,
+    checks: u32,
+}
+
+impl<'a> Upgrade<'a> {
+    fn begin(cluster: &'a Cluster) -> Self {
+        assert_eq!(cluster.api.status().unwrap().feature_level, 0, "the lab must start on the released programs");
+        cluster.import_web_image();
+        cluster.trellis(&["create", "secret", "generic", "login", "--from-literal=password=from-the-release"]).ok();
+        cluster.wait_all_nodes_ready();
+        cluster.apply("web.json", &web::deployment("web", 4).to_string());
+        let pods = cluster.wait_ready("default", "app=web", 4);
+        assert_eq!(pods.iter().map(|p| &p.node).collect::<BTreeSet<_>>().len(), 4, "{pods:?}");
+        let (old_cli, new_cli) = (cluster.program("trellis"), cluster.program(NEW).join("trellis"));
+        let mut upgrade =
+            Self { cluster, old_cli, new_cli, pods, processes: BTreeMap::new(), upgraded: Vec::new(), checks: 0 };
+        upgrade.processes = upgrade.processes();
+        upgrade
+    }
+
+    /// Restarts a node's daemons from the current build.
+    fn node(&mut self, name: &'static str) {
+        eprintln!("  upgrading {name}");
+        let lab = &self.cluster.lab;
+        for daemon in up::daemons_of(lab.topology().node(name).unwrap()) {
+            lab.stop_daemon(name, &daemon.name).unwrap();
+            let mut new = daemon;
+            new.argv[0] = format!("{NODE_BIN}/{NEW}/trellis-{}", new.name);
+            lab.start_daemon(name, new).unwrap();
+        }
+        self.upgraded.push(name);
+        until("the new agent to report", || {
+            let node = self.cluster.api.get("Node", "", name).map_err(|e| e.to_string())?.unwrap_or_default();
+            if node["status"]["declaredFeatures"].is_array() { Ok(()) } else { Err(node["status"].to_string()) }
+        });
+        self.cluster.wait_all_nodes_ready();
+    }
+
+    /// Moves the leadership, then checks that the old Pods are untouched and that the cluster still works.
+    fn check_with_leader(&mut self, leader: &str) {
+        let cluster = self.cluster;
+        until(&format!("{leader} to lead"), || {
+            let status = cluster.api.status().map_err(|e| e.to_string())?;
+            let led = status.members.iter().any(|m| m.name == leader && m.role == "leader");
+            if led && status.members.iter().all(|m| m.reachable == Some(true)) {
+                return Ok(());
+            }
+            Err(format!("{status:?}, {:?}", cluster.trellis(&["cluster", "transfer-leader", leader])))
+        });
+
+        // The released CLI creates a Deployment on the node that was upgraded last; its Pod reads the old Secret.
+        self.checks += 1;
+        let name = format!("check-{}", self.checks);
+        let mut deployment = web::deployment(&name, 1);
+        let spec = &mut deployment["spec"]["template"]["spec"];
+        spec["nodeSelector"] = json!({"kubernetes.io/hostname": self.upgraded.last()});
+        spec["containers"][0]["envFrom"] = json!([{"secretRef": {"name": "login"}}]);
+        self.apply(&self.old_cli, &deployment).ok();
+        cluster.trellis(&["rollout", "status", &format!("deployment/{name}"), "--timeout", "60s"]).ok();
+        let client = cluster.wait_ready("default", &format!("app={name}"), 1).remove(0).name;
+        assert!(self.exec(&client, &["env"]).contains("password=from-the-release"));
+        for pod in &self.pods {
+            assert!(self.fetch(&client, &format!("{}:{}", pod.address, web::PORT)).contains(&pod.name));
+            assert!(cluster.trellis(&["logs", &pod.name]).ok().contains("serving as"));
+        }
+        cluster.trellis(&["delete", "deployment", &name]).ok();
+
+        for cli in [&self.old_cli, &self.new_cli] {
+            assert!(self.apply(cli, &web::deployment("web", 4)).ok().contains("unchanged"));
+            assert!(self.cli(cli, None, &["get", "pods"]).ok().contains(&self.pods[0].name));
+            assert!(self.cli(cli, None, &["cluster", "status"]).ok().contains("leader"));
+        }
+        assert_eq!(cluster.wait_ready("default", "app=web", 4), self.pods);
+        assert_eq!(self.processes(), self.processes, "a container was restarted");
+    }
+
+    /// For each of the original Pods, its container's id and the start time of its first process.
+    fn processes(&self) -> BTreeMap<String, String> {
+        /// Index of `starttime` in /proc/PID/stat.
+        const START_TIME: usize = 21;
+        let identify = |pod: &Pod| {
+            let object = self.cluster.api.get("Pod", "default", &pod.name).unwrap().unwrap();
+            let status = &object["status"]["containerStatuses"][0];
+            let stat = self.exec(&pod.name, &["cat", "/proc/1/stat"]);
+            let started = stat.split(' ').nth(START_TIME).unwrap();
+            (
+                pod.name.clone(),
+                format!("{} restarts {} started {started}", status["containerID"], status["restartCount"]),
+            )
+        };
+        self.pods.iter().map(identify).collect()
+    }
+
+    /// `member` has been upgraded, and another has not.
+    fn services_are_refused(&self, member: &str) {
+        let file = self.manifest(&service());
+        let refused = self.cli(&self.new_cli, Some(member), &["apply", "-f", &file]);
+        assert!(refused.code != 0 && refused.stderr.contains("upgrade"), "{refused:?}");
+        let api = trellis_lab::cluster::Api::open(&self.context_for(member)).unwrap();
+        let expected = MEMBERS.map(|name| Some(if self.upgraded.contains(&name) { 2 } else { 1 }));
+        until("the members' feature levels", || {
+            let status = api.status().map_err(|e| e.to_string())?;
+            assert_eq!(status.feature_level, 1);
+            let levels = MEMBERS.map(|name| status.members.iter().find(|m| m.name == name)?.feature_level);
+            if levels == expected { Ok(()) } else { Err(format!("{levels:?}")) }
+        });
+    }
+
+    fn wait_for_feature_level(&self) {
+        until("feature level 2", || {
+            let status = self.cluster.api.status().map_err(|e| e.to_string())?;
+            if status.feature_level == 2 { Ok(()) } else { Err(format!("{status:?}")) }
+        });
+    }
+
+    /// Returns the Service's cluster IP.
+    fn create_service(&self) -> String {
+        self.apply(&self.new_cli, &service()).ok();
+        let service = self.cluster.api.get("Service", "default", "web").unwrap().unwrap();
+        service["spec"]["clusterIP"].as_str().unwrap().to_owned()
+    }
+
+    /// By cluster IP from the original Pods, and by name from new ones.
+    fn service_works_everywhere(&self, address: &str) {
+        for pod in &self.pods {
+            self.fetch(&pod.name, address);
+            self.apply(&self.new_cli, &pod_on(&pod.node, &format!("client-{}", pod.node))).ok();
+        }
+        for pod in &self.pods {
+            let client = self.cluster.wait_ready("default", &format!("app=client-{}", pod.node), 1).remove(0);
+            for name in ["web", "web.default.svc.cluster.local"] {
+                assert!(self.fetch(&client.name, name).starts_with("pod web-"));
+            }
+        }
+        assert_eq!(self.processes(), self.processes, "a container was restarted");
+    }
+
+    fn downgrade_is_refused(&self, member: &str) {
+        let lab = &self.cluster.lab;
+        lab.stop_daemon(member, "control-plane").unwrap();
+        let daemons = up::daemons_of(lab.topology().node(member).unwrap());
+        lab.start_daemon(member, daemons.into_iter().find(|d| d.name == "control-plane").unwrap()).unwrap();
+        until("the released control plane to refuse the data", || {
+            let log = fs::read_to_string(lab.log(member, "control-plane")).map_err(|e| e.to_string())?;
+            let last = || log.lines().last().unwrap_or_default().to_owned();
+            if log.contains("member.json: format version 2 is newer than 1") { Ok(()) } else { Err(last()) }
+        });
+    }
+
+    fn pod_on(&self, node: &str) -> &Pod {
+        self.pods.iter().find(|pod| pod.node == node).unwrap()
+    }
+
+    fn exec(&self, pod: &str, command: &[&str]) -> String {
+        self.cluster.trellis(&[&["exec", pod, "--"], command].concat()).ok()
+    }
+
+    /// Waits for the page of `host` from inside a Pod.
+    fn fetch(&self, pod: &str, host: &str) -> String {
+        until(&format!("{pod} to reach {host}"), || {
+            let ran = self.cluster.ask_from_pod("default", pod, &format!("http://{host}/"));
+            if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+        })
+    }
+
+    fn manifest(&self, object: &Value) -> String {
+        let path = self.cluster.folder().join("manifest.json");
+        fs::write(&path, object.to_string()).unwrap();
+        path.display().to_string()
+    }
+
+    fn apply(&self, cli: &Path, object: &Value) -> Ran {
+        self.cli(cli, None, &["apply", "-f", &self.manifest(object)])
+    }
+
+    /// Runs a CLI against one member, or against all.
+    fn cli(&self, program: &Path, member: Option<&str>, args: &[&str]) -> Ran {
+        let config = member.map_or_else(|| self.cluster.lab.layout().contexts(), |member| self.context_for(member));
+        run(Command::new(program).args(args).env("TRELLIS_CONFIG", config).stdin(Stdio::null()), LIMIT)
+    }
+
+    fn context_for(&self, member: &str) -> PathBuf {
+        let mut context = contexts::read(&self.cluster.lab.layout().contexts()).unwrap();
+        context.endpoints = vec![self.cluster.lab.api_endpoint(member)];
+        let path = self.cluster.folder().join(format!("{member}.json"));
+        contexts::add(&path, member, context).unwrap();
+        path
+    }
+}
+
+#[track_caller]
+fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
+    wait::until(what, LIMIT, look).unwrap_or_else(|e| panic!("{e}"))
+}
+
+fn service() -> Value {
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
+        "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]}})
+}
+
+/// A Pod that the scheduler can only put on `node`.
+fn pod_on(node: &str, name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
+        "spec": {"nodeSelector": {"kubernetes.io/hostname": node}, "containers": [{"name": "web", "image": web::IMAGE}]}})
+}
