@@ -62,6 +62,10 @@ for program in $daemons; do
     [ -z "$missing" ] || fail "$program lacks $(echo $missing): this machine needs glibc, libgcc and libseccomp (Debian: libgcc-s1, libseccomp2)"
 done
 
+# The bundles of Debian and Alpine, Fedora, and SUSE.
+[ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] || [ -s /etc/ssl/ca-bundle.pem ] ||
+    echo "install.sh: warning: no CA certificates found, so image pulls will fail; install ca-certificates" >&2
+
 echo "Looking at this machine:"
 # shellcheck disable=SC2086
 if ! "$here/bin/trellis" node check $roles; then
