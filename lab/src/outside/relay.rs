@@ -3,7 +3,8 @@
 //! Each node has a Unix socket, so the relay has no address that a Pod could connect to, even on the node's network.
 //! A peer must also be in the node's own mount namespace, which rules out a container that mounts the socket.
 //!
-//! The protocol is HTTP/1.1: a GET or HEAD with the real URL in a header. The relay's HTTP client uses the host's
+//! The protocol is HTTP/1.1: a GET, HEAD or POST (for OAuth tokens) with the real URL in a header.
+//! The relay's HTTP client uses the host's
 //! DNS, proxy variables and CA store. It does not follow redirects; the agent does. The agent's side is
 //! `trellis-image`'s `relay` module.
 
@@ -17,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use http_body_util::{BodyExt, Limited};
 use hyper::{
     Method, Request, Response, StatusCode, Version,
     body::Incoming,
@@ -48,6 +50,10 @@ pub const AGENT_ENV: (&str, &str) = ("TRELLIS_PULL_RELAY", "/run/lab/relay.sock"
 pub const PROXY_VARIABLES: [&str; 6] =
     ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
 const URL_HEADER: &str = "trellis-relay-url";
+/// Present if the node is configured not to verify this registry's certificate.
+const INSECURE_HEADER: &str = "trellis-relay-insecure";
+/// Only token requests have a body.
+const MAX_BODY_BYTES: usize = 64 << 10;
 /// Marks a response that the relay wrote itself: `direct`, or `error` with the cause as its body.
 const RESULT_HEADER: &str = "trellis-relay-result";
 /// Further connections of a node wait in the listen backlog.
@@ -72,7 +78,7 @@ pub fn main(lab: Namespaces) -> Result<()> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
     runtime.block_on(async {
-        let relay = Arc::new(Relay { client: client().map_err(|e| causes(&e)), lab });
+        let relay = Arc::new(Relay { client: client(false), insecure_client: client(true), lab });
         for node in &relay.lab.topology().nodes {
             let path = socket(&relay.lab, &node.name);
             let io = || Error::io(format!("listen on {}", path.display()));
@@ -90,6 +96,7 @@ struct Relay {
     lab: Namespaces,
     /// An error, such as a missing CA store, is reported with each pull and does not stop the lab.
     client: Result<Client, String>,
+    insecure_client: Result<Client, String>,
 }
 
 impl Relay {
@@ -128,8 +135,12 @@ impl Relay {
         let Some(url) = url.filter(|url| ["http", "https"].contains(&url.scheme())) else {
             return own_response(StatusCode::BAD_REQUEST, "error", format!("{URL_HEADER} must be an HTTP(S) URL"));
         };
-        if ![Method::GET, Method::HEAD].contains(request.method()) {
-            return own_response(StatusCode::METHOD_NOT_ALLOWED, "error", "only GET and HEAD are relayed".to_owned());
+        if ![Method::GET, Method::HEAD, Method::POST].contains(request.method()) {
+            return own_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "error",
+                "only GET, HEAD and POST are relayed".to_owned(),
+            );
         }
         if is_inside(self.lab.topology(), &url) {
             return own_response(StatusCode::MISDIRECTED_REQUEST, "direct", String::new());
@@ -144,9 +155,15 @@ impl Relay {
     }
 
     async fn forward(&self, request: Request<Incoming>, url: Url) -> Result<Response<Body>, String> {
-        let mut outgoing = self.client.as_ref().map_err(String::clone)?.request(request.method().clone(), url);
-        for name in [header::ACCEPT, header::AUTHORIZATION, header::RANGE, header::USER_AGENT] {
-            if let Some(value) = request.headers().get(&name) {
+        let (request, body) = request.into_parts();
+        let client = if request.headers.contains_key(INSECURE_HEADER) { &self.insecure_client } else { &self.client };
+        let mut outgoing = client.as_ref().map_err(String::clone)?.request(request.method.clone(), url);
+        if request.method == Method::POST {
+            let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
+            outgoing = outgoing.body(body.map_err(|e| format!("request body (at most 64 KiB): {e}"))?.to_bytes());
+        }
+        for name in [header::ACCEPT, header::AUTHORIZATION, header::CONTENT_TYPE, header::RANGE, header::USER_AGENT] {
+            if let Some(value) = request.headers.get(&name) {
                 outgoing = outgoing.header(name, value.clone());
             }
         }
@@ -166,7 +183,7 @@ fn own_response(status: StatusCode, result: &'static str, message: String) -> Re
     response
 }
 
-fn client() -> reqwest::Result<Client> {
+fn client(insecure: bool) -> Result<Client, String> {
     // Fails only if a provider is installed already.
     drop(rustls::crypto::ring::default_provider().install_default());
     let values = PROXY_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
@@ -174,8 +191,10 @@ fn client() -> reqwest::Result<Client> {
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .redirect(Policy::none())
+        .tls_danger_accept_invalid_certs(insecure)
         .dns_resolver(Arc::new(Resolver { proxies: values.filter_map(|value| proxy_host(&value)).collect() }))
         .build()
+        .map_err(|e| causes(&e))
 }
 
 /// The scheme is optional in proxy variables.

@@ -2,9 +2,7 @@
 //! Debian's docker-registry answers as Docker Hub. Only labs in here run with the pull relay or egress on.
 
 use std::{
-    collections::BTreeSet,
     fs,
-    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
@@ -18,7 +16,10 @@ use trellis_lab::{
 };
 use trellis_proto::patience::stretched;
 
-use crate::cluster::{EXE, LIMIT, Ran, run};
+use crate::{
+    cluster::{EXE, LIMIT, Ran, run},
+    images::{self, Builder},
+};
 
 /// The registry's address, from a range reserved for documentation.
 pub const ADDRESS: &str = "192.0.2.10";
@@ -28,17 +29,8 @@ pub const PROXIED_NAME: &str = "proxied.example";
 pub const LOOPBACK_NAME: &str = "loopback.example";
 const HUB: &str = "index.docker.io";
 const TOOLS: &[&str] =
-    &["docker-registry", "skopeo", "umoci", "nginx", "busybox", "curl", "ip", "nsenter", "unshare", "slirp4netns"];
+    &["docker-registry", "skopeo", "nginx", "busybox", "curl", "ip", "nsenter", "unshare", "slirp4netns"];
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
-const NGINX_CONF: &str = "user nginx; pid /tmp/nginx.pid; error_log /dev/stderr;
-events {}
-http {
-  access_log /dev/stdout; client_body_temp_path /tmp/b; proxy_temp_path /tmp/p; fastcgi_temp_path /tmp/f;
-  uwsgi_temp_path /tmp/u; scgi_temp_path /tmp/s;
-  include /etc/nginx/conf.d/*.conf;
-}
-";
 
 pub struct Internet {
     /// Holds the namespaces.
@@ -149,34 +141,13 @@ impl Internet {
         self.write("registry.key", &key.serialize_pem());
     }
 
-    /// Images of Debian's programs, laid out like the public ones.
     fn push_images(&self) {
-        for image in ["nginx", "busybox"] {
-            self.write(&format!("{image}/etc/passwd"), "root:x:0:0::/:/bin/sh\nnginx:x:101:101::/:/bin/false\n");
-            self.write(&format!("{image}/etc/group"), "root:x:0:\nnginx:x:101:\n");
-            self.write(&format!("{image}/etc/nsswitch.conf"), "hosts: files dns\n");
-            copy_program(image, &self.dir.path().join(image));
+        for (name, image) in [("nginx", images::nginx("nginx:latest")), ("busybox", Builder::new("busybox:latest"))] {
+            let archive = image.write(self.dir.path());
+            let (from, to) = (archive.display(), format!("{ADDRESS}:443/library/{name}:latest"));
+            self.sh(&format!("skopeo copy --insecure-policy --dest-tls-verify=false oci-archive:{from} docker://{to}"))
+                .ok();
         }
-        self.write("nginx/etc/nginx/nginx.conf", NGINX_CONF);
-        self.write("nginx/etc/nginx/conf.d/default.conf", "server { listen 80; root /usr/share/nginx/html; }\n");
-        self.write("nginx/usr/share/nginx/html/index.html", "Welcome to nginx!\n");
-        for applet in self.sh("busybox --list").ok().lines().filter(|applet| *applet != "busybox") {
-            symlink("busybox", self.dir.path().join("busybox/bin").join(applet)).unwrap();
-        }
-        self.sh(&format!(
-            "set -e; cd $DIR; umoci init --layout layout
-             push() {{
-                 image=$1; shift
-                 chmod -R a+rX $image; mkdir -m 1777 $image/tmp
-                 umoci new --image layout:$image; umoci insert --image layout:$image $image /
-                 umoci config --image layout:$image --config.env PATH=/bin \"$@\"
-                 skopeo copy --insecure-policy --dest-tls-verify=false oci:layout:$image \\
-                     docker://{ADDRESS}:443/library/$image:latest
-             }}
-             push nginx --config.cmd nginx --config.cmd=-g --config.cmd 'daemon off;' --config.stopsignal SIGQUIT
-             push busybox --config.cmd sh"
-        ))
-        .ok();
     }
 }
 
@@ -204,16 +175,4 @@ pub fn repository() -> &'static Path {
 
 fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(SYSTEM_PATH).map(|dir| dir.join(name)).find(|path| path.is_file())
-}
-
-/// Copies a program into `root/bin`, and its shared libraries to their own paths.
-fn copy_program(name: &str, root: &Path) {
-    let program = find_program(name).unwrap();
-    let listed = String::from_utf8(Command::new("ldd").arg(&program).output().unwrap().stdout).unwrap();
-    let libraries: BTreeSet<&str> = listed.split_whitespace().filter_map(|word| word.strip_prefix('/')).collect();
-    let copies = libraries.into_iter().map(|library| (Path::new("/").join(library), root.join(library)));
-    for (from, to) in copies.chain([(program, root.join("bin").join(name))]) {
-        fs::create_dir_all(to.parent().unwrap()).unwrap();
-        fs::copy(from, to).unwrap();
-    }
 }

@@ -12,17 +12,20 @@ use reqwest::{Client, Request, Response, ResponseBuilderExt, redirect::Policy};
 const SOCKET_VARIABLE: &str = "TRELLIS_PULL_RELAY";
 /// Request header with the URL to fetch.
 const URL_HEADER: &str = "trellis-relay-url";
+/// Present if the node is configured not to verify this registry's certificate.
+const INSECURE_HEADER: &str = "trellis-relay-insecure";
 /// Marks a response that the relay wrote itself: `direct`, or `error` with the cause as its body.
 const RESULT_HEADER: &str = "trellis-relay-result";
 
 pub(crate) struct Relay {
     http: Client,
     socket: PathBuf,
+    insecure: bool,
 }
 
 impl Relay {
     /// `None` outside a lab.
-    pub fn from_env(user_agent: &str, read_timeout: Duration) -> Result<Option<Self>, Error> {
+    pub fn from_env(user_agent: &str, read_timeout: Duration, insecure: bool) -> Result<Option<Self>, Error> {
         let Some(socket) = std::env::var_os(SOCKET_VARIABLE).map(PathBuf::from) else { return Ok(None) };
         let http = Client::builder()
             .unix_socket(socket.clone())
@@ -32,16 +35,22 @@ impl Relay {
             .read_timeout(read_timeout)
             .redirect(Policy::none())
             .build()?;
-        Ok(Some(Self { http, socket }))
+        Ok(Some(Self { http, socket, insecure }))
     }
 
     /// `None` if the destination is inside the lab, where the node must connect to it itself.
     pub async fn send(&self, request: &Request) -> Result<Option<Response>, Error> {
-        let relayed = self
+        let mut relayed = self
             .http
             .request(request.method().clone(), "http://relay/")
             .headers(request.headers().clone())
             .header(URL_HEADER, request.url().as_str());
+        if self.insecure {
+            relayed = relayed.header(INSECURE_HEADER, "true");
+        }
+        if let Some(body) = request.body().and_then(reqwest::Body::as_bytes) {
+            relayed = relayed.body(body.to_vec());
+        }
         let response = relayed.send().await.map_err(|error| {
             failure(format!(
                 "the lab's pull relay at {} does not respond ({}); `trellis-lab up --if-missing` restarts it",

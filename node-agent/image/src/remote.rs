@@ -161,7 +161,7 @@ impl Remote {
         Ok(Self {
             origin: origin(&parsed(&base)?),
             http,
-            relay: Relay::from_env(USER_AGENT, READ_TIMEOUT)?,
+            relay: Relay::from_env(USER_AGENT, READ_TIMEOUT, endpoint.trust == Trust::Unverified)?,
             base,
             repository,
             password,

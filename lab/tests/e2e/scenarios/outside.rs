@@ -81,7 +81,10 @@ pub fn relay(_: &mut Cluster) -> Outcome {
         Ok(internet) => internet,
         Err(why) => return Outcome::Skipped(why),
     };
-    internet.sh(UP).ok();
+    // The certificate is not for this address.
+    internet.write("lab.yaml", &format!("insecure_registries: ['{ADDRESS}']"));
+    internet.sh(&format!("{UP} -f $DIR/lab.yaml")).ok();
+    run_pod(&internet, "insecure", &format!("{ADDRESS}/library/busybox"), false);
     internet.sh("trellis create deployment web --image=nginx && trellis rollout status deployment/web").ok();
     assert_pull_fails(&internet, "typo", "ngnix", "no such image");
     let network = internet.sh("ip -o address; ip route").ok();
@@ -100,6 +103,7 @@ pub fn relay(_: &mut Cluster) -> Outcome {
     assert_eq!(on_node("", "").ok(), "{}");
     assert_ne!(on_node("unshare --mount", "").code, 0, "a container that has mounted the socket");
     assert!(on_node("", "-X DELETE").stderr.contains("405"));
+    assert!(on_node("", "--data-binary $(printf %070000d 0)").stderr.contains("502"), "a body over the limit");
     let image = format!("{LOOPBACK_NAME}/library/busybox");
     assert_pull_fails(&internet, "loopback", &image, "is a loopback or link-local address of the host");
 
