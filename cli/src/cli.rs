@@ -6,9 +6,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::error::CliError;
 use crate::verbs::{
-    api_resources, apply, cluster, cluster_info, completion, config, cordon, cp, create, delete, describe, diff, drain,
-    edit, events, exec, expose, get, image, label, logs, node, patch, port_forward, replace, rollout, run, scale, set,
-    taint, version, wait,
+    api_resources, apply, attach, cluster, cluster_info, completion, config, cordon, cp, create, delete, describe,
+    diff, drain, edit, events, exec, expose, get, image, label, logs, node, patch, port_forward, replace, rollout, run,
+    scale, set, taint, version, wait,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -84,6 +84,9 @@ pub enum Verb {
     /// Run a command in a container
     #[command(after_help = exec::EXAMPLES)]
     Exec(exec::Args),
+    /// Attach to a running container
+    #[command(after_help = attach::EXAMPLES)]
+    Attach(attach::Args),
     /// Copy files to or from a container
     #[command(after_help = cp::EXAMPLES)]
     Cp(cp::Args),
@@ -191,6 +194,7 @@ impl Cli {
             Verb::Delete(a) => delete::run(g, a).await,
             Verb::Logs(a) => logs::run(g, a).await,
             Verb::Exec(a) => exec::run(g, a).await,
+            Verb::Attach(a) => attach::run(g, a).await,
             Verb::Cp(a) => cp::run(g, a).await,
             Verb::PortForward(a) => port_forward::run(g, a).await,
             Verb::Scale(a) => scale::run(g, a).await,

@@ -160,14 +160,14 @@ pub async fn interact(session: &Session, mut start: ExecStart) -> Result<i32, Cl
 /// What a command reads.
 pub type Input = Box<dyn Read + Send>;
 
-/// Carries the streams; answers the exit code. What the command says on stderr goes to ours.
+/// Runs `start.command`, or attaches if it is empty, and returns the exit code. Remote stderr goes to ours.
 pub async fn converse(
     session: &Session,
     start: ExecStart,
     input: Option<Input>,
     output: &mut dyn FnMut(&[u8]) -> Result<(), CliError>,
 ) -> Result<i32, CliError> {
-    let tty = start.tty;
+    let (tty, attaches) = (start.tty, start.command.is_empty());
     let (tx, rx) = mpsc::channel(QUEUE);
     let message = |i: Sent| ExecInput { input: Some(i) };
     // What runs ends with the connection, and cannot be taken up again: it is to bear a line that falters.
@@ -175,7 +175,8 @@ pub async fn converse(
     tx.send(message(Sent::Start(start))).await.map_err(CliError::local)?;
     // A stream of input cannot be sent twice, so this call is made once; a first call has made
     // sure that a member answers.
-    let mut replies = conn.pods().exec(ReceiverStream::new(rx)).await?.into_inner();
+    let (mut pods, requests) = (conn.pods(), ReceiverStream::new(rx));
+    let mut replies = if attaches { pods.attach(requests).await? } else { pods.exec(requests).await? }.into_inner();
     let raw = if tty { RawMode::enter() } else { None };
     if let Some(input) = input {
         let tx = tx.clone();

@@ -2,6 +2,7 @@
 
 pub mod api_resources;
 pub mod apply;
+pub mod attach;
 mod choice;
 pub mod cluster;
 pub mod cluster_info;

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use tonic::Code;
+use trellis_proto::api::ExecStart;
 
 use super::expose::label_map;
 use super::until::{self, Awaited};
-use super::{condition, exec, write};
+use super::{attach, condition, exec, logs, write};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::kinds::Kind;
@@ -20,6 +22,9 @@ pub const EXAMPLES: &str = "Examples:
   trellis run -it --rm shell --image=busybox:1.37 -- sh
   trellis run job --image=busybox:1.37 --restart=Never -- echo done
   trellis run web --image=nginx:1.29 --dry-run=client -o yaml";
+
+/// How long a container's exit may take to appear in its Pod's status.
+const EXIT_REPORTED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Arguments of `run`.
 #[derive(clap::Args, Debug)]
@@ -93,7 +98,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     let mut pod = pod(&args).map_err(CliError::Usage)?;
     // A control plane without discovery has no attach either. There the command runs by exec beside a sleep.
-    let by_exec = args.attaches() && args.stdin && !args.words.is_empty();
+    let by_exec = args.attaches() && args.stdin && !args.words.is_empty() && !session.kinds().await?.discovered;
     if by_exec {
         pod["spec"]["containers"][0]["command"] = json!(["sleep", "2147483647"]);
         pod["spec"]["containers"][0]["args"] = Value::Null;
@@ -126,7 +131,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         if by_exec {
             return exec::in_container(&session, &pod, args.name.clone(), args.words.clone(), (true, args.tty)).await;
         }
-        super::logs::print(&session, &pod, &args.name, true).await
+        exec::exit_with(follow(&session, &pod, &args).await?)
     };
     let result = tokio::select! {
         result = attached => result,
@@ -144,6 +149,40 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         }
     }
     result
+}
+
+/// Connects to the first container until it exits, and returns its exit code.
+async fn follow(session: &Session, pod: &Value, args: &Args) -> Result<i32, CliError> {
+    let container = pod["spec"]["containers"][0]["name"].as_str().unwrap_or_default();
+    if !args.stdin {
+        // Unlike an attach, the log has the output from the start.
+        logs::print(session, pod, container, true).await?;
+        return exit_code(session, pod, None).await?.ok_or_else(|| CliError::local("the container is still running"));
+    }
+    let start = ExecStart { replay: true, ..attach::start(pod, container.to_owned(), true, args.tty) };
+    match exec::interact(session, start).await {
+        // A short command can exit before the attach.
+        Err(CliError::Server(refusal)) if refusal.code() == Code::FailedPrecondition => {
+            let code = exit_code(session, pod, Some(Instant::now() + EXIT_REPORTED_WITHIN)).await?;
+            let code = code.ok_or(CliError::Server(refusal))?;
+            logs::print(session, pod, container, false).await.map(|()| code)
+        }
+        result => result,
+    }
+}
+
+/// Waits until the Pod's status shows that the first container has exited. `None` if the deadline comes first.
+async fn exit_code(session: &Session, pod: &Value, deadline: Option<Instant>) -> Result<Option<i32>, CliError> {
+    let (namespace, name) = identity(pod);
+    let mut code = None;
+    until::until(session, vec![Awaited::new(Kind::POD, namespace, name, "")], "", deadline, |a, now| {
+        let status = &now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?["status"]["containerStatuses"][0];
+        let exited = ["state", "lastState"].iter().find_map(|state| status[state]["terminated"]["exitCode"].as_i64());
+        code = exited.map(|code| i32::try_from(code).unwrap_or(1));
+        Ok(code.is_some())
+    })
+    .await?;
+    Ok(code)
 }
 
 /// The Pod that kubectl would create.

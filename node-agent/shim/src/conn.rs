@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use trellis_shim_protocol::attach::{self, Attach};
 use trellis_shim_protocol::client::{receive_with_fds, send_with_fds};
 use trellis_shim_protocol::codec::{Decoder, encode};
 use trellis_shim_protocol::{ErrorCode, Reply, Request};
@@ -31,6 +32,23 @@ pub enum Waiting {
     Events,
 }
 
+/// What an agent sends.
+pub enum Frame {
+    Request(Request),
+    Attach(Attach),
+}
+
+impl<'de> serde::Deserialize<'de> for Frame {
+    fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let value = serde_json::Value::deserialize(input)?;
+        let frame = match value["type"] == attach::TYPE {
+            true => serde_json::from_value(value).map(Frame::Attach),
+            false => serde_json::from_value(value).map(Frame::Request),
+        };
+        frame.map_err(serde::de::Error::custom)
+    }
+}
+
 /// A connection.
 pub struct Conn {
     /// Non-blocking.
@@ -41,7 +59,7 @@ pub struct Conn {
     pub version: u32,
     /// To be dropped once everything is sent.
     pub closing: bool,
-    decoder: Decoder<Request>,
+    decoder: Decoder<Frame>,
     fds: VecDeque<OwnedFd>,
     out: VecDeque<(Vec<u8>, usize, Vec<OwnedFd>)>,
     unread: usize,
@@ -75,7 +93,7 @@ impl Conn {
     }
 
     /// The next request with its descriptors, unless the connection is waiting.
-    pub fn request(&mut self) -> Option<(Request, Vec<OwnedFd>)> {
+    pub fn request(&mut self) -> Option<(Frame, Vec<OwnedFd>)> {
         if self.waiting != Waiting::No || self.closing {
             return None;
         }
@@ -84,6 +102,7 @@ impl Conn {
             Ok(None) => None,
             Err(e) => {
                 // A request of a newer protocol reads as bad JSON: say so, stay in step.
+                self.fds.clear();
                 self.reply(&Reply::Error { code: ErrorCode::Unsupported, message: e.to_string() }, Vec::new());
                 self.closing = matches!(e, trellis_shim_protocol::codec::CodecError::TooLarge(_));
                 None

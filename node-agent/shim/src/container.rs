@@ -13,6 +13,7 @@ use trellis_sandbox::cgroup::Cgroup;
 use trellis_sandbox::{mounts, process};
 use trellis_shim_protocol::{ContainerState, CreateContainer, ErrorCode, Happening, Phase, Reply, Rootfs};
 
+use crate::attach::Attachments;
 use crate::clock;
 use crate::conn::Waiting;
 use crate::create::Create;
@@ -39,6 +40,8 @@ pub struct Container {
     pub group: Cgroup,
     /// Keeps the writing end of its standard input open.
     pub stdin: Option<OwnedFd>,
+    /// Clients that receive its output.
+    pub attachments: Attachments,
     draft: Draft,
 }
 
@@ -60,6 +63,7 @@ impl Container {
         let more = match rustix::io::read(&stream.fd, &mut *buffer) {
             Ok(n) if n > 0 => {
                 stream.push(&buffer[..n], now, &mut lines);
+                self.attachments.write(which, &buffer[..n]);
                 true
             }
             Err(Errno::AGAIN | Errno::INTR) => false,
@@ -185,6 +189,7 @@ impl Shim {
             }
             None => (None, [None, None], None),
         };
+        let attachments = Attachments::new(request.stdin);
         let job = Create {
             request,
             bundle,
@@ -203,7 +208,7 @@ impl Shim {
         let mut job = Some(job);
         let pid = process::fork_child(&keep, || job.take().map_or(1, Create::run)).map_err(|e| e.to_string())?;
         drop(job);
-        self.containers.insert(id.clone(), Container { state: None, streams, sink, group, stdin, draft });
+        self.containers.insert(id.clone(), Container { state: None, streams, sink, group, stdin, attachments, draft });
         let helper = Helper::new(pid, ours, Purpose::Create(id), conn).map_err(|e| e.to_string())?;
         self.helpers.push(helper);
         Ok(())

@@ -16,6 +16,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+mod attach;
 mod clock;
 mod conn;
 mod container;

@@ -133,6 +133,7 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         exit.oom_killed = exit.code != 0 && container.group.oom_kills() > 0;
         container.stdin = None;
+        container.attachments.close();
         if let Some(state) = &mut container.state {
             state.phase = Phase::Exited;
             state.exit = Some(exit.clone());

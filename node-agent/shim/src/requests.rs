@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use trellis_sandbox::{netns, process};
 use trellis_shim_protocol::{ErrorCode, Exec, KILL_TREE, Phase, Reply, Request, VERSION, negotiate};
 
-use crate::conn::Waiting;
+use crate::conn::{Frame, Waiting};
 use crate::descendants::{self, OutputDrain};
 use crate::exec::ExecJob;
 use crate::helper::{Helper, Purpose, Report};
@@ -18,12 +18,16 @@ pub const MAX_RUNNING_EXECS: usize = 256;
 
 impl Shim {
     /// Handles one request of a connection.
-    pub fn handle(&mut self, conn: u64, request: Request, fds: Vec<OwnedFd>) {
+    pub fn handle(&mut self, conn: u64, frame: Frame, fds: Vec<OwnedFd>) {
         let greeted = self.conns.get(&conn).is_some_and(|c| c.version > 0);
-        if !greeted && !matches!(request, Request::Hello { .. }) {
+        if !greeted && !matches!(frame, Frame::Request(Request::Hello { .. })) {
             self.answer(conn, &refuse(ErrorCode::Invalid, "the first request must be hello"), Vec::new());
             return;
         }
+        let request = match frame {
+            Frame::Request(request) => request,
+            Frame::Attach(attach) => return self.attach(conn, &attach, fds),
+        };
         let reply = match request {
             Request::Hello { versions } => self.hello(conn, &versions),
             Request::State => Reply::State(Box::new(self.state())),

@@ -88,6 +88,8 @@ enum Token {
     Helper(i32),
     Output(String, usize),
     Drain(u64),
+    /// Only wakes the loop, which flushes every attached client.
+    Attached,
 }
 
 impl Shim {
@@ -136,11 +138,13 @@ impl Shim {
                         let readable = flags.contains(PollFlags::IN);
                         self.drains.retain(|d| d.exec_id != id || (readable && d.discard(&mut self.buffer)));
                     }
+                    Token::Attached => {}
                     Token::Output(id, which) => {
                         self.read_output(&id, which);
                     }
                 }
             }
+            self.containers.values_mut().for_each(|c| c.attachments.flush());
             self.reap();
             self.finish_helpers();
             self.check_deadlines();
@@ -171,6 +175,14 @@ impl Shim {
             fds.push(PollFd::new(&helper.socket, PollFlags::IN));
         }
         for (id, container) in &self.containers {
+            let unblocked = fds.len();
+            for (pipe, _) in container.attachments.blocked() {
+                tokens.push(Token::Attached);
+                fds.push(PollFd::new(pipe, PollFlags::OUT));
+            }
+            if fds.len() > unblocked {
+                continue;
+            }
             for (which, stream) in container.streams.iter().enumerate() {
                 if let Some(stream) = stream {
                     tokens.push(Token::Output(id.clone(), which));
@@ -197,7 +209,8 @@ impl Shim {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        self.helpers.iter().map(|h| h.deadline).chain(self.stop_deadline).min()
+        let stalls = self.containers.values().flat_map(|c| c.attachments.blocked().map(|(_, deadline)| deadline));
+        self.helpers.iter().map(|h| h.deadline).chain(stalls).chain(self.stop_deadline).min()
     }
 
     fn check_deadlines(&mut self) {

@@ -16,6 +16,7 @@ use tokio::{
 use trellis_shim_protocol::{
     Client, ClientError, ContainerState, CreateContainer, Event, Exec, Exit, Moment, Reply, Request, SandboxConfig,
     SandboxState,
+    attach::Attach,
     codec::{CodecError, Decoder, encode},
     launch::{LaunchError, launch, launch_sealed},
     offered_versions,
@@ -159,6 +160,16 @@ impl Shim {
         self.run(move |c| c.exec_tty(exec)).await
     }
 
+    /// Attaches two pipes to a container's output. Returns its stdin or terminal, if there is one.
+    pub async fn attach(&self, attach: Attach, output: [OwnedFd; 2]) -> Result<Option<OwnedFd>, ShimError> {
+        self.run(move |c| c.attach(&attach, output.each_ref().map(AsFd::as_fd))).await
+    }
+
+    /// Asks for a container's exit now, so that the answer arrives even if the container is deleted soon after.
+    pub async fn subscribe_to_exit(&self, id: String) -> Result<Stream, ShimError> {
+        self.open(&Request::Wait { id }).await
+    }
+
     /// Signals an exec'd process.
     pub async fn signal_exec(&self, exec_id: u64, signal: i32) -> Result<(), ShimError> {
         self.run(move |c| c.signal_exec(exec_id, signal)).await
@@ -176,12 +187,7 @@ impl Shim {
 
     /// Awaits the end of an exec'd process without occupying a thread.
     pub async fn wait_exec(&self, exec_id: u64) -> Result<Exit, ShimError> {
-        let mut stream = self.open(&Request::WaitExec { exec_id }).await?;
-        match stream.next().await? {
-            Some(Reply::Exited(exit)) => Ok(exit),
-            Some(Reply::Error { code, message }) => Err(ClientError::Refused { code, message }.into()),
-            _ => Err(stream.broken(io::ErrorKind::UnexpectedEof.into())),
-        }
+        self.open(&Request::WaitExec { exec_id }).await?.exit().await
     }
 
     /// The events after `after`.
@@ -241,6 +247,15 @@ impl Stream {
                 Ok(n) => self.decoder.feed(&buffer[..n]),
                 Err(source) => return Err(self.broken(source)),
             }
+        }
+    }
+
+    /// The answer to a wait request.
+    pub async fn exit(mut self) -> Result<Exit, ShimError> {
+        match self.next().await? {
+            Some(Reply::Exited(exit)) => Ok(exit),
+            Some(Reply::Error { code, message }) => Err(ClientError::Refused { code, message }.into()),
+            _ => Err(self.broken(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 

@@ -33,12 +33,7 @@ type Tx = Sender<Result<ExecOutput, Status>>;
 
 /// Starts the process; the rest happens in tasks.
 pub async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -> Result<(), Status> {
-    let first = tokio::time::timeout(START_WITHIN, input.message())
-        .await
-        .map_err(|_| Status::deadline_exceeded("no start message within 10 s"))??;
-    let Some(Input::Start(start)) = first.and_then(|f| f.input) else {
-        return Err(Status::invalid_argument("the first message must be `start`"));
-    };
+    let start = read_start(&mut input).await?;
     if start.command.is_empty() {
         return Err(Status::invalid_argument("a command must be given"));
     }
@@ -58,6 +53,17 @@ pub async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -
     if start.tty { terminal(shim, exec, input, tx).await } else { pipes(shim, exec, &start, input, tx).await }
 }
 
+/// Reads the first message of an exec or attach.
+pub(super) async fn read_start(input: &mut Streaming<ExecInput>) -> Result<ExecStart, Status> {
+    let first = tokio::time::timeout(START_WITHIN, input.message())
+        .await
+        .map_err(|_| Status::deadline_exceeded("no start message within 10 s"))??;
+    let Some(Input::Start(start)) = first.and_then(|f| f.input) else {
+        return Err(Status::invalid_argument("the first message must be `start`"));
+    };
+    Ok(start)
+}
+
 fn not_running(view: &PodView, c: &ContainerView) -> Status {
     let pod = view.pod.metadata.name.as_deref().unwrap_or_default();
     Status::failed_precondition(format!(
@@ -70,7 +76,7 @@ fn size(s: &TerminalSize) -> Option<(u16, u16)> {
     Some((u16::try_from(s.rows).ok()?, u16::try_from(s.columns).ok()?))
 }
 
-fn refused(error: impl std::fmt::Display) -> Status {
+pub(super) fn refused(error: impl std::fmt::Display) -> Status {
     Status::failed_precondition(error.to_string())
 }
 
@@ -179,13 +185,13 @@ async fn pipes(shim: Shim, exec: Exec, start: &ExecStart, input: Streaming<ExecI
 }
 
 #[allow(clippy::result_large_err)]
-fn nonblocking(fd: OwnedFd) -> Result<OwnedFd, Status> {
+pub(super) fn nonblocking(fd: OwnedFd) -> Result<OwnedFd, Status> {
     rustix::io::ioctl_fionbio(&fd, true).map_err(refused)?;
     Ok(fd)
 }
 
 #[allow(clippy::result_large_err)]
-fn receiver(fd: OwnedFd) -> Result<pipe::Receiver, Status> {
+pub(super) fn receiver(fd: OwnedFd) -> Result<pipe::Receiver, Status> {
     pipe::Receiver::from_owned_fd(nonblocking(fd)?).map_err(refused)
 }
 
@@ -280,7 +286,7 @@ pub(super) fn watched(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
 }
 
-async fn write_all(master: &AsyncFd<OwnedFd>, mut data: &[u8]) -> std::io::Result<()> {
+pub(super) async fn write_all(master: &AsyncFd<OwnedFd>, mut data: &[u8]) -> std::io::Result<()> {
     while !data.is_empty() {
         let n = master.async_io(Interest::WRITABLE, |fd| rustix::io::write(fd, data).map_err(Into::into)).await?;
         data = &data[n..];
@@ -288,7 +294,7 @@ async fn write_all(master: &AsyncFd<OwnedFd>, mut data: &[u8]) -> std::io::Resul
     Ok(())
 }
 
-fn resize(master: &AsyncFd<OwnedFd>, s: &TerminalSize) -> std::io::Result<()> {
+pub(super) fn resize(master: &AsyncFd<OwnedFd>, s: &TerminalSize) -> std::io::Result<()> {
     let Some((rows, columns)) = size(s) else { return Ok(()) };
     let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     Ok(rustix::termios::tcsetwinsize(master.get_ref(), size)?)

@@ -1,5 +1,6 @@
 //! Port 10250: logs, exec, port-forward and images, for members of the control plane only. They
 //! have authorised the person who asks; this side makes sure that it is a member who asks.
+mod attach;
 mod exec;
 mod forward;
 mod images;
@@ -144,6 +145,7 @@ fn names(view: &PodView) -> String {
 impl Pods for Service {
     type LogsStream = Out<LogChunk>;
     type ExecStream = Out<ExecOutput>;
+    type AttachStream = Out<ExecOutput>;
     type PortForwardStream = Out<PortForwardData>;
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
@@ -159,6 +161,12 @@ impl Pods for Service {
     async fn exec(&self, request: Request<Streaming<ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
         let (tx, rx) = tokio::sync::mpsc::channel(STREAM_QUEUE);
         exec::begin(self, request.into_inner(), tx).await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
+    }
+
+    async fn attach(&self, request: Request<Streaming<ExecInput>>) -> Result<Response<Self::AttachStream>, Status> {
+        let (tx, rx) = tokio::sync::mpsc::channel(STREAM_QUEUE);
+        attach::begin(self, request.into_inner(), tx).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 

@@ -31,6 +31,50 @@ impl PodsService {
     pub fn new(agents: Agents, limits: Limits) -> Self {
         Self { agents, limits }
     }
+
+    async fn process_stream(
+        &self,
+        request: Request<Streaming<api::ExecInput>>,
+        process: Process,
+    ) -> Result<Response<Boxed<api::ExecOutput>>, Status> {
+        let verb = match process {
+            Process::Exec => "exec",
+            Process::Attach => "attach",
+        };
+        let (caller, permit) = self.limits.trusted_stream(&request, verb)?;
+        let mut input = request.into_inner();
+        let first = input.message().await?.and_then(|m| m.input);
+        let Some(api::exec_input::Input::Start(mut start)) = first else {
+            return Err(missing(&format!("the start of the {verb}")));
+        };
+        // What runs ends with the connection: it is to bear a node that is busy.
+        let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
+        start.container = container(&agent.pod, &start.container)?;
+        let api::ExecStart { namespace, pod, container, .. } = &start;
+        tracing::info!(%caller, %namespace, %pod, %container, node = %agent.node, "{verb}");
+        let first = api::ExecInput { input: Some(api::exec_input::Input::Start(start)) };
+        let (channel, guard) = proxy::breakable(agent.channel);
+        let (mut client, messages) = (PodsClient::new(channel), proxy::messages(first, input));
+        let answer = match process {
+            Process::Exec => client.exec(messages).await,
+            Process::Attach => client.attach(messages).await,
+        };
+        if answer.as_ref().is_err_and(|e| e.code() == tonic::Code::Unimplemented) {
+            return Err(Status::unimplemented(format!(
+                "node {} does not support {verb}; upgrade its agent",
+                agent.node
+            )));
+        }
+        let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
+        Ok(Response::new(pass(agent.node, from, (permit, guard))))
+    }
+}
+
+/// Which process a stream connects to: a new one, or the container's own.
+#[derive(Clone, Copy)]
+enum Process {
+    Exec,
+    Attach,
 }
 
 /// Passes the agent's answers on, holding the caller's place and what else lasts as long as they.
@@ -62,22 +106,16 @@ impl Pods for PodsService {
     type ExecStream = Boxed<api::ExecOutput>;
 
     async fn exec(&self, request: Request<Streaming<api::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
-        let (caller, permit) = self.limits.trusted_stream(&request, "exec")?;
-        let mut input = request.into_inner();
-        let first = input.message().await?.and_then(|m| m.input);
-        let Some(api::exec_input::Input::Start(mut start)) = first else {
-            return Err(missing("the start of the exec"));
-        };
-        // What runs ends with the connection: it is to bear a node that is busy.
-        let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
-        start.container = container(&agent.pod, &start.container)?;
-        let api::ExecStart { namespace, pod, container, .. } = &start;
-        tracing::info!(%caller, %namespace, %pod, %container, node = %agent.node, "exec");
-        let first = api::ExecInput { input: Some(api::exec_input::Input::Start(start)) };
-        let (channel, guard) = proxy::breakable(agent.channel);
-        let answer = PodsClient::new(channel).exec(proxy::messages(first, input)).await;
-        let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
-        Ok(Response::new(pass(agent.node, from, (permit, guard))))
+        self.process_stream(request, Process::Exec).await
+    }
+
+    type AttachStream = Boxed<api::ExecOutput>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<api::ExecInput>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        self.process_stream(request, Process::Attach).await
     }
 
     type PortForwardStream = Boxed<api::PortForwardData>;

@@ -42,7 +42,8 @@ pub fn all(cluster: &mut Cluster) -> Outcome {
     let differs = cluster.trellis(&["diff", "-f", &manifest("blue")]);
     assert!(differs.code == 1 && differs.stdout.contains("\n-  colour: red\n+  colour: blue\n"), "{}", differs.stdout);
 
-    let said = cluster.trellis(&["run", "-i", "--rm", "talk", &image, "--", "sh", "-c", "echo hello; exit 3"]);
+    let said =
+        cluster.trellis(&["run", "-i", "--rm", "talk", &image, "--command", "--", "sh", "-c", "echo hello; exit 3"]);
     assert_eq!((said.code, said.stdout.as_str()), (3, "hello\n"), "{}", said.stderr);
     cluster.trellis(&["wait", "--for=delete", "pod/talk"]).ok();
     Outcome::Passed

@@ -6,8 +6,9 @@ use trellis_lab::workload::web;
 
 use super::streams::{http_through, port_forward};
 use crate::{
-    cluster::{Cluster, Ran},
+    cluster::{Cluster, LIMIT, Ran, run},
     harness::Outcome,
+    pty::Pty,
 };
 
 /// Runs a command line whose arguments contain no spaces.
@@ -66,5 +67,46 @@ pub fn manifests_and_services(cluster: &mut Cluster) -> Outcome {
     assert!(ok("set resources deploy/web --limits=memory=48Mi --dry-run=server -o yaml").contains("memory: 48Mi"));
     assert!(ok("cluster-info").starts_with("Trellis control plane is running at "));
     ok("delete service web");
+    Outcome::Passed
+}
+
+pub fn attach(cluster: &mut Cluster) -> Outcome {
+    cluster.import_web_image();
+    let image = web::IMAGE;
+    let command = |line: &str| cluster.trellis_command(&line.split(' ').collect::<Vec<_>>());
+    let piped = |line: &str, input: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), input).unwrap();
+        run(command(line).stdin(file.reopen().unwrap()), LIMIT * 2)
+    };
+
+    // The command is the container's own: the Pod ends with it and has its log.
+    assert_eq!(piped(&format!("run quick -i --image={image} --restart=Never --command -- echo ok"), "").ok(), "ok\n");
+    cluster.wait_pod("quick", "succeeds", |pod| pod["status"]["phase"] == "Succeeded");
+    assert_eq!(typed(cluster, "logs quick").ok(), "ok\n");
+
+    // More than the pipes on the way hold, then end of file.
+    let input = "0123456789abcde\n".repeat(200_000);
+    let echoed = piped(&format!("run copy -i --rm --image={image} --restart=Never --command -- cat"), &input).ok();
+    assert!(echoed == input, "{} of {} bytes came back", echoed.len(), input.len());
+
+    // Without stdinOnce the shell outlives each client.
+    typed(
+        cluster,
+        &format!("run shell -i --attach=false --leave-stdin-open --image={image} --restart=Never --command -- sh"),
+    )
+    .ok();
+    typed(cluster, "wait --for=condition=Ready pod/shell --timeout=60s").ok();
+    piped("attach -i shell", "code=7\n").ok();
+    let mut client = Pty::spawn(&command("attach -i shell"), 24, 80);
+    client.type_in("echo is$code >&2; exit $code\r");
+    client.expect("is7");
+    assert_eq!(client.end(), 7);
+
+    let mut pty = Pty::spawn(&command(&format!("run tty -it --rm --image={image} --command -- sh")), 40, 120);
+    pty.expect("$ ");
+    pty.type_in("until busybox stty size | grep -q '40 120'; do :; done; echo re''sized; exit 3\r");
+    pty.expect("resized");
+    assert_eq!(pty.end(), 3);
     Outcome::Passed
 }

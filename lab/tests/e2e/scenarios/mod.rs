@@ -54,6 +54,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_terminal_reaches_into_a_pod", body: terminal::exec },
     Scenario { name: "a_pod_is_tried_patched_and_given_files_by_hand", body: by_hand::all },
     Scenario { name: "kubectl_verbs_write_manifests_and_services", body: kubectl_verbs::manifests_and_services },
+    Scenario { name: "kubectl_verbs_attach_to_containers", body: kubectl_verbs::attach },
     Scenario { name: "a_terminal_reaches_a_node_of_the_lab", body: terminal::lab_shell },
     Scenario { name: "colour_is_for_terminals_alone", body: terminal::colour },
     Scenario { name: "what_does_not_run_says_why", body: containers::reasons },

@@ -16,6 +16,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };
 
+use crate::attach::Attach;
 use crate::codec::{CodecError, Decoder, encode};
 use crate::{ContainerState, CreateContainer, ErrorCode, Event, Exec, Exit, Reply, Request, SandboxState};
 use crate::{HELPER_TIMEOUT, MAX_FRAME_FDS, offered_versions};
@@ -255,6 +256,19 @@ impl Client {
         }
     }
 
+    /// Attaches two pipes to a container's stdout and stderr. Returns its stdin or terminal, if there is one.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub fn attach(&mut self, attach: &Attach, output: [BorrowedFd<'_>; 2]) -> Result<Option<OwnedFd>, ClientError> {
+        self.fds.clear();
+        self.send(attach, &output)?;
+        match self.receive(Some(REQUEST_TIMEOUT))? {
+            Reply::Done => Ok(self.fds.pop_front()),
+            _ => Err(self.unexpected("attach")),
+        }
+    }
+
     /// Blocks until the process has ended.
     ///
     /// # Errors
@@ -342,7 +356,7 @@ impl Client {
         }
     }
 
-    fn send(&mut self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<(), ClientError> {
+    fn send(&mut self, request: &impl serde::Serialize, fds: &[BorrowedFd<'_>]) -> Result<(), ClientError> {
         let bytes = encode(request).map_err(|source| ClientError::Codec { path: self.path.clone(), source })?;
         self.stream.set_write_timeout(Some(REQUEST_TIMEOUT)).map_err(|e| self.io(e))?;
         let sent = send_with_fds(&self.stream, &bytes, fds).map_err(|e| self.io(e))?;

@@ -15,6 +15,7 @@
 //! Left out on purpose: nothing here decides anything about Pods; the agent's lifecycle machine does.
 #![forbid(unsafe_code)]
 
+pub mod attach;
 pub mod client;
 pub mod codec;
 pub mod defaults;

@@ -1,0 +1,61 @@
+//! `attach`: connects to a running container's main process.
+
+use std::io::{self, IsTerminal};
+
+use serde_json::Value;
+use trellis_proto::api::ExecStart;
+
+use super::{container, exec, pod_of};
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::session::Session;
+use crate::target;
+
+pub const EXAMPLES: &str = "Examples:
+  trellis attach web-1                 # show its output from now on
+  trellis attach -it shell -c shell    # needs stdin: true and tty: true in the container";
+
+/// Arguments of `attach`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// POD or TYPE/NAME
+    #[arg(value_name = "POD|TYPE/NAME")]
+    target: String,
+    /// Container name [default: the Pod's default container]
+    #[arg(short, long)]
+    container: Option<String>,
+    /// Pass stdin to the container
+    #[arg(short = 'i', long)]
+    stdin: bool,
+    /// Use the container's terminal; needs -i
+    #[arg(short = 't', long)]
+    tty: bool,
+    /// Print only the container's output
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// Attaches until the container exits.
+pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+    let session = Session::open(global);
+    let (kind, name) = target::one(&session, &args.target, Kind::POD).await?;
+    let pod = pod_of(&session, kind, &name).await?;
+    let container = container::meant(&pod, args.container.as_deref())?;
+    let start = start(&pod, container, args.stdin, args.tty);
+    if start.tty && !args.quiet {
+        eprintln!("If you don't see a command prompt, try pressing enter.");
+    }
+    exec::exit_with(exec::interact(&session, start).await?)
+}
+
+/// The first message of an attach. It uses a terminal only if both the container and this program have one.
+pub fn start(pod: &Value, container: String, stdin: bool, tty: bool) -> ExecStart {
+    let lists = ["containers", "initContainers"].map(|list| pod["spec"][list].as_array());
+    let has_tty = lists.into_iter().flatten().flatten().any(|c| c["name"] == *container && c["tty"] == true);
+    if tty && !has_tty {
+        eprintln!("Unable to use a TTY - container {container} did not allocate one");
+    }
+    let tty = has_tty && exec::gets_terminal((stdin, true), io::stdin().is_terminal());
+    ExecStart { container, stdin, tty, ..exec::start_in(pod) }
+}
