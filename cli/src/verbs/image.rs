@@ -225,6 +225,7 @@ async fn import_to(session: &Session, file: &str, node: &str, sent: [Sent; 2]) -
     match reply {
         Ok(r) => {
             reader.await.map_err(CliError::local)??;
+            crate::session::warn(&r.get_ref().warnings);
             Ok(r.into_inner().images)
         }
         Err(s) => Err(s.into()),

@@ -55,11 +55,9 @@ pub async fn import(ctx: &Arc<Context>, mut stream: Streaming<api::ImportRequest
         .map_err(|_| Status::unavailable("the node agent is shutting down"))?
         .map_err(|e| Status::invalid_argument(e.to_string()))?;
     tracing::info!(received, images = images.len(), "archive imported");
-    for warning in images.iter().filter_map(|image| image.platform_warning()) {
-        tracing::warn!("{warning}");
-    }
+    let warnings = images.iter().filter_map(|image| image.platform_warning()).collect();
     ctx.imported.notify_one();
-    Ok(api::ImportReply { images: images.iter().map(|i| describe(ctx, i)).collect() })
+    Ok(api::ImportReply { images: images.iter().map(|i| describe(ctx, i)).collect(), warnings })
 }
 
 /// Goes when the call does, whatever happens.
