@@ -15,4 +15,5 @@ pub mod run;
 pub mod scheduler;
 #[cfg(test)]
 mod simulation;
+pub mod storage;
 pub mod store;

@@ -13,22 +13,28 @@ use k8s_openapi::api::core::v1::{Node, PodSpec};
 pub enum Capability {
     /// Forwards `hostPort` to a Pod on the pod network.
     HostPort,
+    /// Mounts PersistentVolumeClaims.
+    PersistentVolumes,
 }
 
 impl Capability {
     /// Every capability of this release.
-    pub const ALL: &[Self] = &[Self::HostPort];
+    pub const ALL: &[Self] = &[Self::HostPort, Self::PersistentVolumes];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
     pub fn name(self) -> &'static str {
         match self {
             Self::HostPort => "HostPort",
+            Self::PersistentVolumes => "PersistentVolumes",
         }
     }
 
     fn is_required_by(self, spec: &PodSpec) -> bool {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
+            Self::PersistentVolumes => {
+                spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
+            }
             // In the node's network the container listens on the port itself.
             Self::HostPort => {
                 spec.host_network != Some(true)

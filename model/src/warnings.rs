@@ -21,7 +21,9 @@ const POD_SPEC: &[&str] = &[
     "volumes.[].name",
     "volumes.[].emptyDir.medium",
     "volumes.[].emptyDir.sizeLimit",
+    "volumes.[].ephemeral.**",
     "volumes.[].hostPath.**",
+    "volumes.[].persistentVolumeClaim.**",
     "volumes.[].configMap.**",
     "volumes.[].secret.**",
     "volumes.[].downwardAPI.**",
@@ -33,7 +35,6 @@ const POD_SPEC: &[&str] = &[
     "securityContext.runAsGroup",
     "securityContext.runAsNonRoot",
     "securityContext.fsGroup",
-    // Of no effect on the volumes that there are, as in Kubernetes.
     "securityContext.fsGroupChangePolicy",
     "securityContext.supplementalGroups.**",
     "securityContext.supplementalGroupsPolicy",

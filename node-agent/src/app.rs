@@ -88,6 +88,7 @@ pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::
     let (config_dir, run_dir) = (settings.config_dir.clone(), settings.run_dir.clone());
     tokio::spawn(api::members::follow(config_dir, run_dir, config.clone(), ctx.conn.clone()));
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
+    tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
     tokio::spawn(manager::run(ctx, network_tx));
     notify(READY);
     tracing::info!(node = config.node_name, version = env!("CARGO_PKG_VERSION"), "node agent started");

@@ -99,6 +99,7 @@ impl Kind {
     pub const REPLICA_SET: Kind = Kind(&Info::named("apps", "ReplicaSet", "replicasets", true));
     pub const SECRET: Kind = Kind(&Info::named("", "Secret", "secrets", true));
     pub const SERVICE: Kind = Kind(&Info::named("", "Service", "services", true));
+    pub const RESOURCE_QUOTA: Kind = Kind(&Info::named("", "ResourceQuota", "serviceaccounts", true));
     pub const SERVICE_ACCOUNT: Kind = Kind(&Info::named("", "ServiceAccount", "serviceaccounts", true));
 }
 

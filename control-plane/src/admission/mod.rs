@@ -7,10 +7,14 @@
 //! Plugins read the local replica, which may lag. The operations repeat a rejected request behind a read barrier, and a
 //! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
 
+mod limit_range;
 mod node_names;
 mod pipeline;
+mod pod_security;
+mod resource_quota;
 mod service_account;
 mod service_allocation;
+mod storage_class;
 
 use trellis_model::{AnyObject, Subresource};
 
@@ -20,8 +24,15 @@ use crate::api::ops::ApiError;
 use crate::store::{Op, Store};
 
 /// In the order in which they run.
-const PLUGINS: &[&dyn Plugin] =
-    &[&service_account::ServiceAccounts, &service_allocation::ServiceAllocation, &node_names::NodeNames];
+const PLUGINS: &[&dyn Plugin] = &[
+    &service_account::ServiceAccounts,
+    &service_allocation::ServiceAllocation,
+    &storage_class::StorageClasses,
+    &limit_range::LimitRanges,
+    &pod_security::PodSecurity,
+    &node_names::NodeNames,
+    &resource_quota::ResourceQuotas,
+];
 
 /// The write that a plugin is asked about.
 #[derive(Debug, Clone, Copy)]
@@ -75,6 +86,17 @@ pub trait Plugin: Sync {
 pub fn stored<T: trellis_model::Typed>(store: &Store, namespace: &str, name: &str) -> Result<Option<T>, ApiError> {
     let found = store.get(&crate::api::ops::encode::key_of(T::RESOURCE, namespace, name));
     found.map(|found| parse(&found.object.json)).transpose()
+}
+
+/// All stored objects of a kind in a Namespace, or of a cluster-scoped kind, with their revisions.
+///
+/// # Errors
+/// [`ApiError::Internal`] if one cannot be decoded.
+pub fn stored_in<T: trellis_model::Typed>(store: &Store, namespace: &str) -> Result<Vec<(u64, T)>, ApiError> {
+    let kind = (T::RESOURCE.group(), T::RESOURCE.name());
+    let page = store.list(kind, Some(namespace).filter(|name| !name.is_empty()), None, 0, None);
+    let items = page.map_err(|e| ApiError::Internal(e.to_string()))?.items;
+    items.iter().map(|found| Ok((found.revision, parse(&found.object.json)?))).collect()
 }
 
 /// Decodes the JSON of a stored object.

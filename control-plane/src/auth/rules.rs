@@ -3,7 +3,7 @@
 //! | role | may |
 //! |---|---|
 //! | admin, member, this process | everything |
-//! | agent of n | read Pods bound to n, and the ConfigMaps and Secrets they refer to; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events |
+//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events |
 //! | netd of n | read Nodes, Namespaces, NetworkPolicies, Services, EndpointSlices; read Pods in the network projection |
 //! | nobody | nothing |
 //!
@@ -68,7 +68,7 @@ impl fmt::Display for Verb {
 pub enum Rule {
     /// Any object of the kind.
     Any,
-    /// Only the Pods bound to this node.
+    /// Only the Pods bound to this node, or the volumes provisioned on it.
     BoundTo(String),
     /// Only terminating Pods bound to this node, with a grace period of 0.
     TerminatingOn(String),
@@ -114,6 +114,8 @@ fn agent(node: &str, verb: Verb, kind: Resource) -> Option<Rule> {
         (Resource::Node, _) => Some(Rule::Named(node)),
         // No List: it would tell the names of what no Pod here refers to.
         (Resource::ConfigMap | Resource::Secret, Verb::Get | Verb::Watch) => Some(Rule::ReferencedOn(node)),
+        (Resource::PersistentVolumeClaim | Resource::PersistentVolume, Verb::Get) => Some(Rule::ReferencedOn(node)),
+        (Resource::PersistentVolume, Verb::List | Verb::Watch | Verb::UpdateStatus) => Some(Rule::BoundTo(node)),
         (Resource::Event, Verb::Create) => Some(Rule::Any),
         (Resource::Service, Verb::Get | Verb::List | Verb::Watch) => Some(Rule::Any),
         _ => None,

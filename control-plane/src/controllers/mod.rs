@@ -9,10 +9,12 @@ pub mod namespace;
 pub mod node;
 pub mod pod_gc;
 pub mod pods;
+pub mod quota;
 pub mod replicaset;
 pub mod retention;
 pub mod service;
 pub mod service_account;
+pub mod volume;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +38,11 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(service::LoadBalancerController),
         Box::new(service::DnsServiceController),
         Box::new(service_account::ServiceAccountController),
+        Box::new(volume::ClaimController::default()),
+        Box::new(volume::VolumeController),
+        Box::new(volume::EphemeralVolumeController),
+        Box::new(volume::DefaultClassController),
+        Box::new(quota::QuotaController),
         Box::new(namespace::NamespaceController),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),

@@ -122,7 +122,11 @@ impl Engine {
             let mut watches = controller.watches();
             let needs_metadata = watches.iter().any(|watch| watch.schema.is_none());
             watches.iter_mut().filter_map(|watch| watch.schema.take()).for_each(|schema| cache.register(schema));
-            let levels = watches.iter().filter_map(|watch| watch.resource).map(|kind| kind.info().feature_level);
+            let levels = watches
+                .iter()
+                .filter(|watch| watch.required)
+                .filter_map(|watch| watch.resource)
+                .map(|kind| kind.info().feature_level);
             let feature_level = levels.max().unwrap_or(FIRST_FEATURE_LEVEL);
             let priority = controller.priority();
             Registration { controller, index, priority, watches, feature_level, needs_metadata, started: false }
@@ -382,9 +386,13 @@ impl Engine {
             }
             Written::Failed(error) => {
                 tracing::warn!(controller, %key, %error, "transaction failed");
-                if let WriteError::TooLarge { writes, .. } = error {
-                    self.write_limits.insert(request.clone(), (writes / 2).max(1));
-                }
+                let limit = match error {
+                    WriteError::TooLarge { writes, .. } => Some((writes / 2).max(1)),
+                    // A quota may have room for some of the objects.
+                    WriteError::Refused { .. } => Some(1),
+                    _ => None,
+                };
+                self.write_limits.extend(limit.map(|limit| (request.clone(), limit)));
                 queue.failed(request, now.mono);
             }
         }

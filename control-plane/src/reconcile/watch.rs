@@ -16,6 +16,8 @@ pub struct Watch {
     /// `None`: only metadata is needed.
     pub(super) schema: Option<Schema>,
     pub(super) route: Route,
+    /// Whether the controller waits for the kind's feature level.
+    pub(super) required: bool,
 }
 
 type Mapper = Box<dyn Fn(&Change, &Cache) -> Vec<ObjectKey> + Send>;
@@ -58,16 +60,22 @@ impl Watch {
 
     /// Only the metadata of a kind. The controller starts later, after the second phase of the initial load.
     pub fn metadata(resource: Resource) -> Self {
-        Self { resource: Some(resource), schema: None, route: Route::None }
+        Self { resource: Some(resource), schema: None, route: Route::None, required: true }
     }
 
     /// The metadata of every kind, whatever the feature level. Existing objects are not replayed, because there may
     /// be very many: scan the cache in [`Controller::start`](super::Controller::start).
     pub fn all_metadata() -> Self {
-        Self { resource: None, schema: None, route: Route::None }
+        Self { resource: None, schema: None, route: Route::None, required: true }
+    }
+
+    /// Lets the controller start before the kind is served. Until then the cache holds none of its objects.
+    #[must_use]
+    pub fn optional(self) -> Self {
+        Self { required: false, ..self }
     }
 
     fn typed(schema: Schema, route: Route) -> Self {
-        Self { resource: Some(schema.resource), schema: Some(schema), route }
+        Self { resource: Some(schema.resource), schema: Some(schema), route, required: true }
     }
 }

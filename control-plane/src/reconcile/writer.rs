@@ -216,7 +216,9 @@ impl AdmittedWriter {
             }
         }
         if let Err(source) = self.admission.extend(&mut ops) {
-            return Written::Failed(WriteError::Refused { key: first, source });
+            let message = source.to_string();
+            let named = writes.iter().map(Write::key).find(|key| message.contains(&format!("{:?}", key.name)));
+            return Written::Failed(WriteError::Refused { key: named.unwrap_or(first), source });
         }
         ops.extend(raises.iter().filter_map(|w| self.raised(w)));
         if ops.is_empty() {

@@ -1,14 +1,17 @@
 //! Runs the scheduler as a controller: batches its decisions into transactions and reports their results back.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::Resource;
+use trellis_model::storage::claims_of;
 
-use super::pod::PodKey;
+use super::pod::{PodInfo, PodKey};
 use super::{Decision, Scheduler, write};
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, WriteError, Written};
+use crate::storage::{FREE_VOLUMES, PODS_BY_CLAIM, Requirements};
 
 /// Decisions in one transaction.
 const BATCH: usize = 128;
@@ -57,12 +60,23 @@ pub struct SchedulerController {
     /// Less than [`BATCH`] after a transaction that was too large.
     batch_size: usize,
     backoff: Backoff,
+    /// Pending Pods that have claims, and whether their requirements may be out of date.
+    with_claims: BTreeSet<PodKey>,
+    storage_changed: bool,
 }
 
 impl Default for SchedulerController {
     fn default() -> Self {
         let (scheduler, in_flight, backoff) = Default::default();
-        Self { scheduler, in_flight, next_batch: 0, batch_size: BATCH, backoff }
+        Self {
+            scheduler,
+            in_flight,
+            next_batch: 0,
+            batch_size: BATCH,
+            backoff,
+            with_claims: BTreeSet::new(),
+            storage_changed: false,
+        }
     }
 }
 
@@ -72,15 +86,25 @@ impl Controller for SchedulerController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::observed::<Pod>(), Watch::observed::<Node>()]
+        vec![
+            Watch::observed::<Pod>(),
+            Watch::observed::<Node>(),
+            Watch::indexed(&PODS_BY_CLAIM),
+            Watch::indexed(&FREE_VOLUMES).optional(),
+            Watch::observed::<PersistentVolumeClaim>().optional(),
+            Watch::observed::<StorageClass>().optional(),
+        ]
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         let ObjectKey { namespace, name, .. } = &change.key;
         if change.is::<Pod>() {
-            self.scheduler.pod_changed(&(namespace.clone(), name.clone()), change.after(), cx.now.mono);
+            self.storage_changed |= change.versions::<Pod>().any(|pod| claims_of(&pod.object).next().is_some());
+            self.read_pod(&(namespace.clone(), name.clone()), cx);
         } else if change.is::<Node>() {
             self.scheduler.node_changed(name, change.after::<Node>().map(|node| &node.object), cx.now.mono);
+        } else {
+            self.storage_changed = true;
         }
     }
 
@@ -90,6 +114,9 @@ impl Controller for SchedulerController {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Option<Instant> {
         let now = cx.now.mono;
+        if std::mem::take(&mut self.storage_changed) {
+            self.with_claims.clone().iter().for_each(|key| self.read_pod(key, cx));
+        }
         if let Some(end) = self.backoff.ends(now) {
             return Some(end);
         }
@@ -148,6 +175,35 @@ impl SchedulerController {
         &self.scheduler
     }
 
+    fn read_pod(&mut self, key: &PodKey, cx: &Context<'_>) {
+        let mut info = cx.cache.get::<Pod>(&key.0, &key.1).map(PodInfo::new);
+        if let Some(info) = info.as_mut().filter(|info| info.pending) {
+            info.volumes = Requirements::of(cx.cache, &info.item);
+        }
+        if info.as_ref().is_some_and(|info| !info.volumes.is_empty()) {
+            self.with_claims.insert(key.clone());
+        } else {
+            self.with_claims.remove(key);
+        }
+        self.scheduler.pod_info_changed(key, info, cx.now.mono);
+    }
+
+    /// Binds a Pod and its claims in a transaction of their own: two such Pods may want the same claim or volume.
+    fn submit_with_claims(&mut self, pod: &PodInfo, node: &str, cx: &mut Context<'_>) {
+        let (write, event) = write::bind(pod, node, cx.now);
+        let labels = cx.cache.get::<Node>("", node).and_then(|node| node.object.metadata.labels.clone());
+        let mut plan = Plan::new(std::iter::once(write).chain(pod.volumes.writes(node, &labels.unwrap_or_default())));
+        plan.events.push(event);
+        self.start_batch(Batch::Bindings(vec![(pod.key.clone(), pod.item.revision)]), plan, cx);
+    }
+
+    fn start_batch(&mut self, batch: Batch, plan: Plan, cx: &mut Context<'_>) {
+        self.next_batch += 1;
+        let key = ObjectKey::new(Resource::Pod, "", self.next_batch.to_string());
+        self.in_flight.insert(key.clone(), batch);
+        cx.submit(key, plan);
+    }
+
     fn has_room(&self) -> bool {
         self.in_flight.len() < MAX_BINDINGS_IN_FLIGHT
             && self.in_flight.values().all(|b| matches!(b, Batch::Bindings(_)))
@@ -158,6 +214,7 @@ impl SchedulerController {
         let (mut waiting, mut conditions, mut condition_bytes) = (Vec::new(), Plan::default(), 0);
         for decision in decisions {
             match decision {
+                Decision::Bind { pod, node } if !pod.volumes.is_empty() => self.submit_with_claims(&pod, &node, cx),
                 // What does not fit is decided again for the next transaction.
                 Decision::Bind { pod, .. } if binding_bytes >= TRANSACTION_BYTES => {
                     self.scheduler.bind_failed(&pod.key, None);
@@ -183,10 +240,7 @@ impl SchedulerController {
         }
         for (batch, plan) in [(Batch::Bindings(bound), bindings), (Batch::Conditions(waiting), conditions)] {
             if !plan.writes.is_empty() {
-                self.next_batch += 1;
-                let key = ObjectKey::new(Resource::Pod, "", self.next_batch.to_string());
-                self.in_flight.insert(key.clone(), batch);
-                cx.submit(key, plan);
+                self.start_batch(batch, plan, cx);
             }
         }
     }

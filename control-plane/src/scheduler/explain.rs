@@ -15,6 +15,7 @@ impl fmt::Display for Reason {
             Reason::Selector => f.write_str("node(s) didn't match Pod's node affinity/selector"),
             Reason::Lacks(capability) => write!(f, "node(s) must be upgraded to support {capability}"),
             Reason::Ports => f.write_str("node(s) didn't have free ports for the requested pod ports"),
+            Reason::Volume(why) => f.write_str(why),
             Reason::TooManyPods => f.write_str("Too many pods"),
             Reason::Insufficient(resource) => write!(f, "Insufficient {resource}"),
         }

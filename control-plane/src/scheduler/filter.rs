@@ -21,6 +21,8 @@ pub enum Reason {
     Lacks(Capability),
     /// Another Pod in the node's network has a port that this one wants.
     Ports,
+    /// The Pod's claims cannot be served there.
+    Volume(String),
     /// It has no room for another Pod.
     TooManyPods,
     /// A resource is short.
@@ -48,6 +50,9 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     }
     if pod.ports.iter().any(|port| node.ports.contains_key(port)) {
         return refuse(Reason::Ports);
+    }
+    if let Some(why) = pod.volumes.refusal(&node.name, &offer.labels) {
+        return refuse(Reason::Volume(why));
     }
     if node.pods + 1 > offer.max_pods {
         refuse(Reason::TooManyPods);

@@ -130,7 +130,12 @@ impl Scheduler {
 
     /// A Pod changed; `None`: it is gone.
     pub fn pod_changed(&mut self, key: &PodKey, item: Option<&Arc<Item<Pod>>>, now: Instant) {
-        let info = item.map(|i| Arc::new(PodInfo::new(i)));
+        self.pod_info_changed(key, item.map(PodInfo::new), now);
+    }
+
+    /// Like [`Scheduler::pod_changed`], for a Pod whose requirements also depend on other objects.
+    pub fn pod_info_changed(&mut self, key: &PodKey, info: Option<PodInfo>, now: Instant) {
+        let info = info.map(Arc::new);
         let old = self.pods.remove(key);
         let Some(info) = info else {
             if let Some(entry) = old {

@@ -8,6 +8,7 @@ use trellis_model::resources::{Amounts, is_finished, pod_requests};
 
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, controller_of};
+use crate::storage::Requirements;
 
 /// Names under which Pods ask for this scheduler.
 const OWN_NAMES: [&str; 2] = ["default-scheduler", "trellis-scheduler"];
@@ -36,6 +37,8 @@ pub struct PodInfo {
     pub ports: Vec<HostPort>,
     /// What its node must support.
     pub capabilities: Capabilities,
+    /// What its claims require; empty once it is bound.
+    pub volumes: Requirements,
     /// The node it is bound to.
     pub node: Option<Arc<str>>,
     /// uid of its controller: Pods of one workload are spread.
@@ -63,6 +66,7 @@ impl PodInfo {
             key: (Arc::from(item.namespace()), Arc::from(item.name())),
             uid: Arc::from(item.uid()),
             requests,
+            volumes: Requirements::default(),
             ports: spec.map(host_ports).unwrap_or_default(),
             capabilities: spec.map(Capabilities::required_by).unwrap_or_default(),
             pending: node.is_none() && !finished && !item.deleting() && ours && !gated,
@@ -93,6 +97,7 @@ impl PodInfo {
         self.uid == other.uid
             && self.requests == other.requests
             && self.ports == other.ports
+            && self.volumes == other.volumes
             && self.capabilities == other.capabilities
             && self.node_selector().eq(other.node_selector())
             && self.tolerations() == other.tolerations()

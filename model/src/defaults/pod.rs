@@ -175,6 +175,9 @@ fn volume(v: &mut Volume) {
     if has_no_source(v) {
         v.empty_dir = Some(Default::default());
     }
+    if let Some(template) = v.ephemeral.as_mut().and_then(|source| source.volume_claim_template.as_mut()) {
+        super::claim_spec(&mut template.spec);
+    }
     if let Some(s) = &mut v.secret {
         s.default_mode.get_or_insert(FILE_MODE);
     }

@@ -4,11 +4,17 @@ mod apps;
 mod core;
 mod discovery;
 mod networking;
+mod storage;
 
 // In the order in which objects are best created.
 crate::resource::registry::registry! {
     core::v1::Namespace,
     core::v1::Node,
+    core::v1::ResourceQuota,
+    core::v1::LimitRange,
+    storage::v1::StorageClass,
+    core::v1::PersistentVolume,
+    core::v1::PersistentVolumeClaim,
     core::v1::ServiceAccount,
     core::v1::ConfigMap,
     core::v1::Secret,

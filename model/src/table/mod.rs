@@ -49,6 +49,14 @@ pub fn abbreviated(items: &[String]) -> String {
     }
 }
 
+/// `RWO,ROX`
+pub fn access_modes(modes: Option<&[String]>) -> String {
+    let short =
+        [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
+    let present = short.into_iter().filter(|(long, _)| modes.unwrap_or_default().iter().any(|mode| mode == long));
+    present.map(|(_, short)| short).collect::<Vec<_>>().join(",")
+}
+
 /// A label selector in the syntax of `-l`.
 pub fn selector(selector: &K8sSelector) -> String {
     LabelSelector::from_k8s(selector).map_or_else(|_| "<error>".to_owned(), |s| or_none(s.to_string()))

@@ -1,6 +1,7 @@
 //! Validation rules that several kinds share: metadata, the Pod spec, workloads. Each kind's own are in its strategy.
 //! Rules and messages follow Kubernetes 1.35, and all problems of a defaulted object are reported at once.
 
+pub(crate) mod claim;
 pub(crate) mod config;
 mod container;
 mod dns;
@@ -14,10 +15,14 @@ mod security;
 pub(crate) mod volume;
 pub(crate) mod workload;
 
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as K8sQuantity;
 pub use security::dotted as dotted_sysctl;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::Quantity;
 pub use crate::compat::{validate_create as create, validate_update as update};
 use crate::field::{FieldError, Path};
 
@@ -54,6 +59,27 @@ pub(crate) fn port_number(out: &mut Vec<FieldError>, path: &Path, value: i32) {
     if !(1..=65535).contains(&value) {
         out.push(FieldError::invalid(path, value, "must be between 1 and 65535, inclusive"));
     }
+}
+
+/// The amounts in a map that are valid and not negative. The others are reported.
+pub(crate) fn quantities<'a>(
+    map: Option<&'a BTreeMap<String, K8sQuantity>>,
+    path: &Path,
+    out: &mut Vec<FieldError>,
+) -> BTreeMap<&'a str, Quantity> {
+    let mut valid = BTreeMap::new();
+    for (name, text) in map.into_iter().flatten() {
+        let why = match Quantity::try_from(text) {
+            Ok(amount) if amount.is_negative() => "must be greater than or equal to 0".to_owned(),
+            Ok(amount) => {
+                valid.insert(name.as_str(), amount);
+                continue;
+            }
+            Err(error) => error.to_string(),
+        };
+        out.push(FieldError::invalid(&path.key(name), text.0.as_str(), &why));
+    }
+    valid
 }
 
 /// The value as JSON, for messages.

@@ -77,6 +77,13 @@ fn source(v: &Volume, path: &Path, out: &mut Vec<FieldError>) {
     {
         out.push(FieldError::required(&path.child("persistentVolumeClaim").child("claimName"), ""));
     }
+    if let Some(ephemeral) = &v.ephemeral {
+        let p = path.child("ephemeral").child("volumeClaimTemplate");
+        match &ephemeral.volume_claim_template {
+            Some(template) => super::claim::claim_spec(&template.spec, &p.child("spec"), out),
+            None => out.push(FieldError::required(&p, "")),
+        }
+    }
     if let Some(d) = &v.downward_api {
         let p = path.child("downwardAPI");
         mode(d.default_mode, &p.child("defaultMode"), out);
@@ -156,7 +163,7 @@ fn downward_files(items: Option<&[DownwardAPIVolumeFile]>, path: &Path, out: &mu
     }
 }
 
-fn host_path(h: &HostPathVolumeSource, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn host_path(h: &HostPathVolumeSource, path: &Path, out: &mut Vec<FieldError>) {
     if h.path.is_empty() {
         out.push(FieldError::required(&path.child("path"), ""));
     } else if h.path.split('/').any(|s| s == "..") {

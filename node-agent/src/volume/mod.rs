@@ -6,12 +6,16 @@
 //! |---|---|
 //! | emptyDir | `<pod dir>/volumes/<name>`; medium Memory: a tmpfs mounted there |
 //! | hostPath | where it says; made where it is missing and `type` allows it, never removed |
+//! | persistentVolumeClaim, ephemeral | `<pod dir>/volumes/<name>` links to the volume's directory |
 //! | configMap, downwardAPI | `<pod dir>/volumes/<name>` |
 //! | secret, projected | `<run dir>/agent/volumes/<uid>/<name>`: memory on a usual machine |
 pub mod atomic;
 pub mod local;
 pub mod mounts;
+mod ownership;
 pub mod payload;
+pub mod persistent;
+pub mod reclaim;
 pub mod subpath;
 #[cfg(test)]
 mod tests;
@@ -82,7 +86,7 @@ pub enum VolumeError {
     },
     /// A source that Trellis does not act on.
     #[error(
-        "volume \"{0}\": this kind of volume is not supported (emptyDir, hostPath, configMap, secret, downwardAPI, projected are)"
+        "volume \"{0}\": this kind of volume is not supported (emptyDir, hostPath, configMap, secret, downwardAPI, projected, persistentVolumeClaim and ephemeral are)"
     )]
     Unsupported(String),
     /// A mount of a volume that the Pod does not have.
@@ -125,6 +129,10 @@ impl Places {
         match &volume.host_path {
             Some(host) => PathBuf::from(&host.path),
             None if volume.secret.is_some() || volume.projected.is_some() => self.memory.join(&volume.name),
+            None if volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() => {
+                let link = self.disk.join(&volume.name);
+                std::fs::read_link(&link).unwrap_or(link)
+            }
             None => self.disk.join(&volume.name),
         }
     }

@@ -91,7 +91,8 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
             || volume.secret.is_some()
             || volume.projected.is_some()
             || volume.downward_api.is_some();
-        let read_only = payload || m.read_only == Some(true);
+        let read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|c| c.read_only == Some(true));
+        let read_only = payload || read_only_claim || m.read_only == Some(true);
         let in_run = volume.secret.is_some() || volume.projected.is_some();
         out.push(mount(&source, &destination.to_string_lossy(), read_only, in_run, m.mount_propagation.as_deref()));
     }

@@ -4,6 +4,7 @@
 
 mod config_map;
 mod deployment;
+mod quota;
 mod secret;
 mod service;
 #[cfg(test)]
@@ -23,6 +24,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis create configmap settings --from-literal=colour=green --from-file=app.toml
   trellis create deployment web --image=nginx:1.29 --replicas=3 --port=80
   trellis create namespace staging
+  trellis create quota team --hard=pods=20,requests.cpu=4
   trellis create secret generic password --from-literal=pw=correct-horse
   trellis create secret docker-registry registry --from-file=$HOME/.docker/config.json
   trellis create secret tls site --cert=site.crt --key=site.key
@@ -59,6 +61,9 @@ enum Generator {
     Secret(secret::Args),
     /// Create a Service that selects the label app=NAME
     Service(service::Args),
+    /// Create a ResourceQuota
+    #[command(alias = "resourcequota")]
+    Quota(quota::Args),
     /// Create a ServiceAccount
     ServiceAccount {
         /// Name of the ServiceAccount
@@ -78,6 +83,7 @@ impl Generator {
             Generator::Namespace { name } => (Kind::NAMESPACE, bare(name)),
             Generator::Secret(args) => (Kind::SECRET, secret::object(args)?),
             Generator::Service(args) => (Kind::SERVICE, service::object(args)?),
+            Generator::Quota(args) => (Kind::RESOURCE_QUOTA, quota::object(args)?),
             Generator::ServiceAccount { name } => (Kind::SERVICE_ACCOUNT, bare(name)),
             Generator::Other(words) => {
                 let word = words.first().map_or("", String::as_str);

@@ -2,10 +2,12 @@
 //!
 //! Any kind gets its metadata and an outline of its fields. To improve on that, add a file and a line in [`details`].
 
+mod claim;
 mod deployment;
 mod events;
 mod generic;
 mod node;
+mod quota;
 mod replica_set;
 mod secret;
 mod service;
@@ -50,6 +52,9 @@ pub struct Args {
 async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -> Result<(), CliError> {
     match out.kind.id() {
         ("", "Node") => node::describe(session, object, out).await?,
+        ("", "PersistentVolume") => out.columns(&["Status", "Claim", "Capacity", "Node"]),
+        ("", "PersistentVolumeClaim") => claim::describe(session, object, out).await?,
+        ("", "ResourceQuota") => quota::describe(object, out),
         ("", "Pod") => out.columns(&["Status", "Ready", "Restarts"]),
         ("", "Secret") => secret::describe(object, out),
         ("", "Service") => service::describe(session, object, out).await?,

@@ -25,7 +25,7 @@ pub struct Args {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Keep images, logs, and the Raft log
+    /// Keep persistent volumes, images, logs, and the Raft log
     #[arg(long)]
     keep_data: bool,
     /// Seconds that containers get to terminate before they are killed
@@ -51,6 +51,9 @@ pub fn run(args: &Args) -> Result<(), CliError> {
     if node.is_none() && !anything_left(args) {
         eprintln!("This machine has no node configuration or data; nothing was changed.");
         return Ok(());
+    }
+    if !args.keep_data {
+        list_volumes(args)?;
     }
     if !args.yes {
         confirm(args, node.as_ref())?;
@@ -78,6 +81,20 @@ pub fn run(args: &Args) -> Result<(), CliError> {
         eprintln!("{}", afterwards(&node));
     }
     Ok(())
+}
+
+/// Names the provisioned volumes whose data is about to be deleted.
+fn list_volumes(args: &Args) -> Result<(), CliError> {
+    let directory = args.data_dir.join("node-agent").join(trellis_model::storage::LOCAL_DIRECTORY);
+    let mut paths: Vec<PathBuf> = fs::read_dir(directory).into_iter().flatten().flatten().map(|e| e.path()).collect();
+    paths.sort();
+    let lines: Vec<String> =
+        paths.iter().map(|path| format!("  {}\n", output::escaped(&path.to_string_lossy()))).collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let heading = "The reset deletes the data of these PersistentVolumes, unless you pass --keep-data:";
+    write!(std::io::stderr(), "{heading}\n{}", lines.concat()).map_err(CliError::local)
 }
 
 fn anything_left(args: &Args) -> bool {

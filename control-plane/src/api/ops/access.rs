@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use trellis_model::{AnyObject, Resource};
+use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
+use trellis_model::{AnyObject, Resource, storage};
 
 use super::{ApiError, Ops, Target, encode};
+use crate::admission::stored;
 use crate::auth::Caller;
 use crate::auth::references::refers_to;
 use crate::auth::rules::{self, Rule, Verb};
@@ -63,7 +65,7 @@ impl Ops {
     ) -> Result<(), ApiError> {
         match rule {
             Rule::BoundTo(node) | Rule::TerminatingOn(node) if !bound_to(object, node) => {
-                Err(refuse(caller, verb, target, "the Pod is not bound to its node"))
+                Err(refuse(caller, verb, target, "it is not bound to the agent's node"))
             }
             Rule::Named(name) if object.key.name != *name => {
                 Err(refuse(caller, verb, target, "a node agent can only access its own Node"))
@@ -129,9 +131,19 @@ impl Ops {
         if target.name.is_empty() {
             return false;
         }
-        self.store().by_field(Resource::Pod.name(), "spec.nodeName", node).iter().any(|pod| {
+        if target.kind == Resource::PersistentVolume {
+            let Ok(Some(volume)) = stored::<PersistentVolume>(self.store(), "", &target.name) else { return false };
+            let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+            let (namespace, name) = (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
+            return storage::provisioned_on(&volume) == Some(node)
+                || self.referenced(node, &Target::new(Resource::PersistentVolumeClaim, namespace, name));
+        }
+        self.store().by_field((Resource::Pod.group(), Resource::Pod.name()), "spec.nodeName", node).iter().any(|pod| {
             pod.key.namespace == target.namespace
                 && match encode::decode(pod, self.sealer()) {
+                    Ok(AnyObject::Pod(pod)) if target.kind == Resource::PersistentVolumeClaim => {
+                        storage::claims_of(&pod).any(|(_, claim)| claim == target.name)
+                    }
                     Ok(AnyObject::Pod(pod)) => {
                         pod.spec.as_ref().is_some_and(|spec| refers_to(spec, target.kind, &target.name))
                     }

@@ -71,6 +71,10 @@ impl Target {
         encode::key_of(self.kind, &self.namespace, &self.name)
     }
 
+    fn group_kind(&self) -> (&'static str, &'static str) {
+        (self.kind.group(), self.kind.name())
+    }
+
     /// It must name one object.
     fn one(&self) -> Result<(), ApiError> {
         let kind = self.kind;

@@ -109,7 +109,7 @@ impl Ops {
     pub(super) fn looked_up(&self, target: &Target, selectors: &Selectors) -> Option<Page> {
         let (field, value) = selectors.looked_up()?;
         let namespace = (!target.namespace.is_empty()).then_some(target.namespace.as_str());
-        self.store().list_by_field(target.kind.name(), namespace, field, value)
+        self.store().list_by_field(target.group_kind(), namespace, field, value)
     }
 
     /// A page of objects; all pages are of one revision.
@@ -144,7 +144,7 @@ impl Ops {
                 Some(page) => page,
                 None => self
                     .store()
-                    .list(target.kind.name(), namespace, after.as_ref(), wanted, at)
+                    .list(target.group_kind(), namespace, after.as_ref(), wanted, at)
                     .map_err(revision_error)?,
             };
             at = Some(page.revision);

@@ -117,7 +117,7 @@ impl Ops {
         }
         let filter = match sights.as_slice() {
             [only] => filter(&only.target, &only.selectors),
-            several => WatchFilter::kinds(several.iter().map(|sight| sight.target.kind.name())),
+            several => WatchFilter::kinds(several.iter().map(|sight| sight.target.group_kind())),
         };
         let (pending, watcher) =
             if from == 0 { self.begin(&sights, filter)? } else { (VecDeque::new(), self.store().watch(filter, from)?) };
@@ -157,7 +157,7 @@ impl Ops {
         let (items, revision) = match sights {
             [only] => self.begin_one(only)?,
             several => {
-                let kinds: Vec<&str> = several.iter().map(|sight| sight.target.kind.name()).collect();
+                let kinds: Vec<(&str, &str)> = several.iter().map(|sight| sight.target.group_kind()).collect();
                 let (lists, revision) = self.store().list_kinds(&kinds);
                 (lists.into_iter().flatten().collect(), revision)
             }
@@ -178,7 +178,7 @@ impl Ops {
             Some(page) => page,
             None => self
                 .store()
-                .list(target.kind.name(), namespace, None, 0, None)
+                .list(target.group_kind(), namespace, None, 0, None)
                 .map_err(|e| ApiError::Expired(e.to_string()))?,
         };
         Ok((page.items, page.revision))
@@ -186,7 +186,7 @@ impl Ops {
 }
 
 fn sight_of<'s>(sights: &'s [Sight], key: &Key) -> Option<&'s Sight> {
-    sights.iter().find(|sight| sight.target.kind.name() == key.kind)
+    sights.iter().find(|sight| sight.target.group_kind() == (&*key.group, &*key.kind))
 }
 
 impl Sight {
@@ -202,7 +202,7 @@ impl Sight {
 
 /// What the store itself can leave out.
 fn filter(target: &Target, selectors: &Selectors) -> WatchFilter {
-    let mut filter = WatchFilter::kind(target.kind.name());
+    let mut filter = WatchFilter::kind(target.group_kind());
     if !target.namespace.is_empty() {
         filter.namespace = Some(target.namespace.clone());
     }

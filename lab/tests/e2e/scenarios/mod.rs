@@ -24,6 +24,7 @@ mod renewal;
 mod routes;
 mod services;
 mod slice;
+mod storage;
 mod streams;
 mod terminal;
 mod trust;
@@ -66,6 +67,8 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_pod_on_the_nodes_network_has_its_address", body: containers::host_network },
     Scenario { name: "rollouts_scale_and_conditions_are_as_in_kubernetes", body: workloads::rollouts },
     Scenario { name: "config_maps_secrets_and_volumes_reach_containers", body: workloads::volumes },
+    Scenario { name: "a_claim_keeps_its_data_until_it_is_deleted", body: storage::provisioned },
+    Scenario { name: "a_restricted_namespace_refuses_a_privileged_pod", body: storage::restricted },
     Scenario { name: "a_pod_that_fits_nowhere_says_why", body: workloads::pending },
     Scenario { name: "cordon_and_drain_move_pods_away", body: workloads::drain },
     Scenario { name: "taints_keep_away_whom_nothing_excuses", body: objects::taints },

@@ -3,9 +3,13 @@
 mod config_map;
 mod endpoints;
 mod event;
+mod limit_range;
 mod namespace;
 mod node;
+mod persistent_volume;
+mod persistent_volume_claim;
 mod pod;
+mod resource_quota;
 mod secret;
 mod service;
 mod service_account;

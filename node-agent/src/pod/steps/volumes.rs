@@ -6,7 +6,7 @@ use crate::{
         env::{Facts, Refs},
         resources,
     },
-    volume::{self, Places, VolumeError, atomic, local, mounts, payload},
+    volume::{self, Places, VolumeError, atomic, local, mounts, payload, persistent::Resolver},
 };
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use std::{path::Path, sync::Arc, time::Duration};
@@ -19,6 +19,10 @@ const AGAIN: Duration = Duration::from_secs(60);
 pub async fn prepare(step: &Step) -> Result<Held, String> {
     let mut held = step.ctx.refs.hold(step.namespace(), volume::references(&step.pod));
     let refs = held.get().await?;
+    let (ctx, links) = (&step.ctx, step.dir.volumes());
+    let claims =
+        Resolver { conn: &ctx.conn, node: &ctx.node_name, data_dir: &ctx.data_dir, links: &links, pod: &step.pod };
+    claims.link_all().await?;
     let copy = step.clone();
     let done = tokio::task::spawn_blocking(move || make_all(&copy, &refs));
     done.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
@@ -114,7 +118,7 @@ fn make_all(step: &Step, refs: &Refs) -> Result<(), VolumeError> {
             local::empty_dir(&writer.places.of(v), &v.name, &local::capped(source, memory_bytes), writer.group)?;
         } else if let Some(source) = &v.host_path {
             local::host_path(&v.name, source)?;
-        } else {
+        } else if v.persistent_volume_claim.is_none() && v.ephemeral.is_none() {
             return Err(VolumeError::Unsupported(v.name.clone()));
         }
     }

@@ -1,0 +1,89 @@
+//! The admission plugins that restrict a Namespace, and what an agent may read of storage.
+
+use super::*;
+
+async fn bed_with(kind: Resource, spec: Value) -> Bed {
+    let bed = Bed::new().await;
+    bed.ops.commit(None, vec![Op::SetFeatureLevel(2)]).await.unwrap();
+    let object = json!({"apiVersion": "v1", "kind": kind.name(), "metadata": {"name": "x"}, "spec": spec});
+    bed.create(kind, &object).await.unwrap();
+    bed
+}
+
+fn pod_with(name: &str, field: &str, value: Value) -> Value {
+    let mut pod = pod(name);
+    pod["spec"]["containers"][0][field] = value;
+    pod
+}
+
+#[tokio::test]
+async fn a_limit_range_fills_in_defaults_and_refuses_what_exceeds_it() {
+    let limits =
+        json!({"limits": [{"type": "Container", "max": {"memory": "1Gi"}, "defaultRequest": {"memory": "64Mi"}}]});
+    let bed = bed_with(Resource::LimitRange, limits).await;
+    let made = bed.create(Resource::Pod, &pod("a")).await.unwrap();
+    assert_eq!(
+        made["spec"]["containers"][0]["resources"],
+        json!({"limits": {"memory": "1Gi"}, "requests": {"memory": "64Mi"}})
+    );
+    assert_eq!(made["status"]["qosClass"], "Burstable");
+    let large = pod_with("b", "resources", json!({"limits": {"memory": "2Gi"}}));
+    let error = bed.create(Resource::Pod, &large).await.unwrap_err().to_string();
+    assert!(error.contains("maximum memory usage per Container is 1Gi, but limit is 2Gi"), "{error}");
+}
+
+#[tokio::test]
+async fn a_quota_is_charged_in_the_transaction_of_the_create() {
+    let bed = bed_with(Resource::ResourceQuota, json!({"hard": {"requests.cpu": "1"}})).await;
+    let (quota, half) = (target(Resource::ResourceQuota, "x"), json!({"requests": {"cpu": "500m"}}));
+    let refusal = async |pod: Value| bed.create(Resource::Pod, &pod).await.unwrap_err().to_string();
+    assert!(refusal(pod_with("a", "resources", half.clone())).await.contains("status unknown for quota: x"));
+    bed.patch(&admin(), &quota, Part::Status, json!({"status": {"used": {"requests.cpu": "0"}}})).await.unwrap();
+    assert!(refusal(pod("a")).await.contains("must specify requests.cpu for: a"));
+    for name in ["a", "b"] {
+        bed.create(Resource::Pod, &pod_with(name, "resources", half.clone())).await.unwrap();
+    }
+    let error = refusal(pod_with("c", "resources", half.clone())).await;
+    assert!(error.ends_with("requested: requests.cpu=500m, used: requests.cpu=1, limited: requests.cpu=1"), "{error}");
+    bed.patch(&admin(), &target(Resource::Pod, "a"), Part::Main, json!({"metadata": {"labels": {"a": "b"}}}))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_restricted_namespace_refuses_new_privileged_pods_and_leaves_running_ones_editable() {
+    let bed = Bed::new().await;
+    let privileged = |name| pod_with(name, "securityContext", json!({"privileged": true}));
+    bed.create(Resource::Pod, &privileged("old")).await.unwrap();
+    let namespace = target(Resource::Namespace, "default");
+    let enforce = |level: &str| json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
+    assert!(bed.patch(&admin(), &namespace, Part::Main, enforce("strict")).await.is_err());
+    let patch = enforce("restricted").to_string();
+    let answer =
+        bed.ops.patch(&admin(), &namespace, Part::Main, patch.as_bytes(), &WriteOptions::default()).await.unwrap();
+    assert!(answer.warnings[0].starts_with("existing Pod \"old\" would violate"), "{:?}", answer.warnings);
+    let error = bed.create(Resource::Pod, &privileged("new")).await.unwrap_err().to_string();
+    assert!(error.contains("container \"a\" must not set securityContext.privileged=true"), "{error}");
+    let old = target(Resource::Pod, "old");
+    bed.patch(&admin(), &old, Part::Main, json!({"metadata": {"labels": {"a": "b"}}})).await.unwrap();
+    let new_image = json!({"spec": {"containers": [{"name": "a", "image": "i:2", "imagePullPolicy": "IfNotPresent", "securityContext": {"privileged": true}}]}});
+    assert!(matches!(bed.patch(&admin(), &old, Part::Main, new_image).await, Err(ApiError::Forbidden { .. })));
+}
+
+#[tokio::test]
+async fn an_agent_reads_only_the_claims_and_volumes_of_its_pods() {
+    let size = json!({"storage": "1Gi"});
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": size}, "volumeName": "v"});
+    let bed = bed_with(Resource::PersistentVolumeClaim, claim).await;
+    let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "capacity": size, "hostPath": {"path": "/v"}, "claimRef": {"namespace": "default", "name": "x"}}});
+    bed.create(Resource::PersistentVolume, &volume).await.unwrap();
+    let mut user = pod("a");
+    user["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "x"}}]);
+    bed.create(Resource::Pod, &user).await.unwrap();
+    bed.bind("a", "n1").await;
+    for object in [target(Resource::PersistentVolumeClaim, "x"), target(Resource::PersistentVolume, "v")] {
+        bed.get(&agent("n1"), &object).await.unwrap();
+        assert!(matches!(bed.get(&agent("n2"), &object).await, Err(ApiError::Forbidden { .. })));
+    }
+}

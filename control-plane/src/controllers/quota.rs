@@ -1,0 +1,126 @@
+//! Recomputes the usage in each ResourceQuota's status.
+//!
+//! Admission adds to the usage in the transaction that creates an object, so it is never too low. This controller
+//! lowers it when objects are deleted or Pods finish. Both write at the quota's revision, so neither loses an update.
+
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use trellis_model::Resource;
+use trellis_model::quota::{self, Usage};
+
+use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Watch};
+
+/// See the module.
+#[derive(Debug)]
+pub struct QuotaController;
+
+impl Controller for QuotaController {
+    fn name(&self) -> &'static str {
+        "resourcequota-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::primary::<ResourceQuota>(),
+            Watch::observed::<Service>(),
+            Watch::observed::<PersistentVolumeClaim>(),
+            Watch::all_metadata(),
+        ]
+    }
+
+    fn start(&mut self, cx: &mut Context<'_>) {
+        let cache = cx.cache;
+        cache.all::<ResourceQuota>().for_each(|quota| cx.enqueue(quota.key()));
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        if change.key.kind != Resource::Event {
+            let cache = cx.cache;
+            cache.in_namespace::<ResourceQuota>(&change.key.namespace).for_each(|quota| cx.enqueue(quota.key()));
+        }
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let Some(item) = cx.cache.by_key::<ResourceQuota>(key) else { return Plan::default() };
+        let (usage, hard) = (usage(cx.cache, item), item.object.spec.as_ref().and_then(|spec| spec.hard.clone()));
+        let used: Usage = hard
+            .iter()
+            .flatten()
+            .map(|(name, _)| (name.clone(), usage.get(name).copied().unwrap_or_default()))
+            .collect();
+        // Amounts are compared, since admission may have written them with other suffixes.
+        let status = item.object.status.as_ref();
+        if status.is_some_and(|status| status.hard == hard && quota::parsed(status.used.as_ref()) == used) {
+            return Plan::default();
+        }
+        let used = Some(used.into_iter().map(|(name, amount)| (name, Quantity(amount.to_string()))).collect());
+        Plan::new([
+            item.update(ResourceQuota { status: Some(ResourceQuotaStatus { hard, used }), ..item.object.clone() })
+        ])
+    }
+}
+
+/// O(objects in the Namespace of the kinds that the quota limits).
+fn usage(cache: &Cache, item: &Item<ResourceQuota>) -> Usage {
+    let (namespace, mut total) = (item.namespace(), Usage::new());
+    let kinds: std::collections::BTreeSet<Resource> =
+        quota::hard(&item.object).keys().filter_map(|name| quota::counted_kind(name)).collect();
+    let mut add = |usage| quota::add(&mut total, usage);
+    for kind in kinds.into_iter().filter(|kind| *kind == Resource::Pod || quota::applies(&item.object, None)) {
+        match kind {
+            Resource::Pod => {
+                // A terminating Pod on a lost node may stay for long, and must not block its replacement.
+                let is_lost = |pod: &Item<Pod>| {
+                    pod.deleting()
+                        && crate::reconcile::builtin::node_of(pod).is_some_and(|node| cache.is_node_lost(node))
+                };
+                let pods = cache.in_namespace::<Pod>(namespace).filter(|pod| !is_lost(pod));
+                pods.filter(|pod| quota::applies(&item.object, Some(&pod.object)))
+                    .for_each(|pod| add(quota::of_pod(&pod.object)));
+                continue;
+            }
+            Resource::Service => {
+                cache.in_namespace::<Service>(namespace).for_each(|s| add(quota::of_service(&s.object)))
+            }
+            Resource::PersistentVolumeClaim => {
+                cache.in_namespace::<PersistentVolumeClaim>(namespace).for_each(|c| add(quota::of_claim(&c.object)));
+            }
+            _ => {}
+        }
+        add(quota::of_count(kind, cache.meta_in(kind, namespace).count()));
+    }
+    total
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::simulation::{Sim, deployment};
+
+    #[test]
+    fn a_deployment_fills_its_quota_and_never_exceeds_it_whenever_the_leader_is_lost() {
+        for seed in 0..10 {
+            let mut sim = Sim::with_nodes(2);
+            sim.allow_refusals = true;
+            sim.apply(
+                json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q", "namespace": "default"},
+                "spec": {"hard": {"requests.cpu": "350m", "count/deployments.apps": "1"}}}),
+            );
+            sim.settle();
+            sim.create(deployment("web", 8, "100m"));
+            sim.chaos(seed, 200, |sim| assert!(sim.pods().len() <= 3));
+            for _ in 0..5 {
+                sim.pass(std::time::Duration::from_secs(60));
+                sim.run();
+            }
+            let used = sim.find::<ResourceQuota>("default", "q").unwrap().status.unwrap().used.unwrap();
+            assert_eq!(
+                (sim.pods().len(), &*used["requests.cpu"].0, &*used["count/deployments.apps"].0),
+                (3, "300m", "1")
+            );
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! The controllers of claims, volumes and storage classes. Binding itself is in [`crate::storage`].
+
+mod claim;
+mod default_class;
+mod ephemeral;
+mod reclaim;
+#[cfg(test)]
+mod tests;
+
+pub use claim::ClaimController;
+pub use default_class::DefaultClassController;
+pub use ephemeral::EphemeralVolumeController;
+pub use reclaim::VolumeController;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+const COMPONENT: &str = "persistentvolume-controller";
+
+fn remove_finalizer(meta: &mut ObjectMeta, finalizer: &str) {
+    meta.finalizers.iter_mut().for_each(|all| all.retain(|name| name != finalizer));
+    meta.finalizers.take_if(|all| all.is_empty());
+}

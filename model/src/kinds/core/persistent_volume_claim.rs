@@ -1,0 +1,110 @@
+//! PersistentVolumeClaim.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimStatus};
+use serde_json::Value;
+
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::{defaults, semantically_equal, storage, table, validate, warnings};
+
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("STATUS"),
+    Column::new("VOLUME"),
+    Column::new("CAPACITY"),
+    Column::new("ACCESS MODES"),
+    Column::new("STORAGECLASS"),
+    Column::new("AGE"),
+    Column::wide("VOLUMEMODE"),
+];
+
+impl Strategy for PersistentVolumeClaim {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["pvc"],
+        subresources: &[Subresource::Status],
+        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {
+        defaults::claim_spec(self.spec.get_or_insert_default());
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(PersistentVolumeClaimStatus { phase: Some("Pending".to_owned()), ..Default::default() });
+        defaults::add_finalizer(&mut self.metadata, storage::CLAIM_PROTECTION);
+    }
+
+    /// A manifest names neither the default class nor the volume that the claim was bound to.
+    fn prepare_update(&mut self, old: &Self) {
+        let (spec, old) = (self.spec.get_or_insert_default(), old.spec.clone().unwrap_or_default());
+        spec.volume_name = spec.volume_name.take().filter(|name| !name.is_empty()).or(old.volume_name);
+        spec.storage_class_name = spec.storage_class_name.take().or(old.storage_class_name);
+    }
+
+    fn copy_status(&mut self, from: &Self) {
+        self.status.clone_from(&from.status);
+    }
+
+    fn spec_changed(&self, _: &Self) -> bool {
+        false
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        if let Some(spec) = &self.spec {
+            validate::claim::claim_spec(spec, &Path::new("spec"), out);
+        }
+    }
+
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        let (before, mut after) = (old.spec.clone().unwrap_or_default(), self.spec.clone().unwrap_or_default());
+        if storage::volume_name(old).is_none() {
+            after.volume_name.clone_from(&before.volume_name);
+        }
+        if before.storage_class_name.is_none() {
+            after.storage_class_name = None;
+        }
+        let (was, is) = (storage::requested(old), storage::requested(self));
+        if was == is || phase(old) == "Bound" {
+            after.resources.clone_from(&before.resources);
+        }
+        if !semantically_equal(&before, &after) {
+            let why = "spec is immutable after creation except resources.requests for bound claims";
+            out.push(FieldError::forbidden(&Path::new("spec"), why));
+        } else if is < was {
+            let path = Path::new("spec.resources.requests.storage");
+            out.push(FieldError::forbidden(&path, "field can not be less than previous value"));
+        }
+    }
+
+    fn warnings(manifest: &Value, out: &mut Vec<String>) {
+        let spec = &manifest["spec"];
+        for field in ["dataSource", "dataSourceRef"].into_iter().filter(|field| spec[field].is_object()) {
+            out.push(format!("spec.{field}: cloning and restoring are not supported; no volume will be provisioned"));
+        }
+        if spec["volumeMode"] == "Block" {
+            out.push("spec.volumeMode: block volumes are not supported; no Pod can use this claim".to_owned());
+        }
+        if spec["volumeAttributesClassName"].is_string() {
+            out.push(warnings::unsupported("spec.volumeAttributesClassName"));
+        }
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let status = self.status.clone().unwrap_or_default();
+        vec![
+            table::name(&self.metadata),
+            if self.metadata.deletion_timestamp.is_some() { "Terminating" } else { phase(self) }.to_owned(),
+            storage::volume_name(self).unwrap_or_default().to_owned(),
+            status.capacity.and_then(|mut all| all.remove("storage")).map(|size| size.0).unwrap_or_default(),
+            table::access_modes(status.access_modes.as_deref()),
+            storage::claim_class(self).unwrap_or_default().to_owned(),
+            table::age_of(&self.metadata, now),
+            self.spec.as_ref().and_then(|spec| spec.volume_mode.clone()).unwrap_or_default(),
+        ]
+    }
+}
+
+fn phase(claim: &PersistentVolumeClaim) -> &str {
+    claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+}

@@ -1,0 +1,90 @@
+//! StorageClass.
+
+use jiff::Timestamp;
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::Value;
+
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy};
+use crate::validate::{complain, one_of};
+use crate::warnings::unsupported;
+use crate::{names, storage, table};
+
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("PROVISIONER"),
+    Column::new("RECLAIMPOLICY"),
+    Column::new("VOLUMEBINDINGMODE"),
+    Column::new("ALLOWVOLUMEEXPANSION"),
+    Column::new("AGE"),
+];
+
+impl Strategy for StorageClass {
+    const INFO: ResourceInfo = ResourceInfo { short_names: &["sc"], ..ResourceInfo::new(Scope::Cluster, 2, COLUMNS) };
+
+    fn set_defaults(&mut self) {
+        self.reclaim_policy.get_or_insert_with(|| "Delete".to_owned());
+        self.volume_binding_mode.get_or_insert_with(|| "Immediate".to_owned());
+    }
+
+    fn prepare_create(&mut self) {}
+
+    fn copy_status(&mut self, _: &Self) {}
+
+    fn spec_changed(&self, _: &Self) -> bool {
+        false
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let path = Path::new("provisioner");
+        match self.provisioner.as_str() {
+            "" => out.push(FieldError::required(&path, "")),
+            name => complain(out, &path, name, names::check_qualified_name(&name.to_ascii_lowercase())),
+        }
+        one_of(out, &Path::new("reclaimPolicy"), self.reclaim_policy.as_deref(), &["Delete", "Retain"]);
+        let modes = ["Immediate", "WaitForFirstConsumer"];
+        one_of(out, &Path::new("volumeBindingMode"), self.volume_binding_mode.as_deref(), &modes);
+    }
+
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        let changed = [
+            ("parameters", self.parameters != old.parameters),
+            ("provisioner", self.provisioner != old.provisioner),
+            ("reclaimPolicy", self.reclaim_policy != old.reclaim_policy),
+            ("volumeBindingMode", self.volume_binding_mode != old.volume_binding_mode),
+        ];
+        for (field, _) in changed.into_iter().filter(|(_, changed)| *changed) {
+            out.push(FieldError::forbidden(&Path::new(field), &format!("updates to {field} are forbidden.")));
+        }
+    }
+
+    fn warnings(manifest: &Value, out: &mut Vec<String>) {
+        match manifest["provisioner"].as_str() {
+            None | Some("kubernetes.io/no-provisioner") => {}
+            Some(name) if storage::is_local_provisioner(name) => {
+                let ignored = ["mountOptions", "parameters"].into_iter().filter(|field| !manifest[field].is_null());
+                out.extend(ignored.map(unsupported));
+                if manifest["volumeBindingMode"] != "WaitForFirstConsumer" {
+                    out.push("volumeBindingMode: a local volume is provisioned only when a Pod uses it".to_owned());
+                }
+            }
+            Some(name) => out.push(format!(
+                "provisioner: {name:?} is not available, so claims of this class bind only to existing volumes; the \
+                 built-in provisioner is {}",
+                storage::LOCAL_PROVISIONER
+            )),
+        }
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let marked = self.metadata.annotations.as_ref().and_then(|all| all.get(storage::IS_DEFAULT_CLASS));
+        vec![
+            table::name(&self.metadata) + if marked.is_some_and(|value| value == "true") { " (default)" } else { "" },
+            self.provisioner.clone(),
+            table::text(&self.reclaim_policy),
+            table::text(&self.volume_binding_mode),
+            self.allow_volume_expansion.unwrap_or(false).to_string(),
+            table::age_of(&self.metadata, now),
+        ]
+    }
+}
