@@ -46,7 +46,7 @@ pub fn tutorial(_: &mut Cluster) -> Outcome {
         for line in shown.iter().filter(|line| !line.starts_with("Waiting for ")) {
             assert!(ran.stdout.lines().any(|actual| matches(line, actual)), "$ {command}\nno {line:?} in {ran:?}");
         }
-        if command.starts_with("trellis-lab expose") {
+        if ran.stdout.starts_with("http://127.0.0.1:") {
             internet.eventually(&format!("curl -sS --max-time 15 {}", ran.stdout.trim()), "from hello-");
         }
     }
