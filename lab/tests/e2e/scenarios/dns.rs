@@ -39,9 +39,14 @@ fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {
 fn pod(name: &str, mut spec: Value) -> Value {
     spec["terminationGracePeriodSeconds"] = json!(0);
     // The server lets the node ask the Pod what it sees while there is no control plane.
-    let script = "mkdir -p /www/cgi-bin; printf '#!/bin/sh\\necho; echo $WEB_SERVICE_HOST $(/bin/glibc web)' \
-                  > /www/cgi-bin/web; chmod +x /www/cgi-bin/web; exec httpd -f -p 8080 -h /www";
-    spec["containers"] = json!([{"name": "c", "image": IMAGE, "command": ["sh", "-c", script]}]);
+    let script = "mkdir -p /www/cgi-bin; printenv CGI > /www/cgi-bin/web; chmod +x /www/cgi-bin/web; \
+                  exec httpd -f -p 8080 -h /www";
+    let cgi = "#!/bin/sh\nprintf '\\r\\n'; echo $WEB_SERVICE_HOST `/bin/glibc web`";
+    // dig comes from the node: its libraries would make the image ten times as large.
+    spec["volumes"] = json!([{"name": "usr", "hostPath": {"path": "/usr"}}]);
+    spec["containers"] = json!([{"name": "c", "image": IMAGE, "command": ["sh", "-c", script],
+        "env": [{"name": "CGI", "value": cgi}],
+        "volumeMounts": [{"name": "usr", "mountPath": "/usr", "readOnly": true}]}]);
     object("v1", "Pod", name, spec)
 }
 
@@ -129,7 +134,6 @@ pub fn resolvers(cluster: &mut Cluster) -> Outcome {
         return Outcome::Skipped(why);
     }
     let image = Builder::new(IMAGE)
-        .program(DIG)
         .program_at(&compile(cluster, "glibc", &["cc"]), "/bin/glibc")
         .program_at(&compile(cluster, "musl", &[MUSL_GCC, "-static"]), "/bin/musl");
     cluster.wait_all_nodes_ready();
@@ -178,9 +182,9 @@ pub fn resolvers(cluster: &mut Cluster) -> Outcome {
     cluster.api.delete("Service", NAMESPACE, "www", None).unwrap();
     expect(cluster, "client", "glibc www", "not found");
 
-    egress_policy_applies(cluster, web);
     cluster.lab.stop_daemon(NODE, "dnsmasq").unwrap();
     reboot_without_control_plane(cluster, &client.uid, web);
+    egress_policy_applies(cluster, web);
     cluster.api.delete("Namespace", "", NAMESPACE, None).unwrap();
     Outcome::Passed
 }
