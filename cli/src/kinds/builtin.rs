@@ -129,6 +129,6 @@ mod tests {
     #[test]
     fn an_old_server_has_no_services() {
         assert!(all().expand("all").unwrap().contains(&Kind::SERVICE));
-        assert_eq!(before_discovery().expand("all").unwrap(), [Kind::POD, Kind::REPLICA_SET, Kind::DEPLOYMENT]);
+        assert_eq!(before_discovery().expand("all").unwrap(), [Kind::POD, Kind::DEPLOYMENT, Kind::REPLICA_SET]);
     }
 }

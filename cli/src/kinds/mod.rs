@@ -254,9 +254,10 @@ impl Kinds {
         })
     }
 
-    /// Like [`Kinds::named`], but a category such as `all` gives each kind in it.
+    /// Like [`Kinds::named`], but a category such as `all` gives each kind in it, in kubectl's order.
     pub fn expand(&self, word: &str) -> Result<Vec<Kind>, CliError> {
-        let members: Vec<Kind> = self.iter().filter(|k| k.categories().iter().any(|c| c == word)).collect();
+        let mut members: Vec<Kind> = self.iter().filter(|k| k.categories().iter().any(|c| c == word)).collect();
+        members.sort_by_key(|k| (k.group(), k.plural()));
         if members.is_empty() { Ok(vec![self.named(word)?]) } else { Ok(members) }
     }
 
