@@ -34,6 +34,7 @@ pub mod table;
 pub mod taints;
 pub mod validate;
 pub mod warnings;
+pub mod workload;
 
 pub use alike::alike;
 pub use alike::alike as semantically_equal;

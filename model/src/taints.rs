@@ -17,6 +17,8 @@ pub const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
 pub const DISK_PRESSURE: &str = "node.kubernetes.io/disk-pressure";
 /// The node runs out of process ids.
 pub const PID_PRESSURE: &str = "node.kubernetes.io/pid-pressure";
+/// An administrator has confirmed that the node is shut down, so its Pods can be removed without its agent.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Machines that carry the control plane and should run nothing else.
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 

@@ -20,7 +20,9 @@ const REPLACED_SECONDS: i64 = 0;
 const ALONE_SECONDS: i64 = 300;
 
 pub(crate) fn pod(o: &mut Pod) {
-    let replaced = o.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
+    let controlled = o.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
+    // An early eviction would only restart a StatefulSet Pod: it cannot be replaced while its node is lost.
+    let replaced = controlled && !crate::workload::has_stable_identity(&o.metadata);
     let Some(spec) = o.spec.as_mut() else { return };
     pod_spec(spec);
     host_ports(spec);

@@ -23,7 +23,11 @@ crate::resource::registry::registry! {
     core::v1::Endpoints,
     discovery::v1::EndpointSlice,
     core::v1::Pod,
+    core::v1::ReplicationController,
     apps::v1::ReplicaSet,
     apps::v1::Deployment,
+    apps::v1::ControllerRevision,
+    apps::v1::StatefulSet,
+    apps::v1::DaemonSet,
     core::v1::Event,
 }

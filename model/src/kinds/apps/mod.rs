@@ -1,4 +1,9 @@
 //! The `apps` API group.
 
+mod controller_revision;
+mod daemon_set;
 mod deployment;
 mod replica_set;
+mod stateful_set;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,120 @@
+//! DaemonSet.
+
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus, DaemonSetUpdateStrategy};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use crate::defaults::pod::pod_spec;
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::table;
+use crate::validate::workload::{amount, is_zero, selector_unchanged, workload_template};
+use crate::validate::{not_negative, one_of, shown};
+
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("DESIRED"),
+    Column::new("CURRENT"),
+    Column::new("READY"),
+    Column::new("UP-TO-DATE"),
+    Column::new("AVAILABLE"),
+    Column::new("NODE SELECTOR"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
+];
+
+impl Strategy for DaemonSet {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["ds"],
+        categories: &["all"],
+        subresources: &[Subresource::Status],
+        has_generation: true,
+        pod_spec_path: &["spec", "template", "spec"],
+        selector_path: &["spec", "selector"],
+        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {
+        let Some(spec) = self.spec.as_mut() else { return };
+        spec.revision_history_limit.get_or_insert(10);
+        let strategy = spec.update_strategy.get_or_insert_default();
+        if matches!(strategy.type_.as_deref(), None | Some("" | "RollingUpdate")) {
+            strategy.type_ = Some("RollingUpdate".to_owned());
+            let rolling = strategy.rolling_update.get_or_insert_default();
+            rolling.max_unavailable.get_or_insert(IntOrString::Int(1));
+            rolling.max_surge.get_or_insert(IntOrString::Int(0));
+        }
+        if let Some(s) = spec.template.spec.as_mut() {
+            pod_spec(s);
+        }
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(DaemonSetStatus::default());
+    }
+
+    fn copy_status(&mut self, from: &Self) {
+        self.status.clone_from(&from.status);
+    }
+
+    fn spec_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let path = Path::new("spec");
+        let Some(s) = &self.spec else {
+            out.push(FieldError::required(&path, ""));
+            return;
+        };
+        not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
+        not_negative(out, &path.child("revisionHistoryLimit"), s.revision_history_limit.map(i64::from));
+        workload_template(&s.selector, &s.template, "daemonset", &path, out);
+        if let Some(strategy) = &s.update_strategy {
+            validate_strategy(strategy, &path.child("updateStrategy"), out);
+        }
+    }
+
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        if let (Some(old), Some(new)) = (&old.spec, &self.spec) {
+            selector_unchanged(&old.selector, &new.selector, out);
+        }
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let (spec, status) = (self.spec.as_ref(), self.status.clone().unwrap_or_default());
+        let [containers, images] = table::containers(spec.map(|s| &s.template));
+        vec![
+            table::name(&self.metadata),
+            status.desired_number_scheduled.to_string(),
+            status.current_number_scheduled.to_string(),
+            status.number_ready.to_string(),
+            status.updated_number_scheduled.unwrap_or(0).to_string(),
+            status.number_available.unwrap_or(0).to_string(),
+            table::labels(spec.and_then(|s| s.template.spec.as_ref()?.node_selector.as_ref())),
+            table::age_of(&self.metadata, now),
+            containers,
+            images,
+            table::selector(&spec.map(|s| s.selector.clone()).unwrap_or_default()),
+        ]
+    }
+}
+
+fn validate_strategy(strategy: &DaemonSetUpdateStrategy, path: &Path, out: &mut Vec<FieldError>) {
+    one_of(out, &path.child("type"), strategy.type_.as_deref(), &["RollingUpdate", "OnDelete"]);
+    let (Some("RollingUpdate"), Some(rolling)) = (strategy.type_.as_deref(), &strategy.rolling_update) else { return };
+    let zero = IntOrString::Int(0);
+    let [unavailable, surge] = [&rolling.max_unavailable, &rolling.max_surge].map(|v| v.as_ref().unwrap_or(&zero));
+    let [unavailable_at, surge_at] = ["maxUnavailable", "maxSurge"].map(|f| path.child("rollingUpdate").child(f));
+    amount(unavailable, &unavailable_at, true, out);
+    amount(surge, &surge_at, true, out);
+    match (is_zero(unavailable), is_zero(surge)) {
+        (true, true) => out.push(FieldError::required(&unavailable_at, "cannot be 0 when maxSurge is 0")),
+        (false, false) => {
+            out.push(FieldError::invalid(&surge_at, shown(surge), "may not be set when maxUnavailable is non-zero"));
+        }
+        _ => {}
+    }
+}

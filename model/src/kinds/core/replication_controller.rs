@@ -1,0 +1,107 @@
+//! ReplicationController: a ReplicaSet whose selector is a plain, mutable map of labels.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ReplicationController, ReplicationControllerStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+
+use crate::defaults::pod::pod_spec;
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::table;
+use crate::validate::not_negative;
+use crate::validate::workload::workload_template;
+
+const COLUMNS: &[Column] = &[
+    Column::new("NAME"),
+    Column::new("DESIRED"),
+    Column::new("CURRENT"),
+    Column::new("READY"),
+    Column::new("AGE"),
+    Column::wide("CONTAINERS"),
+    Column::wide("IMAGES"),
+    Column::wide("SELECTOR"),
+];
+
+impl Strategy for ReplicationController {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["rc"],
+        categories: &["all"],
+        subresources: &[Subresource::Status, Subresource::Scale],
+        has_generation: true,
+        pod_spec_path: &["spec", "template", "spec"],
+        selector_path: &["spec", "selector"],
+        selectable_fields: &["status.replicas"],
+        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {
+        let Some(spec) = self.spec.as_mut() else { return };
+        spec.replicas.get_or_insert(1);
+        let Some(template) = spec.template.as_mut() else { return };
+        if let Some(labels) = template.metadata.as_ref().and_then(|m| m.labels.as_ref()) {
+            for field in [&mut spec.selector, &mut self.metadata.labels] {
+                if field.as_ref().is_none_or(|map| map.is_empty()) {
+                    *field = Some(labels.clone());
+                }
+            }
+        }
+        if let Some(s) = template.spec.as_mut() {
+            pod_spec(s);
+        }
+    }
+
+    fn prepare_create(&mut self) {
+        self.status = Some(ReplicationControllerStatus::default());
+    }
+
+    fn copy_status(&mut self, from: &Self) {
+        self.status.clone_from(&from.status);
+    }
+
+    fn spec_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let path = Path::new("spec");
+        let Some(s) = &self.spec else {
+            out.push(FieldError::required(&path, ""));
+            return;
+        };
+        not_negative(out, &path.child("replicas"), s.replicas.map(i64::from));
+        not_negative(out, &path.child("minReadySeconds"), s.min_ready_seconds.map(i64::from));
+        let match_labels = s.selector.clone().filter(|selector| !selector.is_empty());
+        if match_labels.is_none() {
+            out.push(FieldError::required(&path.child("selector"), ""));
+        }
+        match &s.template {
+            None => out.push(FieldError::required(&path.child("template"), "")),
+            Some(template) if match_labels.is_some() => {
+                let selector = LabelSelector { match_labels, match_expressions: None };
+                workload_template(&selector, template, "replicationcontroller", &path, out);
+            }
+            Some(_) => {}
+        }
+    }
+
+    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
+
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        vec![("status.replicas", self.status.as_ref().map_or(0, |s| s.replicas).to_string())]
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
+        let [containers, images] = table::containers(spec.and_then(|s| s.template.as_ref()));
+        vec![
+            table::name(&self.metadata),
+            spec.and_then(|s| s.replicas).unwrap_or(1).to_string(),
+            status.map_or(0, |s| s.replicas).to_string(),
+            status.and_then(|s| s.ready_replicas).unwrap_or(0).to_string(),
+            table::age_of(&self.metadata, now),
+            containers,
+            images,
+            table::labels(spec.and_then(|s| s.selector.as_ref())),
+        ]
+    }
+}

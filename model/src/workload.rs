@@ -1,0 +1,44 @@
+//! The labels and the revision format of StatefulSets and DaemonSets, shared by the controllers, the agent and the CLI.
+
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde_json::{Value, json};
+
+use crate::resources::is_finished;
+
+/// The label with the revision that a Pod was created from.
+pub const REVISION_LABEL: &str = "controller-revision-hash";
+/// The label with a StatefulSet Pod's own name, for Services that select one Pod.
+pub const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
+/// The label with a StatefulSet Pod's ordinal.
+pub const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
+
+/// Whether no two Pods with this Pod's name may run at once. That holds for a StatefulSet's Pods, also while they are
+/// orphaned.
+pub fn has_stable_identity(pod: &ObjectMeta) -> bool {
+    pod.labels.as_ref().is_some_and(|labels| labels.contains_key(POD_NAME_LABEL))
+        || pod.owner_references.iter().flatten().any(|o| o.controller == Some(true) && o.kind == "StatefulSet")
+}
+
+/// Whether a Pod with a stable identity may be running, so that only its node can say when its name is free. An evicted
+/// Pod is Failed before its containers have stopped.
+pub fn awaits_stop(pod: &Pod) -> bool {
+    let bound = pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).is_some_and(|node| !node.is_empty());
+    let statuses = pod.status.iter().flat_map(|s| [&s.init_container_statuses, &s.container_statuses]);
+    let mut states = statuses.flatten().flatten().filter_map(|container| container.state.as_ref());
+    has_stable_identity(&pod.metadata) && bound && (!is_finished(pod) || states.any(|state| state.running.is_some()))
+}
+
+/// A ControllerRevision's `data`: the strategic merge patch that restores `template`.
+pub fn revision_data(template: &PodTemplateSpec) -> Value {
+    let mut template = json!(template);
+    template["$patch"] = json!("replace");
+    json!({"spec": {"template": template}})
+}
+
+/// The Pod template in a ControllerRevision's `data`.
+pub fn revision_template(data: &Value) -> Option<Value> {
+    let mut template = data.pointer("/spec/template")?.as_object()?.clone();
+    template.retain(|key, _| key != "$patch");
+    Some(Value::Object(template))
+}
