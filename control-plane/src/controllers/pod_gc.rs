@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_model::Resource;
 use trellis_model::resources::is_finished;
+use trellis_model::workload::awaits_stop;
 
 use super::pods;
 use crate::reconcile::builtin::node_of;
@@ -95,7 +96,8 @@ impl PodGc {
         }
         let never_bound = cache.all::<Pod>().filter(|p| p.deleting() && node_of(p).is_none());
         plan.writes.extend(never_bound.filter_map(|p| pods::remove(p, now)));
-        let mut finished: Vec<_> = cache.all::<Pod>().filter(|p| is_finished(&p.object) && !p.deleting()).collect();
+        let stopped = cache.all::<Pod>().filter(|p| is_finished(&p.object) && !awaits_stop(&p.object));
+        let mut finished: Vec<_> = stopped.filter(|p| !p.deleting()).collect();
         let excess = finished.len().saturating_sub(keep_finished);
         if excess > 0 {
             finished.sort_by_key(|p| p.object.metadata.creation_timestamp.clone());

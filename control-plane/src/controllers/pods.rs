@@ -5,6 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::resources::is_finished;
+use trellis_model::workload::awaits_stop;
 use trellis_model::{AnyObject, conditions};
 
 use crate::api::ops::delete::{DEFAULT_GRACE_SECONDS, MAX_GRACE_SECONDS};
@@ -61,7 +62,7 @@ pub fn delete(pod: &Item<Pod>, now: &Now) -> Option<Write> {
     if pod.deleting() {
         return None;
     }
-    if node_of(pod).is_none() || is_finished(&pod.object) {
+    if node_of(pod).is_none() || (is_finished(&pod.object) && !awaits_stop(&pod.object)) {
         return remove(pod, now);
     }
     let grace = pod.object.spec.as_ref().and_then(|s| s.termination_grace_period_seconds);

@@ -5,10 +5,13 @@
 //! go on (those whose shim lives at once; the others when the control plane stays silent for
 //! [`STALE_START_AFTER`]), and nothing is removed. After it, Pods that are not in it are ended,
 //! and what belongs to no Pod (shims, folders, netd's attachments) is cleaned up.
+//!
+//! A StatefulSet Pod is never started from disk: it may have been replaced while this node was off.
 use super::{
     backoff::Backoff,
     event::Event,
     eviction::{self, Verdict},
+    identity::Identities,
     persist::{self, Kept, PodDir},
     steps::{Context, sandbox},
     worker::{Mailbox, Message, Worker},
@@ -28,6 +31,7 @@ use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
 };
+use trellis_model::workload::has_stable_identity;
 use trellis_proto::netd::StatusReply;
 use trellis_proto::service::{ALIVE, Watchdog, notify};
 
@@ -48,6 +52,7 @@ pub async fn run(ctx: Arc<Context>, network: watch::Sender<Result<(), String>>) 
     let mut manager = Manager {
         ctx: ctx.clone(),
         workers: HashMap::new(),
+        identities: Identities::default(),
         over: over_tx,
         seen: BTreeSet::new(),
         synced: false,
@@ -101,6 +106,7 @@ async fn follow_pods(ctx: Arc<Context>, tx: mpsc::Sender<Item<Pod>>) {
 struct Manager {
     ctx: Arc<Context>,
     workers: HashMap<String, Mailbox>,
+    identities: Identities,
     over: mpsc::Sender<String>,
     seen: BTreeSet<String>,
     synced: bool,
@@ -130,6 +136,8 @@ impl Manager {
             let pod = Arc::new(pod);
             if sandbox::listens(&self.ctx.shim_dir(&uid)).await {
                 self.start(pod);
+            } else if has_stable_identity(&pod.metadata) {
+                tracing::info!(uid, "StatefulSet Pod waits for the control plane to confirm it");
             } else {
                 self.stale.push(pod);
             }
@@ -139,6 +147,10 @@ impl Manager {
 
     fn start(&mut self, pod: Arc<Pod>) {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
+        if !self.identities.acquire(&pod) {
+            tracing::info!(uid, "StatefulSet Pod waits for its predecessor to stop");
+            return;
+        }
         let mailbox = Worker::start(self.ctx.clone(), pod, self.over.clone());
         self.workers.insert(uid, mailbox);
     }
@@ -167,7 +179,12 @@ impl Manager {
                     Some(item) => self.on_item(item).await,
                     None => return,
                 },
-                Some(uid) = over.recv() => drop(self.workers.remove(&uid)),
+                Some(uid) = over.recv() => {
+                    self.workers.remove(&uid);
+                    if let Some(successor) = self.identities.release(&uid) {
+                        self.start(successor);
+                    }
+                }
                 Some((uid, message)) = evicted.recv() => {
                     if let Some(mailbox) = self.workers.get(&uid) {
                         drop(mailbox.send(Message::Event(Event::Evicted { message })).await);
@@ -204,6 +221,7 @@ impl Manager {
             Item::Gone(pod) => {
                 let uid = pod.metadata.uid.unwrap_or_default();
                 self.seen.remove(&uid);
+                self.identities.retain_waiting(|waiting| waiting != uid);
                 if let Some(mailbox) = self.workers.get(&uid) {
                     drop(mailbox.send(Message::Gone).await);
                 }
@@ -213,6 +231,7 @@ impl Manager {
     }
 
     async fn on_synced(&mut self) {
+        self.identities.retain_waiting(|uid| self.seen.contains(uid));
         for (uid, mailbox) in &self.workers {
             if !self.seen.contains(uid) {
                 drop(mailbox.send(Message::Gone).await);

@@ -4,6 +4,7 @@
 pub mod backoff;
 pub mod event;
 pub mod eviction;
+mod identity;
 pub mod keeper;
 pub mod machine;
 pub mod manager;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use trellis_model::k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trellis_model::resources::is_finished;
+use trellis_model::workload::awaits_stop;
 use trellis_model::{AnyObject, Resource};
 
 use super::admit::{FOREGROUND, ORPHAN, has_finalizers};
@@ -263,7 +264,7 @@ fn grace_of(args: &DeleteArgs, pod: &AnyObject) -> Result<i64, ApiError> {
         Some(seconds) if seconds < 0 => {
             Err(ApiError::BadRequest(format!("the grace period is {seconds} s: it must not be negative")))
         }
-        _ if !bound || is_finished(pod) => Ok(0),
+        _ if !bound || (is_finished(pod) && !awaits_stop(pod)) => Ok(0),
         Some(seconds) => Ok(seconds.min(MAX_GRACE_SECONDS)),
         None => Ok(own.unwrap_or(DEFAULT_GRACE_SECONDS).clamp(0, MAX_GRACE_SECONDS)),
     }

@@ -8,6 +8,9 @@
 //! a node that is dead nobody would: there it is removed at once, which lets its ReplicaSet
 //! replace it. When the node returns, its agent finds that its Pods are gone and cleans up.
 //!
+//! A StatefulSet Pod is only ever marked, because a dead node may be merely cut off. It is removed without its agent
+//! only if the node is not Ready and has the out-of-service taint.
+//!
 //! Cost: O(Pods on the node · its NoExecute taints · tolerations).
 
 use std::sync::Arc;
@@ -17,7 +20,9 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use trellis_model::Resource;
 use trellis_model::resources::is_finished;
 use trellis_model::taints::{self, Eviction};
+use trellis_model::workload::awaits_stop;
 
+use super::ready_status;
 use crate::controllers::pods;
 use crate::nodes::NodeHealth;
 use crate::reconcile::{EventRecord, Item, Now, Plan};
@@ -53,7 +58,9 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
         .filter(|t| t.effect == taints::NO_EXECUTE && !(input.suspended && silence(t)))
         .collect();
     let dead = input.health == NodeHealth::Dead && !input.suspended;
-    if active.is_empty() && !dead {
+    let out_of_service = ready_status(&input.node.object) != Some("True")
+        && spec.and_then(|s| s.taints.as_ref()).into_iter().flatten().any(|t| t.key == taints::OUT_OF_SERVICE);
+    if active.is_empty() && !dead && !out_of_service {
         return plan;
     }
     for pod in input.pods {
@@ -61,7 +68,8 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
             plan.requeue(now.mono);
             break;
         }
-        if dead && pod.deleting() {
+        let force = out_of_service || (dead && !awaits_stop(&pod.object));
+        if force && pod.deleting() {
             // Somebody wants it gone already, and nobody is left to confirm it.
             plan.writes.extend(pods::remove(pod, now));
             continue;
@@ -72,7 +80,7 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
         match due(pod, &active, input.first_seen, now) {
             None => {}
             Some(at) if at > now.mono => plan.requeue(at),
-            Some(_) => evict(pod, dead, now, &mut plan),
+            Some(_) => evict(pod, force, now, &mut plan),
         }
     }
     plan
@@ -90,11 +98,11 @@ fn due(pod: &Item<Pod>, active: &[&Taint], first_seen: &dyn Fn(&Taint) -> Instan
     active.iter().filter_map(one).min()
 }
 
-fn evict(pod: &Item<Pod>, dead: bool, now: &Now, plan: &mut Plan) {
-    let write = if dead { pods::remove(pod, now) } else { pods::delete(pod, now) };
+fn evict(pod: &Item<Pod>, force: bool, now: &Now, plan: &mut Plan) {
+    let write = if force { pods::remove(pod, now) } else { pods::delete(pod, now) };
     let Some(write) = write else { return };
     plan.writes.push(write);
-    let message = match dead {
+    let message = match force {
         true => format!("Removing Pod {}/{}: its node is dead", pod.namespace(), pod.name()),
         false => format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name()),
     };
