@@ -3,6 +3,7 @@
 //! A controller gathers its input from the cache and calls a pure planner. They run on the leader only.
 
 mod compat;
+pub mod daemonset;
 pub mod deployment;
 pub mod gc;
 pub mod namespace;
@@ -14,7 +15,9 @@ pub mod replicaset;
 pub mod retention;
 pub mod service;
 pub mod service_account;
+pub mod statefulset;
 pub mod volume;
+pub mod workload;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +34,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(node::NodeController::default()),
         Box::new(replicaset::ReplicaSetController::default()),
+        Box::new(replicaset::ReplicationManager::default()),
         Box::new(deployment::DeploymentController),
         Box::new(service::EndpointSliceController),
         Box::new(service::EndpointsController::default()),
@@ -43,6 +47,8 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(volume::EphemeralVolumeController),
         Box::new(volume::DefaultClassController),
         Box::new(quota::QuotaController),
+        Box::new(statefulset::StatefulSetController::default()),
+        Box::new(daemonset::DaemonSetController::default()),
         Box::new(namespace::NamespaceController),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),

@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::core::v1::Taint;
 use trellis_model::capabilities::Capability;
+use trellis_model::node_affinity;
 use trellis_model::taints::{self, Eviction};
 
 use super::node::NodeInfo;
@@ -15,7 +16,7 @@ pub enum Reason {
     Unschedulable,
     /// It has a taint that the Pod does not tolerate; which one is for those who may read Nodes.
     Taint,
-    /// Its labels do not match spec.nodeSelector.
+    /// Its labels do not match spec.nodeSelector or the required node affinity.
     Selector,
     /// Its daemons are too old for a feature that the Pod uses.
     Lacks(Capability),
@@ -42,7 +43,7 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if kept_out || taints::eviction(&offer.taints, pod.tolerations()) == Eviction::AfterSeconds(0) {
         return refuse(Reason::Taint);
     }
-    if !pod.node_selector().all(|(k, v)| offer.labels.get(k) == Some(v)) {
+    if !pod.item.object.spec.as_ref().is_none_or(|spec| node_affinity::matches(spec, &node.name, &offer.labels)) {
         return refuse(Reason::Selector);
     }
     if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {

@@ -1,32 +1,57 @@
-//! Connects the ReplicaSet planner to the cache.
+//! Connects the ReplicaSet planner to the cache, for both kinds that it serves.
 
 use std::collections::HashMap;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
-use trellis_model::Resource;
+use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Toleration};
 use trellis_model::selector::LabelSelector;
 use trellis_model::taints::{self, Eviction};
+use trellis_model::{Resource, Typed};
 
-use super::{COMPONENT, Input, RelatedPods};
+use super::{Input, RelatedPods};
 use crate::reconcile::builtin::ready_status;
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Written};
+use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Write, Written};
 
-/// Keeps each ReplicaSet's Pods at the desired number.
+/// The controller of ReplicaSets.
+pub type ReplicaSetController = Replicator<ReplicaSet>;
+/// The controller of ReplicationControllers.
+pub type ReplicationManager = Replicator<ReplicationController>;
+
+/// A kind that the ReplicaSet planner can manage.
+pub trait Replicated: Typed {
+    /// The object as a ReplicaSet.
+    fn view(item: &Arc<Item<Self>>) -> Arc<Item<ReplicaSet>>;
+    /// Translates a write that was planned for the view.
+    fn translate(item: &Item<Self>, write: Write) -> Write;
+}
+
+impl Replicated for ReplicaSet {
+    fn view(item: &Arc<Item<Self>>) -> Arc<Item<ReplicaSet>> {
+        item.clone()
+    }
+
+    fn translate(_: &Item<Self>, write: Write) -> Write {
+        write
+    }
+}
+
+/// Keeps the Pods of each `T` at the desired number.
 #[derive(Debug, Default)]
-pub struct ReplicaSetController {
+pub struct Replicator<T> {
+    kind: PhantomData<T>,
     /// Why admission refused a ReplicaSet's Pods, until its next reconcile.
     refused: HashMap<ObjectKey, String>,
 }
 
-impl Controller for ReplicaSetController {
+impl<T: Replicated> Controller for Replicator<T> {
     fn name(&self) -> &'static str {
-        COMPONENT
+        super::component(T::RESOURCE)
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<ReplicaSet>(), Watch::owned::<Pod>(), Watch::mapped(adopters), Watch::observed::<Node>()]
+        vec![Watch::primary::<T>(), Watch::owned::<Pod>(), Watch::mapped(adopters::<T>), Watch::observed::<Node>()]
     }
 
     fn priority(&self) -> Priority {
@@ -37,8 +62,8 @@ impl Controller for ReplicaSetController {
         // Pods on a lost node do not count as ready.
         if change.flips_node_lost() {
             for pod in cx.cache.pods_on(&change.key.name) {
-                if let Some(owner) = pod.controller().filter(|owner| owner.kind == "ReplicaSet") {
-                    cx.enqueue(ObjectKey::new(Resource::ReplicaSet, pod.namespace(), owner.name.as_str()));
+                if let Some(owner) = pod.controller().filter(|owner| owner.kind == T::RESOURCE.name()) {
+                    cx.enqueue(ObjectKey::new(T::RESOURCE, pod.namespace(), owner.name.as_str()));
                 }
             }
         }
@@ -46,33 +71,37 @@ impl Controller for ReplicaSetController {
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, refused) = (cx.cache, self.refused.remove(key));
-        let Some(set) = cache.by_key::<ReplicaSet>(key) else { return Plan::default() };
+        let Some(item) = cache.by_key::<T>(key) else { return Plan::default() };
+        let (kind, set) = (T::RESOURCE, &T::view(item));
         let owned = cache.owned_by::<Pod>(set.uid());
         let orphans: Vec<_> = cache.orphan_pods(&key.namespace).cloned().collect();
         let related = Siblings { cache, set };
-        let input = Input { set, owned: &owned, orphans: &orphans, refused: refused.as_deref(), related: &related };
-        super::plan(&input, cx.now, &mut || cx.random()).splittable()
+        let input =
+            Input { kind, set, owned: &owned, orphans: &orphans, refused: refused.as_deref(), related: &related };
+        let mut plan = super::plan(&input, cx.now, &mut || cx.random());
+        plan.writes = plan.writes.into_iter().map(|write| T::translate(item, write)).collect();
+        plan.splittable()
     }
 
     fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
-        let (Some((pod, reason)), Some(set)) = (result.refusal(), cx.cache.by_key::<ReplicaSet>(key)) else { return };
+        let (Some((pod, reason)), Some(set)) = (result.refusal(), cx.cache.by_key::<T>(key)) else { return };
         let mut message = format!("Error creating: {reason}");
         if pod.kind == Resource::Pod {
             // Each attempt generates another name; without it the message is stable.
             message = message.replace(&*pod.name, &format!("{}-", key.name));
         }
-        cx.record(super::event(set, "FailedCreate", message.clone()).warning());
+        cx.record(super::event(T::RESOURCE, &T::view(set), "FailedCreate", message.clone()).warning());
         self.refused.insert(key.clone(), message);
     }
 }
 
-/// The ReplicaSets that would adopt a Pod.
-fn adopters(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+/// The objects that would adopt a Pod.
+fn adopters<T: Replicated>(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
     if pod.controller().is_some() || pod.deleting() {
         return Vec::new();
     }
-    let sets = cache.in_namespace::<ReplicaSet>(pod.namespace()).filter(|set| {
-        let selector = set.object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
+    let sets = cache.in_namespace::<T>(pod.namespace()).filter(|set| {
+        let selector = T::view(set).object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
         selector.is_some_and(|s| !s.is_everything() && s.matches(&pod.object.metadata.labels))
     });
     sets.map(|set| set.key()).collect()
@@ -102,7 +131,7 @@ impl RelatedPods for Siblings<'_> {
     }
 
     fn related(&self) -> Vec<Arc<Item<Pod>>> {
-        match self.set.controller() {
+        match self.set.controller().filter(|owner| owner.kind == "Deployment") {
             Some(owner) => {
                 let sets = self.cache.owned_by::<ReplicaSet>(&owner.uid);
                 sets.iter().flat_map(|set| self.cache.owned_by::<Pod>(set.uid())).collect()

@@ -1,4 +1,4 @@
-//! ReplicaSet: as many Pods as asked for, adopted by label and controller reference.
+//! ReplicaSet and ReplicationController: as many Pods as asked for, adopted by label and controller reference.
 //!
 //! One plan is one transaction with a check of the ReplicaSet's revision, so that Pods are made
 //! or deleted only for the spec that was read: a Deployment that counts Pods and specs of one
@@ -9,6 +9,7 @@
 
 mod controller;
 pub mod rank;
+mod replication;
 pub mod status;
 #[cfg(test)]
 mod tests;
@@ -22,9 +23,9 @@ use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, defaults, names};
 
 use super::pods;
-use crate::reconcile::{EventRecord, Item, MetaEdit, Now, Plan, TRANSACTION_BYTES, Write, controller_ref};
+use crate::reconcile::{EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, TRANSACTION_BYTES, Write, controller_ref};
 use crate::store::MAX_OBJECT_BYTES;
-pub use controller::ReplicaSetController;
+pub use controller::{ReplicaSetController, Replicated, ReplicationManager, Replicator};
 use trellis_model::Typed as _;
 
 /// Pods made or deleted in one transaction: the API's limit is 1,000 objects, and half a
@@ -34,14 +35,15 @@ pub const BURST: usize = 250;
 const POD_BYTES: usize = TRANSACTION_BYTES - MAX_OBJECT_BYTES;
 /// How soon a node that keeps no Pods is looked at again for a template that names it.
 const NODE_RETRY: Duration = Duration::from_secs(5);
-const COMPONENT: &str = "replicaset-controller";
 /// One event a Pod is kind to a small cluster; a burst is told once.
 const EVENTS_EACH: usize = 10;
 
 /// What a plan is made from.
 #[derive(Debug)]
 pub struct Input<'a> {
-    /// The ReplicaSet.
+    /// The kind that `set` stands for.
+    pub kind: Resource,
+    /// The ReplicaSet, or a view of a ReplicationController.
     pub set: &'a Item<ReplicaSet>,
     /// Pods whose controller it is.
     pub owned: &'a [Arc<Item<Pod>>],
@@ -92,7 +94,7 @@ pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Pl
     if !input.set.deleting() && !selector.is_everything() {
         claim(input, &selector, &mut plan.writes);
         if !plan.writes.is_empty() {
-            plan.writes.insert(0, check(input.set));
+            plan.writes.insert(0, check(input));
             return plan;
         }
         // A refusal is told first, in a transaction of its own: it would be refused with the Pods. Then they are tried again.
@@ -110,14 +112,14 @@ pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Pl
     match status::write(input.set, new_status) {
         // First: it guards the others, whatever of them must wait for the next transaction.
         Some(update) => plan.writes.insert(0, update),
-        None if !plan.writes.is_empty() => plan.writes.insert(0, check(input.set)),
+        None if !plan.writes.is_empty() => plan.writes.insert(0, check(input)),
         None => {}
     }
     plan
 }
 
-fn check(set: &Item<ReplicaSet>) -> Write {
-    Write::Check { key: set.key(), revision: set.revision }
+fn check(input: &Input<'_>) -> Write {
+    Write::Check { key: ObjectKey::of(input.kind, input.set.object.meta()), revision: input.set.revision }
 }
 
 /// Adopts matching Pods that nobody controls, releases own ones that match no more.
@@ -129,7 +131,7 @@ fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
     }
     for pod in input.orphans.iter().filter(|p| pods::active(p) && matches(p)) {
         let mut adopted = pod.object.clone();
-        let reference = controller_ref(Resource::ReplicaSet, input.set.object.meta());
+        let reference = controller_ref(input.kind, input.set.object.meta());
         adopted.metadata.owner_references.get_or_insert_default().push(reference);
         writes.push(Write::Update { object: AnyObject::Pod(Box::new(adopted)), revision: pod.revision });
     }
@@ -147,17 +149,17 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
                  bring it back, name another one or none, or tolerate its NoExecute taints"
             );
             plan.requeue(now.mono + NODE_RETRY);
-            plan.events.push(event(input.set, "FailedCreate", message.clone()).warning());
+            plan.events.push(event(input.kind, input.set, "FailedCreate", message.clone()).warning());
             return Some(message);
         }
         let missing = (wanted - active.len()).min(BURST);
-        let mut new = || Write::Create(new_pod(input.set, random()));
+        let mut new = || Write::Create(new_pod(input.kind, input.set, random()));
         let first = new();
         // They are all of one size.
         let fit = (POD_BYTES / first.size().max(1)).max(1);
         plan.writes.push(first);
         plan.writes.extend(std::iter::repeat_with(new).take(missing.min(fit) - 1));
-        tell(input.set, plan, "SuccessfulCreate", "Created pod");
+        tell(input, plan, "SuccessfulCreate", "Created pod");
     } else if active.len() > wanted {
         let excess = (active.len() - wanted).min(BURST);
         let related = input.related.related();
@@ -165,7 +167,7 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
         let victims = rank::victims(&active, &related, &lost, excess, now);
         plan.writes.extend(victims.into_iter().filter_map(|p| pods::delete(p, now)));
         plan.truncate(BURST, POD_BYTES);
-        tell(input.set, plan, "SuccessfulDelete", "Deleted pod");
+        tell(input, plan, "SuccessfulDelete", "Deleted pod");
     }
     None
 }
@@ -186,27 +188,32 @@ fn wanted(set: &Item<ReplicaSet>) -> usize {
     usize::try_from(replicas).unwrap_or(0)
 }
 
-fn tell(set: &Item<ReplicaSet>, plan: &mut Plan, reason: &'static str, what: &str) {
+fn tell(input: &Input<'_>, plan: &mut Plan, reason: &'static str, what: &str) {
+    let Input { kind, set, .. } = *input;
     let names: Vec<String> = plan.writes.iter().map(|w| w.key().name.to_string()).collect();
     if names.len() <= EVENTS_EACH {
-        plan.events.extend(names.iter().map(|n| event(set, reason, format!("{what}: {n}"))));
+        plan.events.extend(names.iter().map(|n| event(kind, set, reason, format!("{what}: {n}"))));
     } else {
         let (first, more) = names.split_at(EVENTS_EACH);
-        plan.events.push(event(set, reason, format!("{what}s: {} and {} more", first.join(", "), more.len())));
+        plan.events.push(event(kind, set, reason, format!("{what}s: {} and {} more", first.join(", "), more.len())));
     }
 }
 
-fn event(set: &Item<ReplicaSet>, reason: &'static str, message: String) -> EventRecord {
-    EventRecord::new(Resource::ReplicaSet, set.object.meta(), COMPONENT, reason, message)
+fn component(kind: Resource) -> &'static str {
+    if kind == Resource::ReplicaSet { "replicaset-controller" } else { "replication-controller" }
 }
 
-fn new_pod(set: &Item<ReplicaSet>, random: u64) -> AnyObject {
+fn event(kind: Resource, set: &Item<ReplicaSet>, reason: &'static str, message: String) -> EventRecord {
+    EventRecord::new(kind, set.object.meta(), component(kind), reason, message)
+}
+
+fn new_pod(kind: Resource, set: &Item<ReplicaSet>, random: u64) -> AnyObject {
     let template = set.object.spec.as_ref().and_then(|s| s.template.clone()).unwrap_or_default();
     let prefix = format!("{}-", set.name());
     let mut metadata = template.metadata.unwrap_or_default();
     metadata.name = Some(names::generated_name(&prefix, random));
     metadata.generate_name = Some(prefix);
     metadata.namespace = Some(set.namespace().to_owned());
-    metadata.owner_references = Some(vec![controller_ref(Resource::ReplicaSet, set.object.meta())]);
+    metadata.owner_references = Some(vec![controller_ref(kind, set.object.meta())]);
     AnyObject::Pod(Box::new(Pod { metadata, spec: template.spec, status: None }))
 }

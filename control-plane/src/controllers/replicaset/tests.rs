@@ -104,8 +104,12 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     let owned = w.cache.owned_by::<Pod>("set");
     let none: Vec<Arc<Item<Pod>>> = Vec::new();
     let now = w.now();
-    let claim =
-        plan(&Input { set: &set, owned: &owned, orphans: &orphans, refused: None, related: &none }, &now, &mut || 1);
+    let kind = Resource::ReplicaSet;
+    let claim = plan(
+        &Input { kind, set: &set, owned: &owned, orphans: &orphans, refused: None, related: &none },
+        &now,
+        &mut || 1,
+    );
     assert_eq!(claim.writes.len(), 3, "a check, an adoption, a release: {claim:?}");
     // Then, with one own Pod, two are missing; every write hangs on the ReplicaSet's revision.
     let mut n = 0;
@@ -113,8 +117,11 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
         n += 1;
         n
     };
-    let scaled =
-        plan(&Input { set: &set, owned: &orphans, orphans: &[], refused: None, related: &none }, &now, &mut random);
+    let scaled = plan(
+        &Input { kind, set: &set, owned: &orphans, orphans: &[], refused: None, related: &none },
+        &now,
+        &mut random,
+    );
     let creates = scaled.writes.iter().filter(|w| matches!(w, Write::Create(_))).count();
     assert_eq!(creates, 2);
     assert!(scaled.writes.iter().any(|w| w.key() == set.key()));
@@ -150,4 +157,32 @@ fn no_pods_are_made_for_a_named_node_that_would_not_keep_them() {
     sim.pass(NODE_RETRY);
     sim.run();
     assert_eq!((sim.pods().len(), failures(&sim)), (2, 0));
+}
+
+#[test]
+fn a_replication_controller_converges_through_leader_changes() {
+    use k8s_openapi::api::core::v1::ReplicationController;
+    for seed in 0..4 {
+        let mut sim = Sim::with_nodes(2);
+        sim.apply(serde_json::json!({
+            "apiVersion": "v1", "kind": "ReplicationController", "metadata": {"namespace": "default", "name": "web"},
+            "spec": {"replicas": 3,
+                "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}},
+        }));
+        sim.chaos(seed, 100, |sim| assert!(sim.pods().len() <= 3));
+        sim.converge();
+        let ready = |sim: &Sim| sim.list::<ReplicationController>().remove(0).status.unwrap().ready_replicas;
+        assert_eq!(ready(&sim), Some(3));
+        assert_eq!(sim.pods()[0].metadata.owner_references.as_ref().unwrap()[0].kind, "ReplicationController");
+
+        sim.update("default", "web", |rc: &mut ReplicationController| rc.spec.as_mut().unwrap().replicas = Some(1));
+        sim.settle();
+        sim.chaos(seed, 50, |_| {});
+        sim.converge();
+        assert_eq!((sim.pods().len(), ready(&sim)), (1, Some(1)));
+
+        sim.delete(&ObjectKey::new(Resource::ReplicationController, "default", "web"));
+        sim.converge();
+        assert!(sim.pods().is_empty() && sim.list::<ReplicaSet>().is_empty());
+    }
 }

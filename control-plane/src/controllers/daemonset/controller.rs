@@ -1,0 +1,78 @@
+//! Connects the DaemonSet planner to the cache.
+
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use trellis_model::selector::LabelSelector;
+
+use super::COMPONENT;
+use crate::controllers::workload::{Failures, Owner};
+use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Written};
+
+/// Keeps one Pod of each DaemonSet on every eligible node.
+#[derive(Debug, Default)]
+pub struct DaemonSetController {
+    failures: Failures,
+}
+
+impl Controller for DaemonSetController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::primary::<DaemonSet>(),
+            Watch::owned::<Pod>(),
+            Watch::owned::<ControllerRevision>(),
+            Watch::mapped(adopters),
+            Watch::observed::<Node>(),
+        ]
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::High
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        let matters = match (change.before::<Node>(), change.after::<Node>()) {
+            (Some(old), Some(new)) => {
+                old.object.metadata.labels != new.object.metadata.labels
+                    || taints(&old.object) != taints(&new.object)
+                    || change.flips_node_lost()
+            }
+            _ => change.is::<Node>(),
+        };
+        if matters {
+            cx.cache.all::<DaemonSet>().for_each(|set| cx.enqueue(set.key()));
+        }
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let (cache, now) = (cx.cache, cx.now);
+        let set = cache.by_key::<DaemonSet>(key);
+        let plan = set.map(|set| super::plan(set, cache, &mut self.failures.backoff, now, &mut || cx.random()));
+        self.failures.finish(key, plan.unwrap_or_default(), cx)
+    }
+
+    fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
+        if let Some(set) = cx.cache.by_key::<DaemonSet>(key) {
+            self.failures.completed(Owner::of(set, COMPONENT), result, cx);
+        }
+    }
+}
+
+fn taints(node: &Node) -> &[Taint] {
+    node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
+}
+
+/// The DaemonSets that would adopt a Pod.
+fn adopters(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+    if pod.controller().is_some() || pod.deleting() {
+        return Vec::new();
+    }
+    let sets = cache.in_namespace::<DaemonSet>(pod.namespace()).filter(|set| {
+        let selector = set.object.spec.as_ref().and_then(|s| LabelSelector::from_k8s(&s.selector).ok());
+        selector.is_some_and(|selector| selector.matches(&pod.object.metadata.labels))
+    });
+    sets.map(|set| set.key()).collect()
+}
