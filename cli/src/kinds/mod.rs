@@ -90,6 +90,7 @@ impl fmt::Display for Kind {
 /// Kinds that verbs name directly. They are enough to address objects; [`Kinds::complete`] adds the rest.
 impl Kind {
     pub const CONFIG_MAP: Kind = Kind(&Info::named("", "ConfigMap", "configmaps", true));
+    pub const CONTROLLER_REVISION: Kind = Kind(&Info::named("apps", "ControllerRevision", "controllerrevisions", true));
     pub const DEPLOYMENT: Kind = Kind(&Info::named("apps", "Deployment", "deployments", true));
     pub const ENDPOINT_SLICE: Kind = Kind(&Info::named("discovery.k8s.io", "EndpointSlice", "endpointslices", true));
     pub const EVENT: Kind = Kind(&Info::named("", "Event", "events", true));

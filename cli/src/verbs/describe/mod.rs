@@ -3,6 +3,7 @@
 //! Any kind gets its metadata and an outline of its fields. To improve on that, add a file and a line in [`details`].
 
 mod claim;
+mod daemon_set;
 mod deployment;
 mod events;
 mod generic;
@@ -11,6 +12,7 @@ mod quota;
 mod replica_set;
 mod secret;
 mod service;
+mod stateful_set;
 
 use std::fmt::Write as _;
 
@@ -58,8 +60,10 @@ async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -
         ("", "Pod") => out.columns(&["Status", "Ready", "Restarts"]),
         ("", "Secret") => secret::describe(object, out),
         ("", "Service") => service::describe(session, object, out).await?,
+        ("apps", "DaemonSet") => daemon_set::describe(object, out),
         ("apps", "Deployment") => deployment::describe(object, out),
-        ("apps", "ReplicaSet") => replica_set::describe(object, out),
+        ("apps", "ReplicaSet") | ("", "ReplicationController") => replica_set::describe(object, out),
+        ("apps", "StatefulSet") => stateful_set::describe(object, out),
         _ => {}
     }
     Ok(())
@@ -213,6 +217,19 @@ mod tests {
         assert!(set.contains("a=b\n") && set.contains("3 current / 4 desired, 2 ready, 1 available"), "{set}");
         let deployment = described(Kind::DEPLOYMENT, o).await;
         assert!(deployment.contains("4 desired | 3 updated | 3 total | 1 available | 2 unavailable"), "{deployment}");
+    }
+
+    #[tokio::test]
+    async fn stateful_sets_and_daemon_sets_summarize_their_status() {
+        let kind = |name: &str| builtin::all().named(name).unwrap();
+        let spec =
+            json!({"replicas": 3, "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 2}}});
+        let set = described(kind("sts"), json!({"spec": spec, "status": {"replicas": 2, "readyReplicas": 1}})).await;
+        assert!(set.contains("3 desired | 2 total | 0 updated | 1 ready | 0 available"), "{set}");
+        assert!(set.contains("\nPartition:"), "{set}");
+        let status = json!({"desiredNumberScheduled": 3, "currentNumberScheduled": 2, "numberMisscheduled": 1});
+        let set = described(kind("ds"), json!({"status": status})).await;
+        assert!(set.contains("3 desired | 2 scheduled | 0 updated | 0 available | 1 misscheduled"), "{set}");
     }
 
     #[tokio::test]

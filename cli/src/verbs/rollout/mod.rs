@@ -3,6 +3,7 @@
 //! To support another kind, implement [`Workload`] in a file of its own and add a line to [`workload`].
 
 mod deployment;
+mod revisioned;
 
 use std::time::Duration;
 
@@ -53,7 +54,9 @@ trait Workload {
 
 fn workload(kind: Kind) -> Result<&'static dyn Workload, CliError> {
     match kind.id() {
+        ("apps", "DaemonSet") => Ok(&revisioned::DAEMON_SET),
         ("apps", "Deployment") => Ok(&deployment::Deployment),
+        ("apps", "StatefulSet") => Ok(&revisioned::STATEFUL_SET),
         _ => Err(CliError::Usage(format!("{} do not support rollouts", kind.qualified_plural()))),
     }
 }
