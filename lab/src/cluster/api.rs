@@ -35,7 +35,7 @@ pub struct Api {
 #[must_use]
 pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
     let group = match kind {
-        "Deployment" | "ReplicaSet" => "apps",
+        "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => "apps",
         "NetworkPolicy" => "networking.k8s.io",
         "EndpointSlice" => "discovery.k8s.io",
         _ => "",

@@ -253,7 +253,7 @@ impl Cluster {
                     Power::On => {}
                 }
             }
-            for kind in ["Deployment", "ReplicaSet", "NetworkPolicy", "Pod"] {
+            for kind in ["StatefulSet", "DaemonSet", "Deployment", "ReplicaSet", "NetworkPolicy", "Pod"] {
                 for object in self.api.list(kind, "", "")? {
                     let metadata = &object["metadata"];
                     let text = |name: &str| metadata[name].as_str().unwrap_or_default().to_owned();

@@ -88,7 +88,6 @@ impl Builder {
     }
 
     /// Copies a folder of this machine to the same path. Libraries of programs in it are not added.
-    #[allow(dead_code, reason = "for software that needs its data files")]
     pub fn tree(mut self, path: &str) -> Self {
         for child in fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()) {
             let name = child.to_str().unwrap();

@@ -1,5 +1,6 @@
 //! One file per sentence about the cluster.
 
+mod apps;
 mod by_hand;
 mod cli;
 mod containers;
@@ -66,6 +67,8 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario { name: "a_pod_on_the_nodes_network_has_its_address", body: containers::host_network },
     Scenario { name: "rollouts_scale_and_conditions_are_as_in_kubernetes", body: workloads::rollouts },
+    Scenario { name: "a_daemon_set_follows_a_node_that_joins", body: apps::daemon_set },
+    Scenario { name: "postgres_keeps_its_rows_and_a_cron_job_dumps_them", body: apps::postgres },
     Scenario { name: "config_maps_secrets_and_volumes_reach_containers", body: workloads::volumes },
     Scenario { name: "a_claim_keeps_its_data_until_it_is_deleted", body: storage::provisioned },
     Scenario { name: "a_restricted_namespace_refuses_a_privileged_pod", body: storage::restricted },
