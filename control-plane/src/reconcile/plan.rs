@@ -198,8 +198,8 @@ impl Plan {
         Self { splittable: true, ..self }
     }
 
-    /// Keeps the writes that fit into `count` and `bytes` (at least one) and all checks. Drops the Events about objects
-    /// whose writes are dropped.
+    /// Keeps the writes that fit into `count` and `bytes` (at least one) and all checks. Drops the Events that are about,
+    /// or name, an object whose write is dropped.
     pub fn truncate(&mut self, count: usize, bytes: usize) {
         // So few always fit, whatever they are.
         if self.writes.len() <= count.min(bytes / MAX_OBJECT_BYTES) {
@@ -221,7 +221,11 @@ impl Plan {
             fits
         });
         if !out.is_empty() {
-            self.events.retain(|event| event.key().is_none_or(|key| !out.contains(&key)));
+            let names: std::collections::BTreeSet<&str> = out.iter().map(|key| &*key.name).collect();
+            self.events.retain(|event| {
+                event.key().is_none_or(|key| !out.contains(&key))
+                    && !event.message.split([' ', ',']).any(|word| names.contains(word))
+            });
         }
     }
 

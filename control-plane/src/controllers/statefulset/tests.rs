@@ -136,8 +136,10 @@ fn a_huge_replica_count_gives_a_bounded_plan() {
     sim.apply(manifest(spec));
     sim.deliver();
     let cache = sim.engine.cache();
-    let plan = plan(cache.by_key(&set_key()).unwrap(), cache, &mut FailureBackoff::default(), &sim.now);
+    let mut plan = plan(cache.by_key(&set_key()).unwrap(), cache, &mut FailureBackoff::default(), &sim.now);
     assert_eq!(plan.writes.len(), BURST + 1);
+    plan.truncate(4, usize::MAX);
+    assert_eq!(plan.events.len(), 2, "status, revision and two Pods; the other Pods are not announced");
 }
 
 #[test]
