@@ -31,7 +31,7 @@ pub enum Reason {
 }
 
 /// Calls `refuse` for each reason against running `pod` on `node`; none: it fits.
-/// O(taints · tolerations + selector + ports + resources), without allocation when it fits.
+/// O(taints · tolerations + selector + ports · ports in use + resources), without allocation when it fits.
 pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     let Some(offer) = &node.offer else { return };
     if offer.unschedulable && !tolerates_cordon(pod) {
@@ -49,7 +49,7 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {
         return refuse(Reason::Lacks(capability));
     }
-    if pod.ports.iter().any(|port| node.ports.contains_key(port)) {
+    if pod.ports.iter().any(|port| node.ports.keys().any(|used| used.conflicts_with(port))) {
         return refuse(Reason::Ports);
     }
     if let Some(why) = pod.volumes.refusal(&node.name, &offer.labels) {

@@ -1,5 +1,6 @@
 //! What of a Pod matters to the scheduler, read once per change.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
@@ -19,8 +20,23 @@ const MAX_REQUEST: i64 = 1 << 48;
 /// Namespace and name.
 pub type PodKey = (Arc<str>, Arc<str>);
 
-/// Protocol and number of a port of a node.
-pub type HostPort = (Arc<str>, i32);
+/// A port that a Pod occupies on its node.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct HostPort {
+    protocol: Arc<str>,
+    number: i32,
+    /// `None` stands for all of the node's addresses.
+    address: Option<IpAddr>,
+}
+
+impl HostPort {
+    /// Whether two Pods with these ports cannot share a node.
+    #[must_use]
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let addresses_overlap = self.address.zip(other.address).is_none_or(|(a, b)| a == b);
+        self.number == other.number && self.protocol == other.protocol && addresses_overlap
+    }
+}
 
 /// A Pod as the scheduler sees it.
 #[derive(Debug, Clone)]
@@ -106,19 +122,15 @@ impl PodInfo {
     }
 }
 
-/// Only Pods in their node's network have any: no port is forwarded to the others. One for a certain address of the
-/// node does not count, since others may have the port at other addresses.
+/// The host ports of the Pod's containers and sidecars.
 fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
-    if spec.host_network != Some(true) {
-        return Vec::new();
-    }
     let sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(sidecar));
-    let everywhere = |p: &&ContainerPort| p.host_ip.as_deref().is_none_or(|ip| ["", "0.0.0.0", "::"].contains(&ip));
-    let ports = containers.flat_map(|c| c.ports.iter().flatten()).filter(everywhere);
+    let ports = containers.flat_map(|c| c.ports.iter().flatten());
     let port = |p: &ContainerPort| {
         let number = p.host_port.filter(|n| *n > 0)?;
-        Some((Arc::from(p.protocol.as_deref().unwrap_or("TCP")), number))
+        let address = p.host_ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok()).filter(|ip| !ip.is_unspecified());
+        Some(HostPort { protocol: Arc::from(p.protocol.as_deref().unwrap_or("TCP")), number, address })
     };
     ports.filter_map(port).collect()
 }

@@ -163,14 +163,14 @@ fn a_pod_waits_for_a_node_with_the_capabilities_that_it_requires() {
 }
 
 #[test]
-fn pods_in_their_nodes_network_do_not_share_a_port() {
-    let on_port = |name: &str, host_network: bool, protocol: &str| {
+fn pods_do_not_share_a_host_port() {
+    let on_port = |name: &str, host_ip: &str, protocol: &str| {
         let mut p = wanting(name, "100m", "64Mi");
         let spec = p.spec.as_mut().unwrap();
-        spec.host_network = Some(host_network);
         let port = ContainerPort {
             container_port: 80,
             host_port: Some(80),
+            host_ip: Some(host_ip.into()),
             protocol: Some(protocol.into()),
             ..ContainerPort::default()
         };
@@ -179,14 +179,15 @@ fn pods_in_their_nodes_network_do_not_share_a_port() {
     };
     let mut s = Scheduler::new();
     add_node(&mut s, upgraded(node("a", "4", "8Gi")));
-    add(&mut s, on_port("first", true, "TCP"));
-    add(&mut s, on_port("udp", true, "UDP"));
-    add(&mut s, on_port("inside", false, "TCP"));
+    add(&mut s, on_port("first", "192.0.2.1", "TCP"));
+    add(&mut s, on_port("udp", "", "UDP"));
+    add(&mut s, on_port("other-address", "192.0.2.2", "TCP"));
     assert!(decide(&mut s).iter().all(|(_, node)| node == "a"));
-    add(&mut s, on_port("second", true, "TCP"));
+    add(&mut s, on_port("second", "0.0.0.0", "TCP"));
     let message = "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.";
     assert_eq!(decide(&mut s), [("second".to_owned(), message.to_owned())]);
     s.pod_changed(&key("first"), None, Instant::now());
+    s.pod_changed(&key("other-address"), None, Instant::now());
     assert_eq!(decide(&mut s), [("second".to_owned(), "a".to_owned())]);
 }
 
