@@ -42,6 +42,7 @@ pub use compat::{kind, object};
 pub use field::FieldError;
 pub use k8s_openapi;
 pub use kind::{Kind, UnknownKind};
+pub use kinds::scheduling::priority_class::SYSTEM_PRIORITY_CLASSES;
 pub use names::{NodeName, PodUid, Revision};
 pub use object::{DecodeError, Object};
 pub use quantity::Quantity;

@@ -42,6 +42,7 @@ const POD_SPEC: &[&str] = &[
     "securityContext.seccompProfile.**",
     "securityContext.sysctls.**",
     "activeDeadlineSeconds",
+    "affinity.**",
     "dnsConfig.**",
     "dnsPolicy",
     "enableServiceLinks",
@@ -53,7 +54,9 @@ const POD_SPEC: &[&str] = &[
     "imagePullSecrets.**",
     "nodeName",
     "nodeSelector.**",
+    "preemptionPolicy",
     "priority",
+    "priorityClassName",
     "restartPolicy",
     "schedulerName",
     "schedulingGates.**",
@@ -64,6 +67,7 @@ const POD_SPEC: &[&str] = &[
     "subdomain",
     "terminationGracePeriodSeconds",
     "tolerations.**",
+    "topologySpreadConstraints.**",
 ];
 
 /// What Trellis acts on in a container.
@@ -137,8 +141,7 @@ const PROBE: &[&str] = &[
 const FALSE_ASKS: &[&str] = &["hostUsers"];
 
 /// Default values: asking for them asks for nothing.
-const DEFAULTS: &[(&str, &str)] =
-    &[("preemptionPolicy", "\"PreemptLowerPriority\""), ("os", "{\"name\":\"linux\"}"), ("hostUsers", "true")];
+const DEFAULTS: &[(&str, &str)] = &[("os", "{\"name\":\"linux\"}"), ("hostUsers", "true")];
 
 /// Fields of patterns, one level deep per name.
 #[derive(Default)]
@@ -179,6 +182,8 @@ impl Tree {
                     match self.below.get(k.as_str()) {
                         Some(t) => t.unacted(v, &at, out),
                         None if asks_nothing(&at, v) => {}
+                        // An extended resource.
+                        None if k.contains('/') && path.contains(".resources.") => {}
                         None => out.push(at),
                     }
                 }
@@ -322,10 +327,7 @@ mod tests {
         assert_eq!(
             paths(&v),
             [
-                "spec.template.spec.affinity",
-                "spec.template.spec.priorityClassName",
                 "spec.template.spec.hostUsers",
-                "spec.template.spec.topologySpreadConstraints",
                 "spec.template.spec.volumes[0].nfs",
                 "spec.template.spec.volumes[3].emptyDir.medium",
                 "spec.template.spec.containers[0].livenessProbe.terminationGracePeriodSeconds",

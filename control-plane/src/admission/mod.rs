@@ -11,6 +11,7 @@ mod limit_range;
 mod node_names;
 mod pipeline;
 mod pod_security;
+mod priority;
 mod resource_quota;
 mod service_account;
 mod service_allocation;
@@ -28,6 +29,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &service_account::ServiceAccounts,
     &service_allocation::ServiceAllocation,
     &storage_class::StorageClasses,
+    &priority::Priorities,
     &limit_range::LimitRanges,
     &pod_security::PodSecurity,
     &node_names::NodeNames,

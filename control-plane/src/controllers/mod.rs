@@ -10,6 +10,7 @@ pub mod namespace;
 pub mod node;
 pub mod pod_gc;
 pub mod pods;
+pub mod priority_class;
 pub mod quota;
 pub mod replicaset;
 pub mod retention;
@@ -46,6 +47,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(volume::VolumeController),
         Box::new(volume::EphemeralVolumeController),
         Box::new(volume::DefaultClassController),
+        Box::new(priority_class::SystemPriorityController),
         Box::new(quota::QuotaController),
         Box::new(statefulset::StatefulSetController::default()),
         Box::new(daemonset::DaemonSetController::default()),

@@ -25,6 +25,7 @@ pub mod input;
 mod load;
 pub mod object;
 pub mod plan;
+pub mod pod_deletion;
 pub mod queue;
 pub mod recorder;
 pub mod watch;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::Resource;
 use trellis_model::storage::claims_of;
@@ -89,6 +89,7 @@ impl Controller for SchedulerController {
         vec![
             Watch::observed::<Pod>(),
             Watch::observed::<Node>(),
+            Watch::observed::<Namespace>(),
             Watch::indexed(&PODS_BY_CLAIM),
             Watch::indexed(&FREE_VOLUMES).optional(),
             Watch::observed::<PersistentVolumeClaim>().optional(),
@@ -103,6 +104,9 @@ impl Controller for SchedulerController {
             self.read_pod(&(namespace.clone(), name.clone()), cx);
         } else if change.is::<Node>() {
             self.scheduler.node_changed(name, change.after::<Node>().map(|node| &node.object), cx.now.mono);
+        } else if change.is::<Namespace>() {
+            let labels = change.after::<Namespace>().and_then(|namespace| namespace.object.metadata.labels.clone());
+            self.scheduler.namespace_changed(name, labels);
         } else {
             self.storage_changed = true;
         }
@@ -215,6 +219,12 @@ impl SchedulerController {
         for decision in decisions {
             match decision {
                 Decision::Bind { pod, node } if !pod.volumes.is_empty() => self.submit_with_claims(&pod, &node, cx),
+                Decision::Preempt { pod, node, victims } => {
+                    let plan = write::preempt(&pod, &node, &victims, cx.now);
+                    if !plan.writes.is_empty() {
+                        self.start_batch(Batch::Conditions(vec![pod.key.clone()]), plan, cx);
+                    }
+                }
                 // What does not fit is decided again for the next transaction.
                 Decision::Bind { pod, .. } if binding_bytes >= TRANSACTION_BYTES => {
                     self.scheduler.bind_failed(&pod.key, None);

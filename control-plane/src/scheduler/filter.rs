@@ -3,7 +3,6 @@
 
 use k8s_openapi::api::core::v1::Taint;
 use trellis_model::capabilities::Capability;
-use trellis_model::node_affinity;
 use trellis_model::taints::{self, Eviction};
 
 use super::node::NodeInfo;
@@ -20,7 +19,7 @@ pub enum Reason {
     Selector,
     /// Its daemons are too old for a feature that the Pod uses.
     Lacks(Capability),
-    /// Another Pod in the node's network has a port that this one wants.
+    /// Another Pod has a port that this one wants.
     Ports,
     /// The Pod's claims cannot be served there.
     Volume(String),
@@ -28,6 +27,16 @@ pub enum Reason {
     TooManyPods,
     /// A resource is short.
     Insufficient(String),
+    /// It lacks the label of a spread constraint.
+    SpreadLabel,
+    /// Its domain would exceed a constraint's skew.
+    Spread,
+    /// The Pods that this one must be near are not in its domain.
+    Affinity,
+    /// A Pod that this one must avoid is in its domain.
+    AntiAffinity,
+    /// A Pod in its domain must avoid this one.
+    ExistingAntiAffinity,
 }
 
 /// Calls `refuse` for each reason against running `pod` on `node`; none: it fits.
@@ -43,7 +52,7 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if kept_out || taints::eviction(&offer.taints, pod.tolerations()) == Eviction::AfterSeconds(0) {
         return refuse(Reason::Taint);
     }
-    if !pod.item.object.spec.as_ref().is_none_or(|spec| node_affinity::matches(spec, &node.name, &offer.labels)) {
+    if !pod.matches_node(&node.name, &offer.labels) {
         return refuse(Reason::Selector);
     }
     if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {

@@ -3,18 +3,25 @@
 //! Costs, N nodes, W waiting Pods: a changed Pod or Node O(log n); one Pod scheduled O(N), of
 //! which at most [`feasible_limit`] are scored; a node that changed in favour of Pods O(W).
 
+mod budget;
+mod preemption;
+
+use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 
+use self::budget::ConditionBudget;
 use super::explain::explain;
 use super::filter;
 use super::node::{NodeInfo, Offer};
 use super::pod::{PodInfo, PodKey};
+use super::rules::Labels;
 use super::score::{Score, score};
+use super::topology::{Nodes, Placement, Topology};
 use crate::reconcile::Item;
 
 /// After nodes changed, how long until the conditions of waiting Pods are brought up to date:
@@ -22,45 +29,6 @@ use crate::reconcile::Item;
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// Waiting Pods whose conditions are brought up to date at a time.
 const REFRESH_BATCH: usize = 200;
-
-/// Conditions of waiting Pods are written at once for this many Pods …
-const CONDITION_BURST: usize = 200;
-/// … and then for this many …
-const CONDITION_REFILL: usize = 20;
-/// … each of these: 100 a second, twice what Kubernetes' scheduler may send (50 a second, all its
-/// writes together). A flood of Pods that fit nowhere shall not triple its own writes.
-const REFILL_EVERY: Duration = Duration::from_millis(200);
-
-/// How many condition updates may be written now.
-#[derive(Debug, Default)]
-struct ConditionBudget {
-    used: usize,
-    /// When the next refill is due; `None`: nothing is used.
-    refill_at: Option<Instant>,
-}
-
-impl ConditionBudget {
-    fn left(&self, now: Instant) -> usize {
-        let refills = match self.refill_at {
-            Some(at) if at <= now => 1 + (now - at).as_millis() / REFILL_EVERY.as_millis(),
-            _ => 0,
-        };
-        let given_back = usize::try_from(refills).unwrap_or(usize::MAX).saturating_mul(CONDITION_REFILL);
-        CONDITION_BURST - self.used.saturating_sub(given_back)
-    }
-
-    fn take(&mut self, now: Instant) -> bool {
-        let left = self.left(now);
-        if left == 0 {
-            return false;
-        }
-        self.used = CONDITION_BURST - left + 1;
-        if self.refill_at.is_none_or(|at| at <= now) {
-            self.refill_at = Some(now + REFILL_EVERY);
-        }
-        true
-    }
-}
 
 /// What the machine wants written.
 #[derive(Debug, Clone)]
@@ -71,6 +39,15 @@ pub enum Decision {
         pod: Arc<PodInfo>,
         /// The node.
         node: Arc<str>,
+    },
+    /// Delete Pods to make room for it.
+    Preempt {
+        /// The Pod.
+        pod: Arc<PodInfo>,
+        /// The node that is nominated for it.
+        node: Arc<str>,
+        /// The Pods to delete; none if enough are terminating already.
+        victims: Vec<Arc<PodInfo>>,
     },
     /// Say why it waits.
     Unschedulable {
@@ -98,6 +75,15 @@ enum State {
     Placed(Arc<str>),
 }
 
+/// Which waiting Pods must be tried on every node, because a change on one node can admit them to another.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Retry {
+    #[default]
+    None,
+    WithRules,
+    All,
+}
+
 #[derive(Debug)]
 struct Entry {
     info: Arc<PodInfo>,
@@ -114,6 +100,14 @@ pub struct Scheduler {
     waiting: BTreeSet<Turn>,
     /// Nodes that changed in favour of waiting Pods.
     better: BTreeSet<Arc<str>>,
+    retry: Retry,
+    /// The waiting Pods that have affinity or spread rules.
+    waiting_with_rules: BTreeSet<PodKey>,
+    topology: Topology,
+    /// How many Pods of each priority are on a node.
+    priorities: BTreeMap<i32, usize>,
+    /// Preemptors, and the node on which room is reserved for each.
+    nominations: HashMap<PodKey, (Arc<PodInfo>, Arc<str>)>,
     refresh_at: Option<Instant>,
     refresh: VecDeque<PodKey>,
     budget: ConditionBudget,
@@ -180,10 +174,25 @@ impl Scheduler {
         if offer.is_some() {
             self.better.insert(name.clone());
         }
+        // Its labels define domains, and a lost node's Pods no longer count.
+        let topology = |offer: &Option<Offer>| offer.as_ref().map(|offer| (offer.labels.clone(), offer.lost));
+        let moved = topology(&self.nodes[index].offer) != topology(&offer);
+        self.widen_retry(if moved { Retry::All } else { Retry::WithRules });
         self.nodes[index].offer = offer;
         self.forget_if_empty(name);
         if !self.waiting.is_empty() {
             self.refresh_at.get_or_insert(now + REFRESH_AFTER);
+        }
+    }
+
+    /// A Namespace's labels changed; `None`: it is gone.
+    pub fn namespace_changed(&mut self, name: &Arc<str>, labels: Option<Labels>) {
+        let old = match labels.clone() {
+            Some(labels) => self.topology.namespaces.insert(name.clone(), labels),
+            None => self.topology.namespaces.remove(name),
+        };
+        if old.is_some() && old != labels {
+            self.widen_retry(Retry::All);
         }
     }
 
@@ -199,16 +208,23 @@ impl Scheduler {
             looked += 1;
             let Some(info) = self.pods.get(&key).map(|e| e.info.clone()) else { continue };
             if let Some(index) = self.choose(&info) {
-                out.push(self.assume(info, seq, index));
+                out.push(self.assume(info, seq, index, now));
                 continue;
             }
             self.waiting.insert((priority, seq, key.clone()));
+            self.waiting_with_rules.extend((!info.rules.is_empty()).then(|| key.clone()));
+            if let Some(preemption) = self.preempt(&info) {
+                out.push(preemption);
+                self.set_state(&key, State::Waiting(seq, Arc::from("")));
+                self.refresh_at.get_or_insert(now + REFRESH_AFTER);
+                continue;
+            }
             if !self.budget.take(now) {
                 self.set_state(&key, State::Waiting(seq, Arc::from("")));
                 self.refresh.push_back(key);
                 continue;
             }
-            let message = explain(&info, self.nodes.iter());
+            let message = self.explain(&info);
             self.set_state(&key, State::Waiting(seq, Arc::from(message.as_str())));
             out.push(Decision::Unschedulable { pod: info, message });
         }
@@ -219,7 +235,7 @@ impl Scheduler {
     /// Whether [`Scheduler::schedule`] has something to decide now.
     pub fn has_work(&self, now: Instant) -> bool {
         !self.active.is_empty()
-            || (!self.better.is_empty() && !self.waiting.is_empty())
+            || ((!self.better.is_empty() || self.retry != Retry::None) && !self.waiting.is_empty())
             || (!self.refresh.is_empty() && self.budget.left(now) > 0)
             || (self.refresh_at.is_some_and(|t| t <= now) && !self.waiting.is_empty())
     }
@@ -315,6 +331,8 @@ impl Scheduler {
             }
             State::Waiting(seq, _) => {
                 self.waiting.remove(&turn(*seq));
+                self.waiting_with_rules.remove(&entry.info.key);
+                self.withdraw_nomination(&entry.info.key);
             }
             State::Assumed(_, node) | State::Placed(node) => {
                 let node = node.clone();
@@ -324,31 +342,68 @@ impl Scheduler {
     }
 
     fn retry_waiting(&mut self, max: usize, out: &mut Vec<Decision>, now: Instant) {
-        if self.better.is_empty() || self.waiting.is_empty() {
-            self.better.clear();
+        let (better, retry) = (std::mem::take(&mut self.better), std::mem::take(&mut self.retry));
+        if (better.is_empty() && retry == Retry::None) || self.waiting.is_empty() {
             return;
         }
-        let candidates: Vec<usize> = self.better.iter().filter_map(|n| self.by_name.get(n).copied()).collect();
+        let candidates: Vec<usize> = better.iter().filter_map(|n| self.by_name.get(n).copied()).collect();
         let turns: Vec<Turn> = self.waiting.iter().cloned().collect();
         for turn in turns {
             if out.len() >= max {
-                // The rest has its turn in the next call: `better` stays.
+                // The rest is tried in the next call.
+                self.better.extend(better);
+                self.retry = self.retry.max(retry);
                 return;
             }
             let Some(info) = self.pods.get(&turn.2).map(|e| e.info.clone()) else { continue };
-            let best = candidates
-                .iter()
-                .filter(|i| filter::fits(&info, &self.nodes[**i]))
-                .min_by_key(|i| score(&info, &self.nodes[**i]));
-            if let Some(index) = best.copied() {
+            let best = if retry == Retry::All || !info.rules.is_empty() {
+                self.choose(&info)
+            } else {
+                let placement = self.placement(&info);
+                let fitting = candidates.iter().copied().filter(|i| self.fits(&info, &placement, *i));
+                fitting.min_by_key(|i| score(&info, &placement, &self.nodes[*i]))
+            };
+            if let Some(index) = best {
                 self.waiting.remove(&turn);
-                out.push(self.assume(info, turn.1, index));
+                self.waiting_with_rules.remove(&turn.2);
+                out.push(self.assume(info, turn.1, index, now));
             }
         }
-        self.better.clear();
         if !self.waiting.is_empty() {
             self.refresh_at.get_or_insert(now + REFRESH_AFTER);
         }
+    }
+
+    fn widen_retry(&mut self, scope: Retry) {
+        let concerned =
+            if scope == Retry::All { !self.waiting.is_empty() } else { !self.waiting_with_rules.is_empty() };
+        if concerned {
+            self.retry = self.retry.max(scope);
+        }
+    }
+
+    fn placement<'a>(&'a self, pod: &'a PodInfo) -> Placement<'a> {
+        Placement::new(pod, &self.topology, Nodes { list: &self.nodes, by_name: &self.by_name })
+    }
+
+    /// A node with the room that is reserved on it for other Pods that are at least as important.
+    fn seen_by(&self, pod: &PodInfo, index: usize) -> Cow<'_, NodeInfo> {
+        let mut node = Cow::Borrowed(&self.nodes[index]);
+        for (other, nominated) in self.nominations.values() {
+            if *nominated == node.name && other.key != pod.key && other.priority >= pod.priority {
+                node.to_mut().add(other);
+            }
+        }
+        node
+    }
+
+    fn fits(&self, pod: &PodInfo, placement: &Placement<'_>, index: usize) -> bool {
+        let node = self.seen_by(pod, index);
+        filter::fits(pod, &node) && node.offer.as_ref().is_some_and(|offer| placement.refusal(&offer.labels).is_none())
+    }
+
+    fn explain(&self, pod: &PodInfo) -> String {
+        explain(pod, &self.placement(pod), (0..self.nodes.len()).map(|index| self.seen_by(pod, index)))
     }
 
     fn refresh_conditions(&mut self, max: usize, now: Instant, out: &mut Vec<Decision>) {
@@ -364,9 +419,14 @@ impl Scheduler {
             let Some(key) = self.refresh.pop_front() else { return };
             let Some(entry) = self.pods.get(&key) else { continue };
             let State::Waiting(seq, told) = &entry.state else { continue };
-            let (seq, info) = (*seq, entry.info.clone());
-            let message = explain(&info, self.nodes.iter());
-            if **told != *message {
+            let (seq, told, info) = (*seq, told.clone(), entry.info.clone());
+            if let Some(preemption) = self.preempt(&info) {
+                out.push(preemption);
+                self.refresh_at.get_or_insert(now + REFRESH_AFTER);
+                continue;
+            }
+            let message = self.explain(&info);
+            if *told != *message {
                 self.budget.take(now);
                 self.set_state(&key, State::Waiting(seq, Arc::from(message.as_str())));
                 out.push(Decision::Unschedulable { pod: info, message });
@@ -384,28 +444,35 @@ impl Scheduler {
         self.rotation = self.rotation.wrapping_add(1);
         let limit = feasible_limit(n);
         let mut best: Option<(Score, usize)> = None;
-        let mut found = 0;
+        let (mut found, mut skipped) = (0, 0);
+        let placement = self.placement(pod);
         for step in 0..n {
             let index = (start + step) % n;
-            if !filter::fits(pod, &self.nodes[index]) {
+            if !self.fits(pod, &placement, index) {
                 continue;
             }
-            let s = score(pod, &self.nodes[index]);
+            let s = score(pod, &placement, &self.nodes[index]);
             if best.is_none_or(|(b, _)| s < b) {
                 best = Some((s, index));
             }
             found += 1;
             if found == limit {
-                self.rotation = self.rotation.wrapping_add(step);
+                skipped = step;
                 break;
             }
         }
+        self.rotation = self.rotation.wrapping_add(skipped);
         best.map(|(_, i)| i)
     }
 
-    fn assume(&mut self, pod: Arc<PodInfo>, seq: u64, index: usize) -> Decision {
+    fn assume(&mut self, pod: Arc<PodInfo>, seq: u64, index: usize, now: Instant) -> Decision {
         let node = self.nodes[index].name.clone();
-        self.nodes[index].add(&pod);
+        self.withdraw_nomination(&pod.key);
+        self.account(&node, &pod);
+        // A more important Pod may be able to preempt this one once it is bound.
+        if self.waiting.first().is_some_and(|(Reverse(priority), ..)| *priority > pod.priority) {
+            self.refresh_at.get_or_insert(now + REFRESH_AFTER);
+        }
         self.set_state(&pod.key, State::Assumed(seq, node.clone()));
         Decision::Bind { pod, node }
     }
@@ -415,12 +482,28 @@ impl Scheduler {
             Some(i) => *i,
             None => self.new_node(node),
         };
+        self.add_to(index, pod);
+        self.widen_retry(Retry::WithRules);
+    }
+
+    fn add_to(&mut self, index: usize, pod: &PodInfo) {
         self.nodes[index].add(pod);
+        self.topology.count(pod, &self.nodes[index].name, 1);
+        *self.priorities.entry(pod.priority).or_default() += 1;
+    }
+
+    fn remove_from(&mut self, index: usize, pod: &PodInfo) {
+        self.nodes[index].remove(pod);
+        self.topology.count(pod, &self.nodes[index].name, -1);
+        if let Some(count) = self.priorities.remove(&pod.priority).filter(|count| *count > 1) {
+            self.priorities.insert(pod.priority, count - 1);
+        }
     }
 
     fn unaccount(&mut self, node: &Arc<str>, pod: &PodInfo) {
         if let Some(i) = self.by_name.get(node).copied() {
-            self.nodes[i].remove(pod);
+            self.remove_from(i, pod);
+            self.widen_retry(if pod.rules.anti_affinity.is_empty() { Retry::WithRules } else { Retry::All });
             self.better.insert(node.clone());
             self.forget_if_empty(node);
         }

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! A waiting Pod is tried again only against nodes that changed in its favour: it fitted none of
-//! the others, and they are as they were. Nothing is polled.
+//! the others, and they are as they were. Affinity and spread depend on other nodes too, so a change there retries the
+//! Pods it may concern on every node. Nothing is polled.
 //!
 //! - [`node`]: one node's account; [`pod`]: what of a Pod matters; [`filter`]: where it may run;
 //!   [`score`]: where it runs best; [`explain`]: Kubernetes' words for why it runs nowhere.
@@ -23,10 +24,14 @@ pub mod explain;
 pub mod filter;
 pub mod machine;
 pub mod node;
+#[cfg(test)]
+mod placement_tests;
 pub mod pod;
+pub mod rules;
 pub mod score;
 #[cfg(test)]
 mod tests;
+pub mod topology;
 pub mod write;
 
 pub use controller::SchedulerController;

@@ -26,6 +26,8 @@ pub struct Offer {
     pub avoid: Vec<Taint>,
     /// spec.unschedulable
     pub unschedulable: bool,
+    /// The node controller has declared it dead.
+    pub lost: bool,
     /// status.allocatable
     pub allocatable: Amounts,
     /// Most Pods.
@@ -60,6 +62,7 @@ impl Offer {
             taints: all,
             avoid,
             unschedulable: spec.and_then(|s| s.unschedulable) == Some(true),
+            lost: implied == Some(taints::UNREACHABLE),
             allocatable,
             max_pods,
             capabilities: Capabilities::of_node(node),

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
 use trellis_model::capabilities::Capabilities;
+use trellis_model::node_affinity;
 use trellis_model::resources::{Amounts, is_finished, pod_requests};
 
+use super::rules::{Labels, Rules};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, controller_of};
 use crate::storage::Requirements;
@@ -55,6 +57,8 @@ pub struct PodInfo {
     pub capabilities: Capabilities,
     /// What its claims require; empty once it is bound.
     pub volumes: Requirements,
+    /// Its inter-Pod affinity and spread constraints.
+    pub rules: Rules,
     /// The node it is bound to.
     pub node: Option<Arc<str>>,
     /// uid of its controller: Pods of one workload are spread.
@@ -82,6 +86,7 @@ impl PodInfo {
             key: (Arc::from(item.namespace()), Arc::from(item.name())),
             uid: Arc::from(item.uid()),
             requests,
+            rules: Rules::of(pod),
             volumes: Requirements::default(),
             ports: spec.map(host_ports).unwrap_or_default(),
             capabilities: spec.map(Capabilities::required_by).unwrap_or_default(),
@@ -103,6 +108,33 @@ impl PodInfo {
         self.spec().and_then(|s| s.node_selector.as_ref()).into_iter().flatten()
     }
 
+    /// metadata.labels
+    pub fn labels(&self) -> &Labels {
+        static NONE: Labels = Labels::new();
+        self.item.object.metadata.labels.as_ref().unwrap_or(&NONE)
+    }
+
+    /// Whether a node meets its `nodeSelector` and required node affinity.
+    pub fn matches_node(&self, name: &str, labels: &Labels) -> bool {
+        self.spec().is_none_or(|spec| node_affinity::matches(spec, name, labels))
+    }
+
+    /// The sum of the weights of its preferred node affinity terms that a node meets.
+    pub fn node_preference(&self, name: &str, labels: &Labels) -> i64 {
+        let affinity = self.spec().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
+        let terms =
+            affinity.into_iter().flat_map(|a| a.preferred_during_scheduling_ignored_during_execution.iter().flatten());
+        terms
+            .filter(|term| node_affinity::term_matches(&term.preference, name, labels))
+            .map(|term| i64::from(term.weight))
+            .sum()
+    }
+
+    /// Whether it may evict Pods of lower priority.
+    pub fn may_preempt(&self) -> bool {
+        self.spec().is_some_and(|spec| spec.preemption_policy.as_deref() != Some("Never"))
+    }
+
     /// spec.tolerations
     pub fn tolerations(&self) -> &[Toleration] {
         self.spec().and_then(|s| s.tolerations.as_deref()).unwrap_or_default()
@@ -117,6 +149,9 @@ impl PodInfo {
             && self.capabilities == other.capabilities
             && self.node_selector().eq(other.node_selector())
             && self.tolerations() == other.tolerations()
+            && self.labels() == other.labels()
+            && self.rules == other.rules
+            && self.item.deleting() == other.item.deleting()
             && self.priority == other.priority
             && self.owner == other.owner
     }

@@ -1,17 +1,22 @@
-//! Where a Pod runs best: first where it is not kept away by a PreferNoSchedule taint, which weighs
-//! most in Kubernetes too, then where the fewest Pods of its workload are, then where the least is
-//! allocated.
+//! Where a Pod runs best. The fields of [`Score`] are the criteria, in order.
+
+use std::cmp::Reverse;
 
 use trellis_model::taints::tolerates;
 
 use super::node::NodeInfo;
 use super::pod::PodInfo;
+use super::topology::Placement;
 
 /// Lower is better; compared from left to right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Score {
     /// PreferNoSchedule taints that the Pod does not tolerate.
     pub avoided: usize,
+    /// The weights of the preferred affinity terms that it meets.
+    pub preference: Reverse<i64>,
+    /// Pods that `ScheduleAnyway` spread constraints count in its domains.
+    pub crowding: i64,
     /// Pods of the same workload there.
     pub siblings: u32,
     /// Share of cpu and memory that would be requested, in thousandths, mean of the two.
@@ -21,7 +26,7 @@ pub struct Score {
 }
 
 /// Scores a node that fits. O(PreferNoSchedule taints · tolerations).
-pub fn score(pod: &PodInfo, node: &NodeInfo) -> Score {
+pub fn score(pod: &PodInfo, placement: &Placement<'_>, node: &NodeInfo) -> Score {
     let avoid = node.offer.iter().flat_map(|o| &o.avoid);
     let avoided = avoid.filter(|t| !pod.tolerations().iter().any(|o| tolerates(o, t))).count();
     let siblings = pod.owner.as_ref().and_then(|o| node.owners.get(o)).copied().unwrap_or(0);
@@ -36,5 +41,9 @@ pub fn score(pod: &PodInfo, node: &NodeInfo) -> Score {
         let memory = share(node.taken.memory_bytes, pod.requests.memory_bytes, has.memory_bytes);
         cpu.saturating_add(memory) / 2
     });
-    Score { avoided, siblings, allocated, pods: node.pods }
+    let (preference, crowding) = node.offer.as_ref().map_or((0, 0), |offer| {
+        let labels = &offer.labels;
+        (pod.node_preference(&node.name, labels) + placement.preference(labels), placement.crowding(labels))
+    });
+    Score { avoided, preference: Reverse(preference), crowding, siblings, allocated, pods: node.pods }
 }

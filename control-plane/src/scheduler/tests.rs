@@ -51,6 +51,7 @@ fn decide(s: &mut Scheduler) -> Vec<(String, String)> {
         .map(|d| match d {
             Decision::Bind { pod, node } => (pod.key.1.to_string(), node.to_string()),
             Decision::Unschedulable { pod, message } => (pod.key.1.to_string(), message),
+            Decision::Preempt { pod, node, .. } => (pod.key.1.to_string(), format!("preempts on {node}")),
         })
         .collect()
 }
@@ -432,6 +433,7 @@ proptest! {
                         prop_assert!(offer.taints.is_empty() && !offer.unschedulable || !pod.tolerations().is_empty());
                         prop_assert!(assumed.insert(p, node.to_string()).is_none());
                     }
+                    Decision::Preempt { .. } => prop_assert!(false, "all Pods have the same priority"),
                     Decision::Unschedulable { pod, .. } => {
                         for n in nodes.keys() {
                             let name = format!("n{n}");

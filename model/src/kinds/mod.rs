@@ -4,12 +4,14 @@ mod apps;
 mod core;
 mod discovery;
 mod networking;
+pub(crate) mod scheduling;
 mod storage;
 
 // In the order in which objects are best created.
 crate::resource::registry::registry! {
     core::v1::Namespace,
     core::v1::Node,
+    scheduling::v1::PriorityClass,
     core::v1::ResourceQuota,
     core::v1::LimitRange,
     storage::v1::StorageClass,

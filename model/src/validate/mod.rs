@@ -11,6 +11,7 @@ pub(crate) mod meta;
 pub(crate) mod pod;
 pub(crate) mod pod_update;
 mod probe;
+mod scheduling;
 mod security;
 pub(crate) mod volume;
 pub(crate) mod workload;

@@ -52,6 +52,7 @@ fn pod_spec(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldError>) {
     }
     security::pod(s, &path.child("securityContext"), out);
     gates(s, path, out);
+    super::scheduling::scheduling(s, path, out);
 }
 
 fn gates(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {

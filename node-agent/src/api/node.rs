@@ -92,6 +92,13 @@ fn pods_in(cidr: &str) -> Option<i64> {
     Some((addresses * 4 / 5).clamp(1, PODS_MAX))
 }
 
+/// Keeps the extended resources that an administrator has added to the Node's capacity.
+fn with_extended(mut amounts: BTreeMap<String, Quantity>, old: Option<&NodeStatus>) -> BTreeMap<String, Quantity> {
+    let capacity = old.and_then(|status| status.capacity.clone()).unwrap_or_default();
+    amounts.extend(capacity.into_iter().filter(|(name, _)| name.contains('/')));
+    amounts
+}
+
 fn meminfo(field: &str) -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find(|l| l.strip_prefix(field).is_some_and(|r| r.starts_with(':')))?;
@@ -250,8 +257,8 @@ impl NodeReporter {
     fn status(&self, old: Option<&NodeStatus>, network: &Result<(), String>) -> NodeStatus {
         let address = |kind: &str, text: String| NodeAddress { type_: kind.into(), address: text };
         NodeStatus {
-            capacity: Some(self.machine.capacity()),
-            allocatable: Some(self.machine.allocatable()),
+            capacity: Some(with_extended(self.machine.capacity(), old)),
+            allocatable: Some(with_extended(self.machine.allocatable(), old)),
             addresses: Some(vec![
                 address("InternalIP", self.config.advertise_address.to_string()),
                 address("Hostname", self.config.node_name.clone()),

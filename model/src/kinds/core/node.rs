@@ -35,8 +35,14 @@ impl Strategy for Node {
         ..ResourceInfo::new(Scope::Cluster, 1, COLUMNS)
     };
 
-    /// `podCIDR` and `podCIDRs` default to each other.
+    /// `podCIDR` and `podCIDRs` default to each other, and extended resources are allocatable in full.
     fn set_defaults(&mut self) {
+        if let Some(status) = &mut self.status
+            && let Some(allocatable) = &mut status.allocatable
+        {
+            let extended = status.capacity.iter().flatten().filter(|(name, _)| name.contains('/'));
+            allocatable.extend(extended.map(|(name, amount)| (name.clone(), amount.clone())));
+        }
         let Some(spec) = self.spec.as_mut() else { return };
         let first = spec.pod_cidrs.as_ref().and_then(|c| c.first()).cloned();
         match (spec.pod_cidr.clone().filter(|c| !c.is_empty()), first) {
