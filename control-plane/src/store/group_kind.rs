@@ -23,7 +23,7 @@ impl From<(&str, &str)> for GroupKind {
     }
 }
 
-/// A kind in any group.
+/// A kind in any group. Code that decodes the objects must name the group, or it may get another group's.
 impl From<&str> for GroupKind {
     fn from(kind: &str) -> Self {
         Self { group: None, kind: kind.to_owned() }

@@ -99,7 +99,7 @@ impl Agents {
 
     /// The names of all Nodes.
     pub fn nodes(&self) -> Vec<String> {
-        let (mut lists, _) = self.ops.store().list_kinds(&[Resource::Node.name()]);
+        let (mut lists, _) = self.ops.store().list_kinds(&[(Resource::Node.group(), Resource::Node.name())]);
         lists.pop().unwrap_or_default().iter().map(|n| n.key.name.clone()).collect()
     }
 
