@@ -70,6 +70,12 @@ pub trait Strategy: Typed {
     /// Rules for a change, such as immutable fields.
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>);
 
+    /// Takes from `from` the fields that a subresource other than the status changes.
+    fn copy_subresource(&mut self, _from: &Self, _subresource: Subresource) {}
+
+    /// Rules for a change through such a subresource, in place of [`Strategy::validate_update`].
+    fn validate_subresource(&self, _old: &Self, _subresource: Subresource, _out: &mut Vec<FieldError>) {}
+
     /// Warnings about a manifest or merge patch as written. The Pod spec at
     /// [`ResourceInfo::pod_spec_path`] is checked for every kind.
     fn warnings(_manifest: &Value, _out: &mut Vec<String>) {}

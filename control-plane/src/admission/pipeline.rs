@@ -157,6 +157,8 @@ impl Admission {
         }
         let mut new = if part == Subresource::Status {
             old.clone().with_status_of(&new)
+        } else if part != Subresource::Main {
+            old.clone().with_subresource_of(&new, part)
         } else {
             let mut new = new.with_status_of(old);
             keep_metadata(&mut new, old);
@@ -165,7 +167,7 @@ impl Admission {
         };
         new.set_defaults();
         self.mutate(Some(old), &mut new, part)?;
-        refuse_invalid(&new, new.validate_update(old))?;
+        refuse_invalid(&new, new.validate_change(old, part))?;
         let warnings = self.validate(Some(old), &new, part)?;
         let mut change = self.changed(old, new)?;
         if let Change::Put(prepared) = &mut change {

@@ -44,6 +44,10 @@ pub enum Subresource {
     Status,
     /// `spec.replicas`. Listed in discovery so that clients know the kind scales; they patch the object.
     Scale,
+    /// A Pod's `spec.ephemeralContainers`.
+    EphemeralContainers,
+    /// The resources of a Pod's containers.
+    Resize,
 }
 
 impl Subresource {
@@ -53,6 +57,8 @@ impl Subresource {
             Self::Main => "",
             Self::Status => "status",
             Self::Scale => "scale",
+            Self::EphemeralContainers => "ephemeralcontainers",
+            Self::Resize => "resize",
         }
     }
 }

@@ -120,6 +120,13 @@ impl AnyObject {
         self
     }
 
+    /// This object with the fields of `other` that a subresource other than the status changes.
+    #[must_use]
+    pub fn with_subresource_of(mut self, other: &Self, subresource: Subresource) -> Self {
+        self.strategy_mut().copy_subresource(other, subresource);
+        self
+    }
+
     /// Fills in what the manifest left out.
     pub fn set_defaults(&mut self) {
         self.strategy_mut().set_defaults();
@@ -152,6 +159,11 @@ impl AnyObject {
     /// Every problem of this defaulted object as the successor of `old`. Problems that `old` already had are left
     /// out: it was stored before the rule existed, and its status must stay writable.
     pub fn validate_update(&self, old: &Self) -> Vec<FieldError> {
+        self.validate_change(old, Subresource::Main)
+    }
+
+    /// Like [`AnyObject::validate_update`], for a change through any subresource.
+    pub fn validate_change(&self, old: &Self, subresource: Subresource) -> Vec<FieldError> {
         let mut out = Vec::new();
         meta::update(old, self, &mut out);
         let mut problems = Vec::new();
@@ -162,7 +174,10 @@ impl AnyObject {
             problems.retain(|e| !before.contains(e));
         }
         out.append(&mut problems);
-        self.strategy().validate_update(old, &mut out);
+        match subresource {
+            Subresource::Main | Subresource::Status => self.strategy().validate_update(old, &mut out),
+            _ => self.strategy().validate_subresource(old, subresource, &mut out),
+        }
         out
     }
 

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
-use super::{AnyObject, Resource, ResourceInfo, Strategy};
+use super::{AnyObject, Resource, ResourceInfo, Strategy, Subresource};
 use crate::field::FieldError;
 use crate::strict::{self, StrictError};
 
@@ -59,6 +59,8 @@ pub(crate) trait DynStrategy {
     fn validate(&self, out: &mut Vec<FieldError>);
     fn validate_create(&self, out: &mut Vec<FieldError>);
     fn validate_update(&self, old: &AnyObject, out: &mut Vec<FieldError>);
+    fn copy_subresource(&mut self, from: &AnyObject, subresource: Subresource);
+    fn validate_subresource(&self, old: &AnyObject, subresource: Subresource, out: &mut Vec<FieldError>);
     fn fields(&self) -> Vec<(&'static str, String)>;
     fn row(&self, now: Timestamp) -> Vec<String>;
 }
@@ -107,6 +109,16 @@ impl<T: Strategy> DynStrategy for T {
     fn validate_update(&self, old: &AnyObject, out: &mut Vec<FieldError>) {
         if let Some(old) = T::from_any(old) {
             Strategy::validate_update(self, old, out);
+        }
+    }
+    fn copy_subresource(&mut self, from: &AnyObject, subresource: Subresource) {
+        if let Some(from) = T::from_any(from) {
+            Strategy::copy_subresource(self, from, subresource);
+        }
+    }
+    fn validate_subresource(&self, old: &AnyObject, subresource: Subresource, out: &mut Vec<FieldError>) {
+        if let Some(old) = T::from_any(old) {
+            Strategy::validate_subresource(self, old, subresource, out);
         }
     }
     fn fields(&self) -> Vec<(&'static str, String)> {

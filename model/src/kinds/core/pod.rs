@@ -24,7 +24,7 @@ impl Strategy for Pod {
     const INFO: ResourceInfo = ResourceInfo {
         short_names: &["po"],
         categories: &["all"],
-        subresources: &[Subresource::Status],
+        subresources: &[Subresource::Status, Subresource::EphemeralContainers, Subresource::Resize],
         has_generation: true,
         pod_spec_path: &["spec"],
         selectable_fields: &[
@@ -82,6 +82,29 @@ impl Strategy for Pod {
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
         validate::pod_update::update(old, self, out);
+    }
+
+    fn copy_subresource(&mut self, from: &Self, subresource: Subresource) {
+        let (Some(spec), Some(from)) = (&mut self.spec, &from.spec) else { return };
+        if subresource == Subresource::EphemeralContainers {
+            spec.ephemeral_containers.clone_from(&from.ephemeral_containers);
+            return;
+        }
+        for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
+            let mut given = from.containers.iter().chain(from.init_containers.iter().flatten());
+            if let Some(given) = given.find(|given| given.name == container.name) {
+                container.resources.clone_from(&given.resources);
+                container.resize_policy.clone_from(&given.resize_policy);
+            }
+        }
+    }
+
+    fn validate_subresource(&self, old: &Self, subresource: Subresource, out: &mut Vec<FieldError>) {
+        if subresource == Subresource::EphemeralContainers {
+            validate::ephemeral::update(old, self, out);
+        } else {
+            validate::resize::update(old, self, out);
+        }
     }
 
     fn fields(&self) -> Vec<(&'static str, String)> {

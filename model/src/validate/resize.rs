@@ -1,0 +1,39 @@
+//! Rules for resizing a Pod in place.
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::field::{FieldError, Path};
+use crate::quota::parsed;
+use crate::resources::qos_class;
+
+pub(crate) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
+    let (Some(old), Some(new)) = (&old.spec, &new.spec) else { return };
+    let path = Path::new("spec");
+    if qos_class(old) != qos_class(new) {
+        out.push(FieldError::invalid(&path, qos_class(new), "Pod QOS Class may not change as a result of resizing"));
+    }
+    for (i, (old, new)) in old.containers.iter().zip(&new.containers).enumerate() {
+        container(old, new, true, &path.child("containers").index(i), out);
+    }
+    for (i, (old, new)) in old.init_containers.iter().flatten().zip(new.init_containers.iter().flatten()).enumerate() {
+        let is_sidecar = old.restart_policy.as_deref() == Some("Always");
+        container(old, new, is_sidecar, &path.child("initContainers").index(i), out);
+    }
+}
+
+fn container(old: &Container, new: &Container, resizable: bool, path: &Path, out: &mut Vec<FieldError>) {
+    let [old, new] = [old, new].map(|container| container.resources.clone().unwrap_or_default());
+    for (side, old, new) in [("requests", old.requests, new.requests), ("limits", old.limits, new.limits)] {
+        let (old, new) = (parsed(old.as_ref()), parsed(new.as_ref()));
+        let added = new.keys().filter(|name| !old.contains_key(*name));
+        for name in old.keys().chain(added).filter(|name| old.get(*name) != new.get(*name)) {
+            let why = match name.as_str() {
+                _ if !resizable => "resources for non-sidecar init containers are immutable",
+                "cpu" | "memory" if new.contains_key(name) => continue,
+                "cpu" | "memory" => "resource requests and limits cannot be removed",
+                _ => "only cpu and memory resources are mutable",
+            };
+            out.push(FieldError::forbidden(&path.child("resources").child(side).key(name), why));
+        }
+    }
+}
