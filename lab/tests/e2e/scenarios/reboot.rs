@@ -32,6 +32,9 @@ fn reader() -> Value {
                 {"name": "both", "projected": {"sources": [{"configMap": {"name": "settings"}}, {"secret": {"name": "keys"}}]}}]}},
         {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "torn", "labels": {"app": "torn"}}, "spec": {
             "terminationGracePeriodSeconds": 0, "nodeName": NODE, "containers": [{"name": "c", "image": web::IMAGE}]}},
+        {"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": "db-0", "labels": {"app": "db", "statefulset.kubernetes.io/pod-name": "db-0"}}, "spec": {
+            "terminationGracePeriodSeconds": 0, "nodeName": NODE, "containers": [{"name": "c", "image": web::IMAGE}]}},
     ]})
 }
 
@@ -66,6 +69,7 @@ pub fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     cluster.apply("reader.json", &manifest.to_string());
     let pod = cluster.wait_ready("default", "app=reader", 1).remove(0);
     let torn = cluster.wait_ready("default", "app=torn", 1).remove(0);
+    let stateful = cluster.wait_ready("default", "app=db", 1).remove(0);
     let page = "green s3cret-canary green s3cret-canary greens3cret-canary";
     assert_eq!(cluster.ask("n4", &pod.address, 8080).unwrap().body.trim(), page);
     let data = cluster.lab.layout().node(NODE).path("data").join("node-agent");
@@ -106,6 +110,9 @@ pub fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     let text = String::from_utf8_lossy(&text[said..]).into_owned();
     assert!(text.contains("the Pod is made again") && text.contains(&torn.uid), "{text}");
     assert!(!text.contains(&format!("default/{}", "torn")), "nobody can start it without its object: {text}");
+    let ask_stateful = |cluster: &Cluster| cluster.ask("n4", &address(&pods, &stateful.uid)?, web::PORT);
+    assert!(ask_stateful(cluster).is_err(), "a StatefulSet Pod may have been replaced, so it waits");
+    assert!(text.contains("StatefulSet Pod waits for the control plane"), "{text}");
 
     for member in &members {
         let node = cluster.lab.topology().node(member).unwrap();
@@ -119,9 +126,10 @@ pub fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     wait::until("the Pod whose object was torn", LIMIT, || cluster.ask("n4", &address(&pods, &torn.uid)?, web::PORT))
         .unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(cluster.wait_ready("default", "app=torn", 1)[0].uid, torn.uid, "it was not replaced");
+    wait::until("the StatefulSet Pod", LIMIT, || ask_stateful(cluster)).unwrap_or_else(|e| panic!("{e}"));
     let kept: Value = serde_json::from_slice(&fs::read(&object).unwrap()).unwrap();
     assert_eq!(kept["metadata"]["uid"], torn.uid.as_str(), "its object is kept again");
-    cluster.trellis(&["delete", "pod/reader", "pod/torn", "configmap/settings", "secret/keys"]).ok();
+    cluster.trellis(&["delete", "pod/reader", "pod/torn", "pod/db-0", "configmap/settings", "secret/keys"]).ok();
     wait::until("nothing kept", LIMIT, || {
         let left = files(&objects);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
