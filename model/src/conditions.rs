@@ -35,6 +35,8 @@ macro_rules! condition {
         }
     };
 }
+condition!(k8s_openapi::api::batch::v1::JobCondition);
+condition!(k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscalerCondition);
 condition!(PodCondition);
 condition!(NodeCondition);
 condition!(DeploymentCondition);

@@ -3,13 +3,15 @@
 //!
 //! Nothing here does I/O, looks at a clock or runs a task: every function answers from its
 //! arguments alone, so that the control plane, the daemons and the command line all decide the
-//! same. Randomness and time are given by the caller.
+//! same. Randomness and time are given by the caller. The one exception is [`batch::time_zone`].
 //!
 //! The rules followed are those of Kubernetes 1.35 for the kinds that [`Resource`] lists.
 #![forbid(unsafe_code)]
 
 mod alike;
 pub mod apply;
+pub mod autoscaling;
+pub mod batch;
 pub mod capabilities;
 mod compat;
 pub mod conditions;

@@ -46,6 +46,9 @@ pub trait Strategy: Typed {
     /// Names, scope, subresources and table columns.
     const INFO: ResourceInfo;
 
+    /// Rewrites a manifest of another accepted API version to the stored version. Leaves any other as it is.
+    fn convert(_manifest: &mut Value) {}
+
     /// Fills in what the manifest left out. Must be idempotent.
     fn set_defaults(&mut self);
 

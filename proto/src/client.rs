@@ -199,6 +199,12 @@ impl Connection {
         ImagesClient::new(self.chan())
     }
 
+    /// CPU and memory usage of nodes and Pods.
+    #[must_use]
+    pub fn metrics(&self) -> crate::api::metrics_client::MetricsClient<Chan> {
+        crate::api::metrics_client::MetricsClient::new(self.chan()).max_decoding_message_size(MESSAGE_LIMIT_BYTES)
+    }
+
     /// Leases.
     #[must_use]
     pub fn nodes(&self) -> NodesClient<Chan> {

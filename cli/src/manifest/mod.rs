@@ -147,6 +147,7 @@ impl Loader<'_> {
     }
 
     fn object(&self, mut object: Value) -> Result<(Kind, Value), String> {
+        trellis_model::AnyObject::convert(&mut object);
         let kind = kind_of(self.kinds, &object)?;
         let metadata = &object["metadata"];
         if !(metadata.is_object() || metadata.is_null()) {

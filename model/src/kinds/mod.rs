@@ -1,6 +1,8 @@
 //! The served kinds: one strategy file each, under its API group.
 
 mod apps;
+mod autoscaling;
+mod batch;
 mod core;
 mod discovery;
 mod networking;
@@ -31,5 +33,8 @@ crate::resource::registry::registry! {
     apps::v1::ControllerRevision,
     apps::v1::StatefulSet,
     apps::v1::DaemonSet,
+    batch::v1::Job,
+    batch::v1::CronJob,
+    autoscaling::v2::HorizontalPodAutoscaler,
     core::v1::Event,
 }

@@ -53,6 +53,13 @@ impl AnyObject {
         (kind.descriptor().type_errors)(value).into_iter().map(|e| (e.field, e.message)).collect()
     }
 
+    /// Rewrites a manifest of another accepted API version, such as autoscaling/v1, to the version that is stored.
+    pub fn convert(manifest: &mut Value) {
+        if let Some(kind) = Resource::ALL.into_iter().find(|kind| manifest["kind"] == kind.name()) {
+            (kind.descriptor().convert)(manifest);
+        }
+    }
+
     /// The kind that a manifest names.
     pub fn kind_of_value(value: &Value) -> Result<Resource, ObjectError> {
         let text = |field: &'static str| {

@@ -75,13 +75,16 @@ fn typed(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiE
     Ok((object, unknown))
 }
 
-/// Reads JSON text; what the store could not take anyway is refused before it is read.
+/// Reads JSON text and converts it to the stored API version; what the store could not take anyway is refused before it is read.
 ///
 /// # Errors
 /// [`ApiError::BadRequest`] saying where it breaks, [`ApiError::TooLarge`] naming the limit.
 pub fn parse_json(what: impl std::fmt::Display, json: &[u8]) -> Result<Value, ApiError> {
     fits(&what, json)?;
-    serde_json::from_slice(json).map_err(|e| ApiError::BadRequest(format!("{what} is not JSON: {e}")))
+    let mut value: Value =
+        serde_json::from_slice(json).map_err(|e| ApiError::BadRequest(format!("{what} is not JSON: {e}")))?;
+    AnyObject::convert(&mut value);
+    Ok(value)
 }
 
 fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
