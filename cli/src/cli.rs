@@ -6,9 +6,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::error::CliError;
 use crate::verbs::{
-    api_resources, apply, attach, cluster, cluster_info, completion, config, cordon, cp, create, delete, describe,
-    diff, drain, edit, events, exec, expose, get, image, label, logs, node, patch, port_forward, replace, rollout, run,
-    scale, set, taint, version, wait,
+    api_resources, apply, attach, autoscale, cluster, cluster_info, completion, config, cordon, cp, create, delete,
+    describe, diff, drain, edit, events, exec, expose, get, image, label, logs, node, patch, port_forward, replace,
+    rollout, run, scale, set, taint, top, version, wait,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -96,6 +96,12 @@ pub enum Verb {
     /// Set the number of replicas
     #[command(after_help = scale::EXAMPLES)]
     Scale(scale::Args),
+    /// Create a HorizontalPodAutoscaler for a workload
+    #[command(after_help = autoscale::EXAMPLES)]
+    Autoscale(autoscale::Args),
+    /// Show the CPU and memory usage of Pods or nodes
+    #[command(after_help = top::EXAMPLES)]
+    Top(top::Args),
     /// Set the images, environment or resources of containers
     #[command(after_help = set::EXAMPLES)]
     Set(set::Args),
@@ -198,6 +204,8 @@ impl Cli {
             Verb::Cp(a) => cp::run(g, a).await,
             Verb::PortForward(a) => port_forward::run(g, a).await,
             Verb::Scale(a) => scale::run(g, a).await,
+            Verb::Autoscale(a) => autoscale::run(g, a).await,
+            Verb::Top(a) => top::run(g, a).await,
             Verb::Set(a) => set::run(g, a).await,
             Verb::Rollout(a) => rollout::run(g, a).await,
             Verb::Cordon(a) => cordon::run(g, a, true).await,

@@ -89,11 +89,17 @@ impl fmt::Display for Kind {
 
 /// Kinds that verbs name directly. They are enough to address objects; [`Kinds::complete`] adds the rest.
 impl Kind {
+    pub const AUTOSCALER: Kind = Kind(&Info {
+        version: "v2",
+        ..Info::named("autoscaling", "HorizontalPodAutoscaler", "horizontalpodautoscalers", true)
+    });
     pub const CONFIG_MAP: Kind = Kind(&Info::named("", "ConfigMap", "configmaps", true));
     pub const CONTROLLER_REVISION: Kind = Kind(&Info::named("apps", "ControllerRevision", "controllerrevisions", true));
+    pub const CRON_JOB: Kind = Kind(&Info::named("batch", "CronJob", "cronjobs", true));
     pub const DEPLOYMENT: Kind = Kind(&Info::named("apps", "Deployment", "deployments", true));
     pub const ENDPOINT_SLICE: Kind = Kind(&Info::named("discovery.k8s.io", "EndpointSlice", "endpointslices", true));
     pub const EVENT: Kind = Kind(&Info::named("", "Event", "events", true));
+    pub const JOB: Kind = Kind(&Info::named("batch", "Job", "jobs", true));
     pub const NAMESPACE: Kind = Kind(&Info::named("", "Namespace", "namespaces", false));
     pub const NODE: Kind = Kind(&Info::named("", "Node", "nodes", false));
     pub const POD: Kind = Kind(&Info::named("", "Pod", "pods", true));

@@ -3,6 +3,7 @@
 pub mod api_resources;
 pub mod apply;
 pub mod attach;
+pub mod autoscale;
 mod choice;
 pub mod cluster;
 pub mod cluster_info;
@@ -33,6 +34,7 @@ pub mod run;
 pub mod scale;
 pub mod set;
 pub mod taint;
+pub mod top;
 mod until;
 pub mod version;
 pub mod wait;

@@ -2,10 +2,13 @@
 //!
 //! A controller gathers its input from the cache and calls a pure planner. They run on the leader only.
 
+pub mod autoscaler;
 mod compat;
+pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
 pub mod gc;
+pub mod job;
 pub mod namespace;
 pub mod node;
 pub mod pod_gc;
@@ -37,6 +40,9 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(replicaset::ReplicaSetController::default()),
         Box::new(replicaset::ReplicationManager::default()),
         Box::new(deployment::DeploymentController),
+        Box::new(job::JobController::default()),
+        Box::new(cronjob::CronJobController::default()),
+        Box::new(autoscaler::AutoscalerController::default()),
         Box::new(service::EndpointSliceController),
         Box::new(service::EndpointsController::default()),
         Box::new(service::MirroringController),

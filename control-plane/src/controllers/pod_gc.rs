@@ -92,7 +92,9 @@ impl PodGc {
                 plan.requeue(due);
                 continue;
             }
-            plan.writes.extend(cache.pods_on(node).filter_map(|p| pods::remove(p, now)));
+            let removals = cache.pods_on(node).filter_map(|p| pods::remove(p, now));
+            plan.writes
+                .extend(removals.map(|w| pods::as_disruption(w, "DeletionByPodGC", "its Node was deleted", now)));
         }
         let never_bound = cache.all::<Pod>().filter(|p| p.deleting() && node_of(p).is_none());
         plan.writes.extend(never_bound.filter_map(|p| pods::remove(p, now)));

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trellis_model::conditions;
 use trellis_model::resources::is_finished;
+use trellis_model::{AnyObject, conditions};
 
 pub use crate::reconcile::pod_deletion::{delete, remove};
-use crate::reconcile::{Item, Now};
+use crate::reconcile::{Item, Now, Write};
 
 /// Whether it runs or may run: neither finished nor terminating.
 pub fn active(pod: &Item<Pod>) -> bool {
@@ -52,4 +52,19 @@ pub fn availability(pod: &Pod, min_ready_seconds: i32, now: &Now) -> Result<(), 
     }
     let age = ready_since(pod).map_or(Duration::ZERO, |t| now.since(t));
     if age >= needed { Ok(()) } else { Err(Some(needed - age)) }
+}
+
+/// Adds the DisruptionTarget condition to a write that marks a Pod, so that a Job can tell that from a failure.
+pub fn as_disruption(mut write: Write, reason: &str, message: &str, now: &Now) -> Write {
+    if let Write::Update { object: AnyObject::Pod(pod), .. } = &mut write {
+        let condition = PodCondition {
+            type_: "DisruptionTarget".to_owned(),
+            status: "True".to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            ..PodCondition::default()
+        };
+        conditions::set(&mut pod.status.get_or_insert_default().conditions, condition, now.time());
+    }
+    write
 }

@@ -16,7 +16,7 @@ use crate::controllers::{self, Config, ConfigReader};
 use crate::nodes::{NodeInputSource, NodeRegistry, SharedGossip};
 use crate::raft::Leadership;
 use crate::reconcile::driver::Driver;
-use crate::reconcile::{ClusterWriter, Controller};
+use crate::reconcile::{ClusterWriter, Controller, InputSource};
 use crate::scheduler::SchedulerController;
 use crate::store::Store;
 
@@ -49,9 +49,19 @@ pub async fn run(
     config: impl Fn(&Store) -> Config + Send + Sync + 'static,
     stop: CancellationToken,
 ) {
+    run_with_inputs(dependencies, Vec::new(), config, stop).await;
+}
+
+/// Like [`run`], with inputs that need the network.
+pub async fn run_with_inputs(
+    dependencies: Controllers,
+    mut inputs: Vec<Box<dyn InputSource>>,
+    config: impl Fn(&Store) -> Config + Send + Sync + 'static,
+    stop: CancellationToken,
+) {
     let Controllers { store, writer, leadership, registry, gossip } = dependencies;
     let config: ConfigReader = Arc::new(config);
-    let mut inputs = controllers::inputs(&store, config.clone());
+    inputs.extend(controllers::inputs(&store, config.clone()));
     inputs.push(Box::new(NodeInputSource { registry, gossip }));
     let replica = store.clone();
     let controllers = Box::new(move || all_controllers(&config(&replica)));

@@ -22,6 +22,7 @@ use trellis_proto::service::{ALIVE, Watchdog, notify};
 use trellis_proto::tls::{ClientTls, TlsError};
 
 use crate::api::cluster::{ClusterConfig, seed};
+use crate::api::grpc::{agents::Agents, metrics};
 use crate::api::ops::{Ops, Sealer};
 use crate::config::{ConfigError, Settings};
 use crate::controllers::{self, PodRange};
@@ -185,12 +186,13 @@ fn beside(
         registry,
         gossip: gossip.clone(),
     };
+    let samples = metrics::sample_source(Agents::new(ops.clone(), settings.credentials.clone()));
     let ended = stop.clone();
     let controlling = async move {
         // They read the cluster's pod CIDRs when they begin to lead.
         let seeded = until_seeded(controllers.store.clone());
         if ended.clone().run_until_cancelled(seeded).await.is_some() {
-            leader::run(controllers, controllers_config, ended).await;
+            leader::run_with_inputs(controllers, vec![Box::new(samples)], controllers_config, ended).await;
         }
     };
     let (controlling, pulse) = apart::start("controllers", controlling).map_err(RunError::Thread)?;

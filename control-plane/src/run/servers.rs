@@ -18,6 +18,7 @@ use tower::ServiceExt as _;
 use trellis_proto::api::cluster_server::ClusterServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
 use trellis_proto::api::images_server::ImagesServer;
+use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::nodes_server::NodesServer;
 use trellis_proto::api::pods_server::PodsServer;
 use trellis_proto::api::resources_server::ResourcesServer;
@@ -30,6 +31,7 @@ use super::RunError;
 use crate::api::agents::Agents;
 use crate::api::cluster::{ClusterService, refuse_replaced};
 use crate::api::grpc::discovery::DiscoveryService;
+use crate::api::grpc::metrics::MetricsService;
 use crate::api::images::ImagesService;
 use crate::api::intake::take_in;
 use crate::api::nodes::NodesService;
@@ -239,6 +241,7 @@ fn api_routes(
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
+    let metrics = MetricsServer::new(MetricsService::new(agents.clone(), limits.clone()));
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
@@ -246,6 +249,7 @@ fn api_routes(
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
         .add_service(InterceptedService::new(images, require_identity))
+        .add_service(InterceptedService::new(metrics, require_identity))
         .add_service(InterceptedService::new(health_service, require_identity))
         .add_service(InterceptedService::new(reflection, require_identity)))
 }

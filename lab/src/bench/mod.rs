@@ -8,6 +8,7 @@ mod beside;
 mod dns;
 mod etcd;
 mod failover;
+mod job;
 mod load;
 mod memory;
 mod netpath;
@@ -71,6 +72,7 @@ const GROUPS: &[Group] = &[
     ("pod-creates", pods::creates),
     ("pod-start", starts::run),
     ("pod-start-beside-podman", beside::run),
+    ("job-beside-podman", job::run),
     ("pod-network", network::run),
     ("service-throughput", services::throughput),
     ("dns", dns::run),

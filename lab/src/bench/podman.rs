@@ -83,6 +83,19 @@ podman pod rm -a -f -t 0 >/dev/null
 echo $((end - begin))
 "#;
 
+/// Prints microseconds until every pod has run its container to completion and stopped, which frees its address.
+const BATCH: &str = r#"
+set -e
+begin=${EPOCHREALTIME/[.,]/}
+seq COUNT | xargs -P PARALLELISM -I @ sh -c '
+    podman pod create --name batch@ --infra-image localhost/bench/web:1 --infra-command "sleep 100000" &&
+    podman run --pod batch@ --entrypoint echo localhost/bench/web:1 &&
+    podman pod stop -t 0 batch@' >/dev/null
+end=${EPOCHREALTIME/[.,]/}
+podman pod rm -a -f -t 0 >/dev/null
+echo $((end - begin))
+"#;
+
 /// A machine with podman on it; gone when dropped.
 pub(super) struct Podman {
     lab: Namespaces,
@@ -125,6 +138,12 @@ impl Podman {
     /// Seconds until `count` pods that are started at once all run.
     pub(super) fn many(&mut self, count: usize) -> Result<f64> {
         let script = MANY.replace("NAME", "many").replace("COUNT", &count.to_string());
+        Ok(self.micros(&script)? / 1e6)
+    }
+
+    /// Seconds until `count` pods have run a trivial command, `parallelism` at a time.
+    pub(super) fn batch(&self, count: usize, parallelism: usize) -> Result<f64> {
+        let script = BATCH.replace("COUNT", &count.to_string()).replace("PARALLELISM", &parallelism.to_string());
         Ok(self.micros(&script)? / 1e6)
     }
 

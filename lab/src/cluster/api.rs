@@ -36,6 +36,8 @@ pub struct Api {
 pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
     let group = match kind {
         "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => "apps",
+        "Job" | "CronJob" => "batch",
+        "HorizontalPodAutoscaler" => "autoscaling",
         "NetworkPolicy" => "networking.k8s.io",
         "EndpointSlice" => "discovery.k8s.io",
         _ => "",

@@ -253,7 +253,17 @@ impl Cluster {
                     Power::On => {}
                 }
             }
-            for kind in ["StatefulSet", "DaemonSet", "Deployment", "ReplicaSet", "NetworkPolicy", "Pod"] {
+            for kind in [
+                "HorizontalPodAutoscaler",
+                "CronJob",
+                "Job",
+                "StatefulSet",
+                "DaemonSet",
+                "Deployment",
+                "ReplicaSet",
+                "NetworkPolicy",
+                "Pod",
+            ] {
                 for object in self.api.list(kind, "", "")? {
                     let metadata = &object["metadata"];
                     let text = |name: &str| metadata[name].as_str().unwrap_or_default().to_owned();

@@ -6,6 +6,7 @@ mod forward;
 mod images;
 mod log_file;
 mod logs;
+mod metrics;
 
 use crate::pod::{
     registry::{ContainerView, PodView},
@@ -19,6 +20,7 @@ use trellis_proto::{
         ExecInput, ExecOutput, ImportReply, ImportRequest, ListImagesReply, ListImagesRequest, LogChunk, LogsRequest,
         PortForwardData, RemoveImageReply, RemoveImageRequest,
         images_server::{Images, ImagesServer},
+        metrics_server::MetricsServer,
         pods_server::{Pods, PodsServer},
     },
     identity::Identity,
@@ -72,6 +74,7 @@ pub async fn start(ctx: Arc<Context>, config: &NodeConfig, credentials: &Arc<Cre
                 .http2_keepalive_timeout(Some(stretched(KEEPALIVE_TIMEOUT)))
                 .max_concurrent_streams(STREAMS_MAX)
                 .add_service(PodsServer::with_interceptor(service.clone(), members_only))
+                .add_service(MetricsServer::with_interceptor(metrics::Service::new(ctx.clone()), members_only))
                 .add_service(ImagesServer::with_interceptor(service, members_only))
                 .serve_with_incoming(incoming)
                 .await;

@@ -4,6 +4,7 @@
 
 mod config_map;
 mod deployment;
+mod job;
 mod quota;
 mod secret;
 mod service;
@@ -22,7 +23,10 @@ use crate::session::{Session, Write};
 pub const EXAMPLES: &str = "Examples:
   trellis create -f web.yaml
   trellis create configmap settings --from-literal=colour=green --from-file=app.toml
+  trellis create cronjob report --image=busybox --schedule=@daily -- date
   trellis create deployment web --image=nginx:1.29 --replicas=3 --port=80
+  trellis create job hello --image=busybox -- echo hello
+  trellis create job report-now --from=cronjob/report
   trellis create namespace staging
   trellis create quota team --hard=pods=20,requests.cpu=4
   trellis create secret generic password --from-literal=pw=correct-horse
@@ -50,8 +54,12 @@ pub struct Args {
 enum Generator {
     /// Create a ConfigMap from files or literal values
     ConfigMap(config_map::Args),
+    /// Create a CronJob
+    CronJob(job::CronArgs),
     /// Create a Deployment
     Deployment(deployment::Args),
+    /// Create a Job from an image or a CronJob
+    Job(job::Args),
     /// Create a Namespace
     Namespace {
         /// Name of the Namespace
@@ -79,7 +87,9 @@ impl Generator {
         let bare = |name: &str| json!({"metadata": {"name": name}});
         Ok(match self {
             Generator::ConfigMap(args) => (Kind::CONFIG_MAP, config_map::object(args)?),
+            Generator::CronJob(args) => (Kind::CRON_JOB, job::cron_object(args)),
             Generator::Deployment(args) => (Kind::DEPLOYMENT, deployment::object(args)?),
+            Generator::Job(args) => (Kind::JOB, job::object(args)),
             Generator::Namespace { name } => (Kind::NAMESPACE, bare(name)),
             Generator::Secret(args) => (Kind::SECRET, secret::object(args)?),
             Generator::Service(args) => (Kind::SERVICE, service::object(args)?),
@@ -107,7 +117,10 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             return Err(CliError::Usage("-f and -k cannot be used with a type".into()));
         }
         Some(generator) => {
-            let (kind, object) = generator.object()?;
+            let (kind, object) = match generator {
+                Generator::Job(args) if args.from.is_some() => (Kind::JOB, job::from_cron_job(&session, args).await?),
+                _ => generator.object()?,
+            };
             Loaded { manifests: vec![args.options.manifest(&session, kind, object)], unusable: Vec::new() }
         }
     };

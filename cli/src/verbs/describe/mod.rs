@@ -2,11 +2,13 @@
 //!
 //! Any kind gets its metadata and an outline of its fields. To improve on that, add a file and a line in [`details`].
 
+mod autoscaler;
 mod claim;
 mod daemon_set;
 mod deployment;
 mod events;
 mod generic;
+mod job;
 mod node;
 mod quota;
 mod replica_set;
@@ -64,6 +66,9 @@ async fn details(session: &Session, object: &Value, out: &mut Description<'_>) -
         ("apps", "Deployment") => deployment::describe(object, out),
         ("apps", "ReplicaSet") | ("", "ReplicationController") => replica_set::describe(object, out),
         ("apps", "StatefulSet") => stateful_set::describe(object, out),
+        ("autoscaling", "HorizontalPodAutoscaler") => autoscaler::describe(object, out),
+        ("batch", "CronJob") => job::describe_cron_job(object, out),
+        ("batch", "Job") => job::describe(object, out),
         _ => {}
     }
     Ok(())

@@ -4,6 +4,7 @@ pub mod agents;
 mod answers;
 pub mod discovery;
 pub mod images;
+pub mod metrics;
 pub mod nodes;
 pub mod oversize;
 pub mod pods;

@@ -101,7 +101,7 @@ fn due(pod: &Item<Pod>, active: &[&Taint], first_seen: &dyn Fn(&Taint) -> Instan
 fn evict(pod: &Item<Pod>, force: bool, now: &Now, plan: &mut Plan) {
     let write = if force { pods::remove(pod, now) } else { pods::delete(pod, now) };
     let Some(write) = write else { return };
-    plan.writes.push(write);
+    plan.writes.push(pods::as_disruption(write, "DeletionByTaintManager", "evicted by a NoExecute taint", now));
     let message = match force {
         true => format!("Removing Pod {}/{}: its node is dead", pod.namespace(), pod.name()),
         false => format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name()),

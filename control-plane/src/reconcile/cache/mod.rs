@@ -128,6 +128,12 @@ impl Cache {
         self.get(&key.namespace, &key.name)
     }
 
+    /// A copy of an object of any kind that is held decoded, and its revision.
+    pub fn any(&self, key: &ObjectKey) -> Option<(AnyObject, u64)> {
+        let store = self.typed.get(&key.kind)?;
+        (store.unwrap)(store.get(&key.namespace, &key.name)?)
+    }
+
     /// All objects of a kind, by namespace and name.
     pub fn all<T: Typed>(&self) -> impl Iterator<Item = &Arc<Item<T>>> {
         self.store(T::RESOURCE).into_iter().flat_map(TypedStore::iter).filter_map(AnyItem::downcast)

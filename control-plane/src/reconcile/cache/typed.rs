@@ -36,11 +36,13 @@ impl<T> Index<T> {
 
 type Values = Box<dyn Fn(&AnyItem) -> Vec<String> + Send + Sync>;
 type Wrap = fn(u64, &AnyObject) -> Option<AnyItem>;
+type Unwrap = fn(&AnyItem) -> Option<(AnyObject, u64)>;
 
 /// A request to cache a kind decoded, optionally with an index.
 pub(crate) struct Schema {
     pub resource: Resource,
     wrap: Wrap,
+    unwrap: Unwrap,
     index: Option<(&'static str, Values)>,
 }
 
@@ -51,7 +53,8 @@ impl Schema {
             let item = Item { revision, object: T::from_any(object)?.clone() };
             Some(AnyItem(Arc::new(Arc::new(item))))
         };
-        Self { resource: T::RESOURCE, wrap, index: None }
+        let unwrap: Unwrap = |item| item.downcast::<T>().map(|item| (item.object.clone().into(), item.revision));
+        Self { resource: T::RESOURCE, wrap, unwrap, index: None }
     }
 
     pub fn indexed<T: Typed>(index: &Index<T>) -> Self {
@@ -91,6 +94,7 @@ impl IndexEntries {
 /// Objects of one kind, by namespace and name.
 pub struct TypedStore {
     pub(super) wrap: Wrap,
+    pub(super) unwrap: Unwrap,
     items: BTreeMap<Name, BTreeMap<Name, AnyItem>>,
     indexes: Vec<IndexEntries>,
     len: usize,
@@ -98,7 +102,7 @@ pub struct TypedStore {
 
 impl TypedStore {
     pub(super) fn new(schema: &Schema) -> Self {
-        Self { wrap: schema.wrap, items: BTreeMap::new(), indexes: Vec::new(), len: 0 }
+        Self { wrap: schema.wrap, unwrap: schema.unwrap, items: BTreeMap::new(), indexes: Vec::new(), len: 0 }
     }
 
     /// Adds the schema's index, unless it exists. The store must be empty.

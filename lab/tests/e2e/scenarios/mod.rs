@@ -1,6 +1,7 @@
 //! One file per sentence about the cluster.
 
 mod apps;
+mod batch;
 mod by_hand;
 mod cli;
 mod containers;
@@ -70,6 +71,9 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_daemon_set_follows_a_node_that_joins", body: apps::daemon_set },
     Scenario { name: "postgres_keeps_its_rows_and_a_cron_job_dumps_them", body: apps::postgres },
     Scenario { name: "config_maps_secrets_and_volumes_reach_containers", body: workloads::volumes },
+    Scenario { name: "batch_jobs_complete_or_fail_by_policy", body: batch::jobs },
+    Scenario { name: "batch_cron_jobs_run_on_schedule", body: batch::cron_jobs },
+    Scenario { name: "an_autoscaler_follows_real_load", body: batch::autoscaling },
     Scenario { name: "a_claim_keeps_its_data_until_it_is_deleted", body: storage::provisioned },
     Scenario { name: "a_restricted_namespace_refuses_a_privileged_pod", body: storage::restricted },
     Scenario { name: "a_pod_that_fits_nowhere_says_why", body: workloads::pending },

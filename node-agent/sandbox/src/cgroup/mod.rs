@@ -9,6 +9,7 @@
 
 mod detect;
 mod limits;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::fs;

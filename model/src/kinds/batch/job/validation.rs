@@ -80,8 +80,7 @@ fn indexes(spec: &JobSpec, path: &Path, out: &mut Vec<FieldError>) {
         }
         return;
     }
-    let completions = spec.completions.or(spec.parallelism.is_none().then_some(1));
-    let Some(completions) = completions else {
+    let Some(completions) = spec.completions else {
         return out.push(FieldError::required(&path.child("completions"), "when completion mode is Indexed"));
     };
     let large = completions > MAX_INDEXES && spec.backoff_limit_per_index.is_some();

@@ -1,0 +1,246 @@
+//! The HorizontalPodAutoscaler controller.
+//!
+//! Each autoscaler is evaluated once per round of [`samples`]. Samples and the history of recommendations exist only in
+//! the leader's memory, so a new leader waits for a full stabilization window before it scales down.
+
+mod behavior;
+mod replicas;
+pub mod samples;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::autoscaling::v2::{
+    HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerSpec,
+    HorizontalPodAutoscalerStatus,
+};
+use trellis_model::autoscaling::{ResourceMetric, scaling_rules};
+use trellis_model::{Resource, conditions};
+
+use self::behavior::History;
+use self::samples::{LatestSamples, Samples};
+use self::target::Target;
+use crate::reconcile::{Cache, Context, Controller, EventRecord, Item, Now, ObjectKey, Plan, Watch, Written};
+
+const COMPONENT: &str = "horizontal-pod-autoscaler";
+/// The shortest time between two status updates that change nothing but `currentMetrics`.
+const METRICS_UPDATE_INTERVAL: Duration = Duration::from_secs(15);
+const ABLE_TO_SCALE: &str = "AbleToScale";
+const SCALING_ACTIVE: &str = "ScalingActive";
+
+/// Scales workloads by the CPU and memory usage of their Pods.
+#[derive(Debug, Default)]
+pub struct AutoscalerController {
+    samples: Option<Arc<Samples>>,
+    states: HashMap<ObjectKey, State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    uid: String,
+    history: History,
+    /// The generation that has been evaluated with the current samples.
+    evaluated: Option<i64>,
+    /// The change in replicas of the transaction in flight.
+    scaling_by: i32,
+    status_written: Option<Instant>,
+}
+
+impl Controller for AutoscalerController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::primary::<HorizontalPodAutoscaler>()]
+    }
+
+    fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
+        let Some(LatestSamples(latest)) = input.downcast_ref() else { return };
+        if latest.as_ref().map(Arc::as_ptr) != self.samples.as_ref().map(Arc::as_ptr) {
+            self.samples.clone_from(latest);
+            self.states.values_mut().for_each(|state| state.evaluated = None);
+            let cache = cx.cache;
+            cache.all::<HorizontalPodAutoscaler>().for_each(|autoscaler| cx.enqueue(autoscaler.key()));
+        }
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let (cache, now) = (cx.cache, cx.now);
+        let Some(autoscaler) = cache.by_key::<HorizontalPodAutoscaler>(key).filter(|item| !item.deleting()) else {
+            self.states.remove(key);
+            return Plan::default();
+        };
+        let (Some(samples), Some(spec)) = (&self.samples, &autoscaler.object.spec) else { return Plan::default() };
+        let state = self.states.entry(key.clone()).or_default();
+        if state.uid != autoscaler.uid() {
+            *state = State { uid: autoscaler.uid().to_owned(), ..State::default() };
+        }
+        let generation = autoscaler.object.metadata.generation.unwrap_or(0);
+        if state.evaluated.replace(generation) == Some(generation) {
+            return Plan::default();
+        }
+        let old = autoscaler.object.status.clone().unwrap_or_default();
+        let status = HorizontalPodAutoscalerStatus {
+            observed_generation: Some(generation),
+            current_metrics: None,
+            ..old.clone()
+        };
+        let mut evaluation = Evaluation { autoscaler, spec, cache, samples, now, status, plan: Plan::default() };
+        state.scaling_by = evaluation.run(&mut state.history);
+        let Evaluation { status, mut plan, .. } = evaluation;
+        let recent = state.status_written.is_some_and(|at| now.mono < at + METRICS_UPDATE_INTERVAL);
+        let same_but_for_metrics =
+            status == HorizontalPodAutoscalerStatus { current_metrics: status.current_metrics.clone(), ..old.clone() };
+        if status == old || (recent && same_but_for_metrics) {
+            plan.writes.push(autoscaler.check());
+        } else {
+            state.status_written = Some(now.mono);
+            plan.writes
+                .push(autoscaler.update(HorizontalPodAutoscaler { status: Some(status), ..autoscaler.object.clone() }));
+        }
+        plan
+    }
+
+    fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
+        let Some(state) = self.states.get_mut(key) else { return };
+        match result {
+            Written::Done(_) => state.history.scaled(std::mem::take(&mut state.scaling_by), cx.now.mono),
+            _ => (state.evaluated, state.status_written) = (None, None),
+        }
+    }
+}
+
+/// One evaluation of one autoscaler.
+struct Evaluation<'a> {
+    autoscaler: &'a Item<HorizontalPodAutoscaler>,
+    spec: &'a HorizontalPodAutoscalerSpec,
+    cache: &'a Cache,
+    samples: &'a Samples,
+    now: &'a Now,
+    status: HorizontalPodAutoscalerStatus,
+    plan: Plan,
+}
+
+impl Evaluation<'_> {
+    /// Returns the planned change in replicas.
+    fn run(&mut self, history: &mut History) -> i32 {
+        let target = match Target::of(self.autoscaler, self.cache) {
+            Ok(target) => target,
+            Err(why) => {
+                self.fail(ABLE_TO_SCALE, "FailedGetScale", why);
+                return 0;
+            }
+        };
+        let current = target.replicas;
+        history.begin(current, self.now.mono);
+        self.status.current_replicas = Some(current);
+        let mut able = ("ReadyForNewScale", "the desired replica count matches the current one".to_owned());
+        let decision = self.decide(&target, history, &mut able);
+        let (desired, why) = decision.unwrap_or((current, String::new()));
+        self.status.desired_replicas = desired;
+        if let Some(write) = (desired != current).then(|| target.scale(desired)).flatten() {
+            self.plan.writes.push(write);
+            self.status.last_scale_time = Some(self.now.time());
+            self.plan.events.push(self.event("SuccessfulRescale", format!("New size: {desired}; reason: {why}")));
+            able = ("SucceededRescale", format!("scaled the target to {desired}"));
+        }
+        self.set(ABLE_TO_SCALE, true, able.0, able.1);
+        desired - current
+    }
+
+    /// The desired replicas and the reason; `None` if they cannot be computed.
+    fn decide(&mut self, target: &Target, history: &mut History, able: &mut (&str, String)) -> Option<(i32, String)> {
+        let (current, min, max) = (target.replicas, self.spec.min_replicas.unwrap_or(1), self.spec.max_replicas);
+        if current == 0 {
+            self.set(SCALING_ACTIVE, false, "ScalingDisabled", "the target is scaled to zero".to_owned());
+            return None;
+        }
+        if let Some(rival) = target.other_autoscaler(self.autoscaler, self.cache) {
+            self.fail(SCALING_ACTIVE, "AmbiguousSelector", format!("the autoscaler {rival} has the same target"));
+            return None;
+        }
+        if current > max {
+            return Some((max, "Current number of replicas above Spec.MaxReplicas".to_owned()));
+        }
+        if current < min {
+            return Some((min, "Current number of replicas below Spec.MinReplicas".to_owned()));
+        }
+        let rules = scaling_rules(self.spec.behavior.as_ref());
+        let (recommended, metric) = self.recommend(target, behavior::tolerances(&rules))?;
+        self.set(SCALING_ACTIVE, true, "ValidMetricFound", "the replica count follows the metrics".to_owned());
+        let stabilized = history.stabilize(recommended, current, &rules, self.now.mono);
+        if stabilized != recommended {
+            let reason = if recommended > stabilized { "ScaleUpStabilized" } else { "ScaleDownStabilized" };
+            *able = (reason, "waiting until the recommendation has held for the stabilization window".to_owned());
+        }
+        let (desired, limit) = history.limit(stabilized, current, (min, max), &rules, self.now.mono);
+        let (reason, message) =
+            limit.unwrap_or(("DesiredWithinRange", "the desired replica count is within the limits"));
+        self.set("ScalingLimited", limit.is_some(), reason, message.to_owned());
+        let why =
+            if desired > current { format!("{metric} above target") } else { "All metrics below target".to_owned() };
+        Some((desired, why))
+    }
+
+    /// The highest recommendation of any metric, and that metric. While one is unavailable, none may scale down.
+    fn recommend(&mut self, target: &Target, tolerances: [f64; 2]) -> Option<(i32, String)> {
+        let (spec, pods) = (self.spec, target.pods(self.cache).collect::<Vec<_>>());
+        let input =
+            replicas::Input { pods: &pods, samples: self.samples, current: target.replicas, tolerances, now: self.now };
+        let (mut highest, mut failure) = (None, None);
+        for metric in spec.metrics.iter().flatten() {
+            let Some(resource) = ResourceMetric::of(metric) else {
+                failure
+                    .get_or_insert(("InvalidMetricSourceType", format!("{} metrics are not supported", metric.type_)));
+                continue;
+            };
+            match replicas::recommend(resource, &input) {
+                Ok((replicas, status)) => {
+                    self.status.current_metrics.get_or_insert_default().push(status);
+                    highest = highest.max(Some((replicas, format!("{} usage", resource.resource))));
+                }
+                Err(why) => {
+                    let of_pod = resource.container.is_none();
+                    let reason = if of_pod { "FailedGetResourceMetric" } else { "FailedGetContainerResourceMetric" };
+                    failure.get_or_insert((reason, format!("cannot get {} usage: {why}", resource.resource)));
+                }
+            }
+        }
+        match failure {
+            Some((reason, message)) if highest.as_ref().is_none_or(|(replicas, _)| *replicas < target.replicas) => {
+                self.fail(SCALING_ACTIVE, reason, message);
+                None
+            }
+            _ => highest,
+        }
+    }
+
+    /// Returns whether the condition has changed.
+    fn set(&mut self, type_: &str, status: bool, reason: &str, message: String) -> bool {
+        let condition = HorizontalPodAutoscalerCondition {
+            type_: type_.to_owned(),
+            status: if status { "True" } else { "False" }.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message),
+            last_transition_time: None,
+        };
+        conditions::set(&mut self.status.conditions, condition, self.now.time())
+    }
+
+    fn fail(&mut self, type_: &str, reason: &'static str, message: String) {
+        if self.set(type_, false, reason, message.clone()) {
+            self.plan.events.push(self.event(reason, message).warning());
+        }
+    }
+
+    fn event(&self, reason: &'static str, message: String) -> EventRecord {
+        let meta = &self.autoscaler.object.metadata;
+        EventRecord::new(Resource::HorizontalPodAutoscaler, meta, COMPONENT, reason, message)
+    }
+}

@@ -1,0 +1,129 @@
+//! Usage samples for the autoscalers. Only nodes with Pods of an autoscaled workload are asked.
+
+use std::any::Any;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use trellis_model::autoscaling::ResourceMetric;
+use trellis_proto::api::{ContainerSample, NodeSample};
+
+use super::target::Target;
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Cache, InputSource};
+
+/// The time between two rounds, which is the autoscalers' sync period.
+pub const PERIOD: Duration = Duration::from_secs(5);
+
+/// The result of one round.
+#[derive(Debug, Default)]
+pub struct Samples {
+    /// By uid.
+    pub(super) pods: HashMap<String, PodUsage>,
+}
+
+#[derive(Debug)]
+pub(super) struct PodUsage {
+    /// The start of the window over which CPU usage is averaged.
+    pub since: Timestamp,
+    containers: Vec<ContainerSample>,
+}
+
+impl Samples {
+    /// From the agents' replies, which arrived at `now`.
+    pub fn new(nodes: Vec<NodeSample>, now: Timestamp) -> Self {
+        let pods = nodes.into_iter().flat_map(|node| node.pods).map(|pod| {
+            let window = pod.containers.iter().filter_map(|c| c.usage.as_ref()).map(|usage| usage.window_millis).max();
+            let since = now.checked_sub(SignedDuration::from_millis(window.unwrap_or(0).into())).unwrap_or(now);
+            (pod.uid, PodUsage { since, containers: pod.containers })
+        });
+        Self { pods: pods.collect() }
+    }
+}
+
+impl PodUsage {
+    /// In thousandths of a core or byte. `None` if none of the metric's containers is running.
+    pub fn usage(&self, metric: ResourceMetric<'_>) -> Option<f64> {
+        let selected = self.containers.iter().filter(|c| metric.container.is_none_or(|name| name == c.name));
+        let amounts = selected.filter_map(|c| c.usage.as_ref()).map(|usage| match metric.resource {
+            "cpu" => usage.cpu_nanocores as f64 / 1e6,
+            _ => usage.memory_bytes as f64 * 1e3,
+        });
+        amounts.reduce(|a, b| a + b)
+    }
+}
+
+/// The controller's input. `None` before the first round of a term, and while there are no autoscalers.
+#[derive(Debug)]
+pub struct LatestSamples(pub Option<Arc<Samples>>);
+
+/// Asks the agents of these nodes.
+pub type Fetch = Arc<dyn Fn(Vec<String>) -> BoxFuture<'static, Vec<NodeSample>> + Send + Sync>;
+
+#[derive(Default)]
+struct Shared {
+    /// The nodes to ask; `None` while there are no autoscalers.
+    nodes: Option<Vec<String>>,
+    latest: Option<Arc<Samples>>,
+}
+
+/// Provides [`LatestSamples`]. Rounds run only while the leader polls [`InputSource::changes`].
+#[derive(Clone)]
+pub struct SampleSource {
+    fetch: Fetch,
+    shared: Arc<Mutex<Shared>>,
+}
+
+impl SampleSource {
+    /// A source that reaches the agents through `fetch`.
+    pub fn new(fetch: Fetch) -> Self {
+        Self { fetch, shared: Arc::default() }
+    }
+
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn next_round(&self) {
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            let nodes = self.shared().nodes.clone();
+            if let Some(nodes) = nodes {
+                let replies = (self.fetch)(nodes).await;
+                self.shared().latest = Some(Arc::new(Samples::new(replies, Timestamp::now())));
+                return;
+            }
+        }
+    }
+}
+
+impl InputSource for SampleSource {
+    fn read(&self, cache: &Cache) -> Box<dyn Any + Send> {
+        let mut nodes = BTreeSet::new();
+        for target in cache.all::<HorizontalPodAutoscaler>().filter_map(|item| Target::of(item, cache).ok()) {
+            nodes.extend(target.pods(cache).filter_map(|pod| node_of(pod)).map(str::to_owned));
+        }
+        let mut shared = self.shared();
+        if cache.count::<HorizontalPodAutoscaler>() == 0 {
+            *shared = Shared::default();
+        } else {
+            shared.nodes = Some(nodes.into_iter().filter(|node| !cache.is_node_lost(node)).collect());
+        }
+        Box::new(LatestSamples(shared.latest.clone()))
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        Box::pin(stream::unfold(self.clone(), |source| async move {
+            source.next_round().await;
+            Some(((), source))
+        }))
+    }
+
+    fn end(&self) {
+        *self.shared() = Shared::default();
+    }
+}

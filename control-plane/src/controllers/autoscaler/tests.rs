@@ -1,0 +1,175 @@
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use k8s_openapi::api::apps::v1::Deployment;
+use serde_json::{Value, json};
+use trellis_proto::api::{ContainerSample, NodeSample, PodSample, ResourceUsage};
+
+use super::*;
+use crate::simulation::{Sim, deployment};
+
+/// Each Pod requests 100m and 16Mi. The default target is half of that CPU.
+fn cluster(replicas: i32, patch: Value) -> Sim {
+    let cpu = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
+    let mut spec = json!({"maxReplicas": 20, "metrics": [{"type": "Resource", "resource": cpu}],
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}});
+    trellis_model::merge::rfc7386(&mut spec, &patch);
+    let mut sim = Sim::with_nodes(2);
+    sim.create(deployment("web", replicas, "100m"));
+    sim.apply(json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
+        "metadata": {"namespace": "default", "name": "web"}, "spec": spec}));
+    sim.run();
+    sim
+}
+
+fn without_window() -> Value {
+    json!({"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}})
+}
+
+/// Delivers a sample for as many Pods as `millicores` has values. Each uses 8 MiB.
+fn deliver(sim: &mut Sim, millicores: impl IntoIterator<Item = u64>) {
+    let pods = sim.pods().into_iter().zip(millicores).map(|(pod, milli)| {
+        let usage = ResourceUsage { cpu_nanocores: milli * 1_000_000, memory_bytes: 8 << 20, window_millis: 1000 };
+        let containers = vec![ContainerSample { name: "c".into(), usage: Some(usage) }];
+        PodSample { uid: pod.metadata.uid.unwrap(), containers, ..PodSample::default() }
+    });
+    let node = NodeSample { pods: pods.collect(), ..NodeSample::default() };
+    let samples = LatestSamples(Some(Arc::new(Samples::new(vec![node], sim.now.wall))));
+    sim.input(&samples);
+}
+
+fn replicas(sim: &Sim) -> i32 {
+    sim.find::<Deployment>("default", "web").unwrap().spec.unwrap().replicas.unwrap()
+}
+
+/// One round after so many seconds; returns the replicas.
+fn round(sim: &mut Sim, seconds: u64, millicores: impl IntoIterator<Item = u64>) -> i32 {
+    sim.pass(Duration::from_secs(seconds));
+    deliver(sim, millicores);
+    sim.run();
+    replicas(sim)
+}
+
+fn reason(sim: &Sim, type_: &str) -> String {
+    let status = sim.find::<HorizontalPodAutoscaler>("default", "web").unwrap().status.unwrap();
+    conditions::find(status.conditions.as_ref(), type_).unwrap().reason.clone().unwrap()
+}
+
+#[test]
+fn replicas_follow_the_ratio_and_missing_pods_damp_the_change() {
+    for (usage, want) in [
+        (vec![75; 4], 6),
+        (vec![55; 4], 4),
+        (vec![45; 4], 4),
+        (vec![25; 4], 2),
+        (vec![0; 4], 1),
+        // Missing Pods count as idle when scaling up, and as fully used when scaling down.
+        (vec![90; 2], 4),
+        (vec![150; 2], 6),
+        (vec![0; 3], 2),
+        (vec![10; 2], 4),
+        (vec![], 4),
+    ] {
+        assert_eq!(round(&mut cluster(4, without_window()), 5, usage.clone()), want, "{usage:?}");
+    }
+    let mut strict = cluster(4, json!({"behavior": {"scaleUp": {"tolerance": "0.01"}}}));
+    assert_eq!(round(&mut strict, 5, [55; 4]), 5);
+}
+
+#[test]
+fn cpu_usage_from_before_a_pod_was_ready_is_not_load() {
+    let mut sim = cluster(2, json!({}));
+    sim.now.wall = sim.pods()[0].status.clone().unwrap().start_time.unwrap().0;
+    assert_eq!(round(&mut sim, 0, [100; 2]), 2);
+    assert_eq!(reason(&sim, SCALING_ACTIVE), "FailedGetResourceMetric");
+    assert_eq!(round(&mut sim, 5, [100; 2]), 4);
+}
+
+#[test]
+fn scaling_down_waits_for_the_window_which_a_new_leader_restarts() {
+    let mut sim = cluster(2, json!({}));
+    assert_eq!(round(&mut sim, 5, [100; 2]), 4);
+    assert_eq!(round(&mut sim, 290, [0; 4]), 4);
+    assert_eq!(reason(&sim, ABLE_TO_SCALE), "ScaleDownStabilized");
+    sim.restart_leader();
+    assert_eq!([20, 290, 20].map(|seconds| round(&mut sim, seconds, [0; 4])), [4, 4, 1]);
+    assert_eq!(reason(&sim, "ScalingLimited"), "TooFewReplicas");
+}
+
+#[test]
+fn policies_limit_the_change_per_period() {
+    let mut sim = cluster(1, json!({}));
+    assert_eq!([5, 5, 15, 20, 20].map(|seconds| round(&mut sim, seconds, [900; 20])), [5, 5, 10, 20, 20]);
+    assert_eq!(reason(&sim, "ScalingLimited"), "TooManyReplicas");
+    let policies = json!([{"type": "Pods", "value": 1, "periodSeconds": 60}, {"type": "Percent", "value": 50, "periodSeconds": 60}]);
+    for (select, want) in [("Max", [4, 4, 2]), ("Min", [7, 7, 6]), ("Disabled", [8, 8, 8])] {
+        let rules = json!({"stabilizationWindowSeconds": 0, "selectPolicy": select, "policies": policies});
+        let mut sim = cluster(8, json!({"behavior": {"scaleDown": rules}}));
+        assert_eq!([5, 30, 31].map(|seconds| round(&mut sim, seconds, [0; 8])), want, "{select}");
+    }
+}
+
+#[test]
+fn the_highest_metric_wins_and_an_unavailable_one_prevents_scaling_down() {
+    let memory = |container: &str, value: &str| {
+        let target = json!({"type": "AverageValue", "averageValue": value});
+        json!({"type": "ContainerResource", "containerResource": {"name": "memory", "container": container, "target": target}})
+    };
+    for (metrics, want) in [
+        (json!([memory("c", "16Mi")]), 1),
+        (json!([memory("c", "16Mi"), memory("c", "4Mi")]), 4),
+        (json!([memory("c", "16Mi"), memory("absent", "4Mi")]), 2),
+        (json!([memory("c", "4Mi"), memory("absent", "4Mi")]), 4),
+    ] {
+        let mut patch = without_window();
+        patch["metrics"] = metrics.clone();
+        assert_eq!(round(&mut cluster(2, patch), 5, [0; 2]), want, "{metrics}");
+    }
+}
+
+#[test]
+fn bounds_apply_without_samples_and_problems_become_conditions() {
+    assert_eq!(round(&mut cluster(1, json!({"minReplicas": 3})), 5, []), 3);
+    assert_eq!(round(&mut cluster(5, json!({"maxReplicas": 2})), 5, []), 2);
+    for (replicas, patch, type_, want) in [
+        (0, json!({}), SCALING_ACTIVE, "ScalingDisabled"),
+        (1, json!({"scaleTargetRef": {"name": "absent"}}), ABLE_TO_SCALE, "FailedGetScale"),
+        (1, json!({"scaleTargetRef": {"apiVersion": "batch/v1", "kind": "Job"}}), ABLE_TO_SCALE, "FailedGetScale"),
+    ] {
+        let mut sim = cluster(replicas, patch);
+        assert_eq!((round(&mut sim, 5, [100]), reason(&sim, type_).as_str()), (replicas, want));
+    }
+}
+
+#[test]
+fn samples_that_change_nothing_are_rarely_written() {
+    let mut sim = cluster(2, json!({}));
+    round(&mut sim, 5, [50; 2]);
+    let before = sim.commits;
+    assert_eq!([51, 49].map(|usage| round(&mut sim, 5, [usage; 2])), [2, 2]);
+    assert_eq!(sim.commits, before);
+    round(&mut sim, 5, [52; 2]);
+    assert_eq!(sim.commits, before + 1);
+}
+
+#[test]
+fn a_shared_load_converges_whenever_the_leader_is_lost() {
+    for seed in 0..6 {
+        let mut sim = cluster(1, without_window());
+        for (load, want) in [(300, 6), (100, 2)] {
+            let share = |sim: &Sim| [load / sim.pods().len().max(1) as u64; 20];
+            for step in 0..6 {
+                sim.pass(Duration::from_secs(16));
+                let usage = share(&sim);
+                deliver(&mut sim, usage);
+                sim.chaos(seed * 1000 + load + step, 40, |sim| assert!((1..=20).contains(&replicas(sim))));
+            }
+            sim.run();
+            for _ in 0..4 {
+                let usage = share(&sim);
+                round(&mut sim, 16, usage);
+            }
+            sim.converge();
+            assert_eq!((replicas(&sim), sim.pods().len()), (want, want as usize));
+        }
+    }
+}

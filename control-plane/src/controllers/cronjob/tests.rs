@@ -1,0 +1,108 @@
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use k8s_openapi::api::core::v1::Event;
+use serde_json::{Value, json};
+use trellis_model::resources::is_finished;
+
+use super::*;
+use crate::simulation::Sim;
+
+/// A CronJob that runs every minute, just after a run that has left no Job.
+fn cluster(patch: Value) -> Sim {
+    let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "work"}]});
+    let mut spec =
+        json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"backoffLimit": 0, "template": {"spec": pod}}}});
+    trellis_model::merge::rfc7386(&mut spec, &patch);
+    let mut sim = Sim::with_nodes(1);
+    sim.now.wall = "2100-01-01T00:00:00Z".parse().unwrap();
+    let metadata = json!({"namespace": "default", "name": "c"});
+    sim.apply(json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec}));
+    let now = sim.now.time();
+    sim.update::<CronJob>("default", "c", |cron| cron.status.get_or_insert_default().last_schedule_time = Some(now));
+    sim.run();
+    sim
+}
+
+fn wait(sim: &mut Sim, seconds: u64) {
+    sim.pass(Duration::from_secs(seconds));
+    sim.run();
+}
+
+/// The minutes for which a Job exists.
+fn runs(sim: &Sim) -> Vec<i64> {
+    let minute = |job: Job| {
+        let time: Timestamp = job.metadata.annotations.unwrap()[SCHEDULED_TIMESTAMP].parse().unwrap();
+        assert_eq!(job.metadata.name.unwrap(), format!("c-{}", time.as_second() / 60));
+        time.as_second() / 60 % 1440
+    };
+    sim.list::<Job>().into_iter().map(minute).collect()
+}
+
+fn end_pods(sim: &mut Sim, phase: &str) {
+    for pod in sim.pods().iter().filter(|pod| !is_finished(pod)) {
+        sim.report(&ObjectKey::of(Resource::Pod, &pod.metadata), phase, |_| {});
+    }
+    sim.run();
+}
+
+#[test]
+fn the_concurrency_policy_decides_what_happens_to_a_running_job() {
+    for (policy, during, after) in
+        [("Allow", vec![1, 2], vec![1, 2]), ("Forbid", vec![1], vec![1, 2]), ("Replace", vec![2], vec![2])]
+    {
+        let mut sim = cluster(json!({"concurrencyPolicy": policy}));
+        (0..2).for_each(|_| wait(&mut sim, 60));
+        assert_eq!((runs(&sim), sim.pods().len()), (during.clone(), during.len()), "{policy}");
+        end_pods(&mut sim, "Succeeded");
+        assert_eq!(runs(&sim), after, "{policy}");
+    }
+}
+
+#[test]
+fn only_the_latest_missed_run_starts_and_only_within_the_deadline() {
+    for (deadline, want) in [(json!(null), vec![500]), (json!(40), vec![500]), (json!(20), vec![])] {
+        let mut sim = cluster(json!({"suspend": true, "startingDeadlineSeconds": deadline}));
+        wait(&mut sim, 500 * 60 + 30);
+        assert!(runs(&sim).is_empty());
+        sim.update::<CronJob>("default", "c", |cron| cron.spec.as_mut().unwrap().suspend = Some(false));
+        sim.run();
+        assert_eq!(runs(&sim), want, "{deadline}");
+        let missed = sim.list::<Event>().iter().any(|event| event.reason.as_deref() == Some("MissSchedule"));
+        assert_eq!(missed, want.is_empty());
+        wait(&mut sim, 30);
+        assert_eq!(runs(&sim).last(), Some(&501));
+    }
+}
+
+#[test]
+fn the_history_keeps_the_latest_jobs_of_each_outcome() {
+    let mut sim = cluster(json!({"successfulJobsHistoryLimit": 2}));
+    for phase in ["Succeeded", "Failed", "Succeeded", "Failed", "Succeeded"] {
+        wait(&mut sim, 60);
+        end_pods(&mut sim, phase);
+    }
+    assert_eq!((runs(&sim), sim.pods().len()), (vec![3, 4, 5], 3));
+    let status = sim.find::<CronJob>("default", "c").unwrap().status.unwrap();
+    assert!(status.active.is_none() && status.last_successful_time >= status.last_schedule_time, "{status:?}");
+}
+
+#[test]
+fn a_change_of_leader_neither_doubles_nor_drops_a_run() {
+    for seed in 0..8 {
+        let mut sim = cluster(json!({}));
+        let mut uids = std::collections::BTreeSet::new();
+        for minute in 1..=4 {
+            sim.pass(Duration::from_secs(60));
+            sim.chaos(seed * 10 + minute, 60, |_| {});
+            sim.run();
+            assert_eq!(runs(&sim), [i64::try_from(minute).unwrap()]);
+            // A deleted Job must not come back either.
+            let job = sim.list::<Job>().remove(0);
+            uids.insert(job.metadata.uid.clone());
+            sim.delete(&ObjectKey::of(Resource::Job, &job.metadata));
+            sim.chaos(seed * 10 + minute + 5, 30, |sim| assert!(runs(sim).is_empty()));
+        }
+        sim.converge();
+        assert_eq!((uids.len(), runs(&sim).len()), (4, 0));
+    }
+}
