@@ -86,6 +86,11 @@ impl CliError {
         self.exit_code() == CONFLICT
     }
 
+    /// Whether a PodDisruptionBudget has refused an eviction.
+    pub fn is_disruption_budget(&self) -> bool {
+        matches!(self, Self::Server(status) if trellis_proto::status::details(status).is_some_and(|d| d.reason == "DisruptionBudget"))
+    }
+
     /// Whether nobody answers: what is asked next would wait as long, in vain.
     pub fn is_unreachable(&self) -> bool {
         self.exit_code() == UNAVAILABLE

@@ -324,10 +324,22 @@ impl Session {
         patch: &Value,
         dry_run: bool,
     ) -> Result<Value, CliError> {
+        self.patch_subresource(kind, (namespace, name), "", patch, dry_run).await
+    }
+
+    /// Like [`Session::patch`], through a subresource such as `status`.
+    pub async fn patch_subresource(
+        &self,
+        kind: Kind,
+        (namespace, name): (&str, &str),
+        subresource: &str,
+        patch: &Value,
+        dry_run: bool,
+    ) -> Result<Value, CliError> {
         let request = PatchRequest {
             key: Some(key(kind, Some(namespace), name)),
             merge_patch: patch.to_string().into(),
-            subresource: String::new(),
+            subresource: subresource.to_owned(),
             request_id: request_id(),
             dry_run,
         };
@@ -358,6 +370,25 @@ impl Session {
         let object = decode(reply.object)?;
         let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         Ok((reply.removed, uid))
+    }
+
+    /// Deletes a Pod if its PodDisruptionBudget allows it. A server of release 0.1 has no budgets, and just deletes it.
+    pub async fn evict(&self, namespace: &str, name: &str, how: &Deletion) -> Result<(), CliError> {
+        let request = DeleteRequest {
+            key: Some(key(Kind::POD, Some(namespace), name)),
+            grace_period_seconds: how.grace_period_seconds,
+            uid: how.uid.clone(),
+            request_id: request_id(),
+            dry_run: how.dry_run,
+            ..Default::default()
+        };
+        let evict = self.ask(request, |c, r: DeleteRequest| async move {
+            match api::evictions_client::EvictionsClient::new(c.clone()).evict(r.clone()).await {
+                Err(status) if status.code() == tonic::Code::Unimplemented => client(c).delete(r).await,
+                answer => answer,
+            }
+        });
+        evict.await.map(drop)
     }
 
     /// The namespace for calls about `kind`: None where it has none.

@@ -7,6 +7,7 @@ pub mod api;
 pub mod auth;
 pub mod config;
 pub mod controllers;
+pub mod disruption;
 pub mod leader;
 pub mod nodes;
 pub mod raft;

@@ -13,18 +13,21 @@ use k8s_openapi::api::core::v1::{Node, PodSpec};
 pub enum Capability {
     /// Forwards `hostPort` to a Pod on the pod network.
     HostPort,
+    /// Resizes running containers. Checked when a Pod is resized, not when it is scheduled.
+    Resize,
     /// Mounts PersistentVolumeClaims.
     PersistentVolumes,
 }
 
 impl Capability {
     /// Every capability of this release.
-    pub const ALL: &[Self] = &[Self::HostPort, Self::PersistentVolumes];
+    pub const ALL: &[Self] = &[Self::HostPort, Self::Resize, Self::PersistentVolumes];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
     pub fn name(self) -> &'static str {
         match self {
             Self::HostPort => "HostPort",
+            Self::Resize => "InPlacePodResize",
             Self::PersistentVolumes => "PersistentVolumes",
         }
     }
@@ -32,6 +35,7 @@ impl Capability {
     fn is_required_by(self, spec: &PodSpec) -> bool {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
+            Self::Resize => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

@@ -16,6 +16,7 @@ pub mod capabilities;
 mod compat;
 pub mod conditions;
 pub mod defaults;
+pub mod disk_io;
 pub mod field;
 pub mod hash;
 mod kinds;

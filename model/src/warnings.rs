@@ -99,6 +99,7 @@ const CONTAINER: &[&str] = &[
     "resources.requests.cpu",
     "resources.requests.memory",
     "resources.requests.ephemeral-storage",
+    "resizePolicy.**",
     "restartPolicy",
     "readinessProbe.**",
     "stdin",

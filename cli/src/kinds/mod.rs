@@ -106,6 +106,9 @@ impl Kind {
     pub const REPLICA_SET: Kind = Kind(&Info::named("apps", "ReplicaSet", "replicasets", true));
     pub const SECRET: Kind = Kind(&Info::named("", "Secret", "secrets", true));
     pub const SERVICE: Kind = Kind(&Info::named("", "Service", "services", true));
+    pub const POD_DISRUPTION_BUDGET: Kind =
+        Kind(&Info::named("policy", "PodDisruptionBudget", "poddisruptionbudgets", true));
+    pub const PRIORITY_CLASS: Kind = Kind(&Info::named("scheduling.k8s.io", "PriorityClass", "priorityclasses", false));
     pub const RESOURCE_QUOTA: Kind = Kind(&Info::named("", "ResourceQuota", "serviceaccounts", true));
     pub const SERVICE_ACCOUNT: Kind = Kind(&Info::named("", "ServiceAccount", "serviceaccounts", true));
 }

@@ -18,6 +18,9 @@ pub const EXAMPLES: &str = "Examples:
   trellis drain n1
   trellis drain n1 --delete-emptydir-data --force --timeout=60s";
 
+/// How often an eviction that a PodDisruptionBudget refuses is tried again.
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
 /// Arguments of `drain`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -33,7 +36,7 @@ pub struct Args {
     /// Also delete Pods with emptyDir volumes, whose data is lost
     #[arg(long)]
     delete_emptydir_data: bool,
-    /// Accepted for compatibility with kubectl; has no effect
+    /// Leave the Pods of DaemonSets in place instead of refusing to drain
     #[arg(long)]
     ignore_daemonsets: bool,
     /// Seconds that Pods get to terminate; -1 uses each Pod's own setting
@@ -50,6 +53,11 @@ pub struct Args {
     dry_run: DryRun,
 }
 
+fn is_daemon(pod: &Value) -> bool {
+    let mut owners = pod["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    owners.any(|owner| owner["controller"] == true && owner["kind"] == "DaemonSet")
+}
+
 /// Why a Pod stays in the way of a drain.
 fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
     if matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) {
@@ -60,6 +68,7 @@ fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
     let volumes = pod["spec"]["volumes"].as_array();
     let local = volumes.into_iter().flatten().any(|v| v["emptyDir"].is_object());
     match (managed, local) {
+        _ if is_daemon(pod) => Some("cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)"),
         (false, _) if !args.force => Some("cannot delete Pods that declare no controller (use --force to override)"),
         (_, true) if !args.delete_emptydir_data => {
             Some("cannot delete Pods with local storage (use --delete-emptydir-data to override)")
@@ -108,11 +117,16 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         labels: args.pod_selector.clone(),
         fields: format!("spec.nodeName={node}"),
     };
-    let (pods, _) = session.list(Kind::POD, &query).await?;
+    let (mut pods, _) = session.list(Kind::POD, &query).await?;
     let full = |p: &Value| {
         let (ns, name) = identity(p);
         format!("{ns}/{name}")
     };
+    let ignored: Vec<String> =
+        pods.extract_if(.., |pod| args.ignore_daemonsets && is_daemon(pod)).map(|pod| full(&pod)).collect();
+    if !ignored.is_empty() {
+        eprintln!("Warning: ignoring DaemonSet-managed Pods: {}", ignored.join(", "));
+    }
     let stuck: Vec<String> =
         pods.iter().filter_map(|p| obstacle(p, args).map(|why| format!("{why}: {}", full(p)))).collect();
     if !stuck.is_empty() {
@@ -124,29 +138,11 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
     if let Some(lost) = warning(&pods) {
         eprintln!("Warning: {lost}");
     }
-    let mut leaving = Vec::new();
-    for pod in &pods {
-        let (namespace, name) = identity(pod);
-        let uid = pod["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
-        let how = Deletion {
-            grace_period_seconds: Some(args.grace_period).filter(|g| *g >= 0),
-            uid: uid.clone(),
-            dry_run: args.dry_run.is_on(),
-            orphan: false,
-            foreground: false,
-        };
-        output::print(&format!("evicting pod {}{}\n", full(pod), args.dry_run.suffix()))?;
-        match session.delete(Kind::POD, namespace, name, &how).await {
-            Ok(_) => leaving.push(Awaited::new(Kind::POD, namespace, name, &uid)),
-            // Gone or replaced meanwhile: what was wanted.
-            Err(e) if e.is_not_found() || e.is_conflict() => {}
-            Err(e) => return Err(e),
-        }
-    }
+    let deadline = (!args.timeout.is_zero()).then(|| Instant::now() + args.timeout);
+    let leaving = evict_all(session, &pods, args, deadline).await?;
     if args.dry_run.is_on() {
         return Ok(());
     }
-    let deadline = (!args.timeout.is_zero()).then(|| Instant::now() + args.timeout);
     let late = until::until(session, leaving, &query.fields, deadline, |a, now| {
         let gone = a.is_gone(now);
         if gone {
@@ -162,6 +158,55 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         return Ok(());
     }
     output::print(&format!("node/{node} drained\n"))
+}
+
+/// Evicts each Pod, and retries those that a PodDisruptionBudget protects until the deadline.
+async fn evict_all(
+    session: &Session,
+    pods: &[Value],
+    args: &Args,
+    deadline: Option<Instant>,
+) -> Result<Vec<Awaited>, CliError> {
+    let (mut leaving, mut pending, mut first) = (Vec::new(), Vec::from_iter(pods), true);
+    loop {
+        let mut refusal = None;
+        for pod in std::mem::take(&mut pending) {
+            let (namespace, name) = identity(pod);
+            let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
+            let how = Deletion {
+                grace_period_seconds: Some(args.grace_period).filter(|g| *g >= 0),
+                uid: uid.to_owned(),
+                dry_run: args.dry_run.is_on(),
+                orphan: false,
+                foreground: false,
+            };
+            if first {
+                output::print(&format!("evicting pod {namespace}/{name}{}\n", args.dry_run.suffix()))?;
+            }
+            match session.evict(namespace, name, &how).await {
+                Ok(()) => leaving.push(Awaited::new(Kind::POD, namespace, name, uid)),
+                Err(e) if e.is_disruption_budget() => {
+                    if first {
+                        eprintln!(
+                            "Warning: retrying the eviction of pod {namespace}/{name}: {}",
+                            output::escaped(&e.to_string())
+                        );
+                    }
+                    pending.push(pod);
+                    refusal = Some(format!("waiting to evict pod {namespace}/{name}: {e}"));
+                }
+                // It is gone or was replaced.
+                Err(e) if e.is_not_found() || e.is_conflict() => {}
+                Err(e) => return Err(e),
+            }
+        }
+        let Some(refusal) = refusal.filter(|_| !args.dry_run.is_on()) else { return Ok(leaving) };
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Err(CliError::Timeout(refusal));
+        }
+        first = false;
+        tokio::time::sleep(RETRY_PERIOD).await;
+    }
 }
 
 #[cfg(test)]
@@ -187,6 +232,8 @@ mod tests {
         let over = json!({"status":{"phase":"Succeeded"}});
         assert!(obstacle(&bare, &careful).unwrap().contains("--force"));
         assert!(obstacle(&local, &careful).unwrap().contains("--delete-emptydir-data"));
+        let daemon = json!({"metadata":{"ownerReferences":[{"controller":true,"kind":"DaemonSet"}]}});
+        assert!(obstacle(&daemon, &bold).unwrap().contains("--ignore-daemonsets"));
         assert_eq!(obstacle(&owned, &careful), None);
         assert_eq!(obstacle(&over, &careful), None);
         assert!([bare, local].iter().all(|p| obstacle(p, &bold).is_none()));

@@ -28,6 +28,9 @@ pub struct Args {
     /// File that contains the patch
     #[arg(long, value_name = "FILE")]
     patch_file: Option<String>,
+    /// Patch this subresource: status, resize or ephemeralcontainers
+    #[arg(long, default_value = "", hide_default_value = true)]
+    subresource: String,
     /// Patch type
     #[arg(long = "type", value_enum, default_value = "strategic")]
     form: Form,
@@ -73,7 +76,10 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             let Some(mut patch) = difference(&now, &patched(kind, &now, &change, args.form)?) else { return Ok(false) };
             // A list is replaced whole: only the one that was read.
             patch["metadata"]["resourceVersion"] = now["metadata"]["resourceVersion"].clone();
-            session.patch(kind, namespace, name, &patch, args.dry_run.is_on()).await.map(|_| true)
+            session
+                .patch_subresource(kind, (namespace, name), &args.subresource, &patch, args.dry_run.is_on())
+                .await
+                .map(|_| true)
         });
         if let Some(changed) = failures.take(changed.await)? {
             let note = if changed { "" } else { " (no change)" };

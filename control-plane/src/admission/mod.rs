@@ -12,6 +12,7 @@ mod node_names;
 mod pipeline;
 mod pod_security;
 mod priority;
+mod resize;
 mod resource_quota;
 mod service_account;
 mod service_allocation;
@@ -31,6 +32,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &storage_class::StorageClasses,
     &priority::Priorities,
     &limit_range::LimitRanges,
+    &resize::Resize,
     &pod_security::PodSecurity,
     &node_names::NodeNames,
     &resource_quota::ResourceQuotas,

@@ -7,6 +7,7 @@ mod compat;
 pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
+pub mod disruption;
 pub mod gc;
 pub mod job;
 pub mod namespace;
@@ -54,6 +55,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(volume::EphemeralVolumeController),
         Box::new(volume::DefaultClassController),
         Box::new(priority_class::SystemPriorityController),
+        Box::new(disruption::DisruptionController),
         Box::new(quota::QuotaController),
         Box::new(statefulset::StatefulSetController::default()),
         Box::new(daemonset::DaemonSetController::default()),

@@ -17,6 +17,7 @@ use tonic::{Request, Status};
 use tower::ServiceExt as _;
 use trellis_proto::api::cluster_server::ClusterServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
+use trellis_proto::api::evictions_server::EvictionsServer;
 use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::nodes_server::NodesServer;
@@ -31,6 +32,7 @@ use super::RunError;
 use crate::api::agents::Agents;
 use crate::api::cluster::{ClusterService, refuse_replaced};
 use crate::api::grpc::discovery::DiscoveryService;
+use crate::api::grpc::evictions::EvictionsService;
 use crate::api::grpc::metrics::MetricsService;
 use crate::api::images::ImagesService;
 use crate::api::intake::take_in;
@@ -238,6 +240,7 @@ fn api_routes(
     tasks.spawn(tell_health(health, consensus.clone(), stop.clone()));
     let resources = ResourcesService::new(ops.clone(), limits.clone(), consensus.leadership(), stop.clone());
     let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
+    let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
@@ -246,6 +249,7 @@ fn api_routes(
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
         .add_service(InterceptedService::new(discovery, require_identity))
+        .add_service(InterceptedService::new(evictions, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
         .add_service(InterceptedService::new(images, require_identity))

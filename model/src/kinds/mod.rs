@@ -6,6 +6,7 @@ mod batch;
 mod core;
 mod discovery;
 mod networking;
+mod policy;
 pub(crate) mod scheduling;
 mod storage;
 
@@ -23,6 +24,7 @@ crate::resource::registry::registry! {
     core::v1::ConfigMap,
     core::v1::Secret,
     networking::v1::NetworkPolicy,
+    policy::v1::PodDisruptionBudget,
     core::v1::Service,
     core::v1::Endpoints,
     discovery::v1::EndpointSlice,

@@ -9,6 +9,7 @@ use crate::field::{FieldError, Path};
 use crate::names;
 
 pub(crate) fn pod(o: &Pod, out: &mut Vec<FieldError>) {
+    crate::disk_io::validate(o.metadata.annotations.as_ref(), &Path::new("metadata.annotations"), out);
     let path = Path::new("spec");
     match &o.spec {
         Some(s) => pod_spec(s, true, &path, out),
@@ -19,6 +20,7 @@ pub(crate) fn pod(o: &Pod, out: &mut Vec<FieldError>) {
 pub(crate) fn template(t: &PodTemplateSpec, path: &Path, out: &mut Vec<FieldError>) {
     if let Some(m) = &t.metadata {
         meta::labels(m.labels.as_ref(), &path.child("metadata").child("labels"), out);
+        crate::disk_io::validate(m.annotations.as_ref(), &path.child("metadata").child("annotations"), out);
         meta::annotations(m.annotations.as_ref(), &path.child("metadata").child("annotations"), out);
     }
     if t.spec.as_ref().and_then(|s| s.ephemeral_containers.as_ref()).is_some_and(|e| !e.is_empty()) {

@@ -1,6 +1,7 @@
 //! What the machine needs to know of a Pod's spec, and nothing else of it.
 use k8s_openapi::api::core::v1::{Container, Pod};
 use std::time::Duration;
+use trellis_model::Quantity;
 
 /// Kubernetes' default for `spec.terminationGracePeriodSeconds`.
 pub const DEFAULT_GRACE: Duration = Duration::from_secs(30);
@@ -36,6 +37,8 @@ pub struct ContainerPlan {
     pub role: Role,
     /// The image reference as written in the spec.
     pub image: String,
+    /// The request and limit of each resource whose `resizePolicy` is `RestartContainer`.
+    pub fixed_resources: Vec<[Option<Quantity>; 2]>,
     /// Has a startup probe.
     pub startup_probe: bool,
     /// Has a readiness probe.
@@ -107,6 +110,15 @@ pub fn seconds(value: i64) -> Duration {
     Duration::from_secs(u64::try_from(value).unwrap_or(0))
 }
 
+fn fixed_resources(c: &Container) -> Vec<[Option<Quantity>; 2]> {
+    let fixed = c.resize_policy.iter().flatten().filter(|policy| policy.restart_policy == "RestartContainer");
+    let amounts = |name: &String| {
+        let resources = c.resources.clone().unwrap_or_default();
+        [resources.requests, resources.limits].map(|map| Quantity::try_from(map?.get(name)?).ok())
+    };
+    fixed.map(|policy| amounts(&policy.resource_name)).collect()
+}
+
 fn container(c: &Container, role: Role) -> ContainerPlan {
     // Probes of ordinary init containers are refused by validation; ignoring them keeps the
     // machine's rule simple: only what runs beside the others is probed.
@@ -115,6 +127,7 @@ fn container(c: &Container, role: Role) -> ContainerPlan {
         name: c.name.clone(),
         role,
         image: c.image.clone().unwrap_or_default(),
+        fixed_resources: fixed_resources(c),
         startup_probe: probed && c.startup_probe.is_some(),
         readiness_probe: probed && c.readiness_probe.is_some(),
         liveness_probe: probed && c.liveness_probe.is_some(),

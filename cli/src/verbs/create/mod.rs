@@ -6,6 +6,7 @@ mod config_map;
 mod deployment;
 mod job;
 mod quota;
+mod scheduling;
 mod secret;
 mod service;
 #[cfg(test)]
@@ -28,6 +29,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis create job hello --image=busybox -- echo hello
   trellis create job report-now --from=cronjob/report
   trellis create namespace staging
+  trellis create poddisruptionbudget web --selector=app=web --min-available=2
+  trellis create priorityclass high --value=1000
   trellis create quota team --hard=pods=20,requests.cpu=4
   trellis create secret generic password --from-literal=pw=correct-horse
   trellis create secret docker-registry registry --from-file=$HOME/.docker/config.json
@@ -69,6 +72,12 @@ enum Generator {
     Secret(secret::Args),
     /// Create a Service that selects the label app=NAME
     Service(service::Args),
+    /// Create a PodDisruptionBudget
+    #[command(name = "poddisruptionbudget", alias = "pdb")]
+    PodDisruptionBudget(scheduling::BudgetArgs),
+    /// Create a PriorityClass
+    #[command(name = "priorityclass", alias = "pc")]
+    PriorityClass(scheduling::PriorityArgs),
     /// Create a ResourceQuota
     #[command(alias = "resourcequota")]
     Quota(quota::Args),
@@ -93,6 +102,8 @@ impl Generator {
             Generator::Namespace { name } => (Kind::NAMESPACE, bare(name)),
             Generator::Secret(args) => (Kind::SECRET, secret::object(args)?),
             Generator::Service(args) => (Kind::SERVICE, service::object(args)?),
+            Generator::PodDisruptionBudget(args) => (Kind::POD_DISRUPTION_BUDGET, scheduling::budget(args)?),
+            Generator::PriorityClass(args) => (Kind::PRIORITY_CLASS, scheduling::priority_class(args)),
             Generator::Quota(args) => (Kind::RESOURCE_QUOTA, quota::object(args)?),
             Generator::ServiceAccount { name } => (Kind::SERVICE_ACCOUNT, bare(name)),
             Generator::Other(words) => {

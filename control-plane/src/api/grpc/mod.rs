@@ -3,6 +3,7 @@
 pub mod agents;
 mod answers;
 pub mod discovery;
+pub mod evictions;
 pub mod images;
 pub mod metrics;
 pub mod nodes;

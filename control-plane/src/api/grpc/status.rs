@@ -51,6 +51,7 @@ fn classify(error: &ApiError) -> (Code, &'static str) {
         ApiError::Precondition(_) => (Code::FailedPrecondition, "Conflict"),
         // Not UNAVAILABLE: a client would ask the other members, in vain.
         ApiError::Unreachable(_) => (Code::FailedPrecondition, "ServiceUnavailable"),
+        ApiError::DisruptionBudget(_) => (Code::FailedPrecondition, "DisruptionBudget"),
         ApiError::Expired(_) => (Code::OutOfRange, "Expired"),
         ApiError::TooLarge(_) => (Code::ResourceExhausted, "RequestEntityTooLarge"),
         ApiError::TooMany { .. } => (Code::ResourceExhausted, "TooManyRequests"),

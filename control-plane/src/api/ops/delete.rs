@@ -76,10 +76,29 @@ impl Ops {
         args: &DeleteArgs,
         options: &WriteOptions,
     ) -> Result<Deleted, ApiError> {
+        self.remove(Call { caller, target, options }, args, false).await
+    }
+
+    /// Deletes a Pod if its PodDisruptionBudget allows it.
+    ///
+    /// # Errors
+    /// [`ApiError::DisruptionBudget`], and those of [`Ops::delete`].
+    pub async fn evict(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        args: &DeleteArgs,
+        options: &WriteOptions,
+    ) -> Result<Deleted, ApiError> {
+        self.backend().read_barrier().await?;
+        self.remove(Call { caller, target, options }, args, true).await
+    }
+
+    async fn remove(&self, call: Call<'_>, args: &DeleteArgs, is_eviction: bool) -> Result<Deleted, ApiError> {
+        let Call { caller, target, .. } = call;
         target.one()?;
         self.require_served(target.kind).await?;
         let rule = self.rule(caller, Verb::Delete, target)?;
-        let call = Call { caller, target, options };
         let request_id = call.request_id(0)?;
         for _ in 0..WRITE_ATTEMPTS {
             let current = match self.current_under(target, &rule).await {
@@ -91,7 +110,10 @@ impl Ops {
                 other => other?,
             };
             self.allows(caller, Verb::Delete, target, &rule, &current)?;
-            let old = encode::decode(&current, self.sealer())?;
+            let mut old = encode::decode(&current, self.sealer())?;
+            if is_eviction {
+                super::evict::mark_disrupted(&mut old);
+            }
             let step = match self.deletion(&call, &rule, args, &current, &old) {
                 // The view may be old.
                 Err(conflict @ (ApiError::Conflict { .. } | ApiError::Forbidden { .. })) => {
@@ -116,7 +138,8 @@ impl Ops {
                 }
                 other => other?,
             };
-            if let Some(deleted) = self.try_delete(step, &call, &current, request_id.clone()).await? {
+            let budget = if is_eviction { self.charge_budget(&old)? } else { None };
+            if let Some(deleted) = self.try_delete(step, budget, &call, &current, request_id.clone()).await? {
                 return Ok(deleted);
             }
             self.backend().read_barrier().await?;
@@ -185,13 +208,14 @@ impl Ops {
     async fn try_delete(
         &self,
         step: Step,
+        budget: Option<Op>,
         call: &Call<'_>,
         current: &Arc<Versioned>,
         request_id: Option<String>,
     ) -> Result<Option<Deleted>, ApiError> {
         let key = current.key.clone();
         let when = When::Revision(current.revision);
-        let (ops, prepared) = match step {
+        let (mut ops, prepared) = match step {
             Step::Already => {
                 let answer = self.answer(current, Effect::Unchanged)?;
                 return Ok(Some(Deleted { answer, removed: false }));
@@ -199,6 +223,7 @@ impl Ops {
             Step::Terminate(prepared) => (vec![Op::Put { key, when, object: prepared.stored.clone() }], Some(prepared)),
             Step::Remove => (vec![Op::Delete { key, when }], None),
         };
+        ops.extend(budget);
         let mut revision = current.revision;
         if !call.options.dry_run {
             match self.commit(request_id, ops).await? {

@@ -82,6 +82,9 @@ pub enum ApiError {
         /// The limit.
         limit: usize,
     },
+    /// An eviction would violate a PodDisruptionBudget; it may succeed later.
+    #[error("{0}")]
+    DisruptionBudget(String),
     /// No quorum, no leader, or a peer is not reachable: trying again may help.
     #[error("{why}")]
     Unavailable {

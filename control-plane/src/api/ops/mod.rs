@@ -14,6 +14,7 @@ mod create;
 pub mod delete;
 pub mod encode;
 mod error;
+mod evict;
 mod modify;
 mod projection;
 mod read;

@@ -6,6 +6,7 @@ mod by_hand;
 mod cli;
 mod containers;
 mod daemons;
+mod disruption;
 mod dns;
 mod faults;
 mod guestbook;
@@ -78,6 +79,8 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_restricted_namespace_refuses_a_privileged_pod", body: storage::restricted },
     Scenario { name: "a_pod_that_fits_nowhere_says_why", body: workloads::pending },
     Scenario { name: "cordon_and_drain_move_pods_away", body: workloads::drain },
+    Scenario { name: "anti_affine_replicas_with_a_budget_survive_a_drain", body: disruption::drain },
+    Scenario { name: "a_running_pod_is_resized_and_its_disk_io_limited", body: disruption::limits },
     Scenario { name: "taints_keep_away_whom_nothing_excuses", body: objects::taints },
     Scenario { name: "recreate_never_mixes_and_owners_take_along", body: objects::recreate_and_owners },
     Scenario { name: "a_finalizer_holds_a_finished_pod", body: objects::finalizer },

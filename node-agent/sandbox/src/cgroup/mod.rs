@@ -8,6 +8,7 @@
 //! cgroup v1's freezer holds a frozen task back even from SIGKILL: whatever kills here thaws first.
 
 mod detect;
+mod disk;
 mod limits;
 mod usage;
 
@@ -170,6 +171,29 @@ impl Cgroup {
     /// What the kernel says, or that a needed controller is not mounted.
     pub fn apply(&self, limits: &Limits) -> Result<(), SandboxError> {
         limits::apply(&self.hierarchies, &self.path, limits)
+    }
+
+    /// Like [`Cgroup::apply`] for a group that is in use. A memory limit below its usage is refused, where cgroup v2
+    /// would kill processes to meet it.
+    ///
+    /// # Errors
+    /// Those of [`Cgroup::apply`], or that the group uses more memory than the new limit.
+    pub fn resize(&self, limits: &Limits) -> Result<(), SandboxError> {
+        if let (Some(bytes), Some(hierarchy)) = (limits.memory_bytes, self.hierarchies.iter().find(|h| h.has("memory")))
+        {
+            let dir = hierarchy.base.join(&self.path);
+            let stat = fs::read_to_string(dir.join("memory.stat")).unwrap_or_default();
+            let unreclaimable =
+                stat.lines().filter_map(|line| line.split_once(' ')).filter(|(key, _)| ["anon", "shmem"].contains(key));
+            let used: u64 = unreclaimable.filter_map(|(_, value)| value.parse::<u64>().ok()).sum();
+            if used > bytes {
+                let why = io::Error::other(format!("it uses {used} bytes, more than the new limit of {bytes}"));
+                return Err(SandboxError::new("lower the memory limit of cgroup", self.path.display(), why));
+            }
+            // v1 keeps this limit at or above the other one, so a raise must start here. For a decrease this fails.
+            let _ = write(&dir.join("memory.memsw.limit_in_bytes"), &bytes.to_string());
+        }
+        self.apply(limits)
     }
 
     /// The processes in it and below, in this process' PID namespace. Those outside of it are left out.

@@ -204,6 +204,7 @@ impl Machine {
         for new in &plan.containers {
             let Some(c) = self.find(&new.name) else { continue };
             let image_changed = c.plan.image != new.image;
+            c.replaced |= c.alive() && c.plan.fixed_resources != new.fixed_resources;
             c.plan = new.clone();
             if !image_changed {
                 continue;

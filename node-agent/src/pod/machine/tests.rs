@@ -20,6 +20,7 @@ pub(super) fn plan(restart: RestartPolicy, containers: &[(&str, Role)]) -> PodPl
         containers: containers
             .iter()
             .map(|(name, role)| ContainerPlan {
+                fixed_resources: Vec::new(),
                 name: (*name).into(),
                 role: *role,
                 image: "img".into(),

@@ -43,6 +43,15 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// reaches its own limit first, and the OOM killer picks a process in it.
 const SHIM_MEMORY_BYTES: u64 = 8 << 20;
 
+/// The limits of the Pod's cgroup, which also holds its shim.
+pub fn pod_limits(pod: &Pod) -> trellis_shim_protocol::CgroupLimits {
+    let mut limits = resources::pod_cgroup(pod);
+    if !capabilities::AVAILABLE.contains(&oci_spec::runtime::Capability::SysResource) {
+        limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.saturating_add(SHIM_MEMORY_BYTES));
+    }
+    limits
+}
+
 /// The Pod's cgroup below the root.
 pub fn cgroup_path(uid: &str) -> String {
     format!("trellis/pod{uid}")
@@ -89,10 +98,7 @@ fn config(step: &Step) -> SandboxConfig {
     config.pod_name = step.pod.metadata.name.clone().unwrap_or_default();
     config.filters = Some(step.ctx.run_dir.join("agent").join("filters"));
     config.hostname = if host_network { String::new() } else { etc::hostname(&step.pod) };
-    config.limits = resources::pod_cgroup(&step.pod);
-    if !capabilities::AVAILABLE.contains(&oci_spec::runtime::Capability::SysResource) {
-        config.limits.memory_bytes = config.limits.memory_bytes.map(|bytes| bytes.saturating_add(SHIM_MEMORY_BYTES));
-    }
+    config.limits = pod_limits(&step.pod);
     config.host_network = host_network;
     config.host_ipc = spec.host_ipc.unwrap_or(false);
     config.host_pid = spec.host_pid.unwrap_or(false);

@@ -63,6 +63,7 @@ impl Worker {
             probes: HashMap::new(),
             events: None,
             refresher: None,
+            limits: Default::default(),
             images: HashMap::new(),
             ids,
             network: Arc::default(),

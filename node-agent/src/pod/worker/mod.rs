@@ -2,6 +2,7 @@
 //! tasks of their own ([`super::steps`]) and tell their outcome as an event; each ends by itself,
 //! so the machine never waits for an answer that does not come.
 mod adopt;
+mod limits;
 mod perform;
 
 use super::{
@@ -61,6 +62,8 @@ pub enum Message {
         /// In a sentence.
         message: String,
     },
+    /// The limits of this version of the Pod were written to its cgroups, or why not.
+    LimitsWritten(Arc<Pod>, Result<(), String>),
     /// A container of the shim ended.
     ShimExit(String, trellis_shim_protocol::Exit),
 }
@@ -82,6 +85,7 @@ pub struct Worker {
     probes: HashMap<String, Vec<(ProbeKind, AbortHandle)>>,
     events: Option<AbortHandle>,
     refresher: Option<AbortHandle>,
+    limits: limits::LiveLimits,
     /// The object for whoever keeps volumes fresh: they may show its labels and annotations.
     object: watch::Sender<Arc<Pod>>,
     images: HashMap<String, Arc<Image>>,
@@ -181,6 +185,7 @@ impl Worker {
                 self.images.insert(container.clone(), image);
                 self.feed(Event::ImageReady { container, image_id, stop_signal });
             }
+            Message::LimitsWritten(pod, result) => self.on_limits_written(pod, result),
             Message::ShimExit(id, exit) => self.on_exit(&id, &exit),
         }
     }
@@ -262,7 +267,9 @@ impl Worker {
         if self.silent || self.finished {
             return;
         }
-        let status = status::build(&self.machine, &self.pod, &self.ctx.host_ip);
+        self.sync_limits();
+        let mut status = status::build(&self.machine, &self.pod, &self.ctx.host_ip);
+        self.describe_limits(&mut status);
         let same = |wish: &api::status::Wish| wish.as_ref().is_some_and(|(_, s)| *s == status);
         if !same(&self.wishes.borrow()) && self.pod.status.as_ref() != Some(&status) {
             self.wishes.send_replace(Some((self.pod.clone(), status)));

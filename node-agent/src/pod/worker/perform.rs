@@ -59,7 +59,7 @@ impl Worker {
         }
     }
 
-    fn snapshot(&self) -> steps::Step {
+    pub(super) fn snapshot(&self) -> steps::Step {
         steps::Step {
             ctx: self.ctx.clone(),
             pod: self.pod.clone(),

@@ -59,6 +59,19 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container, node_memory_bytes: u64) 
     }
 }
 
+/// A container's limits, for changing them while it runs.
+pub fn container_cgroup(c: &Container) -> CgroupLimits {
+    let resources = c.resources.clone().unwrap_or_default();
+    let [limits, requests] = [resources.limits, resources.requests].map(|map| Amounts::from_map(map.as_ref()));
+    CgroupLimits {
+        memory_bytes: u64::try_from(limits.memory_bytes).ok().filter(|bytes| *bytes > 0),
+        cpu_quota_micros: quota(limits.cpu_milli),
+        cpu_period_micros: Some(PERIOD_MICROS),
+        cpu_shares: Some(shares(requests.cpu_milli)),
+        pids: None,
+    }
+}
+
 /// kubelet's `GetContainerOOMScoreAdjust`.
 pub fn oom_score_adj(qos: &str, memory_request_bytes: i64, node_memory_bytes: u64) -> i32 {
     match qos {

@@ -87,3 +87,56 @@ async fn an_agent_reads_only_the_claims_and_volumes_of_its_pods() {
         assert!(matches!(bed.get(&agent("n2"), &object).await, Err(ApiError::Forbidden { .. })));
     }
 }
+
+#[tokio::test]
+async fn evictions_stop_at_the_budget() {
+    let bed = bed_with(
+        Resource::PodDisruptionBudget,
+        json!({"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}}),
+    )
+    .await;
+    bed.create(Resource::Node, &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}})).await.unwrap();
+    for (name, ready) in [("a", "True"), ("b", "True"), ("c", "True"), ("unready", "False")] {
+        bed.create(Resource::Pod, &pod(name)).await.unwrap();
+        bed.bind(name, "n1").await;
+        let status = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]}});
+        bed.patch(&admin(), &target(Resource::Pod, name), Part::Status, status).await.unwrap();
+    }
+    let (caller, args, options) = (admin(), DeleteArgs::default(), WriteOptions::default());
+    let evict = async |name: &str| bed.ops.evict(&caller, &target(Resource::Pod, name), &args, &options).await;
+    // Planned before the eviction of "a", as by a concurrent call.
+    let b = encode::decode(&bed.ops.store().get(&target(Resource::Pod, "b").key()).unwrap(), bed.ops.sealer()).unwrap();
+    let concurrent = bed.ops.charge_budget(&b).unwrap().unwrap();
+    evict("a").await.unwrap();
+    assert!(matches!(bed.ops.commit(None, vec![concurrent]).await.unwrap(), Committed::Failed { .. }));
+    let error = evict("b").await.unwrap_err().to_string();
+    assert!(error.ends_with("it needs 2 healthy pods and has 2 currently"), "{error}");
+    evict("a").await.unwrap();
+    evict("unready").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_resize_changes_only_cpu_and_memory_and_only_through_its_subresource() {
+    let bed = Bed::new().await;
+    bed.create(Resource::Pod, &pod_with("a", "resources", json!({"requests": {"cpu": "1"}}))).await.unwrap();
+    let patch = async |part, resources: Value| {
+        let patch = json!({"spec": {"containers": [{"name": "a", "image": "other", "resources": resources}]}});
+        bed.patch(&admin(), &target(Resource::Pod, "a"), part, patch).await
+    };
+    let more = json!({"requests": {"cpu": "2"}});
+    assert!(patch(Part::Main, more.clone()).await.is_err());
+    let resized = patch(Part::Resize, more.clone()).await.unwrap();
+    let container = &resized["spec"]["containers"][0];
+    assert_eq!(
+        (&container["resources"], &container["image"], &resized["metadata"]["generation"]),
+        (&more, &json!("i:1"), &json!(2))
+    );
+    for (resources, why) in [
+        (json!({"requests": {"memory": "1Gi"}}), "cannot be removed"),
+        (json!({"requests": {"cpu": "2", "ephemeral-storage": "1Gi"}}), "only cpu and memory"),
+        (json!({"limits": {"cpu": "2", "memory": "1Gi"}}), "QOS Class may not change"),
+    ] {
+        let error = patch(Part::Resize, resources).await.unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    }
+}

@@ -1,0 +1,3 @@
+//! The `policy` API group.
+
+mod pod_disruption_budget;

@@ -1,0 +1,141 @@
+//! Keeps the cgroups of a running Pod in line with its object: in-place resize, and disk I/O limits.
+//!
+//! Nothing is written for a Pod that has never been changed and has no disk limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use tokio::task::AbortHandle;
+use trellis_model::conditions;
+use trellis_model::disk_io::{self, DiskLimits};
+use trellis_sandbox::SandboxError;
+use trellis_sandbox::cgroup::{CgroupRoot, Cgroups, Limits};
+use trellis_shim_protocol::CgroupLimits;
+
+use super::{Message, Worker};
+use crate::pod::machine::State;
+use crate::pod::{status, steps};
+use crate::runtime::spec::resources;
+
+const RETRY_PERIOD: Duration = Duration::from_secs(5);
+const IN_PROGRESS: &str = "PodResizeInProgress";
+
+/// What the cgroups were last asked to reflect.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Target {
+    /// The Pod's generation, once its spec has changed.
+    resized: Option<i64>,
+    /// `None`: the Pod has never had disk limits.
+    disk: Option<DiskLimits>,
+    /// The name and runtime id of each running container.
+    running: Vec<(String, String)>,
+}
+
+/// The worker's state for this.
+#[derive(Debug, Default)]
+pub(super) struct LiveLimits {
+    target: Target,
+    task: Option<AbortHandle>,
+    /// The version whose resources are in force.
+    applied: Option<Arc<Pod>>,
+    error: Option<String>,
+}
+
+impl Worker {
+    /// Starts writing the cgroups if the Pod or its running containers have changed.
+    pub(super) fn sync_limits(&mut self) {
+        let disk = disk_io::limits(self.pod.metadata.annotations.as_ref());
+        let disk = (self.limits.target.disk.is_some() || disk != DiskLimits::default()).then_some(disk);
+        let resized = self.pod.metadata.generation.filter(|generation| *generation > 1);
+        if (disk.is_none() && resized.is_none()) || self.machine.is_ending() {
+            return;
+        }
+        let running = self.machine.containers.iter().filter(|c| matches!(c.state, State::Running { .. }));
+        let target = Target { resized, disk, running: running.map(|c| (c.plan.name.clone(), c.id.clone())).collect() };
+        if target == self.limits.target {
+            return;
+        }
+        self.limits.target = target.clone();
+        self.limits.task.take().iter().for_each(AbortHandle::abort);
+        if target.running.is_empty() {
+            return;
+        }
+        let step = self.snapshot();
+        self.limits.task = Some(self.tasks.spawn(async move {
+            loop {
+                let (root, pod, target) = (step.ctx.cgroup_root.clone(), step.pod.clone(), target.clone());
+                let Ok(result) = tokio::task::spawn_blocking(move || write(&root, &pod, &target)).await else { return };
+                let done = result.is_ok();
+                let message = Message::LimitsWritten(step.pod.clone(), result.map_err(|e| e.to_string()));
+                if step.tx.send(message).await.is_err() || done {
+                    return;
+                }
+                tokio::time::sleep(RETRY_PERIOD).await;
+            }
+        }));
+    }
+
+    pub(super) fn on_limits_written(&mut self, pod: Arc<Pod>, result: Result<(), String>) {
+        match &result {
+            Ok(()) => self.limits.applied = self.limits.target.resized.map(|_| pod),
+            Err(error) if self.limits.error.as_ref() != Some(error) => {
+                self.snapshot().note(true, "FailedToApplyLimits", error.clone(), None);
+            }
+            Err(_) => {}
+        }
+        self.limits.error = result.err();
+        self.report();
+    }
+
+    /// Adds the resources that are in force after a resize, or why it has failed.
+    pub(super) fn describe_limits(&self, status: &mut PodStatus) {
+        let spec = self.limits.applied.as_ref().and_then(|pod| pod.spec.as_ref());
+        for container in
+            spec.into_iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()))
+        {
+            let mut all = status.container_statuses.iter_mut().chain(&mut status.init_container_statuses).flatten();
+            if let Some(found) = all.find(|status| status.name == container.name) {
+                found.resources.clone_from(&container.resources);
+            }
+        }
+        match self.limits.error.as_ref().filter(|_| self.limits.target.resized.is_some()) {
+            Some(error) => {
+                let failed = PodCondition {
+                    type_: IN_PROGRESS.to_owned(),
+                    status: "True".to_owned(),
+                    reason: Some("Error".to_owned()),
+                    message: Some(error.clone()),
+                    ..PodCondition::default()
+                };
+                conditions::set(&mut status.conditions, failed, status::time(self.ctx.now().wall));
+            }
+            None => status.conditions.iter_mut().for_each(|all| all.retain(|c| c.type_ != IN_PROGRESS)),
+        }
+    }
+}
+
+fn write(root: &str, pod: &Pod, target: &Target) -> Result<(), SandboxError> {
+    let path = steps::sandbox::cgroup_path(pod.metadata.uid.as_deref().unwrap_or_default());
+    let group = Cgroups::detect(&CgroupRoot::parse(root))?.group(&path);
+    target.disk.map_or(Ok(()), |limits| group.throttle_disks(limits))?;
+    let Some(spec) = pod.spec.as_ref().filter(|_| target.resized.is_some()) else { return Ok(()) };
+    let convert = |limits: CgroupLimits| Limits {
+        memory_bytes: limits.memory_bytes,
+        cpu_quota_micros: limits.cpu_quota_micros,
+        cpu_period_micros: limits.cpu_period_micros,
+        cpu_shares: limits.cpu_shares,
+        pids: None,
+    };
+    let of_pod = convert(steps::sandbox::pod_limits(pod));
+    let containers = || {
+        let all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        let running = all.filter_map(|c| Some((c, &target.running.iter().find(|(name, _)| *name == c.name)?.1)));
+        running
+            .map(|(c, id)| group.child(id).resize(&convert(resources::container_cgroup(c))))
+            .fold(Ok(()), Result::and)
+    };
+    // v1 keeps a child's CPU quota within its parent's. The first round makes the changes that need no other first.
+    drop((containers(), group.resize(&of_pod)));
+    containers().and(group.resize(&of_pod))
+}
