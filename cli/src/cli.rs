@@ -6,9 +6,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::error::CliError;
 use crate::verbs::{
-    api_resources, apply, attach, autoscale, cluster, cluster_info, completion, config, cordon, cp, create, delete,
-    describe, diff, drain, edit, events, exec, expose, get, image, label, logs, node, patch, port_forward, replace,
-    rollout, run, scale, set, taint, top, version, wait,
+    api_resources, apply, attach, autoscale, cluster, cluster_info, completion, config, cordon, cp, create, debug,
+    delete, describe, diff, drain, edit, events, exec, expose, get, image, label, logs, node, patch, port_forward,
+    replace, rollout, run, scale, set, taint, top, version, wait,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -87,6 +87,9 @@ pub enum Verb {
     /// Attach to a running container
     #[command(after_help = attach::EXAMPLES)]
     Attach(attach::Args),
+    /// Run a debugging container in a Pod, or in a copy of it
+    #[command(after_help = debug::EXAMPLES)]
+    Debug(debug::Args),
     /// Copy files to or from a container
     #[command(after_help = cp::EXAMPLES)]
     Cp(cp::Args),
@@ -201,6 +204,7 @@ impl Cli {
             Verb::Logs(a) => logs::run(g, a).await,
             Verb::Exec(a) => exec::run(g, a).await,
             Verb::Attach(a) => attach::run(g, a).await,
+            Verb::Debug(a) => debug::run(g, a).await,
             Verb::Cp(a) => cp::run(g, a).await,
             Verb::PortForward(a) => port_forward::run(g, a).await,
             Verb::Scale(a) => scale::run(g, a).await,

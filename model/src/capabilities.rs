@@ -17,11 +17,24 @@ pub enum Capability {
     Resize,
     /// Mounts PersistentVolumeClaims.
     PersistentVolumes,
+    /// Runs `spec.ephemeralContainers`.
+    EphemeralContainers,
+    /// Mounts `image` volumes.
+    ImageVolumes,
+    /// Keeps a Pod unready until the conditions in `spec.readinessGates` are true.
+    ReadinessGates,
 }
 
 impl Capability {
     /// Every capability of this release.
-    pub const ALL: &[Self] = &[Self::HostPort, Self::Resize, Self::PersistentVolumes];
+    pub const ALL: &[Self] = &[
+        Self::HostPort,
+        Self::Resize,
+        Self::PersistentVolumes,
+        Self::EphemeralContainers,
+        Self::ImageVolumes,
+        Self::ReadinessGates,
+    ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
     pub fn name(self) -> &'static str {
@@ -29,6 +42,9 @@ impl Capability {
             Self::HostPort => "HostPort",
             Self::Resize => "InPlacePodResize",
             Self::PersistentVolumes => "PersistentVolumes",
+            Self::EphemeralContainers => "EphemeralContainers",
+            Self::ImageVolumes => "ImageVolumes",
+            Self::ReadinessGates => "ReadinessGates",
         }
     }
 
@@ -39,6 +55,9 @@ impl Capability {
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }
+            Self::EphemeralContainers => spec.ephemeral_containers.as_ref().is_some_and(|list| !list.is_empty()),
+            Self::ImageVolumes => spec.volumes.iter().flatten().any(|v| v.image.is_some()),
+            Self::ReadinessGates => spec.readiness_gates.as_ref().is_some_and(|list| !list.is_empty()),
             // In the node's network the container listens on the port itself.
             Self::HostPort => {
                 spec.host_network != Some(true)
@@ -123,6 +142,13 @@ mod tests {
         assert_eq!(required(json!({"containers": [], "initContainers": with(80)})), ["HostPort"]);
         assert_eq!(required(json!({"containers": with(0)})), [""; 0]);
         assert_eq!(required(json!({"containers": with(80), "hostNetwork": true})), [""; 0]);
+    }
+
+    #[test]
+    fn fields_that_older_agents_ignore_require_a_capability() {
+        let spec = json!({"containers": [], "ephemeralContainers": [{"name": "d"}],
+            "readinessGates": [{"conditionType": "a"}], "volumes": [{"name": "v", "image": {"reference": "a"}}]});
+        assert_eq!(required(spec), ["EphemeralContainers", "ImageVolumes", "ReadinessGates"]);
     }
 
     #[test]

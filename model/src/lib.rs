@@ -17,6 +17,7 @@ mod compat;
 pub mod conditions;
 pub mod defaults;
 pub mod disk_io;
+pub mod ephemeral;
 pub mod field;
 pub mod hash;
 mod kinds;

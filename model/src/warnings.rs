@@ -18,11 +18,13 @@ pub(crate) use suspicious::host_bits;
 const POD_SPEC: &[&str] = &[
     "containers.**",
     "initContainers.**",
+    "ephemeralContainers.**",
     "volumes.[].name",
     "volumes.[].emptyDir.medium",
     "volumes.[].emptyDir.sizeLimit",
     "volumes.[].ephemeral.**",
     "volumes.[].hostPath.**",
+    "volumes.[].image.**",
     "volumes.[].persistentVolumeClaim.**",
     "volumes.[].configMap.**",
     "volumes.[].secret.**",
@@ -57,6 +59,7 @@ const POD_SPEC: &[&str] = &[
     "preemptionPolicy",
     "priority",
     "priorityClassName",
+    "readinessGates.**",
     "restartPolicy",
     "schedulerName",
     "schedulingGates.**",
@@ -104,6 +107,7 @@ const CONTAINER: &[&str] = &[
     "readinessProbe.**",
     "stdin",
     "stdinOnce",
+    "targetContainerName",
     "terminationMessagePath",
     "terminationMessagePolicy",
     "tty",
@@ -266,7 +270,7 @@ fn pod_spec(spec: Option<&Value>, path: &str, out: &mut Vec<String>) {
     for (i, v) in spec.get("volumes").and_then(Value::as_array).into_iter().flatten().enumerate() {
         empty_dir(v, &format!("{path}.volumes[{i}].emptyDir"), out);
     }
-    for list in ["containers", "initContainers"] {
+    for list in ["containers", "initContainers", "ephemeralContainers"] {
         let items = spec.get(list).and_then(Value::as_array);
         for (i, c) in items.into_iter().flatten().enumerate() {
             let at = format!("{path}.{list}[{i}]");

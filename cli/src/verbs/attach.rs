@@ -51,7 +51,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 
 /// The first message of an attach. It uses a terminal only if both the container and this program have one.
 pub fn start(pod: &Value, container: String, stdin: bool, tty: bool) -> ExecStart {
-    let lists = ["containers", "initContainers"].map(|list| pod["spec"][list].as_array());
+    let lists = ["containers", "initContainers", "ephemeralContainers"].map(|list| pod["spec"][list].as_array());
     let has_tty = lists.into_iter().flatten().flatten().any(|c| c["name"] == *container && c["tty"] == true);
     if tty && !has_tty {
         eprintln!("Unable to use a TTY - container {container} did not allocate one");

@@ -8,10 +8,22 @@ use crate::session::identity;
 /// Names the container of calls that name none.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
-/// The names of spec.`list`: `containers` or `initContainers`.
+/// The names of spec.`list`: `containers`, `initContainers` or `ephemeralContainers`.
 pub fn names(pod: &Value, list: &str) -> Vec<String> {
     let items = pod["spec"][list].as_array();
     items.into_iter().flatten().filter_map(|c| c["name"].as_str().map(str::to_owned)).collect()
+}
+
+/// The names of the init, regular and ephemeral containers.
+pub fn all_names(pod: &Value) -> Vec<String> {
+    ["initContainers", "containers", "ephemeralContainers"].map(|list| names(pod, list)).concat()
+}
+
+/// The status of a container of any type; null if it has none yet.
+pub fn status<'a>(pod: &'a Value, name: &str) -> &'a Value {
+    let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
+    let mut all = lists.into_iter().filter_map(|list| pod["status"][list].as_array()).flatten();
+    all.find(|status| status["name"] == name).unwrap_or(&Value::Null)
 }
 
 /// The container asked for, be it an init container or a sidecar; else the annotation's; else the first, and a
@@ -19,13 +31,14 @@ pub fn names(pod: &Value, list: &str) -> Vec<String> {
 pub fn meant(pod: &Value, asked: Option<&str>) -> Result<String, CliError> {
     let (own, init) = (names(pod, "containers"), names(pod, "initContainers"));
     let name = identity(pod).1;
-    let known = |c: &str| own.iter().chain(&init).any(|n| n == c);
+    let all = all_names(pod);
+    let known = |c: &str| all.iter().any(|n| n == c);
     if let Some(asked) = asked {
         return match known(asked) {
             true => Ok(asked.to_owned()),
             false => Err(CliError::Usage(format!(
                 "container {asked:?} is not in pod {name:?}, which has: {}",
-                [init, own].concat().join(", ")
+                all.join(", ")
             ))),
         };
     }

@@ -137,7 +137,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
 /// The containers whose logs are meant.
 fn containers(pod: &Value, args: &Args) -> Result<Vec<String>, CliError> {
     match args.all_containers {
-        true => Ok([container::names(pod, "initContainers"), container::names(pod, "containers")].concat()),
+        true => Ok(container::all_names(pod)),
         false => container::meant(pod, args.container.as_deref().or(args.inline.as_deref())).map(|c| vec![c]),
     }
 }

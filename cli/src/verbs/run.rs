@@ -9,7 +9,7 @@ use trellis_proto::api::ExecStart;
 
 use super::expose::label_map;
 use super::until::{self, Awaited};
-use super::{attach, condition, exec, logs, write};
+use super::{attach, condition, container, exec, logs, write};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::kinds::Kind;
@@ -127,11 +127,12 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             created.push((m.kind, written.object));
         }
         let Some((_, pod)) = created.last() else { return Ok(()) };
-        let pod = started(&session, pod, args.pod_running_timeout).await?;
+        let container = pod["spec"]["containers"][0]["name"].as_str().unwrap_or_default();
+        let pod = started(&session, pod, container, args.pod_running_timeout).await?;
         if by_exec {
             return exec::in_container(&session, &pod, args.name.clone(), args.words.clone(), (true, args.tty)).await;
         }
-        exec::exit_with(follow(&session, &pod, &args).await?)
+        exec::exit_with(follow(&session, &pod, container, args.stdin, args.tty).await?)
     };
     let result = tokio::select! {
         result = attached => result,
@@ -151,19 +152,26 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     result
 }
 
-/// Connects to the first container until it exits, and returns its exit code.
-async fn follow(session: &Session, pod: &Value, args: &Args) -> Result<i32, CliError> {
-    let container = pod["spec"]["containers"][0]["name"].as_str().unwrap_or_default();
-    if !args.stdin {
+/// Connects to a container until it exits, and returns its exit code.
+pub(super) async fn follow(
+    session: &Session,
+    pod: &Value,
+    container: &str,
+    stdin: bool,
+    tty: bool,
+) -> Result<i32, CliError> {
+    if !stdin {
         // Unlike an attach, the log has the output from the start.
         logs::print(session, pod, container, true).await?;
-        return exit_code(session, pod, None).await?.ok_or_else(|| CliError::local("the container is still running"));
+        return exit_code(session, pod, container, None)
+            .await?
+            .ok_or_else(|| CliError::local("the container is still running"));
     }
-    let start = ExecStart { replay: true, ..attach::start(pod, container.to_owned(), true, args.tty) };
+    let start = ExecStart { replay: true, ..attach::start(pod, container.to_owned(), true, tty) };
     match exec::interact(session, start).await {
         // A short command can exit before the attach.
         Err(CliError::Server(refusal)) if refusal.code() == Code::FailedPrecondition => {
-            let code = exit_code(session, pod, Some(Instant::now() + EXIT_REPORTED_WITHIN)).await?;
+            let code = exit_code(session, pod, container, Some(Instant::now() + EXIT_REPORTED_WITHIN)).await?;
             let code = code.ok_or(CliError::Server(refusal))?;
             logs::print(session, pod, container, false).await.map(|()| code)
         }
@@ -171,18 +179,32 @@ async fn follow(session: &Session, pod: &Value, args: &Args) -> Result<i32, CliE
     }
 }
 
-/// Waits until the Pod's status shows that the first container has exited. `None` if the deadline comes first.
-async fn exit_code(session: &Session, pod: &Value, deadline: Option<Instant>) -> Result<Option<i32>, CliError> {
+/// Waits until the Pod's status shows that the container has exited. `None` if the deadline comes first.
+async fn exit_code(
+    session: &Session,
+    pod: &Value,
+    container: &str,
+    deadline: Option<Instant>,
+) -> Result<Option<i32>, CliError> {
     let (namespace, name) = identity(pod);
     let mut code = None;
     until::until(session, vec![Awaited::new(Kind::POD, namespace, name, "")], "", deadline, |a, now| {
-        let status = &now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?["status"]["containerStatuses"][0];
+        let status = container::status(now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?, container);
         let exited = ["state", "lastState"].iter().find_map(|state| status[state]["terminated"]["exitCode"].as_i64());
         code = exited.map(|code| i32::try_from(code).unwrap_or(1));
         Ok(code.is_some())
     })
     .await?;
     Ok(code)
+}
+
+/// A container's `env` from `--env` flags.
+pub(super) fn variables(flags: &[String]) -> Result<Vec<Value>, String> {
+    let variable = |text: &String| match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok(json!({"name": name, "value": value})),
+        _ => Err(format!("--env={text}: expected KEY=VALUE")),
+    };
+    flags.iter().map(variable).collect()
 }
 
 /// The Pod that kubectl would create.
@@ -195,11 +217,7 @@ fn pod(args: &Args) -> Result<Value, String> {
     }
     let labels =
         args.labels.as_ref().map_or_else(|| Ok(json!({"run": args.name})), |text| label_map("--labels", text))?;
-    let variable = |text: &String| match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok(json!({"name": name, "value": value})),
-        _ => Err(format!("--env={text}: expected KEY=VALUE")),
-    };
-    let env = args.env.iter().map(variable).collect::<Result<Vec<_>, _>>()?;
+    let env = variables(&args.env)?;
     let mut container = json!({"name": args.name, "image": args.image});
     for (field, is_set, value) in [
         ("env", !env.is_empty(), json!(env)),
@@ -228,14 +246,19 @@ fn pod(args: &Args) -> Result<Value, String> {
     Ok(pod)
 }
 
-/// Waits until the first container has started, and returns the Pod as it is then.
-async fn started(session: &Session, pod: &Value, timeout: Duration) -> Result<Value, CliError> {
+/// Waits until the container has started, and returns the Pod as it is then.
+pub(super) async fn started(
+    session: &Session,
+    pod: &Value,
+    container: &str,
+    timeout: Duration,
+) -> Result<Value, CliError> {
     let (namespace, name) = identity(pod);
     let awaited = Awaited::new(Kind::POD, namespace, name, "");
     let mut latest = Value::Null;
     let late = until::until(session, vec![awaited], "", Some(Instant::now() + timeout), |a, now| {
         latest = now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?.clone();
-        let status = &latest["status"]["containerStatuses"][0];
+        let status = container::status(&latest, container);
         let has_run = ["/state/running", "/state/terminated", "/lastState/terminated"]
             .iter()
             .any(|at| status.pointer(at).is_some());
@@ -246,13 +269,13 @@ async fn started(session: &Session, pod: &Value, timeout: Duration) -> Result<Va
     });
     match late.await?.is_empty() {
         true => Ok(latest),
-        false => Err(CliError::Timeout(format!("waiting for pod {name:?} to run{}", why_not(&latest)))),
+        false => Err(CliError::Timeout(format!("waiting for pod {name:?} to run{}", why_not(&latest, container)))),
     }
 }
 
 /// `: ErrImagePull: no such image`, as far as it is known.
-fn why_not(pod: &Value) -> String {
-    let waiting = &pod["status"]["containerStatuses"][0]["state"]["waiting"];
+fn why_not(pod: &Value, container: &str) -> String {
+    let waiting = &container::status(pod, container)["state"]["waiting"];
     let scheduled = condition(pod, "PodScheduled").filter(|c| c["status"] == "False").unwrap_or(&Value::Null);
     let told = if waiting.is_null() { scheduled } else { waiting };
     ["reason", "message"].iter().filter_map(|field| told[field].as_str()).map(|text| format!(": {text}")).collect()
@@ -304,11 +327,11 @@ mod tests {
 
     #[test]
     fn why_it_does_not_run_is_told() {
-        let pulls = json!({"status": {"containerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull", "message": "no"}}}]}});
+        let pulls = json!({"status": {"containerStatuses": [{"name": "a", "state": {"waiting": {"reason": "ErrImagePull", "message": "no"}}}]}});
         let full =
             json!({"status": {"conditions": [{"type": "PodScheduled", "status": "False", "message": "0/1 nodes"}]}});
-        assert_eq!(why_not(&pulls), ": ErrImagePull: no");
-        assert_eq!(why_not(&full), ": 0/1 nodes");
-        assert_eq!(why_not(&json!({})), "");
+        assert_eq!(why_not(&pulls, "a"), ": ErrImagePull: no");
+        assert_eq!(why_not(&full, "a"), ": 0/1 nodes");
+        assert_eq!(why_not(&json!({}), "a"), "");
     }
 }

@@ -7,6 +7,7 @@
 //! Plugins read the local replica, which may lag. The operations repeat a rejected request behind a read barrier, and a
 //! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
 
+mod ephemeral_containers;
 mod limit_range;
 mod node_names;
 mod pipeline;
@@ -34,6 +35,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &limit_range::LimitRanges,
     &resize::Resize,
     &pod_security::PodSecurity,
+    &ephemeral_containers::EphemeralContainers,
     &node_names::NodeNames,
     &resource_quota::ResourceQuotas,
 ];

@@ -6,7 +6,8 @@ use trellis_model::k8s_openapi::api::core::v1::{Container, PodSpec, Volume};
 /// Does the Pod refer to the ConfigMap or Secret of this name (in its own Namespace)?
 pub fn refers_to(spec: &PodSpec, kind: Resource, name: &str) -> bool {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let in_containers = containers.into_iter().any(|c| container_refers(c, kind, name));
+    let in_containers = containers.into_iter().any(|c| container_refers(c, kind, name))
+        || trellis_model::ephemeral::containers(spec).any(|c| container_refers(&c, kind, name));
     let in_volumes = spec.volumes.iter().flatten().any(|v| volume_refers(v, kind, name));
     let pulls = kind == Resource::Secret && spec.image_pull_secrets.iter().flatten().any(|s| s.name == name);
     in_containers || in_volumes || pulls
@@ -52,6 +53,7 @@ mod tests {
         let spec: PodSpec = serde_json::from_value(json!({
             "imagePullSecrets": [{"name": "s-pull"}],
             "initContainers": [{"name": "i", "envFrom": [{"secretRef": {"name": "s-init"}}]}],
+            "ephemeralContainers": [{"name": "d", "envFrom": [{"secretRef": {"name": "s-debug"}}]}],
             "containers": [{"name": "a",
                 "envFrom": [{"configMapRef": {"name": "c-from"}}],
                 "env": [
@@ -64,7 +66,7 @@ mod tests {
                     {"secret": {"name": "s-proj"}}, {"configMap": {"name": "c-proj"}}]}}]
         }))
         .unwrap();
-        for name in ["s-pull", "s-init", "s-key", "s-vol", "s-proj"] {
+        for name in ["s-pull", "s-debug", "s-init", "s-key", "s-vol", "s-proj"] {
             assert!(refers_to(&spec, Resource::Secret, name), "{name}");
             assert!(!refers_to(&spec, Resource::ConfigMap, name), "{name}");
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Container, DownwardAPIVolumeFile, EnvVar, HTTPGetAction, LocalObjectReference, Pod, PodSpec, Probe, Toleration,
-    Volume,
+    Container, DownwardAPIVolumeFile, EnvVar, EphemeralContainer, HTTPGetAction, LocalObjectReference, Pod, PodSpec,
+    Probe, Toleration, Volume,
 };
 
 use crate::taints;
@@ -30,6 +30,7 @@ pub(crate) fn pod(o: &mut Pod) {
     for c in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
         requests_from_limits(c);
     }
+    spec.ephemeral_containers.iter_mut().flatten().for_each(ephemeral_container);
     tolerations(spec, replaced);
 }
 
@@ -129,6 +130,16 @@ fn container(c: &mut Container) {
     }
 }
 
+fn ephemeral_container(c: &mut EphemeralContainer) {
+    let mut defaulted = crate::ephemeral::as_container(c);
+    container(&mut defaulted);
+    c.env = defaulted.env;
+    c.image_pull_policy = defaulted.image_pull_policy;
+    c.resources = defaulted.resources;
+    c.termination_message_path = defaulted.termination_message_path;
+    c.termination_message_policy = defaulted.termination_message_policy;
+}
+
 fn env(e: &mut EnvVar) {
     if let Some(f) = e.value_from.as_mut().and_then(|v| v.field_ref.as_mut()) {
         text(&mut f.api_version, "v1");
@@ -179,6 +190,9 @@ fn volume(v: &mut Volume) {
     }
     if let Some(template) = v.ephemeral.as_mut().and_then(|source| source.volume_claim_template.as_mut()) {
         super::claim_spec(&mut template.spec);
+    }
+    if let Some(s) = &mut v.image {
+        text(&mut s.pull_policy, image_pull_policy(s.reference.as_deref().unwrap_or_default()));
     }
     if let Some(s) = &mut v.secret {
         s.default_mode.get_or_insert(FILE_MODE);

@@ -58,7 +58,13 @@ fn init_only(c: &Container, path: &Path, out: &mut Vec<FieldError>) {
     one_of(out, &path.child("restartPolicy"), c.restart_policy.as_deref(), &["Always", "Never", "OnFailure"]);
 }
 
-fn container(c: &Container, s: &PodSpec, volumes: &BTreeSet<String>, path: &Path, out: &mut Vec<FieldError>) {
+pub(super) fn container(
+    c: &Container,
+    s: &PodSpec,
+    volumes: &BTreeSet<String>,
+    path: &Path,
+    out: &mut Vec<FieldError>,
+) {
     let name = path.child("name");
     if c.name.is_empty() {
         out.push(FieldError::required(&name, ""));

@@ -37,6 +37,12 @@ pub(crate) fn template(t: &PodTemplateSpec, path: &Path, out: &mut Vec<FieldErro
 fn pod_spec(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldError>) {
     let volumes = volume::volumes(s.volumes.as_deref().unwrap_or_default(), &path.child("volumes"), out);
     container::containers(s, &volumes, path, out);
+    // A template may leave the reference to whoever creates its Pods.
+    for (i, v) in s.volumes.iter().flatten().enumerate().filter(|_| of_pod) {
+        if v.image.as_ref().is_some_and(|image| image.reference.as_deref().unwrap_or_default().is_empty()) {
+            out.push(FieldError::required(&path.child("volumes").index(i).child("image").child("reference"), ""));
+        }
+    }
     one_of(out, &path.child("restartPolicy"), s.restart_policy.as_deref(), &["Always", "Never", "OnFailure"]);
     dns::dns(s, path, out);
     host_namespaces(s, of_pod, path, out);

@@ -58,6 +58,10 @@ fn source(v: &Volume, path: &Path, out: &mut Vec<FieldError>) {
     if let Some(h) = &v.host_path {
         host_path(h, &path.child("hostPath"), out);
     }
+    if let Some(image) = &v.image {
+        let p = path.child("image").child("pullPolicy");
+        one_of(out, &p, image.pull_policy.as_deref(), &["Always", "IfNotPresent", "Never"]);
+    }
     if let Some(c) = &v.config_map {
         let p = path.child("configMap");
         if c.name.is_empty() {

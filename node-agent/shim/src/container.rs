@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use trellis_sandbox::cgroup::Cgroup;
 use trellis_sandbox::{mounts, process};
+use trellis_shim_protocol::pid_target;
 use trellis_shim_protocol::{ContainerState, CreateContainer, ErrorCode, Happening, Phase, Reply, Rootfs};
 
 use crate::attach::Attachments;
@@ -159,8 +160,15 @@ impl Shim {
         }
     }
 
-    fn start_create(&mut self, conn: u64, request: CreateContainer) -> Result<(), String> {
+    fn start_create(&mut self, conn: u64, mut request: CreateContainer) -> Result<(), String> {
         let id = request.id.clone();
+        let pids = match request.labels.get(pid_target::REQUESTED).cloned() {
+            Some(target) => {
+                request.labels.insert(pid_target::JOINED.to_owned(), "true".to_owned());
+                self.pids_of(&target)?
+            }
+            None => self.pids(),
+        };
         let bundle = self.bundle(&id);
         fs::create_dir_all(&bundle).map_err(|e| format!("cannot make folder {}: {e}", bundle.display()))?;
         fs::create_dir_all(self.runtime())
@@ -195,7 +203,7 @@ impl Shim {
             bundle,
             runtime: self.runtime(),
             cgroup_path,
-            pids: self.pids(),
+            pids,
             v1_groups: if self.surface.is_v2 { Vec::new() } else { group.v1_dirs().collect() },
             shm: self.surface.shm.clone(),
             late_sysctls: self.surface.late_sysctls.clone(),
@@ -220,6 +228,16 @@ impl Shim {
             None if self.config.host_pid => Pids::Node,
             None => Pids::Own,
         }
+    }
+
+    /// The PID namespace of a running container.
+    fn pids_of(&self, id: &str) -> Result<Pids, String> {
+        let state = self.containers.get(id).and_then(|c| c.state.as_ref()).filter(|s| s.phase == Phase::Running);
+        let state = state.ok_or_else(|| format!("the target container {id} is not running"))?;
+        Ok(match self.pids() {
+            Pids::Own => Pids::Shared(PathBuf::from(format!("/proc/{}/ns/pid", state.pid))),
+            shared => shared,
+        })
     }
 
     fn containers_v2_dir(&self, id: &str) -> Option<PathBuf> {

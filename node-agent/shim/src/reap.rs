@@ -115,7 +115,9 @@ impl Shim {
     }
 
     fn container_ended(&mut self, id: &str, mut exit: Exit) {
-        if (self.config.share_pid || self.config.host_pid)
+        let state = self.containers.get(id).and_then(|c| c.state.as_ref());
+        let has_target = state.is_some_and(|s| s.labels.contains_key(trellis_shim_protocol::pid_target::JOINED));
+        if (self.config.share_pid || self.config.host_pid || has_target)
             && let Some(container) = self.containers.get(id)
         {
             // No PID namespace has ended with it: what it started would live on.

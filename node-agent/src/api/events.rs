@@ -76,7 +76,13 @@ impl Recorder {
     pub fn note(&self, pod: &Pod, note: Note) {
         let field = note.container.as_ref().map(|name| {
             let inits = pod.spec.iter().flat_map(|s| s.init_containers.iter().flatten());
-            let list = if inits.map(|c| &c.name).any(|n| n == name) { "initContainers" } else { "containers" };
+            let list = if inits.map(|c| &c.name).any(|n| n == name) {
+                "initContainers"
+            } else if pod.spec.as_ref().is_some_and(|s| trellis_model::ephemeral::find(s, name).is_some()) {
+                "ephemeralContainers"
+            } else {
+                "containers"
+            };
             format!("spec.{list}{{{name}}}")
         });
         let reference = ObjectReference {

@@ -108,25 +108,25 @@ async fn write(conn: &Connection, mut object: Pod, status: &PodStatus) -> Result
     if is_written(&object, &merged) {
         return Ok(object);
     }
-    object.status = Some(merged);
+    let stored = object.status.replace(merged);
     match update(conn, &key, &object, "status").await {
-        Ok(stored) => Ok(stored),
+        Ok(written) => Ok(written),
         Err(ApiError::NotFound(_)) => Err(Failure::Gone),
         Err(ApiError::Conflict(_)) => match get::<Pod>(conn, &key).await {
             Ok(fresh) if fresh.metadata.uid == meta.uid => Err(Failure::Again(Box::new(fresh))),
             Ok(_) | Err(ApiError::NotFound(_)) => Err(Failure::Gone),
-            Err(_) => Err(later(object)),
+            Err(_) => Err(later(object, stored)),
         },
         Err(error) => {
             tracing::warn!(%error, "cannot write a Pod's status: trying again");
-            Err(later(object))
+            Err(later(object, stored))
         }
     }
 }
 
-/// Without the status that was not written: the next try would take it for the stored one.
-fn later(mut object: Pod) -> Failure {
-    object.status = None;
+/// Puts the stored status back: the next try compares with it, and takes the conditions of others from it.
+fn later(mut object: Pod, stored: Option<PodStatus>) -> Failure {
+    object.status = stored;
     Failure::Later(Box::new(object))
 }
 
@@ -179,7 +179,10 @@ mod tests {
             serde_json::from_value(serde_json::json!({"phase": "Running", "conditions": []})).unwrap();
         let tried = Pod { status: Some(merge(&ours, None)), ..Pod::default() };
         assert!(is_written(&tried, &merge(&ours, tried.status.as_ref())), "the control");
-        let Failure::Later(next) = later(tried) else { panic!("not later") };
+        let stored = serde_json::json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]});
+        let stored = serde_json::from_value(stored).unwrap();
+        let Failure::Later(next) = later(tried, Some(stored)) else { panic!("not later") };
+        assert_eq!(merge(&ours, next.status.as_ref()).conditions.unwrap()[0].type_, "DisruptionTarget");
         assert!(!is_written(&next, &merge(&ours, next.status.as_ref())));
     }
 

@@ -64,10 +64,13 @@ pub fn in_use(store: &ImageStore, data: &Path) -> BTreeSet<String> {
     for uid in persist::known_uids(data) {
         let dir = PodDir::new(data, &uid);
         let spec = persist::read_json::<Pod>(&dir.object()).and_then(|p| p.spec).unwrap_or_default();
-        for c in spec.init_containers.iter().flatten().chain(&spec.containers) {
-            let image = c.image.as_deref().and_then(|name| store.get(name).ok().flatten());
-            used.extend(image.map(|i| i.id.clone()));
+        let containers = spec.init_containers.iter().flatten().chain(&spec.containers).map(|c| &c.image);
+        let ephemeral = spec.ephemeral_containers.iter().flatten().map(|c| &c.image);
+        let volumes = || spec.volumes.iter().flatten().filter_map(|v| Some((&v.name, v.image.as_ref()?)));
+        for name in containers.chain(ephemeral).chain(volumes().map(|(_, source)| &source.reference)).flatten() {
+            used.extend(store.get(name).ok().flatten().map(|i| i.id.clone()));
         }
+        used.extend(volumes().filter_map(|(name, _)| crate::volume::image::mounted_id(&dir.volumes().join(name))));
         // A tag may have moved on since the container was made.
         if let Some(state) = persist::read_json::<Persisted>(&dir.state()) {
             for id in state.image_ids() {

@@ -26,6 +26,15 @@ pub enum Role {
     Sidecar,
     /// One of `spec.containers`.
     Main,
+    /// One of `spec.ephemeralContainers`: runs once, and affects neither phase nor readiness.
+    Ephemeral,
+}
+
+impl Role {
+    /// Whether it is one of `spec.initContainers`.
+    pub fn is_init(self) -> bool {
+        matches!(self, Self::Init | Self::Sidecar)
+    }
 }
 
 /// A container as the machine sees it.
@@ -68,7 +77,7 @@ pub struct PodPlan {
     pub grace: Duration,
     /// `spec.activeDeadlineSeconds`.
     pub active_deadline: Option<Duration>,
-    /// Init containers in order, then the others.
+    /// Init containers in order, then the regular ones, then the ephemeral ones.
     pub containers: Vec<ContainerPlan>,
 }
 
@@ -88,6 +97,9 @@ impl PodPlan {
         for c in spec.map(|s| s.containers.as_slice()).unwrap_or_default() {
             containers.push(container(c, Role::Main));
         }
+        containers.extend(
+            spec.into_iter().flat_map(trellis_model::ephemeral::containers).map(|c| container(&c, Role::Ephemeral)),
+        );
         Self {
             uid: meta.uid.clone().unwrap_or_default(),
             namespace: meta.namespace.clone().unwrap_or_default(),

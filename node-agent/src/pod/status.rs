@@ -68,7 +68,8 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
         pod_ip: addresses.first().cloned(),
         pod_ips: (!addresses.is_empty()).then(|| addresses.iter().map(|ip| PodIP { ip: ip.clone() }).collect()),
         start_time: Some(old.start_time.clone().unwrap_or_else(|| time(machine.start_time))),
-        init_container_statuses: statuses(|r| r != Role::Main),
+        init_container_statuses: statuses(Role::is_init),
+        ephemeral_container_statuses: statuses(|r| r == Role::Ephemeral),
         container_statuses: statuses(|r| r == Role::Main),
         qos_class: old.qos_class.clone().or_else(|| pod.spec.as_ref().map(|s| qos_class(s).to_owned())),
         observed_generation: pod.metadata.generation,
@@ -98,6 +99,7 @@ fn conditions(machine: &Machine, old: &PodStatus, generation: Option<i64>) -> Ve
 fn container(c: &Record, machine: &Machine) -> ContainerStatus {
     let ready = match (c.plan.role, &c.state) {
         (Role::Init, State::Ended(e)) => e.exit.code == 0,
+        (Role::Ephemeral, _) => false,
         _ => c.ready(),
     };
     let starting = || {
@@ -105,7 +107,7 @@ fn container(c: &Record, machine: &Machine) -> ContainerStatus {
             return waiting(CONFIG_ERROR, missing);
         }
         let reason = match (c.plan.role, machine.initialized()) {
-            (Role::Main, true) => "ContainerCreating",
+            (Role::Main, true) | (Role::Ephemeral, _) => "ContainerCreating",
             (Role::Main, false) | (Role::Init | Role::Sidecar, _) => "PodInitializing",
         };
         waiting(reason, c.pulling.as_deref().unwrap_or_default())
@@ -164,6 +166,20 @@ fn terminated(e: &Ended) -> ContainerState {
         container_id: (!e.id.is_empty()).then(|| format!("{ID_SCHEME}{}", e.id)),
     };
     ContainerState { terminated: Some(terminated), ..Default::default() }
+}
+
+/// Why the Pod's readiness gates keep it unready, in the kubelet's words; `None` if all are met.
+pub fn unmet_readiness_gates(pod: &Pod) -> Option<String> {
+    let conditions = pod.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
+    let gates = pod.spec.iter().flat_map(|s| s.readiness_gates.iter().flatten()).map(|gate| &gate.condition_type);
+    let unmet: Vec<String> = gates
+        .filter_map(|gate| match conditions.iter().find(|c| c.type_ == *gate) {
+            Some(c) if c.status == "True" => None,
+            Some(c) => Some(format!("the status of pod readiness gate {gate:?} is not \"True\", but {}", c.status)),
+            None => Some(format!("corresponding condition of pod readiness gate {gate:?} does not exist.")),
+        })
+        .collect();
+    (!unmet.is_empty()).then(|| unmet.join(", "))
 }
 
 /// True when the object itself says that the Pod has ended.

@@ -81,9 +81,8 @@ pub async fn begin(service: &Service, mut input: Streaming<ExecInput>, tx: Tx) -
     Ok(())
 }
 
-fn spec_of<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
-    let spec = pod.spec.as_ref()?;
-    spec.containers.iter().chain(spec.init_containers.iter().flatten()).find(|c| c.name == name)
+fn spec_of(pod: &Pod, name: &str) -> Option<Container> {
+    trellis_model::ephemeral::any_container(pod.spec.as_ref()?, name)
 }
 
 async fn forward(mut from: pipe::Receiver, tx: &Tx, wrap: fn(Bytes) -> Output) {

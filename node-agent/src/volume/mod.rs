@@ -7,9 +7,11 @@
 //! | emptyDir | `<pod dir>/volumes/<name>`; medium Memory: a tmpfs mounted there |
 //! | hostPath | where it says; made where it is missing and `type` allows it, never removed |
 //! | persistentVolumeClaim, ephemeral | `<pod dir>/volumes/<name>` links to the volume's directory |
+//! | image | an overlay mounted at `<pod dir>/volumes/<name>` |
 //! | configMap, downwardAPI | `<pod dir>/volumes/<name>` |
 //! | secret, projected | `<run dir>/agent/volumes/<uid>/<name>`: memory on a usual machine |
 pub mod atomic;
+pub mod image;
 pub mod local;
 pub mod mounts;
 mod ownership;
@@ -86,7 +88,7 @@ pub enum VolumeError {
     },
     /// A source that Trellis does not act on.
     #[error(
-        "volume \"{0}\": this kind of volume is not supported (emptyDir, hostPath, configMap, secret, downwardAPI, projected, persistentVolumeClaim and ephemeral are)"
+        "volume \"{0}\": this kind of volume is not supported (emptyDir, hostPath, image, configMap, secret, downwardAPI, projected, persistentVolumeClaim and ephemeral are)"
     )]
     Unsupported(String),
     /// A mount of a volume that the Pod does not have.

@@ -77,7 +77,13 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
         let source = if sub.is_empty() {
             root
         } else {
-            let real = subpath::resolve(&root, &sub).map_err(|source| VolumeError::SubPath {
+            // A missing subPath is created, except in an image.
+            let exists = if volume.image.is_some() {
+                trellis_sandbox::subpath::open(&root, Path::new(&sub)).map(drop)
+            } else {
+                Ok(())
+            };
+            let real = exists.and_then(|()| subpath::resolve(&root, &sub)).map_err(|source| VolumeError::SubPath {
                 volume: m.name.clone(),
                 // Unexpanded: a variable may hold a Secret's value.
                 sub_path: m.sub_path_expr.clone().filter(|expr| !expr.is_empty()).unwrap_or_else(|| sub.clone()),
@@ -92,7 +98,7 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
             || volume.projected.is_some()
             || volume.downward_api.is_some();
         let read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|c| c.read_only == Some(true));
-        let read_only = payload || read_only_claim || m.read_only == Some(true);
+        let read_only = payload || volume.image.is_some() || read_only_claim || m.read_only == Some(true);
         let in_run = volume.secret.is_some() || volume.projected.is_some();
         out.push(mount(&source, &destination.to_string_lossy(), read_only, in_run, m.mount_propagation.as_deref()));
     }

@@ -169,7 +169,11 @@ pub fn container(pod: &Pod, asked: &str) -> Result<String, Status> {
     let spec = pod.spec.as_ref();
     let regular: Vec<&str> = spec.iter().flat_map(|s| &s.containers).map(|c| c.name.as_str()).collect();
     let init = spec.iter().flat_map(|s| s.init_containers.iter().flatten());
-    let known = |asked: &str| regular.contains(&asked) || init.clone().any(|c| c.name == asked);
+    let known = |asked: &str| {
+        regular.contains(&asked)
+            || init.clone().any(|c| c.name == asked)
+            || spec.is_some_and(|s| trellis_model::ephemeral::find(s, asked).is_some())
+    };
     match (asked, regular.as_slice()) {
         ("", [only]) => Ok((*only).to_owned()),
         ("", many) => Err(status(ApiError::BadRequest(format!(

@@ -6,6 +6,7 @@ mod by_hand;
 mod cli;
 mod containers;
 mod daemons;
+mod debug;
 mod disruption;
 mod dns;
 mod faults;
@@ -75,6 +76,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "batch_jobs_complete_or_fail_by_policy", body: batch::jobs },
     Scenario { name: "batch_cron_jobs_run_on_schedule", body: batch::cron_jobs },
     Scenario { name: "an_autoscaler_follows_real_load", body: batch::autoscaling },
+    Scenario { name: "a_gated_pod_with_an_image_volume_is_debugged", body: debug::gated_pod },
     Scenario { name: "a_claim_keeps_its_data_until_it_is_deleted", body: storage::provisioned },
     Scenario { name: "a_restricted_namespace_refuses_a_privileged_pod", body: storage::restricted },
     Scenario { name: "a_pod_that_fits_nowhere_says_why", body: workloads::pending },

@@ -20,6 +20,7 @@ pub mod client;
 pub mod codec;
 pub mod defaults;
 pub mod launch;
+pub mod pid_target;
 pub mod records;
 pub mod seccomp;
 pub mod types;

@@ -14,6 +14,7 @@ use std::time::Duration;
 pub(super) fn restarts(c: &Record, ended: &Ended, policy: RestartPolicy) -> bool {
     let failed = ended.exit.code != 0 || c.unhealthy;
     match (c.plan.role, policy) {
+        (Role::Ephemeral, _) => false,
         _ if c.replaced => true,
         (Role::Sidecar, _) => true,
         (Role::Init, policy) => failed && policy != RestartPolicy::Never,
@@ -97,7 +98,11 @@ impl Machine {
     fn advance_containers(&mut self, now: Now, out: &mut Vec<Effect>) {
         let policy = self.plan.restart;
         let initialized = self.initialized;
-        for c in self.containers.iter_mut().filter(|c| c.plan.role != Role::Main) {
+        // These wait for no init container: a stuck one may be what is being debugged.
+        for c in self.containers.iter_mut().filter(|c| c.plan.role == Role::Ephemeral) {
+            due(c, policy, now, out);
+        }
+        for c in self.containers.iter_mut().filter(|c| c.plan.role.is_init()) {
             match c.plan.role {
                 Role::Init if initialized => continue,
                 Role::Init if matches!(&c.state, State::Ended(e) if e.exit.code == 0) => continue,
@@ -255,7 +260,8 @@ impl Machine {
     /// With `Never` no sandbox follows one that something ran in, as in Kubernetes: an init container
     /// would run a second time, in a Pod that has failed.
     fn stays_down(&self) -> bool {
-        self.plan.restart == RestartPolicy::Never && self.containers.iter().any(|c| c.next > 0)
+        self.plan.restart == RestartPolicy::Never
+            && self.containers.iter().any(|c| c.next > 0 && c.plan.role != Role::Ephemeral)
     }
 
     fn reset_for_new_sandbox(&mut self) {
@@ -264,7 +270,7 @@ impl Machine {
         self.sandbox = Step::new();
         self.network = Step::new();
         self.attached = false;
-        self.initialized &= self.containers.iter().all(|c| c.plan.role == Role::Main);
+        self.initialized &= self.containers.iter().all(|c| !c.plan.role.is_init());
         self.delay_new_sandbox();
         for c in self.containers.iter_mut().filter(|c| c.plan.role == Role::Init) {
             // A new sandbox is initialised anew, as Kubernetes does it.
@@ -297,7 +303,7 @@ impl Machine {
 
     /// Asks what runs to stop: a sidecar only once all that were started after it have ended.
     fn stop_all(&mut self, kill_at: Duration, now: Now, out: &mut Vec<Effect>) {
-        let last = self.containers.iter().rposition(Record::alive);
+        let last = self.containers.iter().rposition(|c| c.alive() && c.plan.role != Role::Ephemeral);
         for (n, c) in self.containers.iter_mut().enumerate() {
             if c.plan.role == Role::Sidecar && Some(n) < last && now.mono < kill_at {
                 continue;

@@ -25,6 +25,7 @@ mod advance;
 #[cfg(test)]
 mod away;
 mod containers;
+mod ephemeral;
 #[cfg(test)]
 mod order;
 mod phase;
@@ -68,6 +69,8 @@ pub struct Machine {
     /// Why it was evicted.
     pub(crate) evicted: Option<String>,
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
+    /// Why the readiness gates keep the Pod unready. The driver sets it from the object, before an event.
+    pub(crate) unmet_gates: Option<String>,
     /// How long the Pod had been active when this agent took it, at `started_mono`: the monotonic
     /// clock may begin with the agent.
     active_before: Duration,
@@ -98,7 +101,7 @@ impl Machine {
     /// A Pod that this node sees for the first time.
     pub fn new(plan: PodPlan, now: Now) -> Self {
         let mut containers: Vec<Record> = plan.containers.iter().cloned().map(Record::new).collect();
-        if containers.iter().any(|c| c.plan.role != Role::Main) {
+        if containers.iter().any(|c| c.plan.role.is_init()) {
             for c in containers.iter_mut() {
                 c.state = waiting("PodInitializing");
             }
@@ -112,6 +115,7 @@ impl Machine {
             deadline_exceeded: false,
             evicted: None,
             conditions: BTreeMap::new(),
+            unmet_gates: None,
             active_before: Duration::ZERO,
             started_mono: now.mono,
             seen: now.mono,
@@ -201,6 +205,7 @@ impl Machine {
 
     /// What runs on with another image than it should is stopped by [`Machine::stop_condemned`].
     fn updated(&mut self, plan: PodPlan) {
+        self.add_ephemeral(&plan);
         for new in &plan.containers {
             let Some(c) = self.find(&new.name) else { continue };
             let image_changed = c.plan.image != new.image;

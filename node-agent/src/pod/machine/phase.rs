@@ -152,8 +152,11 @@ impl Machine {
         let initialized = self.initialized || uninit.is_empty();
         let reason = if initialized && !self.initialized { "" } else { reason };
         self.condition("Initialized", initialized, reason, message, now);
-        let unready: Vec<String> =
-            self.unready(|c| c.plan.role != Role::Init && !c.ready()).into_iter().map(str::to_owned).collect();
+        let unready: Vec<String> = self
+            .unready(|c| matches!(c.plan.role, Role::Main | Role::Sidecar) && !c.ready())
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
         let ready = unready.is_empty() && !over && sandbox;
         let (reason, message) = match phase {
             _ if ready => ("", String::new()),
@@ -162,7 +165,10 @@ impl Machine {
             _ => ("ContainersNotReady", format!("containers with unready status: [{}]", unready.join(" "))),
         };
         self.condition("ContainersReady", ready, reason, message.clone(), now);
-        self.condition("Ready", ready, reason, message, now);
+        match self.unmet_gates.clone().filter(|_| ready) {
+            Some(why) => self.condition("Ready", false, "ReadinessGatesNotReady", why, now),
+            None => self.condition("Ready", ready, reason, message, now),
+        }
     }
 
     fn unready(&self, which: impl Fn(&Record) -> bool) -> Vec<&str> {

@@ -29,7 +29,7 @@ use std::{
     time::Duration,
 };
 use trellis_image::{Auth, Image, PullPolicy};
-use trellis_shim_protocol::{ContainerState, CreateContainer, LogConfig, Rootfs, defaults};
+use trellis_shim_protocol::{ContainerState, CreateContainer, LogConfig, Rootfs, defaults, pid_target};
 
 /// Kubernetes' bounds on a termination message: from its file, and from the log.
 const MESSAGE_MAX_BYTES: u64 = 4096;
@@ -90,7 +90,7 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
     }
 }
 
-async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
+pub(super) async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
     let secrets = step.pod.spec.iter().flat_map(|s| s.image_pull_secrets.iter().flatten());
     let wanted: BTreeSet<_> = secrets.map(|r| (env::RefKind::Secret, r.name.clone())).collect();
     let names: Vec<String> = wanted.iter().map(|(_, name)| name.clone()).collect();
@@ -120,21 +120,33 @@ async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
     image::credentials(&full, &secrets)
 }
 
-/// Creates and starts a container.
-pub async fn start(step: Step, c: &Container, image: &Arc<Image>, id: String, attempt: u32) -> Event {
+/// Creates and starts a container, in the PID namespace of the container with the id `target` if there is one.
+pub async fn start(
+    step: Step,
+    c: &Container,
+    image: &Arc<Image>,
+    id: String,
+    attempt: u32,
+    target: Option<String>,
+) -> Event {
     let container = c.name.clone();
-    let create = match prepare(&step, c, image, &id, attempt).await {
+    let mut create = match prepare(&step, c, image, &id, attempt).await {
         Ok(create) => create,
         Err(message) => {
             drop(fs::remove_dir_all(step.dir.containers().join(&id)));
             return Event::ConfigFailed { container, attempt, message };
         }
     };
+    create.labels.extend(target.clone().map(|id| (pid_target::REQUESTED.to_owned(), id)));
     let Ok(_slot) = step.ctx.starts.acquire().await else {
         return Event::ConfigFailed { container, attempt, message: "the node agent is shutting down".into() };
     };
     match step.shim.create_and_start(create).await {
         Ok(state) => {
+            if target.is_some() && !state.labels.contains_key(pid_target::JOINED) {
+                let text = "The container cannot see its target's processes: the Pod was started by an older release. Recreate the Pod to use targetContainerName.";
+                step.note(true, "TargetContainerIgnored", text.to_owned(), Some(&c.name));
+            }
             let at = state.started_at.map_or_else(jiff::Timestamp::now, shim::wall);
             Event::Started { container, attempt, id, at }
         }
@@ -371,8 +383,8 @@ pub fn message_of(pod: &Pod, dir: &PodDir, state: &ContainerState, code: i32) ->
 /// The last words of a run: its file, or the end of its log where the spec says so.
 pub fn termination_message(pod: &Pod, dir: &PodDir, container: &str, id: &str, attempt: u32, code: i32) -> String {
     let file = read_message(&dir.containers().join(id).join("termination-log"));
-    let spec = pod.spec.iter().flat_map(|s| s.init_containers.iter().flatten().chain(&s.containers));
-    let policy = spec.into_iter().find(|c| c.name == container).and_then(|c| c.termination_message_policy.as_deref());
+    let spec = pod.spec.as_ref().and_then(|s| trellis_model::ephemeral::any_container(s, container));
+    let policy = spec.as_ref().and_then(|c| c.termination_message_policy.as_deref());
     if file.is_empty() && code != 0 && policy == Some("FallbackToLogsOnError") {
         return log_tail(&dir.log(container, attempt));
     }

@@ -3,6 +3,7 @@
 pub mod container;
 pub mod dns;
 pub mod foreign;
+pub mod image_volumes;
 pub mod probe;
 pub mod sandbox;
 pub mod volumes;

@@ -118,7 +118,7 @@ fn make_all(step: &Step, refs: &Refs) -> Result<(), VolumeError> {
             local::empty_dir(&writer.places.of(v), &v.name, &local::capped(source, memory_bytes), writer.group)?;
         } else if let Some(source) = &v.host_path {
             local::host_path(&v.name, source)?;
-        } else if v.persistent_volume_claim.is_none() && v.ephemeral.is_none() {
+        } else if v.persistent_volume_claim.is_none() && v.ephemeral.is_none() && v.image.is_none() {
             return Err(VolumeError::Unsupported(v.name.clone()));
         }
     }

@@ -48,6 +48,8 @@ impl Worker {
             (None, _) => Machine::new(plan, now),
         };
         seed_conditions(&mut machine, &pod);
+        machine.seed_ephemeral(&pod, now.wall);
+        machine.unmet_gates = status::unmet_readiness_gates(&pod);
         let wishes = api::status::writer(&ctx.conn);
         let mut worker = Self {
             ctx,
@@ -64,6 +66,7 @@ impl Worker {
             events: None,
             refresher: None,
             limits: Default::default(),
+            volume_pulls: None,
             images: HashMap::new(),
             ids,
             network: Arc::default(),

@@ -86,6 +86,8 @@ pub struct Worker {
     events: Option<AbortHandle>,
     refresher: Option<AbortHandle>,
     limits: limits::LiveLimits,
+    /// Sending retries failed pulls of image volumes at once; dropping it cancels them.
+    volume_pulls: Option<watch::Sender<()>>,
     /// The object for whoever keeps volumes fresh: they may show its labels and annotations.
     object: watch::Sender<Arc<Pod>>,
     images: HashMap<String, Arc<Image>>,
@@ -193,7 +195,10 @@ impl Worker {
     fn on_pod(&mut self, pod: Arc<Pod>) {
         let old = std::mem::replace(&mut self.pod, pod);
         let (was, is) = (&old.metadata, &self.pod.metadata);
-        if old.spec != self.pod.spec || was.labels != is.labels || was.annotations != is.annotations {
+        let unmet_gates = status::unmet_readiness_gates(&self.pod);
+        let gates_changed = unmet_gates != self.machine.unmet_gates;
+        self.machine.unmet_gates = unmet_gates;
+        if gates_changed || old.spec != self.pod.spec || was.labels != is.labels || was.annotations != is.annotations {
             self.save_object();
         }
         self.object.send_replace(self.pod.clone());
@@ -202,6 +207,8 @@ impl Worker {
             self.feed(Event::Delete { grace });
         } else if old.spec != self.pod.spec {
             self.feed(Event::Updated(PodPlan::from_pod(&self.pod)));
+        } else if gates_changed {
+            self.feed(Event::Tick);
         }
         if api::status::revision(&self.pod) < api::status::revision(&old) {
             // The control plane was put back to an earlier time: what was written last is not there any more.
@@ -242,7 +249,13 @@ impl Worker {
 
     /// Gives an event to the machine and does what it answers.
     fn feed(&mut self, event: Event) {
+        if let (Event::ImagesImported, Some(pulls)) = (&event, &self.volume_pulls) {
+            pulls.send_replace(());
+        }
         let effects = self.machine.on_event(event, self.ctx.now());
+        if self.machine.is_ending() {
+            self.volume_pulls = None;
+        }
         for effect in effects {
             self.perform(effect);
         }

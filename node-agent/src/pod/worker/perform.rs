@@ -88,9 +88,15 @@ impl Worker {
         let old = self.refresher.take();
         old.into_iter().for_each(|task| task.abort());
         let (snapshot, tx, object) = (self.snapshot(), self.tx.clone(), self.object.subscribe());
+        let (pulls, retry) = tokio::sync::watch::channel(());
+        self.volume_pulls = Some(pulls);
         // Stays as long as the Pod does where its content may change.
         self.refresher = Some(self.tasks.spawn(async move {
-            match volumes::prepare(&snapshot).await {
+            let prepared = match steps::image_volumes::mount_all(&snapshot, retry).await {
+                Ok(()) => volumes::prepare(&snapshot).await,
+                Err(message) => Err(message),
+            };
+            match prepared {
                 Ok(held) => {
                     drop(tx.send(Message::Event(Event::VolumesReady)).await);
                     volumes::keep_fresh(snapshot, held, object).await;
@@ -145,8 +151,17 @@ impl Worker {
     }
 
     pub(super) fn container(&self, name: &str) -> Option<Container> {
-        let spec = self.pod.spec.as_ref()?;
-        spec.init_containers.iter().flatten().chain(&spec.containers).find(|c| c.name == name).cloned()
+        trellis_model::ephemeral::any_container(self.pod.spec.as_ref()?, name)
+    }
+
+    /// The runtime id of the container whose PID namespace an ephemeral container must join, if any.
+    fn pid_target(&self, name: &str) -> Result<Option<String>, String> {
+        let isolated =
+            self.pod.spec.as_ref().filter(|s| s.share_process_namespace != Some(true) && s.host_pid != Some(true));
+        let target = isolated.and_then(|s| trellis_model::ephemeral::find(s, name)?.target_container_name.as_ref());
+        let Some(target) = target.filter(|target| !target.is_empty()) else { return Ok(None) };
+        let running = self.machine.running().find(|(c, _)| c.plan.name == *target);
+        running.map(|(c, _)| Some(c.id.clone())).ok_or_else(|| format!("target container {target:?} is not running"))
     }
 
     pub(super) fn image_name(&self, container: &str) -> String {
@@ -168,13 +183,19 @@ impl Worker {
             let message = "its image is not known".to_owned();
             return self.later(Event::ConfigFailed { container, attempt, message });
         };
+        let target = match self.pid_target(&container) {
+            Ok(target) => target,
+            Err(message) => return self.later(Event::ConfigFailed { container, attempt, message }),
+        };
         let id = steps::container::new_id(&container, attempt);
         // Where the configuration was not there yet, the attempt's number comes again: signals and
         // probes are for this run, not for those that never reached the runtime.
         self.ids.retain(|_, (c, a)| *c != container || *a != attempt);
         self.ids.insert(id.clone(), (container, attempt));
         self.follow_shim();
-        self.step(move |s| Box::pin(async move { steps::container::start(s, &spec, &image, id, attempt).await }));
+        self.step(move |s| {
+            Box::pin(async move { steps::container::start(s, &spec, &image, id, attempt, target).await })
+        });
     }
 
     fn post_start(&mut self, container: &str, attempt: u32) {

@@ -1,0 +1,57 @@
+//! Pulls and mounts a Pod's image volumes. This precedes the sandbox, whose shim inherits the mounts.
+use super::{Step, container::pull_credentials, volumes::places};
+use crate::{image, pod::backoff::Backoff, volume};
+use k8s_openapi::api::core::v1::{Container, ImageVolumeSource};
+use std::sync::Arc;
+use tokio::sync::watch;
+use trellis_image::{Image, PullPolicy};
+
+/// Mounts the image volumes that are not mounted yet. A failed pull is retried with back-off, or when `retry`
+/// changes; dropping its sender cancels.
+pub async fn mount_all(step: &Step, mut retry: watch::Receiver<()>) -> Result<(), String> {
+    for v in step.pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()) {
+        let Some(source) = &v.image else { continue };
+        let dir = places(step).of(v);
+        if volume::local::is_mount_point(&dir).unwrap_or(false) {
+            continue;
+        }
+        let failed = |why: String| format!("MountVolume.SetUp failed for volume {:?}: {why}", v.name);
+        let mut open = retry.clone();
+        let cancelled = async move { while open.changed().await.is_ok() {} };
+        let pulled = async {
+            let mut backoff = Backoff::standard();
+            loop {
+                match pull(step, source).await {
+                    Ok(image) => return image,
+                    Err(why) => step.note(true, "FailedMount", failed(why), None),
+                }
+                drop(tokio::time::timeout(backoff.advance(), retry.changed()).await);
+            }
+        };
+        let image = tokio::select! {
+            biased;
+            () = cancelled => return Err(failed("the Pod is stopping".to_owned())),
+            image = pulled => image,
+        };
+        let mounted = tokio::task::spawn_blocking(move || volume::image::mount(&dir, &image)).await;
+        mounted.map_err(|e| failed(e.to_string()))?.map_err(|e| failed(e.to_string()))?;
+    }
+    Ok(())
+}
+
+async fn pull(step: &Step, source: &ImageVolumeSource) -> Result<Arc<Image>, String> {
+    let name = source.reference.clone().unwrap_or_default();
+    let policy = image::policy(&Container {
+        image: source.reference.clone(),
+        image_pull_policy: source.pull_policy.clone(),
+        ..Container::default()
+    });
+    let present = matches!(step.ctx.images.get(&name), Ok(Some(_)));
+    let mut auths = Vec::new();
+    if policy == PullPolicy::Always || (policy == PullPolicy::IfNotPresent && !present) {
+        auths = pull_credentials(step, &name).await;
+        step.note(false, "Pulling", format!("Pulling image {name:?}"), None);
+    }
+    let pulled = image::ensure(step.ctx.images.clone(), name.clone(), policy, auths, Arc::new(|_: String| {})).await;
+    pulled.map_err(|error| format!("{}: {}", image::reason(&error), image::failure(&name, &error)))
+}
