@@ -15,7 +15,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 /// How long "not yet" waits for better news: a start takes less where the image is present.
 const PENDING_WAITS: Duration = Duration::from_millis(250);
 /// Conditions the agent owns; all others are left as they are found.
-const OWN_CONDITIONS: [&str; 4] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
+const OWN_CONDITIONS: [&str; 5] =
+    ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodResizeInProgress"];
 
 /// What is wished, and the object it was derived from.
 pub type Wish = Option<(Arc<Pod>, PodStatus)>;
