@@ -142,9 +142,11 @@ impl Internet {
     }
 
     fn push_images(&self) {
-        for (name, image) in [("nginx", images::nginx("nginx:latest")), ("busybox", Builder::new("busybox:latest"))] {
+        // Every tag that the tutorial and examples/*.yaml name.
+        for name in ["nginx:latest", "busybox:latest", "busybox:1.37"] {
+            let image = if name.starts_with("nginx") { images::nginx(name) } else { Builder::new(name) };
             let archive = image.write(self.dir.path());
-            let (from, to) = (archive.display(), format!("{ADDRESS}:443/library/{name}:latest"));
+            let (from, to) = (archive.display(), format!("{ADDRESS}:443/library/{name}"));
             self.sh(&format!("skopeo copy --insecure-policy --dest-tls-verify=false oci-archive:{from} docker://{to}"))
                 .ok();
         }
