@@ -8,7 +8,6 @@ use super::until::{self, Awaited};
 use super::write;
 use crate::cli::Global;
 use crate::error::CliError;
-use crate::kinds::Kind;
 use crate::manifest::{self, Manifest, Source};
 use crate::session::{Deletion, Session, Write, identity};
 use crate::{duration, output};
@@ -50,9 +49,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             metadata.retain(|field, _| !matches!(field.as_str(), "resourceVersion" | "uid"));
         }
         // Delete nothing if the replacement would be refused as invalid. Other refusals, such as AlreadyExists,
-        // are expected while the old object is there, and so is a Service's "already allocated".
+        // are expected while the old object is there.
         match session.write(Write::Create, m.kind, &m.object, true).await {
-            Err(e) if e.is_invalid() && m.kind != Kind::SERVICE || e.is_unreachable() => return Err(e),
+            Err(e) if e.is_invalid() || e.is_unreachable() => return Err(e),
             _ => {}
         }
     }
