@@ -109,7 +109,7 @@ impl Kind {
     pub const POD_DISRUPTION_BUDGET: Kind =
         Kind(&Info::named("policy", "PodDisruptionBudget", "poddisruptionbudgets", true));
     pub const PRIORITY_CLASS: Kind = Kind(&Info::named("scheduling.k8s.io", "PriorityClass", "priorityclasses", false));
-    pub const RESOURCE_QUOTA: Kind = Kind(&Info::named("", "ResourceQuota", "serviceaccounts", true));
+    pub const RESOURCE_QUOTA: Kind = Kind(&Info::named("", "ResourceQuota", "resourcequotas", true));
     pub const SERVICE_ACCOUNT: Kind = Kind(&Info::named("", "ServiceAccount", "serviceaccounts", true));
 }
 

@@ -2,7 +2,7 @@
 
 use crate::cli::Global;
 use crate::error::CliError;
-use crate::kinds::Kind;
+use crate::kinds::{Kind, builtin};
 use crate::output::{self, table::Table};
 use crate::session::Session;
 
@@ -34,7 +34,14 @@ pub struct Args {
 /// Prints the kinds.
 pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let session = Session::open(global);
-    let mut kinds: Vec<Kind> = session.kinds().await?.iter().collect();
+    let served = match session.kinds().await {
+        Err(e) if e.is_unreachable() => {
+            eprintln!("Warning: the control plane is unreachable; listing the resource types that this client knows");
+            builtin::all()
+        }
+        other => other?,
+    };
+    let mut kinds: Vec<Kind> = served.iter().collect();
     kinds.retain(|k| {
         args.namespaced.is_none_or(|n| n == k.namespaced())
             && args.api_group.as_ref().is_none_or(|g| g == k.group())
