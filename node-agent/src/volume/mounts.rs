@@ -65,7 +65,8 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
         let volume = volumes.iter().find(|v| v.name == m.name).ok_or_else(|| VolumeError::Unknown(m.name.clone()))?;
         let root = places.of(volume);
         let destination = clean(&m.mount_path);
-        named.insert(destination.clone(), Volume::new(&m.name, volume.host_path.is_none()));
+        let pod_owned = volume.host_path.is_none() && volume.persistent_volume_claim.is_none();
+        named.insert(destination.clone(), Volume::new(&m.name, pod_owned));
         let sub = match (&m.sub_path_expr, &m.sub_path) {
             (Some(text), _) if !text.is_empty() => {
                 let lacking = |variable| VolumeError::NoValue { volume: m.name.clone(), variable, expr: text.clone() };
