@@ -106,3 +106,16 @@ fn the_row_shows_node_ports_and_a_pending_load_balancer() {
     let row = defaulted(&spec).row(jiff::Timestamp::UNIX_EPOCH);
     assert_eq!(row, ["web", "LoadBalancer", "10.96.1.1", "<pending>", "80:30080/TCP", "<unknown>", "app=web"]);
 }
+
+#[test]
+fn more_ports_allow_fewer_external_ips() {
+    let errors = |ports: u16, addresses: u8| {
+        let ports: Vec<Value> = (1..=ports).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+        let addresses: Vec<String> = (1..=addresses).map(|host| format!("192.0.2.{host}")).collect();
+        let errors = defaulted(&json!({"ports": ports, "externalIPs": addresses})).validate_create();
+        errors.into_iter().map(|error| error.field).collect::<Vec<_>>()
+    };
+    assert!(errors(16, 200).is_empty());
+    assert!(errors(400, 10).is_empty());
+    assert_eq!(errors(400, 11), ["spec.externalIPs"]);
+}

@@ -13,6 +13,8 @@ use crate::validate::{IMMUTABLE, complain, endpoints, meta, one_of, port_number,
 
 /// Each address multiplies the Service's rules on every node.
 const MAX_ADDRESSES: usize = 256;
+/// External addresses times ports: netd keeps a frontend for each pair.
+const MAX_FRONTENDS: usize = 4096;
 /// One day.
 const MAX_AFFINITY_SECONDS: i32 = 86_400;
 const ONLY_LOAD_BALANCER: &str = "may only be used when `type` is 'LoadBalancer'";
@@ -31,7 +33,8 @@ pub(super) fn service(service: &Service, out: &mut Vec<FieldError>) {
     ports(spec, &path.child("ports"), out);
     meta::labels(spec.selector.as_ref(), &path.child("selector"), out);
     affinity(spec, &path, out);
-    for (i, ip) in bounded(spec.external_ips.as_deref(), MAX_ADDRESSES, &path.child("externalIPs"), out) {
+    let max_addresses = MAX_ADDRESSES.min(MAX_FRONTENDS / spec.ports.as_ref().map_or(0, Vec::len).clamp(1, MAX_PORTS));
+    for (i, ip) in bounded(spec.external_ips.as_deref(), max_addresses, &path.child("externalIPs"), out) {
         endpoints::routable_ip(ip, &path.child("externalIPs").index(i), out);
     }
     load_balancer(spec, &path, out);
