@@ -81,6 +81,11 @@ impl CliError {
         matches!(self, CliError::Server(s) if s.code() == Code::InvalidArgument)
     }
 
+    /// Whether the server forbade the request, for a reason other than a ResourceQuota.
+    pub fn is_forbidden_regardless_of_quota(&self) -> bool {
+        matches!(self, Self::Server(s) if s.code() == Code::PermissionDenied && !s.message().contains("exceeded quota"))
+    }
+
     /// Whether somebody else changed the object meanwhile.
     pub fn is_conflict(&self) -> bool {
         self.exit_code() == CONFLICT

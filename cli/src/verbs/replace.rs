@@ -48,10 +48,10 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         if let Some(metadata) = m.object["metadata"].as_object_mut() {
             metadata.retain(|field, _| !matches!(field.as_str(), "resourceVersion" | "uid"));
         }
-        // Delete nothing if the replacement would be refused as invalid. Other refusals, such as AlreadyExists,
-        // are expected while the old object is there.
+        // Delete nothing if the replacement would be refused. AlreadyExists and an exceeded quota are expected while
+        // the old object is there.
         match session.write(Write::Create, m.kind, &m.object, true).await {
-            Err(e) if e.is_invalid() || e.is_unreachable() => return Err(e),
+            Err(e) if e.is_invalid() || e.is_unreachable() || e.is_forbidden_regardless_of_quota() => return Err(e),
             _ => {}
         }
     }
