@@ -7,7 +7,7 @@ use trellis_model::workload::awaits_stop;
 
 use super::builtin::node_of;
 use super::{Item, Now, Write};
-use crate::api::ops::delete::{DEFAULT_GRACE_SECONDS, MAX_GRACE_SECONDS};
+use crate::api::ops::delete::own_grace;
 
 /// The write that deletes a Pod as the API would: at once when no agent has anything to stop,
 /// else marked with its grace period. `None`: it is marked already.
@@ -18,9 +18,7 @@ pub fn delete(pod: &Item<Pod>, now: &Now) -> Option<Write> {
     if node_of(pod).is_none() || (is_finished(&pod.object) && !awaits_stop(&pod.object)) {
         return remove(pod, now);
     }
-    let grace = pod.object.spec.as_ref().and_then(|s| s.termination_grace_period_seconds);
-    let grace = grace.unwrap_or(DEFAULT_GRACE_SECONDS).clamp(0, MAX_GRACE_SECONDS);
-    Some(mark(pod, grace, now))
+    Some(mark(pod, own_grace(&pod.object), now))
 }
 
 /// The write that marks it as terminating, with so many seconds from now.

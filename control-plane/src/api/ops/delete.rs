@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trellis_model::resources::is_finished;
 use trellis_model::workload::awaits_stop;
@@ -284,13 +285,19 @@ fn grace_of(args: &DeleteArgs, pod: &AnyObject) -> Result<i64, ApiError> {
     let AnyObject::Pod(pod) = pod else { return Ok(0) };
     let spec = pod.spec.as_ref();
     let bound = spec.is_some_and(|s| s.node_name.as_ref().is_some_and(|n| !n.is_empty()));
-    let own = spec.and_then(|s| s.termination_grace_period_seconds);
     match args.grace_seconds {
         Some(seconds) if seconds < 0 => {
             Err(ApiError::BadRequest(format!("the grace period is {seconds} s: it must not be negative")))
         }
         _ if !bound || (is_finished(pod) && !awaits_stop(pod)) => Ok(0),
         Some(seconds) => Ok(seconds.min(MAX_GRACE_SECONDS)),
-        None => Ok(own.unwrap_or(DEFAULT_GRACE_SECONDS).clamp(0, MAX_GRACE_SECONDS)),
+        None => Ok(own_grace(pod)),
     }
+}
+
+/// The grace period of a deletion that names none. With 0 the Pod would leave the API before its node has stopped it,
+/// so a Pod with a stable identity gets at least a second.
+pub(crate) fn own_grace(pod: &Pod) -> i64 {
+    let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    own.unwrap_or(DEFAULT_GRACE_SECONDS).clamp(i64::from(awaits_stop(pod)), MAX_GRACE_SECONDS)
 }

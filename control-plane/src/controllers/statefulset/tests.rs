@@ -293,6 +293,17 @@ fn a_pod_on_a_lost_node_is_replaced_only_once_it_is_known_to_have_stopped() {
 }
 
 #[test]
+fn a_grace_period_of_zero_does_not_free_the_name_of_a_pod_on_a_lost_node() {
+    let mut sim = running(json!({"replicas": 1, "template": {"spec": {"terminationGracePeriodSeconds": 0}}}));
+    let (before, node) = (uids::<Pod>(&sim), sim.pods().remove(0).spec.unwrap().node_name.unwrap());
+    sim.kill_node(&node);
+    sim.run();
+    sim.pass(Duration::from_secs(3600));
+    sim.run();
+    assert_eq!((uids::<Pod>(&sim), terminating(&sim).len()), (before, 1));
+}
+
+#[test]
 fn an_evicted_pod_is_replaced_only_after_its_containers_stop() {
     let mut sim = running(json!({"replicas": 1}));
     let before = uids::<Pod>(&sim);
