@@ -145,6 +145,11 @@ impl Ops {
             }
             self.backend().read_barrier().await?;
         }
+        if is_eviction {
+            // A client takes a conflict to mean that the Pod was replaced, and would not try again.
+            let why = "Cannot evict pod now: it or its disruption budget keeps changing; try again";
+            return Err(ApiError::DisruptionBudget(why.to_owned()));
+        }
         Err(ApiError::modified(target.kind, &target.name))
     }
 
