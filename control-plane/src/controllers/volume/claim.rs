@@ -64,7 +64,9 @@ impl Controller for ClaimController {
         let Some(claim) = cache.by_key::<PersistentVolumeClaim>(key) else { return Plan::default() };
         let mut new = claim.object.clone();
         if claim.deleting() {
-            if storage::users(cache, claim).iter().all(|pod| node_of(pod).is_none()) {
+            // Only finalizers keep a Pod whose grace period is 0. In a foreground deletion, one waits for this claim.
+            let is_gone = |pod: &Pod| pod.metadata.deletion_grace_period_seconds == Some(0);
+            if storage::users(cache, claim).iter().all(|pod| node_of(pod).is_none() || is_gone(&pod.object)) {
                 remove_finalizer(&mut new.metadata, CLAIM_PROTECTION);
             }
             return Plan::new((new != claim.object).then(|| claim.update(new)));

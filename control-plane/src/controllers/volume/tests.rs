@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use trellis_model::storage::{DIRECTORY_DELETED, provisioned_on, volume_name};
 use trellis_model::{Resource, Typed};
 
-use crate::reconcile::ObjectKey;
+use crate::reconcile::{ObjectKey, Write};
 use crate::simulation::Sim;
 
 fn spec(class: Option<&str>, mode: &str) -> Value {
@@ -170,4 +170,18 @@ fn an_ephemeral_volume_has_a_claim_as_long_as_its_pod_exists() {
     sim.delete(&ObjectKey::new(Resource::Pod, "default", "p"));
     sim.converge();
     assert!(sim.list::<PersistentVolumeClaim>().is_empty());
+}
+
+#[test]
+fn a_pod_that_is_deleted_in_the_foreground_does_not_protect_the_claim_that_it_waits_for() {
+    let mut sim = cluster();
+    let template = json!({"spec": spec(None, "ReadWriteOnce")});
+    sim.apply(pod_with("p", &json!({"name": "v", "ephemeral": {"volumeClaimTemplate": template}})));
+    sim.converge();
+    assert!(node(&sim, "p").is_some());
+    let key = ObjectKey::new(Resource::Pod, "default", "p");
+    let (_, revision) = sim.get(&key).unwrap();
+    sim.commit(vec![Write::Terminate { key, revision, foreground: true }]);
+    sim.settle();
+    assert_eq!((sim.list::<Pod>().len(), sim.list::<PersistentVolumeClaim>().len()), (0, 0));
 }
