@@ -32,7 +32,9 @@ impl Plugin for Priorities {
         };
         if let Some(class) = class {
             spec.priority = Some(class.value);
-            spec.preemption_policy = class.preemption_policy;
+            // A Pod may decline the preemption that its class allows, but not the reverse.
+            let declined = spec.preemption_policy.take().filter(|policy| policy == "Never");
+            spec.preemption_policy = declined.or(class.preemption_policy);
             spec.priority_class_name = class.metadata.name;
         }
         Ok(())
