@@ -54,8 +54,12 @@ async fn reclaim(conn: &Connection, data_dir: &Path, mut items: mpsc::Receiver<I
     }
 }
 
+/// The phase lags behind an edit of `claimRef` that offers a released volume to another claim.
 fn is_due(volume: &PersistentVolume) -> bool {
-    storage::awaits_deletion(volume) && storage::directory_state(volume) != DIRECTORY_DELETED
+    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref());
+    claim.is_some_and(|uid| !uid.is_empty())
+        && storage::awaits_deletion(volume)
+        && storage::directory_state(volume) != DIRECTORY_DELETED
 }
 
 /// Reads the volume again first: the event may be old, and its policy `Retain` by now.
@@ -69,4 +73,22 @@ async fn delete(conn: &Connection, data_dir: &Path, name: &str) -> Result<(), St
         tokio::task::spawn_blocking(move || if path.exists() { trellis_sandbox::remove_tree(&path) } else { Ok(()) });
     removed.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
     report(conn, volume, DIRECTORY_DELETED).await.map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use serde_json::{Value, json};
+
+    #[test]
+    fn a_released_volume_that_is_offered_to_another_claim_keeps_its_data() {
+        let is_due = |claim: Value| {
+            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
+                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": claim}});
+            super::is_due(&serde_json::from_value(volume).unwrap())
+        };
+        assert!(is_due(json!({"name": "old", "uid": "u"})));
+        assert!(!is_due(json!({"name": "new"})));
+        assert!(!is_due(Value::Null));
+    }
 }
