@@ -13,6 +13,9 @@ use trellis_proto::client::Connection;
 use super::{local, ownership};
 use crate::api;
 
+/// The controller sets a new volume's phase just when its first Pod starts.
+const REPORT_ATTEMPTS: usize = 3;
+
 /// The directory of a provisioned volume.
 pub fn directory(data_dir: &Path, volume: &PersistentVolume) -> Option<PathBuf> {
     let name = volume
@@ -134,9 +137,19 @@ impl Resolver<'_> {
     /// Creates the directory on first use. That is recorded before any container can write to it.
     async fn provisioned(&self, volume: &PersistentVolume) -> Result<PathBuf, String> {
         let path = directory(self.data_dir, volume).ok_or("the volume has an invalid name")?;
-        if storage::directory_state(volume).is_empty() {
+        let key = api::key("PersistentVolume", "", volume.metadata.name.as_deref().unwrap_or_default());
+        let mut volume = volume.clone();
+        for attempt in 1..=REPORT_ATTEMPTS {
+            if !storage::directory_state(&volume).is_empty() {
+                break;
+            }
             create(&path).map_err(|e| format!("cannot create {}: {e}", path.display()))?;
-            report(self.conn, volume.clone(), DIRECTORY_CREATED).await.map_err(|e| e.to_string())?;
+            match report(self.conn, volume.clone(), DIRECTORY_CREATED).await {
+                Ok(()) => break,
+                Err(api::ApiError::Conflict(_)) if attempt < REPORT_ATTEMPTS => {}
+                Err(error) => return Err(error.to_string()),
+            }
+            volume = api::get(self.conn, &key).await.map_err(|e| e.to_string())?;
         }
         if path.is_dir() { Ok(path) } else { Err(self.missing(&path)) }
     }
