@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use crate::resource::Resource;
 
+#[cfg(test)]
+mod reference;
 mod suspicious;
 
 pub(crate) use suspicious::host_bits;
