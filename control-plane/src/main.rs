@@ -38,7 +38,7 @@ fn main() -> anyhow::Result<()> {
         LogFormat::Json => log.json().init(),
     }
     if let Err(error) = small_pages {
-        tracing::warn!(%error, "transparent huge pages cannot be turned off: this member may take more memory");
+        tracing::warn!(%error, "cannot disable transparent huge pages; memory use may be higher");
     }
     trellis_proto::tls::install_crypto();
     let mut runtime = match workers() {
@@ -79,6 +79,6 @@ async fn serve(args: Args) -> anyhow::Result<()> {
     notify(STOPPING);
     let failure = running.consensus.failure();
     running.shutdown().await;
-    anyhow::ensure!(!failed, "raft stopped by itself: {}", failure.as_deref().unwrap_or("see the log"));
+    anyhow::ensure!(!failed, "Raft stopped unexpectedly: {}", failure.as_deref().unwrap_or("see the log"));
     Ok(())
 }

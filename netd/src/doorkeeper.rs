@@ -30,8 +30,7 @@ impl Doorkeeper {
         if !admitted && self.refused.replace(who.uid()) != Some(who.uid()) {
             tracing::warn!(
                 uid = who.uid(),
-                "refused to tell a user who is neither root nor the control plane's who is alive; the control plane's \
-                user is the one who can read {}",
+                "refused a membership request: only root and the control plane's user, who can read {}, are allowed",
                 self.member_key.display()
             );
         }

@@ -118,14 +118,14 @@ async fn wait_for<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut()
 fn gossip_key(config_dir: &Path) -> anyhow::Result<Key> {
     let path = config_dir.join("keys/gossip");
     let text = std::fs::read_to_string(&path).map_err(FileError::io(&path))?;
-    Key::from_hex(&text).with_context(|| format!("{}: 64 hexadecimal digits are wanted", path.display()))
+    Key::from_hex(&text).with_context(|| format!("{}: expected 64 hexadecimal digits", path.display()))
 }
 
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut stop = std::pin::pin!(stop_signal()?);
     let stopping = || {
         notify(STOPPING);
-        tracing::info!("stopping; the kernel's state stays");
+        tracing::info!("stopping; routes and rules stay in place");
     };
     let (node, key) = tokio::select! {
         found = configuration(&arguments.config_dir) => found,
@@ -177,9 +177,9 @@ impl Running {
         };
         match tokio::time::timeout(STOP_LIMIT, end).await {
             Ok(Ok(Ok(()))) => {}
-            Ok(_) => tracing::error!("the engine did not end as it should"),
+            Ok(_) => tracing::error!("the engine did not shut down cleanly"),
             Err(_) => {
-                tracing::error!("the end took more than {STOP_LIMIT:?}; the last change may not be stored")
+                tracing::error!("shutdown took more than {STOP_LIMIT:?}; the last change may not be stored")
             }
         }
     }
@@ -273,7 +273,7 @@ async fn member(
     let epoch = clock.max(store.load_epoch()?.saturating_add(1));
     if let Err(error) = store.save_epoch(epoch) {
         // A full disk is no reason to take the network from Pods, or to keep those that fill it from being detached.
-        tracing::error!(%error, "cannot store the gossip epoch: going on without");
+        tracing::error!(%error, "cannot store the gossip epoch; continuing");
     }
     let own_api = node.members.iter().find(|member| member.name == node.node_name);
     let api_addresses: Vec<String> = own_api.map(|member| member.api_address.clone()).into_iter().collect();

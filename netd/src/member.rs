@@ -109,7 +109,7 @@ impl Member {
         let (store, heard) = (self.store.clone(), self.machine.heard());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = store.save_heard(heard) {
-                tracing::error!(%error, "cannot store how far gossip heard the other nodes");
+                tracing::error!(%error, "cannot store the gossip state of the other nodes");
             }
         })
     }
@@ -143,9 +143,9 @@ impl Member {
                 Effect::ViewChanged => self.publish(),
                 Effect::SetTimer(at) => *timer = at,
                 Effect::Full { turned_away, limit } => tracing::error!(
-                    node = %turned_away, limit, "gossip has as many members as it holds: this node, and whoever comes \
-                    after it, is not taken in, and nobody here would notice its death. If the cluster does not have so \
-                    many machines, somebody else has its gossip key"
+                    node = %turned_away, limit, "the gossip member limit is reached: failures of this node and \
+                    of later ones will not be detected here. If the cluster does not have that \
+                    many machines, the gossip key has leaked"
                 ),
             }
         }
@@ -156,7 +156,11 @@ impl Member {
         let before = self.views.send_replace(Arc::clone(&view));
         if before.healthy != view.healthy {
             let counters = self.machine.counters();
-            tracing::warn!(healthy = view.healthy, doubts = counters.doubts, "gossip: opinion of myself changed");
+            tracing::warn!(
+                healthy = view.healthy,
+                doubts = counters.doubts,
+                "gossip: this node's reported state changed"
+            );
         }
         for member in &view.members {
             let name = &member.identity.name;

@@ -175,7 +175,7 @@ impl Membership for MembershipService {
 
     async fn watch(&self, _: Request<WatchRequest>) -> Result<Response<ViewStream>, Status> {
         let follower = Arc::clone(&self.followers).try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!("{MAX_FOLLOWERS} follow this node's membership already; end one"))
+            Status::resource_exhausted(format!("the limit of {MAX_FOLLOWERS} membership watches is reached; close one"))
         })?;
         // Level, not edge: a slow reader misses views in between, never the last.
         let views = WatchStream::new(self.view.clone()).map(move |view| {

@@ -116,7 +116,8 @@ fn read_or_set_aside<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Opti
     };
     let mut aside = path.as_os_str().to_owned();
     aside.push(".unreadable");
-    tracing::error!(%error, aside = %Path::new(&aside).display(), "a file cannot be understood; it is put aside and learned anew");
+    tracing::error!(%error, aside = %Path::new(&aside).display(), "cannot decode a state file; moving it aside \
+        and rebuilding it");
     fs::rename(path, &aside).map_err(StoreError::io(path))?;
     Ok(None)
 }

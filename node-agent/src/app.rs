@@ -105,7 +105,7 @@ async fn prepare(settings: &Settings) -> anyhow::Result<(NodeConfig, Arc<Credent
         roots_alone(dir).map_err(|e| anyhow::anyhow!("{}: {e}", dir.display()))?;
     }
     if let Err(error) = spread_children(&settings.data_dir.join("pods")) {
-        tracing::debug!(%error, "the file system takes no hint where to put Pods' folders");
+        tracing::debug!(%error, "the file system does not support placement hints for Pod directories");
     }
     let config = wait("the node's configuration", || NodeConfig::load(&settings.config_dir)).await;
     let pki = settings.config_dir.join("pki");

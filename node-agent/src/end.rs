@@ -166,7 +166,7 @@ fn keep_exits(shim: &Path, data_dir: &Path) {
     let uid = shim.file_name().unwrap_or_default().to_string_lossy();
     let copy = PodDir::new(data_dir, &uid).shim_state();
     if let Err(error) = std::fs::copy(shim.join(STATE), &copy) {
-        tracing::warn!(%uid, %error, "how its containers ended will not be known after the next start");
+        tracing::warn!(%uid, %error, "cannot save the containers' exit status");
     }
 }
 
@@ -180,7 +180,7 @@ fn remove(what: &Ending) -> anyhow::Result<usize> {
         match remove_one(what, &root, uid) {
             Ok(()) => removed += 1,
             Err(error) => {
-                tracing::warn!(uid, %error, "cannot remove what a Pod has left");
+                tracing::warn!(uid, %error, "cannot clean up after a Pod");
                 failed.get_or_insert(error.context(format!("pod {uid}")));
             }
         }

@@ -25,7 +25,7 @@ fn read(text: Option<&str>) -> u32 {
     match text.parse::<u32>() {
         Ok(n @ 1..=MOST) => n,
         _ => {
-            tracing::warn!("TRELLIS_PATIENCE={text}: expected a whole number from 1 to {MOST}; taken for 1");
+            tracing::warn!("TRELLIS_PATIENCE={text}: expected a whole number from 1 to {MOST}; using 1");
             1
         }
     }

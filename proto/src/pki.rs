@@ -64,10 +64,10 @@ pub enum PkiError {
         expected: String,
     },
     /// A sealed value was written by a newer program.
-    #[error("sealed data has format version {0}, this program reads version {ENVELOPE_VERSION}: upgrade it")]
+    #[error("encrypted data has format version {0}, this program reads version {ENVELOPE_VERSION}: upgrade it")]
     Version(u8),
     /// A sealed value was sealed with another key.
-    #[error("sealed with the key {found}, but the key here is {expected}")]
+    #[error("encrypted with key {found}, but this machine has key {expected}")]
     WrongKey {
         /// The id in the envelope.
         found: String,
@@ -75,7 +75,7 @@ pub enum PkiError {
         expected: String,
     },
     /// The seal is broken: tampered with, truncated, or of another object.
-    #[error("the seal of {0} is broken")]
+    #[error("{0} failed its integrity check")]
     Broken(String),
 }
 

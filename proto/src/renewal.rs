@@ -36,7 +36,7 @@ const GOOD_ENOUGH: Duration = Duration::from_secs(86_400);
 
 /// Why a new certificate is not taken that begins later than now.
 pub(crate) const NOT_VALID_YET: &str =
-    "by this machine's clock the new one is not valid yet: are its clock and the members' right?";
+    "the new certificate is not valid yet; check the clocks of this machine and the members";
 
 /// Why a certificate was not renewed.
 #[derive(Debug, thiserror::Error)]

@@ -94,7 +94,7 @@ impl AsyncRead for Connection {
         if let Some(lease) = &mut self.lease
             && lease.poll_end(cx).is_ready()
         {
-            tracing::info!(address = self.peer.address, "ended a connection without a certificate: its time is over");
+            tracing::info!(address = self.peer.address, "closed an unauthenticated connection at its time limit");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut *self.stream).poll_read(cx, buf)
@@ -267,6 +267,6 @@ async fn linger(mut stream: Box<dyn Stream>) {
 
 fn tell(full: &Full, address: &str, why: &str) {
     if let Some(refused) = full.tell {
-        tracing::warn!(address, refused, "refused connections, this one the last: {why}");
+        tracing::warn!(address, refused, "refused connections, most recently: {why}");
     }
 }

@@ -27,7 +27,7 @@ pub fn notify(state: &str) {
         UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(|_| ())
     };
     if let Err(error) = send() {
-        tracing::warn!(%error, state, "the service manager was not told");
+        tracing::warn!(%error, state, "cannot notify the service manager");
     }
 }
 

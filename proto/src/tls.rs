@@ -47,7 +47,7 @@ pub enum TlsError {
     #[error("TLS configuration: {0}")]
     Rustls(#[from] rustls::Error),
     /// No verifier could be built from the CA.
-    #[error("the CA certificate cannot verify anybody: {0}")]
+    #[error("the CA certificate is not usable for verification: {0}")]
     Verifier(String),
 }
 
@@ -277,7 +277,8 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let ca = intermediates.iter().find(|c| hex(&Sha256::digest(c)) == self.fingerprint).ok_or_else(|| {
             rustls::Error::General(format!(
-                "the server's CA is not the one the join token pins (sha256 {}): wrong cluster, wrong address, or somebody in between",
+                "the server's CA is not the one the join token pins (sha256 {}): wrong cluster or address, or \
+                 an intercepted connection",
                 self.fingerprint
             ))
         })?;

@@ -231,7 +231,7 @@ impl Room {
 /// Refuses, and logs it.
 pub fn forbidden(caller: &Caller, what: &str) -> Status {
     tracing::warn!(%caller, what, "refused");
-    let why = format!("{caller} may not do it");
+    let why = format!("{caller} is not authorized");
     status(ApiError::Forbidden { what: what.to_owned(), why })
 }
 
@@ -264,8 +264,7 @@ pub fn identity(extensions: &tonic::Extensions) -> Result<Identity, Status> {
         None => {
             let address = info.map_or("unknown", |i| &i.address);
             tracing::warn!(address, "refused: a call without a client certificate");
-            let message = "a client certificate of this cluster is required (only Cluster.Join \
-                           goes without)";
+            let message = "a client certificate of this cluster is required for every call except Cluster.Join";
             Err(status(ApiError::Unauthenticated(message.into())))
         }
     }

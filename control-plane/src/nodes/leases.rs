@@ -171,8 +171,8 @@ impl LeaseTable {
         let behind = self.holding_up(now);
         if !behind.is_empty() {
             tracing::warn!(nodes = ?behind,
-                "netd of these nodes has not acted on what happened a minute ago, although their agents live: until it \
-                 does, freed Pod addresses are given again late on all nodes; see whether trellis-netd runs there");
+                "netd on these nodes is over a minute behind, although their agents are running; this delays the reuse \
+                 of Pod addresses on all nodes. Check that trellis-netd is running there");
         }
         Ok(self.floor(now))
     }

@@ -54,7 +54,7 @@ pub async fn run(run_dir: PathBuf, shared: SharedGossip, stop: CancellationToken
 async fn follow(path: &Path, shared: &SharedGossip) -> Result<(), String> {
     let target = format!("unix://{}", path.display());
     let endpoint = Endpoint::from_shared(target)
-        .map_err(|e| format!("{} is no socket address: {e}", path.display()))?
+        .map_err(|e| format!("{} is not a socket address: {e}", path.display()))?
         .connect_timeout(Duration::from_secs(1))
         .http2_keep_alive_interval(stretched(KEEPALIVE))
         .keep_alive_timeout(stretched(KEEPALIVE))

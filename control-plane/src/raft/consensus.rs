@@ -321,7 +321,7 @@ impl Consensus {
     /// Stops this member.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not stop in order");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.inner.stopped.cancel();
         let lock = self.inner.lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();

@@ -148,7 +148,7 @@ impl Disk for RealDisk {
         match file.try_lock() {
             Ok(()) => Ok(Box::new(file)),
             Err(fs::TryLockError::WouldBlock) => {
-                let text = "another process is using this folder";
+                let text = "another process is using this directory";
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
             }
             Err(fs::TryLockError::Error(e)) => Err(e),

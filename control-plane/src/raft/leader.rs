@@ -121,7 +121,7 @@ impl Inner {
 
 /// What a member without a quorum says.
 pub(super) fn cut_off_text(id: u64, silent: Duration) -> String {
-    format!("member {id} has been without a majority for {} ms", silent.as_millis())
+    format!("member {id} has been without quorum for {} ms", silent.as_millis())
 }
 
 fn observe(raft: &RaftHandle, id: u64, applied: Applied) -> Leadership {

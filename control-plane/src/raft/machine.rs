@@ -152,7 +152,7 @@ impl Builder {
     /// A member whose disk has no room for a snapshot goes on without one, as long as there is room for the log. For
     /// openraft an error would be the end; a snapshot of nothing changes nothing.
     fn failed(&self, error: &io::Error) -> Snapshot {
-        tracing::error!(%error, again_in = ?self.retry, "no snapshot could be written: the log grows until one is");
+        tracing::error!(%error, again_in = ?self.retry, "cannot write a snapshot; the log grows until one succeeds");
         *self.retry_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + self.retry);
         let meta = SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() };
         let snapshot = SnapshotFile { reader: Box::new(io::empty()), path: PathBuf::new() };
@@ -167,7 +167,7 @@ pub(crate) fn yield_to_calls() {
     /// As `nice -n 10`.
     const NICENESS: i32 = 10;
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-        tracing::debug!(%error, "work in the background has the common priority");
+        tracing::debug!(%error, "cannot lower the priority of background work");
     }
 }
 
@@ -256,7 +256,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let read = move || read_state(snapshot, limits);
         let (described, state) = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??;
         if described.last_log_id != meta.last_log_id {
-            let text = format!("snapshot {} is of another moment than announced", path.display());
+            let text = format!("snapshot {} does not match its metadata", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         ApplyError::check_feature_level(state.feature_level()).map_err(|e| cannot_apply("the snapshot", &e))?;

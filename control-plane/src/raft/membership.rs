@@ -95,7 +95,7 @@ async fn finish(inner: &Inner) -> Result<(), MemberError> {
     // Nobody is added: openraft goes on to where the change was to lead.
     let onward = ChangeMembers::AddVoterIds(BTreeSet::new());
     inner.raft.change_membership(onward, false).await.map_err(map)?;
-    tracing::info!("a change of members that had been left halfway is done");
+    tracing::info!("completed an interrupted membership change");
     Ok(())
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn see_through(inner: Arc<Inner>) {
         if is_changing(&inner) && is_halfway(&inner) && inner.leadership.borrow().is_leader {
             let _one_at_a_time = inner.changing.lock().await;
             if let Err(error) = finish(&inner).await {
-                tracing::debug!(%error, "a change of members is still halfway");
+                tracing::debug!(%error, "an interrupted membership change is still incomplete");
             }
         }
         if is_changing(&inner) {
@@ -147,7 +147,7 @@ pub(super) async fn add(inner: &Inner, member: Member) -> Result<(), MemberError
     room_for(inner, id)?;
     let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     inner.raft.change_membership(promote, false).await.map_err(map)?;
-    tracing::info!(member = id, "a member joined and votes");
+    tracing::info!(member = id, "a member joined as a voter");
     Ok(())
 }
 
@@ -284,7 +284,7 @@ pub(super) async fn transfer(inner: &Inner, to: u64) -> Result<(), MemberError> 
         return Ok(());
     }
     if !answers(inner, to) {
-        let why = "the leader does not hear from it".to_string();
+        let why = "it does not respond to the leader".to_string();
         return Err(MemberError::NotTransferred { to, why });
     }
     hand_over(inner, to).await

@@ -187,7 +187,7 @@ impl Link {
     /// without end. Told once, not ten times a second.
     async fn pause_after(&mut self, status: &Status) {
         if !std::mem::replace(&mut self.failing, true) {
-            tracing::warn!(member = self.address, error = status.message(), "a member takes no entries");
+            tracing::warn!(member = self.address, error = status.message(), "cannot replicate to a member");
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -255,7 +255,7 @@ impl NetStreamAppend<TypeConfig> for Link {
                 }
             };
             if std::mem::take(&mut self.failing) {
-                tracing::info!(member = self.address, "a member takes entries again");
+                tracing::info!(member = self.address, "replication to a member resumed");
             }
             let let_go = self.peers.let_go.subscribe();
             let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, lease, let_go));
@@ -317,7 +317,7 @@ impl Replies {
                 answered = self.replies.message() => return answered,
                 Ok(()) = self.let_go.changed() => {
                     if self.next < *self.let_go.borrow_and_update() {
-                        return Err(Status::unavailable("it took too long over the log"));
+                        return Err(Status::unavailable("it is too slow to catch up from the log"));
                     }
                 }
             }

@@ -213,8 +213,8 @@ async fn deliver(inner: &Inner, mut batch: Vec<Proposal>) {
             let sent = tokio::select! {
                 sent = send(inner, &now, commands) => sent,
                 () = tokio::time::sleep_until(deadline) => Err(Status::unknown("no answer in time")),
-                _ = reads::cut_off(inner) => Err(Status::unknown("the majority fell silent meanwhile")),
-                () = superseded(&mut leadership, &now) => Err(Status::unknown("leadership moved meanwhile")),
+                _ = reads::cut_off(inner) => Err(Status::unknown("lost quorum during the request")),
+                () = superseded(&mut leadership, &now) => Err(Status::unknown("the leader changed during the request")),
             };
             match sent {
                 Ok(written) => {
@@ -252,7 +252,7 @@ async fn send(inner: &Inner, leadership: &Leadership, commands: Vec<Bytes>) -> R
         return inner.write_as_leader(commands).await;
     }
     let Some(address) = &leadership.leader_peer_address else {
-        return Err(wire::not_leader("the leader's address is not known here"));
+        return Err(wire::not_leader("the leader's address is unknown"));
     };
     let channel = inner.peers.channel(address, Purpose::Leader)?;
     let mut client = LeaderClient::new(channel)
@@ -282,7 +282,7 @@ async fn settle(
             Ok(outcome) => proposal.answer(match &unread {
                 None => Ok(outcome),
                 Some(why) => {
-                    Err(ProposeError::Unknown { reason: format!("it was answered, but cannot be read here: {why}") })
+                    Err(ProposeError::Unknown { reason: format!("cannot decode the leader's response: {why}") })
                 }
             }),
             Err(Unanswered::NotTaken(why)) => {

@@ -66,7 +66,7 @@ async fn round(inner: &Inner) -> Result<(), LeaderError> {
 pub(super) fn leader_channel(inner: &Inner, leadership: &Leadership) -> Result<tonic::transport::Channel, Status> {
     match &leadership.leader_peer_address {
         Some(address) => inner.peers.channel(address, Purpose::Leader),
-        None => Err(wire::not_leader("the leader's address is not known here")),
+        None => Err(wire::not_leader("the leader's address is unknown")),
     }
 }
 
@@ -113,8 +113,8 @@ where
             let result = tokio::select! {
                 result = call(now.clone()) => result,
                 () = tokio::time::sleep_until(deadline) => Err(Status::unavailable("no answer in time")),
-                _ = cut_off(inner) => Err(Status::unavailable("the majority fell silent meanwhile")),
-                Ok(_) = leadership.wait_for(moved) => Err(Status::unavailable("leadership moved meanwhile")),
+                _ = cut_off(inner) => Err(Status::unavailable("lost quorum during the request")),
+                Ok(_) = leadership.wait_for(moved) => Err(Status::unavailable("the leader changed during the request")),
             };
             match result {
                 Ok(value) => return Ok(value),

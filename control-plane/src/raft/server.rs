@@ -160,7 +160,7 @@ fn disk(e: std::io::Error) -> Status {
 fn refused(e: std::io::Error) -> Status {
     tracing::warn!(error = %e, "a snapshot from the leader is refused");
     match e.kind() {
-        std::io::ErrorKind::InvalidData => Status::data_loss(format!("the snapshot came damaged: {e}")),
+        std::io::ErrorKind::InvalidData => Status::data_loss(format!("the received snapshot is damaged: {e}")),
         std::io::ErrorKind::Unsupported => Status::unimplemented(e.to_string()),
         _ => disk(e),
     }
@@ -174,7 +174,7 @@ impl RaftService {
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        tracing::info!("no vote from here: this member began empty and has not caught up yet");
+        tracing::info!("not voting: this member started with an empty log and has not caught up yet");
         Some(VoteResponse::new(metrics.vote, metrics.last_applied, false))
     }
 
@@ -183,7 +183,8 @@ impl RaftService {
         let (snapshots, meta) = (self.snapshots.clone(), meta.clone());
         let taking = tokio::task::spawn_blocking(move || snapshots.take_in(&meta, arriving));
         loop {
-            let chunk = chunks.message().await?.ok_or_else(|| Status::aborted("the snapshot broke off"))?;
+            let chunk =
+                chunks.message().await?.ok_or_else(|| Status::aborted("the snapshot transfer was interrupted"))?;
             // One that is refused already is taken no further.
             if chunk.payload.is_empty() || arrived.send(chunk.payload).await.is_err() {
                 break;
@@ -218,7 +219,7 @@ impl MapWhileOk for Streaming<RaftMessage> {
             match wire::decode(&message.payload) {
                 Ok(request) => Some((request, messages)),
                 Err(status) => {
-                    tracing::warn!(%status, "a leader's message is not understood");
+                    tracing::warn!(%status, "cannot decode a message from the leader");
                     None
                 }
             }

@@ -73,7 +73,7 @@ impl Drop for Draft {
         if !self.kept
             && let Err(error) = self.disk.remove(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), %error, "an unfinished snapshot stays");
+            tracing::debug!(path = %self.path.display(), %error, "cannot remove an unfinished snapshot");
         }
     }
 }
@@ -235,7 +235,7 @@ fn read_meta(input: &mut dyn Read, path: &Path) -> io::Result<SnapshotMeta> {
     let mut head = [0; 16];
     input.read_exact(&mut head)?;
     if head[..7] != MAGIC[..7] {
-        return Err(invalid(path, "this is no snapshot"));
+        return Err(invalid(path, "not a snapshot file"));
     }
     if head[7] != MAGIC[7] {
         let text =

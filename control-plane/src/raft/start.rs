@@ -53,10 +53,10 @@ pub enum StartError {
         source: io::Error,
     },
     /// The timings make no sense.
-    #[error("the raft settings are refused: {0}")]
+    #[error("invalid Raft settings: {0}")]
     Config(#[from] openraft::ConfigError),
     /// Raft refuses its stored state.
-    #[error("raft does not start: {0}")]
+    #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 

@@ -125,7 +125,10 @@ pub(super) async fn run(raft: RaftHandle, log: LogStore, store: Store, tuning: T
             Step::Snapshot => raft.trigger().snapshot().await,
             Step::LetGo => {
                 let_go = Some(Instant::now());
-                tracing::warn!(log_bytes = sizes.log_bytes, "a member takes too long over its log: it gets a snapshot");
+                tracing::warn!(
+                    log_bytes = sizes.log_bytes,
+                    "a member is too slow to catch up from the log; sending a snapshot"
+                );
                 peers.let_go.send_replace(asked);
                 Ok(())
             }

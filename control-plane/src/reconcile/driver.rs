@@ -50,7 +50,7 @@ impl Driver {
             let current = leadership.borrow_and_update().clone();
             if current.is_leader {
                 self.inputs.iter().for_each(|source| source.begin(current.term));
-                tracing::info!(term = current.term, "leading: controllers start");
+                tracing::info!(term = current.term, "elected leader; starting controllers");
                 let stopped = tokio::select! {
                     () = stop.cancelled() => true,
                     () = term_ended(&mut leadership, current.term) => false,
@@ -190,7 +190,7 @@ impl Session<'_> {
         let watcher = self.driver.store.watch(all, typed.cursor())?;
         self.engine.complete(reader.cache, &Now::read());
         self.inputs.fill(None);
-        tracing::info!(term = self.term, revision = watcher.cursor(), "controllers hold the whole state");
+        tracing::info!(term = self.term, revision = watcher.cursor(), "the controller cache is synced");
         Ok(watcher)
     }
 

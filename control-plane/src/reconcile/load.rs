@@ -95,7 +95,7 @@ enum LoadError {
     /// The same.
     #[error(transparent)]
     Revision(#[from] RevisionError),
-    #[error("no thread to read the state with: {0}")]
+    #[error("cannot start a thread to load the controller cache: {0}")]
     Thread(#[from] std::io::Error),
     #[error("the thread that read the state panicked")]
     Panicked,

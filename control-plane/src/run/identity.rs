@@ -82,7 +82,7 @@ fn beside_log(known: Option<Identity>, log: &Path) -> Option<Identity> {
     if LogStore::exists(&RealDisk, log).unwrap_or(true) {
         return Some(known);
     }
-    tracing::warn!(id = known.id, log = %log.display(), "the Raft log is not there: this is another member from now on");
+    tracing::warn!(id = known.id, log = %log.display(), "the Raft log is missing; rejoining with a new member ID");
     None
 }
 
@@ -115,8 +115,9 @@ async fn ask(settings: &Settings) -> Result<u64, RunError> {
     let mut said: Option<Instant> = None;
     loop {
         let why = match &others {
-            None => "node.json names no other member, and there is no bootstrap.json: a cluster is not made a second \
-                     time. Put its data folder back, or `trellis node reset`, `trellis cluster init` and apply a backup"
+            None => "node.json names no other member, and there is no bootstrap.json: refusing to create a second \
+                     cluster. Restore the data directory, or run `trellis node reset` and `trellis cluster \
+                     init` and apply a backup"
                 .to_owned(),
             Some(others) => {
                 let request = request(settings, true);

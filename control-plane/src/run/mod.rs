@@ -135,7 +135,7 @@ pub async fn start(settings: Settings, stop: CancellationToken) -> Result<Runnin
             peer_address: me.peer_address.clone(),
         };
         if let Err(error) = consensus.bootstrap(member).await {
-            tracing::warn!(%error, "making the cluster");
+            tracing::warn!(%error, "creating the cluster");
         }
     }
     negotiate_feature_level(&settings, identity, &consensus, &servers, &mut tasks).await;
@@ -232,7 +232,7 @@ fn controllers_config(store: &Store) -> controllers::Config {
             .and_then(|cidr| PodRange::new(cidr, prefix).map_err(|e| e.to_string()));
         match range {
             Ok(range) => config.pod_ranges.push(range),
-            Err(error) => tracing::error!(cidr = text, error, "a pod CIDR is left out"),
+            Err(error) => tracing::error!(cidr = text, error, "ignoring a pod CIDR"),
         }
     }
     config
@@ -283,7 +283,7 @@ impl Running {
             self.consensus.is_initialized().await;
             match tokio::time::timeout(PULSE_WITHIN, self.controllers.beats()).await {
                 Ok(true) => notify(ALIVE),
-                _ => tracing::error!("the controllers' thread does not answer: the watchdog is not told of life"),
+                _ => tracing::error!("the controller thread is not responding; skipping the systemd watchdog ping"),
             }
         }
     }

@@ -160,7 +160,7 @@ fn serve(
 fn members_only(request: Request<()>) -> Result<Request<()>, Status> {
     match caller(&request)? {
         Caller::Peer(Identity::Member(_)) => Ok(request),
-        other => Err(forbidden(&other, "speaking to the control plane's peers")),
+        other => Err(forbidden(&other, "calling the peer service")),
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) async fn keep_node_json(settings: &Settings, consensus: &Consensus) {
                 }
                 Err(error) if !complained => {
                     complained = true;
-                    tracing::warn!(%error, "node.json does not follow the membership");
+                    tracing::warn!(%error, "cannot update the member list in node.json");
                 }
                 Err(_) => {}
             }
@@ -80,7 +80,7 @@ pub(super) async fn stay_a_member(settings: &Settings, consensus: &Consensus) {
         Ok(Some(connection)) => connection,
         Ok(None) => return,
         Err(error) => {
-            tracing::error!(%error, "the other members cannot be asked");
+            tracing::error!(%error, "cannot query the other members");
             return;
         }
     };
@@ -103,7 +103,7 @@ pub(super) async fn stay_a_member(settings: &Settings, consensus: &Consensus) {
         match answer {
             Ok(answer) if answer.get_ref().your_id != id => {
                 let now = answer.get_ref().your_id;
-                tracing::error!(id, now, "another machine is this member now: stop this one");
+                tracing::error!(id, now, "another machine has replaced this member; stop this one");
             }
             Ok(_) => tracing::info!("asked again to be added"),
             Err(refused) if refused.code() == Code::FailedPrecondition => {

@@ -30,7 +30,7 @@ pub enum RevisionError {
         oldest: u64,
     },
     /// This member has not applied it yet.
-    #[error("revision {requested} is not applied here yet: this member is at {current}")]
+    #[error("revision {requested} is not applied yet: this member is at {current}")]
     NotYet {
         /// The revision asked for.
         requested: u64,

@@ -77,7 +77,7 @@ pub enum SnapshotError {
     #[error("reading the snapshot: {0}")]
     Io(#[from] io::Error),
     /// Not a snapshot of the store.
-    #[error("this is no store snapshot (it does not begin with TRLSTORE)")]
+    #[error("not a store snapshot (it does not begin with TRLSTORE)")]
     Magic,
     /// A newer program wrote it.
     #[error("snapshot version {0} is not known here (this program reads {VERSION}): update this member")]

@@ -60,7 +60,10 @@ async fn a_token_is_redeemed_for_certificates_that_work_once() {
     assert_eq!(refused.code(), Code::Unauthenticated);
     assert!(refused.message().contains("was used already"), "{refused}");
     let said = crate::log::since(logged);
-    assert!(said.contains("refused to join") && said.contains("was used already") && said.contains("w2"), "{said}");
+    assert!(
+        said.contains("refused a join request") && said.contains("was used already") && said.contains("w2"),
+        "{said}"
+    );
     let (same_name, _) = asking("w1", &text);
     let refused = join(&bed, &same_name).await.unwrap_err();
     assert!(refused.message().contains("was used already"), "{refused}");
@@ -83,7 +86,7 @@ async fn expired_wrong_and_misused_tokens_are_refused() {
     let refused = join(&bed, &request).await.unwrap_err();
     assert!(refused.message().contains("has expired"), "{refused}");
     let text = crate::log::since(logged);
-    assert!(text.contains("refused to join") && text.contains("has expired"), "{text}");
+    assert!(text.contains("refused a join request") && text.contains("has expired"), "{text}");
     // A wrong secret.
     let good = token(&bed, 600, false).await;
     let parts: Vec<&str> = good.split('.').collect();

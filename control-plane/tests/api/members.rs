@@ -235,7 +235,7 @@ async fn a_first_member_that_lost_its_log_makes_no_second_cluster() {
     let (settings, stop) = (Settings::load(&args(bed.dir.path())).unwrap(), CancellationToken::new());
     let starting = tokio::spawn(start(settings, stop.clone()));
     eventually("it sees that its log is gone", || async {
-        crate::log::since(logged).contains("the Raft log is not there")
+        crate::log::since(logged).contains("the Raft log is missing")
     })
     .await;
     // It waits for others to add it; whoever makes a cluster is started, whatever it is told then.

@@ -251,7 +251,7 @@ async fn a_certificate_is_renewed_for_the_same_identity_alone() {
     admin.resources().delete(delete).await.unwrap();
     let refused = renew(&Identity::Agent("n1".into())).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("join it anew"), "{refused}");
+    assert!(refused.message().contains("join it again"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -323,7 +323,7 @@ fn rule(
 fn peer(id: &str, p: &NetworkPolicyPeer) -> Result<Peer, PolicyError> {
     let net = |t: &str| {
         t.parse::<IpNetwork>()
-            .map_err(|e| PolicyError::Value { policy: id.to_owned(), what: format!("{t:?} is no address block: {e}") })
+            .map_err(|e| PolicyError::Value { policy: id.to_owned(), what: format!("{t:?} is not a valid CIDR: {e}") })
     };
     if let Some(b) = &p.ip_block {
         let except = b.except.iter().flatten().map(|t| net(t)).collect::<Result<_, _>>()?;

@@ -75,7 +75,7 @@ impl LabelSelector {
                 if text.trim().is_empty() {
                     continue;
                 }
-                return Err(bad(text, "a requirement is missing beside a comma"));
+                return Err(bad(text, "expected a requirement on each side of a comma"));
             }
             let r = requirement(part).map_err(|why| bad(text, &why))?;
             requirements.push(r);

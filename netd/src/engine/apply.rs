@@ -36,7 +36,7 @@ impl Engine {
             self.sync_services();
             match &pass {
                 Ok(()) => self.note_applied(),
-                Err(error) => tracing::error!(%error, "not everything is in the kernel; trying again"),
+                Err(error) => tracing::error!(%error, "cannot apply all changes to the kernel; trying again"),
             }
         }
         self.announcements.clear();

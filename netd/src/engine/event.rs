@@ -22,7 +22,7 @@ pub enum EngineError {
     #[error("pod {0}: its network namespace was not handed over; send it on handoff.sock first")]
     NotHandedOver(String),
     /// The API does not show the Pod to netd.
-    #[error("pod {0}: the control plane has not shown it to netd yet; try again")]
+    #[error("pod {0}: netd has not received it from the control plane yet; try again")]
     UnknownPod(String),
     /// The node has no pod CIDR.
     #[error("pod {0}: the node has no pod CIDR yet; try again")]

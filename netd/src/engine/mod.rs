@@ -115,7 +115,7 @@ impl Engine {
     pub fn start(config: Config, store: Store) -> Result<(Self, Outputs), StartError> {
         let mut cluster = store.load_cluster()?.unwrap_or_default();
         for error in cluster.restored() {
-            tracing::error!(%error, "stored object not understood");
+            tracing::error!(%error, "cannot decode a stored object");
         }
         // Before the DNS server starts, so that it never denies a name that it knew before the restart.
         let zone = SharedZone::default();
@@ -273,7 +273,7 @@ impl Engine {
 
     fn on_list(&mut self, kind: Kind, revision: u64, objects: &[Incoming]) {
         for error in self.cluster.reset(kind, revision, objects) {
-            tracing::error!(%error, "object not understood");
+            tracing::error!(%error, "cannot decode an object");
         }
         // Rules that were preserved until the state synced can now be removed.
         self.resync |= self.listed.insert(kind) && self.is_synced();
@@ -282,7 +282,7 @@ impl Engine {
 
     fn on_change(&mut self, kind: Kind, revision: u64, result: Result<(), ObjectError>) {
         if let Err(error) = result {
-            tracing::error!(%error, "object not understood");
+            tracing::error!(%error, "cannot decode an object");
         }
         if kind.is_required() {
             self.cluster.seen(revision);

@@ -71,9 +71,9 @@ impl Short {
             Ok(repairs) => repairs,
             Err(error) => {
                 if self.attached.is_empty() {
-                    tracing::info!(%error, "no short path between Pods here; packets take the long one");
+                    tracing::info!(%error, "the eBPF fast path is unavailable; using normal forwarding");
                 } else {
-                    tracing::warn!(%error, "no short path between Pods any more; packets take the long one");
+                    tracing::warn!(%error, "the eBPF fast path was disabled; using normal forwarding");
                 }
                 (self.state, self.left_over) = (State::Off, true);
                 self.clear(links, underlay);
@@ -97,7 +97,7 @@ impl Short {
         for link in links {
             if let Err(error) = short::detach(&link.name) {
                 // What it remembers it forgets within a second. No stranger's interface keeps Pods from their network.
-                tracing::warn!(%error, "an earlier short path may still be there");
+                tracing::warn!(%error, "an earlier eBPF fast path may still be attached");
             }
         }
         self.left_over = false;
@@ -113,7 +113,7 @@ impl Short {
                 let thread = std::thread::Builder::new().name("short-path".into()).spawn(ShortPath::load);
                 match thread {
                     Ok(thread) => self.state = State::Loading(thread),
-                    Err(error) => tracing::warn!(%error, "no short path between Pods: no thread to load it"),
+                    Err(error) => tracing::warn!(%error, "cannot start a thread to load the eBPF fast path"),
                 }
                 return;
             }
@@ -128,8 +128,8 @@ impl Short {
                 conntrack::tune_for_gaps();
                 self.state = State::On(Box::new(path));
             }
-            Ok(Err(error)) => tracing::info!(%error, "no short path between Pods here; packets take the long one"),
-            Err(_) => tracing::error!("no short path between Pods: loading it failed"),
+            Ok(Err(error)) => tracing::info!(%error, "the eBPF fast path is unavailable; using normal forwarding"),
+            Err(_) => tracing::error!("cannot load the eBPF fast path"),
         }
     }
 
@@ -148,7 +148,7 @@ impl Short {
                 // It went meanwhile.
                 Err(error) if error.errno() == Some(Errno::ENODEV as i32) => continue,
                 Err(error) if Some(link.index) == underlay => return Err(error),
-                Err(error) if !known => tracing::warn!(%error, "this Pod's packets take the long path"),
+                Err(error) if !known => tracing::warn!(%error, "this Pod does not use the eBPF fast path"),
                 Err(_) => {}
             }
             self.attached.insert(link.index);

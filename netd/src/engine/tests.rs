@@ -100,7 +100,7 @@ fn a_kernel_that_refuses_to_masquerade_is_told_of_once_and_hinders_nothing() {
             assert!(!engine.needs_pass() && engine.policy.nft.read().unwrap().is_some());
         };
         let log = logged(|| (0..3).for_each(|_| look(&mut engine)));
-        assert_eq!(log.matches("no answer from outside").count(), 1, "{log}");
+        assert_eq!(log.matches("cannot set up masquerading").count(), 1, "{log}");
         drop(commands);
         owner.wait().unwrap();
         look(&mut engine);

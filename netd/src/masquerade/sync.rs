@@ -66,8 +66,8 @@ impl Masquerader {
                 if self.error.as_ref() != Some(&error) {
                     tracing::warn!(
                         error,
-                        "Pods get no answer from outside of the cluster: what they send there cannot be given this \
-                         node's address. The kernel needs nft_chain_nat and nft_masq (CONFIG_NFT_NAT, CONFIG_NFT_MASQ)"
+                        "cannot set up masquerading, so Pods cannot reach addresses outside the cluster. \
+                         The kernel needs nft_chain_nat and nft_masq (CONFIG_NFT_NAT, CONFIG_NFT_MASQ)"
                     );
                     self.error = Some(error);
                 }

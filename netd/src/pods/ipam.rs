@@ -149,8 +149,8 @@ impl Ipam {
         // After a restart all rest since then, and only the revisions tell which was freed first.
         let (released, ip) = rested.min_by_key(|(released, _)| (released.since, released.gone_revision))?;
         tracing::warn!(address = %ip, gone_revision = released.gone_revision, cidr = %self.cidr,
-            "no address is free: giving one again that a node may still take for a deleted Pod's, since its netd has \
-             not acted on the removal for 10 minutes; the control plane's log names the node");
+            "no address is free; reusing that of a deleted Pod, although one node's netd has not acknowledged \
+             the deletion for 10 minutes. The control plane's log names the node");
         Some(ip)
     }
 

@@ -93,13 +93,14 @@ impl Routes {
         for (cidr, address) in &off_link {
             if self.off_link.get(cidr) != Some(address) {
                 tracing::error!(%cidr, node = %address, own = %inputs.config.advertise,
-                    "a node's address is not on this node's own network: its Pods cannot be reached from here, and \
-                     senders are told so. Packets are routed, not wrapped, so all nodes need addresses of one subnet: \
+                    "a node's address is outside this node's subnet, so its Pods are unreachable from here. \
+                     Pod traffic is routed without an overlay, so all nodes must be in one subnet: \
                      see --advertise-address of `trellis cluster init` and `join`");
             }
         }
         for (cidr, address) in self.off_link.iter().filter(|(cidr, _)| !off_link.contains_key(cidr)) {
-            tracing::info!(%cidr, node = %address, "a node that could not be reached is on our network, or gone");
+            tracing::info!(%cidr, node = %address, "a previously unreachable node is now in this subnet or was \
+                removed");
         }
         let named = off_link.iter().map(|(cidr, address)| {
             let name = inputs.cluster.node_of(*cidr);

@@ -386,7 +386,7 @@ impl Pull<'_> {
                 self.malformed(format!("its {what} has {size} bytes, the limit is {limit}"))
             }
             RemoteError::TooLong { size: None, limit } => {
-                self.malformed(format!("its {what} goes on after {limit} bytes, the limit"))
+                self.malformed(format!("its {what} exceeds the limit of {limit} bytes"))
             }
         }
     }

@@ -427,7 +427,7 @@ pub(crate) fn parse_config(name: &str, config: &serde_json::Value) -> Result<Ima
 fn write_older(folder: &Path, index: &Index, ids: &BTreeSet<String>) {
     for record in ids.iter().filter_map(|id| index.by_id.get(id)) {
         if let Err(error) = records::path_of(folder, &record.id).and_then(|path| records::write(&path, record)) {
-            tracing::warn!(image = %record.id, %error, "cannot write that its name moved on to a newer image");
+            tracing::warn!(image = %record.id, %error, "cannot record that an image's tag moved to a newer image");
         }
     }
 }

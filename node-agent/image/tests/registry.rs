@@ -467,8 +467,8 @@ async fn a_registry_that_never_stops_talking_is_cut_off() {
     let by_digest = image()[1].0.clone();
     for (path, answer, said) in [
         ("/v2/web/manifests/1", Answer::Promise(5 << 30), "its manifest has 5368709120 bytes, the limit is 4194304"),
-        ("/v2/web/manifests/1", Answer::Endless("200 OK"), "its manifest goes on after 4194304 bytes, the limit"),
-        (&by_digest, Answer::Endless("200 OK"), "its manifest goes on after 4194304 bytes, the limit"),
+        ("/v2/web/manifests/1", Answer::Endless("200 OK"), "its manifest exceeds the limit of 4194304 bytes"),
+        (&by_digest, Answer::Endless("200 OK"), "its manifest exceeds the limit of 4194304 bytes"),
         ("/v2/web/manifests/1", Answer::Endless("500 Internal Server Error"), "HTTP 500"),
         ("/token", Answer::Endless("200 OK"), "longer than 1048576 bytes"),
         ("/token", Answer::Endless("403 Forbidden"), "the token server gave no token"),

@@ -129,7 +129,9 @@ fn overlay_by_string(overlay: Overlay<'_>, target: &Path) -> io::Result<()> {
     let options = format!("lowerdir={lowers},upperdir={},workdir={}", name(&upper), name(&work));
     if options.len() > OPTIONS_MAX_BYTES {
         let layers = lower.len();
-        return Err(io::Error::other(format!("{layers} layers are too many for this kernel; Linux 6.7 takes them")));
+        return Err(io::Error::other(format!(
+            "{layers} layers are too many for this kernel; Linux 6.7 or later is required"
+        )));
     }
     let options = std::ffi::CString::new(options)?;
     rustix::mount::mount("overlay", target, "overlay", MountFlags::empty(), Some(options.as_c_str()))?;

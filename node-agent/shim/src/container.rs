@@ -259,7 +259,7 @@ impl Shim {
         };
         if !self.conns.contains_key(&conn) {
             // Its agent died meanwhile; the next one was told of no such container, and makes another.
-            self.note(&format!("container {id}: nobody waits for it any more"));
+            self.note(&format!("container {id}: the request was cancelled"));
             self.discard(id, true);
             return;
         }
@@ -321,7 +321,7 @@ impl Shim {
         };
         let Some(state) = container.state.as_ref().filter(|s| s.phase != Phase::Exited) else { return Reply::Done };
         if !(1..=64).contains(&signal) {
-            return refuse(ErrorCode::Invalid, format!("{signal} is no signal"));
+            return refuse(ErrorCode::Invalid, format!("{signal} is not a valid signal"));
         }
         let kill = rustix::process::Signal::KILL.as_raw();
         if signal == kill {
@@ -351,7 +351,7 @@ impl Shim {
     pub fn delete(&mut self, id: &str, remove_upper: bool) -> Reply {
         let Some(container) = self.containers.get(id) else { return Reply::Done };
         if container.state.is_none() {
-            return refuse(ErrorCode::WrongPhase, format!("container {id} is being made"));
+            return refuse(ErrorCode::WrongPhase, format!("container {id} is being created"));
         }
         if let Err(e) = container.group.kill(KILL_WITHIN) {
             return refuse(ErrorCode::Failed, e.to_string());

@@ -45,7 +45,7 @@ impl Shim {
             Request::DeleteContainer { id, remove_upper } => self.delete(&id, remove_upper),
             Request::Exec(exec) => return self.exec(conn, *exec, fds),
             Request::WaitExec { exec_id } => match self.execs.get(&exec_id) {
-                None => refuse(ErrorCode::NotFound, format!("no exec {exec_id}, or its exit code was told long ago")),
+                None => refuse(ErrorCode::NotFound, format!("no exec {exec_id}, or its exit code has expired")),
                 Some(ExecRecord { exit: Some(exit), .. }) => Reply::Exited(exit.clone()),
                 Some(_) => return self.wait_for(conn, Waiting::Exec(exec_id)),
             },

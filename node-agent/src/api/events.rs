@@ -106,7 +106,7 @@ impl Recorder {
         );
         let taken = Taken { at: Instant::now(), time: Timestamp::now(), about: reference, note };
         if self.tx.try_send(taken).is_err() {
-            tracing::debug!("too many events: one dropped");
+            tracing::debug!("the Event queue is full; dropping an Event");
         }
     }
 }

@@ -68,7 +68,8 @@ impl Kept {
     pub fn open(data_dir: &Path, config_dir: &Path) -> Self {
         let key = load_key(&config_dir.join("keys").join("node-agent"))
             .inspect_err(|error| {
-                tracing::error!(%error, "Secrets are not kept: Pods that need them will not start without the control plane");
+                tracing::error!(%error, "cannot cache Secrets; Pods that need them will not start without the \
+                    control plane");
             })
             .ok();
         Self { dir: data_dir.join("objects"), key, pinned: Mutex::default() }
@@ -148,7 +149,7 @@ impl Kept {
         let Ok(path) = self.path(id) else { return };
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %path.display(), %error, "cannot remove what no Pod needs");
+                tracing::warn!(path = %path.display(), %error, "cannot remove an unused cached object");
             }
             // Its folder goes with the last one.
             _ => drop(path.parent().map(fs::remove_dir)),

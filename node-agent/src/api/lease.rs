@@ -30,12 +30,12 @@ pub fn start(conn: Connection, node: String) {
             match call.await {
                 Ok(_) => {
                     if std::mem::take(&mut failing) {
-                        tracing::info!("the control plane hears this node again");
+                        tracing::info!("lease renewal resumed");
                     }
                 }
                 Err(status) => {
                     if !std::mem::replace(&mut failing, true) {
-                        tracing::warn!(error = status.message(), "the control plane does not hear this node");
+                        tracing::warn!(error = status.message(), "cannot renew the node's lease");
                     }
                 }
             }

@@ -85,7 +85,7 @@ async fn ask_members(
     }
     match NodeConfig::store_members(config_dir, &config.members) {
         Ok(()) => stored.clone_from(&config.members),
-        Err(error) => tracing::warn!(%error, "node.json does not follow the membership"),
+        Err(error) => tracing::warn!(%error, "cannot update the member list in node.json"),
     }
 }
 

@@ -137,11 +137,11 @@ impl NodeReporter {
                 // Taints, labels and addresses are others' to write, most of all while it joins.
                 Err(ApiError::Conflict(node)) if lost < CONFLICTS_EXPECTED => {
                     lost += 1;
-                    tracing::debug!(node, "changed meanwhile: reporting on what it is now");
+                    tracing::debug!(node, "the Node was modified; retrying with the latest version");
                     continue;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot report this Node: trying again");
+                    tracing::warn!(%error, "cannot update the Node's status; trying again");
                     lost = 0;
                     tokio::time::sleep(RETRY_EVERY).await;
                     continue;
@@ -306,7 +306,7 @@ impl NodeReporter {
                     "NodeHasDiskPressure",
                     "less than 10% of the disk and less than 10 GiB are free",
                 ),
-                false => condition("DiskPressure", false, "NodeHasNoDiskPressure", "enough of the disk is free"),
+                false => condition("DiskPressure", false, "NodeHasNoDiskPressure", "enough disk space is available"),
             },
             condition("PIDPressure", false, "NodeHasSufficientPID", "enough process ids are available"),
             match network {

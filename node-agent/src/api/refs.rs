@@ -144,7 +144,7 @@ impl RefCache {
                     let forbidden =
                         matches!(&error, ApiError::Call { status, .. } if status.code() == Code::PermissionDenied);
                     refused.store(forbidden, Ordering::Relaxed);
-                    tracing::warn!(%error, "cannot fetch what a Pod refers to");
+                    tracing::warn!(%error, "cannot fetch an object that a Pod references");
                     tokio::time::sleep(RETRY_EVERY).await;
                     continue;
                 }
@@ -167,7 +167,7 @@ impl RefCache {
             };
             let (end, ()) = tokio::join!(follow, publish);
             if let Err(error) = end {
-                tracing::debug!(%error, "asking now and then instead");
+                tracing::debug!(%error, "falling back to polling");
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -185,7 +185,8 @@ impl RefCache {
             let (kept, id, value) = (Arc::clone(&self.kept), id.clone(), Arc::clone(&value));
             let saved = tokio::task::spawn_blocking(move || kept.save(&id, &*value)).await;
             if let Ok(Err(error)) = saved {
-                tracing::error!(%error, "cannot keep what a Pod refers to: it will not start without the control plane");
+                tracing::error!(%error, "cannot cache an object that a Pod references; the Pod will not start \
+                    without the control plane");
             }
         }
         tx.send_replace(wrap(value));
@@ -217,7 +218,7 @@ impl RefCache {
                     kind = id.0.word(),
                     namespace = id.1,
                     name = id.2,
-                    "no control plane: taken as last known"
+                    "the control plane is unreachable; using the cached object"
                 );
                 tx.send_if_modified(|now| {
                     let unknown = matches!(now, Known::Unknown);
@@ -227,7 +228,7 @@ impl RefCache {
                     unknown
                 });
             }
-            Ok(Err(error)) => tracing::error!(%error, "what was kept of an object cannot be used"),
+            Ok(Err(error)) => tracing::error!(%error, "cannot use a cached object"),
             Ok(Ok(None)) | Err(_) => {}
         }
     }
@@ -245,7 +246,7 @@ impl Held {
             for (kind, name, receiver) in &mut self.all {
                 let unknown = receiver.wait_for(|k| !matches!(k, Known::Unknown)).await.is_err();
                 if unknown {
-                    return Err(format!("{} \"{name}\" is not followed any more", kind.word()));
+                    return Err(format!("{} \"{name}\" is no longer watched", kind.word()));
                 }
             }
             Ok(())

@@ -62,7 +62,9 @@ pub async fn follow<T: DeserializeOwned + Send>(
             End::Receiver => return Ok(()),
             End::Expired => from = 0,
             End::Refused(message) => return Err(WatchError::Refused { what: describe(&key), message }),
-            End::Broken(why) => tracing::debug!(what = describe(&key), why, from, "watch broke: resuming"),
+            End::Broken(why) => {
+                tracing::debug!(what = describe(&key), why, from, "the watch was interrupted; resuming")
+            }
         }
         // A watch that lasted was no failed try, even if nothing happened meanwhile.
         if from > before || begun.elapsed() > RETRY_MAX {
@@ -137,7 +139,7 @@ fn item<T: DeserializeOwned>(key: &ObjectKey, event: WatchEvent, listing: &mut b
         Ok(value) if kind == EventType::Deleted => Some(Item::Gone(value)),
         Ok(value) => Some(Item::Present(value)),
         Err(error) => {
-            tracing::error!(%error, "an object that this agent cannot read");
+            tracing::error!(%error, "cannot decode an object");
             None
         }
     }

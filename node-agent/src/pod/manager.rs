@@ -84,7 +84,7 @@ async fn follow_netd(ctx: Arc<Context>, tx: mpsc::Sender<Result<StatusReply, Net
 /// Takes back what netd holds of Pods that are no more.
 async fn detach_orphans(ctx: Arc<Context>, uids: Vec<String>) {
     for uid in uids {
-        tracing::info!(uid, "netd holds a Pod that is no more: detaching it");
+        tracing::info!(uid, "detaching a deleted Pod from netd");
         if let Err(error) = ctx.netd.detach(&uid).await {
             tracing::warn!(uid, %error, "cannot detach");
         }
@@ -97,7 +97,7 @@ async fn follow_pods(ctx: Arc<Context>, tx: mpsc::Sender<Item<Pod>>) {
         let key = api::key("Pod", "", "");
         match api::watch::follow(ctx.conn.clone(), key, selector.clone(), tx.clone()).await {
             Ok(()) => return,
-            Err(error) => tracing::error!(%error, "this node cannot follow its Pods"),
+            Err(error) => tracing::error!(%error, "cannot watch this node's Pods"),
         }
         tokio::time::sleep(REFUSED_PAUSE).await;
     }
@@ -125,8 +125,8 @@ impl Manager {
                 Kept::Missing => continue,
                 Kept::Broken(why) => {
                     let path = dir.object();
-                    tracing::error!(uid, path = %path.display(), why, "what was kept of a Pod is broken, as a power cut \
-                        leaves it: the Pod is made again from the control plane's object as soon as a member answers");
+                    tracing::error!(uid, path = %path.display(), why, "a Pod's saved state is corrupt, possibly \
+                        after a power failure; the Pod will be recreated once the control plane is reachable");
                     continue;
                 }
             };
@@ -142,7 +142,7 @@ impl Manager {
                 self.stale.push(pod);
             }
         }
-        tracing::info!(running = self.workers.len(), waiting = self.stale.len(), "Pods known from before");
+        tracing::info!(running = self.workers.len(), waiting = self.stale.len(), "recovered Pods from disk");
     }
 
     fn start(&mut self, pod: Arc<Pod>) {
@@ -192,7 +192,8 @@ impl Manager {
                 }
                 Some(held) = netd.recv() => self.on_netd(held, &network),
                 () = &mut stale, if !self.stale.is_empty() => {
-                    tracing::warn!(pods = self.stale.len(), "no control plane: starting Pods as last known");
+                    tracing::warn!(pods = self.stale.len(), "the control plane is unreachable; starting Pods \
+                        from the disk cache");
                     for pod in std::mem::take(&mut self.stale) {
                         self.start(pod);
                     }
@@ -271,7 +272,7 @@ impl Manager {
             let Some(view) = self.ctx.registry.get(uid) else { continue };
             let host_network = view.pod.spec.as_ref().and_then(|s| s.host_network).unwrap_or(false);
             if view.attached && !host_network && held.get(uid.as_str()) != Some(&true) {
-                tracing::info!(uid, "netd lost its hold on the Pod's network namespace: handing it over again");
+                tracing::info!(uid, "netd lost the Pod's network namespace; passing it again");
                 // A full mailbox gets it with the next look.
                 drop(mailbox.try_send(Message::Reattach));
             }
@@ -327,7 +328,7 @@ async fn remove_orphan(ctx: Arc<Context>, uid: String) -> bool {
     if ctx.registry.get(&uid).is_some() {
         return true;
     }
-    tracing::info!(uid, "removing what belongs to no Pod");
+    tracing::info!(uid, "removing orphaned Pod state");
     if let Err(error) = sandbox::remove(&ctx, &uid).await {
         tracing::warn!(uid, %error, "cannot remove a stale sandbox, will be tried again");
         return false;
@@ -341,7 +342,7 @@ async fn remove_orphan(ctx: Arc<Context>, uid: String) -> bool {
     });
     match removed.await {
         Ok(Err(error)) => {
-            tracing::warn!(uid, %error, "cannot remove a stale Pod folder, will be tried again");
+            tracing::warn!(uid, %error, "cannot remove a stale Pod directory; will retry");
             false
         }
         // Err: the agent is ending.

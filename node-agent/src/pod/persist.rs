@@ -156,8 +156,8 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
         Kept::Whole(value) => Some(value),
         Kept::Missing => None,
         Kept::Broken(why) => {
-            tracing::error!(path = %path.display(), why, "a file kept of a Pod is broken, as a power cut leaves it: \
-                going on without it");
+            tracing::error!(path = %path.display(), why, "ignoring a corrupt Pod state file, possibly left by a \
+                power failure");
             None
         }
     }

@@ -98,7 +98,7 @@ impl Drop for Guard {
 
 async fn killed(shim: &Shim, exec_id: u64) {
     if let Err(error) = shim.signal_exec(exec_id, 9).await {
-        tracing::debug!(exec_id, %error, "a process whose caller went away has ended by itself");
+        tracing::debug!(exec_id, %error, "an exec process exited after its client disconnected");
     }
 }
 

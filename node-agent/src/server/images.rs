@@ -100,7 +100,7 @@ pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImag
                  spec.nodeName={node}`)"
             )));
         }
-        tracing::info!(image = asked, id = image.id, "removed an image, as asked");
+        tracing::info!(image = asked, id = image.id, "removed an image on request");
         Ok(api::RemoveImageReply { image: Some(describe(&own, &image)) })
     });
     removed.await.map_err(|_| Status::unavailable("the node agent is shutting down"))?

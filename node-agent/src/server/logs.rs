@@ -185,7 +185,7 @@ struct Watch {
 impl Watch {
     fn new(folder: &Path) -> Self {
         let fd = Self::begin(folder);
-        let fd = fd.inspect_err(|error| tracing::debug!(%error, "a log is looked at now and then")).ok();
+        let fd = fd.inspect_err(|error| tracing::debug!(%error, "falling back to polling a log file")).ok();
         Self { fd }
     }
 

@@ -84,15 +84,15 @@ pub enum ContextError {
     },
     /// Nothing to talk to.
     #[error(
-        "no context is current in {path}: `trellis config use-context` picks one. That of `trellis cluster init` is root's \
-         (use sudo); `sudo trellis cluster context` on a member makes another, `trellis-lab up` a lab's"
+        "no context is current in {path}: select one with `trellis config use-context`. After `trellis cluster init`, \
+         use sudo, or create a context with `sudo trellis cluster context`. For a lab, run `trellis-lab up`"
     )]
     NoneCurrent {
         /// The file.
         path: PathBuf,
     },
     /// Somebody else is at it, and does not end.
-    #[error("{path} has been held by another program for {} s: `fuser -v {folder}` shows it", LOCK_LIMIT.as_secs())]
+    #[error("{path} has been locked by another program for {} s: `fuser -v {folder}` shows it", LOCK_LIMIT.as_secs())]
     Busy {
         /// The file.
         path: PathBuf,

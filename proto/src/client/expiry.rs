@@ -59,7 +59,7 @@ impl Expiring {
 
     async fn attempt(&self, connection: &Connection) -> Result<(), String> {
         if !is_ours(&self.path) {
-            return Err(format!("{} is another user's", self.path.display()));
+            return Err(format!("{} belongs to another user", self.path.display()));
         }
         let name = self.name.clone();
         let first = self.change(move |all| {
@@ -111,8 +111,8 @@ impl Expiring {
         let left = self.ends.duration_since(now).unwrap_or_default();
         (left < WARN_BEFORE).then(|| {
             format!(
-                "the certificate of context {:?} ends in {} hours and could not be renewed: {why}. Once it has ended, \
-                 `sudo trellis cluster context` on a member of the control plane makes a new one",
+                "the certificate of context {:?} expires in {} hours and could not be renewed: {why}. After it \
+                 expires, create a new one with `sudo trellis cluster context` on a control-plane member",
                 self.name,
                 left.as_secs() / 3_600
             )

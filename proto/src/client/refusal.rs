@@ -38,8 +38,8 @@ pub(super) fn text(error: &io::Error) -> Option<String> {
     }
     match error {
         rustls::Error::AlertReceived(alert @ AlertDescription::CertificateExpired) => Some(format!(
-            "the control plane refuses this certificate ({alert:?}): it has ended. An administrator gets a new one with \
-             `sudo trellis cluster context` on a member; a node that was off for so long is reset and joins again"
+            "the control plane refuses this certificate ({alert:?}): it has expired. An administrator gets a \
+             new one with `sudo trellis cluster context` on a member; a node must be reset and joined again"
         )),
         rustls::Error::AlertReceived(alert) => Some(format!(
             "the control plane refuses this certificate ({alert:?}): is it of this cluster's CA, and not expired?"

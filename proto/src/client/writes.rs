@@ -258,7 +258,7 @@ async fn answers(
         let result = match result {
             Some(Outcome::Refused(r)) => Err(Status::with_details(Code::from(r.code), r.message, r.details)),
             Some(done) => Ok(done),
-            None => Err(Status::internal("the member answered a write without saying how it went")),
+            None => Err(Status::internal("the member's response to a write has no result")),
         };
         tell(answer, Some(result));
     }
@@ -272,7 +272,7 @@ fn object(outcome: Outcome) -> Result<ObjectReply, Status> {
 }
 
 fn mismatch() -> Status {
-    Status::internal("the member answered another kind of write than was sent")
+    Status::internal("the member's response does not match the write")
 }
 
 /// Writes beside others. Each has the answer, or the status, that it would have as a call of its

@@ -69,7 +69,7 @@ impl ClusterConfig {
     pub fn read(store: &Store) -> Option<Self> {
         let found = store.sys_get(names::CLUSTER_CONFIG)?;
         serde_json::from_slice(&found.value)
-            .map_err(|error| tracing::error!(%error, "the cluster's configuration is broken"))
+            .map_err(|error| tracing::error!(%error, "the cluster's configuration is corrupt"))
             .ok()
     }
 }

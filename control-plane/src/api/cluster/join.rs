@@ -38,11 +38,11 @@ impl ClusterService {
         if node.len() > rules::SUBDOMAIN_MAX_BYTES {
             let (bytes, limit) = (node.len(), rules::SUBDOMAIN_MAX_BYTES);
             let why = format!("the node name has {bytes} bytes, the limit is {limit}: join under a shorter one");
-            tracing::warn!(address, why, "refused to join");
+            tracing::warn!(address, why, "refused a join request");
             return Err(status(ApiError::BadRequest(why)));
         }
         let refused = |why: TokenError| {
-            tracing::warn!(address, node, %why, cause = ?why, "refused to join");
+            tracing::warn!(address, node, %why, cause = ?why, "refused a join request");
             status(ApiError::Unauthenticated(why.to_string()))
         };
         let presented = Presented::parse(&r.token).ok_or_else(|| refused(TokenError::Unknown))?;
@@ -64,7 +64,7 @@ impl ClusterService {
                 Ok(Some(id)) => id,
                 Ok(None) => continue,
                 Err(error) => {
-                    tracing::warn!(address, node, %error, "refused to join");
+                    tracing::warn!(address, node, %error, "refused a join request");
                     return Err(status(error));
                 }
             };
@@ -94,7 +94,7 @@ impl ClusterService {
         Err(ApiError::Forbidden {
             what: "renewing a certificate".into(),
             why: format!(
-                "machine {name:?} was removed from the cluster, or replaced: join it anew with `trellis cluster join` \
+                "machine {name:?} was removed from the cluster, or replaced: join it again with `trellis cluster join` \
                  and a new token"
             ),
         })
@@ -191,7 +191,7 @@ impl ClusterService {
 
     fn bundle(&self, r: &api::JoinRequest, signed: Certificates, member_id: u64) -> Result<api::JoinReply, ApiError> {
         let config = ClusterConfig::read(self.ops.store())
-            .ok_or_else(|| ApiError::Precondition("the cluster is not seeded yet".into()))?;
+            .ok_or_else(|| ApiError::Precondition("the cluster is not initialized yet".into()))?;
         let member = !r.member_csr.is_empty();
         let mut members = self.members();
         if member && members.iter().all(|m| m.id != member_id) {
@@ -224,7 +224,7 @@ impl ClusterService {
 /// The next member id, and the op that takes it.
 pub(super) fn next_member_id(store: &crate::store::Store) -> Result<(u64, Op), ApiError> {
     let found = store.sys_get(names::NEXT_MEMBER_ID);
-    let broken = || ApiError::Internal("the counter of member ids is broken".into());
+    let broken = || ApiError::Internal("the member ID counter is corrupt".into());
     let (next, when) = match &found {
         None => (1, SysWhen::Absent),
         Some(found) => {
@@ -242,7 +242,7 @@ fn check_request(r: &api::JoinRequest) -> Result<(), ApiError> {
         return bad(format!("node name {:?}: {why}", r.node_name));
     }
     if r.agent_csr.is_empty() && r.netd_csr.is_empty() && r.member_csr.is_empty() {
-        return bad("the join asks for no certificate".into());
+        return bad("the join request has no certificate request".into());
     }
     if !r.member_csr.is_empty() {
         for (what, text) in [("API", &r.api_address), ("peer", &r.peer_address)] {

@@ -74,7 +74,7 @@ impl ClusterService {
         }
         Err(ApiError::Precondition(format!(
             "{name:?} is a member already, with API address {api_address} and peer address {peer_address}: to give \
-             it others, remove it first (`trellis cluster remove {name}`), then let its machine join anew"
+             it others, remove it first (`trellis cluster remove {name}`), then join its machine again"
         )))
     }
 
@@ -194,7 +194,7 @@ impl ClusterService {
         reachable
             .max_by_key(|m| m.matched_index)
             .map(|m| m.member.id)
-            .ok_or_else(|| ApiError::Precondition("there is no other voter that could lead".into()))
+            .ok_or_else(|| ApiError::Precondition("there is no other voter to transfer leadership to".into()))
     }
 }
 
@@ -219,7 +219,7 @@ pub(super) async fn add_soon(ops: &Ops, consensus: &Consensus, member: Member) {
     let until = Instant::now() + ADD_WITHIN;
     loop {
         if record_of(ops, &member.name).is_none_or(|(record, _)| record.id != member.id) {
-            tracing::info!(%member, "is not added: it was removed, or replaced");
+            tracing::info!(%member, "not adding a member that was removed or replaced");
             return;
         }
         let mut all = consensus.members().into_iter().map(|m| m.member);
@@ -241,7 +241,7 @@ pub(super) async fn add_soon(ops: &Ops, consensus: &Consensus, member: Member) {
             }
         }
         if Instant::now() >= until {
-            tracing::warn!(%member, "was not added: it will ask again when it starts");
+            tracing::warn!(%member, "cannot add the member; it will retry when it starts");
             return;
         }
         tokio::time::sleep(ADD_PAUSE).await;

@@ -87,7 +87,7 @@ pub fn authority(ops: &Ops, credentials: &Credentials) -> Result<CertificateAuth
     let sealed = ops
         .store()
         .sys_get(names::CA_KEY)
-        .ok_or_else(|| ApiError::Precondition("the cluster has no CA key yet: its first leader seeds it".into()))?;
+        .ok_or_else(|| ApiError::Precondition("the cluster has no CA key yet; it is still being initialized".into()))?;
     let kek = ops.admission().sealer().key();
     CertificateAuthority::open(credentials.ca_pem(), &sealed.value, kek)
         .map_err(|e| ApiError::Internal(format!("the CA's key: {e}")))
@@ -138,7 +138,7 @@ impl Cluster for ClusterService {
             return Err(forbidden(&caller, &format!("adding member {:?}", r.name)));
         }
         if r.fresh && !own {
-            let message = "only a member itself knows that it has lost its log".to_owned();
+            let message = "only the member itself can report that it lost its log".to_owned();
             return Err(status(ApiError::BadRequest(message)));
         }
         let slot = Arc::clone(&self.adding).try_acquire_owned().map_err(|_| {

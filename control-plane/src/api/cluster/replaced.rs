@@ -50,7 +50,7 @@ fn tell(name: &str, address: &str) {
     let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
     if told.is_none_or(|at| at.elapsed() >= TELL_EVERY) {
         *told = Some(Instant::now());
-        tracing::warn!(name, address, "refused a machine whose name another one has joined with: reset it");
+        tracing::warn!(name, address, "refused a machine that was replaced by another with the same name; reset it");
     }
 }
 

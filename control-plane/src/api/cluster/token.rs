@@ -83,13 +83,13 @@ impl<'a> Presented<'a> {
 pub enum TokenError {
     /// No token, or one that was never made, or was swept.
     #[error(
-        "the join token is not one of this cluster, or was used or expired some time ago: make a new one with \
+        "the join token is unknown to this cluster, already used or expired: make a new one with \
          `trellis cluster token create`"
     )]
     Unknown,
     /// The id is right and the secret is not.
     #[error(
-        "the join token is not one of this cluster, or was used or expired some time ago: make a new one with \
+        "the join token is unknown to this cluster, already used or expired: make a new one with \
          `trellis cluster token create`"
     )]
     WrongSecret,
@@ -154,7 +154,7 @@ pub fn hash(text: &str) -> String {
 pub async fn create(ops: &Ops, ca_pem: &str, ttl_seconds: u64, control_plane: bool) -> Result<(String, u64), ApiError> {
     let ttl = if ttl_seconds == 0 { DEFAULT_TTL } else { Duration::from_secs(ttl_seconds) };
     if ttl > MAX_TTL {
-        let message = format!("a token lives {} s at most, not {ttl_seconds}", MAX_TTL.as_secs());
+        let message = format!("a token's TTL must be at most {} s, not {ttl_seconds}", MAX_TTL.as_secs());
         return Err(ApiError::BadRequest(message));
     }
     let pin = pki::fingerprint(ca_pem).map_err(|e| ApiError::Internal(e.to_string()))?;

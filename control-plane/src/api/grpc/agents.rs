@@ -139,7 +139,7 @@ impl Agents {
         let addresses = object.status.and_then(|s| s.addresses).unwrap_or_default();
         let internal = addresses.iter().find(|a| a.type_ == "InternalIP");
         let ip = internal.and_then(|a| a.address.parse::<IpAddr>().ok()).ok_or_else(|| {
-            let message = format!("node {node} has told no InternalIP yet: its agent is not there");
+            let message = format!("node {node} has no InternalIP; check that its agent is running");
             status(ApiError::Unreachable(message))
         })?;
         Ok(SocketAddr::new(ip, ports::AGENT))

@@ -40,7 +40,7 @@ fn without_unreadable(response: http::Response<Body>) -> http::Response<Body> {
 
 fn clean(headers: &mut HeaderMap) {
     if headers.get(DETAILS).is_some_and(|details| BASE64.decode(details).is_err()) {
-        tracing::warn!("an agent answered with details that cannot be read");
+        tracing::warn!("cannot decode the error details from a node agent");
         headers.remove(DETAILS);
     }
 }

@@ -88,7 +88,7 @@ impl Images for ImagesService {
         for (node, answer) in answers {
             match answer {
                 Ok(of_node) => images.extend(of_node),
-                Err(error) => tracing::warn!(node, %error, "its images are left out of a list"),
+                Err(error) => tracing::warn!(node, %error, "omitting a node from the image list"),
             }
         }
         images.sort_by(|a, b| (&a.node, &a.names).cmp(&(&b.node, &b.names)));

@@ -76,7 +76,7 @@ impl http_body::Body for Sending {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         if self.gone.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Some(Err(Status::cancelled("the caller went away"))));
+            return Poll::Ready(Some(Err(Status::cancelled("the client disconnected"))));
         }
         Pin::new(&mut self.inner).poll_frame(cx)
     }

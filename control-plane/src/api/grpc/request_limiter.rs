@@ -71,7 +71,7 @@ async fn take_in_whole(limits: &Limits, request: http::Request<Body>) -> Result<
         }
         Ok::<_, Status>(message.freeze())
     };
-    let late = |_| status(ApiError::Timeout("the request did not come to its end in time".into()));
+    let late = |_| status(ApiError::Timeout("timed out reading the request".into()));
     let message = tokio::time::timeout(stretched(READ_TIME), read).await.map_err(late)??;
     Ok((http::Request::from_parts(parts, Body::new(Full::new(message))), place))
 }

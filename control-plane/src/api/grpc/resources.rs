@@ -187,7 +187,7 @@ impl Resources for ResourcesService {
         let agent = peer(&request).filter(|p| matches!(p.identity, Some(Identity::Agent(_)))).cloned();
         let r = request.into_inner();
         if r.key.is_some() && !r.kinds.is_empty() {
-            return Err(status(ApiError::BadRequest("a watch is of a key or of kinds, not of both".into())));
+            return Err(status(ApiError::BadRequest("a watch takes either a key or a list of kinds, not both".into())));
         }
         let mut kinds = r.kinds.into_iter();
         let first = target(r.key.or_else(|| kinds.next()))?;

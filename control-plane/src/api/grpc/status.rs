@@ -28,7 +28,7 @@ pub fn status(error: ApiError) -> Status {
         _ => (Vec::new(), String::new()),
     };
     if code == Code::Internal {
-        tracing::error!(%message, "a call failed by our own fault");
+        tracing::error!(%message, "a request failed with an internal error");
     }
     let details = StatusDetails { reason: reason.to_owned(), causes, leader_address };
     Status::with_details(code, message, details.encode_to_vec().into())

@@ -92,7 +92,7 @@ impl Writes {
             Some(Write::Update(r)) => Box::pin(self.update(caller, r)).await.map(Outcome::Done),
             Some(Write::Patch(r)) => Box::pin(self.patch(caller, r)).await.map(Outcome::Done),
             Some(Write::Delete(r)) => Box::pin(self.delete(caller, r)).await.map(Outcome::Deleted),
-            None => Err(status(ApiError::BadRequest("a write of no kind that this member knows".into()))),
+            None => Err(status(ApiError::BadRequest("this member does not support this type of write".into()))),
         }
     }
 }

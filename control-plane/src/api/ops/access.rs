@@ -113,7 +113,7 @@ impl Ops {
                 let held = meta.finalizers.as_ref().is_some_and(|f| !f.is_empty());
                 let owned = meta.owner_references.as_ref().is_some_and(|o| !o.is_empty());
                 if spec.pod_cidr.is_some() || spec.pod_cidrs.is_some_and(|c| !c.is_empty()) {
-                    Some("the leader gives a Node its pod CIDR")
+                    Some("only the control plane can assign a Node's pod CIDR")
                 } else if held || owned {
                     Some("an agent may not give its Node finalizers or owners")
                 } else if !restricted(&meta.labels).is_empty() {

@@ -57,9 +57,11 @@ impl Edit for Applied {
 fn unexpected(old: &AnyObject, applied_before: bool) -> Option<String> {
     let (kind, name) = (old.kind(), old.name());
     if old.meta().deletion_timestamp.is_some() {
-        return Some(format!("{kind} {name:?} is being deleted, and this goes with it: apply it again afterwards"));
+        return Some(format!(
+            "{kind} {name:?} is being deleted, so these changes will be lost; apply again after it is gone"
+        ));
     }
-    let why = "was not made by apply: what it has and the manifest has not is kept this time";
+    let why = "was not created by apply; fields that the manifest omits are kept this time";
     (!applied_before).then(|| format!("{kind} {name:?} {why}"))
 }
 

@@ -36,7 +36,7 @@ pub(super) fn encode(revision: u64, last: &Key) -> String {
 
 /// Revision and last key of a token for a list of `kind`.
 pub(super) fn decode(kind: Resource, text: &str) -> Result<(u64, Key), ApiError> {
-    let bad = || ApiError::BadRequest("the continue token is not one of this list".to_owned());
+    let bad = || ApiError::BadRequest("the continue token does not belong to this list".to_owned());
     let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad())?;
     let token: Token<'_> = serde_json::from_slice(&bytes).map_err(|_| bad())?;
     if token.v != VERSION || token.kind != kind.name() {

@@ -174,7 +174,7 @@ impl Ops {
         preconditions(target, args, current)?;
         let terminating = old.meta().deletion_timestamp.is_some();
         if matches!(rule, Rule::TerminatingOn(_)) && !(terminating && args.grace_seconds == Some(0)) {
-            let why = "an agent only removes Pods that terminate, with a grace period of 0";
+            let why = "a node agent can only delete terminating Pods, with a grace period of 0";
             return Err(access::refuse(call.caller, Verb::Delete, target, why));
         }
         if target.kind == Resource::Namespace && KEPT_NAMESPACES.contains(&&*target.name) {

@@ -86,10 +86,10 @@ impl Ops {
     ) -> Result<(Rule, Selectors, bool), ApiError> {
         let rule = self.rule(caller, verb, target)?;
         if network && target.kind != Resource::Pod {
-            return Err(ApiError::BadRequest("the network projection is of Pods only".into()));
+            return Err(ApiError::BadRequest("the network projection only applies to Pods".into()));
         }
         if rule == Rule::NetworkProjection && !network {
-            let why = "its role reads Pods in the network projection only";
+            let why = "its role can only read the network projection of Pods";
             return Err(super::access::refuse(caller, verb, target, why));
         }
         let mut selectors = Selectors::parse(target.kind, labels, fields)?;

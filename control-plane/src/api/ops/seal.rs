@@ -40,7 +40,7 @@ impl Sealer {
         }
         let context = object.key.to_string();
         let plain = pki::open(&self.key, context.as_bytes(), &object.object.json)
-            .map_err(|e| ApiError::Internal(format!("{context} cannot be opened: {e}")))?;
+            .map_err(|e| ApiError::Internal(format!("cannot decrypt {context}: {e}")))?;
         Ok(Bytes::copy_from_slice(&plain))
     }
 

@@ -111,7 +111,7 @@ impl Ops {
         if from > now {
             // Its changes would be taken for old ones until the cluster is there again.
             return Err(ApiError::Expired(format!(
-                "revision {from} is ahead of the cluster's, {now}: the cluster was set back to an older state; list \
+                "revision {from} is ahead of the cluster's, {now}: the cluster was restored to an older state; list \
                  again and watch from there"
             )));
         }
@@ -136,7 +136,7 @@ impl Ops {
             return Err(ApiError::BadRequest(why.into()));
         }
         if args.also.len() >= MAX_KINDS {
-            let why = format!("a watch of {} kinds: {MAX_KINDS} are the limit", args.also.len() + 1);
+            let why = format!("the watch names {} kinds; the limit is {MAX_KINDS}", args.also.len() + 1);
             return Err(ApiError::BadRequest(why));
         }
         let mut sights: Vec<Sight> = Vec::with_capacity(1 + args.also.len());

@@ -35,7 +35,7 @@ pub struct PodRange {
 
 /// A range that cannot be cut.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("pod CIDR {cidr} cannot be cut into /{node_prefix} pieces: {why}")]
+#[error("pod CIDR {cidr} cannot be split into /{node_prefix} subnets: {why}")]
 pub struct RangeError {
     cidr: IpNetwork,
     node_prefix: u8,
@@ -48,13 +48,13 @@ impl PodRange {
         let err = |why| RangeError { cidr, node_prefix, why };
         let bits = if cidr.is_ipv4() { 32 } else { 128 };
         if node_prefix < cidr.prefix() {
-            return Err(err("the pieces are larger than the whole"));
+            return Err(err("the node subnet is larger than the pod CIDR"));
         }
         if node_prefix >= bits - 1 {
-            return Err(err("a piece has no room for Pods"));
+            return Err(err("a node subnet has no room for Pods"));
         }
         if node_prefix - cidr.prefix() > 24 {
-            return Err(err("that would be more than 2^24 pieces"));
+            return Err(err("that would be more than 2^24 subnets"));
         }
         Ok(Self { cidr, node_prefix })
     }

@@ -191,7 +191,7 @@ impl NodeController {
         }
         if was_suspended != self.monitor.suspended() {
             if !was_suspended {
-                tracing::warn!("more than half of the nodes are lost: nothing is evicted until some are back");
+                tracing::warn!("more than half of the nodes are unreachable; pausing evictions");
             }
             enqueue_all(cx);
         }

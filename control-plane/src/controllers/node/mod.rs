@@ -141,15 +141,14 @@ fn restore_ready(node: &mut Node, ours: bool, now: &Now) {
     }
     if ours {
         let word = word.unwrap_or_else(|| "False".to_owned());
-        let message = "The agent renews its lease again; this is what it said last.";
+        let message = "The agent is renewing its lease again; this is its last reported status.";
         set_condition(node, READY, &word, RESTORED_REASON, message, now);
     }
 }
 
 fn network_condition(node: &mut Node, input: &Input<'_>, now: &Now) {
     if input.health == NodeHealth::Cut {
-        let message =
-            "Gossip declares the node dead, but its agent renews its lease: the pod network does not reach it.";
+        let message = "Gossip reports the node dead, but its agent renews its lease: the pod network cannot reach it.";
         set_condition(node, NETWORK_UNAVAILABLE, "True", CUT_REASON, message, now);
         return;
     }

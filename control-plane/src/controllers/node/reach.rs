@@ -92,8 +92,8 @@ fn message(node: &str, own: &Reach, missing: &[&String], cut_off: bool) -> Strin
         "give them an address of this subnet (--advertise-address of `trellis cluster join`)".to_owned()
     };
     format!(
-        "No route leads from {node} to the Pods of {}: not of its own network {}. Packets between Pods are routed, \
-         not wrapped, so all nodes need addresses of one subnet: {advice}.",
+        "No route from {node} to the Pods of {}: outside its subnet {}. Pod traffic is routed without an overlay, \
+         so all nodes must be in one subnet: {advice}.",
         named.join(", "),
         own.network
     )
@@ -105,7 +105,7 @@ pub(super) fn condition<'a>(node: &Node, finding: &'a Finding) -> Option<(&'stat
         Finding::CutOff(message) => Some(("True", NO_ROUTE, message)),
         Finding::SomeUnrouted(message) => Some(("False", SOME_UNROUTED, message)),
         Finding::Routed if current(node).is_some_and(is_ours) => {
-            Some(("False", ROUTED, "Routes lead to the Pods of all nodes."))
+            Some(("False", ROUTED, "The node has routes to the Pods of all nodes."))
         }
         Finding::Routed | Finding::Unknown => None,
     }

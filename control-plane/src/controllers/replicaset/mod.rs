@@ -145,8 +145,8 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
     if active.len() < wanted {
         if let Some(node) = barred_node(input) {
             let message = format!(
-                "No Pods are made: spec.template.spec.nodeName is {node}, which does not exist or evicts them at once; \
-                 bring it back, name another one or none, or tolerate its NoExecute taints"
+                "Not creating Pods: spec.template.spec.nodeName is {node}, which does not exist or would evict them; \
+                 restore the node, change or remove nodeName, or tolerate its NoExecute taints"
             );
             plan.requeue(now.mono + NODE_RETRY);
             plan.events.push(event(input.kind, input.set, "FailedCreate", message.clone()).warning());

@@ -35,8 +35,8 @@ struct Segment {
 fn corrupt(dir: &Path, number: u64, offset: u64, why: &str) -> io::Error {
     let path = dir.join(record::file_name(number));
     let text = format!(
-        "the Raft log is damaged: {} at byte {offset}: {why}. This member cannot vouch for what it \
-         acknowledged: remove it from the cluster, empty its data folder, and add it again",
+        "the Raft log is damaged: {} at byte {offset}: {why}. This member may have lost acknowledged \
+         writes: remove it from the cluster, empty its data directory, and add it again",
         path.display()
     );
     io::Error::new(io::ErrorKind::InvalidData, text)
@@ -89,7 +89,7 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
             disk.remove(&path)?;
             return Ok(None);
         }
-        return Err(corrupt(dir, number, 0, "it does not begin as a log segment"));
+        return Err(corrupt(dir, number, 0, "the segment header is invalid"));
     }
     if bytes[7] != MAGIC[7] {
         let text =
@@ -120,7 +120,7 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
         }
     };
     if last && broken && record::synced_offset(&bytes[at..], number) > at as u64 {
-        return Err(corrupt(dir, number, at as u64, "a record is not whole that was once on disk"));
+        return Err(corrupt(dir, number, at as u64, "a synced record is incomplete"));
     }
     let headed = matches!(segment.records.first(), Some((Record::Head(h), _)) if h.segment == number);
     match (last, headed, whole) {
@@ -128,9 +128,9 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
             disk.remove(&path)?;
             return Ok(None);
         }
-        (false, false, _) => return Err(corrupt(dir, number, MAGIC_LEN, "its head is missing")),
+        (false, false, _) => return Err(corrupt(dir, number, MAGIC_LEN, "the segment header is missing")),
         (false, true, false) => {
-            return Err(corrupt(dir, number, at as u64, "a record is not whole"));
+            return Err(corrupt(dir, number, at as u64, "a record is incomplete"));
         }
         (true, true, _) => {
             let mut file = disk.open(&path)?;

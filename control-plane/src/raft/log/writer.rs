@@ -216,7 +216,7 @@ impl Writer {
                 }
             }
             Err(e) => {
-                tracing::error!(error = %e, "the Raft log cannot be written: this member stops");
+                tracing::error!(error = %e, "cannot write the Raft log; stopping this member");
                 self.broken.get_or_insert_with(|| e.to_string());
             }
         }
@@ -264,7 +264,7 @@ fn remove(disk: &Arc<dyn Disk>, files: Vec<PathBuf>) {
         }
     };
     if let Err(error) = std::thread::Builder::new().name("raft-purge".into()).spawn(each) {
-        tracing::warn!(%error, "purged log segments stay until the next start: no thread to remove them with");
+        tracing::warn!(%error, "cannot start a thread to remove purged log segments; they remain until the next start");
     }
 }
 

@@ -92,7 +92,7 @@ impl NetSnapshot<TypeConfig> for Link {
         };
         // A failed read ended the stream early, and the receiver refused it; its cause is here.
         if let Ok(Err(error)) = reading.await {
-            tracing::error!(%error, "a snapshot could not be read to its end for a follower: a new one replaces it");
+            tracing::error!(%error, "cannot read a snapshot for a follower; building a new one");
             self.peers.damaged.notify_one();
         }
         result.map_err(|status| {
@@ -118,12 +118,12 @@ async fn overdue(mut taken: watch::Receiver<u64>, stalled: Duration, install: Du
             Ok(Err(_)) => break,
             Err(_) => {
                 let bytes = *taken.borrow();
-                return format!("took {bytes} bytes of a snapshot, and nothing more for {stalled:?}");
+                return format!("received {bytes} bytes of a snapshot, then stalled for {stalled:?}");
             }
         }
     }
     tokio::time::sleep(install).await;
-    format!("has a whole snapshot, and did not install it within {install:?}")
+    format!("received a snapshot, but did not install it within {install:?}")
 }
 
 fn send_chunks(

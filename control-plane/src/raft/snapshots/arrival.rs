@@ -56,7 +56,7 @@ impl Snapshots {
         };
         let described = read_meta(&mut input, &path).map_err(cut)?;
         if described.last_log_id != meta.last_log_id {
-            return Err(invalid(&path, "it is of another moment than announced"));
+            return Err(invalid(&path, "it does not match its metadata"));
         }
         check(&mut input).map_err(|e| match e {
             SnapshotError::Io(e) => cut(e),

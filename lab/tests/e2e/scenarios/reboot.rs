@@ -108,7 +108,7 @@ pub fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     assert!(cluster.api.status().is_err(), "without the control plane, all the while");
     let text = fs::read(&log).unwrap();
     let text = String::from_utf8_lossy(&text[said..]).into_owned();
-    assert!(text.contains("the Pod is made again") && text.contains(&torn.uid), "{text}");
+    assert!(text.contains("the Pod will be recreated") && text.contains(&torn.uid), "{text}");
     assert!(!text.contains(&format!("default/{}", "torn")), "nobody can start it without its object: {text}");
     let ask_stateful = |cluster: &Cluster| cluster.ask("n4", &address(&pods, &stateful.uid)?, web::PORT);
     assert!(ask_stateful(cluster).is_err(), "a StatefulSet Pod may have been replaced, so it waits");

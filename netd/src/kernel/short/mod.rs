@@ -197,7 +197,7 @@ fn io_error(error: ProgramError) -> io::Error {
 }
 
 fn refused(verb: &'static str, object: &str, source: io::Error) -> KernelError {
-    KernelError::Refused { verb, object: format!("{object} of the short path"), source }
+    KernelError::Refused { verb, object: format!("{object} of the eBPF fast path"), source }
 }
 
 fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(

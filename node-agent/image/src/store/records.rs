@@ -78,7 +78,7 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Record>, ImageError> {
         let complete =
             record.diff_ids.iter().all(|d| layer::folder(&folder.join("layers"), d).is_ok_and(|p| p.is_dir()));
         if !complete {
-            tracing::warn!(image = %record.id, "an image lacks a layer folder; it is pulled again when needed");
+            tracing::warn!(image = %record.id, "an image is missing a layer; it will be pulled again when needed");
             continue;
         }
         let written = fs::metadata(&path).and_then(|m| m.modified()).map_err(ImageError::io(&path))?;

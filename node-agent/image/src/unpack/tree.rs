@@ -69,7 +69,7 @@ impl<'a> Tree<'a> {
             Kind::Opaque => self.opaque(&header.path, &shown),
             // Older images have some. No container would see them: the runtime mounts a /dev of its own over it.
             Kind::Device => {
-                tracing::debug!(entry = %shown, "a device node of an image is left out");
+                tracing::debug!(entry = %shown, "skipping a device node in an image");
                 Ok(())
             }
             _ if header.path.as_os_str().is_empty() => self.root_itself(header, &shown),
@@ -111,7 +111,7 @@ impl<'a> Tree<'a> {
         if self.implied.len() >= IMPLIED_MAX {
             tracing::warn!(
                 limit = IMPLIED_MAX,
-                "a layer leaves out that many folders: any more will be root's, mode 0755"
+                "a layer omits too many parent directories; the rest get owner root and mode 0755"
             );
         }
         Ok(self.implied.into_iter().collect())

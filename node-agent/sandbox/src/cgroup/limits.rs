@@ -91,7 +91,7 @@ fn not_handed_down(controller: &str, dir: &Path) -> SandboxError {
                --cgroup-root=PATH, a group without processes (\"/\" where the root is yours)";
     SandboxError::new(
         "limit cgroup",
-        format!("{}: controller {controller} is not handed down to it", dir.display()),
+        format!("{}: controller {controller} is not delegated to it", dir.display()),
         io::Error::new(io::ErrorKind::Unsupported, why),
     )
 }

@@ -22,9 +22,9 @@ pub type Unwanted = watch::Receiver<Option<Duration>>;
 /// What people are told.
 pub fn note(refusal: &str) -> Note {
     let message = format!(
-        "The Pod's containers run on, but this node's agent cannot look after them: it does not probe or \
-         restart them, and their status stays as it is. A release started them that speaks another version of the \
-         protocol ({refusal}). Delete the Pod, so that it is made anew, or install an agent that speaks that version"
+        "The Pod's containers are running, but the node agent cannot probe or restart them or update their \
+         status. They were started by a release with another version of the shim \
+         protocol ({refusal}). Delete the Pod to recreate it, or install an agent that supports that version"
     );
     Note { warning: true, reason: "IncompatibleShim", message, container: None }
 }
@@ -40,7 +40,7 @@ pub async fn end(cgroup_root: &str, uid: &str, unwanted: &Unwanted) {
         match looked {
             Ok(Ok(left)) if left.is_empty() => return,
             Ok(Ok(left)) => asked.extend(left),
-            Ok(Err(error)) => return tracing::warn!(%error, "cannot ask a Pod's processes to end"),
+            Ok(Err(error)) => return tracing::warn!(%error, "cannot signal a Pod's processes to stop"),
             // The agent is ending.
             Err(_) => return,
         }

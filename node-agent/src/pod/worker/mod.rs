@@ -242,7 +242,8 @@ impl Worker {
                     let folder = folder.join(&id);
                     drop(tokio::task::spawn_blocking(move || trellis_sandbox::remove_tree(&folder)).await);
                 }
-                Err(error) => tracing::debug!(%id, %error, "an ended container stays until the Pod goes"),
+                Err(error) => tracing::debug!(%id, %error, "cannot remove an exited container; it remains until \
+                    the Pod is deleted"),
             }
         });
     }
@@ -270,7 +271,8 @@ impl Worker {
         let (keeper, label) = (self.keeper.clone(), self.label());
         self.tasks.spawn(async move {
             if let Err(error) = taken.and(keeper.keep_object().await) {
-                tracing::error!(pod = %label, %error, "cannot keep the Pod's object: it will not start without the control plane");
+                tracing::error!(pod = %label, %error, "cannot cache the Pod; it will not start without the \
+                    control plane");
             }
         });
     }

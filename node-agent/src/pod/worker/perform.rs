@@ -45,7 +45,8 @@ impl Worker {
             Effect::Persist if self.silent => {}
             Effect::Persist => {
                 if let Err(error) = self.dir.save_state(&self.machine) {
-                    tracing::error!(pod = %self.label(), %error, "cannot keep the Pod's state: an agent restart may lose exit codes");
+                    tracing::error!(pod = %self.label(), %error, "cannot save the Pod's state; an agent restart \
+                        may lose exit codes");
                     self.machine.not_saved();
                 }
                 // What is deleted has no end to keep: its files go, and would wait for the disk.
@@ -210,7 +211,7 @@ impl Worker {
     fn stop(&mut self, container: &str, attempt: u32, kind: StopKind) {
         let (Some(id), Some(spec)) = (self.id_of(container, attempt), self.container(container)) else {
             if kind == StopKind::Kill {
-                let message = "this run of it is not known".to_owned();
+                let message = "this instance of the container is unknown".to_owned();
                 self.later(Event::KillFailed { container: container.to_owned(), attempt, message });
             }
             return;
@@ -263,7 +264,8 @@ impl Worker {
         let (keeper, label) = (self.keeper.clone(), self.label());
         self.tasks.spawn(async move {
             if let Err(error) = keeper.keep_state().await {
-                tracing::error!(pod = %label, %error, "cannot keep the Pod's end: after a power cut it may run once more");
+                tracing::error!(pod = %label, %error, "cannot record that the Pod finished; it may run again \
+                    after a power failure");
             }
         });
     }

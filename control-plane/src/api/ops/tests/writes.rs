@@ -350,7 +350,7 @@ async fn apply_says_where_its_manifest_is_not_all() {
     object["metadata"]["finalizers"] = json!(["example.com/a"]);
     bed.create(Resource::ConfigMap, &object).await.unwrap();
     let told = apply().await;
-    assert!(told.len() == 1 && told[0].contains("was not made by apply"), "{told:?}");
+    assert!(told.len() == 1 && told[0].contains("was not created by apply"), "{told:?}");
     assert_eq!(apply().await, Vec::<String>::new());
     bed.delete(&admin(), &place, None).await.unwrap();
     let told = apply().await;
