@@ -77,7 +77,7 @@ impl Resolver<'_> {
             (None, None, Some(host)) => {
                 self.check_affinity(&volume).await?;
                 local::host_path(&source.name, host).map_err(|e| e.to_string())?;
-                PathBuf::from(&host.path)
+                std::path::absolute(&host.path).map_err(|e| format!("{}: {e}", host.path))?
             }
             (None, None, None) => return Err("only local and hostPath PersistentVolumes are supported".to_owned()),
         };
