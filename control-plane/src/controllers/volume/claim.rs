@@ -43,6 +43,7 @@ impl Controller for ClaimController {
             Watch::indexed(&FREE_VOLUMES),
             Watch::indexed(&PODS_BY_CLAIM),
             Watch::mapped::<StorageClass>(|_, cache| unbound_keys(cache)),
+            Watch::mapped::<Node>(|_, cache| unbound_keys(cache)),
             Watch::mapped::<PersistentVolume>(|volume, cache| {
                 match volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
                     Some(claim) => {
