@@ -208,7 +208,9 @@ impl<'a> Planner<'a> {
         let action = policy::action(self.spec, pod);
         let age = pod.object.metadata.creation_timestamp.as_ref().map_or(Duration::MAX, |at| self.now.since(at));
         if action == Action::Ignore && pod.deleting() && age < MIN_IGNORED_AGE {
-            self.terminating.push(pod);
+            if !self.terminating.iter().any(|listed| std::ptr::eq(*listed, pod)) {
+                self.terminating.push(pod);
+            }
             return self.wake_in(MIN_IGNORED_AGE - age);
         }
         if let Action::FailJob(message) = &action {
