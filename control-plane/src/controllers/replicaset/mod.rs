@@ -103,6 +103,10 @@ pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Pl
             Some(why) => Some(why.to_owned()),
             None => scale(input, now, random, &mut plan),
         };
+        if plan.writes.iter().any(|write| matches!(write, Write::Create(_))) {
+            // The condition stays until the Pods exist, because the status may be committed without them.
+            failure = status::failure(input.set).and_then(|condition| condition.message.clone());
+        }
     }
     let (mut new_status, again) = status::compute(input, now);
     status::set_failure(&mut new_status, failure, now);
