@@ -125,16 +125,15 @@ fn div_away(n: i128, d: i128) -> i128 {
     if r == 0 { q } else { q + n.signum() }
 }
 
-/// What one unit with this suffix is worth, in billionths; below that, as a power of ten to divide
-/// by.
+/// What one unit with this suffix is worth: `nano` billionths times ten to the power of `exponent`.
 #[derive(Clone, Copy)]
 struct Unit {
     nano: i128,
-    shift_right: u32,
+    exponent: i32,
 }
 
 fn parse_suffix(suffix: &str) -> Result<(Unit, Format), QuantityError> {
-    let unit = |nano| Unit { nano, shift_right: 0 };
+    let unit = |nano| Unit { nano, exponent: 0 };
     let power = |e: u32| unit(10_i128.pow(e) * NANO);
     let binary = |e: u32| unit((1_i128 << (10 * e)) * NANO);
     Ok(match suffix {
@@ -157,19 +156,31 @@ fn parse_suffix(suffix: &str) -> Result<(Unit, Format), QuantityError> {
         other => {
             let exponent =
                 other.strip_prefix(['e', 'E']).and_then(|e| e.parse::<i32>().ok()).ok_or(QuantityError::Suffix)?;
-            // Beyond these powers every non-zero number is capped, or rounded up to 1n.
-            let e = exponent.clamp(-60, 19) + 9;
-            let unit = match u32::try_from(e) {
-                Ok(e) => Unit { nano: 10_i128.pow(e), shift_right: 0 },
-                Err(_) => Unit { nano: 1, shift_right: e.unsigned_abs() },
-            };
-            (unit, Format::DecimalExponent)
+            (Unit { nano: NANO, exponent }, Format::DecimalExponent)
         }
     })
 }
 
+/// Applies an exponent by moving the decimal point; returns the new whole and fractional digits.
+fn move_point(whole: &str, fraction: &str, exponent: i32) -> (String, String) {
+    let all = format!("{whole}{fraction}");
+    let digits = all.trim_start_matches('0');
+    // Digits before the point. Beyond these bounds every non-zero number is rounded up to 1n, or capped.
+    let point = (digits.len() as i64 - fraction.len() as i64 + i64::from(exponent)).clamp(-10, 20);
+    let places = point.unsigned_abs() as usize;
+    if point < 0 {
+        return (String::new(), "0".repeat(places) + digits);
+    }
+    let (whole, fraction) = digits.split_at(places.min(digits.len()));
+    (format!("{whole:0<places$}"), fraction.to_owned())
+}
+
 /// `whole.fraction × unit` in billionths, rounded up and capped.
 fn scaled(whole: &str, fraction: &str, unit: Unit) -> i128 {
+    if unit.exponent != 0 {
+        let (whole, fraction) = move_point(whole, fraction, unit.exponent);
+        return scaled(&whole, &fraction, Unit { exponent: 0, ..unit });
+    }
     let digit = |b: u8| i128::from(b - b'0');
     // Horner's rule from the last digit keeps every step exact within i128: nested floors equal
     // the floor of the whole, and `sticky` knows whether anything was cut off.
@@ -181,16 +192,10 @@ fn scaled(whole: &str, fraction: &str, unit: Unit) -> i128 {
     }
     let mut total = 0_i128;
     for b in whole.bytes() {
-        // 10^40 would overflow: once above the cap, further digits change nothing but the
-        // amount to be shifted away again.
-        total = (total * 10 + digit(b) * unit.nano).min(MAX_NANO * 1_000);
+        // Capping at every digit prevents an overflow.
+        total = (total * 10 + digit(b) * unit.nano).min(MAX_NANO);
     }
-    total += below_one;
-    for _ in 0..unit.shift_right {
-        sticky |= total % 10 != 0;
-        total /= 10;
-    }
-    (total + i128::from(sticky)).min(MAX_NANO)
+    (total + below_one + i128::from(sticky)).min(MAX_NANO)
 }
 
 impl PartialEq for Quantity {
@@ -299,6 +304,11 @@ mod tests {
             ("99999999999999999999999999999999999999999999", "9223372036854775807"),
             ("1e-40", "1e-9"),
             ("12e-10", "2e-9"),
+            ("0.001e20", "100e15"),
+            ("10000000000000000000000000000000000000000e-40", "1"),
+            ("0e2147483647", "0"),
+            ("1e2147483647", "9223372036854775807"),
+            ("1e-2147483648", "1e-9"),
         ] {
             assert_eq!(Quantity::parse(text).unwrap().to_string(), want, "{text}");
         }
