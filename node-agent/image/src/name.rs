@@ -38,6 +38,7 @@ pub(crate) fn parse(name: &str) -> Result<Reference, ImageError> {
     check("tag", tag, is_tag, "1 to 128 letters, digits, _ . or -, and begin with neither . nor -")?;
     check("digest", digest, is_digest, "sha256: and 64 hexadecimal digits (sha384: 96, sha512: 128)")?;
     let path = if registry == HUB && !path.contains('/') { format!("library/{path}") } else { path.to_owned() };
+    check("repository", Some(path.as_str()), is_path, "at most 255 bytes long, including library/")?;
     Ok(match (tag, digest) {
         (Some(tag), Some(digest)) => Reference::with_tag_and_digest(registry.into(), path, tag.into(), digest.into()),
         (None, Some(digest)) => Reference::with_digest(registry.into(), path, digest.into()),
@@ -113,6 +114,7 @@ mod tests {
             ("r.test:http/web", "registry \"r.test:http\""),
             ("team/Web:1", "repository \"team/Web\""),
             (&"a".repeat(256), "repository"),
+            (&"a".repeat(248), "at most 255 bytes long, including library/"),
             ("web:é", "tag \"é\""),
             ("web@sha256:12", "digest \"sha256:12\""),
         ] {
