@@ -69,6 +69,10 @@ impl Header {
         let old = header.as_old();
         let uid = extensions.uid.map_or_else(|| owner(&old.uid, header.uid(), "uid"), Ok)?;
         let gid = extensions.gid.map_or_else(|| owner(&old.gid, header.gid(), "gid"), Ok)?;
+        // To chown, -1 means "do not change": the file would belong to root, even with a set-uid bit.
+        if uid == u32::MAX || gid == u32::MAX {
+            return Err(UnpackError::Conflict { entry: shown, what: format!("owner {uid}:{gid} is too large") });
+        }
         let mode =
             header.mode().map_err(|e| UnpackError::Conflict { entry: shown.clone(), what: format!("mode: {e}") })?;
         let mtime = extensions.mtime.unwrap_or_else(|| (i64::try_from(header.mtime().unwrap_or(0)).unwrap_or(0), 0));
@@ -194,5 +198,5 @@ fn time(text: &str) -> Option<(i64, i64)> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds = seconds.parse().ok()?;
     let nanos: String = fraction.chars().chain("000000000".chars()).take(9).collect();
-    Some((seconds, nanos.parse().ok()?))
+    Some((seconds, nanos.parse::<u32>().ok()?.into()))
 }

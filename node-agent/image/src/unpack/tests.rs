@@ -101,6 +101,31 @@ fn files_folders_links_owners_modes_and_times() {
 }
 
 #[test]
+fn an_owner_of_minus_one_is_refused() {
+    for (uid, gid) in [(u32::MAX, 0), (0, u32::MAX)] {
+        let error = bad(|t| {
+            let mut h = header(EntryType::Regular, 0);
+            h.set_uid(uid.into());
+            h.set_gid(gid.into());
+            t.append_data(&mut h, "f", &[][..]).unwrap();
+        });
+        assert!(error.to_string().contains(&format!("owner {uid}:{gid} is too large")), "{error}");
+    }
+}
+
+#[test]
+fn a_pax_time_with_a_negative_fraction_is_ignored() {
+    if !root() {
+        return;
+    }
+    let dir = good(|t| {
+        raw(t, "pax", EntryType::XHeader, None, b"14 mtime=1.-5\n");
+        file(t, "f", "x");
+    });
+    assert_eq!(fs::metadata(dir.path().join("root/f")).unwrap().mtime(), 1_000_000);
+}
+
+#[test]
 fn absolute_paths_resolve_inside_the_root() {
     let dir = good(|t| {
         raw(t, "/ko-app/", EntryType::Directory, None, b"");
