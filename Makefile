@@ -13,7 +13,7 @@ ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLI
 FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_proxy --preserve-env=no_proxy --preserve-env=TMPDIR)
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-upgrade test-vm bench check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-upgrade test-vm bench fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -45,6 +45,11 @@ bench: ## Run the benchmarks, with etcd and podman for comparison; writes target
 	@$(CARGO) build --release --bins
 	@mkdir -p target/bench
 	@$(TARGET)/release/trellis-lab bench
+
+fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
+	@scripts/need build
+	@scripts/need fuzz
+	@CARGO="$(CARGO)" scripts/fuzz $(FUZZ)
 
 check: ## Check formatting, lints, licences and advisories, documentation
 	@scripts/need build

@@ -1,0 +1,52 @@
+//! Coverage-guided fuzz targets for the project's own parsers. `scripts/fuzz` builds and runs this program;
+//! `TRELLIS_FUZZ_TARGET` selects the target.
+//!
+//! The parsers are included as source files. This instruments them together with the targets, exposes their private
+//! items, and avoids compiling the rest of their crates' dependencies.
+
+#![no_main]
+#![allow(dead_code, unused_imports, reason = "the included files contain more than the targets use")]
+
+// The included files import a few types from these crates; `stand_ins` provides them.
+extern crate self as k8s_openapi;
+extern crate self as oci_client;
+
+mod stand_ins;
+mod targets;
+
+#[path = "../../cli/src/output"]
+mod cli {
+    pub mod jsonpath;
+}
+
+#[path = "../../gossip/src"]
+mod gossip {
+    pub mod config;
+    pub mod health;
+    pub mod identity;
+    pub mod machine;
+    pub mod outbox;
+    pub mod seal;
+    pub mod view;
+}
+
+#[path = "../../node-agent/image/src"]
+mod image {
+    pub mod members;
+    pub mod name;
+    pub mod unpack;
+}
+
+#[path = "../../model/src"]
+mod model {
+    pub mod names;
+    pub mod quantity;
+    pub mod selector;
+}
+
+// The included files expect these at the root of their crate.
+use {cli::*, gossip::*, image::*, model::*, stand_ins::*};
+
+static TARGET: std::sync::LazyLock<targets::Target> = std::sync::LazyLock::new(targets::from_environment);
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| TARGET(data));

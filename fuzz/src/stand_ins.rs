@@ -1,0 +1,88 @@
+//! Minimal replacements for what the included source files import from large crates. None of them parses anything.
+
+/// `oci_client::Reference`, reduced to the full name.
+pub struct Reference(pub String);
+
+impl Reference {
+    pub fn with_tag(registry: String, path: String, tag: String) -> Self {
+        Self(format!("{registry}/{path}:{tag}"))
+    }
+
+    pub fn with_digest(registry: String, path: String, digest: String) -> Self {
+        Self(format!("{registry}/{path}@{digest}"))
+    }
+
+    pub fn with_tag_and_digest(registry: String, path: String, tag: String, digest: String) -> Self {
+        Self(format!("{registry}/{path}:{tag}@{digest}"))
+    }
+}
+
+#[derive(Debug)]
+pub enum ImageError {
+    Name { name: String, reason: String },
+}
+
+pub mod apimachinery {
+    pub mod pkg {
+        pub mod api {
+            pub mod resource {
+                pub struct Quantity(pub String);
+            }
+        }
+
+        pub mod apis {
+            pub mod meta {
+                pub mod v1 {
+                    pub struct LabelSelector {
+                        pub match_labels: Option<std::collections::BTreeMap<String, String>>,
+                        pub match_expressions: Option<Vec<LabelSelectorRequirement>>,
+                    }
+
+                    pub struct LabelSelectorRequirement {
+                        pub key: String,
+                        pub operator: String,
+                        pub values: Option<Vec<String>>,
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub mod compat {
+    pub enum Object {}
+
+    pub fn fields_of(object: &Object) -> Vec<(&'static str, String)> {
+        match *object {}
+    }
+
+    pub fn supported_fields() {}
+}
+
+pub mod resource {
+    pub struct Resource;
+
+    impl Resource {
+        pub fn name(&self) -> &'static str {
+            "Pod"
+        }
+
+        pub fn selectable_fields(&self) -> impl Iterator<Item = &'static str> {
+            ["metadata.name", "spec.nodeName"].into_iter()
+        }
+    }
+}
+
+pub mod error {
+    #[derive(Debug)]
+    pub enum CliError {
+        Local(String),
+    }
+}
+
+pub mod yaml {
+    /// The targets do not depend on the order of keys.
+    pub fn sorted(value: &serde_json::Value) -> &serde_json::Value {
+        value
+    }
+}

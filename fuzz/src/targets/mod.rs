@@ -1,0 +1,25 @@
+//! A target takes arbitrary bytes and panics if a property does not hold. Its seeds are in `seeds/NAME/`.
+
+mod archive;
+mod packets;
+mod text;
+
+pub type Target = fn(&[u8]);
+
+const TARGETS: [(&str, Target); 7] = [
+    ("gossip", packets::gossip),
+    ("image-name", text::image_name),
+    ("jsonpath", text::jsonpath),
+    ("quantity", text::quantity),
+    ("selector", text::selector),
+    ("tar-headers", archive::headers),
+    ("unpack", archive::unpack),
+];
+
+pub fn from_environment() -> Target {
+    let wanted = std::env::var("TRELLIS_FUZZ_TARGET").unwrap_or_default();
+    match TARGETS.iter().find(|(name, _)| *name == wanted) {
+        Some((_, target)) => *target,
+        None => panic!("TRELLIS_FUZZ_TARGET must be one of {:?}", TARGETS.map(|(name, _)| name)),
+    }
+}
