@@ -39,6 +39,21 @@ test: ## Every test, the end-to-end ones on a real lab included; ends with what 
 	@scripts/need test
 	@scripts/test
 
+test-unit: ## Run the unit tests
+	@scripts/need build
+	@scripts/need test
+	@scripts/test unit
+
+test-e2e: ## Run the end-to-end scenarios; SCENARIO=word selects those whose name contains it
+	@scripts/need build
+	@scripts/need test
+	@scripts/test e2e $(SCENARIO)
+
+test-upgrade: ## Test rolling upgrades from the previous release
+	@scripts/need build
+	@scripts/need test
+	@scripts/test upgrade $(SCENARIO)
+
 bench: ## Run the benchmarks, with etcd and podman for comparison; writes target/bench/latest.json
 	@scripts/need build
 	@scripts/need bench
