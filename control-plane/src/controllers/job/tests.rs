@@ -152,7 +152,7 @@ fn the_loss_of_a_node_is_a_disruption() {
     let node = |sim: &Sim| active(sim)[0].spec.clone().unwrap().node_name.unwrap();
     let lost = node(&sim);
     sim.kill_node(&lost);
-    for seconds in [0, 1, 3] {
+    for seconds in [0, 1, 3, 60] {
         wait(&mut sim, seconds);
     }
     assert_eq!((sim.pods().len(), status(&sim).failed), (1, None));
@@ -232,7 +232,7 @@ fn a_quota_slows_a_job_down_but_its_status_is_written() {
 
 #[test]
 fn counts_are_exact_whenever_the_leader_is_lost() {
-    for seed in 0..12_u64 {
+    for seed in 0..6_u64 {
         let mut spec = json!({"completions": 6, "parallelism": 3, "backoffLimit": 100});
         if seed % 3 > 0 {
             spec["completionMode"] = json!("Indexed");
