@@ -53,9 +53,9 @@ pub struct Args {
     /// JSON merge patch to apply to the Pod
     #[arg(long, value_name = "JSON")]
     overrides: Option<String>,
-    /// Restart policy of the Pod
-    #[arg(long, default_value = "Always", value_parser = ["Always", "OnFailure", "Never"])]
-    restart: String,
+    /// Restart policy of the Pod [default: Always, or Never with --rm]
+    #[arg(long, value_parser = ["Always", "OnFailure", "Never"])]
+    restart: Option<String>,
     /// Use COMMAND as the entrypoint, not as arguments to the image's entrypoint
     #[arg(long)]
     command: bool,
@@ -232,7 +232,9 @@ fn pod(args: &Args) -> Result<Value, String> {
             container[field] = value;
         }
     }
-    let spec = json!({"containers": [container], "restartPolicy": args.restart});
+    // A restart before the deletion would run a one-off command twice, and replace its log.
+    let restart = args.restart.as_deref().unwrap_or(if args.rm { "Never" } else { "Always" });
+    let spec = json!({"containers": [container], "restartPolicy": restart});
     let mut pod = json!({"metadata": {"name": args.name, "labels": labels}, "spec": spec});
     if let Some(text) = &args.overrides {
         match yaml::parse(text).map_err(|why| format!("--overrides: {why}"))?.as_slice() {
@@ -296,6 +298,14 @@ mod tests {
     fn made(typed: &str) -> Result<Value, String> {
         let args = P::try_parse_from(["x"].into_iter().chain(typed.split(' '))).map_err(|e| e.to_string())?.a;
         pod(&args)
+    }
+
+    #[test]
+    fn a_pod_that_is_removed_afterwards_does_not_restart() {
+        let policy = |line: &str| made(line).unwrap()["spec"]["restartPolicy"].take();
+        assert_eq!(policy("a --image=x -i"), "Always");
+        assert_eq!(policy("a --image=x -i --rm"), "Never");
+        assert_eq!(policy("a --image=x -i --rm --restart=OnFailure"), "OnFailure");
     }
 
     #[test]
