@@ -122,7 +122,7 @@ pub fn through_any_member(cluster: &mut Cluster) -> Outcome {
     .unwrap();
     let mut said = String::new();
     forward.0.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-    assert!(said.contains(&format!("lost connection to pod default/{pod}: it ")), "{said}");
+    assert!(said.contains(&format!("lost connection to pod default/{pod}: the Pod ")), "{said}");
     assert_eq!(ended.and_then(|s| s.code()), Some(1), "{said}");
     Outcome::Passed
 }
