@@ -88,7 +88,7 @@ impl Controller for ClaimController {
         }
         let waiting = match bind(cache, claim) {
             Ok(writes) => return Plan::new(writes),
-            Err(event) => event,
+            Err(event) => *event,
         };
         self.reported.insert(key.clone(), waiting.message.clone());
         if reported.as_ref() != Some(&waiting.message) {
@@ -112,13 +112,15 @@ fn bound(claim: &Claim, new: &PersistentVolumeClaim, volume: &Volume) -> Vec<Wri
 }
 
 /// The writes that bind the claim, or the Event that says why it waits.
-fn bind(cache: &Cache, claim: &Claim) -> Result<Vec<Write>, EventRecord> {
+fn bind(cache: &Cache, claim: &Claim) -> Result<Vec<Write>, Box<EventRecord>> {
     let event = |reason, message| {
         EventRecord::new(Resource::PersistentVolumeClaim, &claim.object.metadata, COMPONENT, reason, message)
     };
     let unbound = Unbound::new(cache, claim);
     match unbound.candidates.first() {
-        None if unbound.provisioner.is_none() => return Err(event("FailedBinding", unbound.explain(cache)).warning()),
+        None if unbound.provisioner.is_none() => {
+            return Err(event("FailedBinding", unbound.explain(cache)).warning().into());
+        }
         Some(volume) if !unbound.waits_for_pod => return Ok(storage::bind(claim, volume).into()),
         _ => {}
     }
@@ -128,10 +130,10 @@ fn bind(cache: &Cache, claim: &Claim) -> Result<Vec<Write>, EventRecord> {
         let (needs, labels) = (Requirements::of(cache, pod), node.object.metadata.labels.clone().unwrap_or_default());
         return match needs.refusal(node.name(), &labels) {
             None => Ok(needs.writes(node.name(), &labels)),
-            Some(why) => {
-                Err(event("FailedBinding", format!("Pod {:?} is on node {}: {why}", pod.name(), node.name())).warning())
-            }
+            Some(why) => Err(event("FailedBinding", format!("Pod {:?} is on node {}: {why}", pod.name(), node.name()))
+                .warning()
+                .into()),
         };
     }
-    Err(event("WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned()))
+    Err(event("WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned()).into())
 }

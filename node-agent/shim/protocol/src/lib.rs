@@ -55,6 +55,10 @@ pub fn offered_versions() -> Vec<u32> {
     (OLDEST_VERSION..=VERSION).collect()
 }
 
+/// As the signal of [`Request::SignalExec`]: SIGKILL for the process, its session and their descendants. Older shims
+/// answer with an error, and the caller then sends a plain SIGKILL.
+pub const KILL_TREE: i32 = -9;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,7 +71,3 @@ mod tests {
         assert_eq!(negotiate(&offered_versions()), Some(VERSION));
     }
 }
-
-/// As the signal of [`Request::SignalExec`]: SIGKILL for the process, its session and their descendants. Older shims
-/// answer with an error, and the caller then sends a plain SIGKILL.
-pub const KILL_TREE: i32 = -9;
