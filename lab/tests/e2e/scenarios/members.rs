@@ -70,7 +70,7 @@ pub fn removed_and_back(cluster: &mut Cluster) -> Outcome {
     refused(cluster.trellis(&["cluster", "add", "ghost"]), "no machine has joined as control-plane member \"ghost\"");
     let again = cluster.trellis(&["cluster", "add", &victim]);
     assert!(again.code == 0 && again.stderr.contains("is already a member"), "{again:?}");
-    refused(cluster.trellis(&["cluster", "add", &victim, "--peer-address", "172.30.0.99:2380"]), "is already a member");
+    refused(cluster.trellis(&["cluster", "add", &victim, "--peer-address", "172.30.0.99:2380"]), "is a member already");
 
     // Through itself: whoever removes a member may well be connected to it.
     let removed = trellis(cluster, &[&victim], &["cluster", "remove", &victim]);
