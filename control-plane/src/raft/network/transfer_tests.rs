@@ -59,7 +59,7 @@ async fn a_snapshot_that_goes_on_arriving_has_no_limit_and_one_that_stalls_has()
     assert!(transfer.await.contains("did not install it"), "all has arrived");
     let (_tell, taken) = watch::channel(7);
     let stalled = overdue(taken, Duration::ZERO, Duration::from_secs(3600)).await;
-    assert!(stalled.contains("took 7 bytes"), "{stalled}");
+    assert!(stalled.contains("received 7 bytes"), "{stalled}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,8 @@ use super::*;
 async fn bed_with(kind: Resource, spec: Value) -> Bed {
     let bed = Bed::new().await;
     bed.ops.commit(None, vec![Op::SetFeatureLevel(2)]).await.unwrap();
-    let object = json!({"apiVersion": "v1", "kind": kind.name(), "metadata": {"name": "x"}, "spec": spec});
+    let object =
+        json!({"apiVersion": kind.api_version(), "kind": kind.name(), "metadata": {"name": "x"}, "spec": spec});
     bed.create(kind, &object).await.unwrap();
     bed
 }
