@@ -29,6 +29,7 @@ pub mod identity;
 pub mod node_config;
 pub mod patience;
 mod quota;
+pub mod recovery;
 pub mod renewal;
 pub mod server;
 pub mod service;

@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::{BoxFuture, Fuse, FusedFuture as _, FutureExt as _};
 use rustls::ServerConfig;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -74,6 +75,21 @@ pub struct Connection {
     peer: PeerInfo,
     /// Of a peer without a certificate.
     lease: Option<Lease>,
+    /// See [`Connection::close_when`].
+    closing: Option<Fuse<BoxFuture<'static, ()>>>,
+}
+
+impl Connection {
+    /// Fails all reads and writes once `event` has happened, which ends every stream on the connection.
+    pub fn close_when(&mut self, event: impl Future<Output = ()> + Send + 'static) {
+        self.closing = Some(event.boxed().fuse());
+    }
+
+    fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let closed =
+            self.closing.as_mut().is_some_and(|event| event.is_terminated() || event.poll_unpin(cx).is_ready());
+        if closed { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    }
 }
 
 impl std::fmt::Debug for Connection {
@@ -97,12 +113,14 @@ impl AsyncRead for Connection {
             tracing::info!(address = self.peer.address, "closed an unauthenticated connection at its time limit");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+        self.check_open(cx)?;
         Pin::new(&mut *self.stream).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_open(cx)?;
         Pin::new(&mut *self.stream).poll_write(cx, buf)
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -119,6 +137,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_open(cx)?;
         Pin::new(&mut *self.stream).poll_write_vectored(cx, bufs)
     }
 }
@@ -246,7 +265,7 @@ impl Acceptor {
             let key = certificate.as_deref().and_then(pki::certificate_key).map(Into::into);
             let peer = PeerInfo { identity, address, certificate: certificate.map(Into::into), key };
             // The receiver is gone only when the server stops.
-            drop(tx.send(Ok(Connection { stream: Box::new(stream), peer, lease })).await);
+            drop(tx.send(Ok(Connection { stream: Box::new(stream), peer, lease, closing: None })).await);
         });
     }
 }

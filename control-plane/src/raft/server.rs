@@ -132,7 +132,7 @@ impl Raft for RaftService {
     }
 
     async fn version(&self, _: Request<VersionRequest>) -> Result<Response<VersionReply>, Status> {
-        Ok(Response::new(VersionReply { feature_level: self.inner.tuning.feature_level }))
+        Ok(Response::new(VersionReply { feature_level: self.inner.tuning.feature_level, ..VersionReply::default() }))
     }
 
     async fn snapshot(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftMessage>, Status> {

@@ -1,0 +1,100 @@
+//! What the CLI and the control plane exchange to back up, restore and recover a cluster.
+//!
+//! A member that has lost quorum cannot be reconfigured through the API, so the CLI, as root on that machine, leaves a
+//! [`Request`] in the configuration directory. The control plane claims it by renaming it, rebuilds its data directory,
+//! and writes a [`Report`].
+
+use serde::{Deserialize, Serialize};
+
+/// The format of the manifest, the request and the report.
+pub const VERSION: u32 = 1;
+/// A [`Request`] that the control plane has not seen yet. Deleting it withdraws it.
+pub const REQUEST_FILE: &str = "recovery-request.json";
+/// A [`Request`] that the control plane is working on.
+pub const ACCEPTED_FILE: &str = "recovery-accepted.json";
+/// The store's snapshot for [`Source::Backup`].
+pub const SNAPSHOT_FILE: &str = "recovery.snapshot";
+/// The [`Report`] of the last request.
+pub const REPORT_FILE: &str = "recovery-report.json";
+
+/// Describes a backup, and holds the keys that restoring it needs. Has no `Debug`, so that it cannot be logged.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Manifest {
+    /// Format version.
+    pub version: u32,
+    /// The release of the member that made the backup, such as "0.2.0".
+    pub release: String,
+    /// The cluster's name.
+    pub cluster_name: String,
+    /// When the backup was taken.
+    pub unix_seconds: u64,
+    /// The store's revision.
+    pub revision: u64,
+    /// The number of objects.
+    pub objects: u64,
+    /// The ranges of Pod IPs.
+    pub pod_cidrs: Vec<String>,
+    /// The range of cluster IPs.
+    pub service_cidr: String,
+    /// How long the cluster's certificates are valid.
+    pub certificate_lifetime_seconds: u64,
+    /// The CA's certificate, PEM.
+    pub ca_certificate: String,
+    /// The CA's key, sealed with the key-encryption key; base64.
+    pub ca_key_sealed: String,
+    /// Hex.
+    pub key_encryption_key: String,
+    /// Hex.
+    pub gossip_key: String,
+}
+
+/// Where the state of the rebuilt cluster comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    /// The member's own snapshot and log.
+    LocalData,
+    /// [`SNAPSHOT_FILE`].
+    Backup,
+}
+
+/// Asks the control plane to become the only member of its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// Format version.
+    pub version: u32,
+    /// Random; repeated in the report.
+    pub id: String,
+    /// Where the state comes from.
+    pub source: Source,
+    /// On a new machine: the hashes of its agent's and netd's keys, as [`crate::pki::request_key`] computes them.
+    #[serde(default)]
+    pub machine_keys: Vec<String>,
+    /// On a new machine: the hash of the key of the `admin` certificate that was issued there.
+    #[serde(default)]
+    pub administrator_key: Option<String>,
+}
+
+/// The result of a [`Request`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// Format version.
+    pub version: u32,
+    /// The request's.
+    pub id: String,
+    /// After an error, the member's data is unchanged.
+    pub result: Result<Rebuilt, String>,
+}
+
+/// A cluster that was rebuilt with one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebuilt {
+    /// The member's new Raft ID.
+    pub member_id: u64,
+    /// The number of objects.
+    pub objects: u64,
+    /// The names of the other former members.
+    pub locked_out: Vec<String>,
+    /// The directory that holds the member's previous log and snapshot, if it had any.
+    pub previous_data: Option<String>,
+}
