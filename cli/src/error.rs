@@ -107,6 +107,12 @@ impl CliError {
     }
 }
 
+impl From<trellis_model::jsonpath::EvalError> for CliError {
+    fn from(error: trellis_model::jsonpath::EvalError) -> Self {
+        CliError::Local(error.to_string())
+    }
+}
+
 impl From<Status> for CliError {
     fn from(s: Status) -> Self {
         CliError::Server(Box::new(s))

@@ -49,7 +49,8 @@ pub fn validate_update(old: &Object, new: &Object) -> Vec<FieldError> {
 pub fn supported_fields(kind: Kind) -> &'static [&'static str] {
     static FIELDS: LazyLock<Vec<Vec<&str>>> =
         LazyLock::new(|| Resource::ALL.iter().map(|r| r.selectable_fields().collect()).collect());
-    &FIELDS[Resource::from(kind) as usize]
+    let position = Resource::ALL.iter().position(|resource| *resource == Resource::from(kind));
+    position.map_or(&[], |position| &FIELDS[position])
 }
 
 /// See [`AnyObject::fields`].

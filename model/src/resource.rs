@@ -1,8 +1,10 @@
 //! The resource registry: which kinds the API serves, and the rules of each.
 //!
 //! A kind is one [`Strategy`] in `kinds/<group>/<kind>.rs` and one line in `kinds/mod.rs`. That line generates its
-//! variants of [`Resource`] and [`AnyObject`], through which all generic code reaches the strategy.
+//! variants of [`Resource`] and [`AnyObject`], through which all generic code reaches the strategy. Kinds that a
+//! CustomResourceDefinition adds at run time share one more variant, see [`CustomKind`].
 
+mod custom;
 mod info;
 mod lookup;
 mod object;
@@ -17,8 +19,9 @@ use serde_json::Value;
 use crate::field::FieldError;
 
 pub use crate::kinds::{AnyObject, Resource};
+pub use custom::{CustomInfo, CustomKind, CustomKinds, CustomObject, CustomSchema, ScalePaths, is_custom_group};
 pub use info::{Column, ListMerge, NameRule, ResourceInfo, Scope, Subresource};
-pub use lookup::UnknownKind;
+pub use lookup::{UnknownKind, unsupported_group};
 pub use object::ObjectError;
 
 /// The Rust type of a served kind. The registry implements it.

@@ -25,6 +25,12 @@ pub struct StrictError {
     pointer: Vec<String>,
 }
 
+impl StrictError {
+    pub(crate) fn new(field: &str, message: &str) -> Self {
+        Self { field: field.to_owned(), message: message.to_owned(), pointer: Vec::new() }
+    }
+}
+
 impl std::fmt::Display for StrictError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.field, self.message)

@@ -305,6 +305,7 @@ pub mod tests {
             selector_path: words("spec pods"),
             columns: vec![column("Name", false), column("Shape", true), column("Size", false)],
             served: true,
+            ..ApiResource::default()
         };
         let pending = ApiResource { kind: "Gadget".into(), plural: "gadgets".into(), served: false, ..widget.clone() };
         let kinds = Kinds::from(DiscoverReply { resources: vec![widget, pending] });

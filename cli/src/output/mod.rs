@@ -1,7 +1,6 @@
 //! What verbs print: tables with kubectl's columns, whole objects as JSON or YAML, names.
 
 pub mod columns;
-pub mod jsonpath;
 pub mod table;
 
 use std::ffi::OsStr;
@@ -9,10 +8,10 @@ use std::io::Write;
 
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
-use jsonpath::Template;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::runtime::{Handle, RuntimeFlavor};
+use trellis_model::jsonpath::Template;
 
 use crate::error::CliError;
 use crate::kinds::Kind;

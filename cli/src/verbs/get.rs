@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::fmt::Write as _;
 
 use serde_json::Value;
+use trellis_model::jsonpath::Template;
 use trellis_model::quantity::Quantity;
 use trellis_proto::api::EventType;
 
@@ -12,7 +13,7 @@ use crate::cli::Global;
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::manifest::Source;
-use crate::output::{self, Format, Output, OutputParser, columns, jsonpath::Template, table::Table};
+use crate::output::{self, Format, Output, OutputParser, columns, table::Table};
 use crate::session::{Change, Query, Row, Session, identity};
 use crate::target::Target;
 

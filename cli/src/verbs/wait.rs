@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::time::Instant;
+use trellis_model::jsonpath::Template;
 use trellis_proto::api::EventType;
 
 use super::choice::Choice;
@@ -13,7 +14,7 @@ use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
 use crate::manifest::Source;
-use crate::output::{self, jsonpath::Template};
+use crate::output;
 use crate::session::{Query, Session, identity};
 use crate::target::Target;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use trellis_model::k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use trellis_model::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use trellis_model::quota::{self, Usage};
+use trellis_model::resource::is_custom_group;
 use trellis_model::{AnyObject, Resource};
 
 use super::{Admission, Plugin, Request, parse, stored_in};
@@ -120,7 +121,7 @@ impl Plugin for ResourceQuotas {
         let mut namespaces: BTreeMap<&str, Vec<Account>> = BTreeMap::new();
         for op in ops.iter() {
             let Op::Put { key, object, .. } = op else { continue };
-            if key.namespace.is_empty() || key.kind == Resource::Event.name() {
+            if key.namespace.is_empty() || key.kind == Resource::Event.name() || is_custom_group(&key.group) {
                 continue;
             }
             if !namespaces.contains_key(key.namespace.as_str()) {

@@ -2,11 +2,13 @@
 
 use std::fmt;
 
+use serde_json::Value;
+
 use super::{Resource, ResourceInfo, Scope, Subresource};
 
 /// A manifest or request names a kind that Trellis does not serve.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no matches for kind {kind:?} in version {api_version:?}: Trellis serves {}", alternatives(kind))]
+#[error("no matches for kind {kind:?} in version {api_version:?}: {}", alternatives(api_version, kind))]
 pub struct UnknownKind {
     /// `apiVersion` as written.
     pub api_version: String,
@@ -14,12 +16,28 @@ pub struct UnknownKind {
     pub kind: String,
 }
 
-/// The same kind in the version that is served, or else all kinds.
-fn alternatives(kind: &str) -> String {
+/// Why an API group of Kubernetes is missing, if that is deliberate.
+pub fn unsupported_group(group: &str) -> Option<&'static str> {
+    match group {
+        "admissionregistration.k8s.io" => Some("Trellis does not support admission webhooks or admission policies"),
+        "apiregistration.k8s.io" => Some("Trellis does not support API aggregation"),
+        _ => None,
+    }
+}
+
+/// Why the group is missing, the same kind in the version that is served, or else all kinds.
+fn alternatives(api_version: &str, kind: &str) -> String {
+    let group = api_version.split('/').next().unwrap_or_default();
+    if let Some(why) = unsupported_group(group) {
+        return why.to_owned();
+    }
+    if super::is_custom_group(group) && !group.ends_with(".k8s.io") {
+        return "no established CustomResourceDefinition serves it".to_owned();
+    }
     let show = |r: Resource| format!("{} ({})", r.name(), r.api_version());
     match Resource::ALL.into_iter().find(|r| r.name().eq_ignore_ascii_case(kind)) {
-        Some(same) => show(same),
-        None => Resource::ALL.map(show).join(", "),
+        Some(same) => format!("Trellis serves {}", show(same)),
+        None => format!("Trellis serves {}", Resource::ALL.map(show).join(", ")),
     }
 }
 
@@ -52,6 +70,11 @@ impl Resource {
     /// The resource name: `pods`.
     pub fn plural(self) -> &'static str {
         self.descriptor().plural
+    }
+
+    /// Whether a manifest's `apiVersion` and `kind` are exactly those of this resource.
+    pub fn describes(self, manifest: &Value) -> bool {
+        manifest["apiVersion"] == self.api_version() && manifest["kind"] == self.name()
     }
 
     /// Abbreviations that the command line accepts.

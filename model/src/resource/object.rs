@@ -36,12 +36,12 @@ pub enum ObjectError {
 impl AnyObject {
     /// Decodes stored JSON. Unknown fields are ignored, because a newer release may have written them.
     pub fn decode(kind: Resource, json: &[u8]) -> Result<Self, ObjectError> {
-        Ok((kind.descriptor().decode)(json)?)
+        Ok((kind.descriptor().decode)(kind, json)?)
     }
 
     /// Decodes what a client sent. Returns the paths of unknown fields with the object.
     pub fn from_value(kind: Resource, value: &Value) -> Result<(Self, Vec<String>), ObjectError> {
-        (kind.descriptor().decode_strict)(value).map_err(|e| ObjectError::Field {
+        (kind.descriptor().decode_strict)(kind, value).map_err(|e| ObjectError::Field {
             kind,
             field: e.field,
             message: e.message,
@@ -83,6 +83,14 @@ impl AnyObject {
     /// Its kind.
     pub fn kind(&self) -> Resource {
         self.strategy().resource()
+    }
+
+    /// Its `apiVersion`.
+    pub fn api_version(&self) -> &str {
+        match self {
+            Self::Custom(object) => object.api_version(),
+            _ => self.kind().api_version(),
+        }
     }
 
     /// The typed object, if it is a `T`.

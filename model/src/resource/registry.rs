@@ -22,8 +22,8 @@ pub(crate) struct Descriptor {
     pub plural: &'static str,
     pub info: ResourceInfo,
     pub convert: fn(&mut Value),
-    pub decode: fn(&[u8]) -> serde_json::Result<AnyObject>,
-    pub decode_strict: fn(&Value) -> Decoded,
+    pub decode: fn(Resource, &[u8]) -> serde_json::Result<AnyObject>,
+    pub decode_strict: fn(Resource, &Value) -> Decoded,
     pub type_errors: fn(&Value) -> Vec<StrictError>,
     pub warnings: fn(&Value, &mut Vec<String>),
 }
@@ -38,8 +38,8 @@ impl Descriptor {
             plural: T::URL_PATH_SEGMENT,
             info: T::INFO,
             convert: T::convert,
-            decode: |json| serde_json::from_slice::<T>(json).map(Into::into),
-            decode_strict: |value| strict::decode::<T>(value).map(|(object, unknown)| (object.into(), unknown)),
+            decode: |_, json| serde_json::from_slice::<T>(json).map(Into::into),
+            decode_strict: |_, value| strict::decode::<T>(value).map(|(object, unknown)| (object.into(), unknown)),
             type_errors: strict::errors::<T>,
             warnings: T::warnings,
         }
@@ -131,7 +131,7 @@ impl<T: Strategy> DynStrategy for T {
     }
 }
 
-/// Takes paths below `k8s_openapi::api`.
+/// Takes paths below the module `api`, which must be in scope.
 macro_rules! registry {
     ($($group:ident::$version:ident::$name:ident,)*) => {
         /// A kind that the API serves.
@@ -139,6 +139,8 @@ macro_rules! registry {
         #[non_exhaustive]
         pub enum Resource {
             $(#[doc = concat!(stringify!($group), "/", stringify!($version), " ", stringify!($name))] $name,)*
+            /// A kind that a CustomResourceDefinition defines.
+            Custom($crate::resource::CustomKind),
         }
 
         /// A typed object of any served kind.
@@ -147,19 +149,25 @@ macro_rules! registry {
         pub enum AnyObject {
             $(
                 #[doc = concat!(stringify!($group), "/", stringify!($version), " ", stringify!($name))]
-                $name(Box<k8s_openapi::api::$group::$version::$name>),
+                $name(Box<api::$group::$version::$name>),
             )*
+            /// A custom resource.
+            Custom(Box<$crate::resource::CustomObject>),
         }
 
         impl Resource {
-            /// Every kind, in the order in which objects are best created.
+            /// Every built-in kind, in the order in which objects are best created.
             pub const ALL: [Resource; [$(Resource::$name),*].len()] = [$(Resource::$name),*];
 
             pub(crate) fn descriptor(self) -> &'static $crate::resource::registry::Descriptor {
                 use $crate::resource::registry::Descriptor;
-                static DESCRIPTORS: [Descriptor; Resource::ALL.len()] =
-                    [$(Descriptor::of::<k8s_openapi::api::$group::$version::$name>()),*];
-                &DESCRIPTORS[self as usize]
+                match self {
+                    $(Self::$name => {
+                        static DESCRIPTOR: Descriptor = Descriptor::of::<api::$group::$version::$name>();
+                        &DESCRIPTOR
+                    })*
+                    Self::Custom(kind) => kind.descriptor(),
+                }
             }
         }
 
@@ -167,18 +175,20 @@ macro_rules! registry {
             pub(crate) fn strategy(&self) -> &dyn $crate::resource::registry::DynStrategy {
                 match self {
                     $(Self::$name(object) => &**object,)*
+                    Self::Custom(object) => &**object,
                 }
             }
 
             pub(crate) fn strategy_mut(&mut self) -> &mut dyn $crate::resource::registry::DynStrategy {
                 match self {
                     $(Self::$name(object) => &mut **object,)*
+                    Self::Custom(object) => &mut **object,
                 }
             }
         }
 
         $(
-            impl $crate::resource::Typed for k8s_openapi::api::$group::$version::$name {
+            impl $crate::resource::Typed for api::$group::$version::$name {
                 const RESOURCE: Resource = Resource::$name;
                 fn meta(&self) -> &k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
                     &self.metadata
@@ -191,13 +201,13 @@ macro_rules! registry {
                 }
             }
 
-            impl From<k8s_openapi::api::$group::$version::$name> for AnyObject {
-                fn from(object: k8s_openapi::api::$group::$version::$name) -> Self {
+            impl From<api::$group::$version::$name> for AnyObject {
+                fn from(object: api::$group::$version::$name) -> Self {
                     Self::$name(Box::new(object))
                 }
             }
 
-            impl TryFrom<AnyObject> for k8s_openapi::api::$group::$version::$name {
+            impl TryFrom<AnyObject> for api::$group::$version::$name {
                 type Error = AnyObject;
                 fn try_from(object: AnyObject) -> Result<Self, AnyObject> {
                     if let AnyObject::$name(object) = object { Ok(*object) } else { Err(object) }

@@ -40,7 +40,9 @@ pub(crate) fn create(object: &AnyObject, out: &mut Vec<FieldError>) {
         (false, _) => out.push(FieldError::forbidden(&ns_path, "not allowed on this type")),
     }
     common(meta, &path, out);
-    qualified_finalizers(meta, &[], &path, out);
+    if !kind.is_custom() {
+        qualified_finalizers(meta, &[], &path, out);
+    }
 }
 
 /// A finalizer without a domain is Kubernetes' own. Those in `before` were taken once.
@@ -110,7 +112,9 @@ pub(crate) fn update(old: &AnyObject, new: &AnyObject, out: &mut Vec<FieldError>
         }
     }
     common(b, &path, out);
-    qualified_finalizers(b, &before, &path, out);
+    if !new.kind().is_custom() {
+        qualified_finalizers(b, &before, &path, out);
+    }
 }
 
 /// Rules for a map of labels.

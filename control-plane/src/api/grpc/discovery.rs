@@ -46,6 +46,8 @@ fn describe(kind: Resource, feature_level: u32) -> api::ApiResource {
         selector_path: owned(info.selector_path),
         columns: info.columns.iter().map(|c| api::TableColumn { name: c.name.to_owned(), wide: c.wide }).collect(),
         served: info.feature_level <= feature_level,
+        replicas_path: kind.scale_paths().spec_replicas.split('/').skip(1).map(str::to_owned).collect(),
+        singular: kind.singular(),
     }
 }
 

@@ -58,10 +58,17 @@ fn warned(kind: Resource, unknown: Vec<String>, said: &Value) -> Vec<String> {
 
 /// The typed object, and its unknown fields.
 fn typed(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
-    let told = AnyObject::kind_of_value(value).map_err(|e| ApiError::BadRequest(e.to_string()))?;
-    if told != kind {
-        let message = format!("the object is a {told}, but the request is about a {kind}");
-        return Err(ApiError::BadRequest(message));
+    if !kind.describes(value) {
+        return Err(ApiError::BadRequest(match AnyObject::kind_of_value(value) {
+            Ok(told) => format!("the object is a {told}, but the request is about a {kind}"),
+            Err(ObjectError::Unknown(told)) if kind.is_custom() => format!(
+                "the object is a {:?} of {:?}, but the request is about a {kind} of {}",
+                told.kind,
+                told.api_version,
+                kind.api_version()
+            ),
+            Err(error) => error.to_string(),
+        }));
     }
     let name = value["metadata"]["name"].as_str().unwrap_or_default();
     let (object, unknown) = AnyObject::from_value(kind, value).map_err(|e| match e {

@@ -279,7 +279,7 @@ fn begun(object: &AnyObject) -> Option<(Timestamp, i64)> {
 /// everybody who removes objects, in the same transaction, after `ops`.
 pub(crate) fn names_freed(store: &Store, ops: &[Op]) -> Vec<Op> {
     let removed = ops.iter().filter_map(|op| match op {
-        Op::Delete { key, .. } if key.kind == Resource::Node.name() => Some(&*key.name),
+        Op::Delete { key, .. } if key.kind == Resource::Node.name() && key.group.is_empty() => Some(&*key.name),
         _ => None,
     });
     removed.flat_map(|node| names::freed(store, node)).collect()

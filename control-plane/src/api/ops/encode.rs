@@ -22,12 +22,12 @@ pub fn key_of(kind: Resource, namespace: &str, name: &str) -> Key {
     Key::new(kind.group(), kind.name(), namespace, name)
 }
 
-/// The kind of a key of the store.
+/// The kind of a key of the store. For a custom resource it has no version or schema.
 ///
 /// # Errors
 /// [`ApiError::Internal`] when this version does not know it.
 pub fn kind_of(key: &Key) -> Result<Resource, ApiError> {
-    Resource::from_group_kind(&key.group, &key.kind).map_err(|e| ApiError::Internal(e.to_string()))
+    Resource::of_stored(&key.group, &key.kind).ok_or_else(|| ApiError::Internal(format!("{key} is of an unknown kind")))
 }
 
 /// What the store keeps, and the same in clear.
@@ -49,7 +49,7 @@ pub struct Encoded {
 pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> {
     let kind = object.kind();
     let key = key_of(kind, object.namespace(), object.name());
-    let (api_version, name) = (kind.api_version(), kind.name());
+    let (api_version, name) = (object.api_version(), kind.name());
     let head = format!("{{\"apiVersion\":\"{api_version}\",\"kind\":\"{name}\",\"metadata\":{{");
     let mut plain = object.encode();
     if !plain.starts_with(head.as_bytes()) {
@@ -117,7 +117,14 @@ fn in_clear(meta: &ObjectMeta) -> Option<String> {
 /// # Errors
 /// [`ApiError::Internal`] when it cannot be opened or decoded.
 pub fn decode(object: &Versioned, sealer: &Sealer) -> Result<AnyObject, ApiError> {
-    let kind = kind_of(&object.key)?;
+    decode_as(kind_of(&object.key)?, object, sealer)
+}
+
+/// Like [`decode`], but converts a custom resource to the version of `kind`.
+///
+/// # Errors
+/// Those of [`decode`].
+pub fn decode_as(kind: Resource, object: &Versioned, sealer: &Sealer) -> Result<AnyObject, ApiError> {
     let json = sealer.open(object)?;
     let mut typed =
         AnyObject::decode(kind, &json).map_err(|e| ApiError::Internal(format!("{} in the store: {e}", object.key)))?;
@@ -200,7 +207,7 @@ impl Selectors {
                 kept if kind.info().indexed_fields.contains(&kept) => index.field(kept),
                 other => {
                     let all: &Vec<(&'static str, String)> =
-                        rest.get_or_init(|| decode(object, sealer).map(|o| o.fields()).unwrap_or_default());
+                        rest.get_or_init(|| decode_as(kind, object, sealer).map(|o| o.fields()).unwrap_or_default());
                     all.iter().find(|(name, _)| *name == other).map(|(_, v)| v.as_str())
                 }
             }

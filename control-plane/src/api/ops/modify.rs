@@ -176,7 +176,7 @@ impl Ops {
         if edit.revision().is_some_and(|wanted| wanted != current.revision) {
             return Err(ApiError::modified(target.kind, &target.name).into());
         }
-        let old = encode::decode(current, self.sealer())?;
+        let old = encode::decode_as(target.kind, current, self.sealer())?;
         let (mut new, warnings) = edit.edit(&old)?;
         place(&mut new, target)?;
         match self.inner.admission.admit_update(&old, new, part)? {

@@ -1,16 +1,18 @@
-//! Templates of `-o jsonpath=`, as kubectl has them: text, and in braces what is looked for in the object.
+//! kubectl's JSONPath templates, for `-o jsonpath=` and the printer columns of custom resources.
 
 use std::cmp::Ordering;
 
 use serde_json::Value;
 
-use crate::error::CliError;
-use crate::yaml;
-
 /// Longest template. It also bounds the recursion of the parser.
 const MAX_TEMPLATE_BYTES: usize = 4096;
 /// Most values that one step may select; repeated unions and descents multiply them.
 const MAX_MATCHES: usize = 10_000_000;
+
+/// A template cannot be applied to an object.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("jsonpath: {0}")]
+pub struct EvalError(String);
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +60,7 @@ impl Template {
     }
 
     /// The text that it makes of an object.
-    pub fn fill(&self, object: &Value) -> Result<String, CliError> {
+    pub fn fill(&self, object: &Value) -> Result<String, EvalError> {
         self.joined(object, " ")
     }
 
@@ -70,10 +72,34 @@ impl Template {
         })
     }
 
+    /// The first value that one of its paths selects.
+    pub fn first<'v>(&self, object: &'v Value) -> Option<&'v Value> {
+        self.0.iter().find_map(|piece| match piece {
+            Piece::Found(path) => find(path, object).ok()?.first().copied(),
+            Piece::Text(_) | Piece::Each(..) => None,
+        })
+    }
+
+    /// Whether each path visits a value at most once, as it has no range, union or recursive descent.
+    pub fn is_linear(&self) -> bool {
+        fn linear(path: &[Step]) -> bool {
+            path.iter().all(|step| match step {
+                Step::Descend | Step::Union(_) => false,
+                Step::Where { field, .. } => linear(field),
+                _ => true,
+            })
+        }
+        self.0.iter().all(|piece| match piece {
+            Piece::Text(_) => true,
+            Piece::Found(path) => linear(path),
+            Piece::Each(..) => false,
+        })
+    }
+
     /// The text that it makes of an object, with this between the values of one path.
-    pub fn joined(&self, object: &Value, between: &str) -> Result<String, CliError> {
+    pub fn joined(&self, object: &Value, between: &str) -> Result<String, EvalError> {
         let mut out = String::new();
-        fill(&self.0, object, between, &mut out).map_err(|why| CliError::Local(format!("jsonpath: {why}")))?;
+        fill(&self.0, object, between, &mut out).map_err(EvalError)?;
         Ok(out)
     }
 }
@@ -99,7 +125,11 @@ fn fill(pieces: &[Piece], object: &Value, between: &str, out: &mut String) -> Re
 fn shown(value: &Value) -> String {
     match value {
         Value::String(s) => s.clone(),
-        other => yaml::sorted(other).to_string(),
+        other => {
+            let mut sorted = other.clone();
+            sorted.sort_all_objects();
+            sorted.to_string()
+        }
     }
 }
 
@@ -439,7 +469,7 @@ mod tests {
     #[test]
     fn an_item_that_is_not_there_is_told() {
         let told = |t: &str| Template::parse(t).unwrap().fill(&json!({"items": []})).unwrap_err().to_string();
-        assert_eq!(told("{.items[0].a}"), "error: jsonpath: array index out of bounds: index 0, length 0");
+        assert_eq!(told("{.items[0].a}"), "jsonpath: array index out of bounds: index 0, length 0");
         assert!(told("{.items[-1]}").contains("index -1, length 0"));
         assert!(told("{.items[-1:]}").contains("slice from -1, length 0"));
         assert!(told("{[0]}").contains("not an array"));

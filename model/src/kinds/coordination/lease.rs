@@ -1,0 +1,49 @@
+//! Lease, which clients use for leader election. Node heartbeats do not use it.
+
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy};
+use crate::table;
+use crate::validate::not_negative;
+
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("HOLDER"), Column::new("AGE")];
+
+impl Strategy for Lease {
+    const INFO: ResourceInfo = ResourceInfo::new(Scope::Namespaced, 2, COLUMNS);
+
+    fn set_defaults(&mut self) {
+        let spec = self.spec.get_or_insert_default();
+        // Coordinated leader election is off by default in Kubernetes, which drops its fields.
+        (spec.strategy, spec.preferred_holder) = (None, None);
+    }
+
+    fn prepare_create(&mut self) {}
+
+    fn copy_status(&mut self, _: &Self) {}
+
+    fn spec_changed(&self, _: &Self) -> bool {
+        false
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let (Some(spec), path) = (&self.spec, Path::new("spec")) else { return };
+        if let Some(seconds) = spec.lease_duration_seconds.filter(|seconds| *seconds <= 0) {
+            out.push(FieldError::invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0"));
+        }
+        not_negative(out, &path.child("leaseTransitions"), spec.lease_transitions.map(i64::from));
+    }
+
+    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
+
+    fn warnings(manifest: &serde_json::Value, out: &mut Vec<String>) {
+        let present = ["strategy", "preferredHolder"].into_iter().filter(|field| manifest["spec"][field].is_string());
+        out.extend(present.map(|field| crate::warnings::unsupported(&format!("spec.{field}"))));
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        let holder = self.spec.as_ref().and_then(|spec| spec.holder_identity.clone()).unwrap_or_default();
+        vec![table::name(&self.metadata), holder, table::age_of(&self.metadata, now)]
+    }
+}
