@@ -3,7 +3,7 @@
 //! Handshakes run beside each other, each with a deadline, their number bounded in all and for each
 //! address: who comes beyond that is refused at once, so that a peer that connects and says nothing
 //! delays nobody. So are connections without a certificate, which also end after a while: they are
-//! for redeeming a token, and anybody can have them. A refused connection is logged with its address.
+//! for redeeming a token, and anybody can have them. A [`Login`] lifts both limits. A refused connection is logged with its address.
 
 use std::{
     io,
@@ -11,7 +11,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -23,7 +23,7 @@ use tokio::{
     net::{TcpListener, UnixListener},
     sync::mpsc,
 };
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
@@ -73,8 +73,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 pub struct Connection {
     stream: Box<TlsStream<Box<dyn Stream>>>,
     peer: PeerInfo,
-    /// Of a peer without a certificate.
-    lease: Option<Lease>,
+    login: Login,
+    offered_http1: bool,
     /// See [`Connection::close_when`].
     closing: Option<Fuse<BoxFuture<'static, ()>>>,
 }
@@ -89,6 +89,42 @@ impl Connection {
         let closed =
             self.closing.as_mut().is_some_and(|event| event.is_terminated() || event.poll_unpin(cx).is_ready());
         if closed { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    }
+
+    /// Whether the client also speaks HTTP/1.1, or names no protocol. REST clients do; gRPC clients offer only HTTP/2.
+    #[must_use]
+    pub fn offered_http1(&self) -> bool {
+        self.offered_http1
+    }
+
+    /// For the requests of this connection.
+    #[must_use]
+    pub fn login(&self) -> Login {
+        self.login.clone()
+    }
+}
+
+/// Holds the limits of a connection without a certificate until a request on it proves an identity.
+#[derive(Clone, Debug)]
+pub struct Login(Option<Arc<Mutex<Option<Lease>>>>);
+
+impl Login {
+    fn new(lease: Option<Lease>) -> Self {
+        Self(lease.map(|lease| Arc::new(Mutex::new(Some(lease)))))
+    }
+
+    /// From now on the connection is not counted as anonymous, and has no time limit.
+    pub fn confirm(&self) {
+        if let Some(lease) = &self.0 {
+            *lease.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        }
+    }
+
+    fn has_expired(&self, cx: &mut Context<'_>) -> bool {
+        self.0.as_ref().is_some_and(|lease| {
+            let mut lease = lease.lock().unwrap_or_else(PoisonError::into_inner);
+            lease.as_mut().is_some_and(|lease| lease.poll_end(cx).is_ready())
+        })
     }
 }
 
@@ -107,9 +143,7 @@ impl Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Some(lease) = &mut self.lease
-            && lease.poll_end(cx).is_ready()
-        {
+        if self.login.has_expired(cx) {
             tracing::info!(address = self.peer.address, "closed an unauthenticated connection at its time limit");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -158,7 +192,7 @@ pub type Incoming = ReceiverStream<io::Result<Connection>>;
 pub async fn listen(at: &Listen, tls: Arc<ServerConfig>) -> io::Result<Incoming> {
     let (tx, rx) = mpsc::channel(ACCEPT_QUEUE);
     let acceptor = Acceptor {
-        tls: TlsAcceptor::from(tls),
+        tls,
         handshakes: Quota::new(HANDSHAKES_AT_ONCE, HANDSHAKES_A_SOURCE),
         anonymous: Quota::new(ANONYMOUS_AT_ONCE, ANONYMOUS_A_SOURCE),
         tx,
@@ -220,7 +254,7 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 }
 
 struct Acceptor {
-    tls: TlsAcceptor,
+    tls: Arc<ServerConfig>,
     handshakes: Arc<Quota>,
     anonymous: Arc<Quota>,
     tx: mpsc::Sender<io::Result<Connection>>,
@@ -238,18 +272,21 @@ impl Acceptor {
         let tx = self.tx.clone();
         tokio::spawn(async move {
             let _slot = slot;
-            let stream =
-                match tokio::time::timeout(stretched(HANDSHAKE_TIMEOUT), tls.accept(stream).into_fallible()).await {
-                    Ok(Ok(stream)) => stream,
-                    Ok(Err((error, stream))) => {
-                        tracing::warn!(%address, %error, "refused a connection: TLS handshake failed");
-                        return linger(stream).await;
+            let accepted = tokio::time::timeout(stretched(HANDSHAKE_TIMEOUT), accept(stream, tls)).await;
+            let (stream, offered_http1) = match accepted {
+                Ok(Ok(accepted)) => accepted,
+                Ok(Err((error, stream))) => {
+                    tracing::warn!(%address, %error, "refused a connection: TLS handshake failed");
+                    if let Some(stream) = stream {
+                        linger(stream).await;
                     }
-                    Err(_) => {
-                        tracing::warn!(%address, "refused a connection: no TLS handshake within 5 s");
-                        return;
-                    }
-                };
+                    return;
+                }
+                Err(_) => {
+                    tracing::warn!(%address, "refused a connection: no TLS handshake within 5 s");
+                    return;
+                }
+            };
             let certificate = stream.get_ref().1.peer_certificates().and_then(|c| c.first()).map(|c| c.to_vec());
             let identity = match certificate.as_deref().map(Identity::from_der).transpose() {
                 Ok(identity) => identity,
@@ -264,9 +301,28 @@ impl Acceptor {
             };
             let key = certificate.as_deref().and_then(pki::certificate_key).map(Into::into);
             let peer = PeerInfo { identity, address, certificate: certificate.map(Into::into), key };
+            let connection =
+                Connection { stream: Box::new(stream), peer, login: Login::new(lease), offered_http1, closing: None };
             // The receiver is gone only when the server stops.
-            drop(tx.send(Ok(Connection { stream: Box::new(stream), peer, lease, closing: None })).await);
+            drop(tx.send(Ok(connection)).await);
         });
+    }
+}
+
+/// The TLS handshake. Also returns [`Connection::offered_http1`], which the negotiated protocol does not tell.
+async fn accept(
+    stream: Box<dyn Stream>,
+    tls: Arc<ServerConfig>,
+) -> Result<(TlsStream<Box<dyn Stream>>, bool), (io::Error, Option<Box<dyn Stream>>)> {
+    let mut acceptor = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
+    let start = match (&mut acceptor).await {
+        Ok(start) => start,
+        Err(error) => return Err((error, acceptor.take_io())),
+    };
+    let offered_http1 = start.client_hello().alpn().is_none_or(|mut offered| offered.any(|name| name == b"http/1.1"));
+    match start.into_stream(tls).into_fallible().await {
+        Ok(stream) => Ok((stream, offered_http1)),
+        Err((error, stream)) => Err((error, Some(stream))),
     }
 }
 

@@ -136,6 +136,11 @@ impl Limits {
         Ok((caller, permit))
     }
 
+    /// Counts a REST request as a call or, if it is long-running, as a watch.
+    pub(crate) fn request(&self, caller: Caller, long_running: bool) -> Result<Permit, ApiError> {
+        self.take(Some(caller), if long_running { What::Watches } else { What::Calls })
+    }
+
     /// For a caller who is known and has many calls.
     pub fn of(&self, caller: Caller) -> Calls {
         Calls { calls: self.count(Some(caller.clone()), What::Calls), room: self.room(caller) }

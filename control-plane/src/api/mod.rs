@@ -1,4 +1,4 @@
-//! The API server. [`ops`] implements the operations for any kind and transport; [`grpc`] carries them.
+//! The API server. [`ops`] implements the operations for any kind and transport; [`grpc`] and `rest` carry them.
 
 pub mod backend;
 pub mod cluster;
@@ -6,6 +6,7 @@ pub mod grpc;
 pub mod limits;
 pub mod names;
 pub mod ops;
+pub(crate) mod rest;
 
 // Paths of release 0.1.
 pub use grpc::{agents, images, nodes, oversize, pods, resources, status};

@@ -13,6 +13,8 @@ use crate::reconcile::{Cache, Change, Context, Controller, Item, Now, ObjectKey,
 
 /// Objects deleted in one transaction.
 pub const BURST: usize = 250;
+/// This controller's entry in `spec.finalizers`.
+const FINALIZER: &str = "kubernetes";
 
 /// Empties terminating Namespaces.
 #[derive(Debug)]
@@ -78,14 +80,16 @@ pub fn plan(cache: &Cache, namespace: &Arc<Item<Namespace>>, now: &Now) -> Plan 
 
 /// Its own finalizer is taken out already: whose the others are takes them out, or nobody does.
 fn held_by_others(namespace: &Item<Namespace>) -> bool {
-    let own = namespace.object.spec.as_ref().and_then(|s| s.finalizers.as_ref());
-    let others = namespace.object.metadata.finalizers.as_ref();
-    own.is_none_or(Vec::is_empty) && others.is_some_and(|f| !f.is_empty())
+    let in_spec = namespace.object.spec.as_ref().and_then(|s| s.finalizers.as_deref()).unwrap_or_default();
+    let in_metadata = namespace.object.metadata.finalizers.as_deref().unwrap_or_default();
+    in_spec.iter().all(|f| f != FINALIZER) && in_spec.len() + in_metadata.len() > 0
 }
 
 /// Takes the `kubernetes` finalizer from spec; without others the Namespace is gone with it.
 fn finalize(namespace: &Item<Namespace>) -> Write {
     let mut object = namespace.object.clone();
-    object.spec.get_or_insert_default().finalizers = None;
+    let spec = object.spec.get_or_insert_default();
+    let others: Vec<String> = spec.finalizers.take().into_iter().flatten().filter(|f| f != FINALIZER).collect();
+    spec.finalizers = (!others.is_empty()).then_some(others);
     Write::Update { object: AnyObject::Namespace(Box::new(object)), revision: namespace.revision }
 }

@@ -6,6 +6,7 @@
 //! ```
 
 mod apart;
+mod http_server;
 mod identity;
 mod servers;
 mod upkeep;

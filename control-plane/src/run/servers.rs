@@ -1,9 +1,12 @@
 //! The ports: what is served where, to whom.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use rustls::ServerConfig;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,7 +31,7 @@ use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen};
 use trellis_proto::tls::{ClientAuth, server_config};
 
-use super::RunError;
+use super::{RunError, http_server};
 use crate::api::agents::Agents;
 use crate::api::cluster::{ClusterService, refuse_replaced};
 use crate::api::grpc::discovery::DiscoveryService;
@@ -41,6 +44,7 @@ use crate::api::ops::Ops;
 use crate::api::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES, name_the_limit};
 use crate::api::pods::PodsService;
 use crate::api::resources::ResourcesService;
+use crate::api::rest;
 use crate::api::session::{Limits, caller, forbidden, require_identity};
 use crate::api::unsent::until_sent;
 use crate::auth::Caller;
@@ -53,14 +57,14 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// that is heard late makes it Ready once more.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// People, who keep no lease, call from where a line may falter for seconds, and what they run ends with it.
-const KEEPALIVE_TIMEOUT_OF_PEOPLE: Duration = Duration::from_secs(20);
+pub(super) const KEEPALIVE_TIMEOUT_OF_PEOPLE: Duration = Duration::from_secs(20);
 /// How often a member asks itself whether it has lost the others.
 const LOOK_AT_HEALTH: Duration = Duration::from_millis(500);
 /// Streams of one connection: all calls and watches of a client, and then some.
-const STREAMS: u32 = 4_096;
+pub(super) const STREAMS: u32 = 4_096;
 /// Flow-control windows: a stream of Pods must not wait for the peer every 64 KiB.
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 4 << 20;
+pub(super) const STREAM_WINDOW: u32 = 1 << 20;
+pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
 /// Members send each other a batch of entries in one frame, and so with one system call.
 const FRAME_OF_MEMBERS: u32 = 256 << 10;
 
@@ -73,8 +77,7 @@ fn server(keepalive_timeout: Duration) -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW)
 }
 
-async fn open(at: &Listen, settings: &Settings, auth: ClientAuth) -> Result<Incoming, RunError> {
-    let tls = server_config(&settings.credentials, auth)?;
+async fn open(at: &Listen, tls: Arc<ServerConfig>) -> Result<Incoming, RunError> {
     let name = || match at {
         Listen::Tcp(address) => address.to_string(),
         Listen::Unix(path) => path.display().to_string(),
@@ -82,9 +85,52 @@ async fn open(at: &Listen, settings: &Settings, auth: ClientAuth) -> Result<Inco
     listen(at, tls).await.map_err(|source| RunError::Listen { at: name(), source })
 }
 
-/// The connections of people, and those of machines.
-fn parted(mut incoming: Incoming) -> (Incoming, Incoming) {
-    let ((people, of_people), (machines, of_machines)) = (mpsc::channel(1), mpsc::channel(1));
+/// Answers the requests of one port.
+#[derive(Clone)]
+pub(super) struct Handler(Arc<Services>);
+
+struct Services {
+    grpc: Routes,
+    /// For every request that is not gRPC.
+    rest: Option<axum::Router>,
+    ops: Ops,
+    limits: Limits,
+}
+
+impl Handler {
+    fn new(grpc: Routes, rest: Option<axum::Router>, ops: &Ops, limits: Limits) -> Self {
+        Self(Arc::new(Services { grpc: grpc.prepare(), rest, ops: ops.clone(), limits }))
+    }
+
+    pub(super) async fn handle(self, request: http::Request<Body>) -> http::Response<Body> {
+        match &self.0.rest {
+            Some(rest) if !is_grpc(&request) => {
+                let Ok(response) = rest.clone().oneshot(request).await;
+                response.map(Body::new)
+            }
+            _ => name_the_limit(self.grpc(request).await.unwrap_or_else(Status::into_http)),
+        }
+    }
+
+    /// Serves everybody but machines that were replaced.
+    async fn grpc(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        let Services { grpc, ops, limits, .. } = &*self.0;
+        refuse_replaced(ops, request.extensions().get()).await?;
+        let (request, _place) = take_in(limits, request).await?;
+        let Ok(response) = grpc.clone().oneshot(request).await;
+        Ok(until_sent(response))
+    }
+}
+
+fn is_grpc(request: &http::Request<Body>) -> bool {
+    let content_type = request.headers().get(http::header::CONTENT_TYPE);
+    request.version() == http::Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Sorts connections by the keepalive that they need: administrators' gRPC clients, machines, and all others.
+fn parted(mut incoming: Incoming) -> [Incoming; 3] {
+    let [(people, of_people), (machines, of_machines), (others, of_others)] = [(); 3].map(|()| mpsc::channel(1));
     tokio::spawn(async move {
         loop {
             let connection = tokio::select! {
@@ -95,60 +141,35 @@ fn parted(mut incoming: Incoming) -> (Incoming, Incoming) {
                 // The port is free again at once when the server stops.
                 () = machines.closed() => return,
             };
-            let identity = connection.as_ref().ok().and_then(|connection| connection.connect_info().identity);
-            let server = if matches!(identity, Some(Identity::Admin(_))) { &people } else { &machines };
+            let grpc_client = connection.as_ref().ok().filter(|connection| !connection.offered_http1());
+            let server = match grpc_client.and_then(|connection| connection.connect_info().identity) {
+                Some(Identity::Admin(_)) => &people,
+                Some(_) => &machines,
+                None => &others,
+            };
             if server.send(connection).await.is_err() {
                 return;
             }
         }
     });
-    (ReceiverStream::new(of_people), ReceiverStream::new(of_machines))
+    [of_people, of_machines, of_others].map(ReceiverStream::new)
 }
 
 /// On the API's ports.
-fn serve_all(
-    routes: Routes,
-    incoming: Incoming,
-    ops: &Ops,
-    limits: &Limits,
-    stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
-) {
-    let (people, machines) = parted(incoming);
-    serve(routes.clone(), (people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE)), ops, limits, stop, tasks);
-    serve(routes, (machines, server(KEEPALIVE_TIMEOUT)), ops, limits, stop, tasks);
+fn serve_all(handler: &Handler, incoming: Incoming, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
+    let [people, machines, others] = parted(incoming);
+    serve(handler.clone(), people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE), stop, tasks);
+    serve(handler.clone(), machines, server(KEEPALIVE_TIMEOUT), stop, tasks);
+    tasks.spawn(http_server::serve(handler.clone(), others, stop.clone()));
 }
 
-/// To everybody but machines that were replaced.
-fn serve(
-    routes: Routes,
-    (incoming, server): (Incoming, Server),
-    ops: &Ops,
-    limits: &Limits,
-    stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
-) {
-    let stop = stop.clone().cancelled_owned();
-    let naming = tower::util::MapResponseLayer::new(name_the_limit);
-    let door = (ops.clone(), limits.clone());
-    let refusing = tower::layer::layer_fn(move |routes: Routes| {
-        let door = door.clone();
-        tower::service_fn(move |request: http::Request<Body>| {
-            let ((ops, limits), routes) = (door.clone(), routes.clone());
-            async move {
-                let admitted = async {
-                    refuse_replaced(&ops, request.extensions().get()).await?;
-                    take_in(&limits, request).await
-                };
-                match admitted.await {
-                    Ok((request, _place)) => routes.oneshot(request).await.map(until_sent),
-                    Err(refused) => Ok(refused.into_http()),
-                }
-            }
-        })
+/// HTTP/2 only.
+fn serve(handler: Handler, incoming: Incoming, server: Server, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
+    let service = tower::service_fn(move |request: http::Request<Body>| {
+        let handler = handler.clone();
+        async move { Ok::<_, Infallible>(handler.handle(request).await) }
     });
-    let layered = server.layer(naming).layer(refusing).add_routes(routes);
-    let serving = layered.serve_with_incoming_shutdown(incoming, stop);
+    let serving = server.serve_with_incoming_shutdown(service, incoming, stop.clone().cancelled_owned());
     tasks.spawn(async move {
         if let Err(error) = serving.await {
             tracing::error!(%error, "a server ended");
@@ -173,11 +194,11 @@ pub(super) async fn serve_peers(
     stop: &CancellationToken,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), RunError> {
-    let incoming = open(&Listen::Tcp(at), settings, ClientAuth::Required).await?;
+    let incoming = open(&Listen::Tcp(at), server_config(&settings.credentials, ClientAuth::Required)?).await?;
     let routes = Routes::new(InterceptedService::new(peers.raft, members_only))
         .add_service(InterceptedService::new(peers.leader, members_only));
     let server = server(KEEPALIVE_TIMEOUT).max_frame_size(FRAME_OF_MEMBERS);
-    serve(routes, (incoming, server), ops, &Limits::default(), stop, tasks);
+    serve(Handler::new(routes, None, ops, Limits::default()), incoming, server, stop, tasks);
     Ok(())
 }
 
@@ -192,11 +213,19 @@ pub(super) async fn serve_api(
 ) -> Result<(), RunError> {
     let limits = Limits::default();
     let routes = api_routes(settings, consensus, ops, &limits, stop, tasks)?;
-    let incoming = open(&Listen::Tcp(at), settings, ClientAuth::Optional).await?;
-    serve_all(routes.clone(), incoming, ops, &limits, stop, tasks);
+    let rest = rest::router(rest::State {
+        ops: ops.clone(),
+        limits: limits.clone(),
+        agents: Agents::new(ops.clone(), settings.credentials.clone()),
+        consensus: consensus.clone(),
+        stop: stop.clone(),
+    });
+    let handler = Handler::new(routes, Some(rest), ops, limits);
+    let mut tls = server_config(&settings.credentials, ClientAuth::Optional)?;
+    Arc::make_mut(&mut tls).alpn_protocols.push(b"http/1.1".to_vec());
+    serve_all(&handler, open(&Listen::Tcp(at), tls.clone()).await?, stop, tasks);
     if let Some(path) = &settings.node.api_unix_socket {
-        let incoming = open(&Listen::Unix(path.clone()), settings, ClientAuth::Optional).await?;
-        serve_all(routes, incoming, ops, &limits, stop, tasks);
+        serve_all(&handler, open(&Listen::Unix(path.clone()), tls).await?, stop, tasks);
     }
     Ok(())
 }

@@ -7,6 +7,8 @@ mod join;
 mod log;
 mod members;
 mod objects;
+mod rest;
+mod rest_client;
 mod secrets;
 mod trust;
 mod writes;

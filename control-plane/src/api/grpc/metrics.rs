@@ -58,7 +58,7 @@ pub fn sample_source(agents: Agents) -> SampleSource {
 }
 
 /// One sample or error for each of `request.nodes`, by name.
-async fn collect(agents: Agents, mut request: SampleRequest) -> Vec<NodeSample> {
+pub(crate) async fn collect(agents: Agents, mut request: SampleRequest) -> Vec<NodeSample> {
     let nodes = std::mem::take(&mut request.nodes);
     let calls = stream::iter(nodes).map(move |name| of_node(agents.clone(), name, request.clone()));
     let mut samples: Vec<NodeSample> = calls.buffer_unordered(NODES_AT_ONCE).collect().await;

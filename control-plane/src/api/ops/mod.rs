@@ -6,6 +6,7 @@
 //! of times where the client asked for no revision of its own.
 
 mod access;
+mod actions;
 pub mod admit;
 mod apply;
 pub mod backend;
@@ -19,6 +20,7 @@ mod modify;
 mod projection;
 mod read;
 mod seal;
+mod select;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -36,6 +38,7 @@ pub use backend::{Backend, InMemory};
 pub use error::{ApiError, fitting};
 pub use read::{ListArgs, Listed};
 pub use seal::Sealer;
+pub use select::{SelectArgs, Selection};
 pub use watch::{WatchArgs, WatchItem, WatchKind, WatchStream};
 
 use projection::Projections;

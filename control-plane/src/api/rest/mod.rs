@@ -1,0 +1,48 @@
+//! The Kubernetes REST API, over the same operations, authorization and limits as gRPC.
+//!
+//! [`router`] authenticates a request, parses its path into a [`Route`], authorizes it and picks the handler. Handlers
+//! decode options, call [`Ops`] and render the result through a [`view::View`]. Every failure is an [`Error`], which is
+//! sent as a `Status` object.
+
+mod access;
+mod body;
+mod delete;
+mod discovery;
+mod error;
+mod health;
+mod list_options;
+mod metrics;
+mod read;
+mod registry;
+mod request;
+pub(crate) mod response;
+mod route;
+mod router;
+mod subresources;
+mod view;
+mod watch;
+mod write;
+
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use axum::response::Response;
+pub(crate) use error::{Error, Result};
+pub(crate) use request::{Query, Request};
+pub(crate) use route::Route;
+pub(crate) use router::router;
+
+use super::agents::Agents;
+use super::limits::Limits;
+use super::ops::Ops;
+use crate::raft::Consensus;
+
+/// What all handlers share.
+#[derive(Clone)]
+pub(crate) struct State {
+    pub ops: Ops,
+    pub limits: Limits,
+    pub agents: Agents,
+    pub consensus: Consensus,
+    /// Cancelled when the member stops. Long-running requests must end then.
+    pub stop: CancellationToken,
+}
