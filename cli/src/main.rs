@@ -19,6 +19,7 @@ mod cli;
 mod duration;
 mod error;
 mod kinds;
+mod kubeconfig;
 mod machine;
 mod manifest;
 mod output;

@@ -171,6 +171,8 @@ pub enum Command {
     },
     #[command(hide = true)]
     Relay,
+    #[command(name = "api-port", hide = true)]
+    ApiPort,
     #[command(name = "expose-forward", hide = true)]
     ExposeForward { cluster_ip: Ipv4Addr },
     #[command(name = "node-spawn", hide = true)]

@@ -6,7 +6,7 @@ use trellis_proto::client::{ClusterContext, Contexts};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::output::{self, Format, table};
-use crate::yaml;
+use crate::{kubeconfig, yaml};
 
 pub const EXAMPLES: &str = "Examples:
   trellis config get-contexts
@@ -14,7 +14,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis config use-context lab-x
   trellis config set-context --current --namespace=staging
   trellis config delete-context lab-x
-  trellis config view";
+  trellis config view
+  (umask 077; trellis config kubeconfig >kubeconfig.yaml)";
 
 /// Arguments of `config`.
 #[derive(clap::Args, Debug)]
@@ -60,6 +61,15 @@ enum Action {
         /// Include keys and certificates
         #[arg(long)]
         raw: bool,
+        /// Output format
+        #[arg(short, long, value_enum)]
+        output: Option<Format>,
+    },
+    /// Print the context as a kubeconfig for kubectl, helm and k9s, including its private key
+    Kubeconfig {
+        /// URL of a member or of a TCP load balancer [default: a lab's API port, or a member that is up]
+        #[arg(long, value_name = "URL", value_parser = kubeconfig::parse_server)]
+        server: Option<String>,
         /// Output format
         #[arg(short, long, value_enum)]
         output: Option<Format>,
@@ -111,6 +121,20 @@ pub fn run(global: &Global, args: Args) -> Result<(), CliError> {
                 Ok(())
             })?;
             output::print(&format!("deleted context {name} from {}\n", path.display()))
+        }
+        Action::Kubeconfig { server, output } => {
+            let all = Contexts::load(&path)?;
+            let (name, context) = all.pick(global.context.as_deref().filter(|name| !name.is_empty()), &path)?;
+            let mut context = context.clone();
+            if let Some(namespace) = global.namespace.as_ref().filter(|namespace| !namespace.is_empty()) {
+                context.namespace.clone_from(namespace);
+            }
+            let server = server.map_or_else(|| kubeconfig::server(&context.endpoints), Ok)?;
+            let document = kubeconfig::document(name, &context, &server);
+            output::print(&match output {
+                Some(Format::Json) => output::json_text(&document),
+                _ => yaml::write(&document),
+            })
         }
         Action::View { raw, output } => {
             let mut value = serde_json::to_value(Contexts::load(&path)?).map_err(CliError::local)?;

@@ -2,8 +2,9 @@
 //!
 //! No lab address or route appears in the host's network namespace. Traffic crosses only through helper processes:
 //! image pulls through the [`relay`], Pod traffic through the optional [`egress`] gateway, and connections from
-//! 127.0.0.1 through [`expose`]. The helpers run in the lab's cgroups, so `down` ends them.
+//! 127.0.0.1 through [`api_port`] and [`expose`]. The helpers run in the lab's cgroups, so `down` ends them.
 
+pub mod api_port;
 pub mod egress;
 pub mod expose;
 pub mod relay;
@@ -60,6 +61,7 @@ pub fn restart_helpers(lab: &Namespaces) -> Result<()> {
 
 /// The caller holds the lab's lock, or is creating the lab.
 pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
+    api_port::start(lab)?;
     if lab.outbound() != Outbound::Offline {
         relay::start(lab)?;
     }

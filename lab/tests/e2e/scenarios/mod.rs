@@ -1,5 +1,6 @@
 //! One file per sentence about the cluster.
 
+mod api_port;
 mod apps;
 mod batch;
 mod by_hand;
@@ -53,6 +54,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "the_labs_verbs_work_through_its_program", body: lab_verbs::through_the_program },
     Scenario { name: "the_demonstration_tells_its_timeline", body: lab_verbs::demo },
     Scenario { name: "logs_exec_and_port_forward_work_through_any_member", body: streams::through_any_member },
+    Scenario { name: "the_kubeconfig_survives_the_loss_of_any_member", body: api_port::survives_any_member },
     Scenario { name: "an_exec_ends_with_its_caller", body: streams::caller_dies },
     Scenario { name: "logs_know_previous_tail_and_follow", body: streams::logs_options },
     Scenario { name: "logs_since_and_follow_over_rotation", body: logs::since_and_rotation },

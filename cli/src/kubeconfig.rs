@@ -1,0 +1,92 @@
+//! A context as a kubeconfig, for kubectl and other Kubernetes clients.
+
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::Path;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use trellis_proto::client::ClusterContext;
+use trellis_proto::identity::MEMBER_SERVER_NAME;
+
+use crate::error::CliError;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A kubeconfig whose cluster, user and context are all called `name`.
+pub fn document(name: &str, context: &ClusterContext, server: &str) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": name,
+        "clusters": [{"name": name, "cluster": {
+            "server": server,
+            "tls-server-name": MEMBER_SERVER_NAME,
+            "certificate-authority-data": STANDARD.encode(&context.ca),
+        }}],
+        "users": [{"name": name, "user": {
+            "client-certificate-data": STANDARD.encode(&context.certificate),
+            "client-key-data": STANDARD.encode(&context.key),
+        }}],
+        "contexts": [{"name": name, "context": {"cluster": name, "user": name, "namespace": context.namespace}}],
+    })
+}
+
+/// Checks the value of `--server`.
+pub fn parse_server(text: &str) -> Result<String, String> {
+    match text.strip_prefix("https://") {
+        Some(rest) if !rest.is_empty() && !rest.contains(char::is_whitespace) => Ok(text.to_owned()),
+        _ => Err("expected https://HOST:PORT".to_owned()),
+    }
+}
+
+/// The one server that a kubeconfig can name: a lab's API port, or else the first member that accepts a connection.
+pub fn server(endpoints: &[String]) -> Result<String, CliError> {
+    let members = || endpoints.iter().filter(|endpoint| endpoint.starts_with("https://"));
+    let lab = endpoints.iter().find_map(|endpoint| lab_url(Path::new(endpoint.strip_prefix("unix://")?)));
+    lab.or_else(|| members().find(|url| accepts(url)).or(members().next()).cloned()).ok_or_else(|| {
+        CliError::Local(
+            "the context has only unix socket endpoints, which kubectl cannot use: pass --server https://HOST:6443, \
+             or for a lab run `trellis-lab up --if-missing`"
+                .into(),
+        )
+    })
+}
+
+/// A lab has its sockets in `LAB/nodes/NODE/run/`, and the URL of its API port in `LAB/api-port.url`.
+fn lab_url(socket: &Path) -> Option<String> {
+    let nodes = socket.ancestors().nth(3).filter(|directory| directory.ends_with("nodes"))?;
+    parse_server(std::fs::read_to_string(nodes.with_file_name("api-port.url")).ok()?.trim()).ok()
+}
+
+fn accepts(url: &str) -> bool {
+    let addresses = url.trim_start_matches("https://").trim_end_matches('/').to_socket_addrs();
+    addresses.is_ok_and(|mut all| all.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn the_server_is_a_member_that_is_up() {
+        let [up, down] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let endpoints = [&down, &up].map(|listener| format!("https://{}", listener.local_addr().unwrap()));
+        drop(down);
+        assert_eq!(server(&endpoints).unwrap(), endpoints[1]);
+        assert_eq!(server(&endpoints[..1]).unwrap(), endpoints[0]);
+    }
+
+    #[test]
+    fn the_server_of_a_lab_is_its_api_port() {
+        let lab = tempfile::tempdir().unwrap();
+        let endpoints = [format!("unix://{}/nodes/n1/run/api.sock", lab.path().display())];
+        assert!(server(&endpoints).unwrap_err().to_string().contains("--server"));
+        std::fs::write(lab.path().join("api-port.url"), "https://127.0.0.1:40000\n").unwrap();
+        assert_eq!(server(&endpoints).unwrap(), "https://127.0.0.1:40000");
+    }
+}
