@@ -3,8 +3,14 @@ use prost::Message;
 use std::{env, fs, path::PathBuf};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files =
-        ["proto/api.proto", "proto/metrics.proto", "proto/netd.proto", "proto/peer.proto", "proto/recovery.proto"];
+    let files = [
+        "proto/api.proto",
+        "proto/metrics.proto",
+        "proto/netd.proto",
+        "proto/network.proto",
+        "proto/peer.proto",
+        "proto/recovery.proto",
+    ];
     let fds = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), fds.encode_to_vec())?;

@@ -37,6 +37,7 @@ pub mod storage;
 pub mod strict;
 pub mod table;
 pub mod taints;
+pub mod tunnel;
 pub mod validate;
 pub mod warnings;
 pub mod workload;

@@ -13,8 +13,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Status};
+use trellis_model::tunnel::NodeTunnel;
 use trellis_proto::api::nodes_client::NodesClient;
-use trellis_proto::api::{EventType, Object, ObjectKey, Projection, ReportNetworkRequest, UnroutedPeer, WatchRequest};
+use trellis_proto::api::tunnels_client::TunnelsClient;
+use trellis_proto::api::{
+    EventType, Object, ObjectKey, Projection, PublishTunnelRequest, ReportNetworkRequest, UnroutedPeer, WatchRequest,
+};
 use trellis_proto::client::Connection;
 use trellis_proto::patience::stretched;
 
@@ -163,6 +167,26 @@ pub async fn report(
                 let _ = events.send(Event::MinApplied(reply.min_applied_revision)).await;
             }
             Err(status) => tracing::debug!(error = %status.message(), "cannot report to the control plane"),
+        }
+    }
+}
+
+/// Publishes the node's tunnel whenever its Node lacks the current one, until the engine is gone.
+pub async fn publish_tunnel(connection: Connection, node: String, mut pending: watch::Receiver<Option<NodeTunnel>>) {
+    loop {
+        let json = pending.borrow_and_update().as_ref().and_then(|tunnel| serde_json::to_string(tunnel).ok());
+        if let Some(json) = json {
+            let request = PublishTunnelRequest { node: node.clone(), json };
+            let send = |chan| {
+                let request = request.clone();
+                async move { TunnelsClient::new(chan).publish(request).await.map(drop) }
+            };
+            if let Err(status) = connection.call_within(stretched(REPORT_PERIOD * 2), send).await {
+                tracing::debug!(error = %status.message(), "cannot publish the tunnel");
+            }
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(REPORT_PERIOD, pending.changed()).await {
+            return;
         }
     }
 }

@@ -2,6 +2,7 @@
 //! to what it acts on; and what follows from it for this node's routes. Pure; stored as a whole.
 
 mod announced;
+mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -185,6 +186,8 @@ pub struct Cluster {
     /// Empty in state saved by a release without Services.
     #[serde(default)]
     pub services: Catalog,
+    #[serde(default)]
+    tunnels: tunnels::Tunnels,
     /// Pod addresses that other nodes announced and that the API does not show yet, by uid.
     #[serde(skip)]
     announced: BTreeMap<String, Ipv4Addr>,
@@ -253,7 +256,10 @@ impl Cluster {
         self.changes += 1;
         self.policy_inputs += u64::from(!matches!(kind, Kind::Node | Kind::EndpointSlice));
         match kind {
-            Kind::Node => self.nodes.clear(),
+            Kind::Node => {
+                self.nodes.clear();
+                self.tunnels.nodes.clear();
+            }
             Kind::Namespace => self.namespaces.clear(),
             Kind::NetworkPolicy => {
                 // One that is not understood stays in force as it was: without it, its Pods were open.
@@ -280,12 +286,14 @@ impl Cluster {
         match kind {
             Kind::Node => {
                 let node: Node = decode("Node", &key, &object.json)?;
+                self.set_tunnel(&object.name, Some(&node.metadata));
                 let record = node_record(&node);
                 self.changes += u64::from(self.nodes.get(&object.name) != Some(&record));
                 self.nodes.insert(object.name.clone(), record);
             }
             Kind::Namespace => {
                 let namespace: Namespace = decode("Namespace", &key, &object.json)?;
+                self.set_mode(&object.name, &namespace.metadata);
                 let labels = NamespaceView::from_namespace(&namespace).labels;
                 let changed = self.namespaces.get(&object.name) != Some(&labels);
                 self.policy_inputs += u64::from(changed);
@@ -322,7 +330,10 @@ impl Cluster {
         let key = key_of(object);
         self.changes += 1;
         match kind {
-            Kind::Node => drop(self.nodes.remove(&object.name)),
+            Kind::Node => {
+                self.nodes.remove(&object.name);
+                self.set_tunnel(&object.name, None);
+            }
             Kind::Namespace => {
                 self.policy_inputs += 1;
                 self.namespaces.remove(&object.name);

@@ -39,6 +39,7 @@ fn routes(cluster: &Cluster, members: Vec<MemberView>, fresh: bool) -> Vec<Strin
             Hop::Node(ip) => format!("{cidr} via {ip}"),
             Hop::Services => format!("{cidr} services"),
             Hop::Nowhere => format!("{cidr} unreachable"),
+            Hop::Tunnel { index, .. } => format!("{cidr} dev {index}"),
             Hop::Interface(name) => format!("{cidr} dev {name}"),
         })
         .collect()

@@ -1,6 +1,6 @@
 //! The pod network of one node: addresses, links, routes, policy; and its part in gossip.
 //!
-//! Each subsystem ([`pods`], [`routes`], [`policy`], [`masquerade`], [`services`]) has a pure planner,
+//! Each subsystem ([`pods`], [`routes`], [`tunnel`], [`policy`], [`masquerade`], [`services`]) has a pure planner,
 //! its own state and a dirty flag. The [`engine`] runs them on one thread against the [`cluster`]
 //! state, and they act through [`kernel`], the only code that speaks netlink or nftables. The engine's
 //! events come from API watches ([`api`]), gossip ([`member`]), the node's sockets ([`serve`],
@@ -27,6 +27,7 @@ pub mod routes;
 pub mod serve;
 pub mod services;
 pub mod store;
+pub mod tunnel;
 pub mod withdraw;
 
 pub use pods::{ipam, links};

@@ -364,7 +364,8 @@ async fn follow_api(
     let reports = Connection::new(known, tls);
     tokio::spawn(api::follow(watches.clone(), events.clone()));
     tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
-    let engine::Outputs { applied, unrouted, .. } = outputs;
+    let engine::Outputs { applied, unrouted, tunnel, .. } = outputs;
+    tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), tunnel));
     tokio::spawn(api::report(reports.clone(), node.node_name.clone(), applied, unrouted, events));
     while view.changed().await.is_ok() {
         let known = endpoints(&node, &view.borrow_and_update());

@@ -12,6 +12,7 @@ pub use trellis_proto::file::FileError as StoreError;
 
 use crate::cluster::Cluster;
 use crate::ipam::Ipam;
+use crate::kernel::wireguard::Key;
 
 /// The format that this release writes.
 const VERSION: u32 = 1;
@@ -32,6 +33,12 @@ struct EpochFile {
 struct HeardFile {
     version: u32,
     heard: Vec<Heard>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct KeyFile {
+    version: u32,
+    key: Key,
 }
 
 /// The files of one netd.
@@ -91,6 +98,17 @@ impl Store {
     /// Writes the highest gossip epoch.
     pub fn save_epoch(&self, epoch: u64) -> Result<(), StoreError> {
         file::write_compact(&self.folder.join("gossip-epoch.json"), &EpochFile { version: VERSION, epoch })
+    }
+
+    /// The node's private WireGuard key, generated on first use. Only netd's user can read the file.
+    pub fn wireguard_key(&self) -> Result<Key, StoreError> {
+        let path = self.folder.join("wireguard-key.json");
+        if let Some(KeyFile { key, .. }) = read_or_set_aside(&path)? {
+            return Ok(key);
+        }
+        let key = rand::random();
+        file::write(&path, &KeyFile { version: VERSION, key })?;
+        Ok(key)
     }
 
     /// How far gossip heard the other nodes; empty on the first start, and when it cannot be understood.

@@ -5,6 +5,7 @@
 //! Left as it is: `net.ipv4.ip_forward`, which others may have come to rely on.
 
 use ipnetwork::Ipv4Network;
+use trellis_model::tunnel::Device;
 
 use crate::kernel::KernelError;
 use crate::kernel::nft::Nft;
@@ -16,7 +17,7 @@ use crate::store::Store;
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Withdrawn {
-    /// The tables for policy, masquerading and Services.
+    /// The tables for policy, masquerading, Services and the tunnel.
     pub tables: usize,
     /// Routes.
     pub routes: usize,
@@ -37,7 +38,7 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
         rtnl.delete_route(&route)?;
         done.routes += 1;
     }
-    for link in pod_links(rtnl.links()?) {
+    for link in own_links(rtnl.links()?) {
         rtnl.delete_link(&link.name)?;
         done.links += 1;
     }
@@ -57,10 +58,11 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
             done.tables += 1;
         }
     }
-    let mut services = crate::services::open_table()?;
-    if services.exists()? {
-        services.delete()?;
-        done.tables += 1;
+    for mut table in [crate::services::open_table()?, crate::tunnel::open_table()?] {
+        if table.exists()? {
+            table.delete()?;
+            done.tables += 1;
+        }
     }
     Ok(done)
 }
@@ -69,6 +71,7 @@ fn ours(routes: Vec<Route>) -> impl Iterator<Item = Route> {
     routes.into_iter().filter(|route| route.protocol == ROUTE_PROTOCOL)
 }
 
-fn pod_links(links: Vec<Link>) -> impl Iterator<Item = Link> {
-    links.into_iter().filter(|link| is_host_interface(&link.name))
+fn own_links(links: Vec<Link>) -> impl Iterator<Item = Link> {
+    let is_tunnel = |name: &str| Device::ALL.iter().any(|device| device.interface() == name);
+    links.into_iter().filter(move |link| is_host_interface(&link.name) || is_tunnel(&link.name))
 }

@@ -117,6 +117,19 @@ impl PodView {
         }
     }
 
+    /// The cluster's DNS server as egress rules see it: the Pod that such rules expect in Kubernetes.
+    pub fn dns_server(address: IpAddr) -> PodView {
+        let port = |name: &str, protocol| NamedPort { name: name.into(), protocol, port: 53 };
+        PodView {
+            namespace: "kube-system".into(),
+            name: "kube-dns".into(),
+            labels: BTreeMap::from([("k8s-app".into(), "kube-dns".into())]),
+            addresses: vec![address],
+            ports: vec![port("dns", Protocol::Udp), port("dns-tcp", Protocol::Tcp)],
+            ..PodView::default()
+        }
+    }
+
     /// The number of a named port, for that protocol.
     pub fn port_named(&self, name: &str, protocol: Protocol) -> Option<u16> {
         self.ports.iter().find(|p| p.name == name && p.protocol == protocol).map(|p| p.port)

@@ -53,7 +53,7 @@ impl Engine {
         }
         if self.pods.dirty {
             (self.policy.dirty, self.routes.dirty, self.masquerade.dirty) = (true, true, true);
-            (self.services.pods_dirty, self.services.topology_dirty) = (true, true);
+            (self.services.pods_dirty, self.services.topology_dirty, self.tunnel.dirty) = (true, true, true);
         }
         if self.policy.dirty {
             self.cluster.remember_local(self.pods.ipam.iter().flat_map(Ipam::in_use).map(|(uid, _)| uid));
@@ -64,12 +64,13 @@ impl Engine {
     pub(super) fn needs_pass(&mut self) -> bool {
         let inputs = inputs!(self);
         self.pods.needs_sync()
-            || self.routes.needs_sync(inputs)
-            || self.masquerade.needs_sync(inputs)
+            || self.tunnel.needs_sync(inputs)
+            || self.routes.needs_sync(inputs, &self.tunnel)
+            || self.masquerade.needs_sync(inputs, &self.tunnel)
             || self.policy.needs_sync(inputs)
     }
 
-    /// Updates policy, masquerading, links and routes, and invalidates the fast path's flow cache.
+    /// Updates policy, the tunnel, masquerading, links and routes, and invalidates the fast path's flow cache.
     pub(super) fn kernel_pass(&mut self) -> Result<(), KernelError> {
         let resync = std::mem::take(&mut self.resync);
         let result = self.sync_subsystems(resync);
@@ -100,10 +101,11 @@ impl Engine {
         if resync {
             conntrack::tune();
         }
-        repairs += self.masquerade.sync(inputs!(self), &host, &mut self.conntrack, resync);
+        self.tunnel.sync(inputs!(self), &mut host, &mut self.rtnl, resync)?;
+        repairs += self.masquerade.sync(inputs!(self), &self.tunnel, &mut self.conntrack, resync);
         repairs += self.pods.sync(&mut host, resync)?;
         let (ipam, failed) = (&self.pods.ipam, &mut self.pods.failed);
-        repairs += self.routes.sync(inputs!(self), &host, &mut self.rtnl, |destination, error| {
+        repairs += self.routes.sync(inputs!(self), &host, &self.tunnel, &mut self.rtnl, |destination, error| {
             if let Some((uid, _)) = ipam.iter().flat_map(Ipam::in_use).find(|(_, ip)| destination == (*ip).into()) {
                 failed.insert(uid.to_owned(), Arc::new(error));
             }

@@ -187,6 +187,8 @@ pub struct Outputs {
     pub applied: watch::Receiver<u64>,
     /// Which nodes' Pods cannot be reached from here.
     pub unrouted: watch::Receiver<super::Unrouted>,
+    /// What the Node should say about its tunnel, for as long as it says something else.
+    pub tunnel: watch::Receiver<Option<trellis_model::tunnel::NodeTunnel>>,
     /// What each `healthCheckNodePort` answers.
     pub health_checks: watch::Receiver<crate::services::HealthChecks>,
     /// What the DNS server answers from.

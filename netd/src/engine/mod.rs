@@ -3,7 +3,7 @@
 //! ```text
 //!   API watches ─┐
 //!   gossip view ─┤                 ┌── address allocation (on disk before the answer)
-//!   attach.sock ─┼─ Event ─► work ─┼── kernel pass: policy ─► masquerade ─► pods ─► routes
+//!   attach.sock ─┼─ Event ─► work ─┼── kernel pass: policy ─► tunnel ─► masquerade ─► pods ─► routes
 //!   handoff.sock ┤                 ├── services
 //!   kernel events, ticks           └── answers, applied revision
 //! ```
@@ -46,6 +46,7 @@ use crate::policy::Enforcer;
 use crate::routes::Routes;
 use crate::services::Proxy;
 use crate::store::{Store, StoreError};
+use crate::tunnel::Tunnel;
 
 /// The capacity of the event queue.
 pub const QUEUE: usize = 1024;
@@ -75,6 +76,7 @@ pub struct Engine {
     conntrack: Conntrack,
     pods: Pods,
     routes: Routes,
+    tunnel: Tunnel,
     policy: Enforcer,
     masquerade: Masquerader,
     services: Proxy,
@@ -130,6 +132,7 @@ impl Engine {
             conntrack: Conntrack::open()?,
             pods: Pods::open(config.clone(), store.clone())?,
             routes: Routes::default(),
+            tunnel: Tunnel::open(store.clone())?,
             policy: Enforcer::open()?,
             masquerade: Masquerader::open()?,
             services: Proxy::open()?,
@@ -152,6 +155,7 @@ impl Engine {
             nodes: engine.node_addresses.subscribe(),
             applied: engine.applied.subscribe(),
             unrouted: engine.routes.watch_unrouted(),
+            tunnel: engine.tunnel.watch_unpublished(),
             health_checks: engine.services.watch_health_checks(),
             zone: engine.zone.clone(),
         };
@@ -249,7 +253,12 @@ impl Engine {
 
     /// Schedules a resync if another program has changed nftables since the last call.
     fn check_nftables(&mut self) {
-        let own = [self.policy.nft.commits(), self.masquerade.nft.commits(), self.services.table.commits()];
+        let own = [
+            self.policy.nft.commits(),
+            self.masquerade.nft.commits(),
+            self.services.table.commits(),
+            self.tunnel.table.commits(),
+        ];
         let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
             (self.resync, self.services.verify) = (true, true);
@@ -294,7 +303,7 @@ impl Engine {
     fn mark_dirty(&mut self, kind: Kind) {
         match kind {
             Kind::Node => {
-                self.masquerade.dirty = true;
+                (self.masquerade.dirty, self.tunnel.dirty) = (true, true);
                 self.liveness_changed();
                 let nodes = self.cluster.nodes.values();
                 let addresses: Vec<IpAddr> = nodes.filter_map(|node| node.address).map(IpAddr::V4).collect();
@@ -302,7 +311,12 @@ impl Engine {
                     self.node_addresses.send_replace(addresses);
                 }
             }
-            Kind::Namespace | Kind::NetworkPolicy => self.policy.dirty = true,
+            Kind::Namespace => {
+                (self.policy.dirty, self.tunnel.dirty) = (true, true);
+                // After a reboot, an outdated mode could send unencrypted packets.
+                self.checkpoint.urgent |= self.cluster.take_mode_changed();
+            }
+            Kind::NetworkPolicy => self.policy.dirty = true,
             Kind::Pod => (self.policy.dirty, self.services.pods_dirty) = (true, true),
             // ClusterIPs are routed, and policy depends on the DNS address.
             Kind::Service => (self.routes.dirty, self.policy.dirty) = (true, true),

@@ -4,6 +4,7 @@
 //! that it was opened in, so nothing here ever enters one: the Pod's side is configured through
 //! the socket that the Pod's shim opened inside and handed over.
 
+mod attributes;
 pub mod conntrack;
 pub mod events;
 pub mod nft;
@@ -15,6 +16,8 @@ pub mod short;
 pub mod socket;
 pub mod sysctl;
 pub mod table;
+pub mod vxlan;
+pub mod wireguard;
 
 use std::io;
 

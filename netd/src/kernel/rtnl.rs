@@ -10,7 +10,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressSco
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::sys::socket::SockProtocol;
@@ -88,6 +88,8 @@ pub enum Target {
     Link(u32),
     /// To a gateway; the interface is found by the gateway's address unless given.
     Gateway(Ipv4Addr, u32),
+    /// To a gateway on this interface, although no route says that it is there.
+    OnLink(Ipv4Addr, u32),
     /// Nowhere, and senders are told.
     Unreachable,
     /// Something netd never makes.
@@ -219,6 +221,21 @@ impl Rtnl {
         }
     }
 
+    /// Sends a message that is already encoded. It is a dump if `flags` is exactly NLM_F_DUMP.
+    pub(super) fn raw(
+        &mut self,
+        verb: &'static str,
+        object: &str,
+        kind: u16,
+        flags: u16,
+        payload: &[u8],
+    ) -> Result<Vec<Reply>, KernelError> {
+        let dump = flags == netlink_packet_core::NLM_F_DUMP;
+        let mut bytes = frame(kind, NLM_F_REQUEST | flags | if dump { 0 } else { NLM_F_ACK }, payload);
+        let refused = |source| KernelError::Refused { verb, object: object.into(), source };
+        self.socket.request(&mut bytes, dump).map_err(refused)
+    }
+
     pub(super) fn ask(
         &mut self,
         verb: &'static str,
@@ -289,6 +306,10 @@ fn route_message(route: &Route) -> RouteMessage {
             if index != 0 {
                 attributes.push(RouteAttribute::Oif(index));
             }
+        }
+        Target::OnLink(gateway, index) => {
+            message.header.flags = RouteFlags::Onlink;
+            attributes.extend([RouteAttribute::Gateway(RouteAddress::Inet(gateway)), RouteAttribute::Oif(index)]);
         }
         Target::Unreachable | Target::Other => message.header.kind = RouteType::Unreachable,
     }

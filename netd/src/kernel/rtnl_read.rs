@@ -4,7 +4,7 @@ use netlink_packet_core::{DecodeError, Emitable, NlasIterator, Parseable, Parsea
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkHeader, LinkMessage, State};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -157,6 +157,9 @@ fn route(message: &RouteMessage) -> Option<Route> {
         }
     }
     let target = match (message.header.kind, gateway) {
+        (RouteType::Unicast, Some(gateway)) if message.header.flags.contains(RouteFlags::Onlink) => {
+            Target::OnLink(gateway, index)
+        }
         (RouteType::Unicast, Some(gateway)) => Target::Gateway(gateway, index),
         (RouteType::Unicast, None) => Target::Link(index),
         (RouteType::Unreachable, _) => Target::Unreachable,

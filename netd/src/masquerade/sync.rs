@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use ipnetwork::Ipv4Network;
-
 use super::Masquerade;
-use crate::engine::{Host, Inputs};
+use crate::cluster::NodeRecord;
+use crate::engine::Inputs;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::nft::Nft;
+use crate::tunnel::Tunnel;
 
 /// The delay after a refusal. Each try makes the kernel search for modules.
 const BACKOFF: Duration = Duration::from_secs(60);
@@ -18,7 +18,6 @@ pub(crate) struct Masquerader {
     /// Nodes or the pod CIDR may have changed.
     pub(crate) dirty: bool,
     pub(crate) nft: Nft,
-    underlay: Option<Ipv4Network>,
     /// What the last pass tried to write.
     attempted: Option<Masquerade>,
     /// The error that was logged last.
@@ -29,25 +28,34 @@ pub(crate) struct Masquerader {
 impl Masquerader {
     pub(crate) fn open() -> Result<Self, KernelError> {
         let nft = Nft::open_masquerade()?;
-        Ok(Self { dirty: true, nft, underlay: None, attempted: None, error: None, retry_at: None })
+        Ok(Self { dirty: true, nft, attempted: None, error: None, retry_at: None })
     }
 
-    fn desired(&self, inputs: &Inputs<'_>) -> Option<Masquerade> {
-        inputs.ipam.map(|ipam| Masquerade::new(ipam.cidr(), inputs.cluster.nodes.values(), self.underlay))
+    /// A tunnel carries only traffic between Pod CIDRs, so the address of a node behind it counts as outside.
+    fn desired(inputs: &Inputs<'_>, tunnel: &Tunnel) -> Option<Masquerade> {
+        let sees_pods = |address: &_| *address == inputs.config.advertise || tunnel.is_direct(*address);
+        let reduced = |node: &NodeRecord| NodeRecord { address: node.address.filter(sees_pods), ..node.clone() };
+        let nodes: Vec<NodeRecord> = inputs.cluster.nodes.values().map(reduced).collect();
+        inputs.ipam.map(|ipam| Masquerade::new(ipam.cidr(), &nodes, None))
     }
 
     /// Whether the desired table changed since the last pass. Does not ask the kernel.
-    pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>) -> bool {
-        self.dirty = self.dirty && self.attempted != self.desired(inputs);
+    pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>, tunnel: &Tunnel) -> bool {
+        self.dirty = self.dirty && self.attempted != Self::desired(inputs, tunnel);
         self.dirty
     }
 
     /// Returns the number of repairs. Must run before routes are added, so that a new node sees real Pod
     /// addresses from the first packet. An error is only logged: Pods work without this table.
-    pub(crate) fn sync(&mut self, inputs: &Inputs<'_>, host: &Host, conntrack: &mut Conntrack, resync: bool) -> u64 {
+    pub(crate) fn sync(
+        &mut self,
+        inputs: &Inputs<'_>,
+        tunnel: &Tunnel,
+        conntrack: &mut Conntrack,
+        resync: bool,
+    ) -> u64 {
         self.dirty = false;
-        self.underlay = host.underlay_network();
-        let Some(desired) = self.desired(inputs) else { return 0 };
+        let Some(desired) = Self::desired(inputs, tunnel) else { return 0 };
         let unchanged = self.attempted.as_ref() == Some(&desired);
         if unchanged && (!resync || self.retry_at.is_some_and(|at| Instant::now() < at)) {
             return 0;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use trellis_model::policy::{Compiler, NamedPort, PodPolicy, PodView, Protocol};
+use trellis_model::policy::{Compiler, PodPolicy, PodView};
 
 use super::{ActualTable, Ruleset};
 use crate::cluster::Cluster;
@@ -14,7 +14,6 @@ use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::nft::Nft;
-use crate::services::DNS_PORT;
 
 /// The policy of each local Pod, and the table that enforces it.
 #[derive(Debug, PartialEq, Eq)]
@@ -180,7 +179,7 @@ fn compile(cluster: &Cluster, here: &BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv
         Vec::new()
     } else {
         let pods = cluster.pods.iter().map(|(uid, record)| record.view(uid, here.get(uid).copied()));
-        pods.chain(cluster.services.dns_address().map(dns_server)).collect()
+        pods.chain(cluster.services.dns_address().map(|ip| PodView::dns_server(ip.into()))).collect()
     };
     let mut compiler = Compiler::new(&policies, &pods, &namespaces);
     here.iter()
@@ -189,19 +188,6 @@ fn compile(cluster: &Cluster, here: &BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv
             Some((*address, compiler.compile(&view)))
         })
         .collect()
-}
-
-/// The node's DNS server as egress rules see it: the Pod that such rules expect in Kubernetes.
-fn dns_server(address: Ipv4Addr) -> PodView {
-    let port = |name: &str, protocol| NamedPort { name: name.into(), protocol, port: DNS_PORT };
-    PodView {
-        namespace: "kube-system".into(),
-        name: "kube-dns".into(),
-        labels: BTreeMap::from([("k8s-app".into(), "kube-dns".into())]),
-        addresses: vec![address.into()],
-        ports: vec![port("dns", Protocol::Udp), port("dns-tcp", Protocol::Tcp)],
-        ..PodView::default()
-    }
 }
 
 #[cfg(test)]

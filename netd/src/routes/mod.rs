@@ -20,6 +20,7 @@ use std::net::Ipv4Addr;
 use ipnetwork::Ipv4Network;
 
 use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
+use crate::tunnel::OnLink;
 
 /// How to a destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +29,15 @@ pub enum Hop {
     Interface(String),
     /// Another node, by its underlay address.
     Node(Ipv4Addr),
+    /// Another node, behind the tunnel device.
+    Tunnel {
+        /// The device.
+        index: u32,
+        /// The node's underlay address, if the device needs a next hop.
+        via: Option<Ipv4Addr>,
+        /// The source of this node's own packets. Replies to it take the tunnel too.
+        source: Ipv4Addr,
+    },
     /// ClusterIPs. The route only lets a socket on the node connect; DNAT then changes the destination.
     Services,
     /// A dead node, or an address nobody has: tell senders at once.
@@ -76,6 +86,7 @@ impl fmt::Display for Step {
         match route.target {
             Target::Link(index) => write!(f, "dev {index}"),
             Target::Gateway(gateway, index) => write!(f, "via {gateway} dev {index}"),
+            Target::OnLink(gateway, index) => write!(f, "via {gateway} dev {index} onlink"),
             Target::Unreachable | Target::Other => f.write_str("unreachable"),
         }?;
         if route.metric == 0 { Ok(()) } else { write!(f, " metric {}", route.metric) }
@@ -85,9 +96,12 @@ impl fmt::Display for Step {
 /// What to do; empty when all is as it should be. Removals come first, so that an interface's
 /// route never competes with an old one. O(routes).
 pub fn plan(desired: &DesiredRoutes, actual: &ActualRoutes) -> Vec<Step> {
-    let resolved =
-        desired.routes.iter().filter_map(|(destination, hop)| resolve(*destination, hop, desired.source, actual));
-    let to_nodes = desired.routes.iter().filter(|(_, hop)| matches!(hop, Hop::Node(_)));
+    let on_link = OnLink::new(actual.underlay, &actual.routes);
+    let resolved = desired
+        .routes
+        .iter()
+        .filter_map(|(destination, hop)| resolve(*destination, hop, desired.source, actual, &on_link));
+    let to_nodes = desired.routes.iter().filter(|(_, hop)| matches!(hop, Hop::Node(_) | Hop::Tunnel { .. }));
     let wanted: Vec<Route> = resolved.chain(to_nodes.map(|(cidr, _)| unreachable(*cidr, LAST_METRIC))).collect();
     let place = |route: &Route| (route.destination, route.metric);
     let places: HashSet<_> = wanted.iter().map(place).collect();
@@ -107,29 +121,38 @@ fn unreachable(destination: Ipv4Network, metric: u32) -> Route {
     Route { destination, target: Target::Unreachable, source: None, metric, protocol: ROUTE_PROTOCOL }
 }
 
-/// Nodes that no route leads to, since their addresses are not of our own network: packets to Pods
-/// are routed, not wrapped, and a router between would not know where to send them.
+/// The nodes with a direct hop that are not on-link. A router in between would not know where to send Pod packets.
 pub fn off_link(desired: &DesiredRoutes, actual: &ActualRoutes) -> BTreeMap<Ipv4Network, Ipv4Addr> {
-    let Some((_, network)) = actual.underlay else { return BTreeMap::new() };
+    let on_link = OnLink::new(actual.underlay, &actual.routes);
     let nodes = desired.routes.iter().filter_map(|(cidr, hop)| match hop {
-        Hop::Node(address) if !network.contains(*address) => Some((*cidr, *address)),
+        Hop::Node(address) if !on_link.contains(*address) => Some((*cidr, *address)),
         _ => None,
     });
     nodes.collect()
 }
 
 /// None: not possible now (the interface is not there yet).
-fn resolve(destination: Ipv4Network, hop: &Hop, source: Option<Ipv4Addr>, actual: &ActualRoutes) -> Option<Route> {
+fn resolve(
+    destination: Ipv4Network,
+    hop: &Hop,
+    source: Option<Ipv4Addr>,
+    actual: &ActualRoutes,
+    on_link: &OnLink,
+) -> Option<Route> {
     let route = |target| Route { destination, target, source, metric: 0, protocol: ROUTE_PROTOCOL };
     Some(match hop {
         Hop::Interface(name) => route(Target::Link(*actual.interfaces.get(name)?)),
         Hop::Node(address) => {
-            let (index, network) = actual.underlay?;
-            if network.contains(*address) {
+            let (index, _) = actual.underlay?;
+            if on_link.contains(*address) {
                 route(Target::Gateway(*address, index))
             } else {
                 unreachable(destination, 0)
             }
+        }
+        Hop::Tunnel { index, via, source } => {
+            let target = via.map_or(Target::Link(*index), |via| Target::OnLink(via, *index));
+            Route { source: Some(*source), ..route(target) }
         }
         Hop::Services => route(Target::Link(actual.underlay?.0)),
         Hop::Nowhere => unreachable(destination, 0),

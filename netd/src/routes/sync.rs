@@ -11,6 +11,7 @@ use crate::engine::{Host, Inputs};
 use crate::kernel::KernelError;
 use crate::kernel::rtnl::Rtnl;
 use crate::links::host_interface;
+use crate::tunnel::Tunnel;
 
 /// The most unrouted nodes that are reported to the control plane.
 const MAX_PEERS: usize = 64;
@@ -31,8 +32,8 @@ pub(crate) struct Routes {
     pub(crate) dirty: bool,
     /// `None` unless the last pass succeeded completely.
     applied: Option<DesiredRoutes>,
-    /// Pod CIDRs and addresses of the nodes outside the underlay subnet.
-    off_link: BTreeMap<Ipv4Network, Ipv4Addr>,
+    /// Pod CIDRs and addresses of the live nodes that neither a direct route nor the tunnel reaches.
+    pathless: BTreeMap<Ipv4Network, Ipv4Addr>,
     unrouted: watch::Sender<Unrouted>,
 }
 
@@ -46,8 +47,12 @@ impl Routes {
     }
 
     /// Whether the desired routes differ from the applied ones. Does not ask the kernel.
-    pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>) -> bool {
-        self.dirty = self.dirty && self.applied.as_ref().is_none_or(|routes| desired(inputs, routes.source) != *routes);
+    pub(crate) fn needs_sync(&mut self, inputs: &Inputs<'_>, tunnel: &Tunnel) -> bool {
+        let is_current = |applied: &DesiredRoutes| {
+            let (routes, pathless) = desired(inputs, tunnel, applied.source);
+            routes == *applied && pathless == self.pathless
+        };
+        self.dirty = self.dirty && !self.applied.as_ref().is_some_and(is_current);
         self.dirty
     }
 
@@ -57,13 +62,14 @@ impl Routes {
         &mut self,
         inputs: &Inputs<'_>,
         host: &Host,
+        tunnel: &Tunnel,
         rtnl: &mut Rtnl,
         mut failed: impl FnMut(Ipv4Network, KernelError),
     ) -> Result<u64, KernelError> {
-        let desired = desired(inputs, host.underlay.map(|_| inputs.config.advertise));
+        let (desired, pathless) = desired(inputs, tunnel, host.underlay.map(|_| inputs.config.advertise));
         let interfaces = host.links.iter().map(|link| (link.name.clone(), link.index)).collect();
         let actual = ActualRoutes { routes: rtnl.routes()?, interfaces, underlay: host.underlay };
-        self.report_unrouted(inputs, host.underlay_network(), super::off_link(&desired, &actual));
+        self.report_unrouted(inputs, host.underlay_network(), pathless);
         let steps = super::plan(&desired, &actual);
         let mut complete = true;
         for step in &steps {
@@ -88,26 +94,21 @@ impl Routes {
         &mut self,
         inputs: &Inputs<'_>,
         network: Option<Ipv4Network>,
-        off_link: BTreeMap<Ipv4Network, Ipv4Addr>,
+        pathless: BTreeMap<Ipv4Network, Ipv4Addr>,
     ) {
-        for (cidr, address) in &off_link {
-            if self.off_link.get(cidr) != Some(address) {
-                tracing::error!(%cidr, node = %address, own = %inputs.config.advertise,
-                    "a node's address is outside this node's subnet, so its Pods are unreachable from here. \
-                     Pod traffic is routed without an overlay, so all nodes must be in one subnet: \
-                     see --advertise-address of `trellis cluster init` and `join`");
-            }
+        for (cidr, address) in pathless.iter().filter(|(cidr, address)| self.pathless.get(cidr) != Some(address)) {
+            tracing::warn!(%cidr, node = %address,
+                "no route to a node's Pods: it needs a tunnel that one side has not set up; see `trellis net tunnels`");
         }
-        for (cidr, address) in self.off_link.iter().filter(|(cidr, _)| !off_link.contains_key(cidr)) {
-            tracing::info!(%cidr, node = %address, "a previously unreachable node is now in this subnet or was \
-                removed");
+        for (cidr, address) in self.pathless.iter().filter(|(cidr, _)| !pathless.contains_key(cidr)) {
+            tracing::info!(%cidr, node = %address, "a node without a route now has one, or is gone");
         }
-        let named = off_link.iter().map(|(cidr, address)| {
+        let named = pathless.iter().map(|(cidr, address)| {
             let name = inputs.cluster.node_of(*cidr);
             (name.unwrap_or_else(|| cidr.to_string()), *address)
         });
         let now = Unrouted { network, peers: named.take(MAX_PEERS).collect() };
-        self.off_link = off_link;
+        self.pathless = pathless;
         self.unrouted.send_if_modified(|reported| {
             let changed = *reported != now;
             *reported = now;
@@ -116,14 +117,28 @@ impl Routes {
     }
 }
 
-fn desired(inputs: &Inputs<'_>, source: Option<Ipv4Addr>) -> DesiredRoutes {
+/// Also returns the live nodes that there is no path to.
+fn desired(
+    inputs: &Inputs<'_>,
+    tunnel: &Tunnel,
+    source: Option<Ipv4Addr>,
+) -> (DesiredRoutes, BTreeMap<Ipv4Network, Ipv4Addr>) {
     let ranges = inputs.cluster.services.cluster_ip_ranges();
     let mut routes: BTreeMap<_, _> = ranges.into_iter().map(|range| (range, Hop::Services)).collect();
-    routes.extend(inputs.cluster.node_routes(&inputs.config.node_name, inputs.view, inputs.api_is_fresh));
+    let mut pathless = BTreeMap::new();
+    for (cidr, mut hop) in inputs.cluster.node_routes(&inputs.config.node_name, inputs.view, inputs.api_is_fresh) {
+        if let Hop::Node(address) = hop {
+            hop = tunnel.hop(address).unwrap_or_else(|| {
+                pathless.insert(cidr, address);
+                Hop::Nowhere
+            });
+        }
+        routes.insert(cidr, hop);
+    }
     if let Some(ipam) = inputs.ipam {
         // Packets to unallocated addresses must not leave by a default route.
         routes.insert(ipam.cidr(), Hop::Nowhere);
         routes.extend(ipam.in_use().map(|(uid, address)| (address.into(), Hop::Interface(host_interface(uid)))));
     }
-    DesiredRoutes { routes, source }
+    (DesiredRoutes { routes, source }, pathless)
 }

@@ -1,8 +1,8 @@
 //! What it means for a Node that its netd finds no route to others' Pods.
 //!
-//! Packets between Pods are routed, not wrapped, so nodes whose addresses are of different subnets
-//! cannot reach each other's Pods. Both sides say so of each other, yet only one of them is to be
-//! taken out of use: a single machine that joined with a wrong address must not make the scheduler
+//! Two nodes have no route between their Pods if they need a tunnel and one of them lacks it.
+//! Both sides say so of each other, yet only one of them is to be
+//! taken out of use: a single machine without the tunnel must not make the scheduler
 //! shun all the others. A node's *side* is every node that it does report a route to, itself
 //! included; of two sides the larger one stays in use, and of two equal ones that with the oldest
 //! node. The Node on the other side gets NetworkUnavailable, in the words of Kubernetes' route
@@ -58,7 +58,7 @@ pub fn find(node: &str, reports: &Reports, ages: impl FnOnce() -> Ages) -> Findi
         let theirs = side(peer, reports.get(peer.as_str()).map(|r| &**r), &ages);
         (theirs.0, std::cmp::Reverse(theirs.1)) > (mine.0, std::cmp::Reverse(mine.1))
     });
-    let message = message(node, own, &missing, beaten);
+    let message = message(node, own, &missing);
     if beaten { Finding::CutOff(message) } else { Finding::SomeUnrouted(message) }
 }
 
@@ -79,23 +79,18 @@ fn side<'a>(node: &str, reach: Option<&Reach>, ages: &'a Ages) -> (usize, Option
     (count, oldest)
 }
 
-fn message(node: &str, own: &Reach, missing: &[&String], cut_off: bool) -> String {
+fn message(node: &str, own: &Reach, missing: &[&String]) -> String {
     let address = |peer: &str| own.unrouted.get(peer).map(String::as_str).unwrap_or_default();
     let mut named: Vec<String> =
         missing.iter().take(MAX_NAMED).map(|peer| format!("{peer} ({})", address(peer))).collect();
     if missing.len() > MAX_NAMED {
         named.push(format!("{} more", missing.len() - MAX_NAMED));
     }
-    let advice = if cut_off {
-        format!("give {node} an address of their subnet (--advertise-address of `trellis cluster join`)")
-    } else {
-        "give them an address of this subnet (--advertise-address of `trellis cluster join`)".to_owned()
-    };
     format!(
-        "No route from {node} to the Pods of {}: outside its subnet {}. Pod traffic is routed without an overlay, \
-         so all nodes must be in one subnet: {advice}.",
-        named.join(", "),
-        own.network
+        "No route from {node} ({}) to the Pods of {}: they need a tunnel, and one side has none. \
+         `trellis net tunnels` shows why.",
+        own.network,
+        named.join(", ")
     )
 }
 

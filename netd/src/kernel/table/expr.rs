@@ -10,6 +10,8 @@ const VERDICT_REGISTER: u32 = 0;
 /// NFT_REG32_00. A concatenation fills consecutive registers.
 const REGISTER: u32 = 8;
 const META_MARK: u32 = 3;
+const META_IIF: u32 = 4;
+const META_OIF: u32 = 5;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
 const CT_PROTO_DST: u32 = 12;
@@ -103,6 +105,14 @@ pub enum Expr {
     ProtocolIs(u8),
     /// `th dport N`
     PortIs(u16),
+    /// `iif INDEX`
+    InputIs(u32),
+    /// `oif INDEX`
+    OutputIs(u32),
+    /// `ip saddr & MASK @SET`
+    SourceNetworkIn(Ipv4Addr, &'static str),
+    /// `notrack`
+    NoTrack,
     /// `ct state new`
     NewConnection,
     /// None of these bits of the packet mark is set.
@@ -147,6 +157,17 @@ impl Expr {
                 load(list, &[Field::Port], REGISTER);
                 compare(list, true, &port.to_be_bytes());
             }
+            Self::InputIs(index) | Self::OutputIs(index) => {
+                let key = if matches!(self, Self::InputIs(_)) { META_IIF } else { META_OIF };
+                simple(list, "meta", &[(1, REGISTER), (2, key)]);
+                compare(list, true, &index.to_ne_bytes());
+            }
+            Self::SourceNetworkIn(mask, set) => {
+                load(list, &[Field::Source], REGISTER);
+                bitwise(list, mask.octets(), [0; 4]);
+                lookup(list, &[], set, None);
+            }
+            Self::NoTrack => simple(list, "notrack", &[]),
             Self::NewConnection => {
                 simple(list, "ct", &[(1, REGISTER), (2, CT_STATE)]);
                 bitwise(list, CT_STATE_NEW.to_ne_bytes(), [0; 4]);

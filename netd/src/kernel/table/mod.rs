@@ -3,7 +3,6 @@
 //!
 //! Messages are encoded here from the numbers in `linux/netfilter/nf_tables.h`.
 
-mod attributes;
 mod expr;
 mod read;
 
@@ -13,8 +12,8 @@ use nix::sys::socket::SockProtocol;
 
 pub use expr::{Expr, Field, Verdict};
 
-use self::attributes::Writer;
 use super::KernelError;
+use super::attributes::{self, Writer};
 use super::socket::{NetlinkSocket, frame};
 
 /// `nfgenmsg` for NFPROTO_IPV4.

@@ -1,4 +1,4 @@
-//! Netlink attributes as nftables uses them: numbers are big-endian, strings end with NUL.
+//! Netlink attributes. Strings end with NUL, and `numbers` are big-endian, as nftables has them.
 
 const NESTED: u16 = 1 << 15;
 const TYPE_MASK: u16 = 0x3fff;

@@ -1,0 +1,130 @@
+//! Tunnels to the nodes that direct routes cannot or must not reach. The planning here is pure.
+//!
+//! A node has at most one tunnel device. It publishes that device on its Node once the device and its
+//! packet filter exist, and sends through the tunnel only to nodes that have published the same kind.
+
+mod guard;
+mod sync;
+
+pub(crate) use guard::open_table;
+pub(crate) use sync::Tunnel;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use ipnetwork::Ipv4Network;
+use trellis_model::tunnel::{Device, Mode, NodeTunnel};
+
+use crate::kernel::rtnl::{ROUTE_PROTOCOL, Route, Target};
+use crate::kernel::wireguard::Key;
+
+/// Decides whether the kernel reaches an address without a router.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OnLink {
+    underlay: Option<(u32, Ipv4Network)>,
+    /// The routes that netd did not make, best first.
+    routes: Vec<Route>,
+}
+
+impl OnLink {
+    /// `underlay` is the index and network of the interface with the node's address.
+    pub fn new(underlay: Option<(u32, Ipv4Network)>, routes: &[Route]) -> Self {
+        let mut routes: Vec<Route> = routes.iter().filter(|route| route.protocol != ROUTE_PROTOCOL).copied().collect();
+        routes.sort_by_key(|route| (std::cmp::Reverse(route.destination.prefix()), route.metric));
+        Self { underlay, routes }
+    }
+
+    /// The interface's own network counts even while its route is missing, so that a link flap changes no MTU.
+    pub fn contains(&self, address: Ipv4Addr) -> bool {
+        let Some((index, network)) = self.underlay else { return true };
+        match self.routes.iter().find(|route| route.destination.contains(address)) {
+            Some(route) if route.target == Target::Link(index) => true,
+            Some(Route { target: Target::Gateway(..) | Target::OnLink(..), destination, .. })
+                if destination.prefix() >= network.prefix() =>
+            {
+                false
+            }
+            _ => network.contains(address),
+        }
+    }
+}
+
+/// Another node.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer<'a> {
+    /// Its underlay address.
+    pub address: Ipv4Addr,
+    /// Where its Pods are.
+    pub pod_cidrs: &'a [Ipv4Network],
+    /// What it has published.
+    pub tunnel: Option<&'a NodeTunnel>,
+}
+
+/// A node at the other end of the tunnel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// Where its Pods are.
+    pub pod_cidrs: Vec<Ipv4Network>,
+    /// Its public key, under WireGuard.
+    pub key: Option<Key>,
+}
+
+/// How this node should reach the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The device that it needs.
+    pub device: Option<Device>,
+    /// See [`NodeTunnel::required`].
+    pub required: bool,
+    /// The nodes behind the device, by underlay address.
+    pub endpoints: BTreeMap<Ipv4Addr, Endpoint>,
+    /// The nodes with direct routes. A node in neither set has no route.
+    pub direct: BTreeSet<Ipv4Addr>,
+    /// The Pod CIDRs from which no unencrypted packet may arrive.
+    pub encrypted: BTreeSet<Ipv4Network>,
+}
+
+impl Plan {
+    /// O(peers · routes that netd did not make).
+    pub fn new(mode: Mode, peers: &[Peer<'_>], on_link: &OnLink) -> Self {
+        // A node of release 0.1 can use no tunnel, so it is no reason to lower every Pod's MTU.
+        let required = peers.iter().any(|peer| peer.tunnel.is_some() && !on_link.contains(peer.address));
+        let wanted = required || peers.iter().any(|peer| peer.tunnel.is_some_and(|tunnel| tunnel.required));
+        let device = match mode {
+            Mode::Auto => wanted.then_some(Device::Vxlan),
+            Mode::Vxlan => Some(Device::Vxlan),
+            Mode::Wireguard => Some(Device::Wireguard),
+        };
+        let mut plan = Self { device, required, ..Self::default() };
+        let mut keys = BTreeSet::new();
+        for peer in peers {
+            let ready = peer.tunnel.filter(|tunnel| device.is_some() && tunnel.device == device);
+            let endpoint = |key| Endpoint { pod_cidrs: peer.pod_cidrs.to_vec(), key };
+            if mode == Mode::Wireguard {
+                plan.encrypted.extend(peer.pod_cidrs);
+                // The kernel has one endpoint for each key.
+                if let Some(key) = ready.and_then(public_key).filter(|key| keys.insert(*key)) {
+                    plan.endpoints.insert(peer.address, endpoint(Some(key)));
+                }
+                continue;
+            }
+            // A node may send through the tunnel to one that replies directly, so every ready node is an endpoint.
+            if ready.is_some() {
+                plan.endpoints.insert(peer.address, endpoint(None));
+            }
+            if on_link.contains(peer.address) && (mode == Mode::Auto || ready.is_none()) {
+                plan.direct.insert(peer.address);
+            }
+        }
+        plan
+    }
+}
+
+fn public_key(tunnel: &NodeTunnel) -> Option<Key> {
+    BASE64_STANDARD.decode(tunnel.public_key.as_ref()?).ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests;
