@@ -7,8 +7,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use crate::error::CliError;
 use crate::verbs::{
     api_resources, apply, attach, autoscale, cluster, cluster_info, completion, config, cordon, cp, create, debug,
-    delete, describe, diff, drain, edit, events, exec, expose, get, image, label, logs, node, patch, port_forward,
-    replace, rollout, run, scale, set, taint, top, version, wait,
+    delete, describe, diff, drain, edit, events, exec, expose, get, image, label, logs, net, node, patch, port_forward,
+    replace, rollout, run, scale, set, taint, top, version, wait, why,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -63,6 +63,12 @@ pub enum Verb {
     /// Show the details and Events of objects
     #[command(after_help = describe::EXAMPLES)]
     Describe(describe::Args),
+    /// Find out why a workload, Pod, Service, claim or Node does not work
+    #[command(after_help = why::EXAMPLES)]
+    Why(why::Args),
+    /// Explain what NetworkPolicies allow, and how nodes reach each other
+    #[command(after_help = net::EXAMPLES)]
+    Net(net::Args),
     /// Show what apply would change
     #[command(after_help = diff::EXAMPLES)]
     Diff(diff::Args),
@@ -196,6 +202,8 @@ impl Cli {
             Verb::Expose(a) => expose::run(g, a).await,
             Verb::Get(a) => get::run(g, a).await,
             Verb::Describe(a) => describe::run(g, a).await,
+            Verb::Why(a) => why::run(g, a).await,
+            Verb::Net(a) => net::run(g, a).await,
             Verb::Diff(a) => diff::run(g, a).await,
             Verb::Patch(a) => patch::run(g, a).await,
             Verb::Run(a) => run::run(g, a).await,

@@ -179,6 +179,11 @@ impl Session {
         Session::open(&Global { config: Some("/nonexistent/config.json".into()), ..Global::default() })
     }
 
+    /// The same connection, with another namespace for calls that name none.
+    pub fn in_namespace(&self, namespace: &str) -> Session {
+        Session { namespace: namespace.to_owned(), ..self.clone() }
+    }
+
     /// Makes [`Session::kinds`] answer without asking the server.
     pub fn skip_discovery(&mut self) {
         self.kinds = Arc::new(OnceCell::from(builtin::all().clone()));

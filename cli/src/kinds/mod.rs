@@ -93,6 +93,7 @@ impl Kind {
         version: "v2",
         ..Info::named("autoscaling", "HorizontalPodAutoscaler", "horizontalpodautoscalers", true)
     });
+    pub const CLAIM: Kind = Kind(&Info::named("", "PersistentVolumeClaim", "persistentvolumeclaims", true));
     pub const CONFIG_MAP: Kind = Kind(&Info::named("", "ConfigMap", "configmaps", true));
     pub const CONTROLLER_REVISION: Kind = Kind(&Info::named("apps", "ControllerRevision", "controllerrevisions", true));
     pub const CRON_JOB: Kind = Kind(&Info::named("batch", "CronJob", "cronjobs", true));
@@ -101,6 +102,7 @@ impl Kind {
     pub const EVENT: Kind = Kind(&Info::named("", "Event", "events", true));
     pub const JOB: Kind = Kind(&Info::named("batch", "Job", "jobs", true));
     pub const NAMESPACE: Kind = Kind(&Info::named("", "Namespace", "namespaces", false));
+    pub const NETWORK_POLICY: Kind = Kind(&Info::named("networking.k8s.io", "NetworkPolicy", "networkpolicies", true));
     pub const NODE: Kind = Kind(&Info::named("", "Node", "nodes", false));
     pub const POD: Kind = Kind(&Info::named("", "Pod", "pods", true));
     pub const REPLICA_SET: Kind = Kind(&Info::named("apps", "ReplicaSet", "replicasets", true));
@@ -111,6 +113,8 @@ impl Kind {
     pub const PRIORITY_CLASS: Kind = Kind(&Info::named("scheduling.k8s.io", "PriorityClass", "priorityclasses", false));
     pub const RESOURCE_QUOTA: Kind = Kind(&Info::named("", "ResourceQuota", "resourcequotas", true));
     pub const SERVICE_ACCOUNT: Kind = Kind(&Info::named("", "ServiceAccount", "serviceaccounts", true));
+    pub const STORAGE_CLASS: Kind = Kind(&Info::named("storage.k8s.io", "StorageClass", "storageclasses", false));
+    pub const VOLUME: Kind = Kind(&Info::named("", "PersistentVolume", "persistentvolumes", false));
 }
 
 impl Kind {

@@ -5,7 +5,7 @@
 mod source;
 
 use serde_json::{Value, json};
-pub use source::{Source, read_file};
+pub use source::{Input, Source, read_file};
 
 use crate::error::CliError;
 use crate::kinds::{Kind, Kinds, builtin};

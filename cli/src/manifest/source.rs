@@ -36,6 +36,11 @@ pub struct Input {
 }
 
 impl Source {
+    /// A file, or a directory with its subdirectories.
+    pub fn tree(path: &str) -> Self {
+        Self { filename: vec![path.to_owned()], recursive: true, kustomize: None }
+    }
+
     /// Whether neither -f nor -k was given.
     pub fn is_empty(&self) -> bool {
         self.filename.is_empty() && self.kustomize.is_none()

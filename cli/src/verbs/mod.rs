@@ -26,6 +26,7 @@ pub mod get;
 pub mod image;
 pub mod label;
 pub mod logs;
+pub mod net;
 pub mod node;
 pub mod patch;
 pub mod port_forward;
@@ -39,6 +40,7 @@ pub mod top;
 mod until;
 pub mod version;
 pub mod wait;
+pub mod why;
 mod write;
 
 use std::time::Duration;

@@ -7,6 +7,7 @@ mod images;
 mod log_file;
 mod logs;
 mod metrics;
+mod probes;
 
 use crate::pod::{
     registry::{ContainerView, PodView},
@@ -22,6 +23,7 @@ use trellis_proto::{
         images_server::{Images, ImagesServer},
         metrics_server::MetricsServer,
         pods_server::{Pods, PodsServer},
+        probes_server::ProbesServer,
     },
     identity::Identity,
     node_config::NodeConfig,
@@ -75,6 +77,7 @@ pub async fn start(ctx: Arc<Context>, config: &NodeConfig, credentials: &Arc<Cre
                 .max_concurrent_streams(STREAMS_MAX)
                 .add_service(PodsServer::with_interceptor(service.clone(), members_only))
                 .add_service(MetricsServer::with_interceptor(metrics::Service::new(ctx.clone()), members_only))
+                .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
                 .add_service(ImagesServer::with_interceptor(service, members_only))
                 .serve_with_incoming(incoming)
                 .await;

@@ -1,0 +1,316 @@
+//! `net can-reach`: decides one connection, and names the policies and rules behind the answer.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use serde_json::Value;
+use trellis_model::policy::{PodView, Protocol};
+use trellis_proto::api::ProbeOutcome;
+
+use super::policies::{Direction, Policies, Remote, typed};
+use super::ports::protocol_name;
+use super::probe;
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::session::{Query, Session, identity};
+use crate::{duration, output, verbs};
+
+/// The most endpoints of a Service that are explained one by one.
+const MAX_SHOWN: usize = 5;
+
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// The Pod that connects; a workload stands for one of its Pods
+    #[arg(value_name = "[NAMESPACE/][TYPE/]NAME")]
+    source: String,
+    /// A Pod, workload, Service or IPv4 address; without a port, every port is considered
+    #[arg(value_name = "DESTINATION[:PORT]")]
+    destination: String,
+    /// Protocol [default: that of the Service's or the named port, or tcp]
+    #[arg(long, value_parser = ["tcp", "udp", "sctp"], ignore_case = true)]
+    protocol: Option<String>,
+    /// Also send a real packet from the Pod, and fail unless something listens
+    #[arg(long)]
+    probe: bool,
+    /// How long the probe waits for an answer, up to 10s
+    #[arg(long, value_parser = duration::limit, default_value = "2s")]
+    timeout: Duration,
+}
+
+/// A running Pod.
+struct Running {
+    view: PodView,
+    address: IpAddr,
+    node: String,
+}
+
+impl Running {
+    fn of(pod: &Value) -> Result<Self, CliError> {
+        let view = PodView::from_pod(&typed(pod)?);
+        let missing = || CliError::Local(format!("pod {0} has no IP address; see `trellis why pod/{0}`", view.name));
+        let address = view.addresses.first().copied().ok_or_else(missing)?;
+        Ok(Self { view, address, node: pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned() })
+    }
+
+    fn remote(&self) -> Remote<'_> {
+        Remote { address: self.address, pod: Some(&self.view) }
+    }
+
+    fn name(&self) -> String {
+        format!("pod {}/{}", self.view.namespace, self.view.name)
+    }
+
+    /// Why no policy applies between the two, if that is so.
+    fn exempt_with(&self, other: &Self) -> Option<&'static str> {
+        if self.view.uid == other.view.uid {
+            return Some("a Pod can always reach itself");
+        }
+        let local = self.node == other.node && (self.view.host_network || other.view.host_network);
+        local.then_some("traffic between a Pod and its own node is not filtered")
+    }
+}
+
+/// The evaluation so far.
+struct Check<'a> {
+    session: &'a Session,
+    policies: Policies,
+    from: Running,
+    protocol: Option<Protocol>,
+    lines: Vec<String>,
+}
+
+/// The verdict of the policies, and where a probe should go.
+struct Verdict {
+    allowed: bool,
+    to: String,
+    target: Option<(IpAddr, (Protocol, u16))>,
+}
+
+pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+    let (name, port) = args.destination.split_once(':').map_or((&*args.destination, None), |(n, p)| (n, Some(p)));
+    let (kind, source) = find(session, &args.source, false).await?;
+    let from = Running::of(&pod_of(session, kind, source).await?)?;
+    let protocol = args.protocol.as_ref().and_then(|text| Protocol::parse(Some(&text.to_ascii_uppercase())));
+    let mut check =
+        Check { session, policies: Policies::of_cluster(session).await?, from, protocol, lines: Vec::new() };
+    let verdict = match name.parse::<Ipv4Addr>() {
+        Ok(address) => check.address(address.into(), port).await?,
+        Err(_) => match find(session, name, true).await? {
+            (kind, service) if kind == Kind::SERVICE => check.service(&service, port).await?,
+            (kind, object) => check.pod(&Running::of(&pod_of(session, kind, object).await?)?, port)?,
+        },
+    };
+    let mut reached = verdict.allowed;
+    if args.probe {
+        let (address, to) =
+            verdict.target.ok_or_else(|| CliError::Usage("--probe needs a port and an address".into()))?;
+        let (works, text) = match (probe::send(session, &check.from.view, address, to, args.timeout).await?, to.0) {
+            (ProbeOutcome::Answered, _) => (true, "answered"),
+            (ProbeOutcome::Refused, _) => (false, "refused; nothing listens on that port"),
+            (ProbeOutcome::TimedOut, Protocol::Udp) => (true, "no answer, which proves nothing for UDP"),
+            (ProbeOutcome::TimedOut, _) => (false, "timed out; the packet was dropped"),
+            (ProbeOutcome::Unreachable | ProbeOutcome::Unspecified, _) => (false, "unreachable; there is no route"),
+        };
+        reached &= works;
+        check.lines.push(format!("probe to {address}:{}: {text}", to.1));
+    }
+    let (word, verb) = if reached { ("yes", "can") } else { ("no", "cannot") };
+    let text = format!("{word}: {} {verb} reach {}\n  {}\n", check.from.name(), verdict.to, check.lines.join("\n  "));
+    output::print(&output::escaped(&text))?;
+    if reached { Ok(()) } else { Err(CliError::Exit(1)) }
+}
+
+/// Looks up `[NAMESPACE/][TYPE/]NAME`. Without a type it is a Pod, or else a Service if that is allowed.
+async fn find(session: &Session, text: &str, or_service: bool) -> Result<(Kind, Value), CliError> {
+    let kinds = session.kinds().await?;
+    let (namespace, kind, name) = match text.split('/').collect::<Vec<_>>()[..] {
+        [name] => (&*session.namespace, None, name),
+        [first, name] => kinds.named(first).map_or((first, None, name), |kind| (&*session.namespace, Some(kind), name)),
+        [namespace, kind, name] => (namespace, Some(kinds.named(kind)?), name),
+        _ => return Err(CliError::Usage(format!("{text:?} is not of the form [NAMESPACE/][TYPE/]NAME"))),
+    };
+    match (session.get(kind.unwrap_or(Kind::POD), namespace, name).await, kind) {
+        (Err(error), None) if error.is_not_found() && or_service => {
+            match session.get(Kind::SERVICE, namespace, name).await {
+                Err(error) if error.is_not_found() => {
+                    Err(tonic::Status::not_found(format!("no Pod or Service {name:?} in namespace {namespace}")).into())
+                }
+                found => Ok((Kind::SERVICE, found?)),
+            }
+        }
+        (found, kind) => Ok((kind.unwrap_or(Kind::POD), found?)),
+    }
+}
+
+async fn pod_of(session: &Session, kind: Kind, object: Value) -> Result<Value, CliError> {
+    if kind == Kind::POD {
+        return Ok(object);
+    }
+    let (namespace, name) = identity(&object);
+    verbs::pod_of(&session.in_namespace(namespace), kind, name).await
+}
+
+fn number(port: &str) -> Result<u16, CliError> {
+    let parsed = port.parse().ok().filter(|port| *port > 0);
+    parsed.ok_or_else(|| CliError::Usage(format!("{port:?} is neither a port from 1 to 65535 nor the name of one")))
+}
+
+fn with_port(name: &str, (protocol, port): (Protocol, u16)) -> String {
+    format!("{name} on {} port {port}", protocol_name(protocol))
+}
+
+impl Check<'_> {
+    /// Whether one connection is allowed, and why.
+    fn explain(&self, remote: Remote<'_>, pod: Option<&Running>, to: (Protocol, u16)) -> (bool, Vec<String>) {
+        if let Some(why) = pod.and_then(|pod| self.from.exempt_with(pod)) {
+            return (true, vec![format!("allowed, because {why}")]);
+        }
+        let egress = self.policies.decide(&self.from.view, Direction::Egress, remote, to);
+        let (mut allowed, mut lines) = (egress.allows(), vec![format!("egress from {}: {egress}", self.from.name())]);
+        if let Some(pod) = pod {
+            let ingress = self.policies.decide(&pod.view, Direction::Ingress, self.from.remote(), to);
+            allowed &= ingress.allows();
+            lines.push(format!("ingress to {}: {ingress}", pod.name()));
+        }
+        (allowed, lines)
+    }
+
+    fn pod(&mut self, pod: &Running, port: Option<&str>) -> Result<Verdict, CliError> {
+        let Some(port) = port else {
+            if let Some(why) = self.from.exempt_with(pod) {
+                self.lines.push(format!("allowed, because {why}"));
+                return Ok(Verdict { allowed: true, to: pod.name(), target: None });
+            }
+            let egress = self.policies.ports(&self.from.view, Direction::Egress, pod.remote());
+            let ports = egress.intersection(&self.policies.ports(&pod.view, Direction::Ingress, self.from.remote()));
+            match ports.is_empty() {
+                // A denial on one port names the policies.
+                true => self.lines = self.explain(pod.remote(), Some(pod), (Protocol::Tcp, 1)).1,
+                false => self.lines.push(format!("allowed: {ports}")),
+            }
+            return Ok(Verdict { allowed: !ports.is_empty(), to: pod.name(), target: None });
+        };
+        let named =
+            pod.view.ports.iter().find(|p| p.name == port && self.protocol.is_none_or(|given| given == p.protocol));
+        let to = match named {
+            Some(named) => (named.protocol, named.port),
+            None => (self.protocol.unwrap_or_default(), number(port)?),
+        };
+        let allowed;
+        (allowed, self.lines) = self.explain(pod.remote(), Some(pod), to);
+        Ok(Verdict { allowed, to: with_port(&pod.name(), to), target: Some((pod.address, to)) })
+    }
+
+    /// The address may be a Pod's or a Service's.
+    async fn address(&mut self, address: IpAddr, port: Option<&str>) -> Result<Verdict, CliError> {
+        let (text, everywhere) = (address.to_string(), Query::default());
+        let (pods, services) =
+            tokio::try_join!(self.session.list(Kind::POD, &everywhere), self.session.list(Kind::SERVICE, &everywhere))?;
+        let holders = pods.0.iter().filter(|pod| pod["status"]["podIP"] == text && pod["spec"]["hostNetwork"] != true);
+        if let Some(pod) = holders.filter_map(|pod| Running::of(pod).ok()).next() {
+            return self.pod(&pod, port);
+        }
+        if let Some(service) = services.0.iter().find(|service| service["spec"]["clusterIP"] == text) {
+            return self.endpoints(service, port).await;
+        }
+        let port = port.ok_or_else(|| CliError::Usage(format!("give a port, as in {address}:443")))?;
+        let to = (self.protocol.unwrap_or_default(), number(port)?);
+        let own = pods.0.iter().find(|pod| pod["metadata"]["uid"] == self.from.view.uid);
+        let allowed;
+        (allowed, self.lines) = match own.is_some_and(|pod| pod["status"]["hostIP"] == text) {
+            true => (true, vec!["allowed, because traffic between a Pod and its own node is not filtered".to_owned()]),
+            false => self.explain(Remote { address, pod: None }, None, to),
+        };
+        Ok(Verdict { allowed, to: with_port(&text, to), target: Some((address, to)) })
+    }
+
+    /// A client reaches a Service by name, so it needs DNS too.
+    async fn service(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
+        let mut verdict = self.endpoints(service, port).await?;
+        let dns = match self.session.get(Kind::SERVICE, "kube-system", "kube-dns").await {
+            Err(error) if error.is_not_found() => return Ok(verdict),
+            found => found?,
+        };
+        if let Some(address) = cluster_ip(&dns) {
+            let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
+            let decision = self.policies.decide(&self.from.view, Direction::Egress, remote, (Protocol::Udp, 53));
+            let consequence = if decision.allows() { "" } else { ", so the Service's name does not resolve" };
+            self.lines.insert(0, format!("DNS: {decision}{consequence}"));
+            verdict.allowed &= decision.allows();
+        }
+        Ok(verdict)
+    }
+
+    /// Policy applies to the endpoint that a connection is sent to, and that may be any ready one.
+    async fn endpoints(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
+        let (namespace, name) = identity(service);
+        let (port_name, to) = service_port(service, port, self.protocol)?;
+        let here = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
+        let of_service = Query { labels: format!("kubernetes.io/service-name={name}"), ..here.clone() };
+        let (slices, pods) = tokio::try_join!(
+            self.session.list(Kind::ENDPOINT_SLICE, &of_service),
+            self.session.list(Kind::POD, &here)
+        )?;
+        let (mut results, mut first) = (Vec::new(), None);
+        for slice in &slices.0 {
+            let target = items(&slice["ports"]).find(|p| p["name"].as_str().unwrap_or_default() == port_name);
+            let Some(target) = target.and_then(|p| u16::try_from(p["port"].as_u64()?).ok()) else { continue };
+            for endpoint in items(&slice["endpoints"]).filter(|e| e["conditions"]["ready"] != false) {
+                let Some(address) = endpoint["addresses"][0].as_str().and_then(|a| a.parse().ok()) else { continue };
+                let pod = pods.0.iter().filter(|pod| pod["status"]["podIP"] == endpoint["addresses"][0]);
+                let pod = pod.filter_map(|pod| Running::of(pod).ok()).next();
+                let remote = Remote { address, pod: pod.as_ref().map(|pod| &pod.view) };
+                let (allowed, lines) = self.explain(remote, pod.as_ref(), (to.0, target));
+                results.push((allowed, format!("endpoint {address}:{target}\n    {}", lines.join("\n    "))));
+                first = first.or(Some((address, (to.0, target))));
+            }
+        }
+        results.sort();
+        let open = results.iter().filter(|(allowed, _)| *allowed).count();
+        self.lines.push(match results.len() {
+            0 => format!("the Service has no ready endpoint; see `trellis why -n {namespace} service/{name}`"),
+            all => format!("{open} of {all} ready endpoints are allowed"),
+        });
+        let allowed = open > 0 && open == results.len();
+        self.lines.extend(results.into_iter().take(MAX_SHOWN).map(|(_, text)| text));
+        let target = cluster_ip(service).map(|address| (address, to)).or(first);
+        Ok(Verdict { allowed, to: with_port(&format!("service {namespace}/{name}"), to), target })
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn cluster_ip(service: &Value) -> Option<IpAddr> {
+    service["spec"]["clusterIP"].as_str()?.parse().ok()
+}
+
+/// The name, protocol and number of the Service's port that is meant.
+fn service_port(
+    service: &Value,
+    port: Option<&str>,
+    protocol: Option<Protocol>,
+) -> Result<(String, (Protocol, u16)), CliError> {
+    let name = identity(service).1;
+    if let Some(target) = service["spec"]["externalName"].as_str() {
+        return Err(CliError::Usage(format!("service {name} is an alias for {target}; give that host's address")));
+    }
+    let all: Vec<(String, (Protocol, u16))> = items(&service["spec"]["ports"])
+        .filter_map(|p| {
+            let to = (Protocol::parse(p["protocol"].as_str())?, u16::try_from(p["port"].as_u64()?).ok()?);
+            Some((p["name"].as_str().unwrap_or_default().to_owned(), to))
+        })
+        .collect();
+    let mut meant: Vec<_> = all.iter().filter(|(_, to)| protocol.is_none_or(|given| given == to.0)).collect();
+    meant.retain(|(name, to)| port.is_none_or(|port| port == name || port == to.1.to_string()));
+    meant.sort_by_key(|(_, to)| *to);
+    match meant[..] {
+        [only] => Ok(only.clone()),
+        [first, ..] if port.is_some() => Ok(first.clone()),
+        _ => {
+            let known: Vec<String> = all.iter().map(|(_, to)| format!("{}/{}", to.1, protocol_name(to.0))).collect();
+            Err(CliError::Usage(format!("give one of the ports of service {name}: {}", known.join(", "))))
+        }
+    }
+}

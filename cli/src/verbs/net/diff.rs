@@ -1,0 +1,60 @@
+//! `net diff`: the connections that applying manifests would open or close.
+
+use serde_json::json;
+
+use super::graph::{Graph, address_ranges};
+use super::world::{Objects, World};
+use super::{Inputs, render};
+use crate::error::CliError;
+use crate::manifest::Source;
+use crate::output::{self, table};
+use crate::session::Session;
+
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(flatten)]
+    inputs: Inputs,
+    /// Compare with the manifests in this file or directory tree instead of the cluster
+    #[arg(long, value_name = "PATH")]
+    base: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value = "table")]
+    output: Format,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Format {
+    /// One row for each change
+    Table,
+    /// {opened, closed}, each a list as `net connectivity` prints it
+    Json,
+}
+
+/// What is opened, and what is closed.
+pub fn changes(before: &World, after: &World) -> [Graph; 2] {
+    let ranges = address_ranges(&[before, after]);
+    let (before, after) = (Graph::of(before, &ranges), Graph::of(after, &ranges));
+    [after.without(&before).merged(), before.without(&after).merged()]
+}
+
+pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
+    let read = |source: &Source| Objects::of_manifests(&source.read("net diff")?, &session.namespace);
+    let applied = read(&args.inputs.source)?;
+    let base = match &args.base {
+        Some(path) => read(&Source::tree(path))?,
+        None => Objects::of_cluster(session).await?,
+    };
+    let (before, after) = (base.world(args.inputs.pod_cidr)?, base.with(applied).world(args.inputs.pod_cidr)?);
+    after.warnings.iter().for_each(|warning| eprintln!("Warning: {}", output::escaped(warning)));
+    let [opened, closed] = changes(&before, &after);
+    let labelled = |word: &str, graph| -> Vec<Vec<String>> {
+        render::rows(graph).into_iter().map(|row| [vec![word.to_owned()], row].concat()).collect()
+    };
+    let rows = [labelled("opens", &opened), labelled("closes", &closed)].concat();
+    output::print(&match args.output {
+        Format::Json => render::json(&json!({"opened": render::entries(&opened), "closed": render::entries(&closed)})),
+        Format::Table if rows.is_empty() => "No connection would be opened or closed.\n".to_owned(),
+        Format::Table => table::render(["CHANGE", "SOURCE", "DESTINATION", "PORTS"], &rows),
+    })?;
+    if rows.is_empty() { Ok(()) } else { Err(CliError::Exit(1)) }
+}

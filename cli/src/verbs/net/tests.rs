@@ -1,0 +1,127 @@
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+use trellis_model::policy::{PortRange, Protocol};
+
+use super::graph::{Graph, address_ranges};
+use super::policies::{Direction, Remote};
+use super::ports::Ports;
+use super::world::{Objects, World};
+use super::{diff, render};
+use crate::manifest::Input;
+
+const APPLICATION: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec: {template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c}]}}}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: db-0
+  namespace: data
+  labels: {app: db}
+  ownerReferences: [{apiVersion: apps/v1, kind: StatefulSet, name: db, uid: u}]
+spec: {containers: [{name: c, ports: [{name: sql, containerPort: 5432}]}]}
+---
+apiVersion: example.com/v1
+kind: Widget
+metadata: {name: ignored}
+";
+const POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: db, namespace: data}
+spec:
+  policyTypes: [Ingress, Egress]
+  ingress:
+  - from: [{ipBlock: {cidr: 192.168.0.0/23, except: [192.168.1.0/24]}}]
+    ports: [{port: 9000, endPort: 9010, protocol: UDP}]
+  - from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: default}}}]
+    ports: [{port: sql}]
+";
+
+fn objects(texts: &[&str]) -> Result<Objects, String> {
+    let inputs: Vec<Input> = texts.iter().map(|text| Input { origin: "f".into(), text: (*text).into() }).collect();
+    Objects::of_manifests(&inputs, "default").map_err(|error| error.to_string())
+}
+
+fn world(objects: &Objects) -> World {
+    objects.world("10.244.0.0/16".parse().unwrap()).unwrap()
+}
+
+fn graph(texts: &[&str]) -> Graph {
+    let world = world(&objects(texts).unwrap());
+    Graph::of(&world, &address_ranges(&[&world])).merged()
+}
+
+fn lines(graph: &Graph) -> Vec<String> {
+    render::rows(graph).iter().map(|row| row.join(" ")).collect()
+}
+
+#[test]
+fn manifests_alone_give_the_connections() {
+    let graph = graph(&[APPLICATION, POLICY]);
+    assert_eq!(
+        lines(&graph),
+        [
+            "0.0.0.0-255.255.255.255 default/web[Deployment] all ports",
+            "192.168.0.0-192.168.0.255 data/db[StatefulSet] UDP 9000-9010",
+            "default/web[Deployment] 0.0.0.0-255.255.255.255 all ports",
+            "default/web[Deployment] data/db[StatefulSet] TCP 5432",
+        ]
+    );
+    let printed: Vec<Value> = serde_json::from_str(&render::graph(&graph, render::Format::Json)).unwrap();
+    let last =
+        json!({"src": "default/web[Deployment]", "dst": "data/db[StatefulSet]", "protocol": "TCP", "ports": ["5432"]});
+    assert_eq!((printed.len(), &printed[0]["ports"], &printed[7]), (8, &json!(["1-65535"]), &last));
+}
+
+#[test]
+fn a_diff_shows_what_closes_and_what_opens() {
+    let base = objects(&[APPLICATION, POLICY]).unwrap();
+    let change = objects(&[&POLICY.replace("{port: sql}", "{port: 5433}")]).unwrap();
+    let [opened, closed] = diff::changes(&world(&base), &world(&base.with(change)));
+    assert_eq!(lines(&opened), ["default/web[Deployment] data/db[StatefulSet] TCP 5433"]);
+    assert_eq!(lines(&closed), ["default/web[Deployment] data/db[StatefulSet] TCP 5432"]);
+    assert_eq!(diff::changes(&world(&base), &world(&base.with(base.clone()))), [Graph::default(), Graph::default()]);
+}
+
+#[test]
+fn a_decision_names_its_policy_and_rule() {
+    let world = world(&objects(&[APPLICATION, POLICY]).unwrap());
+    let [db, web] = ["db", "web"].map(|name| world.members.iter().find(|m| m.workload.name == name).unwrap());
+    let remote = Remote { address: web.address, pod: Some(&web.pod) };
+    let decide = |port| world.policies.decide(&db.pod, Direction::Ingress, remote, (Protocol::Tcp, port)).to_string();
+    assert_eq!(decide(5432), "allowed by NetworkPolicy data/db, rule spec.ingress[1]");
+    assert_eq!(decide(80), "denied by NetworkPolicy data/db: no ingress rule matches");
+}
+
+#[test]
+fn a_policy_that_cannot_be_read_is_an_error() {
+    assert!(objects(&["a: [b"]).unwrap_err().contains("f: "));
+    assert!(
+        objects(&[&POLICY.replace("networking.k8s.io", "projectcalico.org")]).unwrap_err().contains("does not enforce")
+    );
+    let bad = objects(&[&POLICY.replace("/23", "/99")]).unwrap().world("10.244.0.0/16".parse().unwrap());
+    assert!(bad.unwrap_err().to_string().contains("not a valid CIDR"));
+}
+
+#[test]
+fn names_stay_text_in_every_format() {
+    let graph = graph(&[&APPLICATION.replace("{name: web}", r#"{name: "<a>\"\e"}"#)]);
+    assert!(render::graph(&graph, render::Format::Svg).contains("default/&lt;a&gt;\"^[[Deployment]"));
+    assert!(render::graph(&graph, render::Format::Dot).contains(r#""default/<a>\"^[[Deployment]" ->"#));
+    assert!(!render::graph(&graph, render::Format::Table).contains('\x1b'));
+    assert!(render::graph(&Graph::default(), render::Format::Svg).ends_with("</svg>\n"));
+}
+
+#[test]
+fn port_sets_subtract_up_to_their_edges() {
+    let tcp = |first, last| PortRange { protocol: Protocol::Tcp, first, last };
+    let some = Ports::of([tcp(0, 9), tcp(10, 20), tcp(80, 80), tcp(65535, 65535)]);
+    assert_eq!(some.to_string(), "TCP 1-20,80,65535");
+    assert_eq!(Ports::all().without(&some).to_string(), "SCTP 1-65535; TCP 21-79,81-65534; UDP 1-65535");
+    assert_eq!(Ports::all().without(&some).union(&some), Ports::all());
+}

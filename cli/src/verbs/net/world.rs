@@ -1,0 +1,243 @@
+//! Reduces a cluster or manifests to the workloads and policies that decide connectivity.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnetwork::{IpNetwork, Ipv4Network};
+use serde_json::{Value, json};
+use trellis_model::policy::{Peer, PodView};
+
+use super::policies::{Policies, typed};
+use crate::error::CliError;
+use crate::kinds::{Kind, builtin};
+use crate::manifest::Input;
+use crate::session::{Query, Session, identity};
+use crate::yaml;
+
+/// The most Pods that differ in owner, labels, ports or address block. Every pair of them is evaluated.
+const MAX_MEMBERS: usize = 2_000;
+/// Ownership chains are short; this ends a cycle.
+const MAX_OWNER_DEPTH: usize = 8;
+/// Stands for the node of a hostNetwork Pod that does not exist yet (RFC 5737).
+const UNKNOWN_NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const WORKLOADS: [&str; 7] =
+    ["Deployment", "ReplicaSet", "ReplicationController", "StatefulSet", "DaemonSet", "Job", "CronJob"];
+
+/// Names an object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Id {
+    pub namespace: String,
+    pub name: String,
+    pub kind: String,
+}
+
+impl Id {
+    fn of(object: &Value) -> Self {
+        let (namespace, name) = identity(object);
+        Self {
+            namespace: namespace.into(),
+            name: name.into(),
+            kind: object["kind"].as_str().unwrap_or_default().into(),
+        }
+    }
+}
+
+/// One Pod, real or made from a template, that stands for all equivalent Pods of its workload.
+#[derive(Clone, Debug)]
+pub struct Member {
+    pub workload: Id,
+    pub pod: PodView,
+    pub address: IpAddr,
+}
+
+#[derive(Debug, Default)]
+pub struct World {
+    pub policies: Policies,
+    pub members: Vec<Member>,
+    pub warnings: Vec<String>,
+}
+
+/// The objects of the relevant kinds.
+#[derive(Clone, Debug, Default)]
+pub struct Objects {
+    all: BTreeMap<Id, Value>,
+    /// Workloads whose template replaces their running Pods.
+    replaced: BTreeSet<Id>,
+}
+
+fn kinds() -> impl Iterator<Item = Kind> {
+    let wanted = |name: &str| WORKLOADS.contains(&name) || ["Pod", "Namespace", "NetworkPolicy"].contains(&name);
+    builtin::all().iter().filter(move |kind| wanted(kind.name()))
+}
+
+impl Objects {
+    pub async fn of_cluster(session: &Session) -> Result<Self, CliError> {
+        let (served, everywhere) = (session.kinds().await?, Query::default());
+        let kinds = kinds().filter(|kind| served.iter().any(|other| other == *kind));
+        let lists = futures::future::try_join_all(kinds.map(|kind| session.list(kind, &everywhere))).await?;
+        let all = lists.into_iter().flat_map(|(items, _)| items).map(|object| (Id::of(&object), object)).collect();
+        Ok(Self { all, ..Self::default() })
+    }
+
+    /// Documents of other kinds are skipped. One that is not YAML is an error, because it may be a policy.
+    pub fn of_manifests(inputs: &[Input], namespace: &str) -> Result<Self, CliError> {
+        let mut objects = Self::default();
+        for input in inputs {
+            for document in yaml::documents(&input.text) {
+                let added = document.and_then(|document| objects.add(document.value, namespace));
+                added.map_err(|why| CliError::Local(format!("{}: {why}", input.origin)))?;
+            }
+        }
+        Ok(objects)
+    }
+
+    fn add(&mut self, mut object: Value, namespace: &str) -> Result<(), String> {
+        let name = object["kind"].as_str().unwrap_or_default().to_owned();
+        if let Some(item_kind) = name.strip_suffix("List")
+            && let Some(Value::Array(items)) = object.get_mut("items").map(Value::take)
+        {
+            return items.into_iter().filter(Value::is_object).try_for_each(|mut item| {
+                for (field, default) in [("kind", json!(item_kind)), ("apiVersion", object["apiVersion"].clone())] {
+                    if item[field].is_null() {
+                        item[field] = default;
+                    }
+                }
+                self.add(item, namespace)
+            });
+        }
+        let Some(kind) = kinds().find(|kind| kind.name() == name) else { return Ok(()) };
+        let version = object["apiVersion"].as_str().unwrap_or_default();
+        let group = version.split_once('/').map_or("", |(group, _)| group);
+        if group != kind.group() && group != "extensions" {
+            if kind == Kind::NETWORK_POLICY {
+                return Err(format!("Trellis does not enforce a NetworkPolicy of {version:?}"));
+            }
+            return Ok(());
+        }
+        if identity(&object).1.is_empty() {
+            return Err(format!("a {name} has no metadata.name"));
+        }
+        object["apiVersion"] = kind.api_version().into();
+        if !kind.namespaced() || identity(&object).0.is_empty() {
+            object["metadata"]["namespace"] = if kind.namespaced() { namespace } else { "" }.into();
+        }
+        self.all.insert(Id::of(&object), object);
+        Ok(())
+    }
+
+    /// These objects once `changes` are applied and rolled out.
+    pub fn with(&self, changes: Self) -> Self {
+        let mut next = self.clone();
+        for (id, mut object) in changes.all {
+            let old = self.all.get(&id);
+            match id.kind.as_str() {
+                "Pod" => object["status"] = old.map_or_else(|| json!({}), |old| old["status"].clone()),
+                _ if old.is_some_and(|old| template(old) != template(&object)) => {
+                    drop(next.replaced.insert(id.clone()))
+                }
+                _ => {}
+            }
+            next.all.insert(id, object);
+        }
+        next
+    }
+
+    /// The topmost owner, which need not be among the objects.
+    fn workload_of(&self, object: &Value) -> Id {
+        let (mut id, mut current) = (Id::of(object), Some(object));
+        for _ in 0..MAX_OWNER_DEPTH {
+            let owners = current.and_then(|object| object["metadata"]["ownerReferences"].as_array());
+            let Some(owner) = owners.and_then(|all| all.iter().find(|o| o["controller"] == true).or(all.first()))
+            else {
+                break;
+            };
+            let text = |field: &str| owner[field].as_str().unwrap_or_default().to_owned();
+            id = Id { name: text("name"), kind: text("kind"), ..id };
+            current = self.all.get(&id);
+        }
+        id
+    }
+
+    /// `pod_cidr` supplies addresses for the Pods that have none.
+    pub fn world(&self, pod_cidr: Ipv4Network) -> Result<World, CliError> {
+        let mut world = World::default();
+        let mut pods: Vec<(Id, PodView)> = Vec::new();
+        for (id, object) in &self.all {
+            match id.kind.as_str() {
+                "Namespace" => world.policies.add_namespace(object)?,
+                "NetworkPolicy" => world.policies.add_policy(object)?,
+                "Pod" if !matches!(object["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) => {
+                    pods.push((self.workload_of(object), PodView::from_pod(&typed(object)?)));
+                }
+                _ => {}
+            }
+        }
+        pods.retain(|(workload, _)| !self.replaced.contains(workload));
+        let running: BTreeSet<Id> = pods.iter().map(|(workload, _)| workload.clone()).collect();
+        for (id, object) in self.all.iter().filter(|(id, _)| WORKLOADS.contains(&id.kind.as_str())) {
+            if self.workload_of(object) == *id && !running.contains(id) {
+                let (labels, spec) = template(object).map(|t| (&t["metadata"]["labels"], &t["spec"])).unzip();
+                let metadata = json!({"name": id.name, "namespace": id.namespace, "labels": labels});
+                let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+                pods.push((id.clone(), PodView::from_pod(&typed(&pod)?)));
+            }
+        }
+        world.add_members(pods, pod_cidr)?;
+        Ok(world)
+    }
+}
+
+fn template(workload: &Value) -> Option<&Value> {
+    workload.pointer("/spec/template").or(workload.pointer("/spec/jobTemplate/spec/template"))
+}
+
+impl World {
+    /// Every IPv4 network that an `ipBlock` names.
+    pub fn blocks(&self) -> BTreeSet<Ipv4Network> {
+        let rules = self.policies.list.iter().flat_map(|policy| policy.ingress.iter().chain(&policy.egress).flatten());
+        let networks = rules.flat_map(|rule| &rule.peers).flat_map(|peer| match peer {
+            Peer::Block { cidr, except } => except.iter().chain([cidr]).copied().collect(),
+            Peer::Pods { .. } => Vec::new(),
+        });
+        networks.filter_map(|network| if let IpNetwork::V4(v4) = network { Some(v4) } else { None }).collect()
+    }
+
+    fn add_members(&mut self, pods: Vec<(Id, PodView)>, pod_cidr: Ipv4Network) -> Result<(), CliError> {
+        let blocks = self.blocks();
+        let taken: BTreeSet<IpAddr> = pods.iter().flat_map(|(_, pod)| pod.addresses.iter().copied()).collect();
+        let mut free = pod_cidr.iter().map(IpAddr::V4).filter(|address| !taken.contains(address));
+        let (mut seen, mut assumed) = (BTreeSet::new(), false);
+        for (workload, mut pod) in pods {
+            let address = match pod.addresses.iter().copied().find(IpAddr::is_ipv4) {
+                Some(address) => address,
+                None if pod.host_network => UNKNOWN_NODE.into(),
+                None => {
+                    assumed = true;
+                    free.next()
+                        .ok_or_else(|| CliError::Usage(format!("--pod-cidr {pod_cidr} has too few addresses")))?
+                }
+            };
+            pod.addresses = vec![address];
+            let inside: Vec<bool> = blocks.iter().map(|block| IpNetwork::V4(*block).contains(address)).collect();
+            let ports: Vec<_> = pod.ports.iter().map(|port| (port.name.clone(), port.protocol, port.port)).collect();
+            if seen.insert((workload.clone(), pod.labels.clone(), ports, inside, pod.host_network)) {
+                self.policies.namespace(&pod.namespace);
+                self.members.push(Member { workload, pod, address });
+            }
+            if self.members.len() > MAX_MEMBERS {
+                return Err(CliError::Local(format!(
+                    "more than {MAX_MEMBERS} distinct kinds of Pod, which is the limit"
+                )));
+            }
+        }
+        let partial = blocks
+            .iter()
+            .filter(|block| assumed && block.prefix() > pod_cidr.prefix() && pod_cidr.contains(block.ip()));
+        self.warnings.extend(partial.map(|block| {
+            format!(
+                "ipBlock {block} covers part of the Pod CIDR, so its effect on future Pods depends on their addresses"
+            )
+        }));
+        Ok(())
+    }
+}

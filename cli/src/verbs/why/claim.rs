@@ -1,0 +1,57 @@
+//! Why a PersistentVolumeClaim is not bound.
+
+use serde_json::Value;
+
+use super::lookup::{Found, Lookup, items, some_of, text};
+use super::pod;
+use super::report::{Finding, Reason, Report};
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::session::{Query, identity};
+
+/// A claim that is merely waiting for its first Pod leads on to that Pod.
+pub async fn examine(lookup: Lookup<'_>, claim: &Value) -> Result<Report, CliError> {
+    let mut report = examine_for_pod(lookup, claim).await?;
+    if report.findings.is_empty() && claim["status"]["phase"] == "Pending" {
+        let mounts = |volume: &Value| volume["persistentVolumeClaim"]["claimName"] == identity(claim).1;
+        let mut users = lookup.list(Kind::POD, "").await?;
+        users.retain(|pod| items(&pod["spec"]["volumes"]).any(mounts));
+        report.findings = pod::examine_all(lookup, &users).await?;
+        if users.is_empty() {
+            let cause = "the claim gets its volume when a Pod first uses it, and no Pod does";
+            report.findings.push(Finding::new(Reason::UnboundClaim, cause, "create the Pod that mounts it"));
+        }
+    }
+    Ok(report)
+}
+
+/// Only what is wrong with the claim itself.
+pub async fn examine_for_pod(lookup: Lookup<'_>, claim: &Value) -> Result<Report, CliError> {
+    let phase = text(&claim["status"]["phase"]);
+    let unbound = |cause: String, fix: &str| Some(Finding::new(Reason::UnboundClaim, cause, fix));
+    let (class, volume) = (text(&claim["spec"]["storageClassName"]), text(&claim["spec"]["volumeName"]));
+    let finding = if !claim["metadata"]["deletionTimestamp"].is_null() {
+        let cause = "the claim was deleted, and remains until no Pod uses it";
+        Some(Finding::new(Reason::Terminating, cause, "delete the Pods that mount it"))
+    } else if phase == "Bound" {
+        None
+    } else if !volume.is_empty() && matches!(lookup.get(Kind::VOLUME, volume).await?, Found::Missing) {
+        unbound(
+            format!("PersistentVolume {volume:?} does not exist"),
+            "create the volume, or recreate the claim without it",
+        )
+    } else if !class.is_empty() && matches!(lookup.get(Kind::STORAGE_CLASS, class).await?, Found::Missing) {
+        let classes = lookup.list_if_allowed(Kind::STORAGE_CLASS, &Query::default()).await?.unwrap_or_default();
+        let known = format!("the cluster has: {}", some_of(classes.iter().map(|class| identity(class).1)));
+        let fix = "create the class or a matching PersistentVolume, or recreate the claim without storageClassName";
+        unbound(format!("StorageClass {class:?} does not exist"), fix).map(|finding| finding.with([known]))
+    } else if let Some(event) = lookup.warnings(claim).await?.first() {
+        unbound(text(&event["message"]).to_owned(), "create a matching PersistentVolume, or recreate the claim to fit")
+    } else if class.is_empty() {
+        let cause = "the claim has no StorageClass, and no PersistentVolume matches it".to_owned();
+        unbound(cause, "create a matching PersistentVolume, or recreate the claim with a class")
+    } else {
+        None
+    };
+    Ok(Report::new(claim, phase, finding))
+}

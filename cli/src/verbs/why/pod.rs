@@ -1,0 +1,122 @@
+//! Why a Pod is not Ready: its node, its scheduling, what it refers to, then its containers.
+
+use serde_json::Value;
+use trellis_model::table::pod_status;
+
+use super::lookup::{Found, Lookup, items, message, some_of, text};
+use super::report::{Finding, Reason, Report};
+use super::{containers, node, references, scheduling};
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::verbs::condition;
+
+/// The most Pods of a workload or Service that are examined.
+const MAX_EXAMINED: usize = 10;
+
+pub fn is_ready(pod: &Value) -> bool {
+    condition(pod, "Ready").is_some_and(|ready| ready["status"] == "True")
+        && pod["metadata"]["deletionTimestamp"].is_null()
+}
+
+pub async fn examine(lookup: Lookup<'_>, pod: &Value) -> Result<Report, CliError> {
+    let mut symptom = pod_status::columns(pod, jiff::Timestamp::now()).status;
+    if symptom == "Running" {
+        symptom += if is_ready(pod) { " and Ready" } else { ", but not Ready" };
+    }
+    Ok(Report::new(pod, symptom, findings(lookup, pod).await?))
+}
+
+/// The causes behind those of these Pods that are not Ready or have restarted, each told once.
+pub async fn examine_all(lookup: Lookup<'_>, pods: &[Value]) -> Result<Vec<Finding>, CliError> {
+    let restarted = |pod: &Value| items(&pod["status"]["containerStatuses"]).any(|status| status["restartCount"] != 0);
+    let mut suspects: Vec<&Value> = pods.iter().filter(|pod| !is_ready(pod) || restarted(pod)).collect();
+    suspects.retain(|pod| pod["status"]["phase"] != "Succeeded");
+    suspects.sort_by_key(|pod| is_ready(pod));
+    let reports =
+        futures::future::try_join_all(suspects.iter().take(MAX_EXAMINED).map(|pod| examine(lookup, pod))).await?;
+    let mut distinct: Vec<(Finding, usize)> = Vec::new();
+    for finding in reports.into_iter().flat_map(Report::into_causes) {
+        match distinct.iter_mut().find(|(other, _)| (other.reason, &other.cause) == (finding.reason, &finding.cause)) {
+            Some((_, others)) => *others += 1,
+            None => distinct.push((finding, 0)),
+        }
+    }
+    let counted = distinct.into_iter().map(|(mut finding, others)| {
+        if let Some(first) = finding.path.first_mut().filter(|_| others > 0) {
+            *first += &format!(" (and {others} more like it)");
+        }
+        finding
+    });
+    Ok(counted.collect())
+}
+
+async fn findings(lookup: Lookup<'_>, pod: &Value) -> Result<Vec<Finding>, CliError> {
+    let (status, node_name) = (&pod["status"], text(&pod["spec"]["nodeName"]));
+    if status["phase"] == "Succeeded" {
+        return Ok(Vec::new());
+    }
+    if status["phase"] == "Failed" && status["reason"].is_string() {
+        let cause = format!("the Pod was stopped ({}): {}", text(&status["reason"]), text(&status["message"]));
+        let fix = "raise the limit or the request that the message names, then recreate the Pod";
+        return Ok(vec![Finding::new(Reason::Evicted, cause, fix)]);
+    }
+    if !node_name.is_empty() && !is_ready(pod) && status["phase"] != "Failed" {
+        match lookup.get(Kind::NODE, node_name).await? {
+            Found::Object(node) if !node::is_ready(&node) => return Ok(node::examine(&node).into_causes()),
+            Found::Missing => {
+                let fix = "correct spec.nodeName, or remove it and let the scheduler choose";
+                return Ok(vec![Finding::new(
+                    Reason::MissingObject,
+                    format!("node {node_name:?} does not exist"),
+                    fix,
+                )]);
+            }
+            Found::Object(_) | Found::Hidden => {}
+        }
+    }
+    if !pod["metadata"]["deletionTimestamp"].is_null() {
+        return Ok(vec![terminating(pod)]);
+    }
+    if status["phase"] == "Pending" || containers::any_waiting(pod) {
+        let missing = references::examine(lookup, &pod["spec"], node_name.is_empty()).await?;
+        if !missing.is_empty() {
+            return Ok(missing);
+        }
+    }
+    if node_name.is_empty() {
+        return Ok(vec![scheduling::examine(lookup, pod).await?]);
+    }
+    let events = lookup.warnings(pod).await?;
+    let found = containers::examine(lookup, pod, &events).await;
+    if !found.is_empty() || is_ready(pod) {
+        return Ok(found);
+    }
+    if status["phase"] == "Pending"
+        && let Some(why) = message(&events, &["FailedMount", "FailedCreatePodSandBox"])
+    {
+        let fix = format!("correct what the message names; the agent on {node_name} keeps retrying");
+        return Ok(vec![Finding::new(Reason::CannotStart, why, fix)]);
+    }
+    let gates = items(&pod["spec"]["readinessGates"]).map(|gate| text(&gate["conditionType"]));
+    let closed: Vec<&str> = gates.filter(|gate| condition(pod, gate).is_none_or(|c| c["status"] != "True")).collect();
+    Ok(vec![match closed.is_empty() {
+        true => {
+            Finding::new(Reason::Starting, "the Pod is still starting, and nothing has failed", "wait, then ask again")
+        }
+        false => Finding::new(
+            Reason::Starting,
+            format!("the readiness gate {} is not True", some_of(closed)),
+            "check the controller that sets this condition",
+        ),
+    }])
+}
+
+fn terminating(pod: &Value) -> Finding {
+    let finalizers: Vec<&str> = items(&pod["metadata"]["finalizers"]).map(text).collect();
+    if finalizers.is_empty() {
+        let cause = format!("the Pod was deleted, and may run until {}", text(&pod["metadata"]["deletionTimestamp"]));
+        return Finding::new(Reason::Terminating, cause, "wait; a program that exits on SIGTERM stops sooner");
+    }
+    let cause = format!("the Pod was deleted, and waits for the finalizer {}", some_of(finalizers));
+    Finding::new(Reason::Terminating, cause, "check the controller that owns it, or remove it from metadata.finalizers")
+}

@@ -1,0 +1,134 @@
+//! Why a workload lacks Pods: they cannot be created, it is paused, or the Pods themselves fail.
+
+use serde_json::Value;
+
+use super::lookup::{Lookup, items, message, text};
+use super::pod;
+use super::report::{Finding, Reason, Report};
+use crate::error::CliError;
+use crate::kinds::{self, Kind};
+use crate::session::identity;
+use crate::verbs::condition;
+
+fn count(value: &Value) -> i64 {
+    value.as_i64().unwrap_or(0)
+}
+
+fn owned_by(object: &Value, owner: &Value) -> bool {
+    items(&object["metadata"]["ownerReferences"]).any(|reference| reference["uid"] == owner["metadata"]["uid"])
+}
+
+fn holds<'o>(object: &'o Value, type_: &str) -> Option<&'o Value> {
+    condition(object, type_).filter(|condition| condition["status"] == "True")
+}
+
+pub async fn examine(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result<Report, CliError> {
+    if kind == Kind::CRON_JOB {
+        return cron_job(lookup, workload).await;
+    }
+    let (spec, status) = (&workload["spec"], &workload["status"]);
+    let labels = kind.selector_of(workload).map(kinds::selector_text).transpose()?.unwrap_or_default();
+    let mut creators = vec![workload.clone()];
+    if kind == Kind::DEPLOYMENT {
+        creators = lookup.list(Kind::REPLICA_SET, &labels).await?;
+        creators.retain(|set| owned_by(set, workload));
+    }
+    let mut pods = lookup.list(Kind::POD, &labels).await?;
+    pods.retain(|pod| creators.iter().any(|creator| owned_by(pod, creator)));
+
+    let (symptom, wanted) = match kind.name() {
+        "Job" if holds(workload, "Complete").is_some() => return Ok(Report::new(workload, "Complete", [])),
+        "Job" => (
+            format!(
+                "{} Pods active, {} succeeded, {} failed",
+                count(&status["active"]),
+                count(&status["succeeded"]),
+                count(&status["failed"])
+            ),
+            1,
+        ),
+        name => {
+            let wanted = count(if name == "DaemonSet" { &status["desiredNumberScheduled"] } else { &spec["replicas"] });
+            (format!("{} of {wanted} Pods are Ready", pods.iter().filter(|pod| pod::is_ready(pod)).count()), wanted)
+        }
+    };
+    let mut findings = Vec::from_iter(held(lookup, kind, workload));
+    for creator in &creators {
+        let wanted = if kind == Kind::DEPLOYMENT { count(&creator["spec"]["replicas"]) } else { wanted };
+        if (pods.iter().filter(|pod| owned_by(pod, creator)).count() as i64) < wanted {
+            let refusal = refusal(lookup, creator).await?;
+            match kind == Kind::DEPLOYMENT {
+                true => findings.extend(Report::new(creator, "cannot create Pods", refusal).into_causes()),
+                false => findings.extend(refusal),
+            }
+        }
+    }
+    findings.extend(pod::examine_all(lookup, &pods).await?);
+    if let Some(failed) = holds(workload, "Failed") {
+        let cause = format!("the Job has failed ({}): {}", text(&failed["reason"]), text(&failed["message"]));
+        findings.push(Finding::new(Reason::JobFailed, cause, "fix the cause, then delete the Job and create it again"));
+    }
+    Ok(Report::new(workload, symptom, findings))
+}
+
+/// A setting that keeps the controller from acting.
+fn held(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Option<Finding> {
+    let (spec, name) = (&workload["spec"], format!("{}/{}", kind.name().to_ascii_lowercase(), identity(workload).1));
+    let (cause, fix) = if spec["paused"] == true {
+        ("its rollout is paused", format!("run {}", lookup.command(&format!("rollout resume {name}"))))
+    } else if spec["suspend"] == true {
+        ("it is suspended", "set spec.suspend to false".to_owned())
+    } else if spec["replicas"] == 0 {
+        ("it is scaled to zero", format!("run {}", lookup.command(&format!("scale {name} --replicas=1"))))
+    } else if workload["status"]["desiredNumberScheduled"] == 0 {
+        (
+            "no node matches its node selector, affinity and tolerations",
+            "label a node, or correct those fields".to_owned(),
+        )
+    } else {
+        return None;
+    };
+    Some(Finding::new(Reason::Suspended, cause, fix))
+}
+
+/// Why the API refuses a controller's Pods.
+async fn refusal(lookup: Lookup<'_>, creator: &Value) -> Result<Option<Finding>, CliError> {
+    let events = lookup.warnings(creator).await?;
+    let said = holds(creator, "ReplicaFailure").map(|failure| text(&failure["message"]));
+    Ok(said.or(message(&events, &["FailedCreate"])).map(|why| {
+        let (reason, cause, fix) = if why.contains("exceeded quota") {
+            let fix =
+                format!("raise the quota ({}), or lower the replicas or requests", lookup.command("describe quota"));
+            (Reason::Quota, "a ResourceQuota is used up", fix)
+        } else if why.contains("failed quota") {
+            (Reason::Quota, "a ResourceQuota needs requests or limits", "set those that the message names".to_owned())
+        } else if why.contains("PodSecurity") {
+            let fix = "change the fields that the message names, or the Namespace's level".to_owned();
+            (Reason::PodsRefused, "the Pods violate the Namespace's Pod Security level", fix)
+        } else {
+            (Reason::PodsRefused, "the API refuses the Pods", "correct the Pod template".to_owned())
+        };
+        Finding::new(reason, cause, fix).with([why.to_owned()])
+    }))
+}
+
+/// Leads on to the newest Job.
+async fn cron_job(lookup: Lookup<'_>, cron_job: &Value) -> Result<Report, CliError> {
+    let mut findings = Vec::from_iter(held(lookup, Kind::CRON_JOB, cron_job));
+    let jobs = lookup.list(Kind::JOB, "").await?;
+    let newest =
+        jobs.iter().filter(|job| owned_by(job, cron_job)).max_by_key(|job| text(&job["metadata"]["creationTimestamp"]));
+    match newest {
+        Some(job) => {
+            let kind = lookup.0.kinds().await?.complete(Kind::JOB);
+            findings.extend(Box::pin(examine(lookup, kind, job)).await?.into_causes());
+        }
+        None => findings.extend(refusal(lookup, cron_job).await?),
+    }
+    let last = cron_job["status"]["lastScheduleTime"].as_str();
+    Ok(Report::new(
+        cron_job,
+        last.map_or("has not run yet".to_owned(), |time| format!("last scheduled at {time}")),
+        findings,
+    ))
+}
