@@ -199,6 +199,12 @@ pub struct Up {
     /// Number of nodes that only run Pods [default: 2]
     #[arg(long)]
     pub workers: Option<usize>,
+    /// Spread the nodes over this many subnets, with a router between them: 1, 2 or 4 [default: 1]
+    #[arg(long, value_name = "N")]
+    pub subnets: Option<u8>,
+    /// Give every node a /32 address, so that all its traffic passes the router
+    #[arg(long)]
+    pub host_prefix: bool,
     /// Topology file (TOML or YAML)
     #[arg(short, long)]
     pub file: Option<PathBuf>,

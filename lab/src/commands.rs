@@ -103,8 +103,14 @@ fn own_exe() -> Result<PathBuf> {
 }
 
 fn up(name: Option<String>, options: &Up) -> Result<()> {
-    let given =
-        Options { name, control_planes: options.control_planes, workers: options.workers, ..Options::default() };
+    let given = Options {
+        name,
+        control_planes: options.control_planes,
+        workers: options.workers,
+        subnets: options.subnets,
+        host_prefix: options.host_prefix,
+        ..Options::default()
+    };
     let topology = Topology::load(options.file.as_deref(), &given)?;
     let exe = own_exe()?;
     let layout = Layout::of(&topology.name);

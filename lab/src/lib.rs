@@ -29,6 +29,7 @@ pub mod process;
 pub mod programs;
 pub mod progress;
 pub mod remains;
+pub mod router;
 pub mod status;
 pub mod topology;
 pub mod wait;

@@ -17,7 +17,7 @@ use ipnetwork::Ipv4Network;
 use serde::{Deserialize, Serialize};
 use trellis_proto::node_config::Role;
 
-use crate::{Error, Result};
+use crate::{Error, Result, router::Routing};
 
 /// The address of node n1 is this far into the subnet; below it there is room for routers.
 const FIRST_HOST: u32 = 11;
@@ -32,6 +32,8 @@ const PROVIDERS: [&str; 2] = ["libvirt", "virtualbox"];
 struct File {
     name: Option<String>,
     subnet: Option<Ipv4Network>,
+    subnets: Option<u8>,
+    host_prefix: bool,
     control_planes: Option<usize>,
     workers: Option<usize>,
     pod_cidr: Option<Ipv4Network>,
@@ -70,6 +72,9 @@ pub struct Topology {
     pub name: String,
     /// The underlay.
     pub subnet: Ipv4Network,
+    /// Whether a router is between the nodes.
+    #[serde(default)]
+    pub routing: Routing,
     /// Where Pods get their addresses from; the cluster's own default when absent.
     pub pod_cidr: Option<Ipv4Network>,
     /// How long certificates live, as `trellis cluster init` takes it; its default when absent.
@@ -115,6 +120,10 @@ pub struct Options {
     pub workers: Option<usize>,
     /// The underlay, where the file names none.
     pub subnet: Option<String>,
+    /// `--subnets`
+    pub subnets: Option<u8>,
+    /// `--host-prefix`
+    pub host_prefix: bool,
     /// Members of the control plane, where neither `control_planes` nor the file says; 3 when absent.
     pub usual_control_planes: Option<usize>,
     /// Workers, where neither `workers` nor the file says; 2 when absent.
@@ -161,6 +170,7 @@ impl Topology {
             (None, Some(text)) => text.parse().map_err(|e| Error::Topology(format!("subnet {text}: {e}")))?,
             (None, None) => default_subnet.map_err(|e| Error::Topology(e.to_string()))?,
         };
+        let routing = Routing::new(subnet, options.subnets.or(file.subnets), options.host_prefix || file.host_prefix)?;
         let listed = if file.nodes.is_empty() {
             counted(
                 options.control_planes.or(file.control_planes).or(options.usual_control_planes).unwrap_or(3),
@@ -177,7 +187,8 @@ impl Topology {
             check_name("node name", &node.name)?;
             check_vm(&node.name, node.memory, node.cpus, node.vm_box.as_deref())?;
             let offset = FIRST_HOST + u32::try_from(i).unwrap_or(u32::MAX);
-            let address = node.address.or_else(|| subnet.nth(offset)).filter(|a| subnet.contains(*a));
+            let address = node.address.or_else(|| routing.part(subnet, i)?.nth(offset));
+            let address = address.filter(|a| subnet.contains(*a) && routing.admits(subnet, *a));
             let Some(address) = address else {
                 return Err(Error::Topology(format!("node {}: no address for it in {subnet}", node.name)));
             };
@@ -187,6 +198,7 @@ impl Topology {
         let topology = Self {
             name,
             subnet,
+            routing,
             pod_cidr: file.pod_cidr,
             certificate_lifetime: file.certificate_lifetime,
             insecure_registries: file.insecure_registries,

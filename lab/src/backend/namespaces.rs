@@ -164,6 +164,7 @@ impl Namespaces {
         let holder = spawn::spawn_underlay(&self.lab_exe, &switch, &self.layout.root)?;
         let underlay = Underlay::held_by(holder.pid);
         underlay.create()?;
+        crate::router::create(&self.topology, holder.pid)?;
         let rules = self.wires()?.rules();
         if !rules.is_empty() {
             underlay.filter(rules)?;
@@ -202,7 +203,7 @@ impl Namespaces {
 
     fn plug(&self, node: &str) -> Result<Plug> {
         let spec = self.topology.node(node)?;
-        let prefix = self.topology.subnet.prefix();
+        let prefix = self.topology.routing.node_prefix(self.topology.subnet);
         let index = self.topology.index(node)?;
         Ok(Plug { index, address: spec.address, prefix, group: self.wires()?.group_of(index) })
     }
@@ -263,6 +264,7 @@ impl Backend for Namespaces {
         let underlay = self.underlay()?;
         let init = spawn::spawn(&self.lab_exe, &self.spec(node)?)?;
         underlay.plug(init.pid, self.plug(node)?)?;
+        crate::router::connect_node(&self.topology, node, init.pid)?;
         if self.outbound == Outbound::Egress {
             egress::connect_node(&self.topology, init.pid)?;
         }
@@ -320,14 +322,17 @@ impl Backend for Namespaces {
     }
 
     fn partition(&self, groups: &[Vec<String>]) -> Result<()> {
+        self.topology.routing.require_one_link("this fault")?;
         self.split(groups)
     }
 
     fn cut_one_way(&self, from: &[String], to: &[String]) -> Result<()> {
+        self.topology.routing.require_one_link("this fault")?;
         self.cut(from, to)
     }
 
     fn lose(&self, node: &str, share: u32) -> Result<()> {
+        self.topology.routing.require_one_link("this fault")?;
         self.lose_packets(node, share)
     }
 

@@ -28,10 +28,11 @@ const ANY: Ipv4Network = network(Ipv4Addr::UNSPECIFIED, 0);
 /// 0.0.0.0/8 means the host itself to `connect`; link-local addresses include a cloud's metadata service.
 const HOST_LOCAL: [Ipv4Network; 2] = [network(Ipv4Addr::UNSPECIFIED, 8), network(Ipv4Addr::new(169, 254, 0, 0), 16)];
 /// A bridge without an address of its own takes that of a port, and changes it when that node is killed.
-const ROUTER_MAC: [u8; 6] = [0x02, 0x72, 0, 0, 0, 1];
+pub(crate) const ROUTER_MAC: [u8; 6] = [0x02, 0x72, 0, 0, 0, 1];
 
 /// Fails if this host or topology cannot have egress. Called before anything is created.
 pub fn check(topology: &Topology) -> Result<()> {
+    topology.routing.require_one_link("--egress")?;
     program()?;
     gateway(topology).map(drop)
 }
@@ -103,7 +104,7 @@ pub(crate) fn connect_node(topology: &Topology, node_pid: i32) -> Result<()> {
 }
 
 /// Sets an IPv4 sysctl of the calling thread's network namespace.
-fn sysctl(name: &str, value: &str) -> Result<()> {
+pub(crate) fn sysctl(name: &str, value: &str) -> Result<()> {
     let path = format!("/proc/sys/net/ipv4/{name}");
     fs::write(&path, value).map_err(Error::io(format!("write {path}")))
 }
