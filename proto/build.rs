@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/netd.proto",
         "proto/network.proto",
         "proto/peer.proto",
+        "proto/settings.proto",
         "proto/recovery.proto",
     ];
     let fds = protox::compile(files, ["proto"])?;

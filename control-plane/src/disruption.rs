@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::selector::LabelSelector;
-use trellis_model::{AnyObject, Resource, conditions};
+use trellis_model::{AnyObject, Resource, conditions, node_loss};
 
 use crate::reconcile::controller_of;
 
@@ -47,6 +47,7 @@ pub fn is_healthy(pod: &Pod, lookup: &dyn Lookup) -> bool {
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
     pod.metadata.deletion_timestamp.is_none()
         && ready.is_some_and(|c| c.status == "True")
+        && !node_loss::is_lost(pod)
         && node.is_some_and(|node| !lookup.is_node_lost(node))
 }
 

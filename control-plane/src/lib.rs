@@ -9,11 +9,13 @@ pub mod config;
 pub mod controllers;
 pub mod disruption;
 pub mod leader;
+pub mod monitoring;
 pub mod nodes;
 pub mod raft;
 pub mod reconcile;
 pub mod run;
 pub mod scheduler;
+pub mod settings;
 #[cfg(test)]
 mod simulation;
 pub mod storage;

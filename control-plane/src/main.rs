@@ -1,7 +1,7 @@
 //! The program `trellis-control-plane`.
 #![forbid(unsafe_code)]
 
-use clap::Parser as _;
+use clap::Parser;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -9,6 +9,7 @@ use tracing_subscriber::EnvFilter;
 use trellis_control_plane::config::{Args, LogFormat, Settings};
 use trellis_control_plane::run::{self, RunError};
 use trellis_proto::service::{READY, STOPPING, notify};
+use trellis_proto::{monitoring, ports};
 
 /// A write makes and frees some hundred small things: with glibc's allocator, a fifth of what the leader spends on it.
 #[global_allocator]
@@ -18,6 +19,17 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// `raft::network` says it once.
 const LOGGED: &str =
     "info,openraft=warn,openraft::replication=error,openraft::engine::handler::replication_handler=error";
+
+/// A member of Trellis' control plane: Raft, API, and, on the leader, scheduler and controllers.
+#[derive(Parser)]
+#[command(name = "trellis-control-plane", version)]
+struct Arguments {
+    #[command(flatten)]
+    args: Args,
+    /// Where /metrics, /livez and /readyz are served over plain HTTP: IP (with port 2381), IP:PORT or "off".
+    #[arg(long, env = "TRELLIS_METRICS_ADDRESS", value_name = "ADDRESS", default_value = "127.0.0.1")]
+    metrics_address: monitoring::Address,
+}
 
 /// Worker threads: half of the cores. The machine runs Pods too, and on a machine with few cores
 /// tasks that wake each other on one thread spare a switch between two, which costs more than
@@ -29,7 +41,7 @@ fn workers() -> usize {
 fn main() -> anyhow::Result<()> {
     // Where a machine gives them unasked, they nearly double what an idle member takes.
     let small_pages = rustix::thread::disable_transparent_huge_pages(true);
-    let args = Args::parse();
+    let Arguments { args, metrics_address } = Arguments::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(LOGGED));
     let colour = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(colour);
@@ -50,10 +62,10 @@ fn main() -> anyhow::Result<()> {
             runtime
         }
     };
-    runtime.enable_all().build()?.block_on(serve(args))
+    runtime.enable_all().build()?.block_on(serve(args, metrics_address))
 }
 
-async fn serve(args: Args) -> anyhow::Result<()> {
+async fn serve(args: Args, metrics_address: monitoring::Address) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let told = stop.clone();
@@ -65,11 +77,13 @@ async fn serve(args: Args) -> anyhow::Result<()> {
         settings = Settings::wait(&args) => settings,
         () = stop.cancelled() => return Ok(()),
     };
+    let credentials = settings.credentials.clone();
     let running = match run::start(settings, stop.clone()).await {
         Ok(running) => running,
         Err(RunError::Stopped) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
+    tokio::spawn(monitoring::serve(metrics_address, ports::CONTROL_PLANE_METRICS, running.monitor(credentials)));
     notify(READY);
     let failed = tokio::select! {
         () = running.failed() => true,

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use k8s_openapi::api::core::v1::{Node, PodSpec};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 
 /// A Pod feature that an older node would ignore or fail on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,6 +23,8 @@ pub enum Capability {
     ImageVolumes,
     /// Keeps a Pod unready until the conditions in `spec.readinessGates` are true.
     ReadinessGates,
+    /// Kills a Pod that has `trellis.dev/fence-after` when the control plane is out of reach.
+    Fencing,
 }
 
 impl Capability {
@@ -34,6 +36,7 @@ impl Capability {
         Self::EphemeralContainers,
         Self::ImageVolumes,
         Self::ReadinessGates,
+        Self::Fencing,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -45,13 +48,14 @@ impl Capability {
             Self::EphemeralContainers => "EphemeralContainers",
             Self::ImageVolumes => "ImageVolumes",
             Self::ReadinessGates => "ReadinessGates",
+            Self::Fencing => "Fencing",
         }
     }
 
     fn is_required_by(self, spec: &PodSpec) -> bool {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
-            Self::Resize => false,
+            Self::Resize | Self::Fencing => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }
@@ -94,6 +98,15 @@ impl Capabilities {
     }
 
     /// What a node needs to run a Pod.
+    pub fn required_by_pod(pod: &Pod) -> Self {
+        let fenced = crate::node_loss::fence_after(&pod.metadata).is_some();
+        Self::matching(|capability| match capability {
+            Capability::Fencing => fenced,
+            _ => pod.spec.as_ref().is_some_and(|spec| capability.is_required_by(spec)),
+        })
+    }
+
+    /// Like [`Capabilities::required_by_pod`], without what annotations require.
     pub fn required_by(spec: &PodSpec) -> Self {
         Self::matching(|capability| capability.is_required_by(spec))
     }

@@ -19,6 +19,8 @@ pub const DISK_PRESSURE: &str = "node.kubernetes.io/disk-pressure";
 pub const PID_PRESSURE: &str = "node.kubernetes.io/pid-pressure";
 /// An administrator has confirmed that the node is shut down, so its Pods can be removed without its agent.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+/// The node has failed repeatedly and is being held back.
+pub const FLAPPING: &str = "trellis.dev/flapping";
 /// Machines that carry the control plane and should run nothing else.
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
@@ -80,6 +82,19 @@ pub fn eviction(taints: &[Taint], tolerations: &[Toleration]) -> Eviction {
         }
     }
     shortest.map_or(Eviction::Stay, Eviction::AfterSeconds)
+}
+
+/// Whether the taint says that the node is lost: dead, or NotReady beyond its grace period.
+pub fn is_node_loss(taint: &Taint) -> bool {
+    taint.effect == NO_EXECUTE && (taint.key == UNREACHABLE || taint.key == NOT_READY)
+}
+
+/// Whether a new Pod can stay on a node: no taint evicts it at once, and it would not be replaced as lost.
+pub fn can_stay(taints: &[Taint], tolerations: &[Toleration]) -> bool {
+    taints.iter().all(|taint| match eviction(std::slice::from_ref(taint), tolerations) {
+        Eviction::Stay => true,
+        Eviction::AfterSeconds(seconds) => seconds > 0 && !is_node_loss(taint),
+    })
 }
 
 #[cfg(test)]

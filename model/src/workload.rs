@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
+use crate::node_loss::fence_after;
 use crate::resources::is_finished;
 
 /// The label with the revision that a Pod was created from.
@@ -20,13 +21,14 @@ pub fn has_stable_identity(pod: &ObjectMeta) -> bool {
         || pod.owner_references.iter().flatten().any(|o| o.controller == Some(true) && o.kind == "StatefulSet")
 }
 
-/// Whether a Pod with a stable identity may be running, so that only its node can say when its name is free. An evicted
-/// Pod is Failed before its containers have stopped.
+/// Whether a Pod that must not run beside its successor may be running: one with a stable identity, or with
+/// [`fence_after`]. An evicted Pod is Failed before its containers have stopped.
 pub fn awaits_stop(pod: &Pod) -> bool {
     let bound = pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).is_some_and(|node| !node.is_empty());
     let statuses = pod.status.iter().flat_map(|s| [&s.init_container_statuses, &s.container_statuses]);
     let mut states = statuses.flatten().flatten().filter_map(|container| container.state.as_ref());
-    has_stable_identity(&pod.metadata) && bound && (!is_finished(pod) || states.any(|state| state.running.is_some()))
+    let exclusive = has_stable_identity(&pod.metadata) || fence_after(&pod.metadata).is_some();
+    exclusive && bound && (!is_finished(pod) || states.any(|state| state.running.is_some()))
 }
 
 /// A ControllerRevision's `data`: the strategic merge patch that restores `template`.

@@ -20,6 +20,7 @@ pub mod handoff;
 pub mod kernel;
 pub mod masquerade;
 pub mod member;
+pub mod monitoring;
 pub mod pods;
 pub mod policy;
 pub mod renew;

@@ -13,11 +13,13 @@ use trellis_gossip::{Gossip, GossipKey, Liveness, NodeIdentity, View};
 use trellis_netd::announce::Announcer;
 use trellis_netd::engine::{self, Config, Engine, Event, gossip_seeds};
 use trellis_netd::member::Member;
+use trellis_netd::monitoring::Monitor;
 use trellis_netd::store::Store;
 use trellis_netd::withdraw::withdraw;
 use trellis_netd::{api, dns, drift, handoff, renew, serve, services};
 use trellis_proto::client::Connection;
 use trellis_proto::file::FileError;
+use trellis_proto::monitoring;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::patience;
 use trellis_proto::pki::Key;
@@ -43,6 +45,9 @@ struct Arguments {
     /// Whether packets of established connections between Pods skip routing and filtering.
     #[arg(long, env = "TRELLIS_SHORT_PATH", value_enum, default_value = "auto")]
     short_path: ShortPath,
+    /// Where /metrics, /livez and /readyz are served over plain HTTP: IP (with port 10249), IP:PORT or "off".
+    #[arg(long, env = "TRELLIS_METRICS_ADDRESS", value_name = "ADDRESS", default_value = "127.0.0.1")]
+    metrics_address: monitoring::Address,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -218,6 +223,8 @@ async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &Key, running:
     let Running { store, events, outputs, .. } = running;
     // All sockets before readiness is told, and before gossip, which may wait for its address.
     let (view_out, view) = watch::channel(Arc::default());
+    let monitor = Monitor { events: events.clone(), view: view.clone(), pki: config_dir.join("pki") };
+    tokio::spawn(monitoring::serve(arguments.metrics_address, trellis_proto::ports::NETD_METRICS, monitor));
     let attach = arguments.run_dir.join("netd/attach.sock");
     let pod_network = serve::bind_pod_network(&attach).with_context(|| attach.display().to_string())?;
     handoff::serve(&attach.with_file_name("handoff.sock"), events.clone()).context("handoff.sock")?;

@@ -10,6 +10,7 @@ use crate::{
         services::ServiceCache,
     },
     image,
+    monitoring::Monitor,
     pod::{
         manager,
         registry::Registry,
@@ -30,7 +31,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use trellis_image::{ImageStore, Options, gc::Limits, unpack};
 use trellis_proto::{
     client::Connection,
+    monitoring,
     node_config::NodeConfig,
+    ports,
     service::{READY, STOPPING, notify},
     tls::{ClientTls, Credentials},
 };
@@ -65,6 +68,15 @@ pub struct Settings {
 
 /// Runs the agent until `stop` is done. Pods run on after it.
 pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    run_monitored(settings, monitoring::Address::Off, stop).await
+}
+
+/// Like [`run`], and serves metrics and health checks on `metrics_address`.
+pub async fn run_monitored(
+    settings: Settings,
+    metrics_address: monitoring::Address,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     tokio::pin!(stop);
     let prepared = tokio::select! {
         () = &mut stop => return Ok(()),
@@ -74,6 +86,8 @@ pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::
     let ctx = context(&settings, &config, &credentials)?;
     server::start(ctx.clone(), &config, &credentials).await;
     let (network_tx, network) = watch::channel(Err("netd has not answered yet".to_owned()));
+    let monitor = Monitor { ctx: ctx.clone(), credentials: credentials.clone(), network: network.clone() };
+    tokio::spawn(monitoring::serve(metrics_address, ports::AGENT_METRICS, monitor));
     let reporter = NodeReporter {
         conn: ctx.conn.clone(),
         config: config.clone(),

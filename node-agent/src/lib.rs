@@ -21,6 +21,7 @@ pub mod end;
 #[cfg(test)]
 mod fixture_tests;
 pub mod image;
+mod monitoring;
 pub mod pod;
 pub mod probe;
 pub mod runtime;

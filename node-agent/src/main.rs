@@ -5,7 +5,7 @@ use clap::{Parser, ValueEnum};
 use std::{path::PathBuf, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 use trellis_image::{gc::Limits, unpack};
-use trellis_node_agent::app::{Settings, run};
+use trellis_node_agent::app::{Settings, run_monitored};
 use trellis_node_agent::end::{Ending, end_pods};
 
 /// Work threads: the agent mostly waits.
@@ -60,6 +60,9 @@ struct Arguments {
     #[arg(long, value_name = "BYTES", env = "TRELLIS_IMAGE_MAX_LAYER_BYTES")]
     #[arg(default_value_t = unpack::Limits::default().layer_bytes, value_parser = clap::value_parser!(u64).range(1..))]
     image_max_layer_bytes: u64,
+    /// Where /metrics, /livez and /readyz are served over plain HTTP: IP (with port 10248), IP:PORT or "off".
+    #[arg(long, env = "TRELLIS_METRICS_ADDRESS", value_name = "ADDRESS", default_value = "127.0.0.1")]
+    metrics_address: trellis_proto::monitoring::Address,
     /// How log lines look.
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
@@ -136,7 +139,7 @@ fn main() -> anyhow::Result<()> {
                 _ = int.recv() => {}
             }
         };
-        run(settings, stop).await
+        run_monitored(settings, arguments.metrics_address, stop).await
     });
     // Steps under way are not waited for: the next start finds what they did.
     runtime.shutdown_background();

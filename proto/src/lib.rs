@@ -26,6 +26,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub mod client;
 pub mod file;
 pub mod identity;
+pub mod monitoring;
 pub mod node_config;
 pub mod patience;
 mod quota;
@@ -46,4 +47,10 @@ pub mod ports {
     pub const AGENT: u16 = 10250;
     /// Gossip, UDP.
     pub const GOSSIP: u16 = 7946;
+    /// The control plane's metrics and health checks, on loopback by default.
+    pub const CONTROL_PLANE_METRICS: u16 = 2381;
+    /// The node agent's metrics and health checks, on loopback by default.
+    pub const AGENT_METRICS: u16 = 10248;
+    /// netd's metrics and health checks, on loopback by default.
+    pub const NETD_METRICS: u16 = 10249;
 }

@@ -7,6 +7,7 @@
 //! Plugins read the local replica, which may lag. The operations repeat a rejected request behind a read barrier, and a
 //! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
 
+mod default_tolerations;
 mod ephemeral_containers;
 mod limit_range;
 mod node_names;

@@ -128,6 +128,9 @@ impl Admission {
         meta.uid = Some(uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string());
         meta.creation_timestamp = Some(Time(whole_seconds(now)));
         meta.generation = has_generation.then_some(1);
+        if let Some(store) = &self.store {
+            super::default_tolerations::add(store, &mut object);
+        }
         object.set_defaults();
         self.mutate(None, &mut object, Subresource::Main)?;
         object.prepare_create();

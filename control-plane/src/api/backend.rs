@@ -3,6 +3,7 @@
 use futures::future::BoxFuture;
 
 use super::ops::{ApiError, Backend};
+use crate::monitoring::counters;
 use crate::raft::{Consensus, LeaderError, MemberError, ProposeError};
 use crate::store::{Command, Outcome, Store};
 
@@ -13,7 +14,9 @@ impl Backend for Consensus {
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ApiError>> {
         let repeatable = command.request_id.is_some();
-        Box::pin(async move { Consensus::propose(self, command).await.map_err(|e| propose_error(e, repeatable)) })
+        Box::pin(async move {
+            counters::write(Consensus::propose(self, command)).await.map_err(|e| propose_error(e, repeatable))
+        })
     }
 
     fn read_barrier(&self) -> BoxFuture<'_, Result<(), ApiError>> {

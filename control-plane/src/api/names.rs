@@ -8,6 +8,7 @@
 //! | `names/<node>` | a node name that was joined with, and the machine's keys, JSON |
 //! | `departed/<node>` | the same of the machine that had a name last, once it is free |
 //! | `members/<name>` | a member's id and addresses, JSON |
+//! | `settings/<name>` | a [cluster setting](crate::settings), text |
 //! | `members-next-id` | the next member's id, decimal |
 
 use crate::store::{Op, Store, SysWhen};

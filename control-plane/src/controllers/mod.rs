@@ -71,8 +71,9 @@ pub type ConfigReader = Arc<dyn Fn(&Store) -> Config + Send + Sync>;
 
 /// The inputs that come from the store's system keyspace.
 pub fn inputs(store: &Store, config: ConfigReader) -> Vec<Box<dyn InputSource>> {
-    let (for_nodes, for_gc) = (store.clone(), store.clone());
+    let (for_nodes, for_gc, for_settings) = (store.clone(), store.clone(), store.clone());
     vec![
+        Box::new(Polled(move || crate::settings::read(&for_settings))),
         Box::new(Polled(move || node::PodRanges::read(&for_nodes, config(&for_nodes).pod_ranges))),
         Box::new(Polled(move || gc::ServedSince::read(&for_gc))),
     ]

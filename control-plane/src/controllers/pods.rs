@@ -5,14 +5,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::resources::is_finished;
-use trellis_model::{AnyObject, conditions};
+use trellis_model::{AnyObject, conditions, node_loss};
 
 pub use crate::reconcile::pod_deletion::{delete, remove};
 use crate::reconcile::{Item, Now, Write};
 
-/// Whether it runs or may run: neither finished nor terminating.
+/// Whether it counts as a replica: neither finished, terminating, nor replaced on a lost node.
 pub fn active(pod: &Item<Pod>) -> bool {
-    !is_finished(&pod.object) && !pod.deleting()
+    !is_finished(&pod.object) && !pod.deleting() && !node_loss::is_replaced(&pod.object)
 }
 
 /// Its phase; Pending before anybody said.
@@ -25,9 +25,9 @@ pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     conditions::find(pod.status.as_ref().and_then(|s| s.conditions.as_ref()), type_)
 }
 
-/// Whether its Ready condition is True.
+/// Whether its Ready condition is True and it is not marked as lost.
 pub fn ready(pod: &Pod) -> bool {
-    condition(pod, "Ready").is_some_and(|c| c.status == "True")
+    condition(pod, "Ready").is_some_and(|c| c.status == "True") && !node_loss::is_lost(pod)
 }
 
 /// Since when it is ready.

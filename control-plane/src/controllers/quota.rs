@@ -69,10 +69,11 @@ fn usage(cache: &Cache, item: &Item<ResourceQuota>) -> Usage {
     for kind in kinds.into_iter().filter(|kind| *kind == Resource::Pod || quota::applies(&item.object, None)) {
         match kind {
             Resource::Pod => {
-                // A terminating Pod on a lost node may stay for long, and must not block its replacement.
+                // A replaced or terminating Pod on a lost node may stay for long, and must not block its replacement.
                 let is_lost = |pod: &Item<Pod>| {
-                    pod.deleting()
-                        && crate::reconcile::builtin::node_of(pod).is_some_and(|node| cache.is_node_lost(node))
+                    let on_lost_node =
+                        || crate::reconcile::builtin::node_of(pod).is_some_and(|node| cache.is_node_lost(node));
+                    trellis_model::node_loss::is_replaced(&pod.object) || (pod.deleting() && on_lost_node())
                 };
                 let pods = cache.in_namespace::<Pod>(namespace).filter(|pod| !is_lost(pod));
                 pods.filter(|pod| quota::applies(&item.object, Some(&pod.object)))

@@ -609,8 +609,8 @@ fn a_silent_node_keeps_its_pods_for_forty_seconds() {
     for _ in 0..12 {
         tick(&mut sim);
     }
-    assert_eq!(sim.per_node().get("n2"), None, "marked deleted, replaced elsewhere");
-    assert_eq!(sim.pods().len(), 4, "the marked one waits for its agent");
+    assert_eq!(sim.per_node().get("n2"), None, "replaced elsewhere");
+    assert_eq!(sim.pods().len(), 4, "the original stays listed");
 }
 
 #[test]

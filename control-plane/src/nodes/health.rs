@@ -109,6 +109,8 @@ pub struct HealthMonitor {
     lost: usize,
     /// After more than half were lost: until then they may return before anybody is evicted.
     held_until: Option<Instant>,
+    /// More than half are lost or have missed a renewal.
+    most_overdue: bool,
     gossip_trusted: bool,
     /// The view has every node that renewed its lease lately: one that it lacks is not only new to our netd.
     gossip_complete: bool,
@@ -141,7 +143,7 @@ impl HealthMonitor {
     /// More than half of the nodes are lost (or overdue), or were a moment ago: nothing is
     /// evicted, since it is more likely us.
     pub fn suspended(&self) -> bool {
-        self.held_until.is_some()
+        self.most_overdue || self.held_until.is_some()
     }
 
     /// New signals. Nodes without a lease in them keep the renewal known before.
@@ -161,7 +163,7 @@ impl HealthMonitor {
         self.gossip_trusted = self.trust_gossip(now);
         self.gossip_complete = self.knows_the_living(now);
         let mut changed = Vec::new();
-        let mut lost = 0;
+        let (mut lost, mut expired) = (0, 0);
         let names: Vec<Arc<str>> = self.tracks.keys().cloned().collect();
         for node in names {
             let age = self.age(&node, now);
@@ -172,17 +174,20 @@ impl HealthMonitor {
             // Who is not heard yet may be turning from the dead leader to another member, which
             // takes more than one renewal. If many are lost, their leases end together.
             let overdue = age >= overdue_after() && self.signals.heard.contains(&node);
-            if overdue || matches!(next, NodeHealth::Dead | NodeHealth::Silent) {
-                lost += 1;
-            }
+            let down = matches!(next, NodeHealth::Dead | NodeHealth::Silent);
+            expired += usize::from(down);
+            lost += usize::from(down || overdue);
             if next != track.health {
                 *track = HealthRecord { health: next, since: now, ..*track };
                 changed.push(node);
             }
         }
         self.lost = lost;
+        // Agents also miss renewals when the member that they talk to dies. That pauses eviction only until they are
+        // heard again: the hold would delay the failover of that member's own node.
+        self.most_overdue = lost * 2 > self.tracks.len();
         self.held_until = match self.held_until {
-            _ if lost * 2 > self.tracks.len() => Some(now + stretched(RETURN_HOLD)),
+            _ if expired * 2 > self.tracks.len() => Some(now + stretched(RETURN_HOLD)),
             Some(until) if lost > 0 && now < until => Some(until),
             _ => None,
         };

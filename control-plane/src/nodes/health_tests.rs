@@ -145,6 +145,26 @@ fn agents_that_turn_from_a_dead_leader_to_another_member_are_not_taken_for_lost(
 }
 
 #[test]
+fn the_death_of_a_follower_that_most_agents_use_starts_no_hold() {
+    let t0 = Instant::now();
+    let mut a = HealthMonitor::default();
+    let all = ["a", "b", "c", "d", "e"];
+    nodes(&mut a, &all, t0);
+    a.set_signals(Signals { renewed: renewed(&all, t0), gossip: view(&[], true) });
+    a.assess(t0);
+    // e dies. c and d renewed through it, and need longer than their lease to find another member.
+    let gossip = view(&[("a", false), ("b", false), ("c", false), ("d", false), ("e", true)], true);
+    let t = t0 + LEASE_TTL;
+    a.set_signals(Signals { renewed: renewed(&["a", "b"], t), gossip: gossip.clone() });
+    a.assess(t);
+    assert_eq!((a.track("e").unwrap().health, a.suspended()), (NodeHealth::Dead, true));
+    let t = t + ms(100);
+    a.set_signals(Signals { renewed: renewed(&["c"], t), gossip });
+    a.assess(t);
+    assert!(!a.suspended(), "e is replaced after 1.3 s, not {RETURN_HOLD:?} later");
+}
+
+#[test]
 fn the_last_to_return_after_a_mass_loss_is_waited_for() {
     let t0 = Instant::now();
     let mut a = HealthMonitor::default();

@@ -6,7 +6,7 @@ use std::io;
 use tokio::sync::{mpsc, oneshot};
 
 /// Asks whether the thread still turns.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Pulse(mpsc::Sender<oneshot::Sender<()>>);
 
 impl Pulse {

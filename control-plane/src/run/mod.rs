@@ -8,6 +8,7 @@
 mod apart;
 mod http_server;
 mod identity;
+mod monitor;
 mod servers;
 mod upkeep;
 

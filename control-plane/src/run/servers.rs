@@ -19,6 +19,7 @@ use tonic::transport::server::Connected as _;
 use tonic::{Request, Status};
 use tower::ServiceExt as _;
 use trellis_proto::api::cluster_server::ClusterServer;
+use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
 use trellis_proto::api::evictions_server::EvictionsServer;
 use trellis_proto::api::images_server::ImagesServer;
@@ -37,6 +38,7 @@ use crate::api::cluster::{ClusterService, refuse_replaced};
 use crate::api::grpc::discovery::DiscoveryService;
 use crate::api::grpc::evictions::EvictionsService;
 use crate::api::grpc::metrics::MetricsService;
+use crate::api::grpc::settings::SettingsService;
 use crate::api::images::ImagesService;
 use crate::api::intake::take_in;
 use crate::api::nodes::NodesService;
@@ -103,13 +105,18 @@ impl Handler {
     }
 
     pub(super) async fn handle(self, request: http::Request<Body>) -> http::Response<Body> {
-        match &self.0.rest {
-            Some(rest) if !is_grpc(&request) => {
+        let grpc = is_grpc(&request);
+        let response = match &self.0.rest {
+            Some(rest) if !grpc => {
                 let Ok(response) = rest.clone().oneshot(request).await;
                 response.map(Body::new)
             }
             _ => name_the_limit(self.grpc(request).await.unwrap_or_else(Status::into_http)),
+        };
+        if self.0.rest.is_some() {
+            crate::monitoring::counters::api_request(&response, grpc);
         }
+        response
     }
 
     /// Serves everybody but machines that were replaced.
@@ -272,6 +279,7 @@ fn api_routes(
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
+    let cluster_settings = ClusterSettingsServer::new(SettingsService::new(consensus.clone(), limits.clone()));
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
     let metrics = MetricsServer::new(MetricsService::new(agents.clone(), limits.clone()));
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
@@ -280,6 +288,7 @@ fn api_routes(
         .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(evictions, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
+        .add_service(InterceptedService::new(cluster_settings, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
         .add_service(InterceptedService::new(images, require_identity))
         .add_service(InterceptedService::new(metrics, require_identity))

@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::Taint;
 use trellis_model::capabilities::Capability;
-use trellis_model::taints::{self, Eviction};
+use trellis_model::taints;
 
 use super::node::NodeInfo;
 use super::pod::PodInfo;
@@ -37,6 +37,8 @@ pub enum Reason {
     AntiAffinity,
     /// A Pod in its domain must avoid this one.
     ExistingAntiAffinity,
+    /// The lost Pod that this one replaces is there, and may be using the same volumes.
+    Original,
 }
 
 /// Calls `refuse` for each reason against running `pod` on `node`; none: it fits.
@@ -47,9 +49,8 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
         return refuse(Reason::Unschedulable);
     }
     let kept_out = taints::first_untolerated(&offer.taints, pod.tolerations(), &[taints::NO_SCHEDULE]).is_some();
-    // Also by a taint that it tolerates for no time at all, as most do a lost node's: its
-    // replacement would come here again, and so for ever.
-    if kept_out || taints::eviction(&offer.taints, pod.tolerations()) == Eviction::AfterSeconds(0) {
+    // Otherwise it would be replaced at once, and its replacement would come here again.
+    if kept_out || !taints::can_stay(&offer.taints, pod.tolerations()) {
         return refuse(Reason::Taint);
     }
     if !pod.matches_node(&node.name, &offer.labels) {
@@ -57,6 +58,9 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     }
     if let Some(capability) = offer.capabilities.missing(pod.capabilities).next() {
         return refuse(Reason::Lacks(capability));
+    }
+    if pod.replaces.as_ref().is_some_and(|original| node.names.contains(original)) {
+        return refuse(Reason::Original);
     }
     if pod.ports.iter().any(|port| node.ports.keys().any(|used| used.conflicts_with(port))) {
         return refuse(Reason::Ports);

@@ -1,6 +1,6 @@
 //! One node's account: what it offers, what is taken, and by whose Pods.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::Hash;
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use trellis_model::capabilities::Capabilities;
 use trellis_model::resources::{Amounts, node_allocatable};
 use trellis_model::taints;
 
-use super::pod::{HostPort, PodInfo};
+use super::pod::{HostPort, PodInfo, PodKey};
 use crate::reconcile::builtin::ready_status;
 
 /// Kubernetes' default when a node does not say how many Pods it takes.
@@ -26,7 +26,7 @@ pub struct Offer {
     pub avoid: Vec<Taint>,
     /// spec.unschedulable
     pub unschedulable: bool,
-    /// The node controller has declared it dead.
+    /// It is dead, or has been NotReady for so long that its Pods are replaced.
     pub lost: bool,
     /// status.allocatable
     pub allocatable: Amounts,
@@ -57,12 +57,13 @@ impl Offer {
         all.retain(|t| t.key != taints::UNSCHEDULABLE);
         let mut allocatable = node_allocatable(node);
         let max_pods = allocatable.other.remove("pods").unwrap_or(DEFAULT_MAX_PODS);
+        let lost = implied == Some(taints::UNREACHABLE) || all.iter().any(taints::is_node_loss);
         Self {
             labels: node.metadata.labels.clone().unwrap_or_default(),
             taints: all,
             avoid,
             unschedulable: spec.and_then(|s| s.unschedulable) == Some(true),
-            lost: implied == Some(taints::UNREACHABLE),
+            lost,
             allocatable,
             max_pods,
             capabilities: Capabilities::of_node(node),
@@ -81,6 +82,8 @@ pub struct NodeInfo {
     pub taken: Amounts,
     /// How many Pods.
     pub pods: i64,
+    /// Which Pods.
+    pub names: HashSet<PodKey>,
     /// How many Pods of each workload.
     pub owners: HashMap<Arc<str>, u32>,
     /// How many Pods have each port of the node: more than one where somebody else bound them.
@@ -97,6 +100,7 @@ impl NodeInfo {
     pub fn add(&mut self, pod: &PodInfo) {
         self.taken.add(&pod.requests);
         self.pods += 1;
+        self.names.insert(pod.key.clone());
         if let Some(owner) = &pod.owner {
             *self.owners.entry(owner.clone()).or_default() += 1;
         }
@@ -119,6 +123,7 @@ impl NodeInfo {
             }
         }
         self.pods -= 1;
+        self.names.remove(&pod.key);
         if let Some(owner) = &pod.owner {
             take_one(&mut self.owners, owner);
         }

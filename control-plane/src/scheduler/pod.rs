@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
 use trellis_model::capabilities::Capabilities;
-use trellis_model::node_affinity;
 use trellis_model::resources::{Amounts, is_finished, pod_requests};
+use trellis_model::{node_affinity, node_loss};
 
 use super::rules::{Labels, Rules};
 use crate::reconcile::builtin::node_of;
@@ -63,6 +63,8 @@ pub struct PodInfo {
     pub node: Option<Arc<str>>,
     /// uid of its controller: Pods of one workload are spread.
     pub owner: Option<Arc<str>>,
+    /// The lost Pod that it was created for.
+    pub replaces: Option<PodKey>,
     /// spec.priority
     pub priority: i32,
     /// It waits for this scheduler.
@@ -89,7 +91,8 @@ impl PodInfo {
             rules: Rules::of(pod),
             volumes: Requirements::default(),
             ports: spec.map(host_ports).unwrap_or_default(),
-            capabilities: spec.map(Capabilities::required_by).unwrap_or_default(),
+            capabilities: Capabilities::required_by_pod(pod),
+            replaces: node_loss::replaces(&pod.metadata).map(|name| (Arc::from(item.namespace()), Arc::from(name))),
             pending: node.is_none() && !finished && !item.deleting() && ours && !gated,
             counts: node.is_some() && !finished,
             priority: spec.and_then(|s| s.priority).unwrap_or(0),
@@ -154,6 +157,7 @@ impl PodInfo {
             && self.item.deleting() == other.item.deleting()
             && self.priority == other.priority
             && self.owner == other.owner
+            && self.replaces == other.replaces
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, PodIP};
+use trellis_model::node_loss::NODE_LOST;
 use trellis_model::resources::is_finished;
 use trellis_model::{Resource, conditions};
 
@@ -49,7 +50,8 @@ impl Sim {
             let alive = self.dead_nodes.as_ref().is_none_or(|dead| !dead.contains(node));
             let meta = &pod.metadata;
             let stopped = meta.deletion_grace_period_seconds == Some(0) && is_finished(pod);
-            let starts = !pods::ready(pod) && !is_finished(pod) && !(self.stuck)(pod);
+            let ready = pods::condition(pod, "Ready").is_some_and(|c| c.status == "True");
+            let starts = !ready && !is_finished(pod) && !(self.stuck)(pod);
             alive && if meta.deletion_timestamp.is_some() { !stopped } else { starts }
         };
         self.pods().iter().filter(|pod| due(pod)).map(|pod| ObjectKey::of(Resource::Pod, &pod.metadata)).collect()
@@ -80,6 +82,7 @@ impl Sim {
         self.update::<Pod>(&key.namespace, &key.name, |pod| {
             let status = pod.status.get_or_insert_default();
             status.phase = Some(phase.to_owned());
+            status.reason.take_if(|reason| *reason == NODE_LOST);
             status.start_time.get_or_insert(now.clone());
             let ready = if phase == "Running" { "True" } else { "False" };
             let ready = PodCondition { type_: "Ready".into(), status: ready.into(), ..Default::default() };

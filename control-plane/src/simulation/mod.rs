@@ -120,6 +120,12 @@ impl Sim {
         self.engine.start(level, &self.now);
     }
 
+    /// Changes a cluster setting.
+    pub fn set(&mut self, name: &str, value: &str) {
+        let command = Command::new(1, crate::settings::update([(name, Some(value))]).unwrap());
+        assert!(self.backend.propose(command).now_or_never().unwrap().unwrap().done().is_some());
+    }
+
     /// A new leader takes over. Pending transactions and the controllers' private state are lost.
     pub fn restart_leader(&mut self) {
         self.pending.clear();
@@ -301,6 +307,7 @@ impl Sim {
         let mut out = BTreeMap::new();
         for p in self.pods() {
             if p.metadata.deletion_timestamp.is_none()
+                && !trellis_model::node_loss::is_replaced(&p)
                 && let Some(n) = p.spec.and_then(|s| s.node_name)
             {
                 *out.entry(n).or_default() += 1;

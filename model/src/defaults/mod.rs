@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaimSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use crate::compat::{apply_defaults as apply, initial_status};
-pub use pod::{image_pull_policy, tolerations};
+pub use pod::{image_pull_policy, tolerate_lost_node, tolerations};
 
 /// The label that every Namespace carries: its own name, for namespaceSelectors.
 pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";

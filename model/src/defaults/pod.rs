@@ -13,16 +13,10 @@ use crate::taints;
 const GRACE_SECONDS: i64 = 30;
 /// Mode of files from ConfigMaps and Secrets: 0644.
 const FILE_MODE: i32 = 0o644;
-/// Seconds that a Pod which a controller replaces stays on a node that is not ready or unreachable. Kubernetes adds
-/// 300; here the node's death is already certain when the taint comes, so that nothing is gained by waiting.
-const REPLACED_SECONDS: i64 = 0;
-/// The same of one that nobody replaces, as in Kubernetes: a machine that only starts again still has it.
-const ALONE_SECONDS: i64 = 300;
+/// Seconds that a Pod stays on a node that is not ready or unreachable, as in Kubernetes.
+const TOLERATION_SECONDS: i64 = 300;
 
 pub(crate) fn pod(o: &mut Pod) {
-    let controlled = o.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
-    // An early eviction would only restart a StatefulSet Pod: it cannot be replaced while its node is lost.
-    let replaced = controlled && !crate::workload::has_stable_identity(&o.metadata);
     let Some(spec) = o.spec.as_mut() else { return };
     pod_spec(spec);
     host_ports(spec);
@@ -31,7 +25,7 @@ pub(crate) fn pod(o: &mut Pod) {
         requests_from_limits(c);
     }
     spec.ephemeral_containers.iter_mut().flatten().for_each(ephemeral_container);
-    tolerations(spec, replaced);
+    tolerate_lost_node(spec, TOLERATION_SECONDS);
 }
 
 /// What a Pod and a Pod template have in common.
@@ -52,9 +46,13 @@ pub(crate) fn pod_spec(spec: &mut PodSpec) {
     }
 }
 
-/// Adds the tolerations of a lost node, unless the Pod has its own. `replaced`: a controller makes another one.
+/// [`tolerate_lost_node`] for 300 s, or for no time if `replaced`.
 pub fn tolerations(spec: &mut PodSpec, replaced: bool) {
-    let seconds = if replaced { REPLACED_SECONDS } else { ALONE_SECONDS };
+    tolerate_lost_node(spec, if replaced { 0 } else { TOLERATION_SECONDS });
+}
+
+/// Adds the tolerations of a lost node, unless the Pod has its own.
+pub fn tolerate_lost_node(spec: &mut PodSpec, seconds: i64) {
     for key in [taints::NOT_READY, taints::UNREACHABLE] {
         let list = spec.tolerations.get_or_insert_default();
         let has_own = list.iter().any(|t| {

@@ -50,12 +50,12 @@ fn pod() {
 }
 
 #[test]
-fn only_a_pod_that_is_replaced_leaves_a_lost_node_at_once() {
-    for (controller, seconds) in [(true, 0), (false, 300)] {
+fn every_pod_tolerates_a_lost_node_for_five_minutes() {
+    for controller in [true, false] {
         let owner = json!({"apiVersion":"apps/v1","kind":"ReplicaSet","name":"a","uid":"u","controller":controller});
         let v = defaulted(json!({"apiVersion":"v1","kind":"Pod","metadata":{"name":"a","ownerReferences":[owner]},
             "spec":{"containers":[]}}));
-        assert_eq!(v["spec"]["tolerations"][1]["tolerationSeconds"], seconds);
+        assert_eq!(v["spec"]["tolerations"][1]["tolerationSeconds"], 300);
     }
 }
 

@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::age;
+use crate::node_loss;
 
 /// The three columns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,6 +133,10 @@ pub fn columns(pod: &Value, now: Timestamp) -> PodColumns {
         }
     }
     let over = matches!(text(&status["phase"]), "Succeeded" | "Failed");
+    if !over && condition(pod, node_loss::CONDITION).is_some_and(|c| c["status"] == "True") {
+        reason = node_loss::NODE_LOST.to_owned();
+        tally.ready = 0;
+    }
     if pod["metadata"]["deletionTimestamp"].is_string() {
         if status["reason"] == "NodeLost" {
             reason = "Unknown".to_owned();

@@ -10,6 +10,7 @@ use crate::names;
 
 pub(crate) fn pod(o: &Pod, out: &mut Vec<FieldError>) {
     crate::disk_io::validate(o.metadata.annotations.as_ref(), &Path::new("metadata.annotations"), out);
+    crate::node_loss::validate(o.metadata.annotations.as_ref(), &Path::new("metadata.annotations"), out);
     let path = Path::new("spec");
     match &o.spec {
         Some(s) => pod_spec(s, true, &path, out),
@@ -21,6 +22,7 @@ pub(crate) fn template(t: &PodTemplateSpec, path: &Path, out: &mut Vec<FieldErro
     if let Some(m) = &t.metadata {
         meta::labels(m.labels.as_ref(), &path.child("metadata").child("labels"), out);
         crate::disk_io::validate(m.annotations.as_ref(), &path.child("metadata").child("annotations"), out);
+        crate::node_loss::validate(m.annotations.as_ref(), &path.child("metadata").child("annotations"), out);
         meta::annotations(m.annotations.as_ref(), &path.child("metadata").child("annotations"), out);
     }
     if t.spec.as_ref().and_then(|s| s.ephemeral_containers.as_ref()).is_some_and(|e| !e.is_empty()) {

@@ -27,6 +27,7 @@ fn gated(spec: &PodSpec) -> bool {
 }
 
 pub(crate) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
+    crate::node_loss::validate_update(old, new, out);
     let path = Path::new("spec");
     let (Some(a), Some(b)) = (&old.spec, &new.spec) else { return };
     deadline(a, b, &path, out);

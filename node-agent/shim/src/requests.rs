@@ -33,6 +33,9 @@ impl Shim {
             Request::State => Reply::State(Box::new(self.state())),
             Request::GetNetns => return self.get_netns(conn),
             Request::CreateContainer(create) => return self.create(conn, *create),
+            Request::StartContainer { .. } if self.fenced => {
+                refuse(ErrorCode::WrongPhase, "the Pod is fenced: its stop deadline has passed")
+            }
             Request::StartContainer { id } => self.start(&id),
             Request::Signal { id, signal, all } => self.signal(&id, signal, all),
             Request::Wait { id } => match self.containers.get(&id).map(|c| c.state.as_ref()) {
@@ -58,6 +61,7 @@ impl Shim {
             Request::Events { after } => return self.subscribe(conn, after),
             Request::SetStopDeadline { after_millis } => {
                 self.stop_deadline = after_millis.map(|m| Instant::now() + Duration::from_millis(m));
+                self.fenced = false;
                 Reply::Done
             }
             Request::Shutdown => self.shutdown(),

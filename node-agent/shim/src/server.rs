@@ -74,6 +74,8 @@ pub struct Shim {
     /// Children that ended before their helper had named them.
     pub unclaimed: VecDeque<(i32, rustix::process::WaitStatus)>,
     pub stop_deadline: Option<Instant>,
+    /// The stop deadline has passed, and no container may start until it is set again.
+    pub fenced: bool,
     pub ending: bool,
     pub notes: u32,
     pub said: BTreeSet<String>,
@@ -112,6 +114,7 @@ impl Shim {
             next_id: 1,
             unclaimed: VecDeque::new(),
             stop_deadline: None,
+            fenced: false,
             ending: false,
             notes: 0,
             said: BTreeSet::new(),
@@ -123,6 +126,8 @@ impl Shim {
     pub fn serve(&mut self) {
         loop {
             let ready = self.wait();
+            // First, so that a request which waited while the machine was paused cannot extend a deadline that is over.
+            self.enforce_stop_deadline();
             for (token, flags) in ready {
                 match token {
                     Token::Listener => self.accept(),
@@ -223,8 +228,13 @@ impl Shim {
         if self.helpers.iter().any(|h| h.deadline <= now) {
             self.finish_helpers();
         }
-        if self.stop_deadline.is_some_and(|d| d <= now) {
+    }
+
+    /// Kills all containers if the stop deadline has passed.
+    fn enforce_stop_deadline(&mut self) {
+        if self.stop_deadline.is_some_and(|d| d <= Instant::now()) {
             self.stop_deadline = None;
+            self.fenced = true;
             self.note("the agent did not renew its stop deadline: all containers are killed");
             self.kill_all();
         }

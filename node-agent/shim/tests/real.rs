@@ -418,6 +418,11 @@ fn an_unrenewed_deadline_stops_the_pod() {
     pod.run("a", "sleep 1000");
     pod.client().set_stop_deadline(Some(200)).unwrap();
     assert_eq!(wait(&pod, "a").signal, Some(9));
+    let refused = pod.client().start("a").unwrap_err().to_string();
+    assert!(refused.contains("fenced"), "{refused}");
+    pod.client().set_stop_deadline(Some(600_000)).unwrap();
+    pod.run("b", "true");
+    assert_eq!(wait(&pod, "b").code, 0);
 }
 
 #[test]

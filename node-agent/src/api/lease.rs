@@ -27,7 +27,9 @@ pub fn start(conn: Connection, node: String) {
                 let request = request.clone();
                 async move { NodesClient::new(chan).renew_lease(request).await }
             });
-            match call.await {
+            let result = call.await;
+            crate::monitoring::record_lease(result.is_ok());
+            match result {
                 Ok(_) => {
                     if std::mem::take(&mut failing) {
                         tracing::info!("lease renewal resumed");

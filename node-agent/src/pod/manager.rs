@@ -174,6 +174,7 @@ impl Manager {
                         drop(mailbox.send(Message::Event(Event::ImagesImported)).await);
                     }
                 }
+                () = crate::monitoring::answer_liveness_check() => {}
                 () = watchdog.due() => notify(ALIVE),
                 item = items.recv() => match item {
                     Some(item) => self.on_item(item).await,

@@ -8,6 +8,7 @@ use std::{
     io,
     os::fd::{AsFd, OwnedFd},
     path::{Path, PathBuf},
+    time::Instant,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -131,6 +132,15 @@ impl Shim {
                 state.started_at = Some(Moment { wall_nanos: u64::try_from(now).unwrap_or(0), ..Moment::default() });
             }
             Ok(state)
+        })
+        .await
+    }
+
+    /// Has all containers killed at `deadline`, unless this is called again before.
+    pub async fn set_stop_deadline(&self, deadline: Instant) -> Result<(), ShimError> {
+        self.run(move |c| {
+            let left = deadline.saturating_duration_since(Instant::now());
+            c.set_stop_deadline(Some(u64::try_from(left.as_millis()).unwrap_or(0)))
         })
         .await
     }

@@ -28,6 +28,17 @@ pub struct List {
     output: Option<Format>,
 }
 
+/// Arguments of `cluster status`.
+#[derive(clap::Args, Debug)]
+pub struct Status {
+    /// Output format
+    #[arg(short, long, value_enum)]
+    output: Option<Format>,
+    /// Exit with 1 unless there is a leader, every member is reachable, and every Node is Ready and healthy
+    #[arg(long)]
+    check: bool,
+}
+
 /// A member to add.
 #[derive(clap::Args, Debug)]
 pub struct Add {
@@ -122,8 +133,9 @@ pub async fn list(global: &Global, args: &List) -> Result<(), CliError> {
 }
 
 /// `cluster status`
-pub async fn status(global: &Global, args: &List) -> Result<(), CliError> {
-    let r = ask(&Session::open(global)).await?;
+pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
+    let session = Session::open(global);
+    let r = ask(&session).await?;
     tell(&r.note);
     // A member that predates feature levels reports 0.
     let feature_level = r.feature_level.max(1);
@@ -147,7 +159,8 @@ pub async fn status(global: &Global, args: &List) -> Result<(), CliError> {
             r.last_log_index,
             members_table(&r.members)
         ),
-    })
+    })?;
+    if args.check { super::check::run(&session, &r).await } else { Ok(()) }
 }
 
 /// `cluster add`

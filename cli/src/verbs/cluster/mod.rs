@@ -1,9 +1,11 @@
 //! `cluster`: making, joining and changing the cluster itself.
 
+mod check;
 mod context;
 mod init;
 mod join;
 mod members;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -21,6 +23,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster token create --ttl 1h
   sudo trellis cluster join --token trellis.v1.… --server 192.168.1.10
   trellis cluster status
+  trellis cluster status --check       # exits with 1 if the cluster is unhealthy
+  trellis cluster settings set node-lost-timeout=10m
   trellis cluster members -o json
   trellis cluster remove n3            # then stop its control plane and delete its data
   trellis cluster add n3               # a machine that was unreachable when it joined
@@ -63,7 +67,9 @@ enum Action {
         member: Option<String>,
     },
     /// Show the status of the control plane
-    Status(members::List),
+    Status(members::Status),
+    /// Show or change the cluster settings
+    Settings(settings::Args),
     /// Recreate a lost or expired administrator context (as root on a member)
     Context(context::Args),
 }
@@ -119,6 +125,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Action::Remove { member } => members::remove(global, member).await,
         Action::TransferLeader { member } => members::transfer(global, member.unwrap_or_default()).await,
         Action::Status(a) => members::status(global, &a).await,
+        Action::Settings(a) => settings::run(global, a).await,
         Action::Context(a) => context::run(global, &a).await,
     }
 }

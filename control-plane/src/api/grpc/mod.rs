@@ -13,5 +13,6 @@ mod proxy;
 pub mod request_limiter;
 pub mod resources;
 pub mod response_buffer;
+pub mod settings;
 pub mod status;
 mod writes;

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
+use trellis_model::node_loss::is_replaced;
 use trellis_model::resources::is_finished;
 use trellis_model::selector::LabelSelector;
 
@@ -38,7 +39,8 @@ impl Controller for DeploymentController {
         let owned = cache.owned_by::<ReplicaSet>(deployment.uid()).into_iter().map(|set| {
             let own = cache.owned_by::<Pod>(set.uid());
             let active = count(own.iter().filter(|pod| pods::active(pod)).count());
-            OwnedSet { set, active, living: count(own.iter().filter(|pod| !is_finished(&pod.object)).count()) }
+            let living = own.iter().filter(|pod| !is_finished(&pod.object) && !is_replaced(&pod.object));
+            OwnedSet { set, active, living: count(living.count()) }
         });
         let owned: Vec<OwnedSet> = owned.collect();
         let orphans: Vec<_> = cache.indexed(&ORPHANS, &key.namespace).cloned().collect();

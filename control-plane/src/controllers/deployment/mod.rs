@@ -46,9 +46,9 @@ pub(crate) const COMPONENT: &str = "deployment-controller";
 pub struct OwnedSet {
     /// The ReplicaSet.
     pub set: Arc<Item<ReplicaSet>>,
-    /// Own Pods that are neither finished nor terminating.
+    /// Own Pods that are neither finished, terminating, nor replaced on a lost node.
     pub active: i32,
-    /// Own Pods that are not finished: terminating ones too.
+    /// Own Pods that are neither finished nor replaced: terminating ones too.
     pub living: i32,
 }
 

@@ -155,6 +155,10 @@ fn the_loss_of_a_node_is_a_disruption() {
     for seconds in [0, 1, 3, 60] {
         wait(&mut sim, seconds);
     }
+    assert_eq!(node(&sim), lost, "a short outage does not lose its progress");
+    for seconds in [240, 1, 3, 60] {
+        wait(&mut sim, seconds);
+    }
     assert_eq!((sim.pods().len(), status(&sim).failed), (1, None));
     assert_ne!(node(&sim), lost);
 }

@@ -1,18 +1,21 @@
 //! The node controller's state: node health, Pod CIDRs, and since when taints and conditions hold.
 //!
-//! Each Node has two reconcile keys: its own, and one for evicting its Pods.
+//! Each Node has two reconcile keys: its own, and one for its Pods.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
-use trellis_model::Resource;
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Taint};
+use trellis_model::settings::{NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::NO_EXECUTE;
+use trellis_model::{Resource, node_loss};
 
 use super::cidr::{CidrAllocator, NEXT, PodRange};
-use super::{COMPONENT, Input, evict, prior_health, reach, ready_status};
+use super::flapping::Flapping;
+use super::{COMPONENT, Input, Timing, evict, lost_pods, prior_health, reach, ready_status};
 use crate::nodes::reach::Reports;
 use crate::nodes::{HealthMonitor, NodeHealth, NodeInput};
 use crate::reconcile::builtin::node_of;
@@ -47,6 +50,10 @@ pub struct NodeController {
     not_ready_since: HashMap<Arc<str>, Instant>,
     most_not_ready: bool,
     reach: Reports,
+    settings: Settings,
+    flapping: Flapping,
+    /// When this leader first saw each lost Pod marked, by UID.
+    marked_at: HashMap<String, Instant>,
 }
 
 impl Controller for NodeController {
@@ -55,7 +62,13 @@ impl Controller for NodeController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<Node>(), Watch::observed::<Pod>()]
+        vec![
+            Watch::primary::<Node>(),
+            Watch::observed::<Pod>(),
+            Watch::observed::<ReplicaSet>(),
+            Watch::observed::<Deployment>(),
+            Watch::observed::<ReplicationController>().optional(),
+        ]
     }
 
     fn priority(&self) -> Priority {
@@ -69,10 +82,8 @@ impl Controller for NodeController {
                 Some(node) => self.node_changed(&change.key.name, node, old.is_none_or(|o| o.uid() != node.uid()), cx),
                 None => self.node_deleted(&change.key.name, cx),
             }
-        } else if let Some(node) = change.after::<Pod>().and_then(|pod| node_of(pod))
-            && (self.taints_seen.contains_key(node) || self.health(node) == NodeHealth::Dead)
-        {
-            cx.enqueue(eviction_key(node));
+        } else if change.is::<Pod>() {
+            self.pod_changed(change, cx);
         }
     }
 
@@ -81,6 +92,9 @@ impl Controller for NodeController {
             self.monitor.set_signals(signals.clone());
             self.assessment_due = true;
             self.set_reach(reach, cx);
+        } else if let Some(settings) = input.downcast_ref::<Settings>().filter(|new| **new != self.settings) {
+            self.settings = settings.clone();
+            enqueue_all(cx);
         } else if let Some(PodRanges { ranges, allocated }) = input.downcast_ref::<PodRanges>()
             && self.ranges.as_ref() != Some(ranges)
         {
@@ -159,7 +173,23 @@ impl NodeController {
         cx.enqueue(eviction_key(name));
     }
 
+    fn pod_changed(&mut self, change: &Change, cx: &mut Context<'_>) {
+        let marked = change.after::<Pod>().filter(|pod| node_loss::is_lost(&pod.object)).map(|pod| pod.uid());
+        if let Some(old) = change.before::<Pod>().filter(|old| Some(old.uid()) != marked) {
+            self.marked_at.remove(old.uid());
+        }
+        if let Some(uid) = marked {
+            self.marked_at.entry(uid.to_owned()).or_insert(cx.now.mono);
+        }
+        if let Some(node) = change.after::<Pod>().and_then(|pod| node_of(pod))
+            && (marked.is_some() || self.taints_seen.contains_key(node) || self.health(node) >= NodeHealth::Silent)
+        {
+            cx.enqueue(eviction_key(node));
+        }
+    }
+
     fn node_deleted(&mut self, name: &str, cx: &mut Context<'_>) {
+        self.flapping.remove(name);
         self.monitor.remove(name);
         self.request_assessment(cx);
         self.cidrs.release(name, cx.now.mono);
@@ -186,6 +216,18 @@ impl NodeController {
         let was_suspended = self.monitor.suspended();
         for name in self.monitor.assess(cx.now.mono) {
             tracing::info!(node = %name, health = ?self.health(&name), "node health changed");
+            if self.health(&name) == NodeHealth::Dead {
+                crate::monitoring::counters::node_failed();
+            }
+            match self.health(&name) {
+                // When most nodes seem dead, the fault is not theirs.
+                NodeHealth::Dead if !self.monitor.suspended() => {
+                    self.flapping.failed(&name, &self.settings, cx.now.mono)
+                }
+                NodeHealth::Healthy => self.flapping.returned(&name, cx.now.mono),
+                _ => {}
+            }
+            cx.request_input::<Settings>(cx.now.mono);
             cx.enqueue(node_key(&name));
             cx.enqueue(eviction_key(&name));
         }
@@ -215,7 +257,11 @@ impl NodeController {
             pod_cidrs: &cidrs,
             reach: &reach,
         };
-        let mut plan = super::plan(&input, now);
+        let timing = Timing {
+            not_ready_grace: self.settings.get(&NODE_NOT_READY_GRACE),
+            held_until: self.flapping.held_until(name, &self.settings, now.mono),
+        };
+        let mut plan = super::plan_with(&input, timing, now);
         if let Some(above) = self.cidrs.given(name).filter(|_| needs_cidr) {
             // Enough for all waiting Nodes, so that their transactions do not compete for the counter.
             let waiting = cache.all::<Node>().filter(|n| !has_cidrs(&n.object)).count();
@@ -244,8 +290,15 @@ impl NodeController {
         let first_seen = |taint: &Taint| seen.and_then(|s| s.get(&taint_id(taint)).copied()).unwrap_or(cx.now.mono);
         let health = self.health(node.name());
         let suspended = self.eviction_suspended(health);
-        evict::plan(&evict::Input { node, health, suspended, pods: &pods, first_seen: &first_seen }, cx.now)
-            .splittable()
+        let planner = lost_pods::Planner {
+            input: &evict::Input { node, health, suspended, pods: &pods, first_seen: &first_seen },
+            cache: cx.cache,
+            settings: &self.settings,
+            held_until: self.flapping.held_until(node.name(), &self.settings, cx.now.mono),
+            marked_at: &|pod| self.marked_at.get(pod.uid()).copied(),
+            now: cx.now,
+        };
+        planner.plan().splittable()
     }
 }
 

@@ -4,12 +4,11 @@
 //! timeAdded: after a change of leader a toleration may last longer, never shorter. A Pod that came
 //! after the taint has its time from then on: else it, and each replacement, would leave at once.
 //!
-//! A Pod is evicted by marking it deleted, so that its agent stops it with its grace period. On
-//! a node that is dead nobody would: there it is removed at once, which lets its ReplicaSet
-//! replace it. When the node returns, its agent finds that its Pods are gone and cleans up.
+//! A Pod is evicted by deleting it with its grace period. On a dead node no agent would confirm that, so the Pod is
+//! removed at once; if the node returns, its agent finds the Pod gone and cleans up.
 //!
-//! A StatefulSet Pod is only ever marked, because a dead node may be merely cut off. It is removed without its agent
-//! only if the node is not Ready and has the out-of-service taint.
+//! A dead node may be merely cut off. A Pod that must not run unlisted therefore stays, as terminating, until its agent
+//! confirms the stop or the node is not Ready and has the out-of-service taint.
 //!
 //! Cost: O(Pods on the node · its NoExecute taints · tolerations).
 
@@ -29,7 +28,9 @@ use crate::reconcile::{EventRecord, Item, Now, Plan};
 use trellis_model::Typed as _;
 
 /// Pods evicted in one transaction.
-const BURST: usize = 250;
+pub(super) const BURST: usize = 250;
+/// How often a terminating Pod that is kept is checked again, since its owner may be deleted.
+const RECHECK_KEPT: Duration = Duration::from_secs(5);
 const COMPONENT: &str = "taint-eviction-controller";
 
 /// What a plan is made from.
@@ -48,6 +49,11 @@ pub struct Input<'a> {
 
 /// Plans the evictions that are due, and says when the next one is.
 pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
+    plan_keeping(input, &|_| false, now)
+}
+
+/// Like [`plan`]. Pods for which `keep` holds stay listed on a dead node, as StatefulSet Pods do.
+pub(super) fn plan_keeping(input: &Input<'_>, keep: &dyn Fn(&Item<Pod>) -> bool, now: &Now) -> Plan {
     let mut plan = Plan::default();
     let silence = |t: &Taint| t.key == taints::UNREACHABLE || t.key == taints::NOT_READY;
     let spec = input.node.object.spec.as_ref();
@@ -68,7 +74,11 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
             plan.requeue(now.mono);
             break;
         }
-        let force = out_of_service || (dead && !awaits_stop(&pod.object));
+        let kept = !is_finished(&pod.object) && keep(pod);
+        if kept && dead && pod.deleting() {
+            plan.requeue(now.mono + RECHECK_KEPT);
+        }
+        let force = out_of_service || (dead && !kept && !awaits_stop(&pod.object));
         if force && pod.deleting() {
             // Somebody wants it gone already, and nobody is left to confirm it.
             plan.writes.extend(pods::remove(pod, now));

@@ -8,6 +8,8 @@
 //! Dead       Unknown           –                    unreachable:NoSchedule and :NoExecute
 //! ```
 //!
+//! A NoExecute taint makes the node lost: `lost_pods` marks its Pods, and [`evict`] deletes them later.
+//!
 //! While more than half of the nodes are lost no NoExecute taint is added, and those of lost
 //! nodes are taken away: nothing is evicted, since it is more likely us. While more than half are not
 //! Ready, whoever says so, the same holds for all that are not dead.
@@ -20,12 +22,16 @@
 pub mod cidr;
 mod controller;
 pub mod evict;
+#[cfg(test)]
+mod failover_tests;
+mod flapping;
+mod lost_pods;
 pub mod reach;
 pub mod taints;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::{AnyObject, Resource, conditions};
@@ -36,8 +42,8 @@ use crate::reconcile::{EventRecord, Item, Now, Plan, Write};
 pub use controller::{NodeController, PodRanges};
 use trellis_model::Typed as _;
 
-/// How long a node may be NotReady before its Pods leave: Kubernetes' node-monitor grace
-/// period, since an agent that is only being upgraded is back sooner.
+/// The default of the setting `node-not-ready-grace`: Kubernetes' node-monitor grace period, since an agent that is
+/// only being upgraded is back sooner.
 pub const NOT_READY_GRACE: Duration = Duration::from_secs(40);
 /// Holds the agent's own word while it is overruled.
 pub const AGENT_READY: &str = "node.trellis.dev/agent-ready";
@@ -68,20 +74,41 @@ pub struct Input<'a> {
     pub reach: &'a reach::Finding,
 }
 
-/// Plans the one update that makes the Node say what is held of it.
+/// What the cluster settings mean for one node.
+#[derive(Debug, Clone, Copy)]
+struct Timing {
+    not_ready_grace: Duration,
+    /// When its backoff ends, if it is flapping.
+    held_until: Option<Instant>,
+}
+
+/// Plans the one update that makes the Node say what is held of it, with the default settings.
 pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
+    plan_with(input, Timing { not_ready_grace: NOT_READY_GRACE, held_until: None }, now)
+}
+
+fn plan_with(input: &Input<'_>, timing: Timing, now: &Now) -> Plan {
     let mut plan = Plan::default();
     let before = &input.node.object;
     let mut node = before.clone();
     assign_cidrs(&mut node, input.pod_cidrs);
     ready_condition(&mut node, input.health, now);
     network_condition(&mut node, input, now);
-    let wanted = taints::wanted(&node, input);
+    let wanted = taints::wanted(&node, input, timing);
     taints::apply(&mut node, wanted, now);
     if let Some(age) = input.not_ready_for
-        && age < NOT_READY_GRACE
+        && age < timing.not_ready_grace
     {
-        plan.requeue(now.mono + (NOT_READY_GRACE - age));
+        plan.requeue(now.mono + (timing.not_ready_grace - age));
+    }
+    if let Some(until) = timing.held_until {
+        plan.requeue(until);
+        if !taints::is_flapping(before) {
+            let seconds = until.saturating_duration_since(now.mono).as_secs_f64().ceil();
+            let message = format!("Node {} failed repeatedly and is held back for {seconds}s", input.node.name());
+            plan.events
+                .push(EventRecord::new(Resource::Node, before.meta(), COMPONENT, "NodeFlapping", message).warning());
+        }
     }
     if node != *before {
         record_events(before, &node, &mut plan);

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Node, Taint};
 use trellis_model::{conditions, taints as keys};
 
-use super::{Input, NETWORK_UNAVAILABLE, NOT_READY_GRACE, ready_status};
+use super::{Input, NETWORK_UNAVAILABLE, Timing, ready_status};
 use crate::nodes::NodeHealth;
 use crate::reconcile::Now;
 
@@ -19,7 +19,7 @@ const MANAGED: [&str; 7] = [
 ];
 
 /// (key, effect) of the standard taints that the Node should carry.
-pub(super) fn wanted(node: &Node, input: &Input<'_>) -> Vec<(&'static str, &'static str)> {
+pub(super) fn wanted(node: &Node, input: &Input<'_>, timing: Timing) -> Vec<(&'static str, &'static str)> {
     let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
     let has = |key: &str, effect: &str| {
         let present = node.spec.as_ref().and_then(|s| s.taints.as_ref());
@@ -37,7 +37,7 @@ pub(super) fn wanted(node: &Node, input: &Input<'_>) -> Vec<(&'static str, &'sta
         _ => {
             out.push((keys::NOT_READY, keys::NO_SCHEDULE));
             // A taint set by an earlier leader stays: its grace was over then.
-            let grace_over = input.not_ready_for.is_some_and(|d| d >= NOT_READY_GRACE);
+            let grace_over = input.not_ready_for.is_some_and(|d| d >= timing.not_ready_grace);
             if !input.suspended && (grace_over || has(keys::NOT_READY, keys::NO_EXECUTE)) {
                 out.push((keys::NOT_READY, keys::NO_EXECUTE));
             }
@@ -45,6 +45,9 @@ pub(super) fn wanted(node: &Node, input: &Input<'_>) -> Vec<(&'static str, &'sta
     }
     if node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true) {
         out.push((keys::UNSCHEDULABLE, keys::NO_SCHEDULE));
+    }
+    if timing.held_until.is_some() {
+        out.push((keys::FLAPPING, keys::PREFER_NO_SCHEDULE));
     }
     let by_condition = [
         (NETWORK_UNAVAILABLE, keys::NETWORK_UNAVAILABLE),
@@ -63,7 +66,8 @@ pub(super) fn apply(node: &mut Node, wanted: Vec<(&'static str, &'static str)>, 
     let spec = node.spec.get_or_insert_default();
     let mut taints = spec.taints.take().unwrap_or_default();
     taints.retain(|t| {
-        let managed = MANAGED.contains(&t.key.as_str()) && t.effect != keys::PREFER_NO_SCHEDULE;
+        let managed =
+            t.key == keys::FLAPPING || (MANAGED.contains(&t.key.as_str()) && t.effect != keys::PREFER_NO_SCHEDULE);
         !managed || wanted.iter().any(|(k, e)| t.key == *k && t.effect == *e)
     });
     for (key, effect) in wanted {
@@ -77,4 +81,8 @@ pub(super) fn apply(node: &mut Node, wanted: Vec<(&'static str, &'static str)>, 
         }
     }
     spec.taints = (!taints.is_empty()).then_some(taints);
+}
+
+pub(super) fn is_flapping(node: &Node) -> bool {
+    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == keys::FLAPPING)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Toleration};
 use trellis_model::selector::LabelSelector;
-use trellis_model::taints::{self, Eviction};
+use trellis_model::taints;
 use trellis_model::{Resource, Typed};
 
 use super::{Input, RelatedPods};
@@ -126,7 +126,7 @@ impl RelatedPods for Siblings<'_> {
     fn can_stay(&self, node: &str, tolerations: &[Toleration]) -> bool {
         self.cache.get::<Node>("", node).is_some_and(|n| {
             let taints = n.object.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
-            taints::eviction(taints, tolerations) != Eviction::AfterSeconds(0)
+            taints::can_stay(taints, tolerations)
         })
     }
 

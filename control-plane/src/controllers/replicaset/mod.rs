@@ -9,6 +9,7 @@
 
 mod controller;
 pub mod rank;
+mod replacement;
 mod replication;
 pub mod status;
 #[cfg(test)]
@@ -20,9 +21,11 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use trellis_model::selector::LabelSelector;
-use trellis_model::{AnyObject, Resource, defaults, names};
+use trellis_model::workload::awaits_stop;
+use trellis_model::{AnyObject, Resource, defaults, names, node_loss};
 
 use super::pods;
+use crate::reconcile::builtin::node_of;
 use crate::reconcile::{EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, TRANSACTION_BYTES, Write, controller_ref};
 use crate::store::MAX_OBJECT_BYTES;
 pub use controller::{ReplicaSetController, Replicated, ReplicationManager, Replicator};
@@ -61,7 +64,7 @@ pub trait RelatedPods: std::fmt::Debug {
     fn is_lost(&self, node: &str) -> bool;
     /// Whether it is gone or held for dead; one whose agent is only being restarted is not.
     fn is_dead(&self, node: &str) -> bool;
-    /// Whether a Pod with these tolerations can stay on a node: it exists and does not evict it at once.
+    /// Whether a Pod with these tolerations can stay on a node: it exists, and would neither evict nor replace it at once.
     fn can_stay(&self, node: &str, tolerations: &[Toleration]) -> bool;
     /// They.
     fn related(&self) -> Vec<Arc<Item<Pod>>>;
@@ -146,7 +149,19 @@ fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
 fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &mut Plan) -> Option<String> {
     let active: Vec<&Arc<Item<Pod>>> = input.owned.iter().filter(|p| pods::active(p)).collect();
     let wanted = wanted(input.set);
-    if active.len() < wanted {
+    // A fenced Pod keeps its place until it has stopped. One with a grace period of 0 only waits for finalizers.
+    let stopping = input.owned.iter().filter(|pod| {
+        pod.object.metadata.deletion_grace_period_seconds.is_some_and(|grace| grace > 0) && awaits_stop(&pod.object)
+    });
+    let present = active.len() + stopping.count();
+    // The scheduler keeps these off their original's node, which may be the only one that suits them.
+    let redundant = replacement::redundant(&active);
+    let unscheduled = active.iter().filter(|pod| node_of(pod).is_none() && redundant.contains(pod.name()));
+    let obsolete: Vec<Write> = unscheduled.filter_map(|pod| pods::delete(pod, now)).take(BURST).collect();
+    if !obsolete.is_empty() {
+        plan.writes.extend(obsolete);
+        tell(input, plan, "SuccessfulDelete", "Deleted pod");
+    } else if present < wanted {
         if let Some(node) = barred_node(input) {
             let message = format!(
                 "Not creating Pods: spec.template.spec.nodeName is {node}, which does not exist or would evict them; \
@@ -156,8 +171,9 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
             plan.events.push(event(input.kind, input.set, "FailedCreate", message.clone()).warning());
             return Some(message);
         }
-        let missing = (wanted - active.len()).min(BURST);
-        let mut new = || Write::Create(new_pod(input.kind, input.set, random()));
+        let missing = (wanted - present).min(BURST);
+        let mut originals = replacement::missing(input.owned).into_iter();
+        let mut new = || Write::Create(new_pod(input.kind, input.set, originals.next(), random()));
         let first = new();
         // They are all of one size.
         let fit = (POD_BYTES / first.size().max(1)).max(1);
@@ -181,8 +197,8 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
 fn barred_node(input: &Input<'_>) -> Option<String> {
     let mut spec = input.set.object.spec.as_ref()?.template.as_ref()?.spec.clone()?;
     let node = spec.node_name.take().filter(|n| !n.is_empty())?;
-    // As admission completes them.
-    defaults::tolerations(&mut spec, true);
+    // As admission completes them; any time limit bars a lost node.
+    defaults::tolerations(&mut spec, false);
     (!input.related.can_stay(&node, &spec.tolerations.unwrap_or_default())).then_some(node)
 }
 
@@ -211,7 +227,7 @@ fn event(kind: Resource, set: &Item<ReplicaSet>, reason: &'static str, message: 
     EventRecord::new(kind, set.object.meta(), component(kind), reason, message)
 }
 
-fn new_pod(kind: Resource, set: &Item<ReplicaSet>, random: u64) -> AnyObject {
+fn new_pod(kind: Resource, set: &Item<ReplicaSet>, replaces: Option<&str>, random: u64) -> AnyObject {
     let template = set.object.spec.as_ref().and_then(|s| s.template.clone()).unwrap_or_default();
     let prefix = format!("{}-", set.name());
     let mut metadata = template.metadata.unwrap_or_default();
@@ -219,5 +235,8 @@ fn new_pod(kind: Resource, set: &Item<ReplicaSet>, random: u64) -> AnyObject {
     metadata.generate_name = Some(prefix);
     metadata.namespace = Some(set.namespace().to_owned());
     metadata.owner_references = Some(vec![controller_ref(kind, set.object.meta())]);
+    if let Some(original) = replaces {
+        metadata.annotations.get_or_insert_default().insert(node_loss::REPLACES.to_owned(), original.to_owned());
+    }
     AnyObject::Pod(Box::new(Pod { metadata, spec: template.spec, status: None }))
 }

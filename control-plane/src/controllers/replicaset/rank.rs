@@ -19,6 +19,8 @@ struct Rank<'a> {
     phase: u8,
     /// Of one on a lost node the last word is that it was.
     ready: bool,
+    /// It replaces a Pod that has returned.
+    redundant: bool,
     cost: i32,
     /// Pods of the same Deployment on the same node.
     neighbours: usize,
@@ -44,8 +46,11 @@ pub fn victims<'a>(
             *per_node.entry(node).or_default() += 1;
         }
     }
-    let mut ranked: Vec<(Rank<'_>, &'a Arc<Item<Pod>>)> =
-        active.iter().map(|p| (rank(p, &per_node, lost, now), *p)).collect();
+    let redundant = super::replacement::redundant(active);
+    let mut ranked: Vec<(Rank<'_>, &'a Arc<Item<Pod>>)> = active
+        .iter()
+        .map(|p| (Rank { redundant: redundant.contains(p.name()), ..rank(p, &per_node, lost, now) }, *p))
+        .collect();
     ranked.sort_by(|a, b| compare(&a.0, &b.0));
     ranked.into_iter().take(count).map(|(_, p)| p).collect()
 }
@@ -63,6 +68,7 @@ fn rank<'a>(pod: &'a Item<Pod>, per_node: &HashMap<&str, usize>, lost: &dyn Fn(&
             _ => 1,
         },
         ready: pods::ready(&pod.object) && !node.is_some_and(lost),
+        redundant: false,
         cost: pod
             .object
             .metadata
@@ -90,6 +96,7 @@ fn compare(a: &Rank<'_>, b: &Rank<'_>) -> Ordering {
         .cmp(&b.bound)
         .then(a.phase.cmp(&b.phase))
         .then(a.ready.cmp(&b.ready))
+        .then(b.redundant.cmp(&a.redundant))
         .then(a.cost.cmp(&b.cost))
         .then(b.neighbours.cmp(&a.neighbours))
         .then_with(|| match (a.ready_age, b.ready_age) {

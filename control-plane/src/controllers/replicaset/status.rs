@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use trellis_model::AnyObject;
+use trellis_model::node_loss::is_replaced;
 use trellis_model::resources::is_finished;
 
 use super::Input;
@@ -27,7 +28,7 @@ pub fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Durati
     let (mut labelled, mut ready, mut available, mut terminating) = (0, 0, 0, 0);
     let mut again: Option<Duration> = None;
     for pod in input.owned.iter() {
-        if pod.deleting() && !is_finished(&pod.object) {
+        if pod.deleting() && !is_finished(&pod.object) && !is_replaced(&pod.object) {
             terminating += 1;
         }
         if !pods::active(pod) {

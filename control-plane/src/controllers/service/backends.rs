@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_model::node_loss;
 use trellis_model::resources::is_finished;
 use trellis_model::service::is_headless;
 
@@ -44,7 +45,7 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
         let (Some(ip), Some(node)) = (pod_ip(&pod.object), node_of(pod)) else {
             continue;
         };
-        if cache.is_node_lost(node) {
+        if cache.is_node_lost(node) || node_loss::is_lost(&pod.object) {
             continue;
         }
         let (serving, terminating) = (pods::ready(&pod.object), pod.deleting());

@@ -159,7 +159,7 @@ fn pods_of_a_lost_node_leave_at_once_and_return_with_it() {
     assert_eq!((sim.pods().len(), by_pod(&sim).into_keys().collect()), (2, names(&["b"])));
     assert_eq!(listed(&sim), [names(&["b"]), names(&[])]);
     sim.revive_node("n0");
-    sim.settle();
+    sim.run();
     assert_eq!(by_pod(&sim).len(), 2);
 }
 

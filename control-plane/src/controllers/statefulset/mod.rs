@@ -203,7 +203,8 @@ impl<'a> Planner<'a> {
     fn report_lost_nodes(&mut self) {
         let on_lost_node = self.replicas.values().filter_map(|replica| {
             let node = node_of(replica.pod).filter(|node| self.cache.is_node_lost(node))?;
-            awaits_stop(&replica.pod.object).then(|| (replica.pod.name(), node))
+            let fenced = trellis_model::node_loss::fence_after(&replica.pod.object.metadata).is_some();
+            (awaits_stop(&replica.pod.object) && !fenced).then(|| (replica.pod.name(), node))
         });
         let events = on_lost_node.take(BURST).map(|(pod, node)| {
             let message = format!(

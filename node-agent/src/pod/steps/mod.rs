@@ -2,6 +2,7 @@
 //! to an event for its machine. Each has a deadline of its own, or leans on one below it.
 pub mod container;
 pub mod dns;
+pub mod fence;
 pub mod foreign;
 pub mod image_volumes;
 pub mod probe;

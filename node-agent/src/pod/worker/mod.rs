@@ -139,6 +139,8 @@ impl Worker {
         };
         self.save_object();
         self.feed(first);
+        let fencing = steps::fence::keep_renewing(self.snapshot());
+        self.tasks.spawn(fencing);
         while !self.finished {
             let deadline = self.machine.next_deadline().map(|at| self.ctx.instant(at));
             let tick = async {

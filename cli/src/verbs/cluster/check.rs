@@ -1,0 +1,80 @@
+//! `cluster status --check`: the cluster's health as an exit code.
+
+use serde_json::Value;
+use trellis_proto::api::StatusReply;
+
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::session::{Query, Session};
+
+/// Fails with every problem of the control plane and the nodes.
+pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError> {
+    let mut problems = of_members(status);
+    if status.leader_id != 0 {
+        let (nodes, _) = session.list(Kind::NODE, &Query::default()).await?;
+        problems.extend(nodes.iter().filter_map(of_node));
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Local(format!("the cluster is unhealthy:\n  {}", problems.join("\n  "))))
+}
+
+fn of_members(status: &StatusReply) -> Vec<String> {
+    if status.leader_id == 0 {
+        return vec!["the control plane has no leader: a majority of its members is down or cut off".to_owned()];
+    }
+    let problems = status.members.iter().filter_map(|member| match (member.reachable(), member.role.as_str()) {
+        (false, _) => Some(format!("member {} is unreachable", member.name)),
+        (true, "learner") => Some(format!("member {} is still catching up and does not vote", member.name)),
+        (true, _) => None,
+    });
+    problems.collect()
+}
+
+fn of_node(node: &Value) -> Option<String> {
+    let conditions = || node["status"]["conditions"].as_array().into_iter().flatten();
+    let is_true = |kind: &str| conditions().any(|c| c["type"] == kind && c["status"] == "True");
+    let name = node["metadata"]["name"].as_str().unwrap_or_default();
+    if !is_true("Ready") {
+        return Some(format!("node {name} is not Ready"));
+    }
+    let bad = ["NetworkUnavailable", "DiskPressure", "MemoryPressure", "PIDPressure"];
+    let bad: Vec<&str> = bad.into_iter().filter(|kind| is_true(kind)).collect();
+    (!bad.is_empty()).then(|| format!("node {name} has {}", bad.join(" and ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use trellis_proto::api::Member;
+
+    use super::*;
+
+    #[test]
+    fn a_missing_leader_and_members_that_cannot_vote_are_problems() {
+        let member = |name: &str, role: &str, reachable| Member {
+            name: name.into(),
+            role: role.into(),
+            reachable: Some(reachable),
+            ..Member::default()
+        };
+        let members = vec![member("a", "leader", true), member("b", "follower", false), member("c", "learner", true)];
+        let status = StatusReply { leader_id: 1, members, ..StatusReply::default() };
+        assert_eq!(of_members(&status), ["member b is unreachable", "member c is still catching up and does not vote"]);
+        assert!(of_members(&StatusReply { leader_id: 0, ..status })[0].contains("no leader"));
+    }
+
+    #[test]
+    fn a_node_must_be_ready_and_without_pressure_but_may_be_cordoned() {
+        let problem = |ready: &str, pressure: &str| {
+            let conditions = json!([{"type": "Ready", "status": ready}, {"type": "DiskPressure", "status": pressure}]);
+            of_node(
+                &json!({"metadata": {"name": "n"}, "spec": {"unschedulable": true}, "status": {"conditions": conditions}}),
+            )
+        };
+        assert_eq!(problem("True", "False"), None);
+        assert_eq!(problem("Unknown", "False").as_deref(), Some("node n is not Ready"));
+        assert_eq!(problem("True", "True").as_deref(), Some("node n has DiskPressure"));
+    }
+}

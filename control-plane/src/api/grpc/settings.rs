@@ -1,0 +1,81 @@
+//! The ClusterSettings service.
+
+use tonic::{Request, Response, Status};
+use trellis_proto::api;
+use trellis_proto::api::cluster_settings_server::ClusterSettings;
+
+use super::status::status;
+use crate::api::limits::Limits;
+use crate::api::ops::{ApiError, Backend, now_millis};
+use crate::raft::Consensus;
+use crate::settings;
+use crate::store::{Command, Op, Outcome};
+
+/// A leader below this level would ignore the settings.
+const FEATURE_LEVEL: u32 = 2;
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct SettingsService {
+    consensus: Consensus,
+    limits: Limits,
+}
+
+impl SettingsService {
+    /// On this member.
+    pub fn new(consensus: Consensus, limits: Limits) -> Self {
+        Self { consensus, limits }
+    }
+
+    async fn catch_up(&self) -> Result<(), Status> {
+        self.consensus.read_barrier().await.map_err(|error| status(error.into()))
+    }
+
+    fn reply(&self) -> Response<api::SettingsReply> {
+        let values = settings::read(self.consensus.store());
+        let settings = trellis_model::settings::ALL.iter().map(|setting| api::ClusterSetting {
+            name: setting.name().to_owned(),
+            value: values.text(setting.name()).unwrap_or(setting.default()).to_owned(),
+            default_value: setting.default().to_owned(),
+            description: setting.help().to_owned(),
+        });
+        Response::new(api::SettingsReply { settings: settings.collect() })
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterSettings for SettingsService {
+    async fn list(&self, request: Request<api::ListSettingsRequest>) -> Result<Response<api::SettingsReply>, Status> {
+        let (_, _permit) = self.limits.call(&request)?;
+        if !request.get_ref().stale {
+            self.catch_up().await?;
+        }
+        Ok(self.reply())
+    }
+
+    async fn update(
+        &self,
+        request: Request<api::UpdateSettingsRequest>,
+    ) -> Result<Response<api::SettingsReply>, Status> {
+        let (caller, _permit) = self.limits.trusted(&request, "changing cluster settings")?;
+        let changes = request.into_inner().changes;
+        let mut ops =
+            settings::update(changes.iter().map(|c| (c.name.as_str(), c.value.as_deref()))).map_err(status)?;
+        self.catch_up().await?;
+        if self.consensus.store().feature_level() < FEATURE_LEVEL {
+            let why = "cluster settings cannot be changed until every control-plane member has been upgraded";
+            return Err(status(ApiError::Precondition(why.to_owned())));
+        }
+        // Deleting a key that does not exist would fail the transaction.
+        ops.retain(|op| !matches!(op, Op::SysDelete { key, .. } if self.consensus.store().sys_get(key).is_none()));
+        if !ops.is_empty() {
+            let proposed = Backend::propose(&self.consensus, Command::new(now_millis(), ops)).await;
+            match proposed.map_err(status)? {
+                Outcome::Done { .. } => tracing::info!(%caller, ?changes, "changed cluster settings"),
+                other => return Err(status(ApiError::Internal(format!("cannot store the settings: {other:?}")))),
+            }
+            self.catch_up().await?;
+        }
+        Ok(self.reply())
+    }
+}

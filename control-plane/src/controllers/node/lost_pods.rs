@@ -1,0 +1,236 @@
+//! The Pods of a lost node: marking them, fencing them, and releasing them when the node returns.
+//!
+//! ```text
+//! running ── node lost ──> marked ── its agent reports, and the node is healthy ──> running
+//!                            ├── tolerationSeconds ──> evicted (see `evict`)
+//!                            └── fence-after and the margin ──> removed
+//! ```
+//!
+//! Marking adds the [`CONDITION`], which agents preserve, and overwrites Ready and `status.reason`, which they restore.
+//! A marked Pod without that reason has therefore been reported by its agent since.
+//!
+//! Fencing is safe because an agent extends a Pod's deadline only from the start of a linearizable read that shows the
+//! Pod unmarked. Every such read started before the mark, so the deadline is over `fence-after` after the mark.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, ReplicationController, Taint};
+use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::node_loss::{self, CONDITION, NODE_LOST, REPLACED, WAITING};
+use trellis_model::resources::is_finished;
+use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, Settings};
+use trellis_model::taints::{self, Eviction};
+use trellis_model::workload::awaits_stop;
+use trellis_model::{Resource, conditions};
+use trellis_proto::patience::stretched;
+
+use super::{COMPONENT, evict, ready_status};
+use crate::controllers::pods;
+use crate::nodes::NodeHealth;
+use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, Write};
+
+/// How often a decision is revisited that depends on other objects, or on the second of a timestamp.
+const RECHECK: Duration = Duration::from_secs(1);
+
+/// Plans for one node.
+pub struct Planner<'a> {
+    /// The node and its Pods.
+    pub input: &'a evict::Input<'a>,
+    /// For the Pods' owners.
+    pub cache: &'a Cache,
+    /// The cluster settings.
+    pub settings: &'a Settings,
+    /// When the node's backoff ends, if it is flapping.
+    pub held_until: Option<Instant>,
+    /// When this leader first saw a Pod's current mark.
+    pub marked_at: &'a dyn Fn(&Item<Pod>) -> Option<Instant>,
+    /// The current time.
+    pub now: &'a Now,
+}
+
+impl Planner<'_> {
+    /// Evicts the Pods that are due, and updates the marks of the others.
+    pub fn plan(&self) -> Plan {
+        let mut plan = evict::plan_keeping(self.input, &|pod| self.is_recreated(pod), self.now);
+        let evicted: std::collections::BTreeSet<_> = plan.writes.iter().map(Write::key).collect();
+        for pod in self.input.pods.iter().filter(|pod| !evicted.contains(&pod.key())) {
+            if plan.writes.len() >= evict::BURST {
+                plan.requeue(self.now.mono);
+                break;
+            }
+            if self.is_back() {
+                self.release(pod, &mut plan);
+            } else if !self.input.suspended
+                && (!is_finished(&pod.object) || awaits_stop(&pod.object))
+                && !self.fence(pod, &mut plan)
+            {
+                self.mark(pod, &mut plan);
+            }
+        }
+        plan
+    }
+
+    fn loss_taint(&self) -> Option<&Taint> {
+        let taints = self.input.node.object.spec.as_ref()?.taints.as_ref()?;
+        taints.iter().find(|taint| taints::is_node_loss(taint))
+    }
+
+    fn lease_expired(&self) -> bool {
+        matches!(self.input.health, NodeHealth::Silent | NodeHealth::Dead)
+    }
+
+    fn is_back(&self) -> bool {
+        !self.lease_expired() && self.loss_taint().is_none()
+    }
+
+    /// Whether the Pod belongs to a Deployment whose versions must not overlap.
+    fn is_recreated(&self, pod: &Item<Pod>) -> bool {
+        let set = self.owner::<ReplicaSet>(pod);
+        let owner = set.and_then(|set| set.controller()).filter(|owner| owner.kind == Resource::Deployment.name());
+        let deployment = owner.and_then(|owner| self.cache.get::<Deployment>(pod.namespace(), &owner.name));
+        let strategy = deployment.filter(|d| !d.deleting()).and_then(|d| d.object.spec.as_ref()?.strategy.as_ref());
+        strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"))
+    }
+
+    fn owner<T: trellis_model::Typed>(&self, pod: &Item<Pod>) -> Option<&Item<T>> {
+        let owner = pod.controller()?;
+        let found = self.cache.get::<T>(pod.namespace(), &owner.name)?;
+        (found.uid() == owner.uid).then_some(&**found)
+    }
+
+    /// The number of ready Pods of the Pod's ReplicaSet or ReplicationController; `None` if it has neither.
+    fn ready_replicas(&self, pod: &Item<Pod>) -> Option<i32> {
+        let of_set = self.owner::<ReplicaSet>(pod).map(|set| set.object.status.as_ref().and_then(|s| s.ready_replicas));
+        let of_controller = || {
+            let controller = self.owner::<ReplicationController>(pod)?;
+            Some(controller.object.status.as_ref().and_then(|s| s.ready_replicas))
+        };
+        of_set.or_else(of_controller).map(Option::unwrap_or_default)
+    }
+
+    /// Whether a replacement should run now. A Pod that tolerates the loss without a time limit has opted out.
+    fn should_replace(&self, pod: &Item<Pod>, taint: &Taint, plan: &mut Plan) -> bool {
+        let stays = toleration(pod, taint) == Eviction::Stay && !pod.deleting();
+        if stays || awaits_stop(&pod.object) || self.ready_replicas(pod).is_none() {
+            return false;
+        }
+        self.is_due((self.input.first_seen)(taint) + self.settings.get(&NODE_FAILOVER_DELAY), plan)
+    }
+
+    fn is_due(&self, at: Instant, plan: &mut Plan) -> bool {
+        if at > self.now.mono {
+            plan.requeue(at);
+        }
+        at <= self.now.mono
+    }
+
+    fn mark(&self, pod: &Item<Pod>, plan: &mut Plan) {
+        // The taint outlasts the loss by one transaction.
+        let taint = self.loss_taint().filter(|taint| taint.key == taints::NOT_READY || self.lease_expired());
+        let dead = taint.is_some_and(|taint| taint.key == taints::UNREACHABLE);
+        let was_replaced = node_loss::is_replaced(&pod.object);
+        let replaced = was_replaced || taint.is_some_and(|taint| self.should_replace(pod, taint, plan));
+        let fencing = self.lease_expired() && self.fence_after(pod).is_some();
+        if !(dead || fencing || replaced) {
+            return;
+        }
+        let old = node_loss::condition(&pod.object);
+        if let Some(old) = old.filter(|_| replaced == was_replaced) {
+            if !(self.lease_expired() && is_reported(pod)) {
+                return;
+            }
+            // An agent repeats its status only if the condition differs from the one that it has answered.
+            if old.last_probe_time == Some(self.now.time()) {
+                plan.requeue(self.now.mono + RECHECK);
+                return;
+            }
+        }
+        let message = format!("Node {} is lost, and the Pod may still be running there", self.input.node.name());
+        let condition = |type_: &str, status: &str, reason: &str| PodCondition {
+            type_: type_.to_owned(),
+            status: status.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.clone()),
+            last_probe_time: Some(self.now.time()),
+            ..PodCondition::default()
+        };
+        let mut marked = pod.object.clone();
+        let status = marked.status.get_or_insert_default();
+        status.reason = Some(NODE_LOST.to_owned());
+        status.message = Some(message.clone());
+        let reason = if replaced { REPLACED } else { WAITING };
+        conditions::set(&mut status.conditions, condition("Ready", "False", NODE_LOST), self.now.time());
+        conditions::set(&mut status.conditions, condition(CONDITION, "True", reason), self.now.time());
+        plan.writes.push(pod.update(marked));
+        plan.events.extend(old.is_none().then(|| event(pod, NODE_LOST, message).warning()));
+    }
+
+    /// The Pod's `fence-after`, if its node enforces it.
+    fn fence_after(&self, pod: &Item<Pod>) -> Option<Duration> {
+        node_loss::fence_after(&pod.object.metadata)
+            .filter(|_| Capabilities::of_node(&self.input.node.object).contains(Capability::Fencing))
+    }
+
+    /// Removes a Pod that its node has killed by now. Returns whether that is due.
+    fn fence(&self, pod: &Item<Pod>, plan: &mut Plan) -> bool {
+        // Nothing would run such a Pod elsewhere; its node restarts it when it returns.
+        let movable = pod.deleting() || pod.controller().is_some_and(|owner| owner.kind != Resource::DaemonSet.name());
+        let (Some(after), Some(marked_at)) = (self.fence_after(pod), (self.marked_at)(pod)) else { return false };
+        let due = marked_at + after + stretched(self.settings.get(&FENCE_MARGIN));
+        if !movable || !self.is_due(due, plan) {
+            return false;
+        }
+        if let Some(write) = pods::remove(pod, self.now) {
+            let (node, seconds) = (self.input.node.name(), after.as_secs());
+            let message = format!("Removing the Pod: node {node} has killed it after {seconds}s out of contact");
+            plan.writes.push(pods::as_disruption(write, "Fenced", &message, self.now));
+            plan.events.push(event(pod, "Fenced", message).warning());
+        }
+        true
+    }
+
+    fn release(&self, pod: &Item<Pod>, plan: &mut Plan) {
+        if !node_loss::is_lost(&pod.object) || !is_reported(pod) {
+            return;
+        }
+        if node_loss::is_replaced(&pod.object) && pod.object.metadata.deletion_timestamp.is_none() {
+            let usable =
+                self.input.health == NodeHealth::Healthy && ready_status(&self.input.node.object) == Some("True");
+            // An unreliable replica is better than none.
+            let held = self.held_until.is_some() && self.ready_replicas(pod).is_some_and(|ready| ready > 0);
+            if (!usable || held) && !is_finished(&pod.object) {
+                return self.hold(pod, plan);
+            }
+        }
+        let mut released = pod.object.clone();
+        released.status.iter_mut().flat_map(|s| &mut s.conditions).for_each(|all| all.retain(|c| c.type_ != CONDITION));
+        plan.writes.push(pod.update(released));
+        plan.events.push(event(pod, "NodeReturned", format!("Node {} is back", self.input.node.name())));
+    }
+
+    /// Keeps a replaced Pod marked, for no longer than it would stay on a lost node.
+    fn hold(&self, pod: &Item<Pod>, plan: &mut Plan) {
+        plan.requeue(self.now.mono + RECHECK);
+        let lost = Taint { key: taints::UNREACHABLE.into(), effect: taints::NO_EXECUTE.into(), ..Taint::default() };
+        if let (Eviction::AfterSeconds(seconds), Some(at)) = (toleration(pod, &lost), (self.marked_at)(pod))
+            && self.now.mono.saturating_duration_since(at).as_secs() >= seconds
+        {
+            plan.writes.extend(pods::delete(pod, self.now));
+        }
+    }
+}
+
+fn toleration(pod: &Item<Pod>, taint: &Taint) -> Eviction {
+    let tolerations = pod.object.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
+    taints::eviction(std::slice::from_ref(taint), tolerations.unwrap_or_default())
+}
+
+/// Whether the agent has written the Pod's status since it was marked.
+fn is_reported(pod: &Item<Pod>) -> bool {
+    pod.object.status.as_ref().and_then(|status| status.reason.as_deref()) != Some(NODE_LOST)
+}
+
+fn event(pod: &Item<Pod>, reason: &'static str, message: String) -> EventRecord {
+    EventRecord::new(Resource::Pod, &pod.object.metadata, COMPONENT, reason, message)
+}

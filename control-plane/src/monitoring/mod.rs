@@ -1,0 +1,28 @@
+//! A member's health checks and metrics.
+
+mod cluster;
+pub mod counters;
+mod member;
+
+use std::time::Duration;
+
+use trellis_proto::patience::stretched;
+
+pub(crate) use member::collect;
+
+use crate::raft::Consensus;
+
+/// Outlasts an election.
+const READY_WITHIN: Duration = Duration::from_secs(2);
+
+/// Whether this member can serve a linearizable read: it reaches a quorum and has caught up with the log.
+///
+/// # Errors
+/// One line that says why it cannot.
+pub async fn ready(consensus: &Consensus) -> Result<(), String> {
+    match tokio::time::timeout(stretched(READY_WITHIN), consensus.read_barrier()).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) => Err(format!("no quorum: {error}")),
+        Err(_) => Err("no quorum, or this member is behind: a linearizable read timed out".to_owned()),
+    }
+}

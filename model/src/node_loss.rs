@@ -1,0 +1,106 @@
+//! How a Pod on a lost node is marked, replaced and fenced. The control plane, the node agent and clients share it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::field::{FieldError, Path};
+use crate::{conditions, settings};
+
+/// The condition of a Pod on a lost node. Only the node controller adds and removes it.
+pub const CONDITION: &str = "trellis.dev/NodeLost";
+/// The condition's reason once the Pod's ReplicaSet no longer counts it.
+pub const REPLACED: &str = "Replaced";
+/// The condition's reason while the Pod's controller waits for it.
+pub const WAITING: &str = "WaitingForNode";
+/// The Pod's `status.reason`, until its node agent reports again.
+pub const NODE_LOST: &str = "NodeLost";
+/// The annotation of a replacement Pod, with the name of the original.
+pub const REPLACES: &str = "trellis.dev/replaces";
+/// The annotation that makes a node kill a Pod after this long without the control plane.
+pub const FENCE_AFTER: &str = "trellis.dev/fence-after";
+
+/// The Pod's [`CONDITION`].
+pub fn condition(pod: &Pod) -> Option<&PodCondition> {
+    conditions::find(pod.status.as_ref()?.conditions.as_ref(), CONDITION).filter(|c| c.status == "True")
+}
+
+/// Whether the Pod is marked as lost. It then gets no traffic, whatever its Ready condition says.
+pub fn is_lost(pod: &Pod) -> bool {
+    condition(pod).is_some()
+}
+
+/// Whether the Pod is lost and counts neither as a replica nor against a quota.
+pub fn is_replaced(pod: &Pod) -> bool {
+    condition(pod).is_some_and(|c| c.reason.as_deref() == Some(REPLACED))
+}
+
+/// The name of the lost Pod that this one was created for.
+pub fn replaces(pod: &ObjectMeta) -> Option<&str> {
+    pod.annotations.as_ref()?.get(REPLACES).map(String::as_str)
+}
+
+/// The Pod's [`FENCE_AFTER`].
+pub fn fence_after(pod: &ObjectMeta) -> Option<Duration> {
+    parse(pod.annotations.as_ref()?.get(FENCE_AFTER)?).ok()
+}
+
+/// The minimum outlasts a leader election, which would otherwise kill the Pod.
+fn parse(text: &str) -> Result<Duration, String> {
+    settings::duration(text, 3..=3600)
+}
+
+pub(crate) fn validate(annotations: Option<&BTreeMap<String, String>>, path: &Path, out: &mut Vec<FieldError>) {
+    if let Some(text) = annotations.and_then(|all| all.get(FENCE_AFTER))
+        && let Err(why) = parse(text)
+    {
+        out.push(FieldError::invalid(&path.key(FENCE_AFTER), text.as_str(), &why));
+    }
+}
+
+/// A node that is cut off would not see a change, so the control plane would rely on a deadline that the node lacks.
+pub(crate) fn validate_update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
+    if fence_after(&old.metadata) != fence_after(&new.metadata) {
+        let path = Path::new("metadata.annotations").key(FENCE_AFTER);
+        out.push(FieldError::forbidden(&path, "cannot be added, changed or removed; change the Pod template instead"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::capabilities::Capabilities;
+
+    fn pod(fence: Option<&str>) -> Pod {
+        let annotations = fence.map(|text| json!({FENCE_AFTER: text}));
+        serde_json::from_value(json!({"metadata": {"annotations": annotations}, "spec": {"containers": []}})).unwrap()
+    }
+
+    #[test]
+    fn fence_after_is_a_duration_from_three_seconds_to_an_hour() {
+        for (text, seconds) in [("15s", Some(15)), ("1h", Some(3600)), ("2s", None), ("15", None), ("", None)] {
+            let (pod, mut errors) = (pod(Some(text)), Vec::new());
+            validate(pod.metadata.annotations.as_ref(), &Path::new("metadata.annotations"), &mut errors);
+            assert_eq!(fence_after(&pod.metadata), seconds.map(Duration::from_secs), "{text}");
+            assert_eq!(errors.is_empty(), seconds.is_some(), "{text}");
+        }
+    }
+
+    #[test]
+    fn fence_after_is_immutable_and_needs_a_capability() {
+        let refused = |old, new| {
+            let mut errors = Vec::new();
+            validate_update(&pod(old), &pod(new), &mut errors);
+            !errors.is_empty()
+        };
+        assert!(refused(None, Some("9s")) && refused(Some("9s"), None) && refused(Some("9s"), Some("8s")));
+        assert!(!refused(Some("60s"), Some("1m")) && !refused(None, None));
+        assert_eq!(Capabilities::required_by_pod(&pod(Some("9s"))).names(), ["Fencing"]);
+        assert_eq!(Capabilities::required_by_pod(&pod(None)), Capabilities::default());
+    }
+}

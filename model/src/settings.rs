@@ -1,0 +1,211 @@
+//! Cluster settings: named values that an administrator changes while the cluster runs.
+//!
+//! To add one, declare a [`Setting`] and list it in [`ALL`]. The API and the CLI need no change. Values are stored as
+//! text under the setting's name, so a name must never change.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use jiff::SignedDuration;
+
+/// The longest value, in bytes.
+pub const MAX_VALUE_BYTES: usize = 1024;
+const HOUR: u64 = 3600;
+
+/// Every setting, in the order in which they are listed.
+pub const ALL: &[&dyn Definition] = &[
+    &NODE_FAILOVER_DELAY,
+    &NODE_LOST_TIMEOUT,
+    &NODE_NOT_READY_GRACE,
+    &NODE_FLAP_WINDOW,
+    &NODE_FLAP_BACKOFF,
+    &NODE_FLAP_BACKOFF_MAX,
+    &FENCE_MARGIN,
+];
+
+/// How long a node is dead before its Pods are replaced.
+pub const NODE_FAILOVER_DELAY: Setting<Duration> = Setting {
+    name: "node-failover-delay",
+    default: "0s",
+    help: "Time from a node's loss until ReplicaSets replace its Pods",
+    parse: |text| duration(text, 0..=HOUR),
+};
+
+/// The `tolerationSeconds` that a new Pod gets for lost nodes, unless it has its own.
+pub const NODE_LOST_TIMEOUT: Setting<Duration> = Setting {
+    name: "node-lost-timeout",
+    default: "5m",
+    help: "Time that Pods stay on a lost node; the default tolerationSeconds of new Pods",
+    parse: |text| duration(text, 0..=168 * HOUR),
+};
+
+/// How long a node may be NotReady before it counts as lost.
+pub const NODE_NOT_READY_GRACE: Setting<Duration> = Setting {
+    name: "node-not-ready-grace",
+    default: "40s",
+    help: "Time until a node that is NotReady, but not dead, counts as lost",
+    parse: |text| duration(text, 1..=HOUR),
+};
+
+/// How long a node must stay up for its earlier failures to be forgotten.
+pub const NODE_FLAP_WINDOW: Setting<Duration> = Setting {
+    name: "node-flap-window",
+    default: "30s",
+    help: "A node is flapping if it fails again within this time of its recovery",
+    parse: |text| duration(text, 0..=24 * HOUR),
+};
+
+/// The first backoff of a flapping node.
+pub const NODE_FLAP_BACKOFF: Setting<Duration> = Setting {
+    name: "node-flap-backoff",
+    default: "5s",
+    help: "Time that a flapping node is held back; doubles with each failure, 0s turns it off",
+    parse: |text| duration(text, 0..=HOUR),
+};
+
+/// The limit of [`NODE_FLAP_BACKOFF`].
+pub const NODE_FLAP_BACKOFF_MAX: Setting<Duration> = Setting {
+    name: "node-flap-backoff-max",
+    default: "2m",
+    help: "Longest time that a flapping node is held back",
+    parse: |text| duration(text, 0..=24 * HOUR),
+};
+
+/// How long a fenced Pod's processes may take to die.
+pub const FENCE_MARGIN: Setting<Duration> = Setting {
+    name: "fence-margin",
+    default: "3s",
+    help: "Added to a Pod's trellis.dev/fence-after before the Pod is replaced",
+    parse: |text| duration(text, 1..=HOUR),
+};
+
+/// A setting whose value is a `T`.
+#[derive(Debug, Clone, Copy)]
+pub struct Setting<T> {
+    /// Its name in the store and on the command line.
+    pub name: &'static str,
+    /// Its value until it is set.
+    pub default: &'static str,
+    /// One line for the CLI.
+    pub help: &'static str,
+    /// Parses a value. The error says what is expected.
+    pub parse: fn(&str) -> Result<T, String>,
+}
+
+/// A [`Setting`] of any type.
+pub trait Definition: Sync {
+    /// [`Setting::name`]
+    fn name(&self) -> &'static str;
+    /// [`Setting::default`]
+    fn default(&self) -> &'static str;
+    /// [`Setting::help`]
+    fn help(&self) -> &'static str;
+    /// Checks a value.
+    ///
+    /// # Errors
+    /// A message that names the setting and what it accepts.
+    fn validate(&self, text: &str) -> Result<(), String>;
+}
+
+impl<T> Definition for Setting<T> {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn default(&self) -> &'static str {
+        self.default
+    }
+
+    fn help(&self) -> &'static str {
+        self.help
+    }
+
+    fn validate(&self, text: &str) -> Result<(), String> {
+        if text.len() > MAX_VALUE_BYTES {
+            return Err(format!("the value for {} is longer than the limit of {MAX_VALUE_BYTES} bytes", self.name));
+        }
+        (self.parse)(text).map(drop).map_err(|why| format!("invalid value {text:?} for {}: {why}", self.name))
+    }
+}
+
+/// The setting with this name.
+///
+/// # Errors
+/// A message that lists the known names.
+pub fn find(name: &str) -> Result<&'static dyn Definition, String> {
+    ALL.iter().copied().find(|setting| setting.name() == name).ok_or_else(|| {
+        let known: Vec<_> = ALL.iter().map(|setting| setting.name()).collect();
+        let name: String = name.chars().take(64).collect();
+        format!("unknown setting {name:?}; the settings are {}", known.join(", "))
+    })
+}
+
+/// The values that have been set, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    /// A setting's value. One that this release cannot parse counts as not set.
+    pub fn get<T: Default>(&self, setting: &Setting<T>) -> T {
+        let set = self.text(setting.name).and_then(|text| (setting.parse)(text).ok());
+        set.or_else(|| (setting.parse)(setting.default).ok()).unwrap_or_default()
+    }
+
+    /// The text that a setting was set to.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+}
+
+impl FromIterator<(String, String)> for Settings {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(values: I) -> Self {
+        Self(values.into_iter().collect())
+    }
+}
+
+/// Parses a duration such as `15s` or `1m30s` that is a whole number of `seconds`.
+///
+/// # Errors
+/// A message that names the range.
+pub fn duration(text: &str, seconds: RangeInclusive<u64>) -> Result<Duration, String> {
+    let plain = text.bytes().all(|byte| byte.is_ascii_digit() || b"hms.".contains(&byte));
+    let parsed = text.parse::<SignedDuration>().ok().filter(|_| plain).and_then(|d| Duration::try_from(d).ok());
+    parsed.filter(|d| d.subsec_nanos() == 0 && seconds.contains(&d.as_secs())).ok_or_else(|| {
+        let show = |s: u64| if s >= HOUR { format!("{}h", s / HOUR) } else { format!("{s}s") };
+        let (min, max) = (show(*seconds.start()), show(*seconds.end()));
+        format!("must be a duration in whole seconds from {min} to {max}, such as 15s or 1m30s")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn names_are_unique_and_defaults_are_valid() {
+        for setting in ALL {
+            assert_eq!(setting.validate(setting.default()), Ok(()));
+            assert_eq!(ALL.iter().filter(|other| other.name() == setting.name()).count(), 1);
+        }
+        assert!(find("nope").err().unwrap().contains("node-lost-timeout"));
+    }
+
+    #[test]
+    fn durations_are_whole_seconds_within_their_range() {
+        for (text, seconds) in [("15s", 15), ("1m30s", 90), ("1h", 3600), ("1.5m", 90)] {
+            assert_eq!(duration(text, 1..=HOUR), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["", "15", "0s", "-5s", "1500ms", "61m", "PT5S", "5 s", "soon", "99999999999999999999h"] {
+            assert!(duration(text, 1..=HOUR).unwrap_err().contains("from 1s to 1h"), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_unset_or_unreadable_value_is_the_default() {
+        let with = |text: &str| Settings::from_iter([(FENCE_MARGIN.name.to_owned(), text.to_owned())]);
+        let values = [Settings::default(), with("later"), with("9s")].map(|all| all.get(&FENCE_MARGIN).as_secs());
+        assert_eq!(values, [3, 3, 9]);
+    }
+}

@@ -1,0 +1,91 @@
+//! The agent's health checks and metrics.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, watch};
+use trellis_proto::monitoring::{Metrics, Monitored};
+use trellis_proto::patience::stretched;
+use trellis_proto::tls::Credentials;
+
+use crate::pod::steps::Context;
+
+/// Outlasts a leader election.
+const READY_WITHOUT_LEASE: Duration = Duration::from_secs(3);
+
+static LEASE_RENEWED: Mutex<Option<Instant>> = Mutex::new(None);
+static LEASE_FAILURES: AtomicU64 = AtomicU64::new(0);
+static PING: Notify = Notify::const_new();
+static PONG: Notify = Notify::const_new();
+
+/// Records the result of a lease renewal.
+pub(crate) fn record_lease(renewed: bool) {
+    if renewed {
+        *LEASE_RENEWED.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    } else {
+        LEASE_FAILURES.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Answers one liveness check. The Pod manager's loop awaits it, so that a stuck loop fails the check. Cancel safe.
+pub(crate) async fn answer_liveness_check() {
+    PING.notified().await;
+    PONG.notify_waiters();
+}
+
+fn holds_lease() -> bool {
+    let renewed = *LEASE_RENEWED.lock().unwrap_or_else(PoisonError::into_inner);
+    renewed.is_some_and(|at| at.elapsed() < stretched(READY_WITHOUT_LEASE))
+}
+
+pub(crate) struct Monitor {
+    pub ctx: Arc<Context>,
+    pub credentials: Arc<Credentials>,
+    /// Whether netd works, or why not.
+    pub network: watch::Receiver<Result<(), String>>,
+}
+
+impl Monitored for Monitor {
+    async fn live(&self) -> Result<(), String> {
+        let answer = PONG.notified();
+        PING.notify_one();
+        answer.await;
+        Ok(())
+    }
+
+    async fn ready(&self) -> Result<(), String> {
+        if !holds_lease() {
+            return Err("cannot renew the node's lease with the control plane".to_owned());
+        }
+        self.network.borrow().clone()
+    }
+
+    async fn collect(&self, metrics: &mut Metrics) {
+        metrics.certificate(&self.credentials);
+        metrics.gauge("trellis_agent_lease_held", "Whether the node's lease was renewed recently", holds_lease());
+        let failures = LEASE_FAILURES.load(Ordering::Relaxed);
+        metrics.counter("trellis_agent_lease_failures", "Lease renewals that failed", failures);
+        let pods = self.ctx.registry.all();
+        let containers = || pods.iter().flat_map(|pod| &pod.containers);
+        metrics.gauge("trellis_agent_pods", "Pods on this node, including finished ones", pods.len());
+        let states = [
+            ("running", containers().filter(|c| c.running).count()),
+            ("starting", containers().filter(|c| c.starting).count()),
+            ("waiting", containers().filter(|c| c.between_runs).count()),
+        ];
+        metrics.gauges("trellis_agent_containers", "Containers by state", "state", states);
+        let restarts: u64 = containers().map(|c| u64::from(c.attempts.saturating_sub(1))).sum();
+        metrics.gauge("trellis_agent_container_restarts", "Restarts of the containers of this node's Pods", restarts);
+        let data_dir = self.ctx.data_dir.clone();
+        if let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&data_dir)).await {
+            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+            metrics.gauge(
+                "trellis_agent_disk_size_bytes",
+                "The size of the data directory's disk",
+                bytes(disk.f_blocks),
+            );
+            metrics.gauge("trellis_agent_disk_free_bytes", "Free space on that disk", bytes(disk.f_bavail));
+        }
+    }
+}
