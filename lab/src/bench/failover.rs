@@ -26,6 +26,7 @@ const REPLICAS: usize = 5;
 
 /// Kills the leader's node and writes until a write is acknowledged again.
 pub(super) fn leader(bench: &mut Bench<'_>) -> Result<()> {
+    disable_flap_backoff(bench)?;
     let mut seconds = Vec::new();
     for round in 0..bench.failovers {
         bench.progress.now(&format!("leader killed, {} of {}", round + 1, bench.failovers));
@@ -46,6 +47,7 @@ pub(super) fn leader(bench: &mut Bench<'_>) -> Result<()> {
 
 /// Kills a node that runs one of five Pods: every second time the leader's.
 pub(super) fn node(bench: &mut Bench<'_>) -> Result<()> {
+    disable_flap_backoff(bench)?;
     workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
     let (mut plain, mut leading) = (Vec::new(), Vec::new());
     for round in 0..bench.failovers {
@@ -73,6 +75,11 @@ pub(super) fn node(bench: &mut Bench<'_>) -> Result<()> {
     add(bench, "node killed to replacement Running", &plain, 5.0);
     add(bench, "leader's node killed to replacement Running", &leading, 5.0);
     Ok(())
+}
+
+/// Nodes that are killed in quick succession would be held back, and would get no Pod in the next round.
+fn disable_flap_backoff(bench: &Bench<'_>) -> Result<()> {
+    bench.api.set_setting("node-flap-backoff", Some("0s"))
 }
 
 fn add(bench: &mut Bench<'_>, name: &str, seconds: &[f64], aim_max: f64) {

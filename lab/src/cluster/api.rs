@@ -8,7 +8,8 @@ use tonic::{Code, Status};
 use trellis_proto::{
     api::{
         ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListRequest, ObjectKey, RemoveMemberRequest,
-        StatusReply, StatusRequest, cluster_client::ClusterClient, resources_client::ResourcesClient,
+        SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest, cluster_client::ClusterClient,
+        cluster_settings_client::ClusterSettingsClient, resources_client::ResourcesClient,
     },
     client::{Chan, Connection, request_id},
 };
@@ -147,6 +148,14 @@ impl Api {
         reply.map_err(Error::api("cluster status"))
     }
 
+    /// Changes a cluster setting; `None` restores its default.
+    pub fn set_setting(&self, name: &str, value: Option<&str>) -> Result<()> {
+        let change = SettingChange { name: name.to_owned(), value: value.map(str::to_owned) };
+        let request = UpdateSettingsRequest { changes: vec![change] };
+        let reply = self.call(LIMIT, request, |c, q| async move { ClusterSettingsClient::new(c).update(q).await });
+        reply.map(drop).map_err(Error::api(format!("set {name}")))
+    }
+
     /// A token for one join.
     pub fn token(&self, control_plane: bool) -> Result<String> {
         let request = CreateTokenRequest { ttl_seconds: TOKEN_TTL.as_secs(), control_plane };
@@ -175,6 +184,12 @@ impl Api {
 pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
     let conditions = object["status"]["conditions"].as_array()?;
     conditions.iter().find(|c| c["type"] == kind)?["status"].as_str()
+}
+
+/// Whether a Pod is shown as NodeLost. It then gets no traffic, even if it is Ready.
+#[must_use]
+pub fn is_lost(pod: &Value) -> bool {
+    condition(pod, "trellis.dev/NodeLost") == Some("True")
 }
 
 fn parse(what: &str, json: &[u8]) -> Result<Value> {

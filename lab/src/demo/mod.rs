@@ -18,7 +18,11 @@ use self::timeline::{Event, Watchers};
 use crate::{
     Error, Result,
     backend::{Backend, Power},
-    cluster::{Api, api::condition, up},
+    cluster::{
+        Api,
+        api::{condition, is_lost},
+        up,
+    },
     layout::Layout,
     progress::Progress,
     topology::{Node, Topology},
@@ -119,8 +123,15 @@ impl Stage<'_> {
     fn wait_for_pods(&self) -> Result<Vec<Pod>> {
         let begin = Instant::now();
         let pods = wait::until("three Ready Pods on nodes that are on", stretched(LIMIT), || {
+            // After an earlier run, the returning node's Pod and its replacement overlap for a moment.
+            let all = self.api.list("Pod", "default", &format!("app={NAME}")).map_err(|e| e.to_string())?;
+            let settled = all.iter().filter(|p| p["metadata"]["deletionTimestamp"].is_null()).count() == REPLICAS;
             let pods = self.pods().map_err(|e| e.to_string())?;
-            if pods.len() == REPLICAS { Ok(pods) } else { Err(format!("{} of {REPLICAS} are Ready", pods.len())) }
+            if settled && pods.len() == REPLICAS {
+                Ok(pods)
+            } else {
+                Err(format!("{} of {REPLICAS} are Ready", pods.len()))
+            }
         })?;
         println!("   Ready after {:.2} s:", begin.elapsed().as_secs_f64());
         for pod in &pods {
@@ -296,9 +307,9 @@ impl Pod {
     }
 }
 
-/// Ready, and not on its way out.
+/// Ready, and neither lost nor on its way out.
 fn is_serving(pod: &Value) -> bool {
-    condition(pod, "Ready") == Some("True") && pod["metadata"]["deletionTimestamp"].is_null()
+    condition(pod, "Ready") == Some("True") && !is_lost(pod) && pod["metadata"]["deletionTimestamp"].is_null()
 }
 
 #[cfg(test)]

@@ -170,7 +170,7 @@ impl Story {
             }
             Seen::NodeLost { status } if !self.unknown => {
                 self.unknown = true;
-                self.tell(at, format!("the control plane agrees: {victim} is {status}, its Pods are evicted"));
+                self.tell(at, format!("the control plane agrees: {victim} is {status}, its Pods are replaced"));
             }
             Seen::Pod { uid, name, node: Some(node), ready } if !scene.known.contains(&uid) && node != *victim => {
                 if self.bound.insert(uid.clone(), node.clone()).is_none() {

@@ -14,7 +14,11 @@ use std::{
 use serde_json::Value;
 use trellis_lab::{
     backend::{Backend, Namespaces, Power},
-    cluster::{Api, api::condition, up},
+    cluster::{
+        Api,
+        api::{condition, is_lost},
+        up,
+    },
     http::Response,
     node::spawn,
     status, wait,
@@ -65,7 +69,15 @@ impl Ran {
 impl Cluster {
     /// Five nodes; an error that begins with SKIPPED where this machine cannot carry them.
     pub fn up() -> Result<Self, String> {
-        Self::up_with(2, None)
+        let cluster = Self::up_with(2, None)?;
+        cluster.restore_settings().map_err(|e| e.to_string())?;
+        Ok(cluster)
+    }
+
+    /// Scenarios kill the same nodes one after another, which must not make later ones avoid those nodes.
+    pub fn restore_settings(&self) -> trellis_lab::Result<()> {
+        self.api.set_setting("node-flap-backoff", Some("0s"))?;
+        self.api.set_setting("fence-margin", None)
     }
 
     /// Three members and `workers` workers, running the programs in `bin_dir` or else the current build.
@@ -139,9 +151,9 @@ impl Cluster {
     /// Pods of a label that are Ready and not going away.
     pub fn ready_pods(&self, namespace: &str, selector: &str) -> Vec<Pod> {
         let pods = self.api.list("Pod", namespace, selector).unwrap_or_default();
-        let serving = pods
-            .iter()
-            .filter(|p| condition(p, "Ready") == Some("True") && p["metadata"]["deletionTimestamp"].is_null());
+        let serving = pods.iter().filter(|p| {
+            condition(p, "Ready") == Some("True") && !is_lost(p) && p["metadata"]["deletionTimestamp"].is_null()
+        });
         serving.filter_map(Pod::of).collect()
     }
 
@@ -162,6 +174,17 @@ impl Cluster {
         let found = wait::until(&what, LIMIT, || {
             let pods = self.ready_pods(namespace, selector);
             if pods.len() == count { Ok(pods) } else { Err(self.describe(namespace, selector)) }
+        });
+        found.unwrap_or_else(|e| panic!("{e}"))
+    }
+
+    /// Like [`Cluster::wait_ready`] in the default namespace, once lost and surplus Pods are gone.
+    #[track_caller]
+    pub fn wait_settled(&self, selector: &str, count: usize) -> Vec<Pod> {
+        let found = wait::until(&format!("only {count} Ready Pods of {selector}"), LIMIT, || {
+            let all = self.api.list("Pod", "default", selector).map_err(|e| e.to_string())?;
+            let ready = self.ready_pods("default", selector);
+            if (all.len(), ready.len()) == (count, count) { Ok(ready) } else { Err(self.describe("default", selector)) }
         });
         found.unwrap_or_else(|e| panic!("{e}"))
     }

@@ -135,7 +135,7 @@ pub fn no_control_plane(cluster: &mut Cluster) -> Outcome {
     wait::until("the control plane's return", LIMIT, || cluster.api.status().map_err(|e| e.to_string()))
         .unwrap_or_else(|e| panic!("{e}"));
     cluster.wait_all_nodes_ready();
-    let after: BTreeSet<String> = cluster.wait_ready("default", "app=web", 5).into_iter().map(|p| p.uid).collect();
+    let after: BTreeSet<String> = cluster.wait_settled("app=web", 5).into_iter().map(|p| p.uid).collect();
     // Of the node that had lost its power the members may have heard before it was back.
     let replaced: Vec<_> = pods.iter().filter(|p| p.node != "n5" && !after.contains(&p.uid)).collect();
     assert!(replaced.is_empty(), "{replaced:?}");

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use serde_json::json;
-use trellis_lab::{backend::Backend, wait, workload::web};
+use trellis_lab::{backend::Backend, cluster::api::is_lost, wait, workload::web};
 
 use crate::{
     cluster::{Cluster, LIMIT, Pod},
@@ -57,12 +57,10 @@ pub fn partitioned(cluster: &mut Cluster) -> Outcome {
     assert!(missing.is_empty(), "these were on the other side and are gone all the same: {missing:?}");
     let lost = before.iter().find(|p| p.node == "n5").unwrap();
     assert!(cluster.ask("n5", &lost.address, web::PORT).is_ok(), "on its own side of the partition it runs on");
+    cluster.wait_pod(&lost.name, "is listed as lost", is_lost);
     cluster.lab.heal().unwrap();
     cluster.wait_all_nodes_ready();
-    let after = cluster.wait_ready("default", "app=web", 5);
-    assert_eq!(uids(&after), uids(&replaced));
-    wait::until_true("the end of the Pod left on n5", LIMIT, || cluster.ask("n5", &lost.address, web::PORT).is_err())
-        .unwrap();
+    assert_eq!(uids(&cluster.wait_settled("app=web", 5)), uids(&before), "the original is kept");
     Outcome::Passed
 }
 

@@ -17,6 +17,8 @@ mod lab_verbs;
 mod logs;
 mod manual;
 mod members;
+mod monitoring;
+mod node_loss;
 mod nodes;
 mod objects;
 mod outside;
@@ -111,6 +113,10 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_node_of_another_subnet_says_so_until_it_is_not", body: routes::another_subnet },
     Scenario { name: "the_leaders_death_stops_writes_for_moments_only", body: faults::leader_dies },
     Scenario { name: "a_partitioned_node_is_replaced_and_returns_without_doubles", body: faults::partitioned },
+    Scenario { name: "a_paused_node_keeps_its_pods_and_their_data", body: node_loss::pause_keeps_pods },
+    Scenario { name: "a_fenced_pod_stops_before_it_is_replaced", body: node_loss::fence_after },
+    Scenario { name: "cluster_settings_are_validated_and_applied", body: node_loss::settings },
+    Scenario { name: "prometheus_scrapes_every_daemon_and_sees_a_lost_quorum", body: monitoring::scraped },
     Scenario { name: "when_most_nodes_are_lost_nothing_is_evicted", body: faults::most_are_lost },
     Scenario { name: "lossy_wires_are_no_death", body: wires::loss_kills_nobody },
     Scenario { name: "a_node_that_stood_still_declares_nobody_dead", body: wires::stood_still },

@@ -10,7 +10,7 @@ use crate::{
 
 const NODE: &str = "n5";
 
-/// A web server on [`NODE`], which is evicted as soon as a Deployment's Pod would be.
+/// A web server on [`NODE`], which is evicted as soon as the node is lost.
 fn resident(cluster: &Cluster) -> Pod {
     cluster.wait_all_nodes_ready();
     cluster.import_web_image();

@@ -33,8 +33,11 @@ const LISTEN: &str = "0A";
 /// The state of a UDP socket that speaks to no one peer.
 const UNCONNECTED: &str = "07";
 
-/// Ports on which anybody listens in the network namespace of this process.
-fn listening(pid: i32, protocol: &str) -> BTreeSet<u16> {
+/// 127.0.0.1 in /proc/net/tcp.
+const LOOPBACK: &str = "0100007F";
+
+/// Ports with a listener in the network namespace of this process, on loopback or on other addresses.
+fn listening(pid: i32, protocol: &str, loopback: bool) -> BTreeSet<u16> {
     let mut found = BTreeSet::new();
     for table in [protocol, &format!("{protocol}6")] {
         // A kernel without IPv6 has no second one.
@@ -44,8 +47,8 @@ fn listening(pid: i32, protocol: &str) -> BTreeSet<u16> {
             let fields: Vec<&str> = line.split_whitespace().collect();
             // An unconnected UDP socket takes what comes from anybody.
             if fields[3] == if protocol == "tcp" { LISTEN } else { UNCONNECTED } {
-                let (_, port) = fields[1].rsplit_once(':').unwrap();
-                found.insert(u16::from_str_radix(port, 16).unwrap());
+                let (address, port) = fields[1].rsplit_once(':').unwrap();
+                found.extend(((address == LOOPBACK) == loopback).then(|| u16::from_str_radix(port, 16).unwrap()));
             }
         }
     }
@@ -104,12 +107,16 @@ pub fn no_anonymous_port(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
     for node in &cluster.lab.topology().nodes {
         let mut documented = BTreeSet::from([ports::AGENT]);
+        let mut metrics = BTreeSet::from([ports::AGENT_METRICS, ports::NETD_METRICS]);
         if node.is_control_plane() {
+            metrics.insert(ports::CONTROL_PLANE_METRICS);
             documented.extend([ports::API, ports::PEER]);
         }
         let pid = cluster.lab.init_of(&node.name).unwrap().pid;
-        assert_eq!(listening(pid, "tcp"), &documented | &BTreeSet::from([DNS]), "{}", node.name);
-        assert_eq!(listening(pid, "udp"), BTreeSet::from([ports::GOSSIP, DNS]), "{}", node.name);
+        assert_eq!(listening(pid, "tcp", true), metrics, "{}", node.name);
+        assert_eq!(listening(pid, "udp", true), BTreeSet::new(), "{}", node.name);
+        assert_eq!(listening(pid, "tcp", false), &documented | &BTreeSet::from([DNS]), "{}", node.name);
+        assert_eq!(listening(pid, "udp", false), BTreeSet::from([ports::GOSSIP, DNS]), "{}", node.name);
         for port in documented {
             let to = SocketAddr::from((node.address, port));
             let name = if port == ports::AGENT { agent_server_name(&node.name) } else { MEMBER_SERVER_NAME.to_owned() };

@@ -68,9 +68,9 @@ fn power_cut(cluster: &Cluster, victim: &str, before: &[Pod]) -> Outcome {
     }
     cluster.start(victim);
     cluster.wait_all_nodes_ready();
-    // What ran on it before is gone, and nothing is doubled.
-    let after = cluster.wait_ready("default", "app=web", count);
-    assert!(after.iter().all(|p| !before.iter().any(|b| b.node == victim && b.uid == p.uid)), "{after:?}");
+    // Either the original or its replacement goes.
+    let after = cluster.wait_settled("app=web", count);
+    assert!(before.iter().all(|b| b.node == victim || after.iter().any(|p| p.uid == b.uid)), "{after:?}");
     Outcome::Passed
 }
 

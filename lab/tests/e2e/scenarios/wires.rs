@@ -119,7 +119,7 @@ pub fn stood_still(cluster: &mut Cluster) -> Outcome {
     let wrong: Vec<_> = dead.iter().filter(|(_, of)| of != "n5").collect();
     assert!(wrong.is_empty(), "who stood still took others for dead: {wrong:?}");
     cluster.wait_all_nodes_ready();
-    let after = uids(&cluster.wait_ready("default", "app=web", 5));
+    let after = uids(&cluster.wait_settled("app=web", 5));
     let replaced: Vec<_> = before.iter().filter(|p| p.node != "n5" && !after.contains(&p.uid)).collect();
     assert!(replaced.is_empty(), "only what ran on n5 may have been replaced: {replaced:?}");
     Outcome::Passed
@@ -163,7 +163,7 @@ pub fn one_way(cluster: &mut Cluster) -> Outcome {
         cluster.wait_all_nodes_ready();
         assert_eq!(changes(cluster, "n5", Duration::from_secs(2)), ["True"], "back, and for good");
     }
-    let after = cluster.wait_ready("default", "app=web", 5);
+    let after = cluster.wait_settled("app=web", 5);
     let gone = before.iter().filter(|p| p.node != "n5" && !after.iter().any(|a| a.uid == p.uid)).count();
     assert_eq!(gone, 0, "only what ran on n5 was replaced: {before:?}, {after:?}");
     Outcome::Passed
