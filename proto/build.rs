@@ -4,6 +4,7 @@ use std::{env, fs, path::PathBuf};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
+        "proto/access.proto",
         "proto/api.proto",
         "proto/metrics.proto",
         "proto/netd.proto",

@@ -25,6 +25,8 @@ pub enum Capability {
     ReadinessGates,
     /// Kills a Pod that has `trellis.dev/fence-after` when the control plane is out of reach.
     Fencing,
+    /// Projects ServiceAccount tokens into volumes.
+    ServiceAccountTokens,
 }
 
 impl Capability {
@@ -37,6 +39,7 @@ impl Capability {
         Self::ImageVolumes,
         Self::ReadinessGates,
         Self::Fencing,
+        Self::ServiceAccountTokens,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -49,6 +52,7 @@ impl Capability {
             Self::ImageVolumes => "ImageVolumes",
             Self::ReadinessGates => "ReadinessGates",
             Self::Fencing => "Fencing",
+            Self::ServiceAccountTokens => "ServiceAccountTokens",
         }
     }
 
@@ -62,6 +66,7 @@ impl Capability {
             Self::EphemeralContainers => spec.ephemeral_containers.as_ref().is_some_and(|list| !list.is_empty()),
             Self::ImageVolumes => spec.volumes.iter().flatten().any(|v| v.image.is_some()),
             Self::ReadinessGates => spec.readiness_gates.as_ref().is_some_and(|list| !list.is_empty()),
+            Self::ServiceAccountTokens => crate::service_account::tokens_of(spec).next().is_some(),
             // In the node's network the container listens on the port itself.
             Self::HostPort => {
                 spec.host_network != Some(true)

@@ -261,6 +261,18 @@ pub fn event_name(about: &str, suffix: &str) -> String {
     format!("{about}.{suffix}")
 }
 
+/// One message for each reason why the name cannot be a segment of a URL path.
+pub fn check_path_segment(name: &str) -> Vec<String> {
+    let problems = [
+        (name == "." || name == "..").then(|| format!("may not be '{name}'")),
+        name.contains('/').then(|| "may not contain '/'".to_owned()),
+        name.contains('%').then(|| "may not contain '%'".to_owned()),
+        name.contains(char::is_control).then(|| "may not contain control characters".to_owned()),
+        (name.len() > SUBDOMAIN_MAX_BYTES).then(|| format!("must be no more than {SUBDOMAIN_MAX_BYTES} bytes")),
+    ];
+    problems.into_iter().flatten().collect()
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]

@@ -15,8 +15,10 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::identity::Identity;
 
+mod access;
 mod seal;
 
+pub use access::{USERS, UserSubject, server_names, token_key};
 use seal::ENVELOPE_VERSION;
 pub use seal::{Key, base64, from_base64, hex, open, seal};
 

@@ -50,7 +50,7 @@ const ACCEPT_QUEUE: usize = 64;
 /// Who is at the other end of a connection; in every request's extensions.
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
-    /// None: no certificate was shown (only where [`crate::tls::ClientAuth::Optional`]).
+    /// None: the certificate is a [user's](pki::UserSubject), or none was shown ([`crate::tls::ClientAuth::Optional`]).
     pub identity: Option<Identity>,
     /// Where from; for the log.
     pub address: String,
@@ -290,12 +290,14 @@ impl Acceptor {
             let certificate = stream.get_ref().1.peer_certificates().and_then(|c| c.first()).map(|c| c.to_vec());
             let identity = match certificate.as_deref().map(Identity::from_der).transpose() {
                 Ok(identity) => identity,
+                // A user has no role; the services read the subject from the certificate.
+                Err(_) if certificate.as_deref().and_then(pki::UserSubject::from_der).is_some() => None,
                 Err(error) => {
                     tracing::warn!(%address, %error, "refused a connection: unknown role");
                     return;
                 }
             };
-            let lease = match identity.is_none().then(|| anonymous.take(source, Instant::now())).transpose() {
+            let lease = match certificate.is_none().then(|| anonymous.take(source, Instant::now())).transpose() {
                 Ok(slot) => slot.map(|slot| Lease::new(slot, stretched(ANONYMOUS_TIME))),
                 Err(full) => return tell(&full, &address, "too many connections without a certificate"),
             };

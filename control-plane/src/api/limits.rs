@@ -170,7 +170,7 @@ impl Limits {
         Ok((caller, permit))
     }
 
-    /// A call that is for administrators and members alone.
+    /// A call that is for administrators, members, and users whom RBAC grants its method.
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED, RESOURCE_EXHAUSTED.
@@ -196,7 +196,7 @@ impl Limits {
 }
 
 fn trusted((caller, permit): (Caller, Permit), what: &'static str) -> Result<(Caller, Permit), Status> {
-    if !caller.is_trusted() {
+    if !caller.may_administer() {
         return Err(forbidden(&caller, what));
     }
     Ok((caller, permit))
@@ -240,12 +240,15 @@ pub fn forbidden(caller: &Caller, what: &str) -> Status {
     status(ApiError::Forbidden { what: what.to_owned(), why })
 }
 
-/// The holder of the connection's certificate.
+/// The user who has logged in, or else the holder of the connection's certificate.
 ///
 /// # Errors
 /// UNAUTHENTICATED when there is none.
 pub fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
-    identity(request.extensions()).map(Caller::Peer)
+    match request.extensions().get::<Caller>() {
+        Some(user) => Ok(user.clone()),
+        None => identity(request.extensions()).map(Caller::Peer),
+    }
 }
 
 /// Anybody with a certificate; others are refused before their message is read. For all services but
@@ -269,7 +272,8 @@ pub fn identity(extensions: &tonic::Extensions) -> Result<Identity, Status> {
         None => {
             let address = info.map_or("unknown", |i| &i.address);
             tracing::warn!(address, "refused: a call without a client certificate");
-            let message = "a client certificate of this cluster is required for every call except Cluster.Join";
+            let message =
+                "a client certificate of this cluster, or a token, is required for every call except Cluster.Join";
             Err(status(ApiError::Unauthenticated(message.into())))
         }
     }

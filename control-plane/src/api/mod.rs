@@ -7,6 +7,8 @@ pub mod limits;
 pub mod names;
 pub mod ops;
 pub(crate) mod rest;
+pub mod reviews;
+pub mod token_request;
 
 // Paths of release 0.1.
 pub use grpc::{agents, images, nodes, oversize, pods, resources, status};

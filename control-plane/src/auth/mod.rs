@@ -1,18 +1,35 @@
-//! Who may do what. The whole of it is one table, [`rules::resources`], of role, verb and kind;
-//! what a rule asks of the object at hand is decided by [`Rule`]'s users in `api/ops`, who hold
-//! the object.
+//! Who is calling, and what they may do.
 //!
-//! A caller is what its certificate says (see `trellis_proto::identity`), or this process
-//! itself. The port without a certificate leads to `Cluster.Join` alone.
+//! A transport calls `Ops::authenticate` and `Ops::authorize` for each request. The operations check again, so a
+//! transport that forgets to authorize grants nothing.
+//!
+//! | Caller | Rights |
+//! |---|---|
+//! | Administrator, member, this process | Everything |
+//! | Node agent, netd | The fixed table in [`rules`], applied to each object by `api/ops` |
+//! | User, ServiceAccount, impersonated identity | What RBAC grants |
 
+mod authn;
+mod authz;
+pub mod default_roles;
+mod escalation;
+mod policy;
 pub mod references;
 pub mod rules;
+pub mod token;
+mod user;
 
 use std::fmt;
 
 use trellis_proto::identity::Identity;
 
+pub use authz::access_to;
+pub use policy::Policy;
 pub use rules::{Rule, Verb};
+pub use trellis_model::rbac::{Access, ResourceAccess};
+pub use user::{User, UserInfo};
+
+use user::{Grant, MASTERS};
 
 /// On whose behalf something is done.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -21,12 +38,45 @@ pub enum Caller {
     Peer(Identity),
     /// A part of this process, for the log.
     System(&'static str),
+    /// A user or ServiceAccount.
+    User(User),
 }
 
 impl Caller {
     /// May it do everything that the API offers?
     pub fn is_trusted(&self) -> bool {
-        matches!(self, Self::System(_) | Self::Peer(Identity::Admin(_) | Identity::Member(_)))
+        match self {
+            Self::User(user) => user.info().is_in(MASTERS),
+            _ => matches!(self, Self::System(_) | Self::Peer(Identity::Admin(_) | Identity::Member(_))),
+        }
+    }
+
+    /// Whether it is trusted, or was authorized for the current call of an administrative gRPC method.
+    pub fn may_administer(&self) -> bool {
+        let grant = if let Self::User(user) = self { user.grant.as_deref() } else { None };
+        self.is_trusted()
+            || matches!(grant, Some(Grant::Path { verb, path }) if verb == "post" && path.starts_with("/trellis."))
+    }
+
+    /// Its name in reviews and refusals. Bindings to the name of a certificate's role have no effect.
+    pub fn user_name(&self) -> String {
+        match self {
+            Self::User(user) => user.info().name.clone(),
+            Self::Peer(Identity::Agent(node)) => format!("system:node:{node}"),
+            Self::Peer(identity) => format!("trellis:{identity}"),
+            Self::System(_) => self.to_string(),
+        }
+    }
+
+    /// Its name and groups.
+    pub fn user_info(&self) -> UserInfo {
+        let role = match self {
+            Self::User(user) => return user.info().clone(),
+            Self::Peer(identity) => Some(identity.organization()),
+            Self::System(_) => None,
+        };
+        let groups = role.into_iter().chain(self.is_trusted().then_some(MASTERS));
+        UserInfo::authenticated(self.user_name(), groups.map(str::to_owned).collect())
     }
 }
 
@@ -35,6 +85,7 @@ impl fmt::Display for Caller {
         match self {
             Self::Peer(identity) => write!(f, "{identity}"),
             Self::System(part) => write!(f, "system:{part}"),
+            Self::User(user) => write!(f, "user:{:?}", user.info().name),
         }
     }
 }

@@ -80,11 +80,12 @@ pub enum Rule {
     NetworkProjection,
 }
 
-/// The rule for a caller's verb on a kind; `None`: forbidden.
+/// The rule for a caller's verb on a kind; `None`: forbidden. Users are not in this table: RBAC decides for them.
 pub fn resources(caller: &Caller, verb: Verb, kind: Resource) -> Option<Rule> {
     let identity = match caller {
         Caller::System(_) => return Some(Rule::Any),
         Caller::Peer(identity) => identity,
+        Caller::User(_) => return None,
     };
     match identity {
         Identity::Admin(_) | Identity::Member(_) => Some(Rule::Any),

@@ -18,6 +18,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
 use tonic::{Request, Status};
 use tower::ServiceExt as _;
+use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::cluster_server::ClusterServer;
 use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
@@ -35,8 +36,10 @@ use trellis_proto::tls::{ClientAuth, server_config};
 use super::{RunError, http_server};
 use crate::api::agents::Agents;
 use crate::api::cluster::{ClusterService, refuse_replaced};
+use crate::api::grpc::access::AccessService;
 use crate::api::grpc::discovery::DiscoveryService;
 use crate::api::grpc::evictions::EvictionsService;
+use crate::api::grpc::login::log_in;
 use crate::api::grpc::metrics::MetricsService;
 use crate::api::grpc::settings::SettingsService;
 use crate::api::images::ImagesService;
@@ -123,7 +126,7 @@ impl Handler {
     async fn grpc(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let Services { grpc, ops, limits, .. } = &*self.0;
         refuse_replaced(ops, request.extensions().get()).await?;
-        let (request, _place) = take_in(limits, request).await?;
+        let (request, _place) = take_in(limits, log_in(ops, request).await?).await?;
         let Ok(response) = grpc.clone().oneshot(request).await;
         Ok(until_sent(response))
     }
@@ -266,6 +269,7 @@ fn api_routes(
 ) -> Result<Routes, RunError> {
     let credentials = settings.credentials.clone();
     let agents = Agents::new(ops.clone(), credentials.clone());
+    let access = AccessServer::new(AccessService::new(ops.clone(), limits.clone(), credentials.clone()));
     let cluster =
         ClusterService::new(ops.clone(), consensus.clone(), limits.clone(), credentials, settings.gossip_key.clone());
     let reflection = tonic_reflection::server::Builder::configure()
@@ -285,6 +289,7 @@ fn api_routes(
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
+        .add_service(InterceptedService::new(access, require_identity))
         .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(evictions, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))

@@ -17,6 +17,7 @@
 //! Left out on purpose: what the objects mean (crate `trellis-model`, `api/`), encryption
 //! (the proposer's; see [`Stored::sealed`]), and the log (`raft/`).
 
+mod derived;
 mod format;
 mod group_kind;
 mod handle;
@@ -32,6 +33,7 @@ mod system;
 mod tests;
 mod watch;
 
+pub use derived::Derived;
 pub use format::{
     Command, CommandDecodeError, Current, Index, Key, LimitExceeded, MAX_KEY_BYTES, MAX_OBJECT_BYTES,
     MAX_REQUEST_ID_BYTES, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, OpError, Outcome, Stored, SysWhen, Versioned,

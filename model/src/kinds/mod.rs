@@ -9,6 +9,7 @@ mod core;
 mod discovery;
 mod networking;
 mod policy;
+mod rbac;
 pub(crate) mod scheduling;
 mod storage;
 
@@ -30,6 +31,10 @@ crate::resource::registry::registry! {
     core::v1::PersistentVolume,
     core::v1::PersistentVolumeClaim,
     core::v1::ServiceAccount,
+    rbac::v1::ClusterRole,
+    rbac::v1::ClusterRoleBinding,
+    rbac::v1::Role,
+    rbac::v1::RoleBinding,
     core::v1::ConfigMap,
     core::v1::Secret,
     networking::v1::NetworkPolicy,

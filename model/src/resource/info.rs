@@ -21,6 +21,8 @@ pub enum NameRule {
     Label,
     /// An RFC 1035 label, which starts with a letter.
     Dns1035Label,
+    /// Anything that can be one segment of a URL path, such as `system:basic-user`.
+    PathSegment,
 }
 
 impl NameRule {
@@ -30,6 +32,7 @@ impl NameRule {
             Self::Subdomain => names::check_dns1123_subdomain(name),
             Self::Label => names::check_dns1123_label(name),
             Self::Dns1035Label => names::check_dns1035_label(name),
+            Self::PathSegment => names::check_path_segment(name),
         }
     }
 }

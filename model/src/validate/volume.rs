@@ -133,7 +133,13 @@ fn projection(s: &VolumeProjection, path: &Path, out: &mut Vec<FieldError>) {
         downward_files(d.items.as_deref(), &path.child("downwardAPI"), out);
     }
     if let Some(t) = &s.service_account_token {
-        file(&t.path, &path.child("serviceAccountToken").child("path"), out);
+        let p = path.child("serviceAccountToken");
+        file(&t.path, &p.child("path"), out);
+        if let Some(seconds) = t.expiration_seconds
+            && let Some(why) = crate::service_account::lifetime_problem(seconds)
+        {
+            out.push(FieldError::invalid(&p.child("expirationSeconds"), seconds, why));
+        }
     }
     if let Some(t) = &s.cluster_trust_bundle {
         file(&t.path, &path.child("clusterTrustBundle").child("path"), out);

@@ -56,6 +56,10 @@ impl Agents {
         Self { ops, credentials, channels: Arc::default() }
     }
 
+    pub(super) fn ops(&self) -> &Ops {
+        &self.ops
+    }
+
     /// The agent of a Pod's node, on a connection of its own: a stream whose reader is slow fills its connection's
     /// window, and nothing else on it gets through. `dial` is `client::channel`, or `client::bulk_channel` where the
     /// caller may send much, or cannot begin again.

@@ -4,6 +4,7 @@ use tonic::{Request, Response, Status};
 use trellis_proto::api;
 use trellis_proto::api::evictions_server::Evictions;
 
+use super::login::authorized;
 use super::resources::{object, target};
 use super::response_buffer::answer;
 use super::status::status;
@@ -37,7 +38,8 @@ impl Evictions for EvictionsService {
             revision: r.revision,
             ..DeleteArgs::default()
         };
-        let done = self.ops.evict(&call.0, &target, &args, &options).await.map_err(status)?;
+        let caller = authorized(&self.ops, &call.0, "create", &target, "eviction").await?;
+        let done = self.ops.evict(&caller, &target, &args, &options).await.map_err(status)?;
         answer(&self.limits, call, api::DeleteReply { object: Some(object(done.answer)), removed: done.removed })
     }
 }

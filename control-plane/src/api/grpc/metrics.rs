@@ -11,7 +11,10 @@ use trellis_proto::api::{NodeSample, SampleReply, SampleRequest};
 use trellis_proto::patience::stretched;
 
 use super::agents::{Agents, explain};
+use super::login::refuse_nodes;
+use super::status::status;
 use crate::api::limits::Limits;
+use crate::auth::{Access, ResourceAccess};
 use crate::controllers::autoscaler::samples::SampleSource;
 
 /// An agent may take a second to answer, so many are asked at once.
@@ -36,16 +39,34 @@ impl MetricsService {
 #[tonic::async_trait]
 impl Metrics for MetricsService {
     async fn sample(&self, request: Request<SampleRequest>) -> Result<Response<SampleReply>, Status> {
-        let (_, _permit) = self.limits.trusted(&request, "reading metrics")?;
+        let (caller, _permit) = self.limits.call(&request)?;
+        refuse_nodes(&caller, "reading metrics")?;
         let mut request = request.into_inner();
+        let wanted = if request.omit_pods { listing("nodes", "") } else { listing("pods", &request.namespace) };
+        self.agents.ops().authorize(&caller, &wanted).await.map_err(status)?;
+        let sees_nodes = self.agents.ops().decide(&caller, &listing("nodes", "")).await.is_some();
         if request.nodes.len() > MAX_NAMED_NODES {
             return Err(Status::invalid_argument(format!("a request can name at most {MAX_NAMED_NODES} nodes")));
         }
         if request.nodes.is_empty() {
             request.nodes = self.agents.nodes();
         }
-        Ok(Response::new(SampleReply { nodes: collect(self.agents.clone(), request).await }))
+        let mut nodes = collect(self.agents.clone(), request).await;
+        if !sees_nodes {
+            nodes.iter_mut().for_each(|node| node.usage = None);
+        }
+        Ok(Response::new(SampleReply { nodes }))
     }
+}
+
+fn listing<'a>(resource: &'a str, namespace: &'a str) -> Access<'a> {
+    Access::Resource(ResourceAccess {
+        verb: "list",
+        group: "metrics.k8s.io",
+        resource,
+        namespace,
+        ..Default::default()
+    })
 }
 
 /// The autoscalers' input. Its calls run on the current runtime, not on the controllers' thread.

@@ -1,10 +1,12 @@
 //! The gRPC transport. A handler decodes the request, calls an operation and maps the error.
 
+pub mod access;
 pub mod agents;
 mod answers;
 pub mod discovery;
 pub mod evictions;
 pub mod images;
+pub mod login;
 pub mod metrics;
 pub mod nodes;
 pub mod oversize;

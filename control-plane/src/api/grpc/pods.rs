@@ -6,16 +6,19 @@ use std::pin::Pin;
 
 use futures::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
+use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::api::pods_client::PodsClient;
 use trellis_proto::api::pods_server::Pods;
 use trellis_proto::client;
 
 use super::agents::{Agents, container, explain};
+use super::login::{authorized, refuse_nodes};
 use super::proxy;
 use super::status::status;
 use crate::api::limits::Limits;
-use crate::api::ops::ApiError;
+use crate::api::ops::{ApiError, Target};
+use crate::auth::Caller;
 
 /// The service.
 #[derive(Debug, Clone)]
@@ -32,6 +35,13 @@ impl PodsService {
         Self { agents, limits }
     }
 
+    async fn authorize(&self, caller: &Caller, subresource: &str, namespace: &str, pod: &str) -> Result<(), Status> {
+        let verb = if subresource == "log" { "get" } else { "create" };
+        authorized(self.agents.ops(), caller, verb, &Target::new(Resource::Pod, namespace, pod), subresource)
+            .await
+            .map(drop)
+    }
+
     async fn process_stream(
         &self,
         request: Request<Streaming<api::ExecInput>>,
@@ -41,12 +51,14 @@ impl PodsService {
             Process::Exec => "exec",
             Process::Attach => "attach",
         };
-        let (caller, permit) = self.limits.trusted_stream(&request, verb)?;
+        let (caller, permit) = self.limits.watch(&request)?;
+        refuse_nodes(&caller, verb)?;
         let mut input = request.into_inner();
         let first = input.message().await?.and_then(|m| m.input);
         let Some(api::exec_input::Input::Start(mut start)) = first else {
             return Err(missing(&format!("the start of the {verb}")));
         };
+        self.authorize(&caller, verb, &start.namespace, &start.pod).await?;
         // What runs ends with the connection: it is to bear a node that is busy.
         let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
         start.container = container(&agent.pod, &start.container)?;
@@ -94,8 +106,10 @@ impl Pods for PodsService {
     type LogsStream = Boxed<api::LogChunk>;
 
     async fn logs(&self, request: Request<api::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        let (_, permit) = self.limits.trusted_stream(&request, "reading logs")?;
+        let (caller, permit) = self.limits.watch(&request)?;
+        refuse_nodes(&caller, "reading logs")?;
         let mut r = request.into_inner();
+        self.authorize(&caller, "log", &r.namespace, &r.pod).await?;
         let agent = self.agents.of_pod(&r.namespace, &r.pod, client::channel).await?;
         r.container = container(&agent.pod, &r.container)?;
         let answer = PodsClient::new(agent.channel).logs(r).await;
@@ -124,12 +138,14 @@ impl Pods for PodsService {
         &self,
         request: Request<Streaming<api::PortForwardData>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        let (_, permit) = self.limits.trusted_stream(&request, "port-forward")?;
+        let (caller, permit) = self.limits.watch(&request)?;
+        refuse_nodes(&caller, "port-forward")?;
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("the start of the forward"))?;
         let Some(start) = &first.start else {
             return Err(missing("the start of the forward"));
         };
+        self.authorize(&caller, "portforward", &start.namespace, &start.pod).await?;
         let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
         let (channel, guard) = proxy::breakable(agent.channel);
         let answer = PodsClient::new(channel).port_forward(proxy::messages(first, input)).await;

@@ -40,10 +40,11 @@ pub type Held = Arc<Mutex<Option<Permit>>>;
 /// # Errors
 /// UNAUTHENTICATED for another call than Join, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED.
 pub async fn take_in(limits: &Limits, request: http::Request<Body>) -> Result<(http::Request<Body>, Held), Status> {
-    match request.extensions().get::<PeerInfo>().and_then(|peer| peer.identity.clone()) {
-        Some(Identity::Member(_)) => Ok((request, Held::default())),
-        Some(identity) => {
-            let (room, held) = (limits.room(Caller::Peer(identity)), Held::default());
+    let holder = || request.extensions().get::<PeerInfo>()?.identity.clone().map(Caller::Peer);
+    match request.extensions().get::<Caller>().cloned().or_else(holder) {
+        Some(Caller::Peer(Identity::Member(_))) => Ok((request, Held::default())),
+        Some(caller) => {
+            let (room, held) = (limits.room(caller), Held::default());
             let call = Arc::clone(&held);
             let metered = |body| Body::new(Metered { body, heads: Heads::default(), room, held });
             Ok((request.map(metered), call))

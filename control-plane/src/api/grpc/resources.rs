@@ -12,6 +12,7 @@ use trellis_proto::api::resources_server::Resources;
 use trellis_proto::identity::Identity;
 use trellis_proto::server::{PeerInfo, peer};
 
+use super::login::authorized;
 use super::response_buffer::answer;
 use super::status::status;
 use super::writes::{self, Writes};
@@ -122,7 +123,8 @@ impl Resources for ResourcesService {
         let call = self.limits.call(&request)?;
         let r = request.into_inner();
         let (target, stale) = (target(r.key)?, is_stale(r.consistency));
-        let found = self.ops.get(&call.0, &target, stale).await.map_err(status)?;
+        let caller = authorized(&self.ops, &call.0, "get", &target, "").await?;
+        let found = self.ops.get(&caller, &target, stale).await.map_err(status)?;
         answer(&self.limits, call, reply(found))
     }
 
@@ -138,7 +140,8 @@ impl Resources for ResourcesService {
             stale: is_stale(r.consistency),
             network: is_network(r.projection),
         };
-        let listed = self.ops.list(&call.0, &target, &args).await.map_err(status)?;
+        let caller = authorized(&self.ops, &call.0, "list", &target, "").await?;
+        let listed = self.ops.list(&caller, &target, &args).await.map_err(status)?;
         let reply = api::ListReply {
             items: listed.items.into_iter().map(object).collect(),
             revision: listed.revision,
@@ -199,6 +202,7 @@ impl Resources for ResourcesService {
             network: is_network(r.projection),
             also,
         };
+        let caller = authorized(&self.ops, &caller, "watch", &first, "").await?;
         let watch = self.ops.watch(&caller, &first, &args).await.map_err(status)?;
         Ok(Response::new(Box::pin(messages(watch, permit, self.ops.clone(), agent))))
     }

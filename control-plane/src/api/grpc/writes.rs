@@ -13,6 +13,7 @@ use tonic::{Status, Streaming};
 use trellis_proto::api::{self, write_reply::Result as Outcome, write_request::Write};
 use trellis_proto::server::PeerInfo;
 
+use super::login::{authorized, authorized_write};
 use super::oversize::named;
 use super::resources::{object, reply, target};
 use super::status::status;
@@ -45,11 +46,13 @@ impl Writes {
 
     pub(super) async fn create(&self, caller: &Caller, r: api::CreateRequest) -> Result<api::ObjectReply, Status> {
         let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let caller = &authorized_write(&self.ops, caller, "create", (&target, ""), &r.json).await?;
         self.ops.create(caller, &target, &r.json, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn apply(&self, caller: &Caller, r: api::ApplyRequest) -> Result<api::ObjectReply, Status> {
         let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let caller = &authorized_write(&self.ops, caller, "patch", (&target, ""), &r.json).await?;
         let answer = self.ops.apply(caller, &target, &r.json, &options).await.map_err(status)?;
         let outcome = match answer.effect {
             Effect::Created => api::ApplyOutcome::Created,
@@ -62,12 +65,14 @@ impl Writes {
     pub(super) async fn update(&self, caller: &Caller, r: api::UpdateRequest) -> Result<api::ObjectReply, Status> {
         let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
+        let caller = &authorized_write(&self.ops, caller, "update", (&target, part.name()), &r.json).await?;
         self.ops.update(caller, &target, part, &r.json, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn patch(&self, caller: &Caller, r: api::PatchRequest) -> Result<api::ObjectReply, Status> {
         let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
+        let caller = &authorized(&self.ops, caller, "patch", &target, part.name()).await?;
         self.ops.patch(caller, &target, part, &r.merge_patch, &options).await.map(reply).map_err(status)
     }
 
@@ -80,6 +85,7 @@ impl Writes {
             orphan: r.orphan,
             foreground: r.foreground,
         };
+        let caller = &authorized(&self.ops, caller, "delete", &target, "").await?;
         let done = self.ops.delete(caller, &target, &args, &options).await.map_err(status)?;
         Ok(api::DeleteReply { object: Some(object(done.answer)), removed: done.removed })
     }

@@ -27,6 +27,9 @@ fn bound_to(pod: &Versioned, node: &str) -> bool {
 impl Ops {
     /// The rule for the caller's verb, or the refusal, logged.
     pub(super) fn rule(&self, caller: &Caller, verb: Verb, target: &Target) -> Result<Rule, ApiError> {
+        if let Caller::User(user) = caller {
+            return self.user_rule(caller, user, verb, target);
+        }
         let rule = rules::resources(caller, verb, target.kind)
             .ok_or_else(|| refuse(caller, verb, target, "the role does not grant it"))?;
         match &rule {
@@ -84,6 +87,7 @@ impl Ops {
         old: Option<&AnyObject>,
         new: &AnyObject,
     ) -> Result<(), ApiError> {
+        self.prevent_escalation(caller, old, new)?;
         let Rule::Named(own) = rule else { return Ok(()) };
         let verb = if old.is_some() { Verb::Update } else { Verb::Create };
         if new.name() != own {

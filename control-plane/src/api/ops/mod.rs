@@ -30,8 +30,10 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::jiff::Timestamp;
+use trellis_proto::pki;
 
 pub use admit::{Admission, Change, Part, Prepared};
 pub use backend::{Backend, InMemory};
@@ -43,8 +45,8 @@ pub use watch::{WatchArgs, WatchItem, WatchKind, WatchStream};
 
 use projection::Projections;
 
-use crate::auth::Caller;
-use crate::store::{Command, Key, Op, OpError, Outcome, Store, Versioned};
+use crate::auth::{Caller, Policy};
+use crate::store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versioned};
 
 /// Tries of a write that lost to another one: with eight, even twenty writers of one object
 /// all come through.
@@ -164,6 +166,7 @@ struct Inner {
     backend: Arc<dyn Backend>,
     admission: Admission,
     projections: Projections,
+    policy: Derived<Policy>,
 }
 
 impl std::fmt::Debug for Ops {
@@ -196,7 +199,11 @@ impl Call<'_> {
             let message = format!("the request id has {} bytes, the limit is {MAX_CLIENT_REQUEST_ID}", id.len());
             return Err(ApiError::BadRequest(message));
         }
-        let caller = self.caller;
+        // A user's name can be of any length.
+        let caller = match self.caller {
+            Caller::User(user) => format!("user:{}", pki::hex(&Sha256::digest(&user.info().name)[..16])),
+            other => other.to_string(),
+        };
         Ok(Some(if attempt == 0 { format!("{caller}/{id}") } else { format!("{caller}/{id}/{attempt}") }))
     }
 }
@@ -205,7 +212,13 @@ impl Ops {
     /// Operations on a backend, sealing Secrets with `sealer`.
     pub fn new(backend: Arc<dyn Backend>, sealer: Sealer) -> Self {
         let admission = Admission::new(sealer).with_plugins(backend.store().clone());
-        Self { inner: Arc::new(Inner { backend, admission, projections: Projections::default() }) }
+        let policy = Policy::of(backend.store().clone());
+        Self { inner: Arc::new(Inner { backend, admission, projections: Projections::default(), policy }) }
+    }
+
+    /// The Roles and bindings in the local replica.
+    pub(crate) fn policy(&self) -> Arc<Policy> {
+        self.inner.policy.get()
     }
 
     /// The local replica.

@@ -2,11 +2,10 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ServiceAccount;
-use serde_json::Value;
 
 use crate::field::FieldError;
 use crate::resource::{Column, ListMerge, ResourceInfo, Scope, Strategy};
-use crate::{table, warnings};
+use crate::table;
 
 const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 
@@ -30,12 +29,6 @@ impl Strategy for ServiceAccount {
     fn validate(&self, _: &mut Vec<FieldError>) {}
 
     fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
-
-    fn warnings(manifest: &Value, out: &mut Vec<String>) {
-        if manifest["automountServiceAccountToken"] == true {
-            out.push(warnings::unsupported("automountServiceAccountToken"));
-        }
-    }
 
     fn row(&self, now: Timestamp) -> Vec<String> {
         vec![table::name(&self.metadata), table::age_of(&self.metadata, now)]
