@@ -174,6 +174,7 @@ fn context(settings: &Settings, config: &NodeConfig, credentials: &Arc<Credentia
         services: ServiceCache::start(conn.clone(), &settings.data_dir),
         recorder: Recorder::start(conn.clone(), config.node_name.clone()),
         registry: Arc::new(Registry::default()),
+        root_ca: credentials.ca_pem().to_owned(),
         node_name: config.node_name.clone(),
         host_ip: config.advertise_address.to_string(),
         machine: Machine::measure(&settings.data_dir),

@@ -25,7 +25,7 @@ use trellis_model::{AnyObject, Subresource};
 pub use pipeline::{Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
 
 use crate::api::ops::ApiError;
-use crate::store::{Op, Store};
+use crate::store::{Derived, Op, Store};
 
 /// In the order in which they run.
 const PLUGINS: &[&dyn Plugin] = &[
@@ -50,6 +50,8 @@ pub struct Request<'a> {
     pub old: Option<&'a AnyObject>,
     /// The part of the object that is written.
     pub subresource: Subresource,
+    /// A Node whose agent cannot project ServiceAccount tokens.
+    pub node_without_tokens: &'a Derived<Option<String>>,
 }
 
 /// One admission rule. It is called for every kind and returns early for those it does not concern.

@@ -1,15 +1,17 @@
 //! The steps that every write goes through. The caller supplies the time.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::{AnyObject, FieldError, Resource, Subresource};
 
-use super::{PLUGINS, Request};
+use super::{PLUGINS, Request, service_account};
 use crate::api::ops::encode::{Encoded, encode};
 use crate::api::ops::{ApiError, Sealer};
-use crate::store::{Key, LimitExceeded, Op, Store, Stored};
+use crate::store::{Derived, Key, LimitExceeded, Op, Store, Stored};
 
 /// Kubernetes' finalizer of `--cascade=foreground`.
 pub const FOREGROUND: &str = "foregroundDeletion";
@@ -85,18 +87,20 @@ pub struct Admission {
     sealer: Sealer,
     /// What plugins read; without it none runs.
     store: Option<Store>,
+    node_without_tokens: Option<Arc<Derived<Option<String>>>>,
 }
 
 impl Admission {
     /// Admission without plugins, which encrypts Secrets with `sealer`.
     pub fn new(sealer: Sealer) -> Self {
-        Self { sealer, store: None }
+        Self { sealer, store: None, node_without_tokens: None }
     }
 
     /// The same with plugins, which read `store`.
     #[must_use]
     pub fn with_plugins(self, store: Store) -> Self {
-        Self { store: Some(store), ..self }
+        let node_without_tokens = Some(Arc::new(service_account::node_without_tokens(store.clone())));
+        Self { store: Some(store), node_without_tokens, ..self }
     }
 
     /// What Secrets are encrypted with.
@@ -188,14 +192,18 @@ impl Admission {
         PLUGINS.iter().try_for_each(|plugin| plugin.extend(self, store, ops))
     }
 
+    fn request<'a>(&'a self, old: Option<&'a AnyObject>, subresource: Subresource) -> Option<Request<'a>> {
+        let (store, node_without_tokens) = (self.store.as_ref()?, self.node_without_tokens.as_deref()?);
+        Some(Request { store, old, subresource, node_without_tokens })
+    }
+
     fn mutate(
         &self,
         old: Option<&AnyObject>,
         object: &mut AnyObject,
         subresource: Subresource,
     ) -> Result<(), Rejection> {
-        let Some(store) = &self.store else { return Ok(()) };
-        let request = Request { store, old, subresource };
+        let Some(request) = self.request(old, subresource) else { return Ok(()) };
         PLUGINS.iter().try_for_each(|plugin| plugin.mutate(&request, object)).map_err(Rejection::by_plugin)
     }
 
@@ -206,8 +214,7 @@ impl Admission {
         subresource: Subresource,
     ) -> Result<Vec<String>, Rejection> {
         let mut warnings = Vec::new();
-        if let Some(store) = &self.store {
-            let request = Request { store, old, subresource };
+        if let Some(request) = self.request(old, subresource) {
             for plugin in PLUGINS {
                 plugin.validate(&request, object, &mut warnings).map_err(Rejection::by_plugin)?;
             }

@@ -2,6 +2,7 @@
 //!
 //! A controller gathers its input from the cache and calls a pure planner. They run on the leader only.
 
+pub mod api_service;
 pub mod autoscaler;
 mod compat;
 pub mod cronjob;
@@ -16,8 +17,10 @@ pub mod pod_gc;
 pub mod pods;
 pub mod priority_class;
 pub mod quota;
+pub mod rbac;
 pub mod replicaset;
 pub mod retention;
+pub mod root_ca;
 pub mod service;
 pub mod service_account;
 pub mod statefulset;
@@ -49,7 +52,10 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(service::MirroringController),
         Box::new(service::LoadBalancerController),
         Box::new(service::DnsServiceController),
+        Box::new(api_service::ApiServiceController::default()),
         Box::new(service_account::ServiceAccountController),
+        Box::new(root_ca::RootCaController::default()),
+        Box::new(rbac::RbacController::default()),
         Box::new(volume::ClaimController::default()),
         Box::new(volume::VolumeController),
         Box::new(volume::EphemeralVolumeController),

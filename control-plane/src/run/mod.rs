@@ -10,6 +10,7 @@ mod http_server;
 mod identity;
 mod monitor;
 mod servers;
+mod serving_names;
 mod upkeep;
 
 use std::net::SocketAddr;
@@ -27,6 +28,8 @@ use crate::api::cluster::{ClusterConfig, seed};
 use crate::api::grpc::{agents::Agents, metrics};
 use crate::api::ops::{Ops, Sealer};
 use crate::config::{ConfigError, Settings};
+use crate::controllers::api_service::ApiServerSource;
+use crate::controllers::root_ca::RootCaSource;
 use crate::controllers::{self, PodRange};
 use crate::leader::{self, Controllers};
 use crate::nodes::{NodeRegistry, SharedGossip, presence, subscriber};
@@ -189,12 +192,20 @@ fn beside(
         gossip: gossip.clone(),
     };
     let samples = metrics::sample_source(Agents::new(ops.clone(), settings.credentials.clone()));
+    let root_ca = RootCaSource { store: ops.store().clone(), pem: settings.credentials.ca_pem().into() };
+    let api_servers = ApiServerSource::new(consensus.clone());
     let ended = stop.clone();
     let controlling = async move {
         // They read the cluster's pod CIDRs when they begin to lead.
         let seeded = until_seeded(controllers.store.clone());
         if ended.clone().run_until_cancelled(seeded).await.is_some() {
-            leader::run_with_inputs(controllers, vec![Box::new(samples)], controllers_config, ended).await;
+            leader::run_with_inputs(
+                controllers,
+                vec![Box::new(samples), Box::new(root_ca), Box::new(api_servers)],
+                controllers_config,
+                ended,
+            )
+            .await;
         }
     };
     let (controlling, pulse) = apart::start("controllers", controlling).map_err(RunError::Thread)?;

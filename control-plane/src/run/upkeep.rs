@@ -9,6 +9,7 @@ use trellis_proto::patience::stretched;
 use trellis_proto::renewal::{self, Files};
 
 use super::identity::{others, request};
+use super::serving_names;
 use crate::api::cluster::{ClusterConfig, authority};
 use crate::api::ops::Ops;
 use crate::config::Settings;
@@ -26,10 +27,16 @@ const ASK_WITHIN: Duration = Duration::from_secs(5);
 pub(super) async fn renew_certificate(settings: &Settings, ops: &Ops) {
     let identity = Identity::Member(settings.node.node_name.clone());
     let files = Files::new(&settings.config_dir.join("pki"), "member");
+    super::until_seeded(ops.store().clone()).await;
+    if let Err(error) = serving_names::complete(settings, ops, &identity) {
+        tracing::error!(%error, "cannot add the API server's names to the certificate; Pods will not trust this member");
+    }
     let sign = |csr: String| {
         let signed = authority(ops, &settings.credentials).map_err(|e| e.to_string()).and_then(|ca| {
             let lifetime = ClusterConfig::certificate_lifetime(ops.store());
-            ca.sign(&csr, &identity, lifetime).map_err(|e| e.to_string())
+            let renewed = ca.sign(&csr, &identity, lifetime).map_err(|e| e.to_string())?;
+            ca.sign_with_names(&csr, &identity, &renewed, &serving_names::wanted(settings, ops))
+                .map_err(|e| e.to_string())
         });
         std::future::ready(signed)
     };

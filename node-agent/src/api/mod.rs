@@ -10,6 +10,7 @@ pub mod refs;
 pub mod renew;
 pub mod services;
 pub mod status;
+pub mod tokens;
 pub mod watch;
 
 use k8s_openapi::api::core::v1::Pod;

@@ -29,6 +29,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, tokens_in};
+
 use crate::runtime::spec::env::RefKind;
 
 /// Why a volume is not ready.
@@ -154,14 +156,16 @@ pub fn show_pod(pod: &Pod) -> bool {
     })
 }
 
-/// The ConfigMaps and Secrets that a Pod's volumes need.
+/// The ConfigMaps and Secrets to fetch for a Pod's volumes. Beside a token, the CA certificate is the node's own copy,
+/// which saves nearly every Pod a request and a write to disk.
 pub fn references(pod: &Pod) -> BTreeSet<(RefKind, String)> {
     let mut all = BTreeSet::new();
     for v in pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()) {
         all.extend(v.config_map.iter().map(|c| (RefKind::ConfigMap, c.name.clone())));
         all.extend(v.secret.iter().filter_map(|s| Some((RefKind::Secret, s.secret_name.clone()?))));
         for p in v.projected.iter().flat_map(|p| p.sources.iter().flatten()) {
-            all.extend(p.config_map.iter().map(|c| (RefKind::ConfigMap, c.name.clone())));
+            let fetched = p.config_map.iter().filter(|c| c.name != ROOT_CA_CONFIG_MAP || tokens_in(v).next().is_none());
+            all.extend(fetched.map(|c| (RefKind::ConfigMap, c.name.clone())));
             all.extend(p.secret.iter().map(|s| (RefKind::Secret, s.name.clone())));
         }
     }

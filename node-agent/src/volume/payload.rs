@@ -1,5 +1,6 @@
 //! What the files of a configMap, secret, downwardAPI or projected volume are. Pure.
 use super::VolumeError;
+use crate::api::tokens;
 use crate::runtime::spec::env::{Facts, Refs, container_named, field, resource};
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume};
 use std::collections::BTreeMap;
@@ -42,6 +43,12 @@ pub fn of(volume: &Volume, pod: &Pod, refs: &Refs, facts: &Facts) -> Result<Opti
                 files.secret(refs, &s.name, s.items.as_deref(), mode, s.optional == Some(true))?;
             } else if let Some(s) = &source.downward_api {
                 files.downward(s.items.as_deref().unwrap_or_default(), pod, facts, mode)?;
+            } else if let Some(s) = &source.service_account_token {
+                let issued = refs.secrets.get(&tokens::secret_name(pod)).and_then(|secret| secret.data.as_ref());
+                // The file appears once the token is issued.
+                if let Some(token) = issued.and_then(|all| all.get(&tokens::secret_key(s))) {
+                    files.add(&s.path, token.0.clone(), mode)?;
+                }
             } else {
                 return Err(VolumeError::Unsupported(name.clone()));
             }

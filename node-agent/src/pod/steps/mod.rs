@@ -57,6 +57,8 @@ pub struct Context {
     pub recorder: Recorder,
     /// For the server.
     pub registry: Arc<Registry>,
+    /// The cluster's CA certificate, PEM.
+    pub root_ca: String,
     /// The node's name.
     pub node_name: String,
     /// The node's address.
@@ -114,9 +116,10 @@ impl Context {
     }
 }
 
-/// All ConfigMaps and Secrets that a Pod refers to: volumes, env, pull secrets.
+/// All ConfigMaps and Secrets that a Pod refers to: volumes, env, pull secrets, and the one that holds its tokens.
 pub fn references(pod: &Pod) -> BTreeSet<(RefKind, String)> {
     let mut all = volume::references(pod);
+    all.extend(api::tokens::are_needed(pod).then(|| (RefKind::Secret, api::tokens::secret_name(pod))));
     if let Some(spec) = &pod.spec {
         for c in spec.init_containers.iter().flatten().chain(&spec.containers) {
             all.extend(env::references(c));

@@ -1,24 +1,56 @@
-//! Making a Pod's volumes ready, and keeping what they show of ConfigMaps, Secrets and the Pod fresh.
+//! Making a Pod's volumes ready, and keeping what they show of ConfigMaps, Secrets, tokens and the Pod fresh.
 use super::Step;
 use crate::{
-    api::refs::Held,
+    api::{
+        refs::Held,
+        tokens::{self, Tokens},
+    },
     runtime::spec::{
         env::{Facts, Refs},
         resources,
     },
     volume::{self, Places, VolumeError, atomic, local, mounts, payload, persistent::Resolver},
 };
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Volume};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::sync::watch;
+use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, ROOT_CA_KEY};
 
 /// After which a volume that could not be rewritten is tried again, though nothing changed: a disk was full.
 const AGAIN: Duration = Duration::from_secs(60);
 
+/// What a Pod's volumes are made of.
+#[derive(Debug)]
+pub struct Sources {
+    held: Held,
+    tokens: Tokens,
+}
+
+/// Adds what the node itself provides: the tokens and the CA certificate.
+fn with_tokens(mut refs: Refs, step: &Step, tokens: &Tokens) -> Refs {
+    if tokens::are_needed(&step.pod) {
+        refs.secrets.insert(tokens::secret_name(&step.pod), Arc::new(tokens.secret()));
+        refs.config_maps.entry(ROOT_CA_CONFIG_MAP.to_owned()).or_insert_with(|| {
+            let data = Some([(ROOT_CA_KEY.to_owned(), step.ctx.root_ca.clone())].into());
+            Arc::new(ConfigMap { data, ..ConfigMap::default() })
+        });
+    }
+    refs
+}
+
+async fn renew(step: &Step, tokens: &mut Tokens) {
+    if let Err(message) = tokens.renew().await {
+        step.note(true, "FailedTokenRequest", message, None);
+    }
+}
+
 /// Makes all volumes ready; what it answers is to be held for [`keep_fresh`].
-pub async fn prepare(step: &Step) -> Result<Held, String> {
+pub async fn prepare(step: &Step) -> Result<Sources, String> {
     let mut held = step.ctx.refs.hold(step.namespace(), volume::references(&step.pod));
-    let refs = held.get().await?;
+    let mut tokens =
+        Tokens::cached(step.ctx.conn.clone(), Arc::clone(step.ctx.refs.kept()), Arc::clone(&step.pod)).await;
+    renew(step, &mut tokens).await;
+    let refs = with_tokens(held.get().await?, step, &tokens);
     let (ctx, links) = (&step.ctx, step.dir.volumes());
     let claims =
         Resolver { conn: &ctx.conn, node: &ctx.node_name, data_dir: &ctx.data_dir, links: &links, pod: &step.pod };
@@ -26,12 +58,13 @@ pub async fn prepare(step: &Step) -> Result<Held, String> {
     let copy = step.clone();
     let done = tokio::task::spawn_blocking(move || make_all(&copy, &refs));
     done.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-    Ok(held)
+    Ok(Sources { held, tokens })
 }
 
 /// Rewrites what changed, as long as it is polled; `object` has the Pod as it is now.
-pub async fn keep_fresh(mut step: Step, mut held: Held, mut object: watch::Receiver<Arc<Pod>>) {
-    if held.is_empty() && !volume::show_pod(&step.pod) {
+pub async fn keep_fresh(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
+    let Sources { mut held, mut tokens } = sources;
+    if held.is_empty() && !volume::show_pod(&step.pod) && !tokens::are_needed(&step.pod) {
         return;
     }
     let mut failed = false;
@@ -39,8 +72,13 @@ pub async fn keep_fresh(mut step: Step, mut held: Held, mut object: watch::Recei
         let refs = tokio::select! {
             refs = changed(&mut step.pod, &mut held, &mut object) => refs,
             () = tokio::time::sleep(AGAIN), if failed => Some(held.snapshot()),
+            () = tokens.due() => {
+                renew(&step, &mut tokens).await;
+                Some(held.snapshot())
+            }
         };
         let Some(refs) = refs else { return };
+        let refs = with_tokens(refs, &step, &tokens);
         let copy = step.clone();
         let done = tokio::task::spawn_blocking(move || refresh(&copy, &refs)).await;
         let errors = done.unwrap_or_default();

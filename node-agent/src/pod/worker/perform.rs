@@ -98,9 +98,9 @@ impl Worker {
                 Err(message) => Err(message),
             };
             match prepared {
-                Ok(held) => {
+                Ok(sources) => {
                     drop(tx.send(Message::Event(Event::VolumesReady)).await);
-                    volumes::keep_fresh(snapshot, held, object).await;
+                    volumes::keep_fresh(snapshot, sources, object).await;
                 }
                 Err(message) => drop(tx.send(Message::Event(Event::VolumesFailed { message })).await),
             }

@@ -1,0 +1,42 @@
+//! The names in a member's certificate by which Kubernetes clients verify the API server.
+
+use std::error::Error;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use ipnetwork::Ipv4Network;
+use trellis_proto::identity::Identity;
+use trellis_proto::node_config::write_private;
+use trellis_proto::pki;
+use zeroize::Zeroizing;
+
+use crate::api::cluster::{ClusterConfig, authority};
+use crate::api::ops::Ops;
+use crate::config::Settings;
+
+const SERVICE_NAMES: [&str; 4] =
+    ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
+
+/// The names and address of the Service `default/kubernetes`, and this member's own address.
+pub(super) fn wanted(settings: &Settings, ops: &Ops) -> Vec<String> {
+    let range = ClusterConfig::read(ops.store()).and_then(|config| config.service_cidr.parse::<Ipv4Network>().ok());
+    let service = range.map(|range| Ipv4Addr::from_bits(range.network().to_bits().saturating_add(1)).to_string());
+    let own = settings.me().ok().and_then(|me| me.api_address.parse::<SocketAddr>().ok());
+    SERVICE_NAMES.map(String::from).into_iter().chain(service).chain(own.map(|own| own.ip().to_string())).collect()
+}
+
+/// Replaces a certificate that lacks one of the names, such as one from `cluster init`, `cluster join` or an earlier
+/// release. Its key and validity period stay.
+pub(super) fn complete(settings: &Settings, ops: &Ops, identity: &Identity) -> Result<(), Box<dyn Error>> {
+    let [certificate, key] = ["member.crt", "member.key"].map(|file| settings.config_dir.join("pki").join(file));
+    let (current, names) = (std::fs::read_to_string(&certificate)?, wanted(settings, ops));
+    let present = pki::server_names(&current)?;
+    if names.iter().all(|name| present.contains(name)) {
+        return Ok(());
+    }
+    let csr = pki::request_with(identity, &Zeroizing::new(std::fs::read_to_string(key)?))?;
+    let signed = authority(ops, &settings.credentials)?.sign_with_names(&csr, identity, &current, &names)?;
+    write_private(&certificate, signed.as_bytes())?;
+    settings.credentials.reload()?;
+    tracing::info!(?names, "added the API server's names to the certificate");
+    Ok(())
+}

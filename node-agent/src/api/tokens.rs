@@ -1,0 +1,209 @@
+//! The ServiceAccount tokens of one Pod: requested before it starts and replaced before they expire.
+//!
+//! They are held as the keys of a Secret that exists only on this node, so that volumes project them, and the disk cache
+//! encrypts and removes them, like any other Secret. A Pod never fails for want of a token: without the control plane it
+//! gets the cached one, or none, and the file appears once a request succeeds.
+use super::kept::{Id, Kept};
+use crate::runtime::spec::env::RefKind;
+use jiff::Timestamp;
+use k8s_openapi::{
+    ByteString,
+    api::core::v1::{Pod, Secret, ServiceAccountTokenProjection},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tonic::{Code, Status};
+use trellis_model::service_account::{self, DEFAULT_TOKEN_SECONDS};
+use trellis_proto::{
+    api::{ServiceAccountTokenRequest, access_client::AccessClient},
+    client::Connection,
+    patience::stretched,
+};
+
+/// How long a Pod's start waits for a token…
+const WAIT: Duration = Duration::from_secs(10);
+/// …if there is a cached one to fall back on, or its ServiceAccount does not exist.
+const SHORT_WAIT: Duration = Duration::from_secs(2);
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+/// The pause after a failed renewal.
+const RETRY: Duration = Duration::from_secs(10);
+/// The longest sleep, so that a change of the clock or a suspend is noticed.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// Writing to disk waits this long, so that it does not slow the Pod's start.
+const SAVE_AFTER: Duration = Duration::from_secs(1);
+const MAX_AGE_SECONDS: i64 = 24 * 3600;
+
+/// The name of the Secret that holds a Pod's tokens. No object of the API can have it.
+pub fn secret_name(pod: &Pod) -> String {
+    format!("Tokens_{}", pod.metadata.uid.as_deref().unwrap_or_default())
+}
+
+/// The key of a token in that Secret.
+pub fn secret_key(source: &ServiceAccountTokenProjection) -> String {
+    format!("{}/{}", lifetime(source), source.audience.as_deref().unwrap_or_default())
+}
+
+/// Whether a volume of the Pod projects a token.
+pub fn are_needed(pod: &Pod) -> bool {
+    sources(pod).next().is_some()
+}
+
+fn sources(pod: &Pod) -> impl Iterator<Item = &ServiceAccountTokenProjection> {
+    pod.spec.iter().flat_map(service_account::tokens_of)
+}
+
+fn lifetime(source: &ServiceAccountTokenProjection) -> i64 {
+    source.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS)
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+struct Token {
+    token: String,
+    /// When it was received, in Unix seconds by this node's clock.
+    received: i64,
+}
+
+impl Token {
+    /// Seconds until it is replaced: after 80% of its lifetime or a day, as in Kubernetes.
+    fn due_in(&self, lifetime: i64, now: i64) -> i64 {
+        // After the clock was set back, its age is unknown.
+        if now < self.received { 0 } else { (self.received + (lifetime / 5 * 4).min(MAX_AGE_SECONDS) - now).max(0) }
+    }
+}
+
+/// See the module.
+pub struct Tokens {
+    conn: Connection,
+    kept: Arc<Kept>,
+    pod: Arc<Pod>,
+    by_key: BTreeMap<String, Token>,
+    unsaved: bool,
+    failed: bool,
+}
+
+impl std::fmt::Debug for Tokens {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tokens").field("keys", &self.by_key.keys()).finish_non_exhaustive()
+    }
+}
+
+impl Tokens {
+    /// The tokens that the disk cache has for the Pod.
+    pub async fn cached(conn: Connection, kept: Arc<Kept>, pod: Arc<Pod>) -> Self {
+        let mut tokens = Self { conn, kept, pod, by_key: BTreeMap::new(), unsaved: false, failed: false };
+        if are_needed(&tokens.pod) {
+            let (kept, id) = (Arc::clone(&tokens.kept), tokens.id());
+            match tokio::task::spawn_blocking(move || kept.load(&id)).await {
+                Ok(Ok(Some(by_key))) => tokens.by_key = by_key,
+                Ok(Err(error)) => tracing::error!(%error, "cannot use the cached ServiceAccount tokens"),
+                Ok(Ok(None)) | Err(_) => {}
+            }
+        }
+        tokens
+    }
+
+    fn id(&self) -> Id {
+        (RefKind::Secret, self.pod.metadata.namespace.clone().unwrap_or_default(), secret_name(&self.pod))
+    }
+
+    /// The tokens, for volumes to project.
+    pub fn secret(&self) -> Secret {
+        let data = self.by_key.iter().map(|(key, token)| (key.clone(), ByteString(token.token.clone().into_bytes())));
+        Secret { data: Some(data.collect()), ..Secret::default() }
+    }
+
+    fn due_in(&self, source: &ServiceAccountTokenProjection) -> i64 {
+        let token = self.by_key.get(&secret_key(source));
+        token.map_or(0, |token| token.due_in(lifetime(source), Timestamp::now().as_second()))
+    }
+
+    /// Requests the tokens that are missing or due, and waits a few seconds at most.
+    ///
+    /// # Errors
+    /// Why one was not issued. The previous one stays.
+    pub async fn renew(&mut self) -> Result<(), String> {
+        let pod = Arc::clone(&self.pod);
+        self.failed = true;
+        for source in sources(&pod) {
+            if self.due_in(source) == 0 {
+                let key = secret_key(source);
+                let wait = if self.by_key.contains_key(&key) { SHORT_WAIT } else { WAIT };
+                let token = request(&self.conn, &pod, source, stretched(wait)).await;
+                let token = token.map_err(|e| format!("cannot get a ServiceAccount token: {}", e.message()))?;
+                self.by_key.insert(key, Token { token, received: Timestamp::now().as_second() });
+                self.unsaved = true;
+            }
+        }
+        self.failed = false;
+        Ok(())
+    }
+
+    /// Caches new tokens, then waits until [`Tokens::renew`] should be called. Safe to cancel.
+    pub async fn due(&mut self) {
+        if self.unsaved {
+            tokio::time::sleep(SAVE_AFTER).await;
+            let (kept, id, by_key) = (Arc::clone(&self.kept), self.id(), self.by_key.clone());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || kept.save(&id, &by_key)).await {
+                tracing::error!(%error, "cannot cache a ServiceAccount token");
+            }
+            self.unsaved = false;
+        }
+        if std::mem::take(&mut self.failed) {
+            tokio::time::sleep(RETRY).await;
+        }
+        loop {
+            match sources(&self.pod).map(|source| self.due_in(source)).min() {
+                None => std::future::pending().await,
+                Some(0) => return,
+                Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds.unsigned_abs()).min(LOOK_EVERY)).await,
+            }
+        }
+    }
+}
+
+async fn request(
+    conn: &Connection,
+    pod: &Pod,
+    source: &ServiceAccountTokenProjection,
+    wait: Duration,
+) -> Result<String, Status> {
+    let meta = &pod.metadata;
+    let audiences: Vec<&String> = source.audience.iter().filter(|audience| !audience.is_empty()).collect();
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
+    let spec = json!({"audiences": audiences, "expirationSeconds": lifetime(source), "boundObjectRef": bound});
+    let request = ServiceAccountTokenRequest {
+        namespace: meta.namespace.clone().unwrap_or_default(),
+        name: pod.spec.as_ref().map_or(service_account::DEFAULT, service_account::name_of).to_owned(),
+        json: json!({"spec": spec}).to_string().into(),
+    };
+    let (started, mut pause) = (tokio::time::Instant::now(), FIRST_RETRY);
+    let reply = loop {
+        let call = conn.call_within(wait, |channel| {
+            let request = request.clone();
+            async move { AccessClient::new(channel).request_token(request).await }
+        });
+        match call.await {
+            // The ServiceAccount may be a moment younger than the Pod.
+            Err(status) if status.code() == Code::NotFound && started.elapsed() + pause < SHORT_WAIT => {
+                tokio::time::sleep(pause).await;
+                pause *= 2;
+            }
+            other => break other?.into_inner(),
+        }
+    };
+    let reply: Value = serde_json::from_slice(&reply.json).unwrap_or_default();
+    reply["status"]["token"].as_str().map(str::to_owned).ok_or_else(|| Status::internal("the reply has no token"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_due_after_most_of_its_lifetime_or_a_day_or_when_the_clock_went_back() {
+        let token = Token { token: String::new(), received: 1000 };
+        assert_eq!([1000, 1479, 1480, 5000, 999].map(|now| token.due_in(600, now)), [480, 1, 0, 0, 0]);
+        assert_eq!(token.due_in(1 << 32, 1000), MAX_AGE_SECONDS);
+    }
+}
