@@ -15,7 +15,8 @@ use crate::auth::{Access, Caller, ResourceAccess, User, UserInfo};
 
 /// The group of reviews about identity, and of TokenRequest.
 pub const AUTHENTICATION: &str = "authentication.k8s.io";
-const AUTHORIZATION: &str = "authorization.k8s.io";
+/// The group of reviews about permissions.
+pub const AUTHORIZATION: &str = "authorization.k8s.io";
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
 
 /// A kind of review, all of version `v1`.

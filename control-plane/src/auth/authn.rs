@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::{Extensions, HeaderMap, header::AUTHORIZATION};
 use trellis_model::rbac::{Access, ResourceAccess};
 use trellis_proto::pki::UserSubject;
-use trellis_proto::server::PeerInfo;
+use trellis_proto::server::{Login, PeerInfo};
 
 use super::Caller;
 use super::token::{API_AUDIENCE, invalid};
@@ -28,6 +28,9 @@ impl Ops {
             None => {
                 let Some(token) = bearer_token(headers)? else { return Ok(None) };
                 let claims = self.verify_token(token, &[API_AUDIENCE]).await?;
+                if let Some(login) = extensions.get::<Login>() {
+                    login.confirm();
+                }
                 let user = User::new(claims.user());
                 Caller::User(User { token: Some(Arc::new(claims)), ..user })
             }

@@ -102,6 +102,10 @@ pub(super) enum Grant {
 impl Grant {
     pub(super) fn of(access: &Access<'_>) -> Self {
         match *access {
+            // The older way to bind a Pod.
+            Access::Resource(access @ ResourceAccess { group: "", resource: "bindings", subresource: "", .. }) => {
+                Self::of(&Access::Resource(ResourceAccess { resource: "pods", subresource: "binding", ..access }))
+            }
             Access::Path { verb, path } => Self::Path { verb: verb.into(), path: path.into() },
             Access::Resource(ResourceAccess { verb, group, resource, subresource, namespace, name }) => {
                 Self::Resource {

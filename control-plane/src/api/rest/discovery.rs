@@ -9,6 +9,7 @@ use trellis_model::{Resource, Subresource};
 
 use super::route::api_version;
 use super::{Error, Request, Response, Result, State, delete, metrics, registry, response};
+use crate::api::reviews::{AUTHENTICATION, Review};
 
 /// The Kubernetes release whose API is served.
 const KUBERNETES_MINOR: &str = "35";
@@ -64,9 +65,27 @@ const EXTRA: &[Entry] = &[
         verbs: &["update"],
         ..CORE
     },
+    Entry {
+        resource: "serviceaccounts",
+        subresource: "token",
+        kind: "TokenRequest",
+        kind_in: Some((AUTHENTICATION, "v1")),
+        ..CORE
+    },
+    review(Review::SelfSubjectAccess),
+    review(Review::SelfSubjectRules),
+    review(Review::SubjectAccess),
+    review(Review::LocalSubjectAccess),
+    review(Review::SelfSubject),
+    review(Review::Token),
     Entry { resource: "nodes", kind: "NodeMetrics", namespaced: false, ..METRICS },
     Entry { resource: "pods", kind: "PodMetrics", ..METRICS },
 ];
+
+const fn review(review: Review) -> Entry {
+    let (group, kind, resource) = review.names();
+    Entry { group, resource, kind, namespaced: review.namespaced(), ..CORE }
+}
 
 fn entries_of(kind: Resource) -> impl Iterator<Item = Entry> {
     let info = kind.info();

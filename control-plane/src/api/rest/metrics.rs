@@ -42,10 +42,6 @@ pub(super) async fn serve(state: &State, request: Request, route: &Route, verb: 
     if !matches!(verb, Verb::Get | Verb::List) {
         return Err(Error::method_not_allowed());
     }
-    if !request.caller.is_trusted() {
-        let why = format!("{} is not authorized", request.caller);
-        return Err(ApiError::Forbidden { what: "reading metrics".into(), why }.into());
-    }
     let subjects = subjects(state, &request, Target::new(kind, &*route.namespace, &*route.name)).await?;
     let is_node = kind == Resource::Node;
     let node_of = |s: &Subject| if is_node { s.metadata.name.clone() } else { s.spec.node_name.clone() };

@@ -16,6 +16,7 @@ mod read;
 mod registry;
 mod request;
 pub(crate) mod response;
+mod reviews;
 mod route;
 mod router;
 mod subresources;

@@ -15,8 +15,9 @@ use trellis_proto::patience::stretched;
 use super::route::Verb;
 use super::view::View;
 use super::{Error, Query, Request, Response, Result, Route, State};
-use super::{access, delete, discovery, health, metrics, read, registry, subresources, watch, write};
+use super::{access, delete, discovery, health, metrics, read, registry, reviews, subresources, watch, write};
 use crate::api::ops::Target;
+use crate::api::reviews::{AUTHENTICATION, AUTHORIZATION};
 
 /// For every request but watches and streams, including the time to read its body.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,8 +39,8 @@ async fn authenticated(
     extract::State(state): extract::State<Arc<State>>,
     request: extract::Request,
 ) -> Result<Response> {
-    let (head, body) = request.into_parts();
-    let caller = access::authenticate(&state, &head).await?;
+    let (mut head, body) = request.into_parts();
+    let caller = access::authenticate(&state, &mut head).await?;
     let query = Query::parse(head.uri.query().unwrap_or_default());
     let route = match Route::parse(head.uri.path())? {
         Some(route) => Some((route.verb(&head.method, &query)?, route)),
@@ -47,6 +48,7 @@ async fn authenticated(
     };
     let long_running = route.as_ref().is_some_and(|(verb, route)| *verb == Verb::Watch || route.is_stream());
     let permit = state.limits.request(caller.clone(), long_running)?;
+    let caller = access::authorize(&state, &caller, &head, &query, route.as_ref()).await?;
     let request = Request::new(caller.clone(), head, query, body, permit, state.limits.room(caller.clone()));
     let permit = Arc::clone(&request.permit);
 
@@ -98,6 +100,8 @@ async fn resource(state: &State, request: Request, route: &Route, verb: Verb) ->
         ("", "bindings", "") | ("", "pods", "binding") => subresources::bind(state, request, route, verb).await,
         ("", "pods", "eviction") => subresources::evict(state, request, route, verb).await,
         ("", "namespaces", "finalize") => subresources::finalize(state, request, route, verb).await,
+        ("", "serviceaccounts", "token") => reviews::token(state, request, route, verb).await,
+        (AUTHENTICATION | AUTHORIZATION, _, _) => reviews::review(state, request, route, verb).await,
         _ => stored(state, request, route, verb).await,
     }
 }
