@@ -4,7 +4,7 @@ use memchr::memmem;
 use rand::RngExt as _;
 use trellis_model::capabilities::Capability;
 use trellis_model::k8s_openapi::api::core::v1::{
-    ConfigMapProjection, Container, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, ObjectFieldSelector,
+    ConfigMapProjection, Container, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, Node, ObjectFieldSelector,
     PodSpec, ProjectedVolumeSource, ServiceAccount, ServiceAccountTokenProjection, Volume, VolumeMount,
     VolumeProjection,
 };
@@ -13,6 +13,7 @@ use trellis_model::{AnyObject, Resource, Subresource};
 
 use super::{Plugin, Request, stored};
 use crate::api::ops::ApiError;
+use crate::reconcile::builtin::ready_status;
 use crate::store::{Derived, Store};
 
 const VOLUME_PREFIX: &str = "kube-api-access-";
@@ -28,12 +29,16 @@ pub(super) fn node_without_tokens(store: Store) -> Derived<Option<String>> {
     Derived::new(store, &[Resource::Node], |nodes| {
         // Searching the JSON is much cheaper than decoding every Node after each change of one.
         let capability = format!("\"{}\"", Capability::ServiceAccountTokens);
-        let has = |json: &[u8], text: &str| memmem::find(json, text.as_bytes()).is_some();
-        let is_outdated = |json: &[u8]| {
-            !has(json, &capability) && has(json, "\"kubeletVersion\":") && !has(json, "\"kubeletVersion\":\"\"")
-        };
-        nodes.iter().flatten().find(|node| is_outdated(&node.object.json)).map(|node| node.key.name.clone())
+        let lacking =
+            nodes.iter().flatten().filter(|node| memmem::find(&node.object.json, capability.as_bytes()).is_none());
+        lacking.filter_map(|node| serde_json::from_slice::<Node>(&node.object.json).ok()).find(has_agent)?.metadata.name
     })
+}
+
+/// A Node object that was only created by hand runs no Pods.
+fn has_agent(node: &Node) -> bool {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    info.is_some_and(|info| !info.kubelet_version.is_empty()) || ready_status(node) == Some("True")
 }
 
 fn wants_token(spec: &PodSpec, account: Option<&ServiceAccount>) -> bool {
