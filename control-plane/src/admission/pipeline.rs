@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;
+use trellis_model::patch::Ownership;
 use trellis_model::{AnyObject, FieldError, Resource, Subresource};
 
 use super::{PLUGINS, Request, service_account};
 use crate::api::ops::encode::{Encoded, encode};
+use crate::api::ops::ownership::record_controller_update;
 use crate::api::ops::{ApiError, Sealer};
 use crate::store::{Derived, Key, LimitExceeded, Op, Store, Stored};
 
@@ -112,11 +114,12 @@ impl Admission {
     ///
     /// # Errors
     /// [`ApiError::Invalid`] with every problem, or a plugin's rejection.
-    pub fn prepare_create(&self, object: AnyObject, now: Timestamp) -> Result<Prepared, ApiError> {
+    pub fn prepare_create(&self, mut object: AnyObject, now: Timestamp) -> Result<Prepared, ApiError> {
+        object.meta_mut().managed_fields = None;
         self.admit_create(object, now).map_err(|rejection| rejection.error)
     }
 
-    /// Like [`Admission::prepare_create`], for callers that retry on a newer state.
+    /// Like [`Admission::prepare_create`], for callers that retry on a newer state. Keeps `managedFields`.
     ///
     /// # Errors
     /// Those of [`Admission::prepare_create`].
@@ -126,7 +129,7 @@ impl Admission {
         meta.resource_version = None;
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
-        meta.managed_fields = None;
+        meta.managed_fields.take_if(|entries| entries.is_empty());
         meta.self_link = None;
         // The thread's generator is a CSPRNG and needs no system call.
         meta.uid = Some(uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string());
@@ -144,7 +147,7 @@ impl Admission {
     }
 
     /// The result of replacing one part of `old` by that of `new`. Server-owned metadata is kept, and the generation
-    /// increases with the spec.
+    /// increases with the spec. If `new` has `managedFields`, they replace those of `old`.
     ///
     /// # Errors
     /// [`ApiError::Invalid`] with every problem, [`ApiError::Conflict`] for another uid, or a plugin's rejection.
@@ -156,12 +159,13 @@ impl Admission {
     ///
     /// # Errors
     /// Those of [`Admission::prepare_update`].
-    pub fn admit_update(&self, old: &AnyObject, new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
+    pub fn admit_update(&self, old: &AnyObject, mut new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
         let uid = new.uid();
         if !uid.is_empty() && uid != old.uid() {
             let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", old.uid());
             return Err(ApiError::conflict(old.kind(), old.name(), why).into());
         }
+        let owners = new.meta_mut().managed_fields.take();
         let mut new = if part == Subresource::Status {
             old.clone().with_status_of(&new)
         } else if part != Subresource::Main {
@@ -176,7 +180,7 @@ impl Admission {
         self.mutate(Some(old), &mut new, part)?;
         refuse_invalid(&new, new.validate_change(old, part))?;
         let warnings = self.validate(Some(old), &new, part)?;
-        let mut change = self.changed(old, new)?;
+        let mut change = self.changed(old, new, owners)?;
         if let Change::Put(prepared) = &mut change {
             prepared.warnings = warnings;
         }
@@ -234,14 +238,24 @@ impl Admission {
         to.uid.clone_from(&from.uid);
         to.creation_timestamp.clone_from(&from.creation_timestamp);
         to.generation = from.generation;
-        self.changed(old, new)
+        record_controller_update(old, &mut new);
+        self.changed(old, new, None)
     }
 
-    fn changed(&self, old: &AnyObject, new: AnyObject) -> Result<Change, ApiError> {
+    fn changed(
+        &self,
+        old: &AnyObject,
+        new: AnyObject,
+        owners: Option<Vec<ManagedFieldsEntry>>,
+    ) -> Result<Change, ApiError> {
         let mut new = new;
         new.meta_mut().resource_version.clone_from(&old.meta().resource_version);
-        if new == *old {
+        let old_owners = old.meta().managed_fields.as_deref().unwrap_or_default();
+        if new == *old && owners.as_ref().is_none_or(|owners| Ownership::same_owners(owners, old_owners)) {
             return Ok(if may_go(&new) { Change::Remove } else { Change::None });
+        }
+        if let Some(owners) = owners {
+            new.meta_mut().managed_fields = Some(owners).filter(|owners| !owners.is_empty());
         }
         if new.kind().info().has_generation && new.spec_changed(old) {
             let generation = old.meta().generation.unwrap_or(0) + 1;
@@ -316,7 +330,7 @@ fn keep_metadata(new: &mut AnyObject, old: &AnyObject) {
     to.deletion_timestamp.clone_from(&from.deletion_timestamp);
     to.deletion_grace_period_seconds = from.deletion_grace_period_seconds;
     to.generate_name.clone_from(&from.generate_name);
-    to.managed_fields = None;
+    to.managed_fields.clone_from(&from.managed_fields);
     to.self_link = None;
 }
 

@@ -14,6 +14,7 @@ use super::resources::ResourcesService;
 use super::status::status;
 use crate::api::limits::Limits;
 use crate::api::ops::{ApiError, Ops};
+use crate::api::rest::openapi;
 
 /// The service. Reads go through the Resources service, so authorization and limits are the same.
 #[derive(Debug, Clone)]
@@ -65,6 +66,23 @@ impl Discovery for DiscoveryService {
         let _call = self.limits.call(&request)?;
         let level = self.ops.store().feature_level();
         Ok(Response::new(api::DiscoverReply { resources: Resource::ALL.map(|kind| describe(kind, level)).into() }))
+    }
+
+    async fn get_schema(
+        &self,
+        request: Request<api::GetSchemaRequest>,
+    ) -> Result<Response<api::GetSchemaReply>, Status> {
+        let _call = self.limits.call(&request)?;
+        let api::GetSchemaRequest { group, version, kind } = request.into_inner();
+        let named = |r: &Resource| r.group() == group && r.version() == version && r.name() == kind;
+        let unknown = || {
+            status(ApiError::BadRequest(format!(
+                "kind {kind:?} is not served in version {version:?} of group {group:?}"
+            )))
+        };
+        let kind = Resource::ALL.into_iter().find(named).ok_or_else(unknown)?;
+        let (name, schemas) = openapi::schemas_of(kind).await.map_err(status)?;
+        Ok(Response::new(api::GetSchemaReply { name, schemas: schemas.into() }))
     }
 
     async fn get_row(&self, request: Request<api::GetRequest>) -> Result<Response<api::TableRow>, Status> {

@@ -18,6 +18,7 @@ use super::status::status;
 use super::writes::{self, Writes};
 use crate::api::cluster::refuse_replaced;
 use crate::api::limits::{Limits, Permit};
+use crate::api::ops::ownership::without_managed_fields;
 use crate::api::ops::{Answer, ApiError, ListArgs, Ops, Target, WatchArgs, WatchItem, WatchKind, WatchStream};
 use crate::raft::Leadership;
 
@@ -52,7 +53,7 @@ pub(super) fn object(answer: Answer) -> api::Object {
         namespace: answer.key.namespace,
         name: answer.key.name,
     };
-    api::Object { key: Some(key), revision: answer.revision, json: answer.json }
+    api::Object { key: Some(key), revision: answer.revision, json: without_managed_fields(answer.json) }
 }
 
 /// The answer to a read, and to a write that is no Apply.

@@ -43,8 +43,9 @@ fn classify(error: &ApiError) -> (Code, &'static str) {
     match error {
         ApiError::NotFound { .. } => (Code::NotFound, "NotFound"),
         ApiError::AlreadyExists { .. } => (Code::AlreadyExists, "AlreadyExists"),
-        ApiError::Conflict { .. } => (Code::Aborted, "Conflict"),
-        ApiError::Invalid { .. } => (Code::InvalidArgument, "Invalid"),
+        ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } => (Code::Aborted, "Conflict"),
+        ApiError::Invalid { .. } | ApiError::Unprocessable(_) => (Code::InvalidArgument, "Invalid"),
+        ApiError::UnsupportedMediaType(_) => (Code::InvalidArgument, "UnsupportedMediaType"),
         ApiError::Forbidden { .. } => (Code::PermissionDenied, "Forbidden"),
         ApiError::Unauthenticated(_) => (Code::Unauthenticated, "Unauthorized"),
         ApiError::BadRequest(_) => (Code::InvalidArgument, "BadRequest"),

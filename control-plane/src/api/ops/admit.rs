@@ -57,7 +57,7 @@ fn warned(kind: Resource, unknown: Vec<String>, said: &Value) -> Vec<String> {
 }
 
 /// The typed object, and its unknown fields.
-fn typed(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
+pub(super) fn typed(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
     if !kind.describes(value) {
         return Err(ApiError::BadRequest(match AnyObject::kind_of_value(value) {
             Ok(told) => format!("the object is a {told}, but the request is about a {kind}"),
@@ -94,7 +94,7 @@ pub fn parse_json(what: impl std::fmt::Display, json: &[u8]) -> Result<Value, Ap
     Ok(value)
 }
 
-fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
+pub(super) fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
     if json.len() <= MAX_OBJECT_BYTES {
         return Ok(());
     }

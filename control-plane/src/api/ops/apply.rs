@@ -1,5 +1,6 @@
 //! Apply: create what is missing; else merge three ways: what was applied last, what is there,
-//! and the new manifest. What was applied last is kept in kubectl's annotation.
+//! and the new manifest. What was applied last is kept in kubectl's annotation. An object without it may have
+//! been applied by `kubectl apply --server-side`; the fields that kubectl owns then take its place.
 
 use serde_json::Value;
 use trellis_model::apply::{LAST_APPLIED, noted, three_way};
@@ -8,6 +9,7 @@ use trellis_model::{AnyObject, Resource};
 use super::admit::{self, Part};
 use super::create::place;
 use super::modify::{Edit, revision_of};
+use super::ownership::{owners, with_schema};
 use super::{Answer, ApiError, Call, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions};
 use crate::auth::{Caller, Verb};
 
@@ -21,10 +23,10 @@ struct Applied {
 }
 
 impl Applied {
-    /// The manifest with itself in the annotation.
-    fn annotated(&self) -> Value {
+    /// The manifest with `text` in the annotation.
+    fn annotated(&self, text: &str) -> Value {
         let mut value = self.manifest.clone();
-        let note = Value::String(self.text.clone());
+        let note = Value::String(text.to_owned());
         match &mut value["metadata"]["annotations"] {
             Value::Object(all) => {
                 all.insert(LAST_APPLIED.to_owned(), note);
@@ -38,11 +40,18 @@ impl Applied {
 impl Edit for Applied {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         let annotations = old.meta().annotations.as_ref();
-        let last = annotations.and_then(|a| a.get(LAST_APPLIED));
+        let stored = annotations.and_then(|a| a.get(LAST_APPLIED));
         // An annotation that somebody broke counts as none: nothing is then pruned.
-        let last: Option<Value> = last.and_then(|text| serde_json::from_str(text).ok());
+        let last: Option<Value> = stored.and_then(|text| serde_json::from_str(text).ok());
+        // kubectl spells the same manifest differently, which is no change.
+        let unchanged = last.clone().is_some_and(|mut last| {
+            forget_server_fields(&mut last);
+            last == self.manifest
+        });
+        let text = stored.filter(|_| unchanged).unwrap_or(&self.text);
         let live = old.to_value();
-        let merged = three_way(self.kind, last.as_ref(), &live, &self.annotated());
+        let last = last.or_else(|| with_schema(self.kind, |schema| owners(old).applied_by_kubectl(schema, &live)));
+        let merged = three_way(self.kind, last.as_ref(), &live, &self.annotated(text));
         let (object, _) = admit::read(self.kind, &merged)?;
         let own = self.warnings.iter().cloned();
         Ok((object, own.chain(unexpected(old, last.is_some())).collect()))
@@ -127,7 +136,7 @@ impl Ops {
         edit: &Applied,
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
-        let (object, _) = admit::read(target.kind, &edit.annotated())?;
+        let (object, _) = admit::read(target.kind, &edit.annotated(&edit.text))?;
         self.rule(caller, Verb::Create, target)?;
         let mut answer = self.create_object(caller, target, object, options).await?;
         answer.effect = Effect::Created;

@@ -44,10 +44,7 @@ impl Ops {
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
         let (object, warnings) = admit::read_text(target, json)?;
-        if object.meta().resource_version.as_ref().is_some_and(|v| !v.is_empty()) {
-            let message = "resourceVersion should not be set on objects to be created";
-            return Err(ApiError::BadRequest(message.into()));
-        }
+        refuse_revision(&object)?;
         let mut answer = self.create_object(caller, target, object, options).await?;
         answer.warnings.splice(..0, warnings);
         Ok(answer)
@@ -58,6 +55,18 @@ impl Ops {
     /// # Errors
     /// Those of [`Ops::create`].
     pub async fn create_object(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        mut object: AnyObject,
+        options: &WriteOptions,
+    ) -> Result<Answer, ApiError> {
+        object.meta_mut().managed_fields = None;
+        self.create_with_owners(caller, target, object, options).await
+    }
+
+    /// Like [`Ops::create_object`], but stores the object's `managedFields`.
+    pub(super) async fn create_with_owners(
         &self,
         caller: &Caller,
         target: &Target,
@@ -181,6 +190,14 @@ impl Ops {
         }
         Ok(Some(Op::Check { key, when: When::Revision(found.revision) }))
     }
+}
+
+/// Refuses a new object that names a revision.
+pub(super) fn refuse_revision(object: &AnyObject) -> Result<(), ApiError> {
+    if object.meta().resource_version.as_ref().is_some_and(|v| !v.is_empty()) {
+        return Err(ApiError::BadRequest("resourceVersion should not be set on objects to be created".into()));
+    }
+    Ok(())
 }
 
 /// Brings the identity in the request and in the object together; the object's Namespace is

@@ -36,6 +36,20 @@ pub enum ApiError {
         /// What does not hold.
         why: String,
     },
+    /// A server-side apply would change fields that other managers own.
+    #[error("{message}")]
+    ApplyConflict {
+        /// All conflicts as text.
+        message: String,
+        /// The path and message of each conflict.
+        causes: Vec<(String, String)>,
+    },
+    /// The request is well formed, but its options are invalid or its patch does not fit the object.
+    #[error("{0}")]
+    Unprocessable(String),
+    /// The kind does not support this type of patch.
+    #[error("{0}")]
+    UnsupportedMediaType(String),
     /// The object breaks rules; all of them at once.
     #[error("{kind} {name:?} is invalid: {}", listed(.causes))]
     Invalid {

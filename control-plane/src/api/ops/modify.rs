@@ -1,12 +1,14 @@
 //! Update and Patch: read, change, admit, put on condition that nobody was faster.
 
 use serde_json::Value;
+use trellis_model::patch::Manager;
 use trellis_model::{AnyObject, merge};
 
 use super::admit::{self, Part, Prepared};
 use super::create::place;
 use super::{
     Answer, ApiError, Call, Change, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, access, encode,
+    ownership,
 };
 use crate::admission::Rejection;
 use crate::auth::{Caller, Rule, Verb};
@@ -19,6 +21,14 @@ pub(super) trait Edit: Send + Sync {
 
     /// The revision that it must be made from; `None`: any.
     fn revision(&self) -> Option<u64>;
+
+    /// Sets the `managedFields` of the wanted object; `None` keeps the stored ones. The default is for gRPC.
+    fn record_owners(&self, old: &AnyObject, new: &mut AnyObject, part: Part) {
+        new.meta_mut().managed_fields = None;
+        if part != Part::Status {
+            ownership::record_update(old, new, part, Manager::TRELLIS);
+        }
+    }
 }
 
 struct Replacement {
@@ -127,7 +137,10 @@ impl Ops {
                 continue;
             }
             let step = step.map_err(|rejection| rejection.error);
-            let conflict = matches!(step, Err(ApiError::Conflict { .. }));
+            let conflict = matches!(
+                step,
+                Err(ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } | ApiError::Unprocessable(_))
+            );
             if !fresh && (conflict || matches!(step, Ok(Step::Same(_)))) {
                 // What looks like a conflict, or like no change, may be an old replica's view.
                 self.backend().read_barrier().await?;
@@ -179,6 +192,8 @@ impl Ops {
         let old = encode::decode_as(target.kind, current, self.sealer())?;
         let (mut new, warnings) = edit.edit(&old)?;
         place(&mut new, target)?;
+        edit.record_owners(&old, &mut new, part);
+        let part = if part == Part::Scale { Part::Main } else { part };
         match self.inner.admission.admit_update(&old, new, part)? {
             Change::None => Ok(Step::Same(warnings)),
             Change::Put(prepared) => {

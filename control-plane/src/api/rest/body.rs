@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Error, Result};
 use crate::api::limits::{Permit, Room};
+use crate::api::ops::yaml_to_json;
 
 /// Kubernetes' limit. Objects have a lower one, which validation reports.
 const MAX_BYTES: usize = 3 * 1024 * 1024;
@@ -60,7 +61,8 @@ pub(super) fn to_json(media_type: &str, body: Bytes) -> Result<Bytes> {
         _ if body.is_empty() => body,
         // The Python client sends no Content-Type.
         "" | "application/json" => body,
-        other => return Err(Error::unsupported_media_type(other, "application/json")),
+        "application/yaml" => yaml_to_json(&body)?.into(),
+        other => return Err(Error::unsupported_media_type(other, "application/json, application/yaml")),
     };
     check_depth(&json)?;
     Ok(json)

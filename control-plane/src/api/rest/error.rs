@@ -114,6 +114,13 @@ impl From<ApiError> for Error {
             ApiError::Conflict { plural, name, .. } => {
                 new(StatusCode::CONFLICT, "Conflict").with_details(object_details(plural, name))
             }
+            ApiError::ApplyConflict { causes, .. } => {
+                let cause = |(field, message): &(String, String)| json!({"reason": "FieldManagerConflict", "message": message, "field": field});
+                new(StatusCode::CONFLICT, "Conflict")
+                    .with_details(json!({"causes": causes.iter().map(cause).collect::<Value>()}))
+            }
+            ApiError::Unprocessable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid"),
+            ApiError::UnsupportedMediaType(_) => new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType"),
             ApiError::Invalid { kind, name, causes: errors } => {
                 let mut details = json!({"name": name, "kind": kind.name(), "causes": causes(errors)});
                 if !kind.group().is_empty() {

@@ -12,6 +12,7 @@ mod error;
 mod health;
 mod list_options;
 mod metrics;
+pub(crate) mod openapi;
 mod read;
 mod registry;
 mod request;

@@ -8,7 +8,7 @@ use trellis_model::Subresource;
 use super::list_options::{self, catch_up};
 use super::view::View;
 use super::{Request, Response, Result, State, response};
-use crate::api::ops::{Selection, Target};
+use crate::api::ops::{Selection, Target, scale};
 
 /// A list is rendered in pieces of about this size as the client reads it.
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -17,12 +17,13 @@ pub(super) async fn get(
     state: &State,
     request: &Request,
     target: &Target,
-    _part: Subresource,
+    part: Subresource,
     view: &View,
 ) -> Result<Response> {
     catch_up(state, request.query.number("resourceVersion")?).await?;
     let found = state.ops.get(&request.caller, target, true).await?;
-    Ok(response::json(StatusCode::OK, view.object(found.json, found.revision)?))
+    let json = if part == Subresource::Scale { scale::of(target.kind, &found.json)? } else { found.json };
+    Ok(response::json(StatusCode::OK, view.object(json, found.revision)?))
 }
 
 pub(super) async fn list(state: &State, request: &Request, target: &Target, view: View) -> Result<Response> {

@@ -15,7 +15,7 @@ use trellis_proto::patience::stretched;
 use super::route::Verb;
 use super::view::View;
 use super::{Error, Query, Request, Response, Result, Route, State};
-use super::{access, delete, discovery, health, metrics, read, registry, reviews, subresources, watch, write};
+use super::{access, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch, write};
 use crate::api::ops::Target;
 use crate::api::reviews::{AUTHENTICATION, AUTHORIZATION};
 
@@ -85,6 +85,7 @@ async fn dispatch(state: &State, request: Request) -> Result<Response> {
     let segments: Vec<&str> = request.head.uri.path().trim_matches('/').split('/').collect();
     match segments.as_slice() {
         [""] => Ok(discovery::paths(state)),
+        ["openapi", path @ ..] => openapi::serve(state, &request, path).await,
         ["api"] => Ok(discovery::core_versions(state, &request)),
         ["apis"] => Ok(discovery::groups(state, &request)),
         ["apis", group] => discovery::group(state, group),

@@ -94,6 +94,9 @@ impl View {
                 let message = "responses are application/json, optionally as a Table or PartialObjectMetadata";
                 Error::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message)
             })?;
+        // A Scale has no columns.
+        let is_scale_table = route.subresource == "scale" && matches!(shape, Shape::Table(_));
+        let shape = if is_scale_table { Shape::Object } else { shape };
         Ok(Self { kind, api_version: route.api_version(), shape, meta_version })
     }
 

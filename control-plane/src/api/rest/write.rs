@@ -5,12 +5,12 @@ use trellis_model::Subresource;
 
 use super::view::View;
 use super::{Error, Request, Response, Result, State, body, response};
-use crate::api::ops::{Answer, Effect, Target};
+use crate::api::ops::{Answer, Effect, FieldOptions, PatchType, Target};
 
 pub(super) async fn create(state: &State, mut request: Request, target: &Target, view: &View) -> Result<Response> {
-    let options = request.write_options()?;
+    let (options, fields) = (request.write_options()?, field_options(&request)?);
     let json = request.json().await?;
-    written(state.ops.create(&request.caller, target, &json, &options).await?, view)
+    written(state.ops.create_managed(&request.caller, target, &json, &options, &fields).await?, view)
 }
 
 pub(super) async fn update(
@@ -20,9 +20,9 @@ pub(super) async fn update(
     part: Subresource,
     view: &View,
 ) -> Result<Response> {
-    let options = request.write_options()?;
+    let (options, fields) = (request.write_options()?, field_options(&request)?);
     let json = request.json().await?;
-    written(state.ops.update(&request.caller, target, part, &json, &options).await?, view)
+    written(state.ops.update_managed(&request.caller, target, part, &json, &options, &fields).await?, view)
 }
 
 pub(super) async fn patch(
@@ -32,14 +32,27 @@ pub(super) async fn patch(
     part: Subresource,
     view: &View,
 ) -> Result<Response> {
-    let options = request.write_options()?;
+    let (options, fields) = (request.write_options()?, field_options(&request)?);
     let media_type = request.media_type();
-    if media_type != "application/merge-patch+json" {
-        return Err(Error::unsupported_media_type(&media_type, "application/merge-patch+json"));
-    }
+    let patch_type = PatchType::from_content_type(&media_type).ok_or_else(|| {
+        Error::unsupported_media_type(&media_type, &PatchType::ALL.map(PatchType::content_type).join(", "))
+    })?;
     let patch = request.bytes().await?;
-    body::check_depth(&patch)?;
-    written(state.ops.patch(&request.caller, target, part, &patch, &options).await?, view)
+    // In YAML, brackets need not be balanced. Its parser has a limit of its own.
+    if patch_type != PatchType::Apply || patch.trim_ascii_start().starts_with(b"{") {
+        body::check_depth(&patch)?;
+    }
+    written(state.ops.patch_managed(&request.caller, target, part, patch_type, &patch, &options, &fields).await?, view)
+}
+
+fn field_options(request: &Request) -> Result<FieldOptions> {
+    let query = &request.query;
+    Ok(FieldOptions {
+        manager: query.text("fieldManager").to_owned(),
+        user_agent: request.header("user-agent").unwrap_or_default().to_owned(),
+        validation: query.text("fieldValidation").parse()?,
+        force: query.get("force").map(|_| query.flag("force")),
+    })
 }
 
 pub(super) fn written(answer: Answer, view: &View) -> Result<Response> {

@@ -21,6 +21,7 @@ pub(crate) use typed::Schema;
 use typed::{AnyItem, TypedStore};
 
 use super::{Item, ObjectKey, builtin};
+use crate::api::ops::ownership::without_managed_fields;
 use crate::store::{Event, Versioned};
 
 /// One object's change.
@@ -233,7 +234,8 @@ impl Cache {
         let Some(store) = self.typed.get_mut(&key.kind) else { return self.metadata.put(key, version) };
         let (mut new, mut new_meta) = (None, None);
         if let Some(version) = version {
-            let object = AnyObject::decode(key.kind, &version.object.json)
+            // Controllers do not read managedFields, which would be the largest part of a decoded object.
+            let object = AnyObject::decode(key.kind, &without_managed_fields(version.object.json.clone()))
                 .map_err(|error| CacheError::new(&key, version.revision, error))?;
             new = (store.wrap)(version.revision, &object);
             let meta = Meta { created: version.create_revision, ..meta::meta_of(version.revision, object.meta()) };

@@ -1,0 +1,191 @@
+//! The schemas of kinds. Built-in ones come from `k8s-openapi`, with Kubernetes' extensions added from the merge table.
+
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Map, Value, json};
+use trellis_model::Resource;
+use trellis_model::k8s_openapi;
+use trellis_model::k8s_openapi::api::{
+    apps, autoscaling, batch, coordination, core, discovery, networking, policy, rbac, scheduling, storage,
+};
+use trellis_model::k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
+use trellis_model::schema::{Rules, Type};
+
+const DEFINITIONS: &str = "/components/schemas";
+pub(super) const KIND_EXTENSION: &str = "x-kubernetes-group-version-kind";
+
+/// A built-in type's `apiVersion`, its `kind`, and a function that defines it and returns a reference to it.
+type Builtin = (&'static str, &'static str, fn(&mut SchemaGenerator) -> schemars::Schema);
+
+const fn builtin<T: k8s_openapi::Resource + JsonSchema>() -> Builtin {
+    (T::API_VERSION, T::KIND, SchemaGenerator::subschema_for::<T>)
+}
+
+const BUILTIN: &[Builtin] = &[
+    builtin::<apiextensions::v1::CustomResourceDefinition>(),
+    builtin::<apps::v1::ControllerRevision>(),
+    builtin::<apps::v1::DaemonSet>(),
+    builtin::<apps::v1::Deployment>(),
+    builtin::<apps::v1::ReplicaSet>(),
+    builtin::<apps::v1::StatefulSet>(),
+    builtin::<autoscaling::v2::HorizontalPodAutoscaler>(),
+    builtin::<batch::v1::CronJob>(),
+    builtin::<batch::v1::Job>(),
+    builtin::<coordination::v1::Lease>(),
+    builtin::<core::v1::ConfigMap>(),
+    builtin::<core::v1::Endpoints>(),
+    builtin::<core::v1::Event>(),
+    builtin::<core::v1::LimitRange>(),
+    builtin::<core::v1::Namespace>(),
+    builtin::<core::v1::Node>(),
+    builtin::<core::v1::PersistentVolume>(),
+    builtin::<core::v1::PersistentVolumeClaim>(),
+    builtin::<core::v1::Pod>(),
+    builtin::<core::v1::PodTemplate>(),
+    builtin::<core::v1::ReplicationController>(),
+    builtin::<core::v1::ResourceQuota>(),
+    builtin::<core::v1::Secret>(),
+    builtin::<core::v1::Service>(),
+    builtin::<core::v1::ServiceAccount>(),
+    builtin::<discovery::v1::EndpointSlice>(),
+    builtin::<networking::v1::Ingress>(),
+    builtin::<networking::v1::IngressClass>(),
+    builtin::<networking::v1::NetworkPolicy>(),
+    builtin::<policy::v1::PodDisruptionBudget>(),
+    builtin::<rbac::v1::ClusterRole>(),
+    builtin::<rbac::v1::ClusterRoleBinding>(),
+    builtin::<rbac::v1::Role>(),
+    builtin::<rbac::v1::RoleBinding>(),
+    builtin::<scheduling::v1::PriorityClass>(),
+    builtin::<storage::v1::StorageClass>(),
+];
+
+/// A schema that describes a whole request or response body.
+pub(super) struct Named {
+    /// Its key among the schemas.
+    pub name: String,
+    /// Its group, version and kind.
+    pub id: Value,
+}
+
+impl Named {
+    pub fn reference(&self) -> Value {
+        json!({"$ref": format!("#{DEFINITIONS}/{}", self.name)})
+    }
+}
+
+/// Collects the schemas of some kinds, with all that they refer to.
+pub(super) struct Schemas {
+    generator: SchemaGenerator,
+    /// Schemas that `k8s-openapi` does not define: lists and custom resources.
+    own: Map<String, Value>,
+    /// The group, version and kind of each [`Named`] schema.
+    ids: Map<String, Value>,
+}
+
+impl Schemas {
+    pub fn new() -> Self {
+        let settings = SchemaSettings::default().with(|settings| settings.definitions_path = DEFINITIONS.into());
+        Self { generator: settings.into_generator(), own: Map::new(), ids: Map::new() }
+    }
+
+    pub fn add_kind(&mut self, kind: Resource) -> Named {
+        let id = json!({"group": kind.group(), "version": kind.version(), "kind": kind.name()});
+        if let Some(builtin) =
+            BUILTIN.iter().find(|(version, name, _)| *version == kind.api_version() && *name == kind.name())
+        {
+            return self.add_builtin(builtin, id);
+        }
+        let mut schema = kind.custom_schema().map_or_else(|| json!({"type": "object"}), |c| c.openapi().clone());
+        let metadata = self.generator.subschema_for::<ObjectMeta>();
+        add_type_fields(&mut schema, metadata.into());
+        let group: Vec<&str> = kind.group().rsplit('.').collect();
+        let name = format!("{}.{}.{}", group.join("."), kind.version(), kind.name());
+        self.own.insert(name.clone(), schema);
+        self.named(name, id)
+    }
+
+    pub fn add_list(&mut self, kind: Resource, item: &Named) -> Named {
+        let mut schema = json!({"description": format!("A list of {} objects.", kind.name()), "type": "object",
+            "required": ["items"], "properties": {"items": {"type": "array", "items": item.reference()}}});
+        add_type_fields(&mut schema, self.generator.subschema_for::<ListMeta>().into());
+        let name = format!("{}{}", item.name.strip_suffix(kind.name()).unwrap_or_default(), kind.list_kind());
+        self.own.insert(name.clone(), schema);
+        self.named(name, json!({"group": kind.group(), "version": kind.version(), "kind": kind.list_kind()}))
+    }
+
+    pub fn add_scale(&mut self) -> Named {
+        let id = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
+        self.add_builtin(&builtin::<autoscaling::v1::Scale>(), id)
+    }
+
+    fn add_builtin(&mut self, (.., define): &Builtin, id: Value) -> Named {
+        let reference = Value::from(define(&mut self.generator));
+        let name = reference["$ref"].as_str().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+        self.named(name.to_owned(), id)
+    }
+
+    fn named(&mut self, name: String, id: Value) -> Named {
+        self.ids.insert(name.clone(), id.clone());
+        Named { name, id }
+    }
+
+    /// All schemas by name.
+    pub fn finish(mut self) -> Map<String, Value> {
+        let mut schemas = self.generator.take_definitions(false);
+        for (name, schema) in &mut schemas {
+            let short = name.rmatch_indices('.').nth(2).map_or(name.as_str(), |(dot, _)| &name[dot + 1..]);
+            annotate(schema, Type::named(short));
+        }
+        schemas.append(&mut self.own);
+        for (name, id) in self.ids {
+            if let Some(schema) = schemas.get_mut(&name) {
+                schema[KIND_EXTENSION] = json!([id]);
+            }
+        }
+        schemas.sort_keys();
+        schemas
+    }
+}
+
+fn add_type_fields(schema: &mut Value, metadata: Value) {
+    let text = |description: &str| json!({"description": description, "type": "string"});
+    schema["properties"]["apiVersion"] = text("The API group and version of this object.");
+    schema["properties"]["kind"] = text("The kind of this object.");
+    schema["properties"]["metadata"] = json!({"description": "Standard metadata.", "allOf": [metadata]});
+}
+
+fn annotate(schema: &mut Value, of_type: Option<&Type>) {
+    if let Some(of_type) = of_type {
+        add_extensions(schema, &of_type.rules);
+    }
+    for (name, field) in schema.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
+        // OpenAPI 3.0 ignores the siblings of a reference.
+        if let Some(reference) = field.as_object_mut().and_then(|field| field.shift_remove("$ref")) {
+            field["allOf"] = json!([{"$ref": reference}]);
+        }
+        if field["type"] == "array" {
+            field["x-kubernetes-list-type"] = "atomic".into();
+        }
+        if let Some(rules) = of_type.and_then(|of_type| of_type.fields.get(name.as_str())) {
+            add_extensions(field, rules);
+        }
+    }
+}
+
+fn add_extensions(schema: &mut Value, rules: &Rules) {
+    for (name, value) in [
+        ("x-kubernetes-list-type", rules.list_type),
+        ("x-kubernetes-map-type", rules.map_type),
+        ("x-kubernetes-patch-strategy", rules.patch_strategy),
+        ("x-kubernetes-patch-merge-key", rules.patch_merge_key),
+    ] {
+        if let Some(value) = value {
+            schema[name] = value.into();
+        }
+    }
+    if !rules.list_map_keys.is_empty() {
+        schema["x-kubernetes-list-map-keys"] = rules.list_map_keys.iter().map(|(key, _)| *key).collect();
+    }
+}
