@@ -7,8 +7,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use crate::error::CliError;
 use crate::verbs::{
     api_resources, apply, attach, autoscale, cluster, cluster_info, completion, config, cordon, cp, create, debug,
-    delete, describe, diff, drain, edit, events, exec, expose, get, image, label, logs, net, node, patch, port_forward,
-    replace, rollout, run, scale, set, taint, top, version, wait, why,
+    delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net, node, patch,
+    port_forward, replace, rollout, run, scale, set, taint, top, version, wait, why,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -144,6 +144,9 @@ pub enum Verb {
     /// List the resource types that the server supports
     #[command(name = "api-resources", after_help = api_resources::EXAMPLES)]
     ApiResources(api_resources::Args),
+    /// Show the documentation of a resource type or one of its fields
+    #[command(after_help = explain::EXAMPLES)]
+    Explain(explain::Args),
     /// Show the addresses of the control plane and cluster DNS
     #[command(name = "cluster-info", after_help = cluster_info::EXAMPLES)]
     ClusterInfo,
@@ -228,6 +231,7 @@ impl Cli {
             Verb::Annotate(a) => label::run(g, a, label::Field::Annotations).await,
             Verb::Wait(a) => wait::run(g, a).await,
             Verb::Events(a) => events::run(g, a).await,
+            Verb::Explain(a) => explain::run(g, &a).await,
             Verb::ApiResources(a) => api_resources::run(g, &a).await,
             Verb::ClusterInfo => cluster_info::run(g).await,
             Verb::Cluster(a) => cluster::run(g, a).await,

@@ -205,6 +205,19 @@ impl Session {
         self.kinds.get_or_try_init(discover).await
     }
 
+    /// The name of a kind's OpenAPI schema, and the schemas by name that describe the kind.
+    pub async fn schema(&self, group: &str, version: &str, kind: &str) -> Result<(String, Value), CliError> {
+        let request = api::GetSchemaRequest { group: group.into(), version: version.into(), kind: kind.into() };
+        let reply = match self.ask(request, |c, r| async move { discovery(c).get_schema(r).await }).await {
+            Err(CliError::Server(s)) if s.code() == Code::Unimplemented => {
+                return Err(CliError::local("this control plane serves no schemas; upgrade it to use explain"));
+            }
+            other => other?.into_inner(),
+        };
+        let schemas = serde_json::from_slice(&reply.schemas);
+        Ok((reply.name, schemas.map_err(|e| Status::internal(format!("the reply's schemas are not JSON: {e}")))?))
+    }
+
     /// The connection. To be asked for before a loop that goes on after errors: without a context each
     /// call has the same.
     pub fn conn(&self) -> Result<&Connection, CliError> {

@@ -43,7 +43,8 @@ fn describe(resource: Resource) -> Kind {
     })))
 }
 
-fn resource(kind: Kind) -> Option<Resource> {
+/// The registry's entry, if this program has the kind's schema.
+pub fn resource(kind: Kind) -> Option<Resource> {
     Resource::from_api_version_kind(&kind.api_version(), kind.name()).ok()
 }
 

@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 use trellis_model::merge;
+use trellis_model::patch::strategic_merge;
+use trellis_model::schema::Schema;
 
 use super::edit::difference;
 use super::{DryRun, Failures, select, unless_changed};
@@ -100,12 +102,19 @@ fn patched(kind: Kind, now: &Value, change: &Value, form: Form) -> Result<Value,
     let mut out = now.clone();
     match form {
         Form::Merge => merge::rfc7386(&mut out, change),
-        Form::Strategic => {
-            if let Some(directive) = directive(change) {
-                return wrong(format!("{directive:?} is not supported; use --type=json to remove list items"));
+        Form::Strategic => match (directive(change), builtin::resource(kind)) {
+            (None, _) => out = builtin::strategic_merge(kind, now, change),
+            (Some(_), Some(resource)) => {
+                if let Err(why) = strategic_merge(Schema::builtin(resource), &mut out, change) {
+                    return wrong(why.to_string());
+                }
             }
-            out = builtin::strategic_merge(kind, now, change);
-        }
+            (Some(directive), None) => {
+                return wrong(format!(
+                    "{directive:?} is not supported for {kind}; use --type=json to remove list items"
+                ));
+            }
+        },
         Form::Json => {
             let operations = serde_json::from_value::<json_patch::Patch>(change.clone());
             let done = operations
@@ -154,11 +163,13 @@ mod tests {
         let path = "/spec/template/spec/containers/0";
         let removed = json!([{"name": "b", "image": "y:1"}]);
         assert_eq!(of(Form::Json, json!([{"op": "remove", "path": path}])), removed);
+        let delete = json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "$patch": "delete"}]}}}});
+        assert_eq!(of(Form::Strategic, delete), removed);
         for (form, change, why) in [
             (Form::Json, change, "invalid patch"),
             (Form::Json, json!([{"op": "remove", "path": "/spec/none"}]), "invalid patch"),
             (Form::Merge, json!([]), "--type=json"),
-            (Form::Strategic, json!({"spec": {"x": [{"$patch": "delete"}]}}), "\"$patch\""),
+            (Form::Strategic, json!({"spec": {"$patch": "remove"}}), "$patch must be"),
         ] {
             let told = patched(Kind::DEPLOYMENT, &now, &change, form).unwrap_err().to_string();
             assert!(told.contains(why), "{told}");
