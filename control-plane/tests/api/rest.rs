@@ -1,9 +1,14 @@
-//! The verbs of the REST API, on one member.
+//! The REST API: connections, discovery and the verbs.
 
+use std::time::Duration;
+
+use futures::FutureExt as _;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
 use trellis_proto::identity::Identity;
 
 use crate::bed::{Bed, config, eventually, pod};
+use crate::members::{joined, run, until_voters};
 use crate::rest_client::Rest;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -43,6 +48,46 @@ async fn only_health_and_version_need_no_credential() {
     assert_eq!(agent.post(MAPS, &config("a")).await.expect(403)["reason"], "Forbidden");
     agent.get("/api/v1/secrets").await.expect(403);
     agent.get("/apis/metrics.k8s.io/v1beta1/nodes").await.expect(403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_quorum_is_live_but_not_ready() {
+    let bed = Bed::start().await;
+    let directory = tempfile::tempdir().unwrap();
+    joined(&bed, directory.path(), "n2").await;
+    let second = run(directory.path()).await;
+    until_voters(&bed, &[(1, "n1"), (2, "n2")]).await;
+    let rest = Rest::admin(&bed);
+    eventually("the member is ready", || async { rest.get("/readyz").await.code == 200 }).await;
+    second.shutdown().await;
+    eventually("the member is not ready", || async { rest.get("/readyz").await.code == 503 }).await;
+    let (health, list) = tokio::join!(rest.get("/healthz"), rest.get(MAPS));
+    assert_eq!((health.code, list.code), (503, 503));
+    for path in ["/livez", "/version", "/api/v1", "/api/v1/namespaces/default?resourceVersion=0"] {
+        assert_eq!(rest.get(path).await.code, 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_machines_grpc_connection_is_closed_for_missing_a_ping() {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let bed = Bed::start().await;
+    let agent = Rest::as_identity(&bed, &Identity::Agent("n1".into()));
+    // Never answers, and ends when the server closes the connection.
+    let silent = async |client: Rest| {
+        let mut stream = client.connect().await;
+        stream.write_all(PREFACE_AND_SETTINGS).await.unwrap();
+        tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await })
+    };
+    let others = [silent(agent.alpn(&["h2", "http/1.1"])).await, silent(Rest::anonymous(&bed).alpn(&["h2"])).await];
+    // The second timeout starts well after the others' would have.
+    for _ in 0..2 {
+        let machine = silent(agent.alpn(&["h2"])).await;
+        assert!(tokio::time::timeout(Duration::from_secs(60), machine).await.is_ok());
+    }
+    for connection in others {
+        assert!(connection.now_or_never().is_none());
+    }
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use trellis_proto::identity::{Identity, MEMBER_SERVER_NAME};
 
 use crate::bed::Bed;
@@ -94,12 +95,16 @@ impl Rest {
         self.header("authorization", &format!("Bearer {token}"))
     }
 
-    /// Returns as soon as the headers have arrived. An empty `content_type` is not sent.
-    pub async fn start(&self, method: &str, path: &str, content_type: &str, body: Bytes) -> http::Response<Incoming> {
+    pub async fn connect(&self) -> TlsStream<TcpStream> {
         let tcp = TcpStream::connect(&self.address).await.unwrap();
         tcp.set_nodelay(true).unwrap();
         let connector = TlsConnector::from(Arc::new(self.tls.clone()));
-        let tls = connector.connect(MEMBER_SERVER_NAME.try_into().unwrap(), tcp).await.unwrap();
+        connector.connect(MEMBER_SERVER_NAME.try_into().unwrap(), tcp).await.unwrap()
+    }
+
+    /// Returns as soon as the headers have arrived. An empty `content_type` is not sent.
+    pub async fn start(&self, method: &str, path: &str, content_type: &str, body: Bytes) -> http::Response<Incoming> {
+        let tls = self.connect().await;
         let mut request = http::Request::builder().method(method);
         for (name, value) in &self.headers {
             request = request.header(name, value);
