@@ -9,6 +9,7 @@ use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
 use serde::de::DeserializeOwned;
 
+use super::protobuf::{self, DecodeError};
 use super::{Error, Result};
 use crate::api::limits::{Permit, Room};
 use crate::api::ops::yaml_to_json;
@@ -62,10 +63,23 @@ pub(super) fn to_json(media_type: &str, body: Bytes) -> Result<Bytes> {
         // The Python client sends no Content-Type.
         "" | "application/json" => body,
         "application/yaml" => yaml_to_json(&body)?.into(),
-        other => return Err(Error::unsupported_media_type(other, "application/json, application/yaml")),
+        protobuf::CONTENT_TYPE => protobuf::to_json(&body).map_err(protobuf_error)?.into(),
+        other => {
+            let accepted = format!("application/json, application/yaml, {}", protobuf::CONTENT_TYPE);
+            return Err(Error::unsupported_media_type(other, &accepted));
+        }
     };
     check_depth(&json)?;
     Ok(json)
+}
+
+fn protobuf_error(error: DecodeError) -> Error {
+    let (code, reason) = match error {
+        DecodeError::UnsupportedKind { .. } => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType"),
+        DecodeError::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
+        DecodeError::TooDeep | DecodeError::Malformed { .. } => (StatusCode::BAD_REQUEST, "BadRequest"),
+    };
+    Error::new(code, reason, error.to_string())
 }
 
 /// Refuses JSON that nests too deeply, without parsing it.
