@@ -53,4 +53,6 @@ pub mod ports {
     pub const AGENT_METRICS: u16 = 10248;
     /// netd's metrics and health checks, on loopback by default.
     pub const NETD_METRICS: u16 = 10249;
+    /// Metadata key of `Pods.PortForward` to an agent: connect to the Pod's address, and not to its loopback interface.
+    pub const POD_ADDRESS_ONLY: &str = "trellis-pod-address-only";
 }

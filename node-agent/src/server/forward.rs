@@ -21,10 +21,12 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// How long the client has to say which port it wants.
 const START_WITHIN: Duration = Duration::from_secs(10);
 
-/// Opens the connection and carries both directions until both are finished.
+/// Opens the connection and carries both directions until both are finished. Without `loopback`, only the Pod's
+/// addresses are tried.
 pub async fn begin(
     service: &Service,
     mut input: Streaming<PortForwardData>,
+    loopback: bool,
     tx: Sender<Result<PortForwardData, Status>>,
 ) -> Result<(), Status> {
     let first = tokio::time::timeout(START_WITHIN, input.message())
@@ -40,17 +42,18 @@ pub async fn begin(
     if !view.attached {
         return Err(Status::failed_precondition(format!("pod {} has no network now", start.pod)));
     }
-    let stream = connect(service, &view, port).await?;
+    let stream = connect(service, &view, port, loopback).await?;
     tokio::spawn(carry(stream, first.data, input, tx));
     Ok(())
 }
 
-async fn connect(service: &Service, view: &PodView, port: u16) -> Result<TcpStream, Status> {
+async fn connect(service: &Service, view: &PodView, port: u16, loopback: bool) -> Result<TcpStream, Status> {
     let refused = |e: String| Status::failed_precondition(format!("port {port} of the Pod: {e}"));
     let shim = Shim::at(&service.ctx.shim_dir(view.uid()));
     let (netns, _) = shim.netns().await.map_err(|e| refused(e.to_string()))?;
     // What listens on "localhost" may have taken either address for that, as Node.js does.
-    let mut hosts: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let localhost: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let mut hosts = if loopback { localhost.to_vec() } else { Vec::new() };
     hosts.extend(view.addresses.iter().filter_map(|a| a.parse::<IpAddr>().ok()));
     let made = tokio::task::spawn_blocking(move || {
         trellis_sandbox::netns::inside(netns.as_fd(), || first_that_answers(&hosts, port))

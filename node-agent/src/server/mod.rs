@@ -181,7 +181,8 @@ impl Pods for Service {
         request: Request<Streaming<PortForwardData>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
         let (tx, rx) = tokio::sync::mpsc::channel(STREAM_QUEUE);
-        forward::begin(self, request.into_inner(), tx).await?;
+        let loopback = !request.metadata().contains_key(trellis_proto::ports::POD_ADDRESS_ONLY);
+        forward::begin(self, request.into_inner(), loopback, tx).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 }

@@ -11,7 +11,7 @@ pub mod metrics;
 pub mod nodes;
 pub mod oversize;
 pub mod pods;
-mod proxy;
+pub(crate) mod proxy;
 pub mod request_limiter;
 pub mod resources;
 pub mod response_buffer;

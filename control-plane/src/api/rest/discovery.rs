@@ -50,6 +50,8 @@ const CORE: Entry = Entry {
     categories: &[],
 };
 const POD: Entry = Entry { resource: "pods", ..CORE };
+const CONNECT_VERBS: &[&str] = &["create", "get"];
+const PROXY: Entry = Entry { subresource: "proxy", verbs: &["create", "delete", "get", "patch", "update"], ..CORE };
 const METRICS: Entry = Entry { group: metrics::GROUP, version: metrics::VERSION, verbs: &["get", "list"], ..CORE };
 
 /// What is served besides the registry's kinds and their subresources.
@@ -57,6 +59,12 @@ const EXTRA: &[Entry] = &[
     Entry { resource: "bindings", kind: "Binding", ..CORE },
     Entry { subresource: "binding", kind: "Binding", ..POD },
     Entry { subresource: "eviction", kind: "Eviction", kind_in: Some(("policy", "v1")), ..POD },
+    Entry { subresource: "log", kind: "Pod", verbs: &["get"], ..POD },
+    Entry { subresource: "attach", kind: "PodAttachOptions", verbs: CONNECT_VERBS, ..POD },
+    Entry { subresource: "exec", kind: "PodExecOptions", verbs: CONNECT_VERBS, ..POD },
+    Entry { subresource: "portforward", kind: "PodPortForwardOptions", verbs: CONNECT_VERBS, ..POD },
+    Entry { resource: "pods", kind: "PodProxyOptions", ..PROXY },
+    Entry { resource: "services", kind: "ServiceProxyOptions", ..PROXY },
     Entry {
         resource: "namespaces",
         subresource: "finalize",

@@ -59,6 +59,10 @@ impl Error {
         Self { details: Box::new(details), ..self }
     }
 
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
     /// The `Status` object.
     pub fn status(&self) -> Value {
         let mut status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
