@@ -88,6 +88,7 @@ async fn serve(args: Args, metrics_address: monitoring::Address) -> anyhow::Resu
     let failed = tokio::select! {
         () = running.failed() => true,
         () = running.tell_alive() => true,
+        () = running.restart_needed() => false,
         () = stop.cancelled() => false,
     };
     notify(STOPPING);

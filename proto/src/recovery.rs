@@ -67,7 +67,7 @@ pub struct Request {
     pub id: String,
     /// Where the state comes from.
     pub source: Source,
-    /// On a new machine: the hashes of its agent's and netd's keys, as [`crate::pki::request_key`] computes them.
+    /// The hashes of this machine's agent and netd keys, as [`crate::pki::request_key`] computes them.
     #[serde(default)]
     pub machine_keys: Vec<String>,
     /// On a new machine: the hash of the key of the `admin` certificate that was issued there.

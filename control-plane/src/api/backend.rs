@@ -33,7 +33,7 @@ fn propose_error(error: ProposeError, repeatable: bool) -> ApiError {
         ProposeError::Unknown { .. } => ApiError::Timeout(why),
         ProposeError::TooLarge(limit) => ApiError::TooLarge(limit),
         ProposeError::Encode(_) => ApiError::Internal(why),
-        ProposeError::Stopped(_) => ApiError::Unavailable { why, leader: None },
+        ProposeError::Stopped(_) | ProposeError::DiskFull(_) => ApiError::Unavailable { why, leader: None },
     }
 }
 

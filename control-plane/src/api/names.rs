@@ -10,6 +10,10 @@
 //! | `members/<name>` | a member's id and addresses, JSON |
 //! | `settings/<name>` | a [cluster setting](crate::settings), text |
 //! | `members-next-id` | the next member's id, decimal |
+//! | `members-first-id` | after a recovery or restore, the [lowest valid id](crate::raft::FIRST_MEMBER_ID), decimal |
+//! | `locked-out/<name>` | the record of a member that a recovery or restore left out |
+//! | `replaceable/<node>` | empty; the next machine to join under the name takes over its Node |
+//! | `administrators/<name>` | when an administrator was revoked and the keys issued since, JSON |
 
 use crate::store::{Op, Store, SysWhen};
 
@@ -47,6 +51,7 @@ pub fn freed(store: &Store, node: &str) -> Vec<Op> {
     let delete = |key| Op::SysDelete { key, when: SysWhen::Always };
     let last = Op::SysPut { key: departed(node), when: SysWhen::Always, value: found.value };
     let mut ops = vec![delete(registration(node)), last];
+    ops.extend(store.sys_get(&replaceable(node)).map(|_| delete(replaceable(node))));
     // One that is written anew makes no more of them.
     let known = store.sys_list(DEPARTED);
     if known.len() >= MAX_DEPARTED && known.iter().all(|(key, _)| *key != departed(node)) {
@@ -58,4 +63,19 @@ pub fn freed(store: &Store, node: &str) -> Vec<Op> {
 /// A member that joined.
 pub fn member(name: &str) -> String {
     format!("members/{name}")
+}
+
+/// A member that a recovery or restore left out.
+pub fn locked_out(name: &str) -> String {
+    format!("locked-out/{name}")
+}
+
+/// A node whose machine may be replaced.
+pub fn replaceable(node: &str) -> String {
+    format!("replaceable/{node}")
+}
+
+/// An administrator.
+pub fn administrator(name: &str) -> String {
+    format!("administrators/{name}")
 }

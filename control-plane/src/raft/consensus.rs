@@ -19,6 +19,7 @@ use super::machine::{Applied, Machine};
 use super::network::Peers;
 use super::proposer::Proposal;
 use super::reads::{self, at_leader, at_leader_within, leader_channel};
+use super::space::Space;
 use super::types::{
     LeaderError, LeaderHooks, Leadership, LeaseGrant, Member, MemberError, MemberStatus, NetworkReport, Overview,
     ProposeError, RaftStats,
@@ -49,6 +50,8 @@ pub(super) struct Inner {
     /// Membership changes run one at a time.
     pub(super) changing: Mutex<()>,
     pub(super) advertised: Advertised,
+    pub(super) space: Arc<Space>,
+    pub(super) locked_out: CancellationToken,
     pub(super) stopped: CancellationToken,
     /// When a leader was last heard.
     pub(super) heard: std::sync::Mutex<Instant>,
@@ -71,6 +74,7 @@ impl Inner {
         (peers, hooks, tuning): (Peers, Arc<dyn LeaderHooks>, Tuning),
         (leadership, applied): (watch::Receiver<Leadership>, watch::Receiver<Applied>),
         lock: Box<dyn Send + Sync>,
+        space: Arc<Space>,
     ) -> Self {
         Self {
             id,
@@ -83,6 +87,8 @@ impl Inner {
             applied,
             changing: Mutex::new(()),
             advertised: Advertised::default(),
+            space,
+            locked_out: CancellationToken::new(),
             stopped: CancellationToken::new(),
             heard: std::sync::Mutex::new(Instant::now()),
             lock: std::sync::Mutex::new(Some(lock)),
@@ -103,6 +109,7 @@ impl Inner {
             }
             () = self.stopped.cancelled() => Err(format!("member {} has stopped", self.id)),
             silent = reads::cut_off(self) => Err(cut_off_text(self.id, silent)),
+            () = self.space.stalled() => Err(self.disk_full_text()),
             () = tokio::time::sleep_until(deadline) => {
                 let has = self.applied.borrow().next_index;
                 Err(format!("member {} has applied the log up to {has}, not to {next_index} in time", self.id))
@@ -152,6 +159,9 @@ impl Consensus {
     /// request id, or when it certainly was not taken.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         command.check_limits()?;
+        if let Some(why) = self.disk_full() {
+            return Err(ProposeError::DiskFull(why));
+        }
         let encoded = command.encode().map_err(|e| ProposeError::Encode(e.to_string()))?;
         let (answer, answered) = oneshot::channel();
         let proposal = Proposal {
@@ -320,6 +330,7 @@ impl Consensus {
 
     /// Stops this member.
     pub async fn shutdown(&self) {
+        self.inner.space.close();
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }

@@ -51,6 +51,11 @@ pub(super) fn gently(piece: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether an operation failed for lack of space.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// A disk. Paths are absolute or relative to wherever the implementation says.
 pub trait Disk: Send + Sync + fmt::Debug + 'static {
     /// Makes a folder and its parents.
@@ -73,6 +78,10 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn sync_dir(&self, dir: &Path, site: SyncSite) -> io::Result<()>;
     /// Keeps other processes out of a folder until it is dropped.
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn Send + Sync>>;
+    /// The bytes that new files in a directory can use; `None` if that is unknown.
+    fn available(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// A file open for writing.
@@ -95,6 +104,12 @@ pub trait DiskFile: Send {
 pub struct RealDisk;
 
 impl Disk for RealDisk {
+    fn available(&self, dir: &Path) -> Option<u64> {
+        // Some file systems report no size at all.
+        let stats = rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0)?;
+        Some(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)
     }

@@ -44,6 +44,10 @@ pub(super) struct Written {
 impl Inner {
     /// Writes a batch through this member's own raft, which must lead.
     pub(super) async fn write_as_leader(&self, commands: Vec<Bytes>) -> Result<Written, Status> {
+        if let Some(why) = self.disk_full() {
+            // The caller tries again, and by then another member may lead.
+            return Err(Status::failed_precondition(why));
+        }
         let count = commands.len();
         let stopped = |e| Status::unavailable(format!("this member has stopped: {e}"));
         let mut results = self.raft.client_write_many(commands.into_iter().map(Payload)).await.map_err(stopped)?;
@@ -70,6 +74,7 @@ impl Inner {
 
     /// Confirms leadership with a majority; answers how far one must have applied to read.
     pub(super) async fn read_index_as_leader(&self) -> Result<u64, Status> {
+        let _pending = self.peers.reads.begin();
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.index() + 1),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(e))) => Err(wire::not_leader(e)),

@@ -8,8 +8,8 @@
 //! Owners: [`log`] what is durable, [`snapshots`] and [`machine`] the state, [`network`] and
 //! [`server`] what members say to each other, [`notices`] when commit notices are delayed,
 //! [`membership`] who they are, [`version`] which feature level they support,
-//! [`upkeep`] that log and disk stay bounded; [`Consensus`] is all that
-//! others hold.
+//! [`upkeep`] that log and disk stay bounded, [`space`] a full disk, [`offline`] and [`lockout`] rebuilding a
+//! cluster; [`Consensus`] is all that others hold.
 //!
 //! A member with an empty folder waits to be added; only [`Consensus::bootstrap`] makes a
 //! cluster. Elections are preceded by a pre-vote, so that a member returning from a partition
@@ -19,17 +19,20 @@ mod config;
 mod consensus;
 pub mod disk;
 mod leader;
+mod lockout;
 mod log;
 mod machine;
 mod membership;
 mod network;
 mod notices;
+pub mod offline;
 mod overview;
 mod proposer;
 mod reads;
 mod server;
 pub mod simdisk;
 mod snapshots;
+mod space;
 mod start;
 mod types;
 mod upkeep;
@@ -38,6 +41,7 @@ mod wire;
 
 pub use config::{Payload, Tuning, TypeConfig};
 pub use consensus::Consensus;
+pub use lockout::FIRST_MEMBER_ID;
 pub use log::LogStore;
 pub(crate) use machine::yield_to_calls;
 pub use machine::{Applied, Machine};

@@ -5,6 +5,7 @@
 //! neither waits behind a large append. HTTP/2 keepalives (the dialer's) end a stream whose
 //! peer lost power.
 
+mod acks;
 mod requests;
 mod transfer;
 
@@ -36,6 +37,7 @@ use super::config::TypeConfig;
 use super::notices::{self, Wanted};
 use super::types::Member;
 use super::wire;
+use acks::{Acks, Reads};
 
 /// An unreachable member is tried again this often: it costs a connect, and one that returns
 /// is brought up to date at once.
@@ -82,6 +84,10 @@ pub(super) struct Peers {
     channels: Arc<Mutex<HashMap<(String, Purpose), Channel>>>,
     /// What followers' callers wait for.
     pub(super) wanted: Wanted,
+    /// The reads that wait for followers' replies.
+    pub(super) reads: Reads,
+    /// A member has stopped answering or has refused a message; [`version`](super::version) asks it why.
+    pub(super) failed: Arc<Notify>,
     /// A follower found this member's snapshot damaged; [`upkeep`](super::upkeep) has a new one written.
     pub(super) damaged: Arc<Notify>,
     /// The snapshots on their way.
@@ -99,6 +105,8 @@ impl Peers {
             dialer,
             channels: Arc::default(),
             wanted: Wanted::default(),
+            reads: Reads::default(),
+            failed: Arc::default(),
             damaged: Arc::default(),
             sending: Default::default(),
             let_go: Arc::new(watch::Sender::new(0)),
@@ -188,6 +196,7 @@ impl Link {
     async fn pause_after(&mut self, status: &Status) {
         if !std::mem::replace(&mut self.failing, true) {
             tracing::warn!(member = self.address, error = status.message(), "cannot replicate to a member");
+            self.peers.failed.notify_one();
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -207,7 +216,10 @@ impl Link {
             };
             wire::decode(&reply.into_inner().payload)
         };
-        self.within(option.soft_ttl(), twice).await.map_err(|s| rpc_error(&s))
+        self.within(option.soft_ttl(), twice).await.map_err(|status| {
+            self.peers.failed.notify_one();
+            rpc_error(&status)
+        })
     }
 
     /// Runs a call for at most `limit`.
@@ -238,9 +250,12 @@ impl NetStreamAppend<TypeConfig> for Link {
         Box::pin(async move {
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
-            let (input, lease) = requests::lend(input);
+            let acks = Acks::new(self.peers.reads.clone());
+            let (input, lease) = requests::lend(acks.clone().track(input));
+            let sending = acks.clone();
             let requests = notices::joined(input, &self.peers.wanted, notices::HOLD).filter_map(move |request| {
                 counter.fetch_add(1, Ordering::Relaxed);
+                sending.sent();
                 // Cannot fail, see `wire::encode`; dropping it would stall, not corrupt.
                 std::future::ready(wire::append(&request).ok())
             });
@@ -258,7 +273,7 @@ impl NetStreamAppend<TypeConfig> for Link {
                 tracing::info!(member = self.address, "replication to a member resumed");
             }
             let let_go = self.peers.let_go.subscribe();
-            let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, lease, let_go));
+            let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, acks, lease, let_go));
             Ok(results)
         })
     }
@@ -270,32 +285,36 @@ impl NetStreamAppend<TypeConfig> for Link {
 fn results<L: Send>(
     replies: Streaming<RaftMessage>,
     sent: Arc<AtomicU64>,
+    acks: Acks,
     lease: L,
     let_go: watch::Receiver<u64>,
 ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
-    let begin = Replies { replies, let_go, received: 0, next: 0 };
+    let begin = Replies { replies, acks, let_go, received: 0, next: 0 };
     futures::stream::unfold(Some(begin), move |state| {
         let _held = &lease;
         let sent = sent.clone();
         async move {
             let mut state = state?;
-            let reply = match state.message().await {
-                Ok(Some(reply)) => wire::decode::<StreamAppendResult<TypeConfig>>(&reply.payload),
-                Ok(None) if state.received >= sent.load(Ordering::Relaxed) => return None,
-                Ok(None) => Err(Status::unavailable("the follower ended the stream")),
-                Err(status) => Err(status),
-            };
-            match reply {
-                Ok(result) => {
-                    state.received += 1;
-                    if let Ok(Some(matched)) = &result {
-                        state.next = matched.index + 1;
+            state.acks.resume();
+            loop {
+                let reply = match state.message().await {
+                    Ok(Some(reply)) => wire::decode::<StreamAppendResult<TypeConfig>>(&reply.payload),
+                    Ok(None) if state.received >= sent.load(Ordering::Relaxed) => return None,
+                    Ok(None) => Err(Status::unavailable("the follower ended the stream")),
+                    Err(status) => Err(status),
+                };
+                match reply {
+                    Ok(Ok(matched)) => {
+                        state.received += 1;
+                        state.next = matched.map_or(state.next, |id| id.index + 1);
+                        if state.acks.admits(matched) {
+                            return Some((Ok(Ok(matched)), Some(state)));
+                        }
                     }
                     // After a refusal the follower ends the stream, whatever else was sent.
-                    let next = result.is_ok().then_some(state);
-                    Some((Ok(result), next))
+                    Ok(refusal) => return Some((Ok(refusal), None)),
+                    Err(status) => return Some((Err(rpc_error(&status)), None)),
                 }
-                Err(status) => Some((Err(rpc_error(&status)), None)),
             }
         }
     })
@@ -304,6 +323,7 @@ fn results<L: Send>(
 /// What a follower answers, and how far it is.
 struct Replies {
     replies: Streaming<RaftMessage>,
+    acks: Acks,
     let_go: watch::Receiver<u64>,
     received: u64,
     /// The entry after the last one that it has.

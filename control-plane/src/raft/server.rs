@@ -101,7 +101,13 @@ impl Raft for RaftService {
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<Replies>, Status> {
         // Ends at the first broken message: the leader starts another stream then.
         let inner = self.inner.clone();
-        let requests = request.into_inner().map_while_ok().inspect(move |_| inner.hear());
+        let requests = request.into_inner().map_while_ok().take_while(move |request| {
+            let accepted = inner.refuse_former_member(&request.vote).is_ok();
+            if accepted {
+                inner.hear();
+            }
+            std::future::ready(accepted)
+        });
         let results = self.raft.stream_append(requests);
         let replies = results.map(|result| wire::message(&result.map_err(stopped)?));
         Ok(Response::new(Box::pin(replies)))
@@ -109,6 +115,7 @@ impl Raft for RaftService {
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request: VoteRequest<TypeConfig> = wire::decode(&request.into_inner().payload)?;
+        self.inner.refuse_former_member(&request.vote)?;
         if let Some(refusal) = self.refuse_blank() {
             return wire::message(&refusal).map(Response::new);
         }
@@ -118,6 +125,7 @@ impl Raft for RaftService {
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let request: VoteRequest<TypeConfig> = wire::decode(&request.into_inner().payload)?;
+        self.inner.refuse_former_member(&request.vote)?;
         if let Some(refusal) = self.refuse_blank() {
             return wire::message(&refusal).map(Response::new);
         }
@@ -132,13 +140,18 @@ impl Raft for RaftService {
     }
 
     async fn version(&self, _: Request<VersionRequest>) -> Result<Response<VersionReply>, Status> {
-        Ok(Response::new(VersionReply { feature_level: self.inner.tuning.feature_level, ..VersionReply::default() }))
+        Ok(Response::new(VersionReply {
+            feature_level: self.inner.tuning.feature_level,
+            disk_full: self.inner.space.is_full(),
+            first_member_id: self.inner.first_member_id(),
+        }))
     }
 
     async fn snapshot(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftMessage>, Status> {
         let mut chunks = request.into_inner();
         let first = chunks.message().await?.ok_or_else(|| Status::invalid_argument("an empty snapshot stream"))?;
         let (vote, meta): (Vote, SnapshotMeta) = wire::decode(&first.payload)?;
+        self.inner.refuse_former_member(&vote)?;
         tracing::info!(snapshot = ?meta.last_log_id, "receiving a snapshot from the leader");
         let draft = self.receive(&meta, chunks).await?;
         let snapshot = self.snapshots.reopen(&draft).map_err(disk)?;

@@ -124,6 +124,8 @@ struct State {
     failing: bool,
     /// No room in this folder.
     full: Option<PathBuf>,
+    /// No file can grow.
+    exhausted: bool,
 }
 
 /// See the module. Clones are the same disk; a clone made before a power cut is dead after it.
@@ -147,6 +149,7 @@ impl SimDisk {
             sync_takes: Duration::ZERO,
             failing: false,
             full: None,
+            exhausted: false,
         };
         Self { state: Arc::new(Mutex::new(state)), life: 0 }
     }
@@ -164,6 +167,11 @@ impl SimDisk {
     /// From now on there is no room for new files in this folder; `None`: in each again.
     pub fn fill_up(&self, dir: Option<&Path>) {
         self.lock_state().full = dir.map(Path::to_path_buf);
+    }
+
+    /// While this is set the disk reports no free space, and no file can grow.
+    pub fn exhaust(&self, exhausted: bool) {
+        self.lock_state().exhausted = exhausted;
     }
 
     /// From now on each fsync of a file fails, until the next life. As with Linux, what it was to write is
@@ -247,6 +255,10 @@ impl State {
 }
 
 impl Disk for SimDisk {
+    fn available(&self, _dir: &Path) -> Option<u64> {
+        self.lock_state().exhausted.then_some(0)
+    }
+
     fn create_dir(&self, _dir: &Path) -> io::Result<()> {
         self.alive().map(drop)
     }
@@ -319,17 +331,23 @@ struct SimFile {
 
 impl DiskFile for SimFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let _alive = self.disk.alive()?;
+        let state = self.disk.alive()?;
         let mut content = lock_content(&self.inode);
+        if state.exhausted && content.current.len() < offset as usize + bytes.len() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         Content::put(&mut content.current, offset as usize, bytes);
         content.pending.push(Write::Bytes { offset: offset as usize, bytes: bytes.to_vec() });
         Ok(())
     }
 
     fn preallocate(&mut self, length: u64) -> io::Result<()> {
-        let _alive = self.disk.alive()?;
+        let state = self.disk.alive()?;
         let mut content = lock_content(&self.inode);
         if content.current.len() < length as usize {
+            if state.exhausted {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
             content.current.resize(length as usize, 0);
             content.pending.push(Write::Length(length as usize));
         }

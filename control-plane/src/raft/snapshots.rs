@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::config::SnapshotMeta;
+use super::config::{LogId, SnapshotMeta};
 use super::disk::{Disk, DiskFile, PIECE_BYTES, SyncSite, gently};
-use crate::store::snapshot::{Capture, read_from};
+use crate::store::snapshot::{Capture, SnapshotError, check, read_from};
 use crate::store::{HistoryLimits, State};
 
 const MAGIC: &[u8; 8] = b"TRLSNAP\x01";
@@ -105,6 +105,16 @@ fn invalid(path: &Path, why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("snapshot {}: {why}", path.display()))
 }
 
+/// Tells damage (`InvalidData`) from a newer format (`Unsupported`) and from a failing disk.
+fn unreadable(path: &Path, error: SnapshotError) -> io::Error {
+    match error {
+        SnapshotError::Io(e) if e.kind() == io::ErrorKind::UnexpectedEof => invalid(path, "the file is truncated"),
+        SnapshotError::Io(e) => e,
+        SnapshotError::Version(_) => io::Error::new(io::ErrorKind::Unsupported, error),
+        SnapshotError::Magic | SnapshotError::Damaged(..) => invalid(path, error),
+    }
+}
+
 fn name(meta: &SnapshotMeta) -> String {
     let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.committed_leader_id().term, id.index));
     format!("{index:016x}-{term:016x}.snap")
@@ -145,6 +155,15 @@ impl Snapshots {
         };
         let file = SnapshotFile { reader: self.disk.reader(path)?, path: path.clone() };
         Ok(Some((meta.clone(), file)))
+    }
+
+    /// Checks the checksums of the current snapshot, and returns the last log entry that it includes.
+    pub(super) fn verify(&self) -> io::Result<Option<LogId>> {
+        let Some((_, file)) = self.current()? else { return Ok(None) };
+        let mut input = BufReader::with_capacity(WRITE_BYTES, file.reader);
+        let meta = read_meta(&mut input, &file.path)?;
+        check(&mut input).map_err(|e| unreadable(&file.path, e))?;
+        Ok(meta.last_log_id)
     }
 
     pub(super) fn owns(&self, path: &Path) -> bool {
@@ -233,7 +252,7 @@ impl Draft {
 
 fn read_meta(input: &mut dyn Read, path: &Path) -> io::Result<SnapshotMeta> {
     let mut head = [0; 16];
-    input.read_exact(&mut head)?;
+    input.read_exact(&mut head).map_err(|e| unreadable(path, e.into()))?;
     if head[..7] != MAGIC[..7] {
         return Err(invalid(path, "not a snapshot file"));
     }
@@ -247,7 +266,7 @@ fn read_meta(input: &mut dyn Read, path: &Path) -> io::Result<SnapshotMeta> {
         return Err(invalid(path, "its description is damaged"));
     }
     let mut described = vec![0; word(8) as usize];
-    input.read_exact(&mut described)?;
+    input.read_exact(&mut described).map_err(|e| unreadable(path, e.into()))?;
     if crc32fast::hash(&described) != word(12) {
         return Err(invalid(path, "its description is damaged"));
     }
@@ -258,7 +277,7 @@ fn read_meta(input: &mut dyn Read, path: &Path) -> io::Result<SnapshotMeta> {
 pub(super) fn read_state(file: SnapshotFile, limits: HistoryLimits) -> io::Result<(SnapshotMeta, State)> {
     let mut input = BufReader::with_capacity(WRITE_BYTES, file.reader);
     let meta = read_meta(&mut input, &file.path)?;
-    let state = read_from(&mut input, limits).map_err(|e| invalid(&file.path, e))?;
+    let state = read_from(&mut input, limits).map_err(|e| unreadable(&file.path, e))?;
     Ok((meta, state))
 }
 

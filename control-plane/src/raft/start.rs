@@ -1,7 +1,7 @@
 //! Starting a member: open its folder, run raft, serve, keep house.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -18,7 +18,7 @@ use super::network::{Dialer, Network, Peers};
 use super::server::{self, PeerServices};
 use super::snapshots::Snapshots;
 use super::types::{LeaderHooks, Leadership};
-use super::{leader, membership, proposer, reads, upkeep};
+use super::{leader, membership, proposer, reads, space, upkeep};
 use crate::store::Store;
 
 /// What a member is started with.
@@ -60,23 +60,39 @@ pub enum StartError {
     Raft(String),
 }
 
+impl StartError {
+    /// Whether the log or the snapshot is corrupt. Files that a newer release wrote are not.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Data { source, .. } if source.kind() == io::ErrorKind::InvalidData)
+    }
+}
+
 /// What a member's folder holds.
-struct Opened {
-    lock: Box<dyn Send + Sync>,
-    log: LogStore,
-    snapshots: Arc<Snapshots>,
+pub(super) struct Opened {
+    pub lock: Box<dyn Send + Sync>,
+    pub log: LogStore,
+    pub snapshots: Arc<Snapshots>,
+}
+
+impl Opened {
+    /// Reads and checks all files. Damage is reported as `InvalidData`.
+    pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path, tuning: &Tuning) -> io::Result<Self> {
+        disk.create_dir(dir)?;
+        let lock = disk.lock(dir)?;
+        let snapshots = Snapshots::open(disk.clone(), &dir.join("snapshots"))?;
+        let covered = snapshots.verify()?;
+        let log = LogStore::open(disk, &dir.join("log"), tuning)?;
+        if let Some(purged) = log.purged().filter(|purged| Some(*purged) > covered) {
+            let text = format!("the snapshot that holds the Raft log up to entry {} is missing", purged.index);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(Self { lock, log, snapshots })
+    }
 }
 
 async fn open(options: &Options) -> Result<Opened, StartError> {
     let (disk, tuning, dir) = (options.disk.clone(), options.tuning.clone(), options.data_dir.clone());
-    let open = move || {
-        disk.create_dir(&dir)?;
-        Ok(Opened {
-            lock: disk.lock(&dir)?,
-            log: LogStore::open(disk.clone(), &dir.join("log"), &tuning)?,
-            snapshots: Snapshots::open(disk, &dir.join("snapshots"))?,
-        })
-    };
+    let open = move || Opened::open(disk, &dir, &tuning);
     let opened = tokio::task::spawn_blocking(open).await;
     let opened = opened.map_err(io::Error::other).and_then(|o| o);
     opened.map_err(|source| StartError::Data { id: options.id, dir: options.data_dir.clone(), source })
@@ -103,6 +119,7 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
         (peers, options.hooks, options.tuning.clone()),
         (leadership, applied),
         lock,
+        log.space().clone(),
     ));
     let stop = inner.stopped.clone();
     let (proposals, proposed) = mpsc::channel(proposer::QUEUE);
@@ -112,6 +129,9 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     run(&stop, Box::pin(leader::hear_news(inner.clone())));
     run(&stop, Box::pin(membership::see_through(inner.clone())));
     run(&stop, Box::pin(server::catch_up(raft.clone(), blank.clone())));
+    inner.space.check();
+    run(&stop, Box::pin(space::monitor(inner.space.clone())));
+    run(&stop, Box::pin(space::step_down_when_full(inner.clone())));
     let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
     run(&stop, Box::pin(upkeep));
     tokio::spawn(async move {

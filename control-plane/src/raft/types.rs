@@ -148,6 +148,9 @@ pub enum ProposeError {
     /// This member is stopping, or its disk failed.
     #[error("this member has stopped: {0}")]
     Stopped(String),
+    /// Refused before it was sent. Another member may accept it.
+    #[error("{0}")]
+    DiskFull(String),
 }
 
 /// Why something only the leader can do was not done.

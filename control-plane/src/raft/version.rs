@@ -13,8 +13,8 @@ use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Code;
 use trellis_proto::patience::stretched;
-use trellis_proto::peer::VersionRequest;
 use trellis_proto::peer::raft_client::RaftClient;
+use trellis_proto::peer::{VersionReply, VersionRequest};
 
 use super::consensus::{Consensus, Inner};
 use super::types::{Member, MemberError};
@@ -55,11 +55,20 @@ pub(super) async fn probe(inner: &Inner, member: &Member) -> Option<u32> {
     if member.id == inner.id {
         return Some(inner.tuning.feature_level);
     }
+    Some(ask(inner, member).await?.feature_level.max(FIRST_FEATURE_LEVEL))
+}
+
+/// Calls `Raft.Version` on another member, and notices if that one has [locked this one out](super::lockout).
+pub(super) async fn ask(inner: &Inner, member: &Member) -> Option<VersionReply> {
     // Not a shared channel: followers would otherwise keep idle connections to each other alive.
     let mut client = RaftClient::new(inner.peers.dial(&member.peer_address).ok()?);
     match tokio::time::timeout(stretched(PROBE_TIMEOUT), client.version(VersionRequest {})).await.ok()? {
-        Ok(reply) => Some(reply.into_inner().feature_level.max(FIRST_FEATURE_LEVEL)),
-        Err(status) if status.code() == Code::Unimplemented => Some(FIRST_FEATURE_LEVEL),
+        Ok(reply) if reply.get_ref().first_member_id > inner.id => {
+            inner.locked_out.cancel();
+            None
+        }
+        Ok(reply) => Some(reply.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => Some(VersionReply::default()),
         Err(status) => {
             tracing::debug!(%member, error = status.message(), "cannot get a member's feature level");
             None
@@ -92,10 +101,12 @@ impl Consensus {
         let mut membership = self.inner.raft.server_metrics();
         loop {
             leadership.mark_unchanged();
-            let pause = if self.negotiate_once().await { POLL_SETTLED } else { POLL_UNSETTLED };
+            let settled = self.negotiate_once().await;
+            let pause = if settled { POLL_SETTLED } else { POLL_UNSETTLED };
             let running = tokio::select! {
                 changed = leadership.changed() => changed.is_ok(),
                 changed = membership.changed() => changed.is_ok(),
+                () = self.inner.peers.failed.notified(), if settled => true,
                 () = tokio::time::sleep(pause) => true,
             };
             if !running {

@@ -18,7 +18,7 @@ use crate::raft::LogStore;
 use crate::raft::disk::RealDisk;
 use crate::store::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Store};
 
-const FILE: &str = "member.json";
+pub(super) const FILE: &str = "member.json";
 /// Between two rounds of asking the other members.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
 /// How long one round may take.
@@ -50,10 +50,17 @@ pub(super) async fn resolve(settings: &Settings) -> Result<Identity, RunError> {
     let identity = if settings.bootstrap.is_some() && alone {
         Identity { version: FIRST_FEATURE_LEVEL, id: me.id, bootstrap: true }
     } else {
-        let id = ask(settings).await?;
+        let id = ask(settings, None).await?;
         Identity { version: FIRST_FEATURE_LEVEL, id, bootstrap: false }
     };
     file::write_compact(&path, &identity)?;
+    Ok(identity)
+}
+
+/// Writes the ID of a member that did not create its cluster.
+pub(super) fn record(data_dir: &Path, id: u64) -> Result<Identity, RunError> {
+    let identity = Identity { version: FIRST_FEATURE_LEVEL, id, bootstrap: false };
+    file::write_compact(&data_dir.join(FILE), &identity)?;
     Ok(identity)
 }
 
@@ -110,14 +117,15 @@ pub(super) fn request(settings: &Settings, fresh: bool) -> AddMemberRequest {
     AddMemberRequest { name, api_address, peer_address, fresh, feature_level: settings.tuning.feature_level }
 }
 
-async fn ask(settings: &Settings) -> Result<u64, RunError> {
+/// Asks the others for an unused ID until they answer. Meanwhile `problem` is logged as an error.
+pub(super) async fn ask(settings: &Settings, problem: Option<&str>) -> Result<u64, RunError> {
     let others = others(settings)?;
     let mut said: Option<Instant> = None;
     loop {
         let why = match &others {
+            None if problem.is_some() => "node.json names no other member".to_owned(),
             None => "node.json names no other member, and there is no bootstrap.json: refusing to create a second \
-                     cluster. Restore the data directory, or run `trellis node reset` and `trellis cluster \
-                     init` and apply a backup"
+                     cluster. Put the data directory back, or run `sudo trellis cluster restore BACKUP` here"
                 .to_owned(),
             Some(others) => {
                 let request = request(settings, true);
@@ -136,7 +144,10 @@ async fn ask(settings: &Settings) -> Result<u64, RunError> {
             }
         };
         if said.is_none_or(|at| at.elapsed() >= SAY_EVERY) {
-            tracing::info!(why, "asking the other members to be added");
+            match problem {
+                Some(problem) => tracing::error!(waiting_because = why, "{problem}"),
+                None => tracing::info!(why, "asking the other members to be added"),
+            }
             said = Some(Instant::now());
         }
         tokio::time::sleep(ASK_PAUSE).await;

@@ -9,8 +9,10 @@ mod apart;
 mod http_server;
 mod identity;
 mod monitor;
+mod rebuild;
 mod servers;
 mod serving_names;
+mod startup;
 mod upkeep;
 
 use std::net::SocketAddr;
@@ -34,7 +36,7 @@ use crate::controllers::{self, PodRange};
 use crate::leader::{self, Controllers};
 use crate::nodes::{NodeRegistry, SharedGossip, presence, subscriber};
 use crate::raft::disk::RealDisk;
-use crate::raft::{self, Consensus, Member, Options, StartError, TlsDialer};
+use crate::raft::{Consensus, Member, Options, StartError, TlsDialer};
 use crate::reconcile::AdmittedWriter;
 use crate::store::Store;
 
@@ -98,30 +100,29 @@ pub struct Running {
     tasks: JoinSet<()>,
     servers: CancellationToken,
     controllers: apart::Pulse,
+    settings: Settings,
 }
 
 /// Starts a member and answers once it serves; `stop` ends its attempts to do so.
 ///
 /// # Errors
 /// [`RunError`].
-pub async fn start(settings: Settings, stop: CancellationToken) -> Result<Running, RunError> {
+pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Running, RunError> {
     let me = settings.me()?.clone();
-    let starting = identity::resolve(&settings);
-    let identity = tokio::select! {
-        identity = starting => identity?,
-        () = stop.cancelled() => return Err(RunError::Stopped),
-    };
     let (registry, gossip) = (NodeRegistry::new(), SharedGossip::new());
-    let options = Options {
-        id: identity.id,
-        cluster_name: settings.node.cluster_name.clone(),
-        data_dir: settings.data_dir.join("raft"),
-        disk: Arc::new(RealDisk),
-        dialer: Arc::new(TlsDialer(ClientTls::to_member(&settings.credentials)?)),
-        hooks: Arc::new(registry.clone()),
-        tuning: settings.tuning.clone(),
+    let options = |settings: &Settings, id| {
+        Ok(Options {
+            id,
+            cluster_name: settings.node.cluster_name.clone(),
+            data_dir: settings.data_dir.join("raft"),
+            disk: Arc::new(RealDisk),
+            dialer: Arc::new(TlsDialer(ClientTls::to_member(&settings.credentials)?)),
+            hooks: Arc::new(registry.clone()),
+            tuning: settings.tuning.clone(),
+        })
     };
-    let (consensus, peers) = raft::start(options, Store::default()).await?;
+    let started = stop.run_until_cancelled(startup::start_raft(&mut settings, options)).await;
+    let (identity, consensus, peers) = started.ok_or(RunError::Stopped)??;
     let ops = Ops::new(Arc::new(consensus.clone()), Sealer::new(settings.kek.clone()));
     let servers = CancellationToken::new();
     let mut tasks = JoinSet::new();
@@ -148,7 +149,7 @@ pub async fn start(settings: Settings, stop: CancellationToken) -> Result<Runnin
     servers::serve_api(&settings, api_at, &consensus, &ops, &servers, &mut tasks).await?;
     let controllers = beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
     tracing::info!(id = identity.id, api = %api_at, peers = %peer_at, "serving");
-    Ok(Running { consensus, ops, tasks, servers, controllers })
+    Ok(Running { consensus, ops, tasks, servers, controllers, settings })
 }
 
 /// Starts the negotiation. A cluster's only member also waits for its result, so that a new cluster serves every kind
@@ -286,6 +287,11 @@ impl Running {
         self.consensus.stopped().await;
     }
 
+    /// Returns when the process must stop and be started again: for a recovery or restore, or because it is locked out.
+    pub async fn restart_needed(&self) {
+        startup::restart_needed(&self.settings, &self.consensus).await;
+    }
+
     /// Tells the service manager's watchdog of life, as often as it asks and both Raft's own loop
     /// and the controllers' thread answer. Never ends.
     pub async fn tell_alive(&self) {
@@ -293,7 +299,7 @@ impl Running {
         loop {
             watchdog.due().await;
             // A question that goes through the loop which appends, votes and applies.
-            self.consensus.is_initialized().await;
+            self.consensus.responsive().await;
             match tokio::time::timeout(PULSE_WITHIN, self.controllers.beats()).await {
                 Ok(true) => notify(ALIVE),
                 _ => tracing::error!("the controller thread is not responding; skipping the systemd watchdog ping"),

@@ -27,6 +27,7 @@ use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::nodes_server::NodesServer;
 use trellis_proto::api::pods_server::PodsServer;
+use trellis_proto::api::recovery_server::RecoveryServer;
 use trellis_proto::api::resources_server::ResourcesServer;
 use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
@@ -35,7 +36,7 @@ use trellis_proto::tls::{ClientAuth, server_config};
 
 use super::{RunError, http_server};
 use crate::api::agents::Agents;
-use crate::api::cluster::{ClusterService, refuse_replaced};
+use crate::api::cluster::{ClusterService, close_on_revocation, refuse_replaced};
 use crate::api::grpc::access::AccessService;
 use crate::api::grpc::discovery::DiscoveryService;
 use crate::api::grpc::evictions::EvictionsService;
@@ -125,7 +126,10 @@ impl Handler {
     /// Serves everybody but machines that were replaced.
     async fn grpc(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let Services { grpc, ops, limits, .. } = &*self.0;
-        refuse_replaced(ops, request.extensions().get()).await?;
+        // Raft checks member IDs instead: a member that catches up may not know yet that its leader was readmitted.
+        if !request.uri().path().starts_with("/trellis.peer.v1.Raft/") {
+            refuse_replaced(ops, request.extensions().get()).await?;
+        }
         let (request, _place) = take_in(limits, log_in(ops, request).await?).await?;
         let Ok(response) = grpc.clone().oneshot(request).await;
         Ok(until_sent(response))
@@ -139,11 +143,11 @@ fn is_grpc(request: &http::Request<Body>) -> bool {
 }
 
 /// Sorts connections by the keepalive that they need: administrators' gRPC clients, machines, and all others.
-fn parted(mut incoming: Incoming) -> [Incoming; 3] {
+fn parted(mut incoming: Incoming, ops: Ops) -> [Incoming; 3] {
     let [(people, of_people), (machines, of_machines), (others, of_others)] = [(); 3].map(|()| mpsc::channel(1));
     tokio::spawn(async move {
         loop {
-            let connection = tokio::select! {
+            let mut connection = tokio::select! {
                 next = incoming.next() => match next {
                     Some(connection) => connection,
                     None => return,
@@ -151,6 +155,9 @@ fn parted(mut incoming: Incoming) -> [Incoming; 3] {
                 // The port is free again at once when the server stops.
                 () = machines.closed() => return,
             };
+            if let Ok(connection) = &mut connection {
+                close_on_revocation(&ops, connection);
+            }
             let grpc_client = connection.as_ref().ok().filter(|connection| !connection.offered_http1());
             let server = match grpc_client.and_then(|connection| connection.connect_info().identity) {
                 Some(Identity::Admin(_)) => &people,
@@ -167,7 +174,7 @@ fn parted(mut incoming: Incoming) -> [Incoming; 3] {
 
 /// On the API's ports.
 fn serve_all(handler: &Handler, incoming: Incoming, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
-    let [people, machines, others] = parted(incoming);
+    let [people, machines, others] = parted(incoming, handler.0.ops.clone());
     serve(handler.clone(), people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE), stop, tasks);
     serve(handler.clone(), machines, server(KEEPALIVE_TIMEOUT), stop, tasks);
     tasks.spawn(http_server::serve(handler.clone(), others, stop.clone()));
@@ -280,6 +287,7 @@ fn api_routes(
     tasks.spawn(tell_health(health, consensus.clone(), stop.clone()));
     let resources = ResourcesService::new(ops.clone(), limits.clone(), consensus.leadership(), stop.clone());
     let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
+    let recovery = RecoveryServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
@@ -292,6 +300,7 @@ fn api_routes(
         .add_service(InterceptedService::new(access, require_identity))
         .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(evictions, require_identity))
+        .add_service(InterceptedService::new(recovery, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(cluster_settings, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))

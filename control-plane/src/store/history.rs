@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use super::{GroupKind, Key, Versioned};
 
+/// The entry of [`History::dropped`] that applies to every kind.
+const ALL_KINDS: &str = "";
+
 /// One change of one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
@@ -77,6 +80,11 @@ impl History {
         Self { floor, dropped, ..Self::new(limits) }
     }
 
+    /// A history in which every kind is compacted up to `revision`.
+    pub(super) fn beginning_at(limits: HistoryLimits, revision: u64) -> Self {
+        Self::restore(limits, revision, BTreeMap::from([(ALL_KINDS.to_owned(), revision)]))
+    }
+
     pub(super) fn limits(&self) -> HistoryLimits {
         self.limits
     }
@@ -136,7 +144,8 @@ impl History {
         if kinds.is_empty() {
             return self.floor;
         }
-        kinds.iter().filter_map(|k| self.dropped.get(&k.kind).copied()).max().unwrap_or(0)
+        let names = kinds.iter().map(|k| k.kind.as_str()).chain([ALL_KINDS]);
+        names.filter_map(|name| self.dropped.get(name).copied()).max().unwrap_or(0)
     }
 
     /// Events after `revision`, oldest first.

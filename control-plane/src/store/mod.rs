@@ -25,6 +25,7 @@ mod history;
 mod index;
 mod ordered;
 mod page;
+mod renumber;
 mod requests;
 pub mod snapshot;
 mod state;

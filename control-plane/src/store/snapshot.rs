@@ -126,6 +126,18 @@ impl Capture {
         self.head.revision
     }
 
+    /// The number of live objects.
+    pub fn objects(&self) -> usize {
+        self.live.len()
+    }
+
+    /// Leaves out the history and the remembered requests. A backup must not contain deleted objects.
+    #[must_use]
+    pub fn without_history(self) -> Self {
+        let head = Head { floor: self.head.revision, ..self.head };
+        Self { head, events: Vec::new(), requests: Vec::new(), ..self }
+    }
+
     /// Writes it.
     pub fn write_to(&self, out: &mut impl Write) -> io::Result<()> {
         out.write_all(MAGIC)?;

@@ -139,13 +139,14 @@ impl ClusterService {
         let keys = keys.map_err(|e| ApiError::BadRequest(e.to_string()))?;
         let used = Use { purpose: purpose.to_owned(), at_millis: now_millis() };
         let used = TokenRecord { used: Some(used), ..record };
+        let replaceable = names::replaceable(&r.node_name);
+        let (when, name_is_free) = match store.sys_get(&replaceable) {
+            Some(_) => (SysWhen::Always, Op::SysDelete { key: replaceable, when: SysWhen::Exists }),
+            None => (SysWhen::Absent, Op::Check { key: key_of(Resource::Node, "", &r.node_name), when: When::Absent }),
+        };
         let mut all = vec![
-            Op::SysPut {
-                key: names::registration(&r.node_name),
-                when: SysWhen::Absent,
-                value: to_json(&Registration { keys })?,
-            },
-            Op::Check { key: key_of(Resource::Node, "", &r.node_name), when: When::Absent },
+            Op::SysPut { key: names::registration(&r.node_name), when, value: to_json(&Registration { keys })? },
+            name_is_free,
             Op::SysPut { key: names::token(token_id), when: SysWhen::Revision(at.revision), value: to_json(&used)? },
         ];
         let mut id = 0;
@@ -169,6 +170,8 @@ impl ClusterService {
             };
             let key = names::member(&r.node_name);
             all.push(Op::SysPut { key, when: SysWhen::Absent, value: to_json(&record)? });
+            let key = names::locked_out(&r.node_name);
+            all.extend(store.sys_get(&key).map(|_| Op::SysDelete { key, when: SysWhen::Always }));
         }
         match self.ops.backend().propose(Command::new(now_millis(), all)).await? {
             Outcome::Done { .. } => Ok(Some(id)),
@@ -180,7 +183,8 @@ impl ClusterService {
                     why: format!(
                         "a machine has joined as {node:?} already: join under another name, or \
                          remove it first (`trellis delete node {node}`, and `trellis cluster \
-                         remove {node}` if it is a member or never became a Node)"
+                         remove {node}` if it is a member or never became a Node). To keep its Node and Pods, run \
+                         `trellis cluster replace {node}` instead"
                     ),
                 })
             }

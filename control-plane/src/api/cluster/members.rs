@@ -102,7 +102,7 @@ impl ClusterService {
                 used: record.used || r.fresh,
             };
             let mut all = Vec::new();
-            if r.fresh && record.used {
+            if r.fresh && (record.used || self.consensus.is_former_id(record.id)) {
                 let (id, op) = next_member_id(self.ops.store())?;
                 next.id = id;
                 all.push(op);

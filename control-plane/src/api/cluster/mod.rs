@@ -1,9 +1,13 @@
 //! The Cluster service: the control plane about itself.
 
+mod administrators;
 mod config;
 mod join;
 mod members;
+mod recovery;
 mod replaced;
+mod revoked;
+mod sole_member;
 pub mod token;
 
 use std::collections::BTreeSet;
@@ -21,6 +25,8 @@ use trellis_proto::tls::Credentials;
 
 pub use config::{Bootstrap, ClusterConfig, MemberRecord, Registration, seed};
 pub use replaced::refuse_replaced;
+pub use revoked::{close_on_revocation, refuse_revoked};
+pub use sole_member::make_sole_member;
 
 use super::names;
 use super::ops::{ApiError, Ops};
@@ -28,6 +34,7 @@ use super::session::{Limits, address_of, forbidden};
 use super::status::status;
 use crate::auth::Caller;
 use crate::raft::Consensus;
+use administrators::Holder;
 
 /// Members being added at once; a cluster has five at most.
 const ADDING_AT_ONCE: usize = 8;
@@ -41,6 +48,7 @@ pub struct ClusterService {
     credentials: Arc<Credentials>,
     gossip_key: Key,
     adding: Arc<Semaphore>,
+    backups: Arc<Semaphore>,
     /// Ids of members that this one is adding because they asked.
     being_added: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -55,7 +63,8 @@ impl ClusterService {
     /// On this member; `gossip_key` is handed to machines that join.
     pub fn new(ops: Ops, consensus: Consensus, limits: Limits, credentials: Arc<Credentials>, gossip_key: Key) -> Self {
         let adding = Arc::new(Semaphore::new(ADDING_AT_ONCE));
-        Self { ops, consensus, limits, credentials, gossip_key, adding, being_added: Arc::default() }
+        let backups = Arc::new(Semaphore::new(recovery::BACKUPS_AT_ONCE));
+        Self { ops, consensus, limits, credentials, gossip_key, adding, backups, being_added: Arc::default() }
     }
 
     /// The CA, its key opened.
@@ -148,6 +157,9 @@ impl Cluster for ClusterService {
         if !own && let Some(id) = self.is_member_already(&r).map_err(status)? {
             return Ok(Response::new(api::MembersReply { your_id: id, unchanged: true, ..self.membership().await }));
         }
+        if !own && let Some(your_id) = self.readmit(&r.name).await.map_err(status)? {
+            return Ok(Response::new(api::MembersReply { your_id, ..self.membership().await }));
+        }
         let member = self.reserve(&r, own).await.map_err(status)?;
         let your_id = member.id;
         if own {
@@ -221,6 +233,9 @@ impl Cluster for ClusterService {
     ) -> Result<Response<api::RenewCertificateReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
         let Caller::Peer(identity) = &caller else { return Err(forbidden(&caller, "renewing a certificate")) };
+        let caller_key = peer(&request).and_then(|peer| peer.key.clone()).unwrap_or_default();
+        let renewer =
+            matches!(identity, Identity::Admin(_)).then(|| Holder { name: identity.name(), key: &caller_key });
         let csr = request.into_inner().csr;
         if let Err(error) = self.still_joined(identity, &csr).await {
             tracing::warn!(%caller, %error, "refused to renew a certificate");
@@ -234,6 +249,10 @@ impl Cluster for ClusterService {
             let what = "renewing a certificate".to_owned();
             status(ApiError::Forbidden { what, why: e.to_string() })
         })?;
+        if let Identity::Admin(name) = &identity {
+            let key = pki::request_key(&csr).map_err(|e| status(ApiError::BadRequest(e.to_string())))?;
+            administrators::enroll(&self.ops, renewer, Holder { name, key: &key }).await.map_err(status)?;
+        }
         tracing::info!(%caller, %identity, "renewed a certificate");
         let ca_certificate = self.credentials.ca_pem().to_owned();
         Ok(Response::new(api::RenewCertificateReply { certificate: signed, ca_certificate }))

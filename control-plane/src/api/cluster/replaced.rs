@@ -17,13 +17,15 @@ use crate::store::Store;
 const TELL_EVERY: Duration = Duration::from_secs(60);
 static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// Refuses the agent and the netd of a machine that was replaced. For every call before it is read, each write of a stream,
+/// Refuses the agent and the netd of a machine that was replaced, and [revoked](super::refuse_revoked) certificates.
+/// For every call before it is read, each write of a stream,
 /// and what an agent's watches tell; of others it costs a look into the store at most.
 ///
 /// # Errors
 /// PERMISSION_DENIED, and UNAVAILABLE while it cannot be known.
 pub async fn refuse_replaced(ops: &Ops, peer: Option<&PeerInfo>) -> Result<(), Status> {
     let Some(peer) = peer else { return Ok(()) };
+    super::refuse_revoked(ops, peer).await.map_err(status)?;
     if replaced(ops.store(), peer).is_none() {
         return Ok(());
     }

@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::config::{Entry, LogId, Tuning, TypeConfig, Vote};
 use super::disk::Disk;
+use super::space::Space;
 use memory::{Looked, Place};
 use record::{Found, Record};
 use writer::{Done, Job, SharedMemory, Writer, lock};
@@ -43,6 +44,7 @@ pub struct LogStore {
     dir: PathBuf,
     memory: SharedMemory,
     jobs: mpsc::Sender<(Job, Option<LogId>)>,
+    space: Arc<Space>,
 }
 
 impl LogStore {
@@ -55,8 +57,19 @@ impl LogStore {
         let writer =
             Writer::new(disk.clone(), dir.to_path_buf(), memory.clone(), sizes, found.segments, found.next_segment)?;
         let (jobs, queue) = mpsc::channel(JOBS);
-        std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run(queue))?;
-        Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs })
+        let space = Space::new(disk.clone(), dir.to_path_buf(), tuning.segment_bytes);
+        let weak = Arc::downgrade(&space);
+        std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run(queue, &weak))?;
+        Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs, space })
+    }
+
+    pub(super) fn space(&self) -> &Arc<Space> {
+        &self.space
+    }
+
+    /// The last entry that only a snapshot has.
+    pub(super) fn purged(&self) -> Option<LogId> {
+        lock(&self.memory).purged
     }
 
     /// Whether a log was begun in `dir`, and something of it is left: it has a segment from its first start on.

@@ -139,7 +139,7 @@ pub(super) fn decode(bytes: &[u8], segment: u64) -> io::Result<Found> {
 fn body(kind: u8, bytes: &[u8]) -> io::Result<Record> {
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
         // The checksum held, so it was written like this: by a newer program.
-        postcard::from_bytes(bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("log record: {e}")))
+        postcard::from_bytes(bytes).map_err(|e| io::Error::new(io::ErrorKind::Unsupported, format!("log record: {e}")))
     }
     Ok(match kind {
         HEAD => Record::Head(read(bytes)?),
@@ -154,7 +154,7 @@ fn body(kind: u8, bytes: &[u8]) -> io::Result<Record> {
         SYNCED => Record::Synced(read(bytes)?),
         other => {
             let text = format!("log record of kind {other}: written by a newer version");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
     })
 }

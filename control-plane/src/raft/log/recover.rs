@@ -34,11 +34,7 @@ struct Segment {
 
 fn corrupt(dir: &Path, number: u64, offset: u64, why: &str) -> io::Error {
     let path = dir.join(record::file_name(number));
-    let text = format!(
-        "the Raft log is damaged: {} at byte {offset}: {why}. This member may have lost acknowledged \
-         writes: remove it from the cluster, empty its data directory, and add it again",
-        path.display()
-    );
+    let text = format!("the Raft log is damaged: {} at byte {offset}: {why}", path.display());
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
@@ -85,7 +81,9 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
     let mut bytes = Vec::new();
     disk.reader(&path)?.read_to_end(&mut bytes)?;
     if !bytes.starts_with(&MAGIC[..7]) || bytes.len() < MAGIC.len() {
-        if last && record::synced_offset(&bytes, number) == 0 {
+        // A segment starts out as zeros, so a torn write leaves nothing else in place of the header.
+        let torn = bytes.iter().zip(MAGIC).all(|(found, expected)| *found == 0 || found == expected);
+        if last && torn && record::synced_offset(&bytes, number) == 0 {
             disk.remove(&path)?;
             return Ok(None);
         }
@@ -94,7 +92,7 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
     if bytes[7] != MAGIC[7] {
         let text =
             format!("{} has log format {}, this program reads {}: update it", path.display(), bytes[7], MAGIC[7]);
-        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
     let mut at = MAGIC_LEN as usize;
     let mut segment = Segment { number, records: Vec::new(), first_segment: 0 };

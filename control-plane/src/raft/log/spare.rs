@@ -13,11 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use super::record;
-use crate::raft::disk::{Disk, DiskFile, PIECE_BYTES, gently};
+use crate::raft::disk::{Disk, DiskFile, PIECE_BYTES, gently, is_full};
 
 /// How the names of spares end. What precedes it is unique: no thread that a stopped log left
 /// behind can hold a file that another log has begun to use.
 const SUFFIX: &str = ".spare";
+
+/// One block: enough for a segment's head and a few elections.
+const MIN_BYTES: u64 = 4096;
 
 /// A filled file that is no segment yet.
 struct Spare {
@@ -92,10 +95,21 @@ impl Spares {
         let spare = match made {
             Some(Ok(spare)) => spare,
             // The disk may be full: what is needed now decides that.
-            Some(Err(_)) | None => make(&*self.disk, &self.dir, self.size, |file| file.fill(0..self.size))?,
+            Some(Err(_)) | None => self.make_largest()?,
         };
         self.disk.rename(&spare.path, &path)?;
         Ok(spare.file)
+    }
+
+    /// Reserves less than a whole segment if the disk is nearly full. The file then grows as it is written.
+    fn make_largest(&self) -> io::Result<Spare> {
+        let mut size = self.size;
+        loop {
+            match make(&*self.disk, &self.dir, size, |file| file.fill(0..size)) {
+                Err(error) if is_full(&error) && size > MIN_BYTES => size /= 2,
+                made => return made,
+            }
+        }
     }
 
     /// The next segment will be wanted before long.

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
@@ -15,7 +15,8 @@ use super::memory::{Memory, Place};
 use super::record::{self, Head, MAGIC, MAGIC_LEN, Record};
 use super::spare::Spares;
 use crate::raft::config::{Entry, LogId, TypeConfig, Vote};
-use crate::raft::disk::{Disk, DiskFile, SyncSite, gently};
+use crate::raft::disk::{Disk, DiskFile, SyncSite, gently, is_full};
+use crate::raft::space::{CHECK_PERIOD, Space};
 
 /// Most bytes in one write: beyond this, waiting longer only adds latency.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
@@ -118,30 +119,30 @@ impl Writer {
         })
     }
 
-    pub(super) fn run(mut self, mut jobs: mpsc::Receiver<(Job, Option<LogId>)>) {
+    pub(super) fn run(mut self, mut jobs: mpsc::Receiver<(Job, Option<LogId>)>, space: &Weak<Space>) {
         while let Some((first, committed)) = jobs.blocking_recv() {
             let mut batch = Batch { committed, ..Batch::default() };
             self.buffer.clear();
             // Staged even when preparing failed: the job's owner must be told.
-            let prepared = self.prepare();
+            let prepared = self.prepare(space);
             let mut result = prepared.and(self.stage(first, &mut batch));
             while self.buffer.len() < BATCH_BYTES && result.is_ok() {
                 let Ok((job, committed)) = jobs.try_recv() else { break };
                 batch.committed = committed;
                 result = self.stage(job, &mut batch);
             }
-            let result = result.and_then(|()| self.commit(&batch));
+            let result = result.and_then(|()| self.commit(&batch, space));
             self.report(batch, result);
         }
     }
 
-    fn prepare(&mut self) -> io::Result<()> {
+    fn prepare(&mut self, space: &Weak<Space>) -> io::Result<()> {
         if let Some(why) = &self.broken {
             // After a failed fsync nobody knows what is on disk: never write on.
             return Err(io::Error::other(format!("the log failed before: {why}")));
         }
         if self.offset >= self.segment_bytes {
-            self.rotate()?;
+            self.rotate(space)?;
         } else if self.offset >= self.segment_bytes / 4 {
             self.spares.begin();
         }
@@ -189,7 +190,7 @@ impl Writer {
         Ok(())
     }
 
-    fn commit(&mut self, batch: &Batch) -> io::Result<()> {
+    fn commit(&mut self, batch: &Batch, space: &Weak<Space>) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -200,7 +201,7 @@ impl Writer {
         if self.synced {
             record::encode(&mut self.buffer, self.head.segment, &Record::Synced(self.offset))?;
         }
-        self.file.write_at(self.offset, &self.buffer)?;
+        wait_for_space(space, || self.file.write_at(self.offset, &self.buffer))?;
         self.file.sync(if batch.has_vote { SyncSite::Vote } else { SyncSite::Append })?;
         self.offset += self.buffer.len() as u64;
         self.synced = true;
@@ -233,11 +234,12 @@ impl Writer {
 
     /// Begins the next segment. The finished one is whole and durable: it ends with the last
     /// commit's fsync, and is never shorter than what was preallocated.
-    fn rotate(&mut self) -> io::Result<()> {
+    fn rotate(&mut self, space: &Weak<Space>) -> io::Result<()> {
         self.head.segment += 1;
         self.segments.push_back(self.head.segment);
         self.synced = false;
-        (self.file, self.offset) = begin(&*self.disk, &self.dir, &self.head, &mut self.spares)?;
+        (self.file, self.offset) =
+            wait_for_space(space, || begin(&*self.disk, &self.dir, &self.head, &mut self.spares))?;
         Ok(())
     }
 
@@ -247,6 +249,20 @@ impl Writer {
         let live = self.segments.partition_point(|s| *s < self.head.first_segment);
         let dead: Vec<_> = self.segments.drain(..live).map(|s| self.dir.join(record::file_name(s))).collect();
         remove(&self.disk, dead);
+    }
+}
+
+/// Repeats `write` while the disk is full, unless the member stops. Unlike a failed fsync, it is safe to repeat.
+fn wait_for_space<T>(space: &Weak<Space>, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        let result = write();
+        let Some(space) = space.upgrade() else { return result };
+        let stalled = result.as_ref().is_err_and(is_full) && !space.is_closed();
+        space.set_stalled(stalled);
+        if !stalled {
+            return result;
+        }
+        std::thread::sleep(CHECK_PERIOD);
     }
 }
 

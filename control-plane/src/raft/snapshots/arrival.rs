@@ -6,9 +6,9 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use bytes::{Buf, Bytes};
 use tokio::sync::mpsc;
 
-use super::{Draft, Snapshots, SyncSite, WRITE_BYTES, invalid, read_meta};
+use super::{Draft, Snapshots, SyncSite, WRITE_BYTES, invalid, read_meta, unreadable};
 use crate::raft::config::SnapshotMeta;
-use crate::store::snapshot::{SnapshotError, check};
+use crate::store::snapshot::check;
 
 /// It goes to the disk in such pieces, while the sender sees that it goes on: little is left to write at the end.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
@@ -50,19 +50,11 @@ impl Snapshots {
         let arriving = Arriving { chunks, chunk: Bytes::new(), draft: self.draft()?, synced: 0 };
         let path = arriving.draft.path.clone();
         let mut input = BufReader::with_capacity(WRITE_BYTES, arriving);
-        let cut = |e: io::Error| match e.kind() {
-            io::ErrorKind::UnexpectedEof => invalid(&path, "it ends too early"),
-            _ => e,
-        };
-        let described = read_meta(&mut input, &path).map_err(cut)?;
+        let described = read_meta(&mut input, &path)?;
         if described.last_log_id != meta.last_log_id {
             return Err(invalid(&path, "it does not match its metadata"));
         }
-        check(&mut input).map_err(|e| match e {
-            SnapshotError::Io(e) => cut(e),
-            SnapshotError::Version(_) => io::Error::new(io::ErrorKind::Unsupported, e),
-            e => invalid(&path, e),
-        })?;
+        check(&mut input).map_err(|e| unreadable(&path, e))?;
         debug_assert!(input.fill_buf().is_ok_and(<[u8]>::is_empty), "it was read to its end");
         Ok(input.into_inner().draft)
     }

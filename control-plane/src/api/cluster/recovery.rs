@@ -1,0 +1,227 @@
+//! The Recovery service: backups, replacing a machine, and administrators' certificates.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use trellis_model::Resource;
+use trellis_proto::api::{self, recovery_server::Recovery};
+use trellis_proto::identity::Identity;
+use trellis_proto::pki;
+use trellis_proto::recovery::{self, Manifest};
+use trellis_proto::server::peer;
+
+use super::administrators::{self, Holder};
+use super::{ClusterConfig, ClusterService};
+use crate::api::limits::{Permit, forbidden};
+use crate::api::names;
+use crate::api::ops::encode::key_of;
+use crate::api::ops::{ApiError, now_millis};
+use crate::api::status::status;
+use crate::auth::Caller;
+use crate::store::snapshot::Capture;
+use crate::store::{Command, Op, SysWhen};
+
+/// Each one holds a thread, and keeps old versions of objects in memory.
+pub(super) const BACKUPS_AT_ONCE: usize = 2;
+const CHUNK_BYTES: usize = 256 * 1024;
+/// The first level whose members all refuse revoked certificates.
+const REVOCATION_LEVEL: u32 = 2;
+/// X.509's limit for a common name.
+const MAX_NAME_BYTES: usize = 64;
+
+/// A call by the holder of an administrator's certificate.
+struct AdminCall {
+    name: String,
+    key: Arc<str>,
+    _permit: Permit,
+}
+
+impl AdminCall {
+    fn holder(&self) -> Holder<'_> {
+        Holder { name: &self.name, key: &self.key }
+    }
+}
+
+/// Sends what is written to the client, and waits while the client does not read.
+struct Chunks(mpsc::Sender<Result<api::BackupChunk, Status>>);
+
+impl Chunks {
+    fn send(&self, chunk: api::BackupChunk) -> io::Result<()> {
+        self.0.blocking_send(Ok(chunk)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn send_backup(&mut self, manifest: &Manifest, capture: &Capture) -> io::Result<()> {
+        self.send(api::BackupChunk { manifest: serde_json::to_vec(manifest)?.into(), data: Bytes::new() })?;
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, self);
+        capture.write_to(&mut out)?;
+        out.flush()
+    }
+}
+
+impl Write for Chunks {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let data = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_BYTES)]);
+        let length = data.len();
+        self.send(api::BackupChunk { manifest: Bytes::new(), data }).map(|()| length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl ClusterService {
+    /// RBAC cannot grant these calls: they give out the CA's key, or credentials that RBAC does not restrict.
+    fn admin_call<T>(&self, request: &Request<T>, what: &str) -> Result<AdminCall, Status> {
+        let (caller, permit) = self.limits.call(request)?;
+        match (&caller, peer(request).and_then(|peer| peer.key.clone())) {
+            (Caller::Peer(Identity::Admin(name)), Some(key)) => {
+                Ok(AdminCall { name: name.clone(), key, _permit: permit })
+            }
+            _ => Err(forbidden(&caller, what)),
+        }
+    }
+
+    fn manifest(&self, capture: &Capture) -> Result<Manifest, ApiError> {
+        let store = self.ops.store();
+        let (Some(config), Some(ca_key)) = (ClusterConfig::read(store), store.sys_get(names::CA_KEY)) else {
+            return Err(ApiError::Precondition("the cluster is not initialized yet".into()));
+        };
+        // A backup whose keys do not fit together must fail now, not when it is needed.
+        self.authority()?;
+        Ok(Manifest {
+            version: recovery::VERSION,
+            release: env!("CARGO_PKG_VERSION").into(),
+            cluster_name: config.cluster_name,
+            unix_seconds: now_millis() / 1_000,
+            revision: capture.revision(),
+            objects: capture.objects() as u64,
+            pod_cidrs: config.pod_cidrs,
+            service_cidr: config.service_cidr,
+            certificate_lifetime_seconds: ClusterConfig::certificate_lifetime(store).as_secs(),
+            ca_certificate: self.credentials.ca_pem().to_owned(),
+            ca_key_sealed: pki::base64(&ca_key.value),
+            key_encryption_key: self.ops.admission().sealer().key().to_hex().to_string(),
+            gossip_key: self.gossip_key.to_hex().to_string(),
+        })
+    }
+
+    async fn require_revocation_level(&self, what: &str) -> Result<(), ApiError> {
+        self.ops.backend().read_barrier().await?;
+        let level = self.ops.store().feature_level();
+        if level < REVOCATION_LEVEL {
+            return Err(ApiError::Precondition(format!(
+                "{what} needs feature level {REVOCATION_LEVEL}, but the cluster is at level {level}; upgrade all \
+                 control-plane members first"
+            )));
+        }
+        Ok(())
+    }
+
+    async fn mark_replaceable(&self, node: &str) -> Result<(), ApiError> {
+        self.require_revocation_level("replacing a machine").await?;
+        let store = self.ops.store();
+        if self.member_record(node).is_some() {
+            return Err(ApiError::Precondition(format!(
+                "{node:?} is a control-plane member; remove it first with `trellis cluster remove {node}`"
+            )));
+        }
+        let joined = store.sys_get(&names::registration(node)).is_some();
+        if !joined && store.get(&key_of(Resource::Node, "", node)).is_none() {
+            return Err(ApiError::not_found(Resource::Node, node));
+        }
+        let mark = Op::SysPut { key: names::replaceable(node), when: SysWhen::Always, value: Bytes::new() };
+        self.ops.backend().propose(Command::new(now_millis(), vec![mark])).await.map(drop)
+    }
+
+    async fn issue(&self, caller: Holder<'_>, csr: &str) -> Result<String, ApiError> {
+        let bad = |error: pki::PkiError| ApiError::BadRequest(error.to_string());
+        let (name, _) = pki::request_subject(csr).map_err(bad)?;
+        if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(ApiError::BadRequest(format!(
+                "an administrator's name must have 1 to {MAX_NAME_BYTES} printable ASCII characters and no spaces"
+            )));
+        }
+        self.require_revocation_level("issuing an administrator's certificate").await?;
+        let identity = Identity::Admin(name.clone());
+        let lifetime = pki::lifetime_of(&identity, ClusterConfig::certificate_lifetime(self.ops.store()));
+        let certificate = self.authority()?.sign(csr, &identity, lifetime).map_err(bad)?;
+        let key = pki::request_key(csr).map_err(bad)?;
+        administrators::enroll(&self.ops, Some(caller), Holder { name: &name, key: &key }).await?;
+        tracing::info!(caller = caller.name, name, "issued an administrator's certificate");
+        Ok(certificate)
+    }
+}
+
+#[tonic::async_trait]
+impl Recovery for ClusterService {
+    type BackupStream = ReceiverStream<Result<api::BackupChunk, Status>>;
+
+    async fn backup(&self, request: Request<api::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        let call = self.admin_call(&request, "making a backup")?;
+        let slot = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
+            status(ApiError::TooMany { who: "this member".into(), what: "backups", limit: BACKUPS_AT_ONCE })
+        })?;
+        if !request.get_ref().stale {
+            self.ops.backend().read_barrier().await.map_err(status)?;
+        }
+        let capture = self.ops.store().capture().without_history();
+        let manifest = self.manifest(&capture).map_err(status)?;
+        tracing::info!(caller = call.name, revision = manifest.revision, "sending a backup");
+        let (sender, chunks) = mpsc::channel(2);
+        tokio::task::spawn_blocking(move || {
+            let (_held, mut chunks) = ((call, slot), Chunks(sender));
+            if let Err(error) = chunks.send_backup(&manifest, &capture) {
+                tracing::warn!(%error, "a backup was not completed");
+                drop(chunks.0.blocking_send(Err(Status::internal(format!("cannot write the backup: {error}")))));
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(chunks)))
+    }
+
+    async fn replace_machine(
+        &self,
+        request: Request<api::ReplaceMachineRequest>,
+    ) -> Result<Response<api::ReplaceMachineReply>, Status> {
+        let call = self.admin_call(&request, "replacing a machine")?;
+        let node = &request.get_ref().node;
+        self.mark_replaceable(node).await.map_err(status)?;
+        tracing::info!(caller = call.name, node, "the next machine to join under this name takes over its Node");
+        Ok(Response::new(api::ReplaceMachineReply {}))
+    }
+
+    async fn list_administrators(
+        &self,
+        request: Request<api::ListAdministratorsRequest>,
+    ) -> Result<Response<api::ListAdministratorsReply>, Status> {
+        let call = self.admin_call(&request, "listing administrators")?;
+        self.ops.backend().read_barrier().await.map_err(status)?;
+        let administrators = administrators::list(self.ops.store(), call.holder());
+        Ok(Response::new(api::ListAdministratorsReply { administrators }))
+    }
+
+    async fn issue_administrator(
+        &self,
+        request: Request<api::IssueAdministratorRequest>,
+    ) -> Result<Response<api::IssueAdministratorReply>, Status> {
+        let call = self.admin_call(&request, "issuing an administrator's certificate")?;
+        let certificate = self.issue(call.holder(), &request.get_ref().csr).await.map_err(status)?;
+        Ok(Response::new(api::IssueAdministratorReply { certificate }))
+    }
+
+    async fn revoke_administrator(
+        &self,
+        request: Request<api::RevokeAdministratorRequest>,
+    ) -> Result<Response<api::RevokeAdministratorReply>, Status> {
+        let call = self.admin_call(&request, "revoking an administrator")?;
+        let name = &request.get_ref().name;
+        self.require_revocation_level("revocation").await.map_err(status)?;
+        administrators::revoke(&self.ops, call.holder(), name).await.map_err(status)?;
+        tracing::warn!(caller = call.name, name, "revoked an administrator's certificates");
+        Ok(Response::new(api::RevokeAdministratorReply {}))
+    }
+}

@@ -1,0 +1,199 @@
+//! Carries out `cluster recover` and `cluster restore`: replaces the data directory by that of a one-member cluster.
+//!
+//! ```text
+//! request ─rename─► accepted ─► build in rebuilding/ ─rename─► rebuilt/ ─► set the old data aside, move the new in, report
+//! ```
+//! The second rename is the commit point. A crash before it starts the build again, and a crash after it repeats the
+//! remaining steps. The old data is never deleted.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use trellis_proto::file::{self, FileError};
+use trellis_proto::node_config::{MemberAddress, NodeConfig};
+use trellis_proto::pki::CertificateAuthority;
+use trellis_proto::recovery::{
+    ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, Request, SNAPSHOT_FILE, Source, VERSION,
+};
+
+use super::startup::LOCKED_OUT_FILE;
+use super::{RunError, identity};
+use crate::api::cluster::make_sole_member;
+use crate::api::names;
+use crate::api::ops::now_millis;
+use crate::config::Settings;
+use crate::raft::disk::RealDisk;
+use crate::raft::{Member, offline};
+use crate::store::snapshot::read_from;
+use crate::store::{ApplyError, Store};
+
+/// How the directories with a member's previous data are named, followed by the time.
+pub(super) const BEFORE_RECOVERY: &str = "before-recovery";
+const BUILDING: &str = "rebuilding";
+const BUILT: &str = "rebuilt";
+const RAFT: &str = "raft";
+const POLL: Duration = Duration::from_millis(500);
+
+/// Returns once the CLI has left a request.
+pub(super) async fn requested(config_dir: &Path) {
+    let path = config_dir.join(REQUEST_FILE);
+    while !path.exists() {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Carries out a new or interrupted request. Returns whether the data directory was replaced.
+pub(super) async fn run_if_requested(settings: &mut Settings) -> Result<bool, RunError> {
+    let built = settings.data_dir.join(BUILT);
+    if !built.exists() {
+        let accepted = settings.config_dir.join(ACCEPTED_FILE);
+        let request = settings.config_dir.join(REQUEST_FILE);
+        if request.exists() {
+            missing_is_fine(fs::rename(&request, &accepted)).map_err(FileError::io(&request))?;
+        }
+        let request = match file::read::<Request>(&accepted, VERSION) {
+            Ok(Some(request)) => request,
+            Ok(None) => return Ok(false),
+            Err(error) => return refuse(settings, String::new(), error.to_string()),
+        };
+        if let Err(error) = build(settings, &request).await {
+            return refuse(settings, request.id, format!("{error:#}"));
+        }
+    }
+    install(settings, &built)?;
+    Ok(true)
+}
+
+fn refuse(settings: &Settings, id: String, why: String) -> Result<bool, RunError> {
+    tracing::error!(why, "cannot recover or restore the cluster; the data is unchanged");
+    let building = settings.data_dir.join(BUILDING);
+    missing_is_fine(fs::remove_dir_all(&building)).map_err(FileError::io(&building))?;
+    conclude(settings, &Report { version: VERSION, id, result: Err(why) })?;
+    Ok(false)
+}
+
+async fn build(settings: &Settings, request: &Request) -> anyhow::Result<()> {
+    let (data, tuning) = (&settings.data_dir, &settings.tuning);
+    let (old, term) = match request.source {
+        Source::LocalData => {
+            let read = offline::read(Arc::new(RealDisk), &data.join(RAFT), tuning).await;
+            read.context("cannot read this member's data")?
+        }
+        Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0),
+    };
+    let store = old.renumbered(now_millis() * 1_000);
+    drop(old);
+    let me = settings.me()?.clone();
+    let highest_id = settings.node.members.iter().map(|member| member.id).max().unwrap_or(me.id);
+    let mut member =
+        Member { id: highest_id, name: me.name, api_address: me.api_address, peer_address: me.peer_address };
+    let locked_out = make_sole_member(&store, &mut member, request)?;
+    let sealed = store.sys_get(names::CA_KEY).context("the data has no CA key")?;
+    CertificateAuthority::open(settings.credentials.ca_pem(), &sealed.value, &settings.kek)
+        .context("the data belongs to another cluster")?;
+
+    let building = data.join(BUILDING);
+    missing_is_fine(fs::remove_dir_all(&building))?;
+    let member_id = member.id;
+    let created = offline::create(Arc::new(RealDisk), &building.join(RAFT), tuning, &store, member, term + 1).await;
+    created.with_context(|| format!("cannot write {}", building.display()))?;
+    sync(&building.join(RAFT))?;
+    identity::record(&building, member_id)?;
+    let previous_data = data.join(RAFT).exists().then(|| aside_path(data, BEFORE_RECOVERY).display().to_string());
+    let rebuilt = Rebuilt { member_id, objects: store.stats().objects as u64, locked_out, previous_data };
+    file::write(
+        &building.join(REPORT_FILE),
+        &Report { version: VERSION, id: request.id.clone(), result: Ok(rebuilt) },
+    )?;
+    Ok(fs::rename(&building, data.join(BUILT))?)
+}
+
+fn read_backup(settings: &Settings) -> anyhow::Result<Store> {
+    let store = Store::default();
+    let mut input = BufReader::new(File::open(settings.config_dir.join(SNAPSHOT_FILE))?);
+    store.replace(read_from(&mut input, store.history_limits())?);
+    ApplyError::check_feature_level(store.feature_level())?;
+    Ok(store)
+}
+
+/// Each step can be repeated.
+fn install(settings: &mut Settings, built: &Path) -> Result<(), RunError> {
+    let data = settings.data_dir.clone();
+    if let Some(report) = file::read::<Report>(&built.join(REPORT_FILE), VERSION)?
+        && let Ok(rebuilt) = &report.result
+    {
+        swap(&data, built, rebuilt.previous_data.as_deref().map(Path::new)).map_err(FileError::io(&data))?;
+        settings.node.members = vec![MemberAddress { id: rebuilt.member_id, ..settings.me()?.clone() }];
+        NodeConfig::store_members(&settings.config_dir, &settings.node.members)?;
+        conclude(settings, &report)?;
+        let Rebuilt { member_id, objects, locked_out, previous_data } = rebuilt;
+        let locked_out = locked_out.join(",");
+        tracing::warn!(member_id, objects, locked_out, previous_data, "rebuilt the cluster with this member alone");
+    }
+    Ok(fs::remove_dir_all(built).and_then(|()| sync(&data)).map_err(FileError::io(built))?)
+}
+
+fn swap(data: &Path, built: &Path, aside: Option<&Path>) -> io::Result<()> {
+    sync(data)?;
+    if built.join(RAFT).exists() {
+        if let Some(aside) = aside {
+            move_member(data, aside)?;
+        }
+        fs::rename(built.join(RAFT), data.join(RAFT))?;
+    }
+    missing_is_fine(fs::rename(built.join(identity::FILE), data.join(identity::FILE)))?;
+    remove(&data.join(LOCKED_OUT_FILE))?;
+    sync(data)
+}
+
+/// Reports, and removes the request.
+fn conclude(settings: &Settings, report: &Report) -> Result<(), FileError> {
+    let dir = &settings.config_dir;
+    // First, because it may be what fills the disk.
+    remove(&dir.join(SNAPSHOT_FILE)).map_err(FileError::io(dir))?;
+    file::write_public(&dir.join(REPORT_FILE), report)?;
+    remove(&dir.join(ACCEPTED_FILE)).and_then(|()| sync(dir)).map_err(FileError::io(dir))
+}
+
+/// Moves the log, the snapshot and the member's ID into a new directory, which it returns.
+pub(super) fn set_aside(data: &Path, label: &str) -> io::Result<Option<PathBuf>> {
+    if !data.join(RAFT).exists() {
+        return Ok(None);
+    }
+    let aside = aside_path(data, label);
+    move_member(data, &aside).map(|()| Some(aside))
+}
+
+fn aside_path(data: &Path, label: &str) -> PathBuf {
+    let mut unix_seconds = now_millis() / 1_000;
+    loop {
+        let path = data.join(format!("{label}-{unix_seconds}"));
+        if !path.exists() {
+            return path;
+        }
+        unix_seconds += 1;
+    }
+}
+
+fn move_member(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    [RAFT, identity::FILE].iter().try_for_each(|name| missing_is_fine(fs::rename(from.join(name), to.join(name))))?;
+    sync(to).and_then(|()| sync(from))
+}
+
+/// Removes a file if it exists.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    missing_is_fine(fs::remove_file(path))
+}
+
+fn missing_is_fine(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
