@@ -80,6 +80,8 @@ pub struct Session {
     pub namespace: String,
     /// Whether the namespace was asked for with -n.
     pub namespace_given: bool,
+    /// How fresh gets and lists must be.
+    pub consistency: api::Consistency,
     /// The result of discovery, fetched on first use.
     kinds: Arc<OnceCell<Kinds>>,
     /// The context's certificate, until its renewal was tried.
@@ -168,6 +170,7 @@ impl Session {
             conn,
             namespace: namespace_of(asked, &namespace).to_owned(),
             namespace_given: !asked.is_empty(),
+            consistency: api::Consistency::Linearizable,
             kinds: Arc::default(),
             expiring: Arc::new(Mutex::new(expiring)),
         }
@@ -256,7 +259,7 @@ impl Session {
     }
 
     async fn fetch(&self, kind: Kind, namespace: &str, name: &str, table: bool) -> Result<Row, CliError> {
-        let request = GetRequest { key: Some(key(kind, Some(namespace), name)), ..Default::default() };
+        let request = GetRequest { key: Some(key(kind, Some(namespace), name)), consistency: self.consistency.into() };
         let send = |c: Chan, r: GetRequest| async move {
             let rows = async { Ok(discovery(c.clone()).get_row(r.clone()).await?.into_inner()) };
             let plain = async {
@@ -288,6 +291,7 @@ impl Session {
                 field_selector: query.fields.clone(),
                 limit: PAGE,
                 continue_token: token.clone(),
+                consistency: self.consistency.into(),
                 ..Default::default()
             };
             let send = |c: Chan, r: ListRequest| async move {

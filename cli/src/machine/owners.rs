@@ -34,6 +34,7 @@ const RULES: &[Rule] = &[
     ("", User::ControlPlane, 0o755),
     ("node.json", User::ControlPlane, 0o644),
     ("bootstrap.json", User::ControlPlane, 0o600),
+    (trellis_proto::recovery::SNAPSHOT_FILE, User::ControlPlane, 0o600),
     ("pki", User::Root, 0o1770),
     ("pki/ca.crt", User::Root, 0o644),
     ("pki/member.crt", User::ControlPlane, 0o600),

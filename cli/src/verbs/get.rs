@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 use trellis_model::jsonpath::Template;
 use trellis_model::quantity::Quantity;
-use trellis_proto::api::EventType;
+use trellis_proto::api::{Consistency, EventType};
 
 use super::choice::Choice;
 use crate::cli::Global;
@@ -25,6 +25,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis get pod web-1 -o jsonpath='{.status.podIP}'
   trellis get pods --sort-by=.metadata.creationTimestamp
   trellis get pods -o custom-columns='NAME:.metadata.name,IMAGE:.spec.containers[*].image'
+  trellis get pods --stale             # while the control plane has no quorum
   trellis get pods --field-selector spec.nodeName=n1 -w";
 
 /// Arguments of `get`.
@@ -68,6 +69,9 @@ pub struct Args {
     /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
+    /// Read one member's local state, which works without quorum but may be out of date
+    #[arg(long, conflicts_with_all = ["watch", "watch_only"])]
+    stale: bool,
 }
 
 impl Args {
@@ -120,7 +124,10 @@ fn sort<T>(args: &Args, found: &mut [T], object: fn(&T) -> &Value) -> Result<(),
 
 /// Lists, prints or watches.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
-    let session = Session::open(global);
+    let mut session = Session::open(global);
+    if args.stale {
+        session.consistency = Consistency::Stale;
+    }
     let (targets, unusable) = targets(&args, &session).await?;
     let mut failures = super::Failures::of(&unusable);
     if args.watch || args.watch_only {

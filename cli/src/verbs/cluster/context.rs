@@ -94,7 +94,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
 }
 
 /// What this machine is, and its certificate as a member.
-fn member(config_dir: &Path) -> Result<(NodeConfig, Arc<Credentials>), CliError> {
+pub fn member(config_dir: &Path) -> Result<(NodeConfig, Arc<Credentials>), CliError> {
     let config = NodeConfig::load(config_dir).map_err(|e| match e.is_missing() {
         true => CliError::Local(format!("{e}: run this on a member of the control plane")),
         false => CliError::local(e),

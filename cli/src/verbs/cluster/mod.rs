@@ -1,10 +1,18 @@
 //! `cluster`: making, joining and changing the cluster itself.
 
+mod admin;
+mod archive;
+mod backup;
 mod check;
 mod context;
 mod init;
 mod join;
 mod members;
+mod prompt;
+mod rebuild;
+mod recover;
+mod replace;
+mod restore;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -29,6 +37,10 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster remove n3            # then stop its control plane and delete its data
   trellis cluster add n3               # a machine that was unreachable when it joined
   trellis cluster transfer-leader n2
+  trellis cluster backup home.backup
+  sudo trellis cluster restore home.backup
+  sudo trellis cluster recover         # on a surviving member, after the majority is lost for good
+  trellis cluster admin revoke admin   # after a certificate was lost; replaces your own
   sudo trellis cluster context         # on a member, to recover administrator access";
 
 /// Label of Nodes that carry the control plane, as kubeadm sets it.
@@ -72,6 +84,22 @@ enum Action {
     Settings(settings::Args),
     /// Recreate a lost or expired administrator context (as root on a member)
     Context(context::Args),
+    /// Write an encrypted backup of all objects and the cluster's keys
+    Backup(backup::Args),
+    /// Restore a backup, on a new machine or on a member (as root)
+    Restore(restore::Args),
+    /// Make this member a cluster of its own after the majority is lost (as root on a member)
+    Recover(recover::Args),
+    /// Let a new machine join under a node's name and take over its Node and Pods
+    Replace {
+        /// Name of the node
+        node: String,
+    },
+    /// Manage administrators' certificates
+    Admin {
+        #[command(subcommand)]
+        action: admin::Action,
+    },
 }
 
 /// An address for documents (TEST-NET-1): the default route leads there.
@@ -127,6 +155,11 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Action::Status(a) => members::status(global, &a).await,
         Action::Settings(a) => settings::run(global, a).await,
         Action::Context(a) => context::run(global, &a).await,
+        Action::Backup(a) => backup::run(global, &a).await,
+        Action::Restore(a) => restore::run(global, &a).await,
+        Action::Recover(a) => recover::run(&a).await,
+        Action::Replace { node } => replace::run(global, &node).await,
+        Action::Admin { action } => admin::run(global, action).await,
     }
 }
 

@@ -7,13 +7,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use trellis_proto::node_config::NodeConfig;
+use trellis_proto::recovery::{ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, SNAPSHOT_FILE};
 
 use crate::error::CliError;
 use crate::machine::services;
 use crate::output;
 
 /// What lies in the configuration folder; anything else in it is not ours.
-const CONFIGURATION: &[&str] = &["node.json", "bootstrap.json", "bootstrap.json.done", "pki", "keys"];
+const CONFIGURATION: &[&str] = &[
+    "node.json",
+    "bootstrap.json",
+    "bootstrap.json.done",
+    "pki",
+    "keys",
+    REQUEST_FILE,
+    ACCEPTED_FILE,
+    REPORT_FILE,
+    SNAPSHOT_FILE,
+];
 const DATA: &[&str] = &["control-plane", "node-agent", "netd"];
 /// Sockets and folders of a running node. Where an installation made the folders, it makes them
 /// again at the next boot.

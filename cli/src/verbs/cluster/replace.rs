@@ -1,0 +1,25 @@
+//! `cluster replace`: lets a new machine take over an existing Node.
+
+use trellis_proto::api::{ReplaceMachineRequest, recovery_client::RecoveryClient};
+
+use super::backup::explain;
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::output;
+use crate::session::Session;
+
+/// Frees the node's name for one join.
+pub async fn run(global: &Global, node: &str) -> Result<(), CliError> {
+    let session = Session::open(global);
+    let call = session.conn()?.call(|chan| {
+        let request = ReplaceMachineRequest { node: node.to_owned() };
+        async { RecoveryClient::new(chan).replace_machine(request).await }
+    });
+    call.await.map_err(explain)?;
+    output::print(&format!("node {node:?} can be replaced\n"))?;
+    eprintln!(
+        "Make sure that the old machine is off, then run `trellis cluster join --node-name {node}` on the new one. It \
+         takes over the Node and its Pods."
+    );
+    Ok(())
+}
