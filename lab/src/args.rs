@@ -224,6 +224,9 @@ pub struct Up {
     /// Give nodes and Pods outbound network access (needs slirp4netns)
     #[arg(long)]
     pub egress: bool,
+    /// Restore the cluster from a `trellis cluster backup` file (passphrase: prompt or TRELLIS_BACKUP_PASSPHRASE)
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["bare", "if_missing"])]
+    pub restore: Option<PathBuf>,
 }
 
 impl Up {

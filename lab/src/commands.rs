@@ -14,7 +14,7 @@ use trellis_lab::{
     Error, Result,
     backend::{Backend, Namespaces},
     bench, cgroup,
-    cluster::{contexts, up},
+    cluster::{contexts, restore::Staged, up},
     demo,
     fault::state::{parse_delay, parse_percent},
     layout::{Layout, Made},
@@ -111,17 +111,22 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
         host_prefix: options.host_prefix,
         ..Options::default()
     };
-    let topology = Topology::load(options.file.as_deref(), &given)?;
+    let mut topology = Topology::load(options.file.as_deref(), &given)?;
     let exe = own_exe()?;
     let layout = Layout::of(&topology.name);
     let outbound = options.outbound()?;
     if options.if_missing && !is_missing(&layout, &exe)? {
         return is_there(&layout, exe, options);
     }
+    let (bin_dir, programs) = bin_dir(options, &exe, &layout)?;
+    let backup = options.restore.as_deref().zip(programs.as_ref().and_then(Programs::trellis));
+    let backup = backup.map(|(file, trellis)| Staged::prepare(trellis, file, &topology)).transpose()?;
+    if let Some(staged) = &backup {
+        topology.pod_cidr = staged.pod_cidr;
+    }
     if outbound == Outbound::Egress {
         egress::check(&topology)?;
     }
-    let (bin_dir, programs) = bin_dir(options, &exe, &layout)?;
     let progress = Progress::new();
     let lab = Namespaces::new(topology, bin_dir, exe)?.with_outbound(outbound);
     layout.begin()?;
@@ -129,7 +134,11 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     if let Some(programs) = programs {
         programs.gather(lab.bin_dir())?;
     }
-    let done = if options.bare { up::power_on(&lab, &progress) } else { up::bring_up(&lab, lab.layout(), &progress) };
+    let done = if options.bare {
+        up::power_on(&lab, &progress)
+    } else {
+        up::bring_up_from(&lab, lab.layout(), backup.as_ref(), &progress)
+    };
     progress.finish();
     let name = &lab.topology().name;
     done.inspect_err(|_| {

@@ -62,6 +62,12 @@ impl Programs {
         (open && folders.all(|f| f == Some(first))).then_some(first)
     }
 
+    /// The path of the CLI.
+    #[must_use]
+    pub fn trellis(&self) -> Option<&Path> {
+        self.0.get("trellis").map(PathBuf::as_path)
+    }
+
     /// The folder that the lab's nodes are to see.
     #[must_use]
     pub fn bin_dir(&self, layout: &Layout) -> PathBuf {

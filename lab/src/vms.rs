@@ -16,6 +16,10 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
     let folder = args.vagrant_dir.canonicalize().map_err(Error::io(args.vagrant_dir.display().to_string()))?;
     let lab = Vagrant::open(&folder)?;
     let done = match &args.command {
+        Command::Up(up) if up.restore.is_some() => Err(Error::Lacking {
+            what: "--restore does not work with --vagrant".to_owned(),
+            how: "run `sudo trellis cluster restore` on a VM".to_owned(),
+        }),
         Command::Up(_) => lab.create().and_then(|()| lab.fetch_context()),
         Command::Down { .. } => lab.destroy(),
         Command::Status { output } => show_status(&lab, output),

@@ -7,9 +7,10 @@ use tokio::runtime::Runtime;
 use tonic::{Code, Status};
 use trellis_proto::{
     api::{
-        ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListRequest, ObjectKey, RemoveMemberRequest,
-        SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest, cluster_client::ClusterClient,
-        cluster_settings_client::ClusterSettingsClient, resources_client::ResourcesClient,
+        ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListImagesRequest, ListRequest, ObjectKey,
+        RemoveMemberRequest, ReplaceMachineRequest, SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest,
+        cluster_client::ClusterClient, cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient,
+        recovery_client::RecoveryClient, resources_client::ResourcesClient,
     },
     client::{Chan, Connection, request_id},
 };
@@ -169,6 +170,22 @@ impl Api {
         let reply =
             self.call(CHANGE_LIMIT, request, |c, q| async move { ClusterClient::new(c).remove_member(q).await });
         reply.map(drop).map_err(Error::api(format!("remove member {name}")))
+    }
+
+    /// Lets a new machine take over the Node of this name, if there is one.
+    pub fn replace_machine(&self, node: &str) -> Result<()> {
+        let request = ReplaceMachineRequest { node: node.to_owned() };
+        match self.call(LIMIT, request, |c, q| async move { RecoveryClient::new(c).replace_machine(q).await }) {
+            Err(status) if status.code() != Code::NotFound => Err(Error::api(format!("replace node {node}"))(status)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Succeeds if the node's agent answers.
+    pub fn reach_agent(&self, node: &str) -> Result<()> {
+        let request = ListImagesRequest { node: node.to_owned() };
+        let reply = self.call(LIMIT, request, |c, q| async move { ImagesClient::new(c).list(q).await });
+        reply.map(drop).map_err(Error::api(format!("reach the agent of {node}")))
     }
 
     /// Names of the Nodes that are Ready.

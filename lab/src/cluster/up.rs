@@ -10,7 +10,7 @@ use std::{
 
 use trellis_proto::{client::ClusterContext, node_config::Role, patience::stretched};
 
-use super::{Api, contexts};
+use super::{Api, contexts, restore::Staged};
 use crate::{
     Error, Result,
     backend::{Backend, Output},
@@ -34,17 +34,31 @@ const PASSED_ON: &[&str] = &["RUST_LOG", "RUST_BACKTRACE"];
 
 /// Starts the nodes and makes them a cluster.
 pub fn bring_up(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> Result<()> {
+    bring_up_from(backend, layout, None, progress)
+}
+
+/// Like [`bring_up`], optionally from a backup. Nodes take over the backup's Nodes that have their names.
+pub fn bring_up_from(
+    backend: &dyn Backend,
+    layout: &Layout,
+    backup: Option<&Staged>,
+    progress: &Progress,
+) -> Result<()> {
     let topology = backend.topology();
     power_on(backend, progress)?;
     let first = topology.nodes.first().ok_or_else(|| Error::Topology("no nodes".to_owned()))?;
 
     progress.now(&format!("cluster init on {}", first.name));
-    init(backend, first)?;
+    match backup {
+        Some(staged) => staged.install(&layout.node(&first.name))?,
+        None => init(backend, first)?,
+    }
     start_daemons(backend, first)?;
     let context = take_context(backend, layout)?;
     contexts::add(&layout.contexts(), &backend.context(), context.clone())?;
     contexts::add_to_users(&backend.context(), &context)?;
-    progress.done(&format!("cluster initialised on {}", first.name));
+    let done = if backup.is_some() { "restored" } else { "initialised" };
+    progress.done(&format!("cluster {done} on {}", first.name));
 
     progress.now("waiting for the API server");
     let api = Api::open(&layout.contexts())?;
@@ -53,11 +67,25 @@ pub fn bring_up(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> 
 
     let others: Vec<&Node> = topology.nodes.iter().skip(1).collect();
     in_parallel(&others, |node| {
+        if backup.is_some() {
+            api.replace_machine(&node.name)?;
+        }
         join(backend, &api, node)?;
         progress.done(&format!("{} joined", node.name));
         Ok(())
     })?;
+    if backup.is_some() {
+        // The backup's Nodes are Ready before their agents have started.
+        wait_for_agents(&api, topology)?;
+    }
     wait_ready(&api, topology, progress)
+}
+
+fn wait_for_agents(api: &Api, topology: &Topology) -> Result<()> {
+    topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker)).try_for_each(|node| {
+        let what = format!("the agent of {}", node.name);
+        wait::until(&what, stretched(READY_LIMIT), || api.reach_agent(&node.name).map_err(|e| e.to_string()))
+    })
 }
 
 /// Powers all nodes on, side by side.
@@ -155,10 +183,9 @@ fn join(backend: &dyn Backend, api: &Api, node: &Node) -> Result<()> {
     start_daemons(backend, node)
 }
 
-/// What `init` and `join` have in common.
-fn common(topology: &Topology, node: &Node) -> Vec<String> {
-    let mut argv =
-        vec!["--node-name".to_owned(), node.name.clone(), "--config-dir".to_owned(), "/etc/trellis".to_owned()];
+/// What `init`, `restore` and `join` have in common.
+pub(super) fn common(topology: &Topology, node: &Node) -> Vec<String> {
+    let mut argv = vec!["--node-name".to_owned(), node.name.clone()];
     if node.is_control_plane() {
         argv.extend(["--api-unix-socket".to_owned(), NODE_API_SOCKET.to_owned()]);
     }
@@ -173,7 +200,10 @@ fn common(topology: &Topology, node: &Node) -> Vec<String> {
 
 fn trellis(backend: &dyn Backend, node: &Node, args: &[String]) -> Result<()> {
     let program = format!("{NODE_BIN}/trellis");
-    let argv: Vec<&str> = std::iter::once(program.as_str()).chain(args.iter().map(String::as_str)).collect();
+    let argv: Vec<&str> = std::iter::once(program.as_str())
+        .chain(args.iter().map(String::as_str))
+        .chain(["--config-dir", "/etc/trellis"])
+        .collect();
     let env = BTreeMap::from([("TRELLIS_CONFIG".to_owned(), NODE_CONTEXT.to_owned())]);
     let output = backend.run(&node.name, &argv, &env)?;
     // Not the arguments: a token is among them.

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Contexts that know these members only, in this order.
-fn through(cluster: &Cluster, members: &[&str]) -> PathBuf {
+pub fn through(cluster: &Cluster, members: &[&str]) -> PathBuf {
     let mut only = Contexts::load(&cluster.lab.layout().contexts()).unwrap();
     for context in only.contexts.values_mut() {
         context.endpoints = members.iter().map(|m| cluster.lab.api_endpoint(m)).collect();
@@ -27,7 +27,7 @@ fn through(cluster: &Cluster, members: &[&str]) -> PathBuf {
     file
 }
 
-fn trellis(cluster: &Cluster, members: &[&str], args: &[&str]) -> Ran {
+pub fn trellis(cluster: &Cluster, members: &[&str], args: &[&str]) -> Ran {
     let mut command = Command::new(cluster.program("trellis"));
     run(command.args(args).env("TRELLIS_CONFIG", through(cluster, members)).stdin(Stdio::null()), LIMIT)
 }

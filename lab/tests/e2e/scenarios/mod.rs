@@ -26,6 +26,7 @@ mod policy;
 mod ports;
 mod private_registry;
 mod reboot;
+mod recovery;
 mod registry;
 mod renewal;
 mod routes;
@@ -141,6 +142,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "an_exposed_service_survives_node_failures", body: outside::expose },
     Scenario { name: "the_tutorial_runs_as_written", body: manual::tutorial },
     Scenario { name: "the_examples_do_what_their_comments_say", body: manual::examples },
+    Scenario { name: "recovery_from_a_lost_certificate_is_by_revocation", body: recovery::revocation },
+    Scenario { name: "recovery_from_a_damaged_log_waits_for_quorum", body: recovery::damaged_log },
+    Scenario { name: "recovery_from_a_full_disk_needs_only_space", body: recovery::full_disk },
+    Scenario { name: "recovery_from_a_lost_majority_keeps_pods_running", body: recovery::lost_majority },
+    Scenario { name: "recovery_from_a_backup_brings_back_every_object", body: recovery::backup_and_restore },
     // Last: it ends the lab.
     Scenario { name: "down_leaves_nothing", body: slice::down_leaves_nothing },
 ];
