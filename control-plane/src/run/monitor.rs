@@ -26,7 +26,7 @@ impl Running {
 impl Monitored for Monitor {
     async fn live(&self) -> Result<(), String> {
         // A request that passes through Raft's main loop.
-        self.consensus.is_initialized().await;
+        self.consensus.responsive().await;
         if self.controllers.beats().await { Ok(()) } else { Err("the controller thread has ended".to_owned()) }
     }
 
