@@ -97,7 +97,12 @@ fn client(chan: Chan) -> ResourcesClient<Chan> {
 /// The identity of an object on the wire.
 pub fn key(kind: Kind, namespace: Option<&str>, name: &str) -> api::ObjectKey {
     api::ObjectKey {
-        group: kind.group().to_owned(),
+        // A custom kind can have several versions.
+        group: if trellis_model::resource::is_custom_group(kind.group()) {
+            kind.api_version()
+        } else {
+            kind.group().to_owned()
+        },
         kind: kind.name().to_owned(),
         namespace: if kind.namespaced() { namespace.unwrap_or_default().to_owned() } else { String::new() },
         name: name.to_owned(),

@@ -7,6 +7,7 @@ pub mod api;
 pub mod auth;
 pub mod config;
 pub mod controllers;
+pub mod crd;
 pub mod disruption;
 pub mod leader;
 pub mod monitoring;

@@ -32,6 +32,8 @@ fn describe(resource: Resource) -> Kind {
         version: resource.version(),
         name: resource.name(),
         plural: resource.plural(),
+        singular: "",
+        replicas_path: &[],
         namespaced: resource.namespaced(),
         served: true,
         short_names: owned(info.short_names),

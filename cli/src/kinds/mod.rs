@@ -29,6 +29,8 @@ struct Info {
     version: &'static str,
     name: &'static str,
     plural: &'static str,
+    /// Empty if it is the name in lower case.
+    singular: &'static str,
     namespaced: bool,
     /// False during an upgrade, until every control-plane member supports the kind.
     served: bool,
@@ -39,6 +41,8 @@ struct Info {
     pod_spec: Option<&'static str>,
     /// JSON pointer to the selector of its Pods.
     selector: Option<&'static str>,
+    /// Field names that lead to the replica count; empty for `spec.replicas`.
+    replicas_path: &'static [String],
     columns: &'static [Column],
 }
 
@@ -51,6 +55,8 @@ impl Info {
             version,
             name,
             plural,
+            singular: "",
+            replicas_path: &[],
             namespaced,
             served: true,
             short_names,
@@ -185,6 +191,14 @@ impl Kind {
         self.0.pod_spec
     }
 
+    /// Field names that lead to the replica count of a kind that scales.
+    pub fn replicas_path(self) -> Vec<&'static str> {
+        match self.0.replicas_path {
+            [] => vec!["spec", "replicas"],
+            path => path.iter().map(String::as_str).collect(),
+        }
+    }
+
     /// The selector of an object's Pods, if the kind has one and the object sets it.
     pub fn selector_of(self, object: &Value) -> Option<&Value> {
         object.pointer(self.0.selector?).filter(|s| s.as_object().is_some_and(|m| !m.is_empty()))
@@ -197,6 +211,7 @@ impl Kind {
         let in_group = suffix.is_none_or(|s| s == info.group || s.split_once('.') == Some((info.version, info.group)));
         in_group
             && (bare == info.plural
+                || (!bare.is_empty() && bare == info.singular)
                 || info.name.eq_ignore_ascii_case(bare)
                 || info.short_names.iter().any(|s| s == bare))
     }
@@ -236,6 +251,8 @@ impl From<DiscoverReply> for Kinds {
                 version: r.version.leak(),
                 name: r.kind.leak(),
                 plural: r.plural.leak(),
+                singular: r.singular.leak(),
+                replicas_path: r.replicas_path.leak(),
                 namespaced: r.namespaced,
                 served: r.served,
                 short_names: r.short_names.leak(),
@@ -251,9 +268,9 @@ impl From<DiscoverReply> for Kinds {
 }
 
 impl Kinds {
-    /// The kinds that are served now. The others can still be named, so that the server explains its refusal.
+    /// The kinds that are served now, each in its preferred version. The others can still be named, so that the server explains its refusal.
     pub fn iter(&self) -> impl Iterator<Item = Kind> {
-        self.all.iter().copied().filter(|k| k.0.served)
+        self.all.chunk_by(|a, b| a == b).map(|versions| versions[0]).filter(|k| k.0.served)
     }
 
     fn find(&self, is_wanted: impl Fn(&Kind) -> bool) -> Option<Kind> {

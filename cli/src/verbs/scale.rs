@@ -39,7 +39,7 @@ pub struct Args {
     dry_run: DryRun,
 }
 
-/// Sets spec.replicas.
+/// Sets the number of replicas.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     let choice = Choice { labels: &args.selector, all: args.all, ..Choice::default() };
@@ -64,24 +64,30 @@ async fn one(session: &Session, kind: Kind, object: &Value, args: &Args) -> Resu
     let (namespace, name) = identity(object);
     let dry_run = args.dry_run.is_on();
     let Some(expected) = args.current_replicas else {
-        let patch = json!({"spec": {"replicas": args.replicas}});
+        let patch = scaled(kind, args.replicas);
         return session.patch(kind, namespace, name, &patch, dry_run).await;
     };
     unless_changed(async || {
         let now = session.get(kind, namespace, name).await?;
-        session.patch(kind, namespace, name, &if_still(&now, expected, args.replicas)?, dry_run).await
+        session.patch(kind, namespace, name, &if_still(kind, &now, expected, args.replicas)?, dry_run).await
     })
     .await
 }
 
+/// The patch that sets the number of replicas.
+fn scaled(kind: Kind, replicas: u32) -> Value {
+    kind.replicas_path().into_iter().rfold(json!(replicas), |inner, field| json!({ field: inner }))
+}
+
 /// The patch for an object that is to have `expected` replicas now.
-fn if_still(now: &Value, expected: u32, replicas: u32) -> Result<Value, CliError> {
-    let found = now["spec"]["replicas"].as_u64().unwrap_or(1);
+fn if_still(kind: Kind, now: &Value, expected: u32, replicas: u32) -> Result<Value, CliError> {
+    let found = kind.replicas_path().into_iter().fold(now, |value, field| &value[field]).as_u64().unwrap_or(1);
     if found != u64::from(expected) {
         return Err(CliError::Local(format!("expected replicas to be {expected}, was {found}")));
     }
-    let revision = &now["metadata"]["resourceVersion"];
-    Ok(json!({"metadata": {"resourceVersion": revision}, "spec": {"replicas": replicas}}))
+    let mut patch = scaled(kind, replicas);
+    patch["metadata"] = json!({"resourceVersion": now["metadata"]["resourceVersion"]});
+    Ok(patch)
 }
 
 #[cfg(test)]
@@ -92,9 +98,9 @@ mod tests {
     #[test]
     fn the_replicas_there_are_looked_at_in_the_revision_that_is_changed() {
         let now = |replicas: u32| json!({"metadata": {"resourceVersion": "7"}, "spec": {"replicas": replicas}});
-        let patch = if_still(&now(5), 5, 3).unwrap();
+        let patch = if_still(Kind::DEPLOYMENT, &now(5), 5, 3).unwrap();
         assert_eq!(patch, json!({"metadata": {"resourceVersion": "7"}, "spec": {"replicas": 3}}));
-        let told = if_still(&now(4), 5, 3).unwrap_err().to_string();
+        let told = if_still(Kind::DEPLOYMENT, &now(4), 5, 3).unwrap_err().to_string();
         assert_eq!(told, "error: expected replicas to be 5, was 4");
     }
 }

@@ -7,8 +7,10 @@
 //! Plugins read the local replica, which may lag. The operations repeat a rejected request behind a read barrier, and a
 //! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
 
+mod custom_resources;
 mod default_tolerations;
 mod ephemeral_containers;
+mod ingress_class;
 mod limit_range;
 mod node_names;
 mod pipeline;
@@ -32,12 +34,14 @@ const PLUGINS: &[&dyn Plugin] = &[
     &service_account::ServiceAccounts,
     &service_allocation::ServiceAllocation,
     &storage_class::StorageClasses,
+    &ingress_class::IngressClasses,
     &priority::Priorities,
     &limit_range::LimitRanges,
     &resize::Resize,
     &pod_security::PodSecurity,
     &ephemeral_containers::EphemeralContainers,
     &node_names::NodeNames,
+    &custom_resources::CustomResources,
     &resource_quota::ResourceQuotas,
 ];
 

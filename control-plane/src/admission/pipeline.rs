@@ -7,12 +7,13 @@ use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::patch::Ownership;
-use trellis_model::{AnyObject, FieldError, Resource, Subresource};
+use trellis_model::{AnyObject, CRD_FINALIZER, FieldError, Resource, Subresource};
 
 use super::{PLUGINS, Request, service_account};
 use crate::api::ops::encode::{Encoded, encode};
 use crate::api::ops::ownership::record_controller_update;
 use crate::api::ops::{ApiError, Sealer};
+use crate::crd::Catalog;
 use crate::store::{Derived, Key, LimitExceeded, Op, Store, Stored};
 
 /// Kubernetes' finalizer of `--cascade=foreground`.
@@ -90,12 +91,13 @@ pub struct Admission {
     /// What plugins read; without it none runs.
     store: Option<Store>,
     node_without_tokens: Option<Arc<Derived<Option<String>>>>,
+    catalog: Catalog,
 }
 
 impl Admission {
     /// Admission without plugins, which encrypts Secrets with `sealer`.
     pub fn new(sealer: Sealer) -> Self {
-        Self { sealer, store: None, node_without_tokens: None }
+        Self { sealer, store: None, node_without_tokens: None, catalog: Catalog::default() }
     }
 
     /// The same with plugins, which read `store`.
@@ -103,6 +105,11 @@ impl Admission {
     pub fn with_plugins(self, store: Store) -> Self {
         let node_without_tokens = Some(Arc::new(service_account::node_without_tokens(store.clone())));
         Self { store: Some(store), node_without_tokens, ..self }
+    }
+
+    /// The custom kinds.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
     /// What Secrets are encrypted with.
@@ -286,6 +293,9 @@ impl Admission {
         if let Some(finalizer) = finalizer.filter(|f| !has(f)) {
             meta.finalizers.get_or_insert_default().push(finalizer.to_owned());
         }
+        if is_live_definition(old) {
+            trellis_model::defaults::add_finalizer(meta, CRD_FINALIZER);
+        }
         meta.deletion_timestamp = Some(Time(whole_seconds(deletion)));
         meta.deletion_grace_period_seconds = Some(grace_seconds);
         meta.generation = meta.generation.map(|g| g + 1);
@@ -342,7 +352,12 @@ pub fn has_finalizers(object: &AnyObject) -> bool {
         }
         _ => false,
     };
-    of_namespace || object.meta().finalizers.as_ref().is_some_and(|f| !f.is_empty())
+    of_namespace || is_live_definition(object) || object.meta().finalizers.as_ref().is_some_and(|f| !f.is_empty())
+}
+
+/// A CustomResourceDefinition gets its finalizer when it is deleted.
+fn is_live_definition(object: &AnyObject) -> bool {
+    object.kind() == Resource::CustomResourceDefinition && object.meta().deletion_timestamp.is_none()
 }
 
 /// A terminating object whose grace is over and that nothing holds back.

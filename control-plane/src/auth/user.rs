@@ -140,6 +140,7 @@ impl Grant {
             ("update", "finalize") | ("create", "binding") => matches!(operation, Verb::Update | Verb::UpdateStatus),
             _ => false,
         };
-        (group == kind.group() && resource == kind.plural() && in_scope && is_named && is_step).then_some(name)
+        let in_group = group == kind.group() || (kind == Resource::Event && group == "events.k8s.io");
+        (in_group && resource == kind.plural() && in_scope && is_named && is_step).then_some(name)
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! The cache is the state of one revision, so an owner that is not in it does not exist: no
 //! second look at the store is needed, unlike in Kubernetes. An owner of a kind that is not
-//! served counts as existing.
+//! served counts as existing; a custom kind is served while it has an established definition.
 //!
 //! An upgrade can start to serve a kind that stored objects already name as their owner. Those references dangle, but
 //! the upgrade must not delete anything. So the collector records the revision from which each kind is served, and an
@@ -25,12 +25,14 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use trellis_model::Resource;
 
+use super::crd::BY_KIND;
 use super::pods;
 use crate::api::ops::admit::{FOREGROUND, ORPHAN};
+use crate::crd::{CustomResourceDefinition, is_established};
 use crate::reconcile::cache::{Meta, Owner};
 use crate::reconcile::writer::count_of;
 use crate::reconcile::{
-    Cache, Change, Context, Controller, MetaEdit, Now, ObjectKey, Plan, Priority, Watch, Write, Written,
+    Cache, Change, Context, Controller, Item, MetaEdit, Now, ObjectKey, Plan, Priority, Watch, Write, Written,
 };
 use crate::store::{FIRST_FEATURE_LEVEL, Store};
 
@@ -87,7 +89,7 @@ impl Controller for GarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::all_metadata()]
+        vec![Watch::all_metadata(), Watch::indexed(&BY_KIND).optional()]
     }
 
     fn priority(&self) -> Priority {
@@ -112,6 +114,10 @@ impl Controller for GarbageCollector {
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         let cache = cx.cache;
+        let established = |crd: &Arc<Item<CustomResourceDefinition>>| is_established(&crd.object);
+        if change.after().is_some_and(established) && change.before().is_some_and(|crd| !established(crd)) {
+            self.scan(cx);
+        }
         if let Some(old) = &change.old_meta {
             if !cache.uid_exists(&old.uid) {
                 for dependent in cache.dependents(&old.uid) {
@@ -169,14 +175,16 @@ impl GarbageCollector {
     }
 
     fn is_gone(&self, cache: &Cache, dependent: &Meta, owner: &Owner) -> bool {
-        let verifiable = match owner.resource {
-            Some(kind) if is_new(kind) => {
-                self.served.recorded.get(&kind).is_some_and(|since| dependent.created > *since)
-                    || self.deleted_owners.contains(&owner.uid)
+        let created_since = |kind| self.served.recorded.get(&kind).is_some_and(|since| dependent.created > *since);
+        let seen_deleted = || self.deleted_owners.contains(&owner.uid);
+        let verifiable = match (owner.resource, &owner.custom_kind) {
+            (Some(kind), _) => !is_new(kind) || created_since(kind) || seen_deleted(),
+            (None, Some(kind)) => {
+                (created_since(Resource::CustomResourceDefinition) && cache.count_indexed(&BY_KIND, kind) > 0)
+                    || seen_deleted()
             }
-            Some(_) => true,
             // Reindexing reveals the kind.
-            None => dependent.outdated,
+            (None, None) => dependent.outdated,
         };
         verifiable && !cache.uid_exists(&owner.uid)
     }
@@ -272,8 +280,9 @@ pub fn delete(cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now) -> Option<
         return cache.get::<Pod>(&key.namespace, &key.name).and_then(|p| pods::delete(p, now));
     }
     let (uid, revision) = (meta.uid.to_string(), Some(meta.revision));
-    // An encrypted object's finalizers may be known to the writer alone; a Namespace has its own in spec.
-    if meta.finalizers.is_empty() && !meta.sealed && key.kind != Resource::Namespace {
+    // An encrypted object's finalizers may be known to the writer alone; these two kinds have implicit ones.
+    let implicit = matches!(key.kind, Resource::Namespace | Resource::CustomResourceDefinition);
+    if meta.finalizers.is_empty() && !meta.sealed && !implicit {
         return Some(Write::Delete { key: key.clone(), uid, revision });
     }
     Some(Write::Terminate { key: key.clone(), revision: meta.revision, foreground: false })

@@ -5,6 +5,7 @@
 pub mod api_service;
 pub mod autoscaler;
 mod compat;
+pub mod crd;
 pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
@@ -65,6 +66,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(quota::QuotaController),
         Box::new(statefulset::StatefulSetController::default()),
         Box::new(daemonset::DaemonSetController::default()),
+        Box::new(crd::CrdController),
         Box::new(namespace::NamespaceController),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trellis_model::Resource;
 
-use super::load::{MetadataReader, load, log_skipped};
+use super::load::{MetadataReader, Reader as _, load, log_skipped};
 use super::{ClusterWriter, Controller, Engine, InputSource, Now, Transaction, Written};
 use crate::raft::Leadership;
 use crate::store::{Compacted, Store, WatchBatch, WatchFilter, Watcher};
@@ -179,15 +179,14 @@ impl Session<'_> {
         loop {
             // Back to back: a write between the two polls costs another round.
             let (of_metadata, of_typed) = (metadata.poll()?, typed.poll()?);
-            of_metadata.events.iter().for_each(|event| log_skipped(reader.cache.apply(event)));
+            of_metadata.events.iter().for_each(|event| log_skipped(reader.change(event)));
             self.apply(&of_typed);
             if typed.cursor() == metadata.cursor() {
                 break;
             }
             tokio::task::yield_now().await;
         }
-        let all = WatchFilter::kinds(Resource::ALL.iter().map(|kind| (kind.group(), kind.name())));
-        let watcher = self.driver.store.watch(all, typed.cursor())?;
+        let watcher = self.driver.store.watch(WatchFilter::default(), typed.cursor())?;
         self.engine.complete(reader.cache, &Now::read());
         self.inputs.fill(None);
         tracing::info!(term = self.term, revision = watcher.cursor(), "the controller cache is synced");

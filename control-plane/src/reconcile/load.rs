@@ -31,6 +31,10 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 pub(super) trait Reader: Send + 'static {
     /// Whether it takes objects of this kind.
     fn takes(&self, kind: Resource) -> bool;
+    /// Whether it takes custom resources. Their kinds come and go, so it is then given the changes of every kind.
+    fn takes_custom(&self) -> bool {
+        false
+    }
     /// An object of the list.
     fn load(&mut self, object: &Versioned) -> Result<(), CacheError>;
     /// A change of an object that was already read.
@@ -73,7 +77,11 @@ impl MetadataReader {
 
 impl Reader for MetadataReader {
     fn takes(&self, kind: Resource) -> bool {
-        self.kinds.contains(&kind)
+        kind.is_custom() || self.kinds.contains(&kind)
+    }
+
+    fn takes_custom(&self) -> bool {
+        true
     }
 
     fn load(&mut self, object: &Versioned) -> Result<(), CacheError> {
@@ -82,7 +90,8 @@ impl Reader for MetadataReader {
     }
 
     fn change(&mut self, event: &Event) -> Result<(), CacheError> {
-        self.cache.apply(event)
+        let kind = event.key().and_then(|key| Resource::of_stored(&key.group, &key.kind));
+        if kind.is_some_and(|kind| self.takes(kind)) { self.cache.apply(event) } else { Ok(()) }
     }
 }
 
@@ -145,9 +154,13 @@ struct List<R> {
 impl<R: Reader> List<R> {
     /// Subscribes; nothing is read yet.
     fn begin(store: Store, reader: R) -> Result<Self, LoadError> {
-        let kinds: Vec<Resource> = Resource::ALL.iter().copied().filter(|k| reader.takes(*k)).collect();
-        let filter = WatchFilter::kinds(kinds.iter().map(|k| (k.group(), k.name())));
+        let mut kinds: Vec<Resource> = Resource::ALL.iter().copied().filter(|k| reader.takes(*k)).collect();
+        let filter = WatchFilter::kinds(kinds.iter().map(|k| (k.group(), k.name())).filter(|_| !reader.takes_custom()));
         let watcher = store.watch(filter, store.revision())?;
+        if reader.takes_custom() {
+            // After subscribing: the watch has every object of a kind that appears later.
+            kinds.extend(custom_kinds(&store));
+        }
         Ok(Self { store, reader, watcher, kinds, kind: 0, after: None, page: PAGE, begun: Instant::now(), objects: 0 })
     }
 
@@ -200,9 +213,15 @@ impl<R: Reader> List<R> {
         match self.kinds.iter().position(|k| k.name() == key.kind && k.group() == key.group) {
             Some(kind) if kind == self.kind => self.after.as_ref().is_some_and(|after| key <= after),
             Some(kind) => kind < self.kind,
-            None => false,
+            None => self.reader.takes_custom(),
         }
     }
+}
+
+/// The custom kinds that have stored objects.
+pub(crate) fn custom_kinds(store: &Store) -> Vec<Resource> {
+    let kinds = store.domain_kinds().into_iter().filter_map(|(group, kind)| Resource::of_stored(&group, &kind));
+    kinds.filter(|kind| kind.is_custom()).collect()
 }
 
 /// The cache keeps what it had.

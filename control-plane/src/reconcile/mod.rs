@@ -22,7 +22,7 @@ pub mod controller;
 pub mod driver;
 pub mod engine;
 pub mod input;
-mod load;
+pub(crate) mod load;
 pub mod object;
 pub mod plan;
 pub mod pod_deletion;

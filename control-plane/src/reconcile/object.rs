@@ -28,9 +28,9 @@ impl ObjectKey {
         Self { kind, namespace: namespace.into(), name: name.into() }
     }
 
-    /// The key of a stored object; `None` if its kind is not registered.
+    /// The key of a stored object; `None` if its kind is neither registered nor custom.
     pub fn from_store(key: &Key) -> Option<Self> {
-        let kind = Resource::from_group_kind(&key.group, &key.kind).ok()?;
+        let kind = Resource::of_stored(&key.group, &key.kind)?;
         Some(Self::new(kind, key.namespace.as_str(), key.name.as_str()))
     }
 

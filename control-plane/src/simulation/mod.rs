@@ -133,7 +133,7 @@ impl Sim {
         let store = self.backend.store();
         self.engine = Engine::new(crate::leader::all_controllers(&self.config), 1, 6 + self.leaders);
         let mut metadata = MetadataCache::default();
-        for kind in Resource::ALL.iter().copied() {
+        for kind in Resource::ALL.into_iter().chain(crate::reconcile::load::custom_kinds(store)) {
             for version in stored(store, kind) {
                 if self.engine.cache().is_typed(kind) {
                     self.engine.load(&version).unwrap();

@@ -201,6 +201,11 @@ impl Store {
         Some(Page { items, revision, more: false })
     }
 
+    /// The groups and kinds that have objects, if the group is a domain. That includes all custom kinds.
+    pub fn domain_kinds(&self) -> Vec<(String, String)> {
+        self.read(|s| s.objects().domain_kinds().cloned().collect())
+    }
+
     /// All objects of several kinds at one revision, which is answered.
     pub fn list_kinds<K: Into<GroupKind> + Clone>(&self, kinds: &[K]) -> (Vec<Vec<Arc<Versioned>>>, u64) {
         let kinds: Vec<GroupKind> = kinds.iter().cloned().map(Into::into).collect();

@@ -2,6 +2,7 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -47,6 +48,8 @@ pub(super) struct Objects {
     all: Ordered,
     by_owner: Lookup,
     by_field: BTreeMap<&'static str, Lookup>,
+    /// The number of objects by group and kind, for groups with a dot.
+    domain_kinds: BTreeMap<(String, String), usize>,
     /// Sum of [`Versioned::weight`].
     bytes: usize,
 }
@@ -86,6 +89,8 @@ impl Objects {
         let old = self.all.replace(object.clone());
         if let Some(old) = &old {
             self.forget(old);
+        } else if let Some(kind) = domain_kind(&object.key) {
+            *self.domain_kinds.entry(kind).or_default() += 1;
         }
         for owner in &object.object.index.owners {
             insert(&mut self.by_owner, owner, &object);
@@ -104,6 +109,12 @@ impl Objects {
     pub(super) fn remove(&mut self, key: &Key) -> Option<Arc<Versioned>> {
         let old = self.all.take(key)?;
         self.forget(&old);
+        if let Some(Entry::Occupied(mut count)) = domain_kind(key).map(|kind| self.domain_kinds.entry(kind)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         Some(old)
     }
 
@@ -122,6 +133,10 @@ impl Objects {
         self.bytes -= old.weight();
     }
 
+    pub(super) fn domain_kinds(&self) -> impl Iterator<Item = &(String, String)> {
+        self.domain_kinds.keys()
+    }
+
     /// Objects with this owner, of any kind, in key order.
     pub(super) fn by_owner(&self, uid: &str) -> Vec<Arc<Versioned>> {
         collect(self.by_owner.get(uid), None)
@@ -133,6 +148,10 @@ impl Objects {
         let set = self.by_field.get(field).and_then(|l| l.get(value));
         Some(collect(set, Some(kind)))
     }
+}
+
+fn domain_kind(key: &Key) -> Option<(String, String)> {
+    key.group.contains('.').then(|| (key.group.clone(), key.kind.clone()))
 }
 
 fn insert(lookup: &mut Lookup, value: &str, object: &Arc<Versioned>) {

@@ -10,7 +10,7 @@ use trellis_proto::api;
 use trellis_proto::api::discovery_server::Discovery;
 use trellis_proto::api::resources_server::Resources as _;
 
-use super::resources::ResourcesService;
+use super::resources::{ResourcesService, target};
 use super::status::status;
 use crate::api::limits::Limits;
 use crate::api::ops::{ApiError, Ops};
@@ -52,10 +52,8 @@ fn describe(kind: Resource, feature_level: u32) -> api::ApiResource {
     }
 }
 
-fn row(object: api::Object, now: Timestamp) -> Result<api::TableRow, Status> {
+fn row(kind: Resource, object: api::Object, now: Timestamp) -> Result<api::TableRow, Status> {
     let internal = |error: &dyn std::fmt::Display| status(ApiError::Internal(error.to_string()));
-    let (group, kind) = object.key.as_ref().map_or(("", ""), |key| (&key.group, &key.kind));
-    let kind = Resource::from_group_kind(group, kind).map_err(|e| internal(&e))?;
     let cells = AnyObject::decode(kind, &object.json).map_err(|e| internal(&e))?.row(now);
     Ok(api::TableRow { object: Some(object), cells })
 }
@@ -65,7 +63,8 @@ impl Discovery for DiscoveryService {
     async fn discover(&self, request: Request<api::DiscoverRequest>) -> Result<Response<api::DiscoverReply>, Status> {
         let _call = self.limits.call(&request)?;
         let level = self.ops.store().feature_level();
-        Ok(Response::new(api::DiscoverReply { resources: Resource::ALL.map(|kind| describe(kind, level)).into() }))
+        let kinds = Resource::ALL.into_iter().chain(self.ops.served().into_iter().filter(|kind| kind.is_custom()));
+        Ok(Response::new(api::DiscoverReply { resources: kinds.map(|kind| describe(kind, level)).collect() }))
     }
 
     async fn get_schema(
@@ -80,21 +79,23 @@ impl Discovery for DiscoveryService {
                 "kind {kind:?} is not served in version {version:?} of group {group:?}"
             )))
         };
-        let kind = Resource::ALL.into_iter().find(named).ok_or_else(unknown)?;
+        let kind = Resource::ALL.into_iter().chain(self.ops.served()).find(named).ok_or_else(unknown)?;
         let (name, schemas) = openapi::schemas_of(kind).await.map_err(status)?;
         Ok(Response::new(api::GetSchemaReply { name, schemas: schemas.into() }))
     }
 
     async fn get_row(&self, request: Request<api::GetRequest>) -> Result<Response<api::TableRow>, Status> {
+        let key = request.get_ref().key.clone();
         let (metadata, reply, extensions) = self.resources.get(request).await?.into_parts();
-        let row = row(reply.object.unwrap_or_default(), Timestamp::now())?;
+        let row = row(target(&self.ops, key).await?.kind, reply.object.unwrap_or_default(), Timestamp::now())?;
         Ok(Response::from_parts(metadata, row, extensions))
     }
 
     async fn list_rows(&self, request: Request<api::ListRequest>) -> Result<Response<api::ListRowsReply>, Status> {
+        let key = request.get_ref().key.clone();
         let (metadata, list, extensions) = self.resources.list(request).await?.into_parts();
-        let now = Timestamp::now();
-        let rows = list.items.into_iter().map(|object| row(object, now)).collect::<Result<_, _>>()?;
+        let (kind, now) = (target(&self.ops, key).await?.kind, Timestamp::now());
+        let rows = list.items.into_iter().map(|object| row(kind, object, now)).collect::<Result<_, _>>()?;
         let reply = api::ListRowsReply { rows, revision: list.revision, continue_token: list.continue_token };
         Ok(Response::from_parts(metadata, reply, extensions))
     }
@@ -102,10 +103,18 @@ impl Discovery for DiscoveryService {
     type WatchRowsStream = Pin<Box<dyn Stream<Item = Result<api::RowEvent, Status>> + Send>>;
 
     async fn watch_rows(&self, request: Request<api::WatchRequest>) -> Result<Response<Self::WatchRowsStream>, Status> {
+        let keys: Vec<api::ObjectKey> = request.get_ref().key.iter().chain(&request.get_ref().kinds).cloned().collect();
         let events = self.resources.watch(request).await?.into_inner();
-        Ok(Response::new(Box::pin(events.and_then(|event| async move {
-            let row = event.object.map(|object| row(object, Timestamp::now())).transpose()?;
-            Ok(api::RowEvent { r#type: event.r#type, row, revision: event.revision })
+        let mut kinds = Vec::new();
+        for key in keys {
+            kinds.push(target(&self.ops, Some(key)).await?.kind);
+        }
+        Ok(Response::new(Box::pin(events.and_then(move |event| {
+            let key = event.object.as_ref().and_then(|object| object.key.as_ref());
+            let kind =
+                kinds.iter().find(|kind| key.is_some_and(|key| key.kind == kind.name() && key.group == kind.group()));
+            let row = kind.zip(event.object).map(|(kind, object)| row(*kind, object, Timestamp::now())).transpose();
+            std::future::ready(row.map(|row| api::RowEvent { r#type: event.r#type, row, revision: event.revision }))
         }))))
     }
 }

@@ -6,7 +6,6 @@ use futures::Stream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::api::resources_server::Resources;
 use trellis_proto::identity::Identity;
@@ -39,10 +38,9 @@ impl ResourcesService {
     }
 }
 
-pub(super) fn target(key: Option<api::ObjectKey>) -> Result<Target, Status> {
+pub(super) async fn target(ops: &Ops, key: Option<api::ObjectKey>) -> Result<Target, Status> {
     let key = key.ok_or_else(|| status(ApiError::BadRequest("the key is missing".into())))?;
-    let kind =
-        Resource::from_group_kind(&key.group, &key.kind).map_err(|e| status(ApiError::BadRequest(e.to_string())))?;
+    let kind = ops.resolve_kind(&key.group, &key.kind).await.map_err(status)?;
     Ok(Target::new(kind, key.namespace, key.name))
 }
 
@@ -123,7 +121,7 @@ impl Resources for ResourcesService {
     async fn get(&self, request: Request<api::GetRequest>) -> Result<Response<api::ObjectReply>, Status> {
         let call = self.limits.call(&request)?;
         let r = request.into_inner();
-        let (target, stale) = (target(r.key)?, is_stale(r.consistency));
+        let (target, stale) = (target(&self.ops, r.key).await?, is_stale(r.consistency));
         let caller = authorized(&self.ops, &call.0, "get", &target, "").await?;
         let found = self.ops.get(&caller, &target, stale).await.map_err(status)?;
         answer(&self.limits, call, reply(found))
@@ -132,7 +130,7 @@ impl Resources for ResourcesService {
     async fn list(&self, request: Request<api::ListRequest>) -> Result<Response<api::ListReply>, Status> {
         let call = self.limits.call(&request)?;
         let r = request.into_inner();
-        let target = target(r.key)?;
+        let target = target(&self.ops, r.key).await?;
         let args = ListArgs {
             label_selector: r.label_selector,
             field_selector: r.field_selector,
@@ -194,8 +192,11 @@ impl Resources for ResourcesService {
             return Err(status(ApiError::BadRequest("a watch takes either a key or a list of kinds, not both".into())));
         }
         let mut kinds = r.kinds.into_iter();
-        let first = target(r.key.or_else(|| kinds.next()))?;
-        let also = kinds.map(|key| target(Some(key))).collect::<Result<_, _>>()?;
+        let first = target(&self.ops, r.key.or_else(|| kinds.next())).await?;
+        let mut also = Vec::new();
+        for key in kinds {
+            also.push(target(&self.ops, Some(key)).await?);
+        }
         let args = WatchArgs {
             label_selector: r.label_selector,
             field_selector: r.field_selector,

@@ -45,13 +45,13 @@ impl Writes {
     }
 
     pub(super) async fn create(&self, caller: &Caller, r: api::CreateRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let caller = &authorized_write(&self.ops, caller, "create", (&target, ""), &r.json).await?;
         self.ops.create(caller, &target, &r.json, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn apply(&self, caller: &Caller, r: api::ApplyRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let caller = &authorized_write(&self.ops, caller, "patch", (&target, ""), &r.json).await?;
         let answer = self.ops.apply(caller, &target, &r.json, &options).await.map_err(status)?;
         let outcome = match answer.effect {
@@ -63,21 +63,21 @@ impl Writes {
     }
 
     pub(super) async fn update(&self, caller: &Caller, r: api::UpdateRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
         let caller = &authorized_write(&self.ops, caller, "update", (&target, part.name()), &r.json).await?;
         self.ops.update(caller, &target, part, &r.json, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn patch(&self, caller: &Caller, r: api::PatchRequest) -> Result<api::ObjectReply, Status> {
-        let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
         let caller = &authorized(&self.ops, caller, "patch", &target, part.name()).await?;
         self.ops.patch(caller, &target, part, &r.merge_patch, &options).await.map(reply).map_err(status)
     }
 
     pub(super) async fn delete(&self, caller: &Caller, r: api::DeleteRequest) -> Result<api::DeleteReply, Status> {
-        let (target, options) = (target(r.key)?, options(r.request_id, r.dry_run));
+        let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let args = DeleteArgs {
             grace_seconds: r.grace_period_seconds,
             uid: r.uid,

@@ -77,7 +77,8 @@ impl Ops {
         args: &DeleteArgs,
         options: &WriteOptions,
     ) -> Result<Deleted, ApiError> {
-        self.remove(Call { caller, target, options }, args, false).await
+        let Deleted { answer, removed } = self.remove(Call { caller, target, options }, args, false).await?;
+        Ok(Deleted { answer: super::custom::answer_as(target.kind, answer)?, removed })
     }
 
     /// Deletes a Pod if its PodDisruptionBudget allows it.

@@ -12,6 +12,7 @@ mod apply;
 pub mod backend;
 mod continue_token;
 mod create;
+mod custom;
 pub mod delete;
 pub mod encode;
 mod error;

@@ -128,7 +128,7 @@ impl Ops {
             // Also of a repeated request: its id may have been used for another object.
             self.allows(caller, verb, target, &rule, &current)?;
             if repeated {
-                return self.answer(&current, Effect::Configured);
+                return super::custom::answer_as(target.kind, self.answer(&current, Effect::Configured)?);
             }
             let step = self.step(call, part, &rule, edit, &current);
             if !fresh && step.as_ref().is_err_and(|rejection| rejection.depends_on_store) {
@@ -157,13 +157,13 @@ impl Ops {
                 Step::Same(warnings) => {
                     let mut answer = self.answer(&current, Effect::Unchanged)?;
                     answer.warnings = warnings;
-                    return Ok(answer);
+                    return super::custom::answer_as(target.kind, answer);
                 }
                 Step::Write(write, warnings) => (write, warnings),
             };
             if let Some(mut answer) = self.write(write, &current, options, request_id.clone()).await? {
                 answer.warnings.splice(..0, warnings);
-                return Ok(answer);
+                return super::custom::answer_as(target.kind, answer);
             }
             // With a revision given, only a precondition that a plugin added is worth another attempt.
             let unchanged = self.store().get(&current.key).is_some_and(|now| now.revision == current.revision);

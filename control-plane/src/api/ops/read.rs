@@ -5,7 +5,7 @@ use std::sync::Arc;
 use trellis_model::Resource;
 
 use super::encode::Selectors;
-use super::{Answer, ApiError, Effect, Ops, Target, continue_token};
+use super::{Answer, ApiError, Effect, Ops, Target, continue_token, custom};
 use crate::auth::{Caller, Rule, Verb};
 use crate::store::{Page, RevisionError, Versioned};
 
@@ -62,15 +62,21 @@ impl Ops {
         let found = self.store().get(&target.key());
         let found = found.ok_or_else(|| ApiError::not_found(target.kind, &target.name))?;
         self.allows(caller, Verb::Get, target, &rule, &found)?;
-        self.shown(&found, found.revision, rule == Rule::NetworkProjection)
+        self.shown(target.kind, &found, found.revision, rule == Rule::NetworkProjection)
     }
 
     /// An object as the caller may see it.
-    pub(super) fn shown(&self, object: &Versioned, revision: u64, network: bool) -> Result<Answer, ApiError> {
+    pub(super) fn shown(
+        &self,
+        kind: Resource,
+        object: &Versioned,
+        revision: u64,
+        network: bool,
+    ) -> Result<Answer, ApiError> {
         let json = if network {
             self.inner.projections.network(object, revision)?
         } else {
-            self.sealer().json_at(object, revision)?
+            custom::json_as(kind, self.sealer(), object, revision)?
         };
         let key = object.key.clone();
         Ok(Answer { key, revision, json, warnings: Vec::new(), effect: Effect::Unchanged })
@@ -153,7 +159,7 @@ impl Ops {
                 if !selectors.matches(target.kind, object, self.sealer()) {
                     continue;
                 }
-                let answer = self.shown(object, object.revision, network)?;
+                let answer = self.shown(target.kind, object, object.revision, network)?;
                 bytes += answer.json.len();
                 items.push(answer);
                 if items.len() >= limit || bytes >= PAGE_BYTES {

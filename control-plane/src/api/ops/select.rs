@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use trellis_model::Resource;
 
-use super::{ApiError, Ops, Sealer, Target, continue_token};
+use super::{ApiError, Ops, Sealer, Target, continue_token, custom};
 use crate::auth::{Caller, Verb};
 use crate::store::{Key, RevisionError, Versioned};
 
@@ -34,6 +35,7 @@ pub struct Selection {
     /// Empty on the last page.
     pub continue_token: String,
     objects: Vec<Arc<Versioned>>,
+    kind: Resource,
     sealer: Sealer,
 }
 
@@ -45,7 +47,7 @@ impl Selection {
 
     /// The JSON of one object with its resource version; `None` past the end.
     pub fn json(&self, index: usize) -> Option<Result<Bytes, ApiError>> {
-        self.objects.get(index).map(|object| self.sealer.json_at(object, object.revision))
+        self.objects.get(index).map(|object| custom::json_as(self.kind, &self.sealer, object, object.revision))
     }
 }
 
@@ -86,6 +88,7 @@ impl Ops {
                     revision: page.revision,
                     continue_token,
                     objects,
+                    kind: target.kind,
                     sealer: self.sealer().clone(),
                 });
             }

@@ -233,6 +233,15 @@ impl WatchStream {
                     return Ok(item);
                 }
             }
+            if let Some(sight) = self.sights.iter().find(|sight| self.ops.is_withdrawn(sight.target.kind)) {
+                // The client first gets the deletions that preceded the definition's.
+                self.pending.extend(self.watcher.poll()?.events.into_iter().map(Pending::Change));
+                if !self.pending.is_empty() {
+                    continue;
+                }
+                let name = sight.target.kind.qualified_plural();
+                return Err(ApiError::Expired(format!("the definition of {name} was changed or deleted; list again")));
+            }
             let cursor = self.watcher.cursor();
             let behind = cursor > self.told;
             let until = self.told_at + if behind { BOOKMARK_AFTER_HIDDEN } else { BOOKMARK_EVERY };
@@ -297,7 +306,7 @@ impl WatchStream {
             // The Pod that referred to it may be gone by now.
             self.ops.rule(&self.caller, Verb::Watch, &sight.target)?;
         }
-        let answer = self.ops.shown(object, revision, sight.network)?;
+        let answer = self.ops.shown(sight.target.kind, object, revision, sight.network)?;
         Ok(WatchItem::Change(kind, answer))
     }
 }

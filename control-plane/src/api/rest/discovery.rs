@@ -29,6 +29,8 @@ struct Entry {
     subresource: &'static str,
     namespaced: bool,
     kind: &'static str,
+    /// The singular of a custom resource, which need not be its kind.
+    singular: Option<&'static str>,
     /// The group and version of `kind`, if they are not the resource's.
     kind_in: Option<(&'static str, &'static str)>,
     verbs: &'static [&'static str],
@@ -44,6 +46,7 @@ const CORE: Entry = Entry {
     subresource: "",
     namespaced: true,
     kind: "",
+    singular: None,
     kind_in: None,
     verbs: &["create"],
     short_names: &[],
@@ -86,6 +89,14 @@ const EXTRA: &[Entry] = &[
     review(Review::LocalSubjectAccess),
     review(Review::SelfSubject),
     review(Review::Token),
+    Entry {
+        group: super::events::GROUP,
+        resource: "events",
+        kind: "Event",
+        verbs: ALL_VERBS,
+        short_names: &["ev"],
+        ..CORE
+    },
     Entry { resource: "nodes", kind: "NodeMetrics", namespaced: false, ..METRICS },
     Entry { resource: "pods", kind: "PodMetrics", ..METRICS },
 ];
@@ -103,6 +114,7 @@ fn entries_of(kind: Resource) -> impl Iterator<Item = Entry> {
         resource: kind.plural(),
         namespaced: kind.namespaced(),
         kind: kind.name(),
+        singular: if let Resource::Custom(custom) = kind { Some(custom.info().singular.as_str()) } else { None },
         verbs: if delete::supports_collection(kind) { ALL_VERBS } else { SINGLE_VERBS },
         short_names: info.short_names,
         categories: info.categories,
@@ -186,7 +198,11 @@ fn version_priority(version: &str) -> Option<(u8, u32, u32)> {
 
 impl Entry {
     fn singular(&self) -> String {
-        if self.subresource.is_empty() { self.kind.to_ascii_lowercase() } else { String::new() }
+        if self.subresource.is_empty() {
+            self.singular.unwrap_or(self.kind).to_ascii_lowercase()
+        } else {
+            String::new()
+        }
     }
 
     fn response_kind(&self) -> Value {

@@ -9,6 +9,7 @@ mod body;
 mod delete;
 mod discovery;
 mod error;
+mod events;
 mod health;
 mod list_options;
 mod metrics;

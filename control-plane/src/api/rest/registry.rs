@@ -1,19 +1,22 @@
 //! Which kinds are served, and under which paths.
 
+use http::StatusCode;
 use trellis_model::Resource;
+use trellis_model::resource::unsupported_group;
 
 use super::{Error, Result, Route, State};
 
 /// The kind that a path names.
-pub(super) fn resolve(_state: &State, route: &Route) -> Result<Resource> {
-    let named = |kind: &Resource| {
-        kind.plural() == route.resource && kind.group() == route.group && kind.version() == route.version
-    };
-    Resource::ALL.into_iter().find(named).ok_or_else(Error::no_route)
+pub(super) async fn resolve(state: &State, route: &Route) -> Result<Resource> {
+    if (&*route.group, &*route.version, &*route.resource) == (super::events::GROUP, "v1", "events") {
+        return Ok(Resource::Event);
+    }
+    let unsupported = || unsupported_group(&route.group).map(|why| Error::new(StatusCode::NOT_FOUND, "NotFound", why));
+    let kind = state.ops.resolve(&route.group, &route.version, &route.resource).await?;
+    kind.ok_or_else(|| unsupported().unwrap_or_else(Error::no_route))
 }
 
 /// The kinds that discovery lists.
 pub(super) fn served(state: &State) -> Vec<Resource> {
-    let level = state.ops.store().feature_level().max(1);
-    Resource::ALL.into_iter().filter(|kind| kind.info().feature_level <= level).collect()
+    state.ops.served()
 }

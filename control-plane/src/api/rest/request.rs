@@ -23,6 +23,11 @@ impl Query {
         Self(url::form_urlencoded::parse(text.as_bytes()).into_owned().collect())
     }
 
+    /// Replaces each value of a parameter.
+    pub fn rewrite(&mut self, name: &str, rewrite: impl Fn(&str) -> String) {
+        self.0.iter_mut().filter(|(key, _)| key == name).for_each(|(_, value)| *value = rewrite(value));
+    }
+
     /// Every value of a repeated parameter.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
@@ -84,6 +89,11 @@ impl Request {
     /// The unread body, without any limit.
     pub fn take_body(&mut self) -> Body {
         std::mem::take(self.body.get_mut().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Replaces the body.
+    pub fn set_body(&mut self, body: Body) {
+        self.body = Mutex::new(body);
     }
 
     /// The body as it was sent, up to the size limit.

@@ -97,6 +97,9 @@ async fn dispatch(state: &State, request: Request) -> Result<Response> {
 
 async fn resource(state: &State, request: Request, route: &Route, verb: Verb) -> Result<Response> {
     match (&*route.group, &*route.resource, &*route.subresource) {
+        (super::events::GROUP, "events", "") => {
+            stored(state, super::events::to_core(request, verb).await?, route, verb).await
+        }
         (metrics::GROUP, _, _) => metrics::serve(state, request, route, verb).await,
         ("", "bindings", "") | ("", "pods", "binding") => subresources::bind(state, request, route, verb).await,
         ("", "pods", "eviction") => subresources::evict(state, request, route, verb).await,
@@ -112,7 +115,7 @@ async fn resource(state: &State, request: Request, route: &Route, verb: Verb) ->
 
 /// The kinds of the registry.
 async fn stored(state: &State, request: Request, route: &Route, verb: Verb) -> Result<Response> {
-    let kind = registry::resolve(state, route)?;
+    let kind = registry::resolve(state, route).await?;
     let mut parts = kind.info().subresources.iter().copied().chain([Subresource::Main]);
     let part = parts.find(|part| part.name() == route.subresource).ok_or_else(Error::no_route)?;
     let named = !route.name.is_empty();
@@ -122,7 +125,7 @@ async fn stored(state: &State, request: Request, route: &Route, verb: Verb) -> R
     }
     let target = Target::new(kind, &*route.namespace, &*route.name);
     let view = View::negotiate(&request, kind, route)?;
-    match verb {
+    let mut reply = match verb {
         Verb::Get => read::get(state, &request, &target, part, &view).await,
         Verb::List => read::list(state, &request, &target, view).await,
         Verb::Watch => watch::watch(state, &request, &target, view).await,
@@ -134,5 +137,7 @@ async fn stored(state: &State, request: Request, route: &Route, verb: Verb) -> R
             delete::delete_collection(state, request, &target, view).await
         }
         _ => Err(Error::method_not_allowed()),
-    }
+    }?;
+    super::response::warn(&mut reply, kind.deprecation_warning().map(str::to_owned).as_slice());
+    Ok(reply)
 }

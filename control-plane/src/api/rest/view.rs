@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::{AnyObject, Resource};
 
-use super::{Error, Request, Result, Route};
+use super::{Error, Request, Result, Route, events};
 use crate::api::ops::ApiError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl View {
 
     /// One stored object as a response or a watch event.
     pub fn object(&self, json: Bytes, revision: u64) -> Result<Bytes> {
-        if self.shape == Shape::Object {
+        if self.shape == Shape::Object && self.api_version != events::API_VERSION {
             return Ok(json);
         }
         let is_table = matches!(self.shape, Shape::Table(_));
@@ -139,7 +139,7 @@ impl View {
             metadata["continue"] = continue_token.into();
         }
         let head = match self.shape {
-            Shape::Object => json!({"kind": format!("{}List", self.kind.name()), "apiVersion": self.api_version,
+            Shape::Object => json!({"kind": self.kind.list_kind(), "apiVersion": self.api_version,
                 "metadata": metadata, "items": []}),
             Shape::Metadata => json!({"kind": "PartialObjectMetadataList", "apiVersion": self.meta_version,
                 "metadata": metadata, "items": []}),
@@ -155,7 +155,7 @@ impl View {
     /// Appends one stored object as an item of a list.
     pub fn write_item(&self, out: &mut Vec<u8>, json: &[u8]) -> Result<()> {
         match self.shape {
-            Shape::Object => out.extend_from_slice(json),
+            Shape::Object => self.write_object(out, json)?,
             Shape::Metadata => self.write_metadata(out, json)?,
             Shape::Table(object) => {
                 let cells = AnyObject::decode(self.kind, json).map_err(corrupt)?.row(Timestamp::now());
@@ -165,10 +165,19 @@ impl View {
                 match object {
                     RowObject::None => out.extend_from_slice(b"null"),
                     RowObject::Metadata => self.write_metadata(out, json)?,
-                    RowObject::Object => out.extend_from_slice(json),
+                    RowObject::Object => self.write_object(out, json)?,
                 }
                 out.push(b'}');
             }
+        }
+        Ok(())
+    }
+
+    fn write_object(&self, out: &mut Vec<u8>, json: &[u8]) -> Result<()> {
+        if self.api_version == events::API_VERSION {
+            out.extend_from_slice(&events::from_core(json).map_err(corrupt)?);
+        } else {
+            out.extend_from_slice(json);
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use memchr::memmem::Finder;
 use serde::de::IgnoredAny;
 use trellis_model::Resource;
+use trellis_model::resource::is_custom_group;
 
 use crate::api::ops::encode::IN_CLEAR;
 use crate::store::Stored;
@@ -39,6 +40,8 @@ pub struct Owner {
     pub uid: Arc<str>,
     /// Its kind, if that is registered. Only then can its absence be known.
     pub resource: Option<Resource>,
+    /// `KIND.GROUP`, if a CustomResourceDefinition may define its kind.
+    pub custom_kind: Option<Box<str>>,
     /// Its name, if it is the controller.
     pub controller_name: Option<Arc<str>>,
     /// blockOwnerDeletion.
@@ -46,9 +49,11 @@ pub struct Owner {
 }
 
 fn owner(reference: &OwnerReference) -> Owner {
+    let group = reference.api_version.split_once('/').map(|(group, _)| group).filter(|group| is_custom_group(group));
     Owner {
         uid: Arc::from(reference.uid.as_str()),
         resource: Resource::from_api_version_kind(&reference.api_version, &reference.kind).ok(),
+        custom_kind: group.map(|group| format!("{}.{group}", reference.kind).into()),
         controller_name: (reference.controller == Some(true)).then(|| Arc::from(reference.name.as_str())),
         blocks: reference.block_owner_deletion == Some(true),
     }
@@ -118,6 +123,7 @@ pub(super) fn sealed_meta(revision: u64, stored: &Stored) -> Result<Meta, serde_
             let owner = |uid: &String| Owner {
                 uid: Arc::from(uid.as_str()),
                 resource: None,
+                custom_kind: None,
                 controller_name: None,
                 blocks: false,
             };

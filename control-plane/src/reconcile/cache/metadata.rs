@@ -23,6 +23,8 @@ pub struct MetadataCache {
     /// Events, oldest first. They are not in the owner graph.
     pub events: BTreeSet<EventOrder>,
     event_times: BTreeMap<ObjectKey, i64>,
+    /// The custom kinds that have objects.
+    pub(super) custom_kinds: BTreeSet<Resource>,
 }
 
 impl MetadataCache {
@@ -52,6 +54,12 @@ impl MetadataCache {
         };
         let new_meta = version.map(read).transpose().map_err(unreadable)?;
         let old_meta = self.owners.put(&key, new_meta.clone());
+        if key.kind.is_custom() {
+            match self.owners.of_kind(key.kind).next() {
+                Some(_) => self.custom_kinds.insert(key.kind),
+                None => self.custom_kinds.remove(&key.kind),
+            };
+        }
         Ok(Change { key, old_meta, new_meta, old: None, new: None })
     }
 

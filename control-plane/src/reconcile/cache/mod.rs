@@ -200,7 +200,12 @@ impl Cache {
     /// The metadata of everything in a namespace except Events.
     pub fn content_of<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<Meta>)> {
         let kinds = Resource::ALL.iter().copied().filter(|kind| kind.namespaced());
-        kinds.flat_map(move |kind| self.meta_in(kind, namespace))
+        kinds.chain(self.metadata.custom_kinds.iter().copied()).flat_map(move |kind| self.meta_in(kind, namespace))
+    }
+
+    /// The metadata of all objects of a kind.
+    pub fn meta_of_kind(&self, resource: Resource) -> impl Iterator<Item = (&ObjectKey, &Arc<Meta>)> {
+        self.graph(resource).of_kind(resource)
     }
 
     /// The objects that are held as metadata only, and the Events.

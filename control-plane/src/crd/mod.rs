@@ -1,0 +1,26 @@
+//! Custom resources: from stored CustomResourceDefinitions to kinds that the API serves.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `catalog` | Which custom kinds this member serves |
+//! | `version` | One version of a definition: its names, columns and lazily compiled schema |
+//! | `schema` | Structural schemas: checks, pruning, defaults and validation |
+//! | `cel` | The `x-kubernetes-validations` rules |
+//! | `pattern` | The regular expressions of both |
+//!
+//! The controller in `controllers/crd.rs` accepts names and deletes the resources of a deleted definition.
+
+mod catalog;
+mod cel;
+mod pattern;
+mod schema;
+mod version;
+
+pub use catalog::{Catalog, Definition};
+pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+pub use version::check_versions;
+
+/// Whether the definition's names were accepted, so that its kind is served.
+pub fn is_established(crd: &CustomResourceDefinition) -> bool {
+    trellis_model::conditions::is_true(crd.status.as_ref().and_then(|status| status.conditions.as_ref()), "Established")
+}

@@ -1,0 +1,268 @@
+//! One version of a CustomResourceDefinition.
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    CustomResourceColumnDefinition, CustomResourceDefinitionNames, CustomResourceSubresourceScale,
+    CustomResourceSubresources, SelectableField,
+};
+use k8s_openapi::jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+use trellis_model::field::{FieldError, Path};
+use trellis_model::jsonpath::Template;
+use trellis_model::resource::{CustomInfo, CustomSchema, ScalePaths};
+use trellis_model::table;
+
+use super::CustomResourceDefinition;
+use super::schema::{Schema, Type};
+
+const MAX_COLUMNS: usize = 64;
+const MAX_SELECTABLE_FIELDS: usize = 8;
+/// The limit for a column's name, and for the path of a selectable or scale field.
+const MAX_NAME_BYTES: usize = 256;
+const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"];
+
+/// A definition's spec, with unparsed schemas.
+#[derive(Deserialize)]
+pub(super) struct Spec {
+    group: String,
+    names: CustomResourceDefinitionNames,
+    scope: String,
+    pub versions: Vec<Version>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Version {
+    pub name: String,
+    pub served: bool,
+    #[serde(default)]
+    deprecated: bool,
+    deprecation_warning: Option<String>,
+    schema: Option<Validation>,
+    #[serde(default)]
+    subresources: CustomResourceSubresources,
+    #[serde(default)]
+    additional_printer_columns: Vec<CustomResourceColumnDefinition>,
+    #[serde(default)]
+    selectable_fields: Vec<SelectableField>,
+}
+
+#[derive(Deserialize)]
+struct Validation {
+    #[serde(rename = "openAPIV3Schema")]
+    openapi: Option<Box<RawValue>>,
+}
+
+/// `.spec.replicas` as a JSON pointer.
+fn pointer(path: &str) -> String {
+    path.replace('~', "~0").replace('/', "~1").replace('.', "/")
+}
+
+impl Version {
+    pub(super) fn info(&self, spec: &Spec, accepted: &CustomResourceDefinitionNames) -> CustomInfo {
+        let Spec { group, names: CustomResourceDefinitionNames { kind, plural, .. }, .. } = spec;
+        let column = |c: &CustomResourceColumnDefinition| (c.name.to_uppercase(), c.priority.unwrap_or(0) > 0);
+        let mut columns: Vec<(String, bool)> = self.additional_printer_columns.iter().map(column).collect();
+        if columns.is_empty() {
+            columns.push(("AGE".to_owned(), false));
+        }
+        let default_warning = || format!("{group}/{} {kind} is deprecated", self.name);
+        let selectable = self.selectable_fields.iter().map(|field| field.json_path.trim_start_matches('.').to_owned());
+        CustomInfo {
+            group: group.clone(),
+            version: self.name.clone(),
+            kind: kind.clone(),
+            list_kind: accepted.list_kind.clone().unwrap_or_else(|| format!("{kind}List")),
+            plural: plural.clone(),
+            singular: accepted.singular.clone().unwrap_or_else(|| kind.to_ascii_lowercase()),
+            namespaced: spec.scope == "Namespaced",
+            short_names: accepted.short_names.clone().unwrap_or_default(),
+            categories: accepted.categories.clone().unwrap_or_default(),
+            has_status: self.subresources.status.is_some(),
+            scale: self.subresources.scale.as_ref().map(|scale| ScalePaths {
+                spec_replicas: pointer(&scale.spec_replicas_path),
+                status_replicas: pointer(&scale.status_replicas_path),
+                label_selector: scale.label_selector_path.as_deref().filter(|path| !path.is_empty()).map(pointer),
+            }),
+            columns,
+            selectable_fields: selectable.collect(),
+            deprecation_warning: self
+                .deprecated
+                .then(|| self.deprecation_warning.clone().unwrap_or_else(default_warning)),
+        }
+    }
+
+    fn openapi(&self) -> Option<Value> {
+        serde_json::from_str(self.schema.as_ref()?.openapi.as_ref()?.get()).ok()
+    }
+
+    fn check(&self, path: &Path, out: &mut Vec<FieldError>) {
+        let at = path.child("schema.openAPIV3Schema");
+        let Some(openapi) = self.openapi() else { return out.push(FieldError::required(&at, "schemas are required")) };
+        let schema = Schema::compile(&openapi, &at, out);
+        self.check_columns(&path.child("additionalPrinterColumns"), out);
+        self.check_selectable_fields(&schema, &path.child("selectableFields"), out);
+        if let Some(scale) = &self.subresources.scale {
+            check_scale(scale, &path.child("subresources.scale"), out);
+        }
+    }
+
+    fn check_columns(&self, path: &Path, out: &mut Vec<FieldError>) {
+        let columns = &self.additional_printer_columns;
+        if columns.len() > MAX_COLUMNS {
+            return out.push(FieldError::too_many(path, columns.len(), MAX_COLUMNS));
+        }
+        for (i, column) in columns.iter().enumerate() {
+            let (path, name) = (path.index(i), column.name.as_str());
+            if name.is_empty() {
+                out.push(FieldError::required(&path.child("name"), ""));
+            } else if name.len() > MAX_NAME_BYTES {
+                out.push(FieldError::too_long(&path.child("name"), MAX_NAME_BYTES));
+            } else if name.contains(char::is_control) {
+                out.push(FieldError::invalid(&path.child("name"), name, "must not contain control characters"));
+            }
+            if !COLUMN_TYPES.contains(&column.type_.as_str()) {
+                out.push(FieldError::not_supported(&path.child("type"), &column.type_, COLUMN_TYPES));
+            }
+            // Kubernetes checks only the first character, and definitions in use rely on that. Their cells are empty.
+            if !column.json_path.starts_with('.') {
+                let why = "must be a simple json path starting with .";
+                out.push(FieldError::invalid(&path.child("jsonPath"), column.json_path.as_str(), why));
+            }
+        }
+    }
+
+    fn check_selectable_fields(&self, schema: &Schema, path: &Path, out: &mut Vec<FieldError>) {
+        if self.selectable_fields.len() > MAX_SELECTABLE_FIELDS {
+            return out.push(FieldError::too_many(path, self.selectable_fields.len(), MAX_SELECTABLE_FIELDS));
+        }
+        let mut seen = BTreeSet::new();
+        for (i, field) in self.selectable_fields.iter().enumerate() {
+            let (path, text) = (path.index(i).child("jsonPath"), field.json_path.as_str());
+            let found = text.strip_prefix('.').and_then(|names| names.split('.').try_fold(schema, Schema::field));
+            let why = match found.map(Schema::type_) {
+                _ if text.len() > MAX_NAME_BYTES => "is too long",
+                _ if text.starts_with(".metadata.") => "must not point to fields in metadata",
+                None => "does not refer to a field of the schema",
+                Some(Some(Type::String | Type::Boolean | Type::Integer)) if seen.insert(text) => continue,
+                Some(Some(Type::String | Type::Boolean | Type::Integer)) => "is listed twice",
+                Some(_) => "must point to a field of type string, boolean or integer",
+            };
+            out.push(FieldError::invalid(&path, text, why));
+        }
+    }
+}
+
+fn check_scale(scale: &CustomResourceSubresourceScale, path: &Path, out: &mut Vec<FieldError>) {
+    let selector = scale.label_selector_path.as_ref().filter(|text| !text.is_empty());
+    for (field, text, roots) in [
+        ("specReplicasPath", Some(&scale.spec_replicas_path), &[".spec"][..]),
+        ("statusReplicasPath", Some(&scale.status_replicas_path), &[".status"][..]),
+        ("labelSelectorPath", selector, &[".spec", ".status"][..]),
+    ] {
+        let Some(text) = text else { continue };
+        if text.len() > MAX_NAME_BYTES {
+            out.push(FieldError::too_long(&path.child(field), MAX_NAME_BYTES));
+        } else if !roots.iter().any(|root| text.starts_with(&format!("{root}."))) {
+            let why = format!("should be a json path under {}", roots.join(" or "));
+            out.push(FieldError::invalid(&path.child(field), text.as_str(), &why));
+        }
+    }
+}
+
+/// Every problem in the schemas, columns, selectable fields and subresources of a definition.
+pub fn check_versions(crd: &CustomResourceDefinition) -> Vec<FieldError> {
+    let mut out = Vec::new();
+    match serde_json::to_vec(&crd.spec).and_then(|json| serde_json::from_slice::<Spec>(&json)) {
+        Ok(spec) => {
+            let path = Path::new("spec.versions");
+            spec.versions.iter().enumerate().for_each(|(i, version)| version.check(&path.index(i), &mut out));
+        }
+        Err(error) => out.push(FieldError::type_invalid("spec", &error.to_string())),
+    }
+    out
+}
+
+/// A served version. Its schema is parsed and compiled on first use, as many definitions are large and unused.
+pub(super) struct VersionSchema {
+    version: Version,
+    revision: u64,
+    /// One for each printer column; `None` if its path is not supported.
+    columns: Vec<Option<Template>>,
+    openapi: OnceLock<Value>,
+    compiled: OnceLock<Schema>,
+}
+
+impl VersionSchema {
+    pub(super) fn new(version: Version, revision: u64) -> Self {
+        let parse = |column: &CustomResourceColumnDefinition| {
+            Template::parse(&format!("{{{}}}", column.json_path)).ok().filter(Template::is_linear)
+        };
+        let columns = version.additional_printer_columns.iter().map(parse).collect();
+        Self { version, revision, columns, openapi: OnceLock::new(), compiled: OnceLock::new() }
+    }
+
+    fn schema(&self) -> &Schema {
+        // Admission has reported the errors.
+        let compile =
+            || Schema::compile(&self.version.openapi().unwrap_or_default(), &Path::default(), &mut Vec::new());
+        self.compiled.get_or_init(compile)
+    }
+}
+
+impl CustomSchema for VersionSchema {
+    fn openapi(&self) -> &Value {
+        self.openapi.get_or_init(|| self.version.openapi().unwrap_or_default())
+    }
+
+    fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    fn prune(&self, content: &mut Map<String, Value>) -> Vec<String> {
+        self.schema().prune(content)
+    }
+
+    fn set_defaults(&self, content: &mut Map<String, Value>) {
+        self.schema().set_defaults(content);
+    }
+
+    fn validate(&self, object: &Value, old: Option<&Value>, out: &mut Vec<FieldError>) {
+        out.append(&mut self.schema().validate(object, old));
+        let Some(scale) = &self.version.subresources.scale else { return };
+        for path in [&scale.spec_replicas_path, &scale.status_replicas_path] {
+            let at = pointer(path);
+            let changed = object.pointer(&at).filter(|new| old.and_then(|old| old.pointer(&at)) != Some(*new));
+            if let Some(count) = changed.filter(|n| !n.as_i64().is_some_and(|n| (0..=i64::from(i32::MAX)).contains(&n)))
+            {
+                let why = format!("should be an integer from 0 to {}", i32::MAX);
+                out.push(FieldError::invalid(&Path::new(path), count.clone(), &why));
+            }
+        }
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<String> {
+        if self.columns.is_empty() {
+            return vec![cell("date", &object["metadata"]["creationTimestamp"], now)];
+        }
+        let columns = self.version.additional_printer_columns.iter().zip(&self.columns);
+        let cells = columns.map(|(column, path)| Some(cell(&column.type_, path.as_ref()?.first(object)?, now)));
+        cells.map(Option::unwrap_or_default).collect()
+    }
+}
+
+/// Empty if the value does not have the column's type.
+fn cell(type_: &str, value: &Value, now: Timestamp) -> String {
+    match (type_, value) {
+        ("date", Value::String(time)) => {
+            time.parse().map_or_else(|_| "<invalid>".to_owned(), |then| table::elapsed(Some(then), now))
+        }
+        ("string", Value::String(text)) => text.clone(),
+        ("string", _) | ("integer" | "number", Value::Number(_)) | ("boolean", Value::Bool(_)) => value.to_string(),
+        _ => String::new(),
+    }
+}
