@@ -13,7 +13,7 @@ ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLI
 FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_proxy --preserve-env=no_proxy --preserve-env=TMPDIR)
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-upgrade test-vm bench fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-upgrade test-vm bench chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -60,6 +60,12 @@ bench: ## Run the benchmarks, with etcd and podman for comparison; writes target
 	@$(CARGO) build --release --bins
 	@mkdir -p target/bench
 	@$(TARGET)/release/trellis-lab bench
+
+chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 20 minutes (SEED=1); writes target/chaos
+	@scripts/need build
+	@scripts/need lab
+	@$(CARGO) build --profile $(PROFILE) --bins
+	@scripts/chaos $(BIN)/trellis-lab --seed $(or $(SEED),1) --report $(TARGET)/chaos
 
 fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
 	@scripts/need build

@@ -18,7 +18,7 @@ pub struct Args {
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
     /// Act on the Vagrant VMs (up, down, status, kill, start, pause, resume, wipe, partition, heal, exec,
-    /// daemon, demo)
+    /// daemon, demo, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
     /// Directory that contains the Vagrantfile [default: the current one]
@@ -33,6 +33,7 @@ Examples:
   trellis-lab up                              three control-plane nodes and two workers
   trellis-lab up -n big -f topology.toml      the nodes listed in a topology file
   trellis-lab demo                            a web application survives a power cut
+  trellis-lab chaos kill-nodes --url URL      test that an application survives node failures
   trellis-lab expose service/web 8080         publish a Service on 127.0.0.1:8080
   trellis-lab kill n4                         cut a node's power
   trellis-lab partition n1,n2 / n3,n4,n5      split the network in two
@@ -146,6 +147,13 @@ pub enum Command {
         #[arg(long)]
         no_kill: bool,
     },
+    /// Inject faults under load and check that the application and the cluster survive them
+    ///
+    /// Exits with 0 if all expectations hold, 1 if one is violated, and 2 if the test could not run.
+    #[command(subcommand)]
+    Chaos(crate::chaos_command::Chaos),
+    #[command(name = "chaos-client", hide = true)]
+    ChaosClient,
     /// Run benchmarks in a separate, offline lab, with etcd and podman for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {

@@ -13,7 +13,7 @@ use nix::sys::stat::{Mode, umask};
 use trellis_lab::{
     Error, Result,
     backend::{Backend, Namespaces},
-    bench, cgroup,
+    bench, cgroup, chaos,
     cluster::{contexts, restore::Staged, up},
     demo,
     fault::state::{parse_delay, parse_percent},
@@ -56,6 +56,8 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::UnderlayHold { .. } => spawn::hold_main(),
         Command::NodeInit { spec } => init::main(spec),
         Command::Peer { spec, command } => peer::main(spec, command),
+        Command::ChaosClient => chaos::client::main(),
+        Command::Chaos(command) => return command.run(&open(name)?),
         Command::Relay => relay::main(open(name)?),
         Command::ApiPort => api_port::main(open(name)?),
         Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),

@@ -14,6 +14,7 @@
 pub mod backend;
 pub mod bench;
 pub mod cgroup;
+pub mod chaos;
 pub mod cluster;
 pub mod demo;
 pub mod error;

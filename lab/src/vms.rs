@@ -37,6 +37,10 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
             let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
             demo::run(&lab, lab.layout(), exe.parent().unwrap_or(Path::new("/")), !no_kill)
         }
+        Command::Chaos(command) => {
+            lab.fetch_context()?;
+            return command.run(&lab);
+        }
         _ => Err(Error::Lacking {
             what: "this command is not available with --vagrant".to_owned(),
             how: "use `vagrant ssh NODE` for a shell and logs, and a NodePort Service instead of expose".to_owned(),

@@ -1,6 +1,8 @@
 //! What makes machines of a topology: the namespaces of this machine, or the virtual machines of
 //! the Vagrantfile.
 
+mod chaos;
+mod disk;
 mod namespaces;
 mod vagrant;
 mod wires;
@@ -9,6 +11,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use serde::Serialize;
 
+pub use chaos::ChaosBackend;
 pub use namespaces::Namespaces;
 pub use vagrant::Vagrant;
 

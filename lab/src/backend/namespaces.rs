@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Backend, Output, Power};
+use super::{Backend, Output, Power, disk};
 use crate::{
     Error, Result, cgroup,
     cgroup::CgroupDir,
@@ -244,6 +244,9 @@ impl Backend for Namespaces {
             self.kill(&node.name)?;
         }
         cgroup::destroy(&self.cgroups)?;
+        for node in &self.topology.nodes {
+            disk::unmount(&self.layout.node(&node.name))?;
+        }
         self.layout.remove()
     }
 
@@ -259,6 +262,7 @@ impl Backend for Namespaces {
         // Of the life before: nothing runs in them any more, or the kill would not have answered.
         cgroup::destroy(&cgroups)?;
         cgroup::create(&cgroups)?;
+        disk::mount(&layout)?;
         empty(&layout.path("run"))?;
         let _ = fs::remove_file(layout.path("lab").join(CONTROL_SOCKET));
         let underlay = self.underlay()?;
@@ -315,6 +319,7 @@ impl Backend for Namespaces {
     fn wipe(&self, node: &str) -> Result<()> {
         self.kill(node)?;
         let layout = self.layout.node(node);
+        disk::mount(&layout)?;
         for folder in ["etc", "data", "run"] {
             empty(&layout.path(folder))?;
         }

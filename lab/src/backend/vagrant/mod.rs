@@ -4,6 +4,7 @@
 //! VirtualBox), at once and without its ceremony; everything inside is done over ssh, whose settings
 //! Vagrant tells once. The daemons are systemd's there.
 
+mod chaos;
 mod provider;
 
 use std::{
@@ -156,11 +157,15 @@ impl Vagrant {
     }
 
     fn ssh(&self, node: &str, command: &str) -> Result<Output> {
+        execute(&mut self.ssh_command(node, command), &format!("ssh {node}"))
+    }
+
+    fn ssh_command(&self, node: &str, command: &str) -> Command {
         let limit = trellis_proto::patience::stretched(SSH_LIMIT).min(SSH_LIMIT_PATIENT);
         let mut ssh = Command::new("ssh");
         ssh.arg("-F").arg(self.ssh_config()).arg("-o").arg(format!("ConnectTimeout={}", limit.as_secs()));
         ssh.args(["-o", "BatchMode=yes", "-o", "LogLevel=ERROR", node, command]);
-        execute(&mut ssh, &format!("ssh {node}"))
+        ssh
     }
 
     fn logged_in(&self, node: &str) -> Result<(), String> {

@@ -4,6 +4,7 @@ mod api_port;
 mod apps;
 mod batch;
 mod by_hand;
+mod chaos;
 mod cli;
 mod containers;
 mod daemons;
@@ -119,6 +120,9 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "cluster_settings_are_validated_and_applied", body: node_loss::settings },
     Scenario { name: "prometheus_scrapes_every_daemon_and_sees_a_lost_quorum", body: monitoring::scraped },
     Scenario { name: "when_most_nodes_are_lost_nothing_is_evicted", body: faults::most_are_lost },
+    Scenario { name: "chaos_passes_three_replicas", body: chaos::three_replicas },
+    Scenario { name: "chaos_fails_a_pinned_pod_and_names_the_cause", body: chaos::pinned },
+    Scenario { name: "chaos_refuses_bad_scenarios_and_heals_when_interrupted", body: chaos::refused_and_interrupted },
     Scenario { name: "lossy_wires_are_no_death", body: wires::loss_kills_nobody },
     Scenario { name: "a_node_that_stood_still_declares_nobody_dead", body: wires::stood_still },
     Scenario { name: "a_node_cut_off_one_way_does_not_flap", body: wires::one_way },

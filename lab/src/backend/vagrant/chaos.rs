@@ -1,0 +1,78 @@
+//! Chaos tests on VMs. The clients report over ssh, which uses Vagrant's own network and so crosses partitions.
+
+use std::{
+    fs::File,
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use super::Vagrant;
+use crate::{
+    Error, Result,
+    backend::{
+        ChaosBackend,
+        chaos::{CLIENT_SUBCOMMAND, LOG_LIMIT_BYTES},
+    },
+    layout::Layout,
+};
+
+/// Where this program is copied to on a VM whose own `trellis-lab` has no client.
+const COPY: &str = "/usr/local/lib/trellis-lab-chaos";
+
+impl Vagrant {
+    fn client_program(&self, node: &str) -> Result<String> {
+        let script = format!(
+            "for p in trellis-lab {COPY}; do if $p {CLIENT_SUBCOMMAND} --help >/dev/null 2>&1; then echo $p; break; fi; done"
+        );
+        let found = self.as_root(node, &script)?;
+        if !found.trim().is_empty() {
+            return Ok(found.trim().to_owned());
+        }
+        let what = format!("copy trellis-lab to {node}");
+        let program = File::open("/proc/self/exe").map_err(Error::io(what.clone()))?;
+        let script = format!("sudo sh -ec 'cat >{COPY}; chmod 755 {COPY}; sync {COPY}; {COPY} --version'");
+        let output = self.ssh_command(node, &script).stdin(program).stdout(Stdio::null()).output();
+        let output = output.map_err(Error::io(what.clone()))?;
+        if output.status.success() {
+            return Ok(COPY.to_owned());
+        }
+        let printed = format!(": {}", String::from_utf8_lossy(&output.stderr).trim());
+        Err(Error::Command { what, status: output.status.to_string(), output: printed })
+    }
+}
+
+impl ChaosBackend for Vagrant {
+    fn lab_layout(&self) -> &Layout {
+        self.layout()
+    }
+
+    fn cli(&self) -> PathBuf {
+        let beside = std::env::current_exe().map(|exe| exe.with_file_name("trellis"));
+        beside.ok().filter(|path| path.is_file()).unwrap_or_else(|| "trellis".into())
+    }
+
+    fn client_command(&self, node: &str) -> Result<Command> {
+        let program = self.client_program(node)?;
+        Ok(self.ssh_command(node, &format!("sudo {program} {CLIENT_SUBCOMMAND}")))
+    }
+
+    fn has_own_disk(&self, _: &str) -> bool {
+        true
+    }
+
+    fn add_disk(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// Seconds since the epoch.
+    fn log_position(&self, _: &str, _: &str) -> u64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    }
+
+    fn log_since(&self, node: &str, daemon: &str, position: u64) -> Result<Vec<u8>> {
+        let script =
+            format!("journalctl -q -o cat -u trellis-{daemon} --since @{position} | tail -c {LOG_LIMIT_BYTES}");
+        self.as_root(node, &script).map(String::into_bytes)
+    }
+}

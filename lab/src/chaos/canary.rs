@@ -1,0 +1,135 @@
+//! The test's own Pods. They report that they run, and whether they reach a server that a NetworkPolicy protects.
+//!
+//! | Workload | Purpose |
+//! |---|---|
+//! | StatefulSet `forbidden` | Identities that must not be replaced while their node is lost; denied by the policy |
+//! | StatefulSet `allowed` | Identities that fail over with `trellis.dev/fence-after`; admitted by the policy |
+//! | Deployment `protected` | The server, which is replaced, with a new address, when its node fails |
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde_json::{Value, json};
+use trellis_proto::patience::{factor, stretched};
+
+use super::{client::REPORT_PORT, clock::Seconds, objects::text};
+use crate::{Result, cluster::Api, workload::web};
+
+/// Holds everything that the cluster checks create. It is deleted before and after a test.
+pub(crate) const NAMESPACE: &str = "trellis-chaos";
+const FORBIDDEN: &str = "forbidden";
+const ALLOWED: &str = "allowed";
+const REPLICAS: usize = 2;
+const HEARTBEAT_PERIOD: Duration = Duration::from_millis(250);
+const FENCE_AFTER: Duration = Duration::from_secs(5);
+
+const SCRIPT: &str = r#"trap 'exit 0' TERM
+say() { echo "$1 $POD_NAME $POD_UID"; }
+beat() { while say alive; do sleep "$PERIOD"; done; }
+probe() {
+  while :; do
+    if timeout "$TIMEOUT" wget -q -O /dev/null "http://$SERVER/" 2>/dev/null; then r=reached; else r=blocked; fi
+    say $r || return
+    sleep "$TIMEOUT"
+  done
+}
+while :; do { beat & probe; } | nc "$NODE_IP" "$PORT"; sleep "$PERIOD"; done 2>/dev/null &
+wait
+"#;
+
+/// One report of a Pod.
+#[derive(Clone, Debug)]
+pub(crate) struct Sighting {
+    pub at: Seconds,
+    pub node: String,
+    pub uid: String,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reports {
+    /// By Pod name, in the order of arrival.
+    pub heartbeats: BTreeMap<String, Vec<Sighting>>,
+    /// Connections of Pods that the policy denies.
+    pub forbidden_blocked: usize,
+    pub forbidden_reached: Vec<(String, Sighting)>,
+    /// Connections of Pods that the policy admits.
+    pub allowed_reached: usize,
+}
+
+impl Reports {
+    pub fn add(&mut self, node: &str, line: &str, at: Seconds) {
+        let [what, pod, uid] = line.split(' ').collect::<Vec<_>>()[..] else { return };
+        let sighting = Sighting { at, node: node.to_owned(), uid: uid.to_owned() };
+        match (what, pod.starts_with(FORBIDDEN)) {
+            ("alive", _) => self.heartbeats.entry(pod.to_owned()).or_default().push(sighting),
+            ("blocked", true) => self.forbidden_blocked += 1,
+            ("reached", true) => self.forbidden_reached.push((pod.to_owned(), sighting)),
+            ("reached", false) => self.allowed_reached += 1,
+            _ => {}
+        }
+    }
+
+    /// Succeeds once the reports show that the checks can observe something.
+    pub fn working(&self) -> Result<(), String> {
+        if self.heartbeats.len() < 2 * REPLICAS {
+            let reporting = self.heartbeats.len();
+            return Err(format!(
+                "{reporting} of {} Pods in {NAMESPACE} reach port {REPORT_PORT} of their node",
+                2 * REPLICAS
+            ));
+        }
+        if self.allowed_reached == 0 { Err(format!("no Pod in {NAMESPACE} reaches the test's server")) } else { Ok(()) }
+    }
+}
+
+/// Creates the Pods. The namespace must exist.
+pub(crate) fn deploy(api: &Api) -> Result<()> {
+    let apply = |mut object: Value| {
+        object["metadata"]["namespace"] = json!(NAMESPACE);
+        api.apply(&object)
+    };
+    apply(json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "protected"},
+        "spec": {"podSelector": {"matchLabels": {"app": "protected"}}, "policyTypes": ["Ingress"],
+            "ingress": [{"from": [{"podSelector": {"matchLabels": {"app": ALLOWED}}}]}]},
+    }))?;
+    apply(web::service("protected"))?;
+    let mut server = web::deployment("protected", 2);
+    // Without a probe a new Pod receives connections from its first moment.
+    if let Some(container) = server["spec"]["template"]["spec"]["containers"][0].as_object_mut() {
+        container.remove("readinessProbe");
+    }
+    apply(server)?;
+    let service = api.get("Service", NAMESPACE, "protected")?.unwrap_or_default();
+    let address = text(&service["spec"]["clusterIP"]);
+    apply(stateful_set(FORBIDDEN, address, &json!({})))?;
+    let fence = json!({"trellis.dev/fence-after": format!("{}s", stretched(FENCE_AFTER).as_secs())});
+    apply(stateful_set(ALLOWED, address, &fence))
+}
+
+fn stateful_set(name: &str, server: &str, annotations: &Value) -> Value {
+    let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
+    let value = |name: &str, value: String| json!({"name": name, "value": value});
+    let env = [
+        field("POD_NAME", "metadata.name"),
+        field("POD_UID", "metadata.uid"),
+        field("NODE_IP", "status.hostIP"),
+        value("PORT", REPORT_PORT.to_string()),
+        value("SERVER", server.to_owned()),
+        value("PERIOD", stretched(HEARTBEAT_PERIOD).as_secs_f64().to_string()),
+        value("TIMEOUT", factor().to_string()),
+    ];
+    json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name},
+        "spec": {
+            "replicas": REPLICAS, "serviceName": name, "podManagementPolicy": "Parallel",
+            "selector": {"matchLabels": {"app": name}},
+            "template": {
+                "metadata": {"labels": {"app": name}, "annotations": annotations},
+                "spec": {"terminationGracePeriodSeconds": 1, "containers": [{
+                    "name": "canary", "image": web::IMAGE, "imagePullPolicy": "IfNotPresent",
+                    "command": ["sh", "-c", SCRIPT], "env": env,
+                }]},
+            },
+        },
+    })
+}

@@ -1,0 +1,83 @@
+//! The cluster checks. Each file collects its evidence and judges it with a pure function, `check`.
+
+pub(crate) mod acknowledged_writes;
+pub(crate) mod addresses;
+pub(crate) mod api_clients;
+pub(crate) mod convergence;
+pub(crate) mod identity;
+pub(crate) mod linearizability;
+pub(crate) mod member_state;
+pub(crate) mod policy;
+pub(crate) mod watches;
+
+use serde::Serialize;
+
+use super::clock::Seconds;
+
+/// A report lists this many violations of one check, and counts the rest.
+const MAX_VIOLATIONS: usize = 50;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Status {
+    Passed,
+    Failed,
+    /// There was no evidence. This never counts as passed.
+    NotRun,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Violation {
+    pub at: Option<Seconds>,
+    pub until: Option<Seconds>,
+    pub message: String,
+    /// Most likely first.
+    pub causes: Vec<String>,
+}
+
+impl Violation {
+    pub fn new(message: String) -> Self {
+        Self { at: None, until: None, message, causes: Vec::new() }
+    }
+
+    pub fn at(at: Seconds, message: String) -> Self {
+        Self { at: Some(at), ..Self::new(message) }
+    }
+}
+
+/// The result of one check or expectation.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Outcome {
+    pub name: String,
+    pub status: Status,
+    /// What was examined.
+    pub summary: String,
+    pub violations: Vec<Violation>,
+}
+
+impl Outcome {
+    pub fn new(name: &str, mut summary: String, mut violations: Vec<Violation>) -> Self {
+        if violations.len() > MAX_VIOLATIONS {
+            summary += &format!("; the first {MAX_VIOLATIONS} of {} violations are listed", violations.len());
+            violations.truncate(MAX_VIOLATIONS);
+        }
+        let status = if violations.is_empty() { Status::Passed } else { Status::Failed };
+        Self { name: name.to_owned(), status, summary, violations }
+    }
+
+    pub fn not_run(name: &str, why: impl Into<String>) -> Self {
+        Self { name: name.to_owned(), status: Status::NotRun, summary: why.into(), violations: Vec::new() }
+    }
+
+    #[cfg(test)]
+    #[track_caller]
+    pub fn assert_passes(&self) {
+        assert_eq!(self.status, Status::Passed, "{self:?}");
+    }
+
+    #[cfg(test)]
+    #[track_caller]
+    pub fn assert_fails(&self, message: &str) {
+        assert!(self.violations.iter().any(|violation| violation.message.contains(message)), "{message}: {self:?}");
+    }
+}

@@ -1,0 +1,131 @@
+//! `trellis-lab chaos-client`, the process that sends a node's share of the requests.
+//!
+//! It reads one line of [`Config`] from stdin, writes one [`Event`] per line to stdout, and exits when stdin closes.
+//! It also relays what the test's own Pods on its node report, because its pipe is not subject to network faults.
+
+mod dns;
+mod request;
+
+use std::{
+    io::{self, Write},
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
+    net::{TcpListener, TcpStream},
+    sync::{Semaphore, oneshot},
+    time::{MissedTickBehavior, interval_at, timeout},
+};
+
+use self::dns::Resolver;
+use super::scenario::Request;
+use crate::{Error, Result};
+
+/// The test's Pods report to this port of their node.
+pub(crate) const REPORT_PORT: u16 = 7947;
+const MAX_REPORT_BYTES: u64 = 256;
+const MAX_REPORTERS: usize = 64;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Config {
+    /// The ClusterIP of the cluster's DNS server.
+    pub dns: Option<Ipv4Addr>,
+    /// Where to listen for the test's Pods.
+    pub listen: Option<SocketAddr>,
+    pub streams: Vec<Stream>,
+}
+
+/// One check's requests from one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Stream {
+    pub check: usize,
+    pub request: Request,
+    /// Staggers the nodes.
+    pub offset: Duration,
+    pub interval: Duration,
+    pub timeout: Duration,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Event {
+    Request { check: usize, latency: Duration, error: Option<String> },
+    Pod(String),
+}
+
+/// Runs the client until stdin closes.
+pub fn main() -> Result<()> {
+    let mut line = String::new();
+    io::stdin().read_line(&mut line).map_err(Error::io("read the client's configuration"))?;
+    let config: Config = serde_json::from_str(&line)
+        .map_err(|error| Error::Format { what: "the client's configuration".to_owned(), why: error.to_string() })?;
+    let (close, closed) = oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        drop(close);
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(Error::io("start a runtime"))?.block_on(async {
+        if let Some(address) = config.listen {
+            let listener = TcpListener::bind(address).await.map_err(Error::io(format!("listen on {address}")))?;
+            tokio::spawn(accept_reporters(listener));
+        }
+        for stream in config.streams {
+            tokio::spawn(send_requests(stream, config.dns));
+        }
+        let _ = closed.await;
+        Ok(())
+    })
+}
+
+fn emit(event: &Event) {
+    if let Ok(line) = serde_json::to_string(event) {
+        // If the reader is gone, stdin closes too.
+        let _ = writeln!(io::stdout(), "{line}");
+    }
+}
+
+/// Starts a request at every tick, whether or not the earlier ones have finished.
+async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>) {
+    let mut ticks = interval_at((Instant::now() + stream.offset).into(), stream.interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let shared = Arc::new((Resolver::new(dns.map(|address| (address, 53).into()), &stream.request), stream));
+    loop {
+        ticks.tick().await;
+        let shared = Arc::clone(&shared);
+        tokio::spawn(async move {
+            let (resolver, stream) = &*shared;
+            let start = Instant::now();
+            let error = request::send(&stream.request, resolver, stream.timeout).await.err();
+            emit(&Event::Request { check: stream.check, latency: start.elapsed(), error });
+        });
+    }
+}
+
+async fn accept_reporters(listener: TcpListener) {
+    let slots = Arc::new(Semaphore::new(MAX_REPORTERS));
+    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+        if let Ok((connection, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                relay(connection).await;
+                drop(slot);
+            });
+        }
+    }
+}
+
+async fn relay(connection: TcpStream) {
+    let mut reader = BufReader::new(connection);
+    loop {
+        let mut line = String::new();
+        // A Pod whose interface is removed never closes its connection.
+        let read = timeout(Duration::from_secs(60), (&mut reader).take(MAX_REPORT_BYTES).read_line(&mut line)).await;
+        if !matches!(read, Ok(Ok(_))) || !line.ends_with('\n') {
+            return;
+        }
+        emit(&Event::Pod(line.trim_end().to_owned()));
+    }
+}

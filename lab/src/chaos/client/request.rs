@@ -1,0 +1,95 @@
+//! One HTTP or TCP probe, on a new connection.
+
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Empty};
+use hyper::{body::Bytes, header};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+
+use super::dns::Resolver;
+use crate::chaos::scenario::{Http, Request};
+
+/// The rest of a longer response is not read.
+const MAX_BODY_BYTES: usize = 1 << 20;
+
+/// The error says why the probe failed.
+pub(crate) async fn send(request: &Request, resolver: &Resolver, limit: Duration) -> Result<(), String> {
+    let mut step = "the DNS lookup";
+    let attempt = async {
+        let address = resolver.resolve().await?;
+        step = "connecting";
+        let connection = TcpStream::connect((address, request.port)).await.map_err(|error| error.kind().to_string())?;
+        step = "the response";
+        match &request.http {
+            Some(http) => get(connection, &request.authority(), http).await,
+            None => Ok(()),
+        }
+    };
+    let finished = tokio::time::timeout(limit, attempt).await;
+    finished.unwrap_or_else(|_| Err(format!("{step} timed out")))
+}
+
+async fn get(connection: TcpStream, authority: &str, http: &Http) -> Result<(), String> {
+    let text = |error: hyper::Error| error.to_string();
+    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await.map_err(text)?;
+    // It ends when the sender and the response are dropped.
+    tokio::spawn(driver);
+    let request = hyper::Request::get(http.path.as_str())
+        .header(header::HOST, authority)
+        .header(header::USER_AGENT, "trellis-lab-chaos")
+        .header(header::CONNECTION, "close")
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| error.to_string())?;
+    let mut response = sender.send_request(request).await.map_err(text)?;
+    let status = response.status().as_u16();
+    if !http.status.map_or((200..400).contains(&status), |expected| expected == status) {
+        return Err(format!("HTTP status {status}"));
+    }
+    let mut body = Vec::new();
+    while body.len() < MAX_BODY_BYTES
+        && let Some(frame) = response.body_mut().frame().await
+    {
+        body.extend_from_slice(&frame.map_err(text)?.into_data().unwrap_or_default());
+    }
+    match &http.contains {
+        Some(expected) if !String::from_utf8_lossy(&body).contains(expected) => {
+            Err(format!("the response does not contain {expected:?}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    async fn probe(response: &'static str, status: Option<u16>, contains: Option<&str>) -> Result<(), String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut request = Request::http(&format!("http://{}/", listener.local_addr().unwrap())).unwrap();
+        request.http = Some(Http { path: "/".to_owned(), status, contains: contains.map(str::to_owned) });
+        tokio::spawn(async move {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
+            connection.write_all(response.as_bytes()).await.unwrap();
+        });
+        send(&request, &Resolver::new(None, &request), Duration::from_secs(60)).await
+    }
+
+    #[tokio::test]
+    async fn the_status_and_the_whole_body_decide() {
+        let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n";
+        let unavailable = "HTTP/1.0 503 Service Unavailable\r\n\r\n";
+        assert_eq!(probe(chunked, None, Some("hello")).await, Ok(()));
+        assert!(probe(chunked, None, Some("bye")).await.unwrap_err().contains("does not contain"));
+        assert_eq!(probe(unavailable, None, None).await.unwrap_err(), "HTTP status 503");
+        assert_eq!(probe(unavailable, Some(503), None).await, Ok(()));
+        assert!(probe("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut", None, None).await.is_err());
+    }
+}

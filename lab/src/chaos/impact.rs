@@ -1,0 +1,120 @@
+//! Which workloads a fault hit, and how long their replacements took.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{
+    canary,
+    clock::Seconds,
+    history::{History, PodRecord},
+    objects::{self, Objects, PodState, Workload, items, text},
+};
+
+/// A workload that had Ready Pods on the nodes of a fault.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Impact {
+    pub workload: Workload,
+    /// Ready Pods, on all nodes, when the fault started.
+    pub ready: usize,
+    /// The UIDs of those on the fault's nodes.
+    pub hit: BTreeSet<String>,
+    /// The DNS names and addresses of the Services that select them.
+    #[serde(skip)]
+    pub services: Vec<String>,
+    /// What keeps the Pods from running on another node.
+    pub pinned_by: Option<&'static str>,
+    pub fenced: bool,
+    pub has_readiness_probe: bool,
+    /// Seconds from the start of the fault until as many Pods were Ready on other nodes.
+    pub replaced_after: Option<Seconds>,
+    /// What a replacement last waited for.
+    pub obstacle: Option<String>,
+}
+
+/// The impacts of a fault on `nodes` that starts now.
+pub(crate) fn assess(all: &Objects, nodes: &[String]) -> Vec<Impact> {
+    let mut workloads: BTreeMap<Workload, Vec<&Value>> = BTreeMap::new();
+    let ready = all.of("Pod").filter(|pod| PodState::of(pod) == PodState::Ready);
+    for pod in ready.filter(|pod| objects::namespace(pod) != canary::NAMESPACE) {
+        workloads.entry(Workload::of(pod)).or_default().push(pod);
+    }
+    let impact = |(workload, pods): (Workload, Vec<&Value>)| {
+        let hit: Vec<&Value> =
+            pods.iter().copied().filter(|p| nodes.iter().any(|n| n == objects::node_of(p))).collect();
+        let pod = *hit.first()?;
+        let owner = all.get(&workload.kind, &workload.namespace, &workload.name);
+        let has_node_name = owner.is_some_and(|owner| owner["spec"]["template"]["spec"]["nodeName"].is_string());
+        Some(Impact {
+            ready: pods.len(),
+            hit: hit.iter().map(|pod| objects::uid(pod).to_owned()).collect(),
+            services: services_of(pod, all),
+            pinned_by: if has_node_name { Some("nodeName") } else { pinned_by(pod, all, nodes) },
+            fenced: pod["metadata"]["annotations"]["trellis.dev/fence-after"].is_string(),
+            has_readiness_probe: items(&pod["spec"]["containers"]).any(|c| c["readinessProbe"].is_object()),
+            replaced_after: None,
+            obstacle: None,
+            workload,
+        })
+    };
+    workloads.into_iter().filter_map(impact).collect()
+}
+
+fn services_of(pod: &Value, all: &Objects) -> Vec<String> {
+    let selecting = all.of("Service").filter(|service| {
+        objects::namespace(service) == objects::namespace(pod) && objects::has_labels(pod, &service["spec"]["selector"])
+    });
+    let names = |service: &Value| {
+        let name = format!("{}.{}.svc.cluster.local", objects::name(service), objects::namespace(service));
+        [format!("{}.{name}", objects::name(pod)), name, text(&service["spec"]["clusterIP"]).to_owned()]
+    };
+    selecting.flat_map(names).collect()
+}
+
+fn pinned_by(pod: &Value, all: &Objects, lost: &[String]) -> Option<&'static str> {
+    let spec = &pod["spec"];
+    let survivors: Vec<&Value> = all.of("Node").filter(|node| !lost.iter().any(|n| n == objects::name(node))).collect();
+    let none_has = |fits: &dyn Fn(&Value) -> bool| !survivors.is_empty() && !survivors.iter().any(|node| fits(node));
+    let selector = &spec["nodeSelector"];
+    let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let terms = &required["nodeSelectorTerms"];
+    if selector.as_object().is_some_and(|s| !s.is_empty()) && none_has(&|node| objects::has_labels(node, selector)) {
+        Some("nodeSelector")
+    } else if terms.is_array() && none_has(&|node| items(terms).any(|term| may_match(term, node))) {
+        Some("node affinity")
+    } else if items(&spec["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object()) {
+        Some("PersistentVolumeClaim")
+    } else {
+        None
+    }
+}
+
+/// Evaluates only the operator `In`, which is the one that pins. For the rest, the scheduler's message is reported.
+fn may_match(term: &Value, node: &Value) -> bool {
+    let allows = |rule: &Value, value: &Value| rule["operator"] != "In" || items(&rule["values"]).any(|v| v == value);
+    items(&term["matchExpressions"]).all(|rule| allows(rule, &node["metadata"]["labels"][text(&rule["key"])]))
+        && items(&term["matchFields"]).all(|rule| allows(rule, &node["metadata"]["name"]))
+}
+
+impl Impact {
+    /// Fills in what became of the workload between the `start` of a fault on `nodes` and `until`.
+    pub fn follow_up(&mut self, history: &History, nodes: &[String], start: Seconds, until: Seconds) {
+        let others = history.pods.iter().filter(|(uid, pod)| pod.workload == self.workload && !self.hit.contains(*uid));
+        let others: Vec<&PodRecord> = others.map(|(_, pod)| pod).collect();
+        let during = |at: &Seconds| (start..=until).contains(at);
+        // A Pod that had to wait for the node's return is not a failover.
+        let elsewhere = others.iter().filter(|pod| !nodes.contains(&pod.node));
+        let ready_at = |at: &Seconds| elsewhere.clone().filter(|pod| pod.state_at(*at) == PodState::Ready).count();
+        let changes = others.iter().flat_map(|pod| &pod.states).map(|(at, _)| *at).filter(during);
+        self.replaced_after = changes.filter(|at| ready_at(at) >= self.ready).reduce(f64::min).map(|at| at - start);
+        let mut created = others.iter().filter(|pod| pod.states.first().is_some_and(|(at, _)| during(at)));
+        self.obstacle = created.find_map(|pod| pod.obstacle.clone());
+    }
+
+    /// Whether the cluster is expected to replace the Pods at once.
+    pub fn expects_replacement(&self) -> bool {
+        matches!(self.workload.kind.as_str(), "Deployment" | "ReplicaSet") && !self.fenced
+    }
+}

@@ -1,0 +1,30 @@
+//! Chaos tests: inject faults under load, record what happens, and judge it.
+//!
+//! ```text
+//! scenario -> runner -> faults -> lab
+//!               | traffic (clients on the nodes), observer (objects, leader), checks' own API clients
+//!               v
+//!             recorded data -> outages, causes, checks (pure functions) -> report
+//! ```
+
+mod application;
+mod canary;
+mod causes;
+mod checks;
+pub mod client;
+mod clock;
+mod faults;
+mod history;
+mod impact;
+mod members;
+mod objects;
+mod observer;
+mod outages;
+mod plan;
+mod report;
+mod runner;
+pub mod scenario;
+mod traffic;
+
+pub use report::{Report, Verdict};
+pub use runner::{Options, run};

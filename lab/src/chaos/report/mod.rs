@@ -1,0 +1,204 @@
+//! The result of a test, as text, HTML, JSON and JUnit XML.
+
+mod directory;
+mod html;
+mod junit;
+#[cfg(test)]
+mod tests;
+mod timeline;
+
+use std::{collections::BTreeMap, fmt::Write};
+
+use serde::Serialize;
+
+pub(crate) use self::directory::{Logs, ReportDirectory};
+use super::{
+    checks::{Outcome, Status, linearizability},
+    clock::Seconds,
+    faults::FaultRecord,
+    history::{Leadership, PodRecord},
+    outages::{self, Availability, Percentiles},
+};
+
+/// The summary on the terminal shows this many violations of each check.
+const SUMMARY_VIOLATIONS: usize = 5;
+
+/// The overall result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// Every expectation held.
+    Passed,
+    /// An expectation was violated.
+    Failed,
+    /// The test was interrupted, or a fault or a check could not run.
+    Incomplete,
+}
+
+impl Verdict {
+    /// The exit code of `trellis-lab chaos`.
+    #[must_use]
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Self::Passed => 0,
+            Self::Failed => 1,
+            Self::Incomplete => 2,
+        }
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Passed => "PASSED",
+            Self::Failed => "FAILED",
+            Self::Incomplete => "INCOMPLETE",
+        }
+    }
+}
+
+/// Everything that a test found. Times are in seconds since its start.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    pub(crate) scenario: String,
+    pub(crate) description: String,
+    pub(crate) lab: String,
+    pub(crate) seed: u64,
+    pub(crate) duration: Seconds,
+    /// Why the test ended early.
+    pub(crate) error: Option<String>,
+    pub(crate) figures: Figures,
+    pub(crate) application: Vec<Outcome>,
+    pub(crate) cluster: Vec<Outcome>,
+    pub(crate) faults: Vec<FaultRecord>,
+    pub(crate) availability: Vec<Availability>,
+    pub(crate) leaders: Vec<Leadership>,
+    pub(crate) nodes: Vec<String>,
+    pub(crate) node_readiness: BTreeMap<String, Vec<(Seconds, bool)>>,
+    pub(crate) pods: Vec<PodRecord>,
+    #[serde(skip)]
+    pub(crate) operations: Vec<linearizability::Entry>,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Figures {
+    /// The number of faults of each kind.
+    pub faults: BTreeMap<&'static str, usize>,
+    pub leader_kills: usize,
+    /// From a kill or wipe until the replacement Pods were Ready.
+    pub replacement: Option<Percentiles>,
+    /// For each kind of fault, how long the worst check failed per fault.
+    pub outage: BTreeMap<&'static str, Percentiles>,
+    /// From the end of a fault, or of the last of several overlapping ones.
+    pub convergence: Option<Percentiles>,
+}
+
+impl Figures {
+    pub fn of(faults: &[FaultRecord], availability: &[Availability], duration: Seconds) -> Self {
+        let mut figures = Self::default();
+        let mut outages: BTreeMap<&'static str, Vec<Seconds>> = BTreeMap::new();
+        for (index, fault) in faults.iter().enumerate() {
+            *figures.faults.entry(fault.kind).or_default() += 1;
+            figures.leader_kills += usize::from(fault.kind == "kill" && fault.hit_leader);
+            outages.entry(fault.kind).or_default().extend(worst_outage(availability, index));
+        }
+        figures.outage = outages.into_iter().filter_map(|(kind, all)| Some((kind, Percentiles::of(all)?))).collect();
+        let replacements = outages::replacement_times(faults, duration);
+        figures.replacement = Percentiles::of(replacements.into_iter().map(|(_, seconds)| seconds));
+        let batches = faults.chunk_by(|a, b| a.converged == b.converged);
+        let time =
+            |batch: &[FaultRecord]| Some(batch[0].converged? - batch.iter().filter_map(|f| f.end).reduce(f64::max)?);
+        figures.convergence = Percentiles::of(batches.filter_map(time));
+        figures
+    }
+
+    /// Labels and figures, for a table.
+    fn rows(&self) -> Vec<(String, Percentiles)> {
+        let outages =
+            self.outage.iter().map(|(kind, seconds)| (format!("Requests failing, per {kind} fault"), *seconds));
+        let replacement = self.replacement.map(|seconds| ("Kill to replacement Ready".to_owned(), seconds));
+        let convergence = self.convergence.map(|seconds| ("Healing to convergence".to_owned(), seconds));
+        outages.chain(replacement).chain(convergence).collect()
+    }
+
+    fn counts(&self) -> String {
+        let count = |(kind, count): (&&str, &usize)| match self.leader_kills {
+            leaders @ 1.. if *kind == "kill" => format!("{count} × kill ({leaders} of the leader)"),
+            _ => format!("{count} × {kind}"),
+        };
+        if self.faults.is_empty() {
+            "no faults".to_owned()
+        } else {
+            self.faults.iter().map(count).collect::<Vec<_>>().join(", ")
+        }
+    }
+}
+
+fn worst_outage(availability: &[Availability], fault: usize) -> Option<Seconds> {
+    availability.iter().map(|check| check.outage_of(Some(fault))).reduce(f64::max)
+}
+
+impl Status {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Passed => "pass",
+            Self::Failed => "FAIL",
+            Self::NotRun => "not run",
+        }
+    }
+}
+
+impl Report {
+    /// A check that could not run never lets the test pass.
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let any = |status| self.outcomes().any(|outcome| outcome.status == status);
+        match self.error {
+            None if any(Status::Failed) => Verdict::Failed,
+            None if !any(Status::NotRun) => Verdict::Passed,
+            _ => Verdict::Incomplete,
+        }
+    }
+
+    /// The results for a terminal.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut lines = vec![String::new()];
+        for outcome in self.outcomes() {
+            lines.push(format!("{:<8}{}: {}", outcome.status.word(), outcome.name, outcome.summary));
+            for violation in outcome.violations.iter().take(SUMMARY_VIOLATIONS) {
+                lines.push(format!("          {}", violation.message));
+                lines.extend(violation.causes.iter().map(|cause| format!("            Likely cause: {cause}")));
+            }
+        }
+        lines.push(String::new());
+        for (label, Percentiles { count, p50, p99, max }) in self.figures.rows() {
+            lines.push(format!("{label:<40}median {p50:.2} s, p99 {p99:.2} s, max {max:.2} s (n = {count})"));
+        }
+        lines.push(String::new());
+        lines.extend(self.error.iter().flat_map(|error| error.lines().map(str::to_owned)));
+        lines.push(format!("{}: {}, {}", self.verdict().word(), self.scenario, self.headline()));
+        lines.iter().fold(String::new(), |mut text, line| {
+            let _ = writeln!(text, "{}", printable(line));
+            text
+        })
+    }
+
+    fn headline(&self) -> String {
+        format!("seed {}, {} in {:.0} s", self.seed, self.figures.counts(), self.duration)
+    }
+
+    fn outcomes(&self) -> impl Iterator<Item = &Outcome> {
+        self.application.iter().chain(&self.cluster)
+    }
+}
+
+/// Replaces what a terminal would interpret, or XML does not allow.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}') { ' ' } else { c }).collect()
+}
+
+/// Escapes text for HTML or XML, also in a double-quoted attribute.
+fn escape(text: &str) -> String {
+    printable(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}

@@ -1,0 +1,170 @@
+#![allow(clippy::unwrap_used)]
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    chaos::{
+        history::History,
+        impact,
+        objects::{Objects, fixtures},
+        outages::tests::{check, kill, samples},
+        scenario::Check,
+    },
+    topology::Topology,
+    wait,
+};
+
+/// Text of a user that must stay text.
+const MARKUP: &str = "</title></svg><b id=\"injected\">&amp;]]>\u{1b}[31m";
+
+/// A single replica on n1 is killed at 10 s and replaced at 14 s.
+fn failed_report() -> Report {
+    let topology = Topology::simple("lab", 3, 2).unwrap();
+    let mut history = History::default();
+    history.replace(Objects::with([fixtures::node("n1"), fixtures::service(), fixtures::pod("a", "n1")]), 0.0);
+    let faults = vec![FaultRecord { impacts: impact::assess(&history.objects, &["n1".to_owned()]), ..kill() }];
+    history.remove(&fixtures::node("n1"), 11.0);
+    history.update(fixtures::pod(MARKUP, "n2"), 14.0);
+    for (node, term, at) in [("n1", 1, 0.0), ("n1", 1, 10.0), ("n2", 2, 11.0), ("n2", 2, 100.0)] {
+        history.confirm_leader(node, term, at);
+    }
+    let check = Check { name: MARKUP.to_owned(), ..check() };
+    let mut samples = samples(|i| (100..140).contains(&i));
+    samples[100].error = Some(MARKUP.to_owned());
+    let availability = vec![Availability::measure(&check, samples, &faults)];
+    Report {
+        scenario: MARKUP.to_owned(),
+        description: MARKUP.to_owned(),
+        duration: 100.0,
+        figures: Figures::of(&faults, &availability, 100.0),
+        application: vec![availability[0].judge(&check, &faults, &topology)],
+        cluster: vec![Outcome::new("Converged", MARKUP.to_owned(), Vec::new())],
+        faults,
+        availability,
+        leaders: history.leaders,
+        nodes: topology.nodes.iter().map(|node| node.name.clone()).collect(),
+        node_readiness: history.nodes,
+        pods: history.pods.into_values().collect(),
+        ..Report::default()
+    }
+}
+
+#[test]
+fn only_a_complete_test_without_violations_passes() {
+    let failed = failed_report();
+    let passed = Report { application: Vec::new(), ..failed.clone() };
+    let unchecked = Report { application: vec![Outcome::not_run("web", "no request")], ..failed.clone() };
+    let interrupted = Report { error: Some("interrupted".to_owned()), ..passed.clone() };
+    assert!(junit::render(&interrupted).contains(r#"tests="2" failures="0" errors="1""#));
+    assert_eq!([passed, failed, unchecked, interrupted].map(|report| report.verdict().exit_code()), [0, 1, 2, 2]);
+}
+
+#[test]
+fn the_summary_and_the_json_name_the_cause() {
+    let report = failed_report();
+    let summary = report.summary();
+    assert!(summary.contains("Likely cause: Deployment default/web has a single replica"), "{summary}");
+    assert!(!summary.contains('\u{1b}'));
+    let json: Value = serde_json::from_str(&directory::json(&report)).unwrap();
+    assert_eq!((&json["verdict"], &json["scenario"]), (&json!("failed"), &json!(MARKUP)));
+    assert!((json["figures"]["outage"]["kill"]["max"].as_f64().unwrap() - 4.0).abs() < 0.01);
+}
+
+#[test]
+fn an_earlier_report_is_replaced_and_another_page_is_not() {
+    let directory = tempfile::tempdir().unwrap();
+    let page = directory.path().join("index.html");
+    fs::write(&page, html::render(&Report::default())).unwrap();
+    assert!(ReportDirectory::create(directory.path()).is_ok() && !page.exists());
+    fs::write(&page, "<h1>My site</h1>").unwrap();
+    assert!(ReportDirectory::create(directory.path()).is_err() && page.exists());
+}
+
+/// Loads the report in a frame, measures it, and parses the JUnit file with the browser's XML parser.
+const HARNESS: &str = r#"<!DOCTYPE html><pre id="result"></pre>
+<iframe id="narrow" src="index.html" width="400"></iframe><iframe id="wide" src="index.html" width="1280"></iframe>
+<script src="junit.js"></script><script>
+onload = () => {
+  const page = wide.contentDocument, all = selector => [...page.querySelectorAll(selector)];
+  const lanes = page.querySelector('#lanes svg').getBoundingClientRect();
+  const boxes = selector => all('#lanes ' + selector).map(shape => shape.getBoundingClientRect());
+  const seconds = x => Math.round((x - lanes.left) / lanes.width * 100);
+  const span = selector => [seconds(boxes(selector)[0].left), seconds(boxes(selector).at(-1).right)];
+  const lane = box => all('#labels > div').find(label => label.getBoundingClientRect().bottom > box.top + 1).title;
+  const xml = new DOMParser().parseFromString(junit, 'application/xml');
+  result.textContent = JSON.stringify({
+    verdict: page.getElementById('verdict').textContent,
+    cause: page.querySelector('.cause').textContent,
+    foreign: all('#injected, script, link, img, [src]').length,
+    name: page.querySelector('#checks td + td').textContent,
+    spans: ['.fault', '.bad', '.mark'].map(span),
+    lanes: ['.fault', '.leader', '.down', '.Ready', '.latency', '.mark'].map(s => [...new Set(boxes(s).map(lane))]),
+    red: wide.contentWindow.getComputedStyle(page.querySelector('#lanes .bad')).fill,
+    linked: all('#lanes a').map(link => page.querySelector(link.getAttribute('href')).className),
+    overflows: [narrow, wide].map(f => f.contentDocument.documentElement.scrollWidth > f.contentWindow.innerWidth),
+    junit: ['parsererror', 'testcase', 'failure'].map(tag => xml.getElementsByTagName(tag).length),
+  });
+};
+</script>"#;
+
+fn chromium() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    let in_directory = |directory: PathBuf| ["chromium", "chromium-browser"].map(|name| directory.join(name));
+    std::env::split_paths(&path).flat_map(in_directory).find(|program| program.is_file())
+}
+
+fn dump_dom(chromium: &Path, directory: &Path, page: &str) -> String {
+    let output = directory.join("dom.html");
+    let mut command = Command::new(chromium);
+    command.args(["--headless", "--disable-gpu", "--no-first-run", "--allow-file-access-from-files", "--dump-dom"]);
+    command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
+    command.args(["--disable-extensions", "--no-pings", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND"]);
+    if nix::unistd::geteuid().is_root() {
+        command.arg("--no-sandbox");
+    }
+    command.arg(format!("--user-data-dir={}", directory.join("profile").display())).env("HOME", directory);
+    command.arg(directory.join(page)).stdin(Stdio::null()).stderr(Stdio::null());
+    let mut child = command.stdout(fs::File::create(&output).unwrap()).spawn().unwrap();
+    let exited = wait::until_true("Chromium", Duration::from_secs(180), || child.try_wait().unwrap().is_some());
+    let _ = child.kill();
+    child.wait().unwrap();
+    exited.unwrap();
+    fs::read_to_string(output).unwrap()
+}
+
+#[test]
+fn the_page_renders_in_chromium() {
+    let Some(chromium) = chromium() else {
+        eprintln!("SKIPPED: the chaos report's page: chromium is not on PATH");
+        return;
+    };
+    let (report, directory) = (failed_report(), tempfile::tempdir().unwrap());
+    fs::write(directory.path().join("index.html"), html::render(&report)).unwrap();
+    fs::write(directory.path().join("junit.js"), format!("const junit = {};", json!(junit::render(&report)))).unwrap();
+    fs::write(directory.path().join("harness.html"), HARNESS).unwrap();
+    let dom = dump_dom(&chromium, directory.path(), "harness.html");
+    let encoded = dom.split_once("<pre id=\"result\">").and_then(|(_, rest)| rest.split_once("</pre>")).unwrap().0;
+    let text = encoded.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&");
+    let found: Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {dom}"));
+    let expected = json!({
+        "verdict": "FAILED",
+        "cause": "Likely cause: Deployment default/web has a single replica, which ran on n1. Run two or more.",
+        "foreign": 0,
+        "name": printable(MARKUP),
+        "spans": [[10, 20], [10, 14], [10, 14]],
+        "lanes": [["Faults"], ["Leader"], ["n1"], ["n1", "n2"], ["Latency"], ["Violations"]],
+        "red": "rgb(209, 47, 63)",
+        "linked": ["violation"],
+        "overflows": [false, false],
+        "junit": [0, 2, 1],
+    });
+    assert_eq!(found, expected);
+}

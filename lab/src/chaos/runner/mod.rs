@@ -1,0 +1,187 @@
+//! Runs one test: set up, inject the faults, heal, judge, clean up.
+
+mod injection;
+mod judgement;
+mod setup;
+
+use std::{
+    fs::{File, TryLockError},
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    runtime::Runtime,
+    signal::unix::{SignalKind, signal},
+};
+
+use super::{
+    application::Application,
+    checks::{api_clients::ApiClients, convergence},
+    clock::{Clock, Shared},
+    faults::{self, FaultRecord},
+    members::{self, Member},
+    observer::{self, Observed},
+    report::{Logs, Report, ReportDirectory, printable},
+    scenario::Scenario,
+    traffic::Traffic,
+};
+use crate::{Error, Result, backend::ChaosBackend, cluster::Api, progress::Progress};
+
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// What the command line adds to a scenario.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Overrides the scenario's seed.
+    pub seed: Option<u64>,
+    /// The directory of the report.
+    pub report: PathBuf,
+    /// Keep the objects of the scenario's manifests.
+    pub keep: bool,
+}
+
+struct Runner<'a> {
+    lab: &'a dyn ChaosBackend,
+    scenario: &'a Scenario,
+    seed: u64,
+    progress: Progress,
+    interrupted: Arc<AtomicBool>,
+    clock: Clock,
+    api: Api,
+    members: Vec<Member>,
+    observed: Shared<Observed>,
+    application: Application<'a>,
+    traffic: Traffic<'a>,
+    api_clients: Option<ApiClients>,
+    faults: Vec<FaultRecord>,
+    /// Why the cluster did not converge in time. The test injects no further fault.
+    unconverged: Vec<String>,
+    /// Declared last, so that it is dropped after everything that uses it.
+    runtime: Runtime,
+}
+
+/// Runs the test and writes its report. The lab is healed afterwards, also after an error or a signal.
+///
+/// An error means that no fault was injected, or that the report could not be written.
+pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Result<Report> {
+    let _lock = lock(lab)?;
+    let directory = ReportDirectory::create(&options.report)?;
+    let mut runner = Runner::new(lab, scenario, options)?;
+    if let Err(error) = runner.set_up() {
+        runner.traffic.stop();
+        // Setup restarts nodes to give them disks.
+        let _ = faults::heal_all(lab);
+        runner.clean_up(options.keep);
+        return Err(error);
+    }
+    let logs = Logs::mark(lab);
+    let mut finished = runner.inject_all();
+    if finished.is_err() {
+        runner.progress.done("healing the lab");
+        if let Err(error) = faults::heal_all(lab) {
+            runner.progress.done(&format!("cannot heal the lab: {error}"));
+        }
+    } else {
+        finished = runner.find_leaks();
+    }
+    let report = runner.judge(finished.err());
+    let written = directory.write(&report, &logs, lab);
+    runner.clean_up(options.keep);
+    written.map(|()| report)
+}
+
+/// Two tests on one lab would heal each other's faults.
+fn lock(lab: &dyn ChaosBackend) -> Result<File> {
+    let path = lab.lab_layout().root.join("chaos.lock");
+    let file = File::create(&path).map_err(Error::io(path.display().to_string()))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::Error(error)) => Err(Error::io(path.display().to_string())(error)),
+        Err(TryLockError::WouldBlock) => Err(Error::Lacking {
+            what: format!("another chaos test is running on lab {}", lab.topology().name),
+            how: "wait for it to finish".to_owned(),
+        }),
+    }
+}
+
+impl<'a> Runner<'a> {
+    fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, options: &Options) -> Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+        let runtime = runtime.map_err(Error::io("start a runtime"))?;
+        let interrupted = Arc::new(AtomicBool::new(false));
+        for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+            let mut signals = runtime.block_on(async { signal(kind) }).map_err(Error::io("handle signals"))?;
+            let interrupted = Arc::clone(&interrupted);
+            runtime.spawn(async move {
+                signals.recv().await;
+                interrupted.store(true, Ordering::Relaxed);
+            });
+        }
+        let (clock, members) = (Clock::default(), members::connect(lab)?);
+        Ok(Self {
+            lab,
+            scenario,
+            seed: options.seed.or(scenario.seed).unwrap_or_else(|| rand::random::<u32>().into()),
+            progress: Progress::new(),
+            interrupted,
+            api: Api::open(&lab.lab_layout().contexts())?,
+            observed: observer::start(runtime.handle(), &members, &clock),
+            members,
+            application: Application::new(lab, scenario),
+            traffic: Traffic::new(lab, scenario, runtime.handle().clone(), clock.clone()),
+            clock,
+            api_clients: None,
+            faults: Vec::new(),
+            unconverged: Vec::new(),
+            runtime,
+        })
+    }
+
+    fn check_interrupt(&self) -> Result<()> {
+        if self.interrupted.load(Ordering::Relaxed) {
+            return Err(Error::Format { what: "the test".to_owned(), why: "interrupted".to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Polls until `attempt` succeeds. The inner error is its last one at the deadline; the outer is an interrupt.
+    fn poll<T, E>(&self, limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<Result<T, E>> {
+        let deadline = Instant::now() + limit;
+        loop {
+            self.check_interrupt()?;
+            match attempt() {
+                Err(_) if Instant::now() < deadline => thread::sleep(POLL_PERIOD),
+                finished => return Ok(finished),
+            }
+        }
+    }
+
+    /// Like [`Runner::poll`], for a state that the test cannot go on without.
+    fn wait<T>(&self, what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> Result<T> {
+        let limit = self.scenario.converge_within;
+        let shown = || attempt().inspect_err(|last| self.progress.now(&format!("waiting: {}", printable(last))));
+        let timed_out =
+            |last: String| Error::Deadline { what: what.to_owned(), seconds: limit.as_secs(), last: printable(&last) };
+        self.poll(limit, shown)?.map_err(timed_out)
+    }
+
+    /// What keeps the cluster from having converged, by a status of the members that is newer than `since`.
+    fn problems(&self, since: Instant) -> Vec<String> {
+        let observed = self.observed.lock();
+        convergence::problems(&observed.history.objects, observed.status(since), self.lab.topology())
+    }
+
+    fn wait_until_healthy(&self) -> Result<()> {
+        let since = Instant::now();
+        self.wait("a healthy cluster before the first fault", || {
+            let problems = self.problems(since);
+            if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
+        })
+    }
+}

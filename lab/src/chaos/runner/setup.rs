@@ -1,0 +1,118 @@
+//! Everything before the first fault, and the cleanup after the last.
+
+use std::time::Instant;
+
+use serde_json::json;
+
+use super::Runner;
+use crate::{
+    Error, Result,
+    chaos::{
+        canary::{self, NAMESPACE},
+        checks::{api_clients::ApiClients, convergence},
+        faults,
+        objects::text,
+        observer::leader_of,
+        plan::{Selector, Step, View},
+        report::printable,
+        scenario::Action,
+    },
+    cluster::up,
+};
+
+impl Runner<'_> {
+    pub(super) fn set_up(&mut self) -> Result<()> {
+        let (lab, scenario) = (self.lab, self.scenario);
+        self.progress.done(&format!("{}, seed {}", printable(&scenario.name), self.seed));
+        self.progress.now("healing earlier faults");
+        faults::heal_all(lab)?;
+        for fault in &scenario.faults {
+            let unsupported = |error: Error| Error::Format { what: fault.origin.clone(), why: error.to_string() };
+            faults::check_support(lab, &fault.action).map_err(unsupported)?;
+        }
+        self.wait_for_nodes()?;
+        if scenario.faults.iter().any(|fault| fault.action == Action::DiskFull) {
+            self.add_disks()?;
+        }
+        self.progress.now("deploying");
+        self.delete_namespace()?;
+        self.application.deploy()?;
+        self.wait("the removal of an earlier test's objects", || match self.api.get("Namespace", "", NAMESPACE) {
+            Ok(None) => Ok(()),
+            Ok(Some(_)) => Err(format!("namespace {NAMESPACE} is terminating")),
+            Err(error) => Err(error.to_string()),
+        })?;
+        if scenario.cluster_checks {
+            self.api.apply(&json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}))?;
+            canary::deploy(&self.api)?;
+        }
+        let dns = self.api.get("Service", "kube-system", "kube-dns")?.unwrap_or_default();
+        self.traffic.start(text(&dns["spec"]["clusterIP"]).parse().ok())?;
+        self.wait_until_healthy()?;
+        self.wait("the checks to pass before the first fault", || {
+            self.traffic.all_pass()?;
+            if scenario.cluster_checks { self.traffic.recorded.lock().canaries.working() } else { Ok(()) }
+        })?;
+        self.wait_until_healthy()?;
+        self.check_targets()?;
+        if scenario.cluster_checks {
+            let connection = self.api.connection();
+            self.api_clients = Some(ApiClients::start(self.runtime.handle(), connection, &self.members, &self.clock)?);
+        }
+        self.progress.done("the cluster is healthy and all checks pass");
+        Ok(())
+    }
+
+    /// Workloads are not waited for: the scenario may be about to replace them, or to import their images.
+    fn wait_for_nodes(&self) -> Result<()> {
+        let since = Instant::now();
+        self.wait("all nodes before the first fault", || {
+            let observed = self.observed.lock();
+            let (objects, topology) = (&observed.history.objects, self.lab.topology());
+            let problems = convergence::node_problems(objects, observed.status(since), topology);
+            if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
+        })
+    }
+
+    fn add_disks(&self) -> Result<()> {
+        let lab = self.lab;
+        for node in lab.topology().nodes.iter().filter(|node| !lab.has_own_disk(&node.name)) {
+            self.progress.done(&format!("restarting {} with a disk of its own, which can be filled", node.name));
+            lab.kill(&node.name)?;
+            lab.add_disk(&node.name)?;
+            up::restart(lab, lab.lab_layout(), &node.name)?;
+            self.wait_for_nodes()?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a fault whose target matches no node, such as a misspelled Pod.
+    fn check_targets(&self) -> Result<()> {
+        let since = Instant::now();
+        let leader = self.wait("a leader", || {
+            self.observed.lock().status(since).and_then(leader_of).map(str::to_owned).ok_or("no leader".to_owned())
+        })?;
+        let observed = self.observed.lock();
+        let objects = &observed.history.objects;
+        let view = View { topology: self.lab.topology(), objects, leader: Some(&leader), busy: &[] };
+        for fault in &self.scenario.faults {
+            let step = Step { fault, at: None, duration: fault.duration.min, choice: self.seed };
+            let selected = Selector::default().select(&step, &view);
+            selected.map_err(|why| Error::Format { what: fault.origin.clone(), why })?;
+        }
+        Ok(())
+    }
+
+    fn delete_namespace(&self) -> Result<()> {
+        self.api.delete("Namespace", "", NAMESPACE, None)
+    }
+
+    pub(super) fn clean_up(&self, keep: bool) {
+        self.progress.now("cleaning up");
+        let removed = self.delete_namespace().and_then(|()| if keep { Ok(()) } else { self.application.remove() });
+        if let Err(error) = removed {
+            self.progress.done(&format!("cannot remove the test's objects: {error}"));
+        }
+        self.progress.finish();
+    }
+}

@@ -1,0 +1,182 @@
+//! The values that scenario files and flags write as strings.
+
+use std::{fmt, net::Ipv4Addr, time::Duration};
+
+use hyper::Uri;
+use serde::{Deserialize, Serialize};
+
+const MAX_DURATION: Duration = Duration::from_secs(3600);
+
+/// Parses `250ms`, `1.5s` or `2m`, up to one hour.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("invalid duration {text:?}: expected a number with a unit, such as 250ms, 1.5s or 2m");
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid)?);
+    let unit_seconds = match unit {
+        "ms" => 1e-3,
+        "s" => 1.0,
+        "m" => 60.0,
+        "h" => 3600.0,
+        _ => return Err(invalid()),
+    };
+    let seconds = number.parse::<f64>().map_err(|_| invalid())? * unit_seconds;
+    let duration = Duration::try_from_secs_f64(seconds).ok().filter(|duration| *duration <= MAX_DURATION);
+    duration.ok_or_else(|| format!("duration {text:?} exceeds the limit of 1h"))
+}
+
+/// `5s`, or `2s..8s` for a random duration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct DurationRange {
+    pub min: Duration,
+    pub max: Duration,
+}
+
+impl DurationRange {
+    pub fn exactly(duration: Duration) -> Self {
+        Self { min: duration, max: duration }
+    }
+}
+
+impl TryFrom<String> for DurationRange {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let (min, max) = text.split_once("..").unwrap_or((&text, &text));
+        let (min, max) = (parse_duration(min)?, parse_duration(max)?);
+        if min > max { Err(format!("the range {text:?} ends before it starts")) } else { Ok(Self { min, max }) }
+    }
+}
+
+/// Selects one node when a fault starts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) enum Target {
+    Any,
+    Leader,
+    Follower,
+    /// A node without a control-plane member.
+    Worker,
+    Node(String),
+    /// The node of a Ready Pod with this name, or with these `KEY=VALUE` labels.
+    Pod {
+        namespace: String,
+        selector: String,
+    },
+}
+
+impl TryFrom<String> for Target {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        if let Some(pod) = text.strip_prefix("pod:") {
+            // A label key may contain a slash too, but its prefix has a dot, which a namespace cannot have.
+            let split = pod.split_once('/').filter(|(namespace, _)| !namespace.contains(['.', '=']));
+            let (namespace, selector) = split.unwrap_or(("default", pod));
+            let is_label = |term: &str| term.split('=').count() == 2 && !term.starts_with('=') && !term.contains('!');
+            let valid = if selector.contains(['=', ',']) { selector.split(',').all(is_label) } else { true };
+            if namespace.is_empty() || selector.is_empty() || selector.contains(' ') || !valid {
+                return Err(format!(
+                    "invalid target {text:?}: expected pod:[NAMESPACE/]NAME or pod:[NAMESPACE/]KEY=VALUE"
+                ));
+            }
+            return Ok(Self::Pod { namespace: namespace.to_owned(), selector: selector.to_owned() });
+        }
+        Ok(match text.as_str() {
+            "any" => Self::Any,
+            "leader" => Self::Leader,
+            "follower" => Self::Follower,
+            "worker" => Self::Worker,
+            _ => Self::Node(text),
+        })
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Any => f.write_str("any"),
+            Self::Leader => f.write_str("leader"),
+            Self::Follower => f.write_str("follower"),
+            Self::Worker => f.write_str("worker"),
+            Self::Node(name) => f.write_str(name),
+            Self::Pod { namespace, selector } => write!(f, "pod:{namespace}/{selector}"),
+        }
+    }
+}
+
+/// An HTTP request or a TCP connection to an address in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) http: Option<Http>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Http {
+    pub path: String,
+    /// Without it, 200 to 399 are successes.
+    pub status: Option<u16>,
+    pub contains: Option<String>,
+}
+
+impl Request {
+    /// Parses `http://HOST[:PORT]/PATH`.
+    pub fn http(url: &str) -> Result<Self, String> {
+        let invalid = |why: &str| format!("invalid URL {url:?}: {why}");
+        let uri: Uri = url.parse().map_err(|error| invalid(&format!("{error}")))?;
+        match (uri.scheme_str(), uri.authority()) {
+            (Some("http"), Some(authority)) => {
+                let (host, port) = host_and_port(authority.as_str(), Some(80)).map_err(invalid)?;
+                let path = format!("{}{}", uri.path(), uri.query().map(|q| format!("?{q}")).unwrap_or_default());
+                Ok(Self { host, port, http: Some(Http { path, status: None, contains: None }) })
+            }
+            (Some("https"), _) => Err(invalid("https is not supported; use a tcp or command check in a scenario")),
+            _ => Err(invalid("expected http://SERVICE.NAMESPACE[:PORT]/PATH")),
+        }
+    }
+
+    /// Parses `HOST:PORT`.
+    pub(crate) fn tcp(address: &str) -> Result<Self, String> {
+        let (host, port) = host_and_port(address, None).map_err(|why| format!("invalid address {address:?}: {why}"))?;
+        Ok(Self { host, port, http: None })
+    }
+
+    pub(crate) fn authority(&self) -> String {
+        if self.port == 80 && self.http.is_some() { self.host.clone() } else { format!("{}:{}", self.host, self.port) }
+    }
+
+    /// The names that a Pod in the namespace `default` would look up. None is outside the cluster's domain.
+    pub(crate) fn dns_names(&self) -> Vec<String> {
+        if self.host.parse::<Ipv4Addr>().is_ok() {
+            return Vec::new();
+        }
+        if self.host.ends_with(".cluster.local") {
+            return vec![self.host.clone()];
+        }
+        ["default.svc.", "svc.", ""].iter().map(|domain| format!("{}.{domain}cluster.local", self.host)).collect()
+    }
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.http {
+            Some(http) => write!(f, "http://{}{}", self.authority(), http.path),
+            None => write!(f, "tcp://{}", self.authority()),
+        }
+    }
+}
+
+fn host_and_port(authority: &str, default_port: Option<u16>) -> Result<(String, u16), &'static str> {
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) => (host, port.parse().ok().filter(|port| *port > 0)),
+        None => (authority, default_port),
+    };
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
+    let is_label =
+        |label: &str| (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    if host.len() > 200 || !host.split('.').all(is_label) {
+        return Err("the host must be a DNS name or an IPv4 address");
+    }
+    Ok((host, port.ok_or("expected a port from 1 to 65535")?))
+}

@@ -1,0 +1,299 @@
+//! Runs the application checks: a client on every node for requests, and commands on this machine.
+
+use std::{
+    collections::BTreeMap,
+    net::Ipv4Addr,
+    path::PathBuf,
+    process::Stdio,
+    time::{Duration, Instant},
+};
+
+use nix::{sys::signal, unistd::Pid};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader},
+    process::Command,
+    runtime::Handle,
+    sync::oneshot,
+    task::JoinHandle,
+    time::{MissedTickBehavior, timeout},
+};
+
+use super::{
+    canary::Reports,
+    client::{Config, Event, REPORT_PORT, Stream},
+    clock::{Clock, Seconds, Shared},
+    members::RETRY_DELAY,
+    scenario::{Check, Probe, Scenario},
+};
+use crate::{Result, backend::ChaosBackend};
+
+/// A client exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
+const EXIT_LIMIT: Duration = Duration::from_secs(5);
+const MAX_STDERR_BYTES: u64 = 4096;
+
+/// One request or command.
+#[derive(Clone, Debug)]
+pub(crate) struct Sample {
+    pub check: usize,
+    /// The sender's index in the topology; `None` for a command.
+    pub node: Option<usize>,
+    pub start: Seconds,
+    pub latency: Seconds,
+    pub error: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct Recorded {
+    pub samples: Vec<Sample>,
+    /// The latest error, or `None` after a success, for each check and sender.
+    latest: BTreeMap<(usize, Option<usize>), Option<String>>,
+    /// Why each node's client last exited.
+    exits: BTreeMap<usize, String>,
+    pub canaries: Reports,
+}
+
+impl Recorded {
+    fn add(&mut self, check: usize, node: Option<usize>, latency: Duration, error: Option<String>, now: Seconds) {
+        self.latest.insert((check, node), error.clone());
+        let latency = latency.as_secs_f64();
+        if now > latency {
+            self.samples.push(Sample { check, node, start: now - latency, latency, error });
+        }
+    }
+}
+
+pub(crate) struct Traffic<'a> {
+    lab: &'a dyn ChaosBackend,
+    scenario: &'a Scenario,
+    runtime: Handle,
+    clock: Clock,
+    dns: Option<Ipv4Addr>,
+    /// Dropping the sender stops the node's client.
+    clients: BTreeMap<usize, oneshot::Sender<()>>,
+    commands: Vec<oneshot::Sender<()>>,
+    tasks: Vec<JoinHandle<()>>,
+    pub recorded: Shared<Recorded>,
+}
+
+impl<'a> Traffic<'a> {
+    pub fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, runtime: Handle, clock: Clock) -> Self {
+        let (clients, commands, tasks, recorded) = Default::default();
+        Self { lab, scenario, runtime, clock, dns: None, clients, commands, tasks, recorded }
+    }
+
+    pub fn start(&mut self, dns: Option<Ipv4Addr>) -> Result<()> {
+        self.dns = dns;
+        let lab = self.lab;
+        lab.topology().nodes.iter().try_for_each(|node| self.start_client(&node.name))?;
+        for (index, check) in self.scenario.checks.iter().enumerate() {
+            if let Probe::Command { argv, directory } = &check.probe {
+                let (stop, stopped) = oneshot::channel();
+                let command = self.command(argv, directory.clone());
+                let task = repeat(command, index, check.clone(), self.recorded.clone(), self.clock.clone(), stopped);
+                self.tasks.push(self.runtime.spawn(task));
+                self.commands.push(stop);
+            }
+        }
+        Ok(())
+    }
+
+    /// Does nothing if the node has a client already.
+    pub fn start_client(&mut self, node: &str) -> Result<()> {
+        let index = self.lab.topology().index(node)?;
+        if self.clients.contains_key(&index) {
+            return Ok(());
+        }
+        let mut command = Command::from(self.lab.client_command(node)?);
+        // Its own process group keeps Ctrl-C from it.
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        let config = serde_json::to_string(&self.config(index)).unwrap_or_default() + "\n";
+        let client =
+            Client { index, node: node.to_owned(), recorded: self.recorded.clone(), clock: self.clock.clone() };
+        let (stop, stopped) = oneshot::channel();
+        self.tasks.push(self.runtime.spawn(client.supervise(command, config, stopped)));
+        self.clients.insert(index, stop);
+        Ok(())
+    }
+
+    pub fn stop_client(&mut self, node: &str) {
+        self.clients.retain(|index, _| self.lab.topology().nodes[*index].name != node);
+    }
+
+    pub fn stop(&mut self) {
+        self.clients.clear();
+        self.commands.clear();
+        self.runtime.block_on(futures::future::join_all(self.tasks.drain(..)));
+    }
+
+    /// Succeeds if every check's latest result from every sender is a success.
+    pub fn all_pass(&self) -> Result<(), String> {
+        let (recorded, nodes) = (self.recorded.lock(), &self.lab.topology().nodes);
+        for (index, check) in self.scenario.checks.iter().enumerate() {
+            let senders: Vec<Option<usize>> = match check.probe {
+                Probe::Request(_) => (0..nodes.len()).map(Some).collect(),
+                Probe::Command { .. } => vec![None],
+            };
+            for sender in senders {
+                let error = match recorded.latest.get(&(index, sender)) {
+                    Some(None) => continue,
+                    Some(Some(error)) => error,
+                    None => sender.and_then(|node| recorded.exits.get(&node)).map_or("no result", String::as_str),
+                };
+                let from = sender.map(|node| format!(" from {}", nodes[node].name)).unwrap_or_default();
+                return Err(format!("check {:?} fails{from}: {error}", check.name));
+            }
+        }
+        Ok(())
+    }
+
+    fn config(&self, node: usize) -> Config {
+        let nodes = &self.lab.topology().nodes;
+        let stream = |(check, spec): (usize, &Check)| match &spec.probe {
+            Probe::Request(request) => Some(Stream {
+                check,
+                request: request.clone(),
+                offset: spec.interval.mul_f64(node as f64),
+                interval: spec.interval.mul_f64(nodes.len() as f64),
+                timeout: spec.timeout,
+            }),
+            Probe::Command { .. } => None,
+        };
+        Config {
+            dns: self.dns,
+            listen: self.scenario.cluster_checks.then(|| (nodes[node].address, REPORT_PORT).into()),
+            streams: self.scenario.checks.iter().enumerate().filter_map(stream).collect(),
+        }
+    }
+
+    /// A command check, for which `trellis` is the lab's program and addresses the lab.
+    fn command(&self, argv: &[String], directory: PathBuf) -> Command {
+        let cli = self.lab.cli();
+        let inherited = std::env::var_os("PATH").unwrap_or_default();
+        let programs = cli.parent().filter(|parent| parent.is_absolute()).map(PathBuf::from);
+        let path = std::env::join_paths(programs.into_iter().chain(std::env::split_paths(&inherited)));
+        let contexts = self.lab.lab_layout().contexts();
+        let mut command = Command::new(&argv[0]);
+        command.args(&argv[1..]).current_dir(directory).env("PATH", path.unwrap_or(inherited));
+        command.env("TRELLIS_CONFIG", std::path::absolute(&contexts).unwrap_or(contexts));
+        command.env("TRELLIS_LAB", &self.lab.topology().name).env_remove("TRELLIS_CONTEXT");
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0);
+        command
+    }
+}
+
+struct Client {
+    index: usize,
+    node: String,
+    recorded: Shared<Recorded>,
+    clock: Clock,
+}
+
+impl Client {
+    /// Restarts the client whenever it exits, until it is stopped.
+    async fn supervise(self, mut command: Command, config: String, mut stopped: oneshot::Receiver<()>) {
+        loop {
+            let reason = match self.run(&mut command, &config, &mut stopped).await {
+                Ok(None) => return,
+                Ok(Some(stderr)) => format!("the client exited: {stderr}"),
+                Err(error) => format!("cannot start the client: {error}"),
+            };
+            self.recorded.lock().exits.insert(self.index, reason);
+            if timeout(RETRY_DELAY, &mut stopped).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the client's stderr, or `None` if it was stopped.
+    async fn run(
+        &self,
+        command: &mut Command,
+        config: &str,
+        stopped: &mut oneshot::Receiver<()>,
+    ) -> std::io::Result<Option<String>> {
+        let mut child = command.spawn()?;
+        let (mut stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let relay = async {
+            let (Some(stdin), Some(stdout)) = (&mut stdin, stdout) else { return };
+            // If this fails, the client has exited and its stderr says why.
+            let _ = stdin.write_all(config.as_bytes()).await;
+            let mut lines = BufReader::new(stdout).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                self.record(&line);
+            }
+        };
+        let exit = tokio::select! {
+            ((), printed) = futures::future::join(relay, last_line(stderr)) => Some(printed),
+            _ = stopped => None,
+        };
+        drop(stdin);
+        if timeout(EXIT_LIMIT, child.wait()).await.is_err() {
+            let _ = child.kill().await;
+        }
+        Ok(exit)
+    }
+
+    fn record(&self, line: &str) {
+        let (mut recorded, now) = (self.recorded.lock(), self.clock.now());
+        match serde_json::from_str(line) {
+            Ok(Event::Request { check, latency, error }) => recorded.add(check, Some(self.index), latency, error, now),
+            Ok(Event::Pod(report)) => recorded.canaries.add(&self.node, &report, now),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Runs a command check, one run at a time.
+async fn repeat(
+    mut command: Command,
+    index: usize,
+    check: Check,
+    recorded: Shared<Recorded>,
+    clock: Clock,
+    mut stopped: oneshot::Receiver<()>,
+) {
+    let mut ticks = tokio::time::interval(check.interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            _ = &mut stopped => return,
+            _ = ticks.tick() => {}
+        }
+        let start = Instant::now();
+        let error = run_once(&mut command, check.timeout).await.err();
+        recorded.lock().add(index, None, start.elapsed(), error, clock.now());
+    }
+}
+
+async fn run_once(command: &mut Command, limit: Duration) -> Result<(), String> {
+    let mut child = command.spawn().map_err(|error| format!("cannot run the command: {error}"))?;
+    let (group, stderr) = (child.id(), child.stderr.take());
+    let finished = timeout(limit, async {
+        // The child is reaped last, so that its process group cannot be reused before the kill below.
+        let printed = last_line(stderr).await;
+        (printed, child.wait().await)
+    });
+    match finished.await {
+        Ok((_, Ok(status))) if status.success() => Ok(()),
+        Ok((printed, Ok(status))) => Err(format!("{status} {printed}").trim_end().to_owned()),
+        Ok((_, Err(error))) => Err(error.to_string()),
+        Err(_) => {
+            if let Some(group) = group {
+                let _ = signal::killpg(Pid::from_raw(group.cast_signed()), signal::SIGKILL);
+            }
+            let _ = child.wait().await;
+            Err("the command timed out".to_owned())
+        }
+    }
+}
+
+/// Reads to the end, and returns the last line of the first 4 KiB.
+async fn last_line(stream: Option<impl AsyncRead + Unpin>) -> String {
+    let mut bytes = Vec::new();
+    if let Some(mut stream) = stream {
+        let _ = (&mut stream).take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await;
+        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+    }
+    String::from_utf8_lossy(&bytes).trim().lines().next_back().unwrap_or_default().chars().take(200).collect()
+}
