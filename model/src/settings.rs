@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 
+use crate::tunnel::{Mode, UnknownMode};
+
 /// The longest value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1024;
 const HOUR: u64 = 3600;
@@ -22,6 +24,7 @@ pub const ALL: &[&dyn Definition] = &[
     &NODE_FLAP_BACKOFF,
     &NODE_FLAP_BACKOFF_MAX,
     &FENCE_MARGIN,
+    &POD_NETWORK,
 ];
 
 /// How long a node is dead before its Pods are replaced.
@@ -78,6 +81,14 @@ pub const FENCE_MARGIN: Setting<Duration> = Setting {
     default: "3s",
     help: "Added to a Pod's trellis.dev/fence-after before the Pod is replaced",
     parse: |text| duration(text, 1..=HOUR),
+};
+
+/// How Pod traffic travels between nodes.
+pub const POD_NETWORK: Setting<Mode> = Setting {
+    name: "pod-network",
+    default: "auto",
+    help: "Pod traffic between nodes: auto (direct where possible, else VXLAN), vxlan or wireguard",
+    parse: |text| text.parse().map_err(|why: UnknownMode| why.to_string()),
 };
 
 /// A setting whose value is a `T`.

@@ -15,6 +15,7 @@ pub mod job;
 pub mod namespace;
 pub mod node;
 pub mod pod_gc;
+pub mod pod_network;
 pub mod pods;
 pub mod priority_class;
 pub mod quota;
@@ -53,6 +54,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(service::MirroringController),
         Box::new(service::LoadBalancerController),
         Box::new(service::DnsServiceController),
+        Box::new(pod_network::PodNetworkController::default()),
         Box::new(api_service::ApiServiceController::default()),
         Box::new(service_account::ServiceAccountController),
         Box::new(root_ca::RootCaController::default()),

@@ -27,8 +27,10 @@ use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::nodes_server::NodesServer;
 use trellis_proto::api::pods_server::PodsServer;
+use trellis_proto::api::probes_server::ProbesServer;
 use trellis_proto::api::recovery_server::RecoveryServer;
 use trellis_proto::api::resources_server::ResourcesServer;
+use trellis_proto::api::tunnels_server::TunnelsServer;
 use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen};
@@ -42,6 +44,7 @@ use crate::api::grpc::discovery::DiscoveryService;
 use crate::api::grpc::evictions::EvictionsService;
 use crate::api::grpc::login::log_in;
 use crate::api::grpc::metrics::MetricsService;
+use crate::api::grpc::network::NetworkService;
 use crate::api::grpc::settings::SettingsService;
 use crate::api::images::ImagesService;
 use crate::api::intake::take_in;
@@ -294,6 +297,7 @@ fn api_routes(
     let cluster_settings = ClusterSettingsServer::new(SettingsService::new(consensus.clone(), limits.clone()));
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
     let metrics = MetricsServer::new(MetricsService::new(agents.clone(), limits.clone()));
+    let network = NetworkService::new(agents.clone(), limits.clone());
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
@@ -304,6 +308,8 @@ fn api_routes(
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(cluster_settings, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))
+        .add_service(InterceptedService::new(ProbesServer::new(network.clone()), require_identity))
+        .add_service(InterceptedService::new(TunnelsServer::new(network), require_identity))
         .add_service(InterceptedService::new(images, require_identity))
         .add_service(InterceptedService::new(metrics, require_identity))
         .add_service(InterceptedService::new(health_service, require_identity))

@@ -133,7 +133,7 @@ impl Objects {
             match id.kind.as_str() {
                 "Pod" => object["status"] = old.map_or_else(|| json!({}), |old| old["status"].clone()),
                 _ if old.is_some_and(|old| template(old) != template(&object)) => {
-                    drop(next.replaced.insert(id.clone()))
+                    next.replaced.insert(id.clone());
                 }
                 _ => {}
             }

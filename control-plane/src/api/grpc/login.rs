@@ -18,6 +18,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Discovery/",
     "Evictions/",
     "Pods/",
+    "Probes/",
     "Metrics/",
     "Access/Review",
     "Access/RequestToken",

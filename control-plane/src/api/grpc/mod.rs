@@ -8,6 +8,7 @@ pub mod evictions;
 pub mod images;
 pub mod login;
 pub mod metrics;
+pub mod network;
 pub mod nodes;
 pub mod oversize;
 pub mod pods;

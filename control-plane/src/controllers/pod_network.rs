@@ -1,0 +1,64 @@
+//! Copies the `pod-network` setting to the annotation that netd watches.
+
+use std::any::Any;
+
+use k8s_openapi::api::core::v1::Namespace;
+use trellis_model::Resource;
+use trellis_model::settings::{POD_NETWORK, Settings};
+use trellis_model::tunnel::{MODE_ANNOTATION, MODE_NAMESPACE, Mode};
+
+use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, Watch, Write};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct PodNetworkController {
+    /// `None` until the settings are read, and for as long as this one was never set.
+    mode: Option<Mode>,
+    settings_read: bool,
+}
+
+fn key() -> ObjectKey {
+    ObjectKey::new(Resource::Namespace, "", MODE_NAMESPACE)
+}
+
+impl Controller for PodNetworkController {
+    fn name(&self) -> &'static str {
+        "pod-network-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::observed::<Namespace>()]
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::High
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        if change.key == key() {
+            cx.enqueue(key());
+        }
+    }
+
+    fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
+        let Some(settings) = input.downcast_ref::<Settings>() else { return };
+        let mode = settings.text(POD_NETWORK.name).map(|_| settings.get(&POD_NETWORK));
+        if !self.settings_read || self.mode != mode {
+            (self.mode, self.settings_read) = (mode, true);
+            cx.enqueue(key());
+        }
+    }
+
+    fn reconcile(&mut self, _: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let Some(cached) = cx.cache.get::<Namespace>("", MODE_NAMESPACE).filter(|_| self.settings_read) else {
+            return Plan::default();
+        };
+        // netd keeps its mode when the annotation disappears, so a reset must write the default.
+        let published = Mode::of(&cached.object.metadata);
+        let wanted = self.mode.or(published.map(|_| Mode::default()));
+        let Some(mode) = wanted.filter(|_| wanted != published) else { return Plan::default() };
+        let mut namespace = Namespace::clone(&cached.object);
+        namespace.metadata.annotations.get_or_insert_default().insert(MODE_ANNOTATION.into(), mode.to_string());
+        Plan::new([Write::Update { object: namespace.into(), revision: cached.revision }])
+    }
+}
