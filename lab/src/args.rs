@@ -158,7 +158,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {
         /// Run only the groups whose name contains this (repeatable): api-writes, pod-creates, pod-start,
-        /// pod-start-beside-podman, pod-network, service-throughput, service-scale, dns, memory,
+        /// pod-start-beside-podman, pod-network, vxlan-throughput, unary-writes, service-throughput, service-scale, dns, memory,
         /// leader-failover, node-failover
         #[arg(long)]
         only: Vec<String>,

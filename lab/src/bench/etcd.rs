@@ -36,6 +36,26 @@ struct PutRequest {
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {}
 
+/// etcdserverpb.StatusRequest
+#[derive(Clone, PartialEq, prost::Message)]
+struct StatusRequest {}
+
+/// etcdserverpb.StatusResponse, the fields used.
+#[derive(Clone, PartialEq, prost::Message)]
+struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+/// etcdserverpb.ResponseHeader, the field used.
+#[derive(Clone, PartialEq, prost::Message)]
+struct ResponseHeader {
+    #[prost(uint64, tag = "2")]
+    member_id: u64,
+}
+
 /// Three members; ended when dropped.
 pub struct Etcd {
     members: Vec<Child>,
@@ -112,6 +132,26 @@ impl Etcd {
         })?;
         Ok(channels)
     }
+
+    /// `count` connections to the leader.
+    pub fn connect_to_leader(&self, runtime: &tokio::runtime::Runtime, count: usize) -> Result<Vec<Channel>> {
+        let members = self.endpoints.len();
+        let channels = self.connect(runtime, count * members)?;
+        let leader = wait::until("etcd names its leader", Duration::from_secs(30), || {
+            let leads = |channel: &Channel| runtime.block_on(is_leader(channel.clone())) == Some(true);
+            channels[..members].iter().position(leads).ok_or_else(|| "no member leads".to_owned())
+        })?;
+        Ok(channels.into_iter().skip(leader).step_by(members).collect())
+    }
+}
+
+async fn is_leader(channel: Channel) -> Option<bool> {
+    let mut grpc = Grpc::new(channel);
+    grpc.ready().await.ok()?;
+    let path = PathAndQuery::from_static("/etcdserverpb.Maintenance/Status");
+    let codec: ProstCodec<StatusRequest, StatusResponse> = ProstCodec::default();
+    let status = grpc.unary(tonic::Request::new(StatusRequest {}), path, codec).await.ok()?.into_inner();
+    Some(status.header?.member_id == status.leader)
 }
 
 /// One put.

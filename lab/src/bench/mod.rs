@@ -69,11 +69,13 @@ const GROUPS: &[Group] = &[
     // Before the loads, whose objects stay.
     ("memory-with-pods", memory::with_pods),
     ("api-writes", writes::run),
+    ("unary-writes", writes::unary),
     ("pod-creates", pods::creates),
     ("pod-start", starts::run),
     ("pod-start-beside-podman", beside::run),
     ("job-beside-podman", job::run),
     ("pod-network", network::run),
+    ("vxlan-throughput", network::vxlan),
     ("service-throughput", services::throughput),
     ("dns", dns::run),
     ("service-scale", services::scale),

@@ -17,12 +17,13 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use nix::sched::{CloneFlags, unshare};
+use rtnetlink::{LinkUnspec, LinkVxlan};
 
 use super::traffic::Ends;
 use crate::{
     Error, Result,
     fault::underlay::{Plug, Underlay},
-    netlink::{add_address, add_route, add_veth, connect, up_by_name},
+    netlink::{add_address, add_route, add_veth, connect, must_index, up_by_name},
     netns,
 };
 
@@ -82,6 +83,13 @@ fn ended() -> Error {
     Error::Format { what: "a network namespace".to_owned(), why: "its thread ended".to_owned() }
 }
 
+/// How packets get from one machine to the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Path {
+    Direct,
+    Vxlan,
+}
+
 /// Two machines with a Pod each.
 pub(super) struct Reference {
     _nodes: [Holder; 2],
@@ -90,7 +98,7 @@ pub(super) struct Reference {
 
 impl Reference {
     /// Plugs them into the lab's underlay.
-    pub(super) fn build(underlay: Underlay, subnet: Ipv4Network) -> Result<Self> {
+    pub(super) fn build(underlay: Underlay, subnet: Ipv4Network, path: Path) -> Result<Self> {
         let nodes = [Holder::new()?, Holder::new()?];
         let pods = [Holder::new()?, Holder::new()?];
         let addresses = [node_address(subnet, 0), node_address(subnet, 1)];
@@ -99,7 +107,13 @@ impl Reference {
             let plug = Plug { index, address: addresses[side], prefix: subnet.prefix(), group: None };
             underlay.plug(nodes[side].tid, plug)?;
             connect_pod(&nodes[side], &pods[side], side)?;
-            route(&nodes[side], 1 - side, addresses[1 - side])?;
+            match path {
+                Path::Direct => route(&nodes[side], 1 - side, addresses[1 - side])?,
+                Path::Vxlan => {
+                    add_vxlan(&nodes[side], &pods[side], side, addresses[1 - side])?;
+                    route(&nodes[side], 1 - side, tunnel_address(1 - side))?;
+                }
+            }
         }
         Ok(Self { _nodes: nodes, pods })
     }
@@ -136,6 +150,27 @@ fn connect_pod(node: &Holder, pod: &Holder, side: usize) -> Result<()> {
         add_address(&net, POD_END, host(side, 2), PREFIX).await?;
         up_by_name(&net, POD_END).await?;
         add_route(&net, network(Ipv4Addr::UNSPECIFIED, 0)?, host(side, 1)).await
+    })
+}
+
+fn tunnel_address(side: usize) -> Ipv4Addr {
+    Ipv4Addr::new(198, 18, 0, if side == 0 { 1 } else { 2 })
+}
+
+/// A point-to-point VXLAN device with the kernel's defaults, and the MTU that Pods have behind one.
+fn add_vxlan(node: &Holder, pod: &Holder, side: usize, remote: Ipv4Addr) -> Result<()> {
+    const DEVICE: &str = "vxlan0";
+    const MTU: u32 = 1450;
+    netns::inside_async(node.tid, move || async move {
+        let net = connect()?;
+        let device = LinkVxlan::new(DEVICE, 1).remote(remote).port(4789).mtu(MTU).up().build();
+        net.link().add(device).execute().await.map_err(Error::netlink("create a VXLAN device"))?;
+        add_address(&net, DEVICE, tunnel_address(side), PREFIX).await
+    })?;
+    netns::inside_async(pod.tid, move || async move {
+        let net = connect()?;
+        let mtu = LinkUnspec::new_with_index(must_index(&net, POD_END).await?).mtu(MTU).build();
+        net.link().set(mtu).execute().await.map_err(Error::netlink("set the Pod's MTU"))
     })
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     Bench,
-    netpath::Reference,
+    netpath::{Path, Reference},
     podns, pods,
     report::{Aim, Figure},
     traffic::Ends,
@@ -45,7 +45,7 @@ pub(super) fn pod_pair(bench: &Bench<'_>) -> Result<Ends> {
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let ours = pod_pair(bench)?;
-    let reference = Reference::build(bench.lab.underlay()?, bench.lab.topology().subnet)?;
+    let reference = Reference::build(bench.lab.underlay()?, bench.lab.topology().subnet, Path::Direct)?;
     let theirs = reference.ends();
     for streams in STREAMS {
         let what = format!("throughput, {streams} TCP {}", if streams == 1 { "stream" } else { "streams" });
@@ -58,6 +58,33 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let (a, b) = in_turn(bench, "round trip", ours, theirs, |ends| ends.round_trip(LENGTH))?;
     let aim = Aim::RatioAtMost(1.0 / SHARE);
     bench.report.add(Figure::beside("Pod to Pod across nodes, round trip", "µs", a, PEER, b, aim).paired());
+    drop(reference);
+    pods::remove_all(bench.api)
+}
+
+/// The same with VXLAN forced, against a bare VXLAN path.
+pub(super) fn vxlan(bench: &mut Bench<'_>) -> Result<()> {
+    bench.api.set_setting("pod-network", Some("vxlan"))?;
+    let measured = measure_vxlan(bench);
+    bench.api.set_setting("pod-network", None)?;
+    measured.and(await_devices(bench, false))
+}
+
+fn await_devices(bench: &Bench<'_>, present: bool) -> Result<()> {
+    wait::until("the change of every node's tunnel", LIMIT, || {
+        let nodes = bench.api.list("Node", "", "").map_err(|e| e.to_string())?;
+        let has = |node: &Value| node["metadata"]["annotations"]["trellis.dev/tunnel"].to_string().contains("vxlan");
+        nodes.iter().find(|node| has(node) != present).map_or(Ok(()), |node| Err(node["metadata"]["name"].to_string()))
+    })
+}
+
+fn measure_vxlan(bench: &mut Bench<'_>) -> Result<()> {
+    await_devices(bench, true)?;
+    let ours = pod_pair(bench)?;
+    let reference = Reference::build(bench.lab.underlay()?, bench.lab.topology().subnet, Path::Vxlan)?;
+    let (a, b) = in_turn(bench, "VXLAN throughput", ours, reference.ends(), |ends| ends.throughput(1, LENGTH))?;
+    let name = "Pod to Pod over VXLAN, throughput, 1 TCP stream";
+    bench.report.add(Figure::beside(name, "Gbit/s", a, "VXLAN, no rules", b, Aim::RatioAtLeast(0.9)).paired());
     drop(reference);
     pods::remove_all(bench.api)
 }

@@ -11,7 +11,7 @@ use trellis_proto::{api::CreateRequest, client::request_id};
 
 use super::{
     Bench, load,
-    netpath::Reference,
+    netpath::{Path, Reference},
     network::{self, LENGTH, in_turn},
     pods,
     report::{Aim, Figure},
@@ -48,7 +48,7 @@ pub(super) fn throughput(bench: &mut Bench<'_>) -> Result<()> {
 pub(super) fn scale(bench: &mut Bench<'_>) -> Result<()> {
     in_namespace(bench, |bench| {
         let direct = network::pod_pair(bench)?;
-        let reference = Reference::build(bench.lab.underlay()?, bench.lab.topology().subnet)?;
+        let reference = Reference::build(bench.lab.underlay()?, bench.lab.topology().subnet, Path::Direct)?;
         // The two sizes cannot be measured in turn, so each is measured in turn with a path that has no rules.
         let measure = |bench: &mut Bench<'_>, name: &str, size: &str| -> Result<Vec<f64>> {
             let through = through_service(bench.api, name, direct)?;

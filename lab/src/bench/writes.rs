@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    backend::Backend,
     cluster::{api::key, contexts},
 };
 
@@ -56,6 +57,39 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         }
         add(bench, clients, &ours, &theirs);
     }
+    Ok(())
+}
+
+/// Like for like: one unary call for each write, sent straight to the leader, on both sides.
+pub(super) fn unary(bench: &mut Bench<'_>) -> Result<()> {
+    const CLIENTS: usize = 64;
+    let runtime = load::runtime()?;
+    let status = bench.api.status()?;
+    let leader = status.members.iter().find(|member| member.id == status.leader_id);
+    let leader = leader.ok_or_else(|| Error::Topology("the cluster has no leader".to_owned()))?;
+    let connections = connections(bench, CONNECTIONS)?;
+    connections.iter().for_each(|connection| connection.set_endpoints(vec![bench.lab.api_endpoint(&leader.name)]));
+    let etcd = Etcd::start(bench.lab, bench.exe)?;
+    let channels = etcd.connect_to_leader(&runtime, CONNECTIONS)?;
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for round in 0..ROUNDS {
+        bench.progress.now(&format!("round {} of {ROUNDS}", round + 1));
+        let (connections, channels) = (connections.clone(), channels.clone());
+        let load = load::run(CLIENTS, LENGTH, move |client, n| {
+            let (connection, request) =
+                (connections[client % CONNECTIONS].clone(), request(&format!("u{round}-{client}-{n}")));
+            async move { connection.resources().create(request).await.map(drop).map_err(|e| e.message().to_owned()) }
+        });
+        ours.push(runtime.block_on(load)?.per_second);
+        let load = load::run(CLIENTS, LENGTH, move |client, n| {
+            let key = format!("u{round}-{client}-{n}").into_bytes();
+            etcd::put(channels[client % CONNECTIONS].clone(), key, vec![b'x'; VALUE_BYTES])
+        });
+        theirs.push(runtime.block_on(load)?.per_second);
+    }
+    let name = format!("unary API writes to the leader, {CLIENTS} clients");
+    let peer = "etcd's leader on loopback without TLS, 3 members";
+    bench.report.add(Figure::beside(name, "/s", ours, peer, theirs, Aim::RatioAtLeast(1.0)));
     Ok(())
 }
 
@@ -100,16 +134,18 @@ pub(super) fn connections(bench: &Bench<'_>, count: usize) -> Result<Arc<[Connec
 }
 
 async fn create(connection: Connection, serial: u64) -> std::result::Result<(), String> {
-    let name = format!("w{serial}");
+    connection.chan().create(request(&format!("w{serial}"))).await.map(drop).map_err(|e| e.message().to_owned())
+}
+
+fn request(name: &str) -> CreateRequest {
     let json = format!(
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}","namespace":"default"}},"data":{{"v":"{}"}}}}"#,
         "x".repeat(VALUE_BYTES)
     );
-    let request = CreateRequest {
-        key: Some(key("ConfigMap", "default", &name)),
+    CreateRequest {
+        key: Some(key("ConfigMap", "default", name)),
         json: json.into(),
         request_id: request_id(),
         dry_run: false,
-    };
-    connection.chan().create(request).await.map(drop).map_err(|e| e.message().to_owned())
+    }
 }
