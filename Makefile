@@ -11,9 +11,10 @@ BIN     := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLIS_CONFIG,TRELLIS_LAB_DIR)
 # For downloads of Debian packages as root.
 FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_proxy --preserve-env=no_proxy --preserve-env=TMPDIR)
+UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-upgrade test-vm bench chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-underlay test-upgrade test-vm bench chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -48,6 +49,12 @@ test-e2e: ## Run the end-to-end scenarios; SCENARIO=word selects those whose nam
 	@scripts/need build
 	@scripts/need test
 	@scripts/test e2e $(SCENARIO)
+
+test-underlay: ## Run the Service, DNS, policy and tunnel scenarios across two subnets, then with /32 addresses
+	@scripts/need build
+	@scripts/need test
+	@TRELLIS_E2E_TOPOLOGY='subnets = 2' scripts/test e2e $(UNDERLAY_SCENARIOS)
+	@TRELLIS_E2E_TOPOLOGY='host_prefix = true' scripts/test e2e $(UNDERLAY_SCENARIOS)
 
 test-upgrade: ## Test rolling upgrades from the previous release
 	@scripts/need build

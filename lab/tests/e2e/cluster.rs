@@ -89,7 +89,9 @@ impl Cluster {
         let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
         let topology = folder.path().join("topology.toml");
         let plain = [REGISTRY, REGISTRY_BASIC, REGISTRY_TOKEN, REGISTRY_LYING];
-        let text = format!("control_planes = 3\nworkers = {workers}\ninsecure_registries = {plain:?}\n");
+        // More lines for the topology file; `make test-underlay` uses it to add a router.
+        let more = std::env::var("TRELLIS_E2E_TOPOLOGY").unwrap_or_default();
+        let text = format!("control_planes = 3\nworkers = {workers}\ninsecure_registries = {plain:?}\n{more}\n");
         fs::write(&topology, text).map_err(|e| e.to_string())?;
         let bin_dir = bin_dir.into_iter().flat_map(|dir| [Path::new("--bin-dir"), dir]);
         let ran = run(lab_command(&name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir), LIMIT * 3);

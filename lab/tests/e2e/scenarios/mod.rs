@@ -26,18 +26,20 @@ mod outside;
 mod policy;
 mod ports;
 mod private_registry;
+mod reachability;
 mod reboot;
 mod recovery;
 mod registry;
 mod renewal;
-mod routes;
 mod services;
 mod slice;
 mod storage;
 mod streams;
 mod terminal;
 mod trust;
+mod tunnels;
 pub mod upgrade;
+mod why;
 mod wires;
 mod workloads;
 
@@ -112,7 +114,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "deleted_routes_and_links_come_back", body: nodes::drift },
     Scenario { name: "pods_and_network_work_without_a_control_plane", body: daemons::no_control_plane },
     Scenario { name: "a_node_reboots_without_a_control_plane_and_its_pods_run", body: reboot::without_control_plane },
-    Scenario { name: "a_node_of_another_subnet_says_so_until_it_is_not", body: routes::another_subnet },
+    Scenario { name: "a_vxlan_tunnel_carries_pods_and_admits_only_nodes", body: tunnels::vxlan },
+    Scenario { name: "a_wireguard_tunnel_never_falls_back_to_plain_text", body: tunnels::wireguard },
+    Scenario { name: "can_reach_agrees_with_packets_under_each_random_policy", body: reachability::random_policies },
+    Scenario { name: "can_reach_explains_a_service_and_blocked_dns", body: reachability::services },
+    Scenario { name: "why_names_the_cause_of_planted_faults", body: why::planted_faults },
     Scenario { name: "the_leaders_death_stops_writes_for_moments_only", body: faults::leader_dies },
     Scenario { name: "a_partitioned_node_is_replaced_and_returns_without_doubles", body: faults::partitioned },
     Scenario { name: "a_paused_node_keeps_its_pods_and_their_data", body: node_loss::pause_keeps_pods },
