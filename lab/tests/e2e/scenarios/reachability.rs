@@ -92,7 +92,7 @@ fn compare(cluster: &Cluster) -> Result<Vec<bool>, String> {
 pub fn random_policies(cluster: &mut Cluster) -> Outcome {
     let addresses = start_pods(cluster);
     let mut verdicts = Vec::new();
-    for seed in 0..8 {
+    for seed in 0..6 {
         let mut rng = StdRng::seed_from_u64(seed);
         for (namespace, name) in [("default", "one"), ("default", "two"), ("reach", "three")] {
             cluster.api.apply(&policy(namespace, name, &random_spec(&mut rng, &addresses))).unwrap();

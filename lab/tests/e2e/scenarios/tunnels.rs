@@ -38,11 +38,10 @@ impl Drop for Mode<'_> {
     }
 }
 
-/// A client on n4, and a server on n5 whose page `/cgi-bin/peer` shows the client's address.
+/// A client on n4, and a server on n5 that logs its clients' addresses.
 fn client_and_server(cluster: &Cluster) -> (Pod, Pod) {
     cluster.import_web_image();
-    let script = "mkdir /www/cgi-bin; printf '#!/bin/sh\\necho; echo $REMOTE_ADDR' >/tmp/p; busybox install /tmp/p /www/cgi-bin/peer; \
-                  busybox head -c 300000 /dev/zero >/www/large; exec httpd -f -p 8080 -h /www";
+    let script = "busybox head -c 300000 /dev/zero >/www/large; exec httpd -f -v -p 8080 -h /www";
     let [client, server] = [("client", "n4"), ("server", "n5")].map(|(name, node)| {
         let container = json!({"name": "c", "image": web::IMAGE, "command": ["sh", "-c", script]});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
@@ -61,11 +60,14 @@ fn await_path(cluster: &Cluster, (client, server): &(Pod, Pod), device: &str, mt
         let link = || cluster.trellis(&["exec", &from.name, "--", "ip", "link", "show", "eth0"]).stdout;
         until(&format!("MTU {mtu}"), |seen| seen.contains(&format!("mtu {mtu} ")), link);
     }
-    let get = |path: &str| {
-        cluster.ask_from_pod("default", "client", &format!("http://{}:8080/{path}", server.address)).stdout
+    let requests = || {
+        let log = cluster.trellis(&["logs", "server"]).ok();
+        log.split([':', '[', ']', '\n']).filter(|part| *part == client.address).count()
     };
-    until("the client's real address", |seen| seen.contains(&client.address), || get("cgi-bin/peer"));
-    until("a response of many full packets", |length| length == "300000", || get("large").len().to_string());
+    let before = requests();
+    let get = || cluster.ask_from_pod("default", "client", &format!("http://{}:8080/large", server.address)).stdout;
+    until("a response of many full packets", |length| length == "300000", || get().len().to_string());
+    until("the client's real address in the log", |new| new != "0", || (requests() - before).to_string());
     until(
         "the node's own request",
         |seen| seen.starts_with("Ok"),
