@@ -15,11 +15,14 @@ use crate::raft::Consensus;
 /// Outlasts an election.
 const READY_WITHIN: Duration = Duration::from_secs(2);
 
-/// Whether this member can serve a linearizable read: it reaches a quorum and has caught up with the log.
+/// Whether this member can serve reads and writes: it reaches a quorum, has caught up with the log, and has disk space.
 ///
 /// # Errors
 /// One line that says why it cannot.
 pub async fn ready(consensus: &Consensus) -> Result<(), String> {
+    if let Some(why) = consensus.disk_full() {
+        return Err(why);
+    }
     match tokio::time::timeout(stretched(READY_WITHIN), consensus.read_barrier()).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(format!("no quorum: {error}")),
