@@ -1,6 +1,8 @@
 //! Three members over real gRPC on loopback: writes, failover, partitions, membership.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+#[path = "raft_cluster/faults.rs"]
+mod faults;
 #[path = "raft_cluster/feature_levels.rs"]
 mod feature_levels;
 mod raft_support;

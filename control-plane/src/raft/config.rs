@@ -64,6 +64,8 @@ pub struct Tuning {
     pub cache_bytes: usize,
     /// Elections are preceded by a pre-vote. Only tests turn it off, to see what it prevents.
     pub pre_vote: bool,
+    /// Replies that openraft would credit to a later request are withheld. Only tests turn it off, to see the stale read.
+    pub withhold_replies: bool,
     /// How long a proposal or a read is tried.
     pub deadline: Duration,
     /// How long a new member may take to catch up.
@@ -90,6 +92,7 @@ impl Default for Tuning {
             // Followers in step read what was just appended.
             cache_bytes: 8 * 1024 * 1024,
             pre_vote: true,
+            withhold_replies: true,
             // Three failovers.
             deadline: Duration::from_secs(5),
             // 1.5 GB at 25 MB/s.

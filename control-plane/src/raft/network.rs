@@ -86,6 +86,8 @@ pub(super) struct Peers {
     pub(super) wanted: Wanted,
     /// The reads that wait for followers' replies.
     pub(super) reads: Reads,
+    /// See [`Tuning::withhold_replies`](super::Tuning::withhold_replies).
+    pub(super) withhold_replies: bool,
     /// A member has stopped answering or has refused a message; [`version`](super::version) asks it why.
     pub(super) failed: Arc<Notify>,
     /// A follower found this member's snapshot damaged; [`upkeep`](super::upkeep) has a new one written.
@@ -106,6 +108,7 @@ impl Peers {
             channels: Arc::default(),
             wanted: Wanted::default(),
             reads: Reads::default(),
+            withhold_replies: true,
             failed: Arc::default(),
             damaged: Arc::default(),
             sending: Default::default(),
@@ -250,7 +253,7 @@ impl NetStreamAppend<TypeConfig> for Link {
         Box::pin(async move {
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
-            let acks = Acks::new(self.peers.reads.clone());
+            let acks = Acks::new(self.peers.reads.clone(), self.peers.withhold_replies);
             let (input, lease) = requests::lend(acks.clone().track(input));
             let sending = acks.clone();
             let requests = notices::joined(input, &self.peers.wanted, notices::HOLD).filter_map(move |request| {

@@ -105,7 +105,8 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     let blank = Arc::new(AtomicBool::new(log.is_blank()));
     let machine = Machine::new(store.clone(), snapshots.clone(), options.tuning.snapshot_retry);
     let applied = machine.applied();
-    let peers = Peers::new(options.dialer);
+    let mut peers = Peers::new(options.dialer);
+    peers.withhold_replies = options.tuning.withhold_replies;
     let network = Network { peers: peers.clone() };
     let config = options.tuning.raft_config(&options.cluster_name)?;
     let refused = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());

@@ -7,6 +7,7 @@ mod join;
 mod log;
 mod members;
 mod objects;
+mod recovery;
 mod rest;
 mod rest_client;
 mod secrets;

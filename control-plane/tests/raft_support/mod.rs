@@ -22,10 +22,13 @@ use trellis_control_plane::raft::{
 };
 use trellis_control_plane::store::{Command, Index, Key, Op, Store, Stored, When};
 
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Plain TCP to wherever `routes` says an address really is.
 #[derive(Debug, Clone, Default)]
 pub struct PlainDialer {
     pub routes: Arc<Mutex<BTreeMap<String, SocketAddr>>>,
+    pub keepalive_timeout: Option<Duration>,
 }
 
 impl Dialer for PlainDialer {
@@ -37,7 +40,7 @@ impl Dialer for PlainDialer {
             .connect_timeout(Duration::from_millis(500))
             .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_millis(500))
-            .keep_alive_timeout(Duration::from_millis(500))
+            .keep_alive_timeout(self.keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT))
             .keep_alive_while_idle(true)
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20)
@@ -63,12 +66,12 @@ type Listening = Arc<Mutex<Option<SocketAddr>>>;
 type Asked = Arc<Mutex<BTreeMap<(u64, String), u64>>>;
 
 /// A link that carries bytes until it is cut; a cut one carries nothing and closes nothing.
-async fn proxy(to: Listening, cut: watch::Receiver<bool>) -> SocketAddr {
+async fn proxy(to: Listening, [cut, replies_cut]: [watch::Receiver<bool>; 2]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
-            let (cut, to) = (cut.clone(), to.clone());
+            let (cut, replies_cut, to) = (cut.clone(), replies_cut.clone(), to.clone());
             tokio::spawn(async move {
                 let mut open = cut.clone();
                 if open.wait_for(|c| !*c).await.is_err() {
@@ -84,8 +87,8 @@ async fn proxy(to: Listening, cut: watch::Receiver<bool>) -> SocketAddr {
                 let (near_in, near_out) = near.into_split();
                 let (far_in, far_out) = far.into_split();
                 tokio::select! {
-                    () = pump(near_in, far_out, cut.clone()) => {}
-                    () = pump(far_in, near_out, cut) => {}
+                    () = pump(near_in, far_out, cut) => {}
+                    () = pump(far_in, near_out, replies_cut) => {}
                 }
             });
         }
@@ -127,10 +130,13 @@ pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     pub tuning: Tuning,
     pub disk: Arc<dyn Disk>,
+    /// For members that are started from now on.
+    pub keepalive_timeout: Option<Duration>,
     dirs: TempDir,
     listening: BTreeMap<u64, Listening>,
     asked: Asked,
-    cuts: BTreeMap<(u64, u64), watch::Sender<bool>>,
+    /// For the requests and for the replies of each link.
+    cuts: BTreeMap<(u64, u64), [watch::Sender<bool>; 2]>,
     dialers: BTreeMap<u64, PlainDialer>,
 }
 
@@ -138,16 +144,21 @@ impl Cluster {
     /// Members 1..=count, all voting.
     pub async fn new(count: u64, tuning: Tuning) -> Self {
         let mut cluster = Self::prepare(count, tuning).await;
-        for id in 1..=count {
-            cluster.start(id).await;
-        }
-        let first = cluster.nodes[&1].member.clone();
-        cluster.node(1).bootstrap(first).await.unwrap();
-        for id in 2..=count {
-            let member = cluster.nodes[&id].member.clone();
-            cluster.node(1).add_member(member).await.unwrap();
-        }
+        cluster.form(count).await;
         cluster
+    }
+
+    /// Starts those of 1..=count that are not running, and makes them a cluster.
+    pub async fn form(&mut self, count: u64) {
+        for id in 1..=count {
+            if !self.nodes.contains_key(&id) {
+                self.start(id).await;
+            }
+        }
+        self.node(1).bootstrap(self.nodes[&1].member.clone()).await.unwrap();
+        for id in 2..=count {
+            self.node(1).add_member(self.nodes[&id].member.clone()).await.unwrap();
+        }
     }
 
     pub async fn prepare(count: u64, tuning: Tuning) -> Self {
@@ -158,8 +169,8 @@ impl Cluster {
         let mut cuts = BTreeMap::new();
         for from in 1..=count {
             for to in (1..=count).filter(|to| *to != from) {
-                let (cut, seen) = watch::channel(false);
-                let via = proxy(listening[&to].clone(), seen).await;
+                let cut = [false; 2].map(watch::Sender::new);
+                let via = proxy(listening[&to].clone(), cut.each_ref().map(watch::Sender::subscribe)).await;
                 dialers[&from].routes.lock().unwrap().insert(address(to), via);
                 cuts.insert((from, to), cut);
             }
@@ -168,6 +179,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             tuning,
             disk: Arc::new(RealDisk),
+            keepalive_timeout: None,
             dirs: TempDir::new().unwrap(),
             listening,
             asked: Asked::default(),
@@ -179,12 +191,13 @@ impl Cluster {
     pub async fn start(&mut self, id: u64) {
         let member = Member { id, name: format!("n{id}"), api_address: format!("api-{id}"), peer_address: address(id) };
         let dir = self.dirs.path().join(format!("member-{id}"));
+        let keepalive_timeout = self.keepalive_timeout;
         let options = Options {
             id,
             cluster_name: "test".into(),
             data_dir: dir.clone(),
             disk: self.disk.clone(),
-            dialer: Arc::new(self.dialers[&id].clone()),
+            dialer: Arc::new(PlainDialer { keepalive_timeout, ..self.dialers[&id].clone() }),
             hooks: Arc::new(NoHooks),
             tuning: self.tuning.clone(),
         };
@@ -204,7 +217,7 @@ impl Cluster {
             ready.send(at).unwrap();
             Server::builder()
                 .http2_keepalive_interval(Some(Duration::from_millis(500)))
-                .http2_keepalive_timeout(Some(Duration::from_millis(500)))
+                .http2_keepalive_timeout(Some(keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT)))
                 .initial_stream_window_size(4 << 20)
                 .initial_connection_window_size(16 << 20)
                 .layer(count)
@@ -244,16 +257,23 @@ impl Cluster {
 
     /// Cuts or mends all links of a member.
     pub fn isolate(&self, id: u64, cut: bool) {
-        for ((from, to), link) in &self.cuts {
+        for (from, to) in self.cuts.keys() {
             if *from == id || *to == id {
-                link.send_replace(cut);
+                self.cut(*from, *to, cut);
             }
         }
     }
 
     /// Cuts or mends one link: what `from` asks of `to`. Answers come back over the link of the question.
     pub fn cut(&self, from: u64, to: u64, cut: bool) {
-        self.cuts[&(from, to)].send_replace(cut);
+        for direction in &self.cuts[&(from, to)] {
+            direction.send_replace(cut);
+        }
+    }
+
+    /// Holds back or releases what `to` answers to `from`.
+    pub fn delay_replies(&self, from: u64, to: u64, delay: bool) {
+        self.cuts[&(from, to)][1].send_replace(delay);
     }
 
     /// The leader, once all members of `among` agree on it and it is among them.

@@ -103,11 +103,12 @@ impl Ledger {
 pub(super) struct Acks {
     ledger: Arc<Mutex<Ledger>>,
     reads: Reads,
+    withhold: bool,
 }
 
 impl Acks {
-    pub(super) fn new(reads: Reads) -> Self {
-        Self { ledger: Arc::default(), reads }
+    pub(super) fn new(reads: Reads, withhold: bool) -> Self {
+        Self { ledger: Arc::default(), reads, withhold }
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger> {
@@ -142,7 +143,7 @@ impl Acks {
     /// Whether openraft may see this successful reply. If so, no request is taken until [`Acks::resume`].
     pub(super) fn admits(&self, matched: Option<LogId>) -> bool {
         let mut ledger = self.lock();
-        ledger.paused = ledger.admits(matched, self.reads.0.pending.load(Ordering::SeqCst) > 0);
+        ledger.paused = ledger.admits(matched, self.reads.0.pending.load(Ordering::SeqCst) > 0) || !self.withhold;
         ledger.paused
     }
 
@@ -208,7 +209,7 @@ mod tests {
             entries: Vec::new(),
             leader_commit: None,
         };
-        let acks = Acks::new(Reads::default());
+        let acks = Acks::new(Reads::default(), true);
         let mut requests = acks.clone().track(futures::stream::repeat_with(notice));
         assert!(requests.next().now_or_never().is_some());
         acks.sent();
