@@ -6,9 +6,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::error::CliError;
 use crate::verbs::{
-    api_resources, apply, attach, autoscale, cluster, cluster_info, completion, config, cordon, cp, create, debug,
-    delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net, node, patch,
-    port_forward, replace, rollout, run, scale, set, taint, top, version, wait, why,
+    api_resources, apply, attach, auth, autoscale, cluster, cluster_info, completion, config, cordon, cp, create,
+    debug, delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net, node,
+    patch, port_forward, replace, rollout, run, scale, set, taint, top, version, wait, why,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -159,6 +159,9 @@ pub enum Verb {
     /// Import, list and remove images on nodes
     #[command(after_help = image::EXAMPLES)]
     Image(image::Args),
+    /// Check permissions, and issue certificates for users
+    #[command(after_help = auth::EXAMPLES)]
+    Auth(auth::Args),
     /// View and modify contexts
     #[command(after_help = config::EXAMPLES)]
     Config(config::Args),
@@ -237,6 +240,7 @@ impl Cli {
             Verb::Cluster(a) => cluster::run(g, a).await,
             Verb::Node(a) => node::run(a),
             Verb::Image(a) => image::run(g, a).await,
+            Verb::Auth(a) => auth::run(g, a).await,
             Verb::Config(a) => config::run(g, a),
             Verb::Completion(a) => completion::run(&a),
             Verb::Version(a) => version::run(g, &a).await,

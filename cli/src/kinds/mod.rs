@@ -8,6 +8,7 @@ use std::fmt;
 
 use serde_json::Value;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as K8sSelector;
+use trellis_model::rbac::GROUP as RBAC;
 use trellis_model::selector::LabelSelector;
 use trellis_proto::api::{ApiResource, DiscoverReply};
 
@@ -118,6 +119,10 @@ impl Kind {
         Kind(&Info::named("policy", "PodDisruptionBudget", "poddisruptionbudgets", true));
     pub const PRIORITY_CLASS: Kind = Kind(&Info::named("scheduling.k8s.io", "PriorityClass", "priorityclasses", false));
     pub const RESOURCE_QUOTA: Kind = Kind(&Info::named("", "ResourceQuota", "resourcequotas", true));
+    pub const ROLE: Kind = Kind(&Info::named(RBAC, "Role", "roles", true));
+    pub const ROLE_BINDING: Kind = Kind(&Info::named(RBAC, "RoleBinding", "rolebindings", true));
+    pub const CLUSTER_ROLE: Kind = Kind(&Info::named(RBAC, "ClusterRole", "clusterroles", false));
+    pub const CLUSTER_ROLE_BINDING: Kind = Kind(&Info::named(RBAC, "ClusterRoleBinding", "clusterrolebindings", false));
     pub const SERVICE_ACCOUNT: Kind = Kind(&Info::named("", "ServiceAccount", "serviceaccounts", true));
     pub const STORAGE_CLASS: Kind = Kind(&Info::named("storage.k8s.io", "StorageClass", "storageclasses", false));
     pub const VOLUME: Kind = Kind(&Info::named("", "PersistentVolume", "persistentvolumes", false));

@@ -3,6 +3,7 @@
 pub mod api_resources;
 pub mod apply;
 pub mod attach;
+pub mod auth;
 pub mod autoscale;
 mod choice;
 pub mod cluster;

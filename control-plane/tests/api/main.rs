@@ -1,6 +1,7 @@
 //! One real member with real TLS on loopback, and clients of every role.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod access;
 mod bed;
 mod fixtures;
 mod join;

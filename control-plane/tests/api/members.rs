@@ -102,6 +102,7 @@ async fn a_member_without_a_majority_answers_stale_reads_only() {
         let one = api::GetRequest { key: key("", "ConfigMap", "default", "a"), consistency: consistency.into() };
         let all = api::ListRequest {
             key: key("", "ConfigMap", "default", ""),
+            label_selector: "app=web".into(),
             consistency: consistency.into(),
             ..api::ListRequest::default()
         };

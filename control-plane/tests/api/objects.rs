@@ -90,6 +90,7 @@ async fn lists_page_and_watches_follow() {
     assert_eq!(seen, ["p0", "p1", "p2", "p3", "p4"]);
     let request = api::WatchRequest {
         key: key("", "ConfigMap", "default", ""),
+        label_selector: "app=web".into(),
         from_revision: revision,
         ..api::WatchRequest::default()
     };

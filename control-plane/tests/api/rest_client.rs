@@ -95,6 +95,14 @@ impl Rest {
         self.header("authorization", &format!("Bearer {token}"))
     }
 
+    /// One HTTP/2 connection for many requests.
+    pub async fn http2(&self) -> hyper::client::conn::http2::SendRequest<Full<Bytes>> {
+        let tls = TokioIo::new(self.alpn(&["h2"]).connect().await);
+        let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), tls).await.unwrap();
+        tokio::spawn(connection);
+        sender
+    }
+
     pub async fn connect(&self) -> TlsStream<TcpStream> {
         let tcp = TcpStream::connect(&self.address).await.unwrap();
         tcp.set_nodelay(true).unwrap();

@@ -197,13 +197,5 @@ async fn request(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_is_due_after_most_of_its_lifetime_or_a_day_or_when_the_clock_went_back() {
-        let token = Token { token: String::new(), received: 1000 };
-        assert_eq!([1000, 1479, 1480, 5000, 999].map(|now| token.due_in(600, now)), [480, 1, 0, 0, 0]);
-        assert_eq!(token.due_in(1 << 32, 1000), MAX_AGE_SECONDS);
-    }
-}
+#[path = "tokens_tests.rs"]
+mod tests;

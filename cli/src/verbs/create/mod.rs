@@ -6,6 +6,7 @@ mod config_map;
 mod deployment;
 mod job;
 mod quota;
+mod rbac;
 mod scheduling;
 mod secret;
 mod service;
@@ -17,12 +18,14 @@ use serde_json::{Value, json};
 use super::{DryRun, write};
 use crate::cli::Global;
 use crate::error::CliError;
-use crate::kinds::Kind;
+use crate::kinds::{Kind, builtin};
 use crate::manifest::{self, Loaded, Source};
 use crate::session::{Session, Write};
 
 pub const EXAMPLES: &str = "Examples:
   trellis create -f web.yaml
+  trellis create clusterrole node-reader --verb=get,list --resource=nodes
+  trellis create clusterrolebinding operators --clusterrole=cluster-admin --group=operators
   trellis create configmap settings --from-literal=colour=green --from-file=app.toml
   trellis create cronjob report --image=busybox --schedule=@daily -- date
   trellis create deployment web --image=nginx:1.29 --replicas=3 --port=80
@@ -32,13 +35,16 @@ pub const EXAMPLES: &str = "Examples:
   trellis create poddisruptionbudget web --selector=app=web --min-available=2
   trellis create priorityclass high --value=1000
   trellis create quota team --hard=pods=20,requests.cpu=4
+  trellis create role pod-reader --verb=get,list,watch --resource=pods,pods/log
+  trellis create rolebinding jane --clusterrole=edit --user=jane
   trellis create secret generic password --from-literal=pw=correct-horse
   trellis create secret docker-registry registry --from-file=$HOME/.docker/config.json
   trellis create secret tls site --cert=site.crt --key=site.key
   trellis create service clusterip web --tcp=80:8080
   trellis create service nodeport web --tcp=80:8080 --node-port=30080
   trellis create service externalname db --external-name=db.example.com
-  trellis create serviceaccount builder";
+  trellis create serviceaccount builder
+  trellis create token builder --duration=2h";
 
 /// Arguments of `create`.
 #[derive(clap::Args, Debug)]
@@ -86,6 +92,16 @@ enum Generator {
         /// Name of the ServiceAccount
         name: String,
     },
+    /// Create a Role
+    Role(rbac::RoleArgs),
+    /// Create a ClusterRole
+    ClusterRole(rbac::RoleArgs),
+    /// Create a RoleBinding, which grants a role in one namespace
+    RoleBinding(rbac::BindingArgs),
+    /// Create a ClusterRoleBinding, which grants a ClusterRole everywhere
+    ClusterRoleBinding(rbac::BindingArgs),
+    /// Print a new token of a ServiceAccount
+    Token(rbac::TokenArgs),
     #[command(external_subcommand)]
     Other(Vec<String>),
 }
@@ -106,6 +122,11 @@ impl Generator {
             Generator::PriorityClass(args) => (Kind::PRIORITY_CLASS, scheduling::priority_class(args)),
             Generator::Quota(args) => (Kind::RESOURCE_QUOTA, quota::object(args)?),
             Generator::ServiceAccount { name } => (Kind::SERVICE_ACCOUNT, bare(name)),
+            Generator::Role(args) => (Kind::ROLE, rbac::role(args, builtin::all())?),
+            Generator::ClusterRole(args) => (Kind::CLUSTER_ROLE, rbac::role(args, builtin::all())?),
+            Generator::RoleBinding(args) => (Kind::ROLE_BINDING, rbac::binding(args)?),
+            Generator::ClusterRoleBinding(args) => (Kind::CLUSTER_ROLE_BINDING, rbac::binding(args)?),
+            Generator::Token(_) => return Err(CliError::Usage("--dry-run cannot be used with a token".into())),
             Generator::Other(words) => {
                 let word = words.first().map_or("", String::as_str);
                 return Err(CliError::Usage(format!(
@@ -126,6 +147,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         None => manifest::load("create", &args.source, &session, args.options.validate).await?,
         Some(_) if !args.source.is_empty() => {
             return Err(CliError::Usage("-f and -k cannot be used with a type".into()));
+        }
+        Some(Generator::Token(token)) if args.options.dry_run == DryRun::None => {
+            return rbac::token(&session, token, args.options.output).await;
         }
         Some(generator) => {
             let (kind, object) = match generator {

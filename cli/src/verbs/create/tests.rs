@@ -163,3 +163,20 @@ fn services_match_kubectls() {
         assert!(refused(typed).contains(why), "{typed}");
     }
 }
+
+#[test]
+fn a_role_has_a_rule_for_each_group_and_a_binding_its_subjects() {
+    let role = made("role r --verb=get,list --resource=po,deploy/scale,pods/log,widgets.example.com");
+    let rule = |group, resources| json!({"apiGroups": [group], "resources": resources, "verbs": ["get", "list"]});
+    let rules = [
+        rule("", json!(["pods", "pods/log"])),
+        rule("apps", json!(["deployments/scale"])),
+        rule("example.com", json!(["widgets"])),
+    ];
+    assert_eq!(role["rules"], json!(rules));
+    assert!(refused("role r --verb=get --resource=pdos").contains("pdos"));
+    let binding = made("rolebinding b --role=r --user=jane --serviceaccount=ci:bot");
+    assert_eq!((&binding["roleRef"]["kind"], &binding["subjects"][0]["name"]), (&json!("Role"), &json!("jane")));
+    assert_eq!(binding["subjects"][1], json!({"kind": "ServiceAccount", "name": "bot", "namespace": "ci"}));
+    assert!(refused("rolebinding b --role=r --serviceaccount=bot").contains("NAMESPACE:NAME"));
+}

@@ -1,5 +1,6 @@
 //! One file per sentence about the cluster.
 
+mod access;
 mod api_port;
 mod apps;
 mod batch;
@@ -138,6 +139,8 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "leadership_is_handed_to_another_member_on_request", body: members::handed_over },
     Scenario { name: "a_leader_without_its_majority_is_not_told_as_leader", body: members::cut_off_leader },
     Scenario { name: "a_followed_log_outlives_the_member_it_came_through", body: members::followed_log },
+    Scenario { name: "access_from_a_pod_follows_its_service_account", body: access::from_a_pod },
+    Scenario { name: "access_of_a_user_follows_its_bindings", body: access::as_a_user },
     Scenario { name: "daemons_keys_open_only_their_own_doors", body: trust::roles },
     Scenario { name: "every_port_is_documented_and_closed_to_strangers", body: ports::no_anonymous_port },
     Scenario { name: "secrets_lie_on_no_disk_in_the_clear", body: trust::secrets },

@@ -12,9 +12,10 @@ use crate::{
 
 const NODE: &str = "n5";
 
-/// A page made of everything that comes from a ConfigMap or a Secret.
+/// A page made of everything that comes from a ConfigMap or a Secret, and the start of the token.
 fn reader() -> Value {
-    let page = "echo \"$COLOR $PASSWORD $(cat /settings/color) $(cat /keys/password) $(cat /both/color /both/password)\" \
+    let page = "echo \"$COLOR $PASSWORD $(cat /settings/color) $(cat /keys/password) $(cat /both/color /both/password) \
+                $(head -c 3 /var/run/secrets/kubernetes.io/serviceaccount/token)\" \
                 > /www/index.html; exec httpd -f -p 8080 -h /www";
     json!({"apiVersion": "v1", "kind": "List", "items": [
         {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"color": "green"}},
@@ -70,17 +71,22 @@ pub fn without_control_plane(cluster: &mut Cluster) -> Outcome {
     let pod = cluster.wait_ready("default", "app=reader", 1).remove(0);
     let torn = cluster.wait_ready("default", "app=torn", 1).remove(0);
     let stateful = cluster.wait_ready("default", "app=db", 1).remove(0);
-    let page = "green s3cret-canary green s3cret-canary greens3cret-canary";
+    let page = "green s3cret-canary green s3cret-canary greens3cret-canary eyJ";
     assert_eq!(cluster.ask("n4", &pod.address, 8080).unwrap().body.trim(), page);
     let data = cluster.lab.layout().node(NODE).path("data").join("node-agent");
     let objects = data.join("objects");
-    let kept = files(&objects);
-    assert_eq!(kept.len(), 2, "{kept:?}");
+    let kept = wait::until("the two objects and three tokens on disk", LIMIT, || {
+        let kept = files(&objects);
+        let is_whole = kept.iter().all(|(path, _)| !path.file_name().unwrap().to_string_lossy().starts_with('.'));
+        if kept.len() == 5 && is_whole { Ok(kept) } else { Err(format!("{kept:?}")) }
+    })
+    .unwrap_or_else(|e| panic!("{e}"));
     for (path, mode) in &kept {
         assert_eq!(*mode, 0o600, "{}", path.display());
         let bytes = fs::read(path).unwrap();
         let holds = |needle: &str| bytes.windows(needle.len()).any(|w| w == needle.as_bytes());
         let secret = path.parent().unwrap().parent().unwrap().ends_with("Secret");
+        assert!(!holds("eyJhbGci"), "{}", path.display());
         assert!(!holds("s3cret-canary") && !holds("czNjcmV0") && (secret || holds("green")), "{}", path.display());
     }
 

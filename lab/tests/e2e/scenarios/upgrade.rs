@@ -237,6 +237,8 @@ impl<'a> Upgrade<'a> {
             for name in ["web", "web.default.svc.cluster.local"] {
                 assert!(self.fetch(&client.name, name).starts_with("pod web-"));
             }
+            let token = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+            self.cluster.trellis(&["exec", &client.name, "--", "test", "-s", token]).ok();
         }
         assert_eq!(self.processes(), self.processes, "a container was restarted");
     }

@@ -1,0 +1,131 @@
+//! `auth`: who am I, what may I do, and certificates for users.
+
+mod can_i;
+mod create_user;
+
+use serde_json::{Value, json};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Extensions, Request, Status};
+use trellis_proto::api::access_client::AccessClient;
+use trellis_proto::api::{AccessReply, ReviewRequest};
+
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::output::{self, Format, table};
+use crate::session::Session;
+use crate::yaml;
+
+pub const EXAMPLES: &str = "Examples:
+  trellis auth can-i create deployments -n staging
+  trellis auth can-i get pods --subresource=log --as=jane
+  trellis auth can-i --list --as=system:serviceaccount:default:app
+  trellis auth whoami
+  trellis auth create-user jane --group=developers --duration=720h
+  trellis auth create-user jane -n staging --context-out=jane.json";
+
+/// Arguments of `auth`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum Action {
+    /// Check whether an action is allowed; exits with 1 if it is not
+    CanI(can_i::Args),
+    /// Print your user name and groups
+    Whoami {
+        #[command(flatten)]
+        subject: Subject,
+        /// Output format
+        #[arg(short, long, value_enum)]
+        output: Option<Format>,
+    },
+    /// Issue a certificate for a user who has only the rights that RBAC grants, and save it as a context
+    CreateUser(create_user::Args),
+}
+
+/// Whom to impersonate.
+#[derive(clap::Args, Debug)]
+struct Subject {
+    /// Ask as this user; a ServiceAccount is system:serviceaccount:NAMESPACE:NAME
+    #[arg(long = "as", value_name = "USER")]
+    user: Option<String>,
+    /// Ask as a member of this group (repeatable)
+    #[arg(long = "as-group", value_name = "GROUP", requires = "user")]
+    groups: Vec<String>,
+}
+
+impl Subject {
+    fn metadata(&self) -> Result<MetadataMap, CliError> {
+        let mut metadata = MetadataMap::new();
+        let user = self.user.iter().map(|user| ("impersonate-user", user));
+        for (key, name) in user.chain(self.groups.iter().map(|group| ("impersonate-group", group))) {
+            let value = MetadataValue::try_from(name.as_bytes());
+            metadata.append(key, value.map_err(|_| CliError::Usage(format!("{name:?} is not a valid name")))?);
+        }
+        Ok(metadata)
+    }
+
+    /// The answered review.
+    async fn review(&self, session: &Session, kind: &str, spec: Value) -> Result<Value, CliError> {
+        let metadata = self.metadata()?;
+        let json = json!({"spec": spec}).to_string().into();
+        let review = ReviewRequest { kind: kind.to_owned(), namespace: String::new(), json };
+        let call = session.conn()?.call(|channel| {
+            let request = Request::from_parts(metadata.clone(), Extensions::new(), review.clone());
+            async move { AccessClient::new(channel).review(request).await }
+        });
+        decode(call.await.map_err(explain)?.into_inner())
+    }
+}
+
+/// The object in a reply of the Access service.
+pub(super) fn decode(reply: AccessReply) -> Result<Value, CliError> {
+    serde_json::from_slice(&reply.json).map_err(|e| Status::internal(format!("the reply is not JSON: {e}")).into())
+}
+
+/// Names the remedy if the member has no Access service.
+pub(super) fn explain(status: Status) -> CliError {
+    match status.code() {
+        Code::Unimplemented => CliError::Local("this member does not support RBAC; upgrade the control plane".into()),
+        _ => status.into(),
+    }
+}
+
+/// A list of strings as `[a b]`.
+fn bracketed(list: &Value) -> String {
+    let items: Vec<&str> = list.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    output::escaped(&format!("[{}]", items.join(" ")))
+}
+
+fn user_table(user: &Value) -> String {
+    let mut rows = Vec::new();
+    for (label, field) in [("Username", "username"), ("UID", "uid")] {
+        rows.extend(user[field].as_str().map(|text| vec![label.to_owned(), output::escaped(text)]));
+    }
+    rows.push(vec!["Groups".to_owned(), bracketed(&user["groups"])]);
+    for (key, values) in user["extra"].as_object().into_iter().flatten() {
+        rows.push(vec![output::escaped(&format!("Extra: {key}")), bracketed(values)]);
+    }
+    table::render(["ATTRIBUTE", "VALUE"], &rows)
+}
+
+/// Runs the subcommand.
+pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+    match args.action {
+        Action::CanI(args) => can_i::run(&Session::open(global), &args).await,
+        Action::CreateUser(args) => create_user::run(global, args).await,
+        Action::Whoami { subject, output } => {
+            let review = subject.review(&Session::open(global), "SelfSubjectReview", json!({})).await?;
+            let user = &review["status"]["userInfo"];
+            output::print(&match output {
+                Some(Format::Json) => output::json_text(&review),
+                Some(Format::Yaml) => yaml::write(&review),
+                Some(Format::Name) => format!("{}\n", output::escaped(user["username"].as_str().unwrap_or_default())),
+                Some(Format::Wide) | None => user_table(user),
+            })
+        }
+    }
+}

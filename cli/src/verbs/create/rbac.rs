@@ -1,0 +1,125 @@
+//! `create role`, `clusterrole`, `rolebinding`, `clusterrolebinding` and `token`.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use trellis_model::rbac::GROUP;
+use trellis_proto::api::ServiceAccountTokenRequest;
+use trellis_proto::api::access_client::AccessClient;
+
+use crate::error::CliError;
+use crate::kinds::Kinds;
+use crate::session::Session;
+use crate::verbs::auth;
+use crate::{duration, output};
+
+#[derive(clap::Args, Debug)]
+pub struct RoleArgs {
+    /// Name of the role
+    name: String,
+    /// Verbs that it allows, such as get,list,watch
+    #[arg(long = "verb", value_name = "VERB", value_delimiter = ',', required = true)]
+    verbs: Vec<String>,
+    /// Types that it applies to, such as pods,pods/log,deployments.apps
+    #[arg(long = "resource", value_name = "TYPE[.GROUP][/SUBRESOURCE]", value_delimiter = ',', required = true)]
+    resources: Vec<String>,
+    /// Limit it to the objects of this name (repeatable)
+    #[arg(long = "resource-name", value_name = "NAME")]
+    names: Vec<String>,
+}
+
+/// A role with one rule for each API group.
+pub fn role(args: &RoleArgs, kinds: &Kinds) -> Result<Value, CliError> {
+    let mut by_group = BTreeMap::<&str, Vec<String>>::new();
+    for text in &args.resources {
+        let (word, subresource) = text.split_at(text.find('/').unwrap_or(text.len()));
+        let (plural, group) = match kinds.named(word) {
+            Ok(kind) => (kind.plural(), kind.group()),
+            Err(_) if matches!(word, "*" | "users" | "groups") => (word, ""),
+            // With its group, it may be a kind that is installed later.
+            Err(unknown) => word.split_once('.').ok_or(unknown)?,
+        };
+        by_group.entry(group).or_default().push(format!("{plural}{subresource}"));
+    }
+    let rule = |(group, resources)| {
+        let mut rule = json!({"apiGroups": [group], "resources": resources, "verbs": args.verbs});
+        if !args.names.is_empty() {
+            rule["resourceNames"] = json!(args.names);
+        }
+        rule
+    };
+    Ok(json!({"metadata": {"name": args.name}, "rules": by_group.into_iter().map(rule).collect::<Vec<_>>()}))
+}
+
+#[derive(clap::Args, Debug)]
+pub struct BindingArgs {
+    /// Name of the binding
+    name: String,
+    /// The ClusterRole to grant
+    #[arg(long, value_name = "NAME", required_unless_present = "role")]
+    clusterrole: Option<String>,
+    /// The Role to grant; only for a RoleBinding
+    #[arg(long, value_name = "NAME", conflicts_with = "clusterrole")]
+    role: Option<String>,
+    /// Grant it to this user (repeatable)
+    #[arg(long = "user", value_name = "NAME")]
+    users: Vec<String>,
+    /// Grant it to this group (repeatable)
+    #[arg(long = "group", value_name = "NAME")]
+    groups: Vec<String>,
+    /// Grant it to this ServiceAccount (repeatable)
+    #[arg(long = "serviceaccount", value_name = "NAMESPACE:NAME")]
+    accounts: Vec<String>,
+}
+
+pub fn binding(args: &BindingArgs) -> Result<Value, CliError> {
+    let named = |kind: &str, name: &String| json!({"apiGroup": GROUP, "kind": kind, "name": name});
+    let mut subjects: Vec<Value> = args.users.iter().map(|user| named("User", user)).collect();
+    subjects.extend(args.groups.iter().map(|group| named("Group", group)));
+    for account in &args.accounts {
+        let parts = account.split_once(':').filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
+        let (namespace, name) =
+            parts.ok_or_else(|| CliError::Usage(format!("--serviceaccount {account:?}: expected NAMESPACE:NAME")))?;
+        subjects.push(json!({"kind": "ServiceAccount", "name": name, "namespace": namespace}));
+    }
+    let cluster_role = args.clusterrole.as_ref().map(|name| named("ClusterRole", name));
+    let role = args.role.as_ref().map(|name| named("Role", name)).or(cluster_role);
+    Ok(json!({"metadata": {"name": args.name}, "roleRef": role, "subjects": subjects}))
+}
+
+#[derive(clap::Args, Debug)]
+pub struct TokenArgs {
+    /// Name of the ServiceAccount
+    name: String,
+    /// How long the token is valid, at least 10m
+    #[arg(long, default_value = "1h", value_parser = duration::seconds)]
+    duration: u64,
+    /// Who may accept the token (repeatable) [default: the API server]
+    #[arg(long = "audience", value_name = "AUDIENCE")]
+    audiences: Vec<String>,
+    /// Make the token invalid when an object of this kind is deleted
+    #[arg(long, value_name = "KIND", value_parser = ["Pod", "Secret", "Node"], requires = "bound_object_name")]
+    bound_object_kind: Option<String>,
+    /// Name of that object
+    #[arg(long, value_name = "NAME", requires = "bound_object_kind")]
+    bound_object_name: Option<String>,
+}
+
+/// Prints a new token.
+pub async fn token(session: &Session, args: &TokenArgs, format: Option<output::Format>) -> Result<(), CliError> {
+    let mut spec = json!({"audiences": args.audiences, "expirationSeconds": args.duration});
+    if let Some(kind) = &args.bound_object_kind {
+        spec["boundObjectRef"] = json!({"apiVersion": "v1", "kind": kind, "name": args.bound_object_name});
+    }
+    let json = json!({"spec": spec}).to_string().into();
+    let request = ServiceAccountTokenRequest { namespace: session.namespace.clone(), name: args.name.clone(), json };
+    let call = session.conn()?.call(|channel| {
+        let request = request.clone();
+        async move { AccessClient::new(channel).request_token(request).await }
+    });
+    let answer = auth::decode(call.await.map_err(auth::explain)?.into_inner())?;
+    output::print(&match format {
+        Some(format @ (output::Format::Json | output::Format::Yaml)) => output::whole(format, vec![answer], true),
+        _ => format!("{}\n", answer["status"]["token"].as_str().unwrap_or_default()),
+    })
+}

@@ -1,0 +1,238 @@
+//! What roles and bindings allow.
+
+use serde_json::{Value, json};
+use tonic::Code;
+use trellis_proto::api;
+use trellis_proto::api::access_client::AccessClient;
+use trellis_proto::identity::Identity;
+use trellis_proto::pki::{self, UserSubject};
+
+use super::*;
+use crate::bed::{code, config, create, get, key, pod};
+
+fn rule(verbs: &[&str], group: &str, resources: &[&str]) -> Value {
+    json!({"verbs": verbs, "apiGroups": [group], "resources": resources})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_has_the_rights_of_its_bindings_on_both_transports() {
+    let (bed, admin) = start().await;
+    let (rest, grpc) = user(&bed, "jane", &["dev", "qa"]).await;
+    let me = whoami(&rest).await.expect(201);
+    assert_eq!(me["status"]["userInfo"], json!({"username": "jane", "groups": ["dev", "qa", "system:authenticated"]}));
+    let refusal = rest.get(&format!("{CORE}/pods")).await.expect(403);
+    let message =
+        r#"pods is forbidden: User "jane" cannot list resource "pods" in API group "" in the namespace "default""#;
+    assert_eq!(refusal["message"], message);
+    assert_eq!(code(create(&grpc, "ConfigMap", &config("a")).await), Code::PermissionDenied);
+
+    bind(&admin, json!({"kind": "Group", "name": "qa"}), false, "edit").await;
+    create(&grpc, "ConfigMap", &config("a")).await.unwrap();
+    get(&grpc, "", "Namespace", "", "default").await.unwrap();
+    rest.get(&format!("{CORE}/configmaps/a")).await.expect(200);
+    let mut elsewhere = config("b");
+    elsewhere["metadata"]["namespace"] = "kube-system".into();
+    assert_eq!(code(create(&grpc, "ConfigMap", &elsewhere).await), Code::PermissionDenied);
+    rest.post(&format!("{CORE}/configmaps"), &elsewhere).await.expect(400);
+    for path in ["/api/v1/configmaps", "/api/v1/namespaces/kube-system/secrets", "/api/v1/namespaces", "/api/v1/nodes"]
+    {
+        rest.get(path).await.expect(403);
+    }
+    let everywhere = api::ListRequest { key: key("", "Secret", "", ""), ..Default::default() };
+    assert_eq!(code(grpc.resources().list(everywhere).await), Code::PermissionDenied);
+    rest.delete(&format!("{CORE}/configmaps?labelSelector=app%3Dweb")).await.expect(200);
+
+    admin.delete(&format!("{RBAC}/namespaces/default/rolebindings/edit")).await.expect(200);
+    assert_eq!(code(get(&grpc, "", "ConfigMap", "default", "a").await), Code::PermissionDenied);
+
+    // Administrative methods are non-resource URLs.
+    let join_token = || async { grpc.cluster().create_token(api::CreateTokenRequest::default()).await };
+    assert_eq!(code(join_token().await), Code::PermissionDenied);
+    grant(&admin, "jane", true, json!([{"verbs": ["post"], "nonResourceURLs": ["/trellis.api.v1.Cluster/*"]}])).await;
+    join_token().await.unwrap();
+    let csr = pki::request(&Identity::admin()).unwrap().pem;
+    assert_eq!(
+        code(grpc.cluster().renew_certificate(api::RenewCertificateRequest { csr }).await),
+        Code::PermissionDenied
+    );
+
+    for (name, group, seconds) in
+        [("system:x", "g", 60), ("x", "system:masters", 60), ("x", "a,b", 60), ("x", "g", u64::MAX)]
+    {
+        let csr = UserSubject { name: "x".into(), groups: vec![] }.request().unwrap().pem;
+        let request =
+            api::SignUserRequest { name: name.into(), groups: vec![group.into()], csr, lifetime_seconds: seconds };
+        assert_eq!(code(AccessClient::new(bed.admin().chan()).sign_user(request).await), Code::InvalidArgument);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verbs_names_and_subresources_are_granted_separately() {
+    let (bed, admin) = start().await;
+    let (rest, grpc) = user(&bed, "jane", &[]).await;
+    for name in ["mine", "other"] {
+        admin.post(&format!("{CORE}/configmaps"), &config(name)).await.expect(201);
+    }
+    admin.post(&format!("{CORE}/pods"), &pod("p")).await.expect(201);
+    let spec = json!({"spec": {"replicas": 0, "selector": {"app": "x"},
+        "template": {"metadata": {"labels": {"app": "x"}}, "spec": pod("p")["spec"]}}});
+    let controllers = format!("{CORE}/replicationcontrollers");
+    admin.post(&controllers, &object("v1", "ReplicationController", "rc", spec)).await.expect(201);
+    let mut named = rule(&["get", "list", "watch", "patch"], "", &["configmaps"]);
+    named["resourceNames"] = json!(["mine", "missing"]);
+    let parts = [rule(&["patch"], "", &["replicationcontrollers/scale"]), rule(&["create"], "", &["pods/eviction"])];
+    grant(&admin, "jane", false, json!([named, parts[0], parts[1]])).await;
+
+    let maps = format!("{CORE}/configmaps");
+    rest.get(&maps).await.expect(403);
+    rest.get(&format!("{maps}/other")).await.expect(403);
+    let listed = rest.get(&format!("{maps}?fieldSelector=metadata.name%3Dmine")).await.expect(200);
+    assert_eq!(listed["items"].as_array().unwrap().len(), 1);
+    let by_name = api::ListRequest { key: key("", "ConfigMap", "default", "mine"), ..Default::default() };
+    assert_eq!(code(grpc.resources().list(by_name).await), Code::PermissionDenied, "a list ignores the key's name");
+    rest.patch(&format!("{maps}/mine"), MERGE, &json!({"data": {"k": "new"}})).await.expect(200);
+    rest.put(&format!("{maps}/mine"), &config("mine")).await.expect(403);
+    let apply = |name: &str| api::ApplyRequest {
+        key: key("", "ConfigMap", "", ""),
+        json: config(name).to_string().into(),
+        ..Default::default()
+    };
+    grpc.resources().apply(apply("mine")).await.unwrap();
+    assert_eq!(code(grpc.resources().apply(apply("missing")).await), Code::PermissionDenied, "creating needs create");
+
+    let replicas = json!({"spec": {"replicas": 1}});
+    rest.patch(&format!("{controllers}/rc"), MERGE, &replicas).await.expect(403);
+    assert_eq!(
+        rest.patch(&format!("{controllers}/rc/scale"), MERGE, &replicas).await.expect(200)["spec"]["replicas"],
+        1
+    );
+    rest.delete(&format!("{CORE}/pods/p")).await.expect(403);
+    rest.post(&format!("{CORE}/pods/p/eviction"), &object("policy/v1", "Eviction", "p", json!({}))).await.expect(201);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_cannot_grant_more_than_it_has() {
+    let (bed, admin) = start().await;
+    let (rest, grpc) = user(&bed, "jane", &[]).await;
+    bind(&admin, json!({"kind": "User", "name": "jane"}), false, "admin").await;
+    let (roles, bindings) =
+        (format!("{RBAC}/namespaces/default/roles"), format!("{RBAC}/namespaces/default/rolebindings"));
+    let role = |name, resource| rbac_object("Role", name, json!({"rules": [rule(&["update"], "", &[resource])]}));
+    let binding = |role| {
+        let subjects = json!([{"kind": "User", "name": "jane"}]);
+        rbac_object(
+            "RoleBinding",
+            role,
+            json!({"roleRef": {"kind": "ClusterRole", "name": role}, "subjects": subjects}),
+        )
+    };
+    rest.post(&roles, &role("a", "pods")).await.expect(201);
+    rest.post(&bindings, &binding("view")).await.expect(201);
+    let refusal = rest.post(&roles, &role("b", "resourcequotas")).await.expect(403)["message"].to_string();
+    assert!(refusal.contains("not currently held") && refusal.contains("resourcequotas"), "{refusal}");
+    rest.put(&format!("{roles}/a"), &role("a", "*")).await.expect(403);
+    rest.patch(&format!("{roles}/a"), MERGE, &role("a", "resourcequotas")).await.expect(403);
+    let (key, json) = (key("rbac.authorization.k8s.io", "Role", "default", "a"), role("a", "*").to_string().into());
+    let apply = api::ApplyRequest { key, json, ..Default::default() };
+    assert_eq!(code(grpc.resources().apply(apply).await), Code::PermissionDenied);
+    rest.post(&bindings, &binding("cluster-admin")).await.expect(403);
+    rest.post(&bindings, &binding("created-later")).await.expect(404);
+    let many: Vec<String> = (0..200).map(|i| i.to_string()).collect();
+    let huge = json!({"rules": [{"verbs": many, "apiGroups": many, "resources": many, "resourceNames": many}]});
+    let refusal = rest.post(&roles, &rbac_object("Role", "huge", huge)).await.expect(403)["message"].to_string();
+    assert!(refusal.contains("more than 20000 permissions"), "{refusal}");
+
+    let rbac = "rbac.authorization.k8s.io";
+    grant(&admin, "jane", true, json!([rule(&["create"], rbac, &["clusterroles"])])).await;
+    let everything = rbac_object("ClusterRole", "all", json!({"aggregationRule": {"clusterRoleSelectors": [{}]}}));
+    rest.post(&format!("{RBAC}/clusterroles"), &everything).await.expect(403);
+
+    grant(
+        &admin,
+        "jane",
+        false,
+        json!([rule(&["escalate"], rbac, &["roles"]), rule(&["bind"], rbac, &["clusterroles"])]),
+    )
+    .await;
+    rest.post(&roles, &role("b", "resourcequotas")).await.expect(201);
+    rest.post(&bindings, &binding("cluster-admin")).await.expect(201);
+    rest.get("/api/v1/nodes").await.expect(403);
+    rest.post("/api/v1/namespaces", &object("v1", "Namespace", "new", json!({}))).await.expect(403);
+    rest.get(&format!("{RBAC}/clusterroles")).await.expect(403);
+    rest.get(&format!("{RBAC}/namespaces/default/clusterroles")).await.expect(404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn impersonation_needs_permission_for_each_header_and_replaces_the_rights() {
+    let (bed, admin) = start().await;
+    let account = admin.header("impersonate-user", "system:serviceaccount:default:default");
+    let groups = json!(["system:serviceaccounts", "system:serviceaccounts:default", "system:authenticated"]);
+    assert_eq!(whoami(&account).await.expect(201)["status"]["userInfo"]["groups"], groups);
+    account.get(&format!("{CORE}/pods")).await.expect(403);
+    whoami(&admin.header("impersonate-group", "g")).await.expect(400);
+    whoami(&account.header("impersonate-user", "second")).await.expect(400);
+
+    let (jane, _) = user(&bed, "jane", &[]).await;
+    let bob = jane.header("impersonate-user", "bob");
+    whoami(&bob).await.expect(403);
+    let only_bob =
+        json!([{"verbs": ["impersonate"], "apiGroups": [""], "resources": ["users"], "resourceNames": ["bob"]}]);
+    grant(&admin, "jane", true, only_bob).await;
+    assert_eq!(whoami(&bob).await.expect(201)["status"]["userInfo"]["username"], "bob");
+    for (header, value) in [("group", "system:masters"), ("uid", "1"), ("extra-scope", "all")] {
+        whoami(&bob.header(&format!("impersonate-{header}"), value)).await.expect(403);
+    }
+    whoami(&jane.header("impersonate-user", "eve")).await.expect(403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reviews_answer_as_the_authorizer_does() {
+    let (bed, admin) = start().await;
+    let (jane, _) = user(&bed, "jane", &[]).await;
+    bind(&admin, json!({"kind": "User", "name": "jane"}), false, "admin").await;
+    let ask = async |client: &Rest, path: &str, namespace: &str| {
+        let attributes = json!({"verb": "get", "resource": "secrets", "namespace": namespace});
+        let spec = json!({"spec": {"user": "jane", "resourceAttributes": attributes}});
+        client.post(&format!("/apis/authorization.k8s.io/v1/{path}"), &spec).await
+    };
+    for (client, path) in [(&jane, "selfsubjectaccessreviews"), (&admin, "subjectaccessreviews")] {
+        let status = ask(client, path, "default").await.expect(201)["status"].clone();
+        assert_eq!(status["reason"], r#"RBAC: allowed by RoleBinding "admin/default" of ClusterRole "admin""#);
+        assert_eq!(status["allowed"], true);
+        assert_eq!(ask(client, path, "kube-system").await.expect(201)["status"]["allowed"], false);
+    }
+    ask(&jane, "subjectaccessreviews", "default").await.expect(403);
+    let local = "namespaces/default/localsubjectaccessreviews";
+    assert_eq!(ask(&jane, local, "default").await.expect(201)["status"]["allowed"], true);
+    ask(&jane, local, "kube-system").await.expect(400);
+    for (namespace, has_secrets) in [("default", true), ("kube-system", false)] {
+        let spec = json!({"spec": {"namespace": namespace}});
+        let rules = jane.post("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &spec).await.expect(201);
+        assert_eq!(rules["status"]["resourceRules"].to_string().contains("secrets"), has_secrets);
+    }
+    for bad in [json!([]), json!({"spec": {}}), json!({"spec": 1}), json!({"kind": "Pod"})] {
+        jane.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &bad).await.expect(400);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bindings_do_not_change_the_rights_of_node_certificates() {
+    let (bed, admin) = start().await;
+    let everybody = json!({"roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "Group", "name": "system:authenticated"}]});
+    admin
+        .post(&format!("{RBAC}/clusterrolebindings"), &rbac_object("ClusterRoleBinding", "all", everybody))
+        .await
+        .expect(201);
+    admin.post(&format!("{CORE}/pods"), &pod("p")).await.expect(201);
+    for identity in [Identity::Agent("n1".into()), Identity::Netd("n1".into())] {
+        let node = Rest::as_identity(&bed, &identity);
+        node.get(&format!("{CORE}/services")).await.expect(200);
+        for path in ["secrets", "pods/p/log", "pods/p/exec", "pods/p/proxy", "configmaps/kube-root-ca.crt"] {
+            node.get(&format!("{CORE}/{path}")).await.expect(403);
+        }
+        node.delete(&format!("{CORE}/pods/p")).await.expect(403);
+        whoami(&node.header("impersonate-user", "jane")).await.expect(403);
+        assert_eq!(code(create(&bed.client(&identity), "ConfigMap", &config("a")).await), Code::PermissionDenied);
+    }
+}
