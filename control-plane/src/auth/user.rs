@@ -111,7 +111,7 @@ impl Grant {
                 Self::Resource {
                     verb: verb.into(),
                     // Both groups serve the same Events.
-                    group: if group == "events.k8s.io" { "" } else { group }.into(),
+                    group: if (group, resource) == ("events.k8s.io", "events") { "" } else { group }.into(),
                     resource: resource.into(),
                     subresource: subresource.into(),
                     namespace: namespace.into(),

@@ -130,7 +130,7 @@ async fn no_rest_route_is_open_to_invalid_or_unprivileged_credentials() {
             let name = resource["name"].as_str().unwrap();
             seen.insert(name.to_owned());
             // Everybody may ask about themselves.
-            let is_open = |method| method == "POST" && name.starts_with("selfsubject");
+            let is_open = |method: &str| method == "POST" && name.starts_with("selfsubject");
             table.extend(requests(prefix, resource).into_iter().map(|(method, path)| (method, path, is_open(method))));
         }
     }

@@ -94,7 +94,7 @@ pub fn as_a_user(cluster: &mut Cluster) -> Outcome {
     for line in ["get pods", "get all", "describe deployment web", "rollout status deployment/web", &logs, "top pods"] {
         jane(line).ok();
     }
-    [&exec, "get secrets", "get pods -A", "top nodes", "scale deployment web --replicas=2"]
+    [&*exec, "get secrets", "get pods -A", "top nodes", "scale deployment web --replicas=2"]
         .into_iter()
         .for_each(refused);
     let answer = jane("auth can-i create pods --subresource=exec");
