@@ -14,11 +14,6 @@ extern crate self as oci_client;
 mod stand_ins;
 mod targets;
 
-#[path = "../../cli/src/output"]
-mod cli {
-    pub mod jsonpath;
-}
-
 #[path = "../../gossip/src"]
 mod gossip {
     pub mod config;
@@ -39,13 +34,21 @@ mod image {
 
 #[path = "../../model/src"]
 mod model {
+    pub mod jsonpath;
     pub mod names;
     pub mod quantity;
     pub mod selector;
 }
 
+#[path = "../../control-plane/src/api/rest"]
+mod rest {
+    pub mod protobuf;
+    #[path = "streams/spdy/frame.rs"]
+    pub mod spdy;
+}
+
 // The included files expect these at the root of their crate.
-use {cli::*, gossip::*, image::*, model::*, stand_ins::*};
+use {gossip::*, image::*, model::*, stand_ins::*};
 
 static TARGET: std::sync::LazyLock<targets::Target> = std::sync::LazyLock::new(targets::from_environment);
 

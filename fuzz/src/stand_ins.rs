@@ -72,17 +72,3 @@ pub mod resource {
         }
     }
 }
-
-pub mod error {
-    #[derive(Debug)]
-    pub enum CliError {
-        Local(String),
-    }
-}
-
-pub mod yaml {
-    /// The targets do not depend on the order of keys.
-    pub fn sorted(value: &serde_json::Value) -> &serde_json::Value {
-        value
-    }
-}

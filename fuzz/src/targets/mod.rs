@@ -2,16 +2,19 @@
 
 mod archive;
 mod packets;
+mod rest;
 mod text;
 
 pub type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 7] = [
+const TARGETS: [(&str, Target); 9] = [
     ("gossip", packets::gossip),
     ("image-name", text::image_name),
     ("jsonpath", text::jsonpath),
+    ("protobuf", rest::protobuf),
     ("quantity", text::quantity),
     ("selector", text::selector),
+    ("spdy", rest::spdy),
     ("tar-headers", archive::headers),
     ("unpack", archive::unpack),
 ];
