@@ -11,6 +11,7 @@ mod objects;
 mod recovery;
 mod rest;
 mod rest_client;
+mod rest_streams;
 mod secrets;
 mod trust;
 mod writes;
