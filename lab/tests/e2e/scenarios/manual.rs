@@ -1,8 +1,9 @@
 //! The tutorial and the examples, run as written, with images pulled through the relay.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use crate::{
+    clients,
     cluster::Cluster,
     harness::Outcome,
     internet::{Internet, repository},
@@ -30,7 +31,21 @@ fn matches(shown: &str, actual: &str) -> bool {
     shown.len() == actual.len() && shown.iter().zip(&actual).all(|(shown, actual)| shown == actual || varies(shown))
 }
 
+/// kubectl does not name the revision that it rolls back to, nor before 1.34 the Namespace that it deletes from.
+fn without_details(line: &str) -> &str {
+    [" to revision ", " from default namespace"].iter().find_map(|tail| line.split_once(tail)).map_or(line, |cut| cut.0)
+}
+
 pub fn tutorial(_: &mut Cluster) -> Outcome {
+    run_tutorial(None)
+}
+
+pub fn tutorial_with_kubectl(_: &mut Cluster) -> Outcome {
+    clients::find("kubectl").map_or_else(Outcome::Skipped, |kubectl| run_tutorial(Some(&kubectl)))
+}
+
+/// With `kubectl`, that program takes the place of `trellis`.
+fn run_tutorial(kubectl: Option<&Path>) -> Outcome {
     let internet = match Internet::start() {
         Ok(internet) => internet,
         Err(why) => return Outcome::Skipped(why),
@@ -39,12 +54,20 @@ pub fn tutorial(_: &mut Cluster) -> Outcome {
     let commands = commands(&page);
     assert!(commands.len() > 20, "{commands:?}");
     internet.sh("trellis-lab up").ok();
+    if kubectl.is_some() {
+        internet.sh("mkdir $HOME/.kube && trellis config kubeconfig >$HOME/.kube/config").ok();
+    }
+    let compared = if kubectl.is_some() { without_details } else { str::trim };
     for (command, shown) in commands {
-        let ran = internet.sh(command);
+        let ran = match kubectl.zip(command.strip_prefix("trellis ")) {
+            Some((kubectl, arguments)) => internet.sh(&format!("'{}' {arguments}", kubectl.display())),
+            None => internet.sh(command),
+        };
         assert!(ran.code == 0 && !ran.stderr.contains("Warning"), "$ {command}\n{ran:?}");
         // Progress lines depend on timing.
         for line in shown.iter().filter(|line| !line.starts_with("Waiting for ")) {
-            assert!(ran.stdout.lines().any(|actual| matches(line, actual)), "$ {command}\nno {line:?} in {ran:?}");
+            let found = ran.stdout.lines().any(|actual| matches(compared(line), compared(actual)));
+            assert!(found, "$ {command}\nno {line:?} in {ran:?}");
         }
         if ran.stdout.starts_with("http://127.0.0.1:") {
             internet.eventually(&format!("curl -sS --max-time 15 {}", ran.stdout.trim()), "from hello-");

@@ -12,8 +12,10 @@ mod daemons;
 mod debug;
 mod disruption;
 mod dns;
+mod ecosystem;
 mod faults;
 mod guestbook;
+mod kubectl;
 mod kubectl_verbs;
 mod lab_verbs;
 mod logs;
@@ -69,6 +71,10 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "a_pod_is_tried_patched_and_given_files_by_hand", body: by_hand::all },
     Scenario { name: "kubectl_verbs_write_manifests_and_services", body: kubectl_verbs::manifests_and_services },
     Scenario { name: "kubectl_verbs_attach_to_containers", body: kubectl_verbs::attach },
+    Scenario { name: "real_client_kubectl_reaches_into_pods", body: kubectl::streams },
+    Scenario { name: "real_client_helm_installs_upgrades_and_rolls_back", body: ecosystem::helm },
+    Scenario { name: "real_client_k9s_lists_pods_and_shows_logs", body: ecosystem::k9s },
+    Scenario { name: "real_client_traefik_routes_an_ingress", body: ecosystem::traefik },
     Scenario { name: "a_terminal_reaches_a_node_of_the_lab", body: terminal::lab_shell },
     Scenario { name: "colour_is_for_terminals_alone", body: terminal::colour },
     Scenario { name: "what_does_not_run_says_why", body: containers::reasons },
@@ -154,6 +160,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "egress_reaches_the_network_but_not_the_hosts_loopback", body: outside::egress },
     Scenario { name: "an_exposed_service_survives_node_failures", body: outside::expose },
     Scenario { name: "the_tutorial_runs_as_written", body: manual::tutorial },
+    Scenario { name: "real_client_kubectl_runs_the_tutorial", body: manual::tutorial_with_kubectl },
     Scenario { name: "the_examples_do_what_their_comments_say", body: manual::examples },
     Scenario { name: "recovery_from_a_lost_certificate_is_by_revocation", body: recovery::revocation },
     Scenario { name: "recovery_from_a_damaged_log_waits_for_quorum", body: recovery::damaged_log },
