@@ -53,7 +53,7 @@ fn the_smaller_side_is_cut_off_and_of_equal_ones_the_younger() {
 fn the_message_names_the_peers_and_says_what_to_do() {
     let ages = || ["a", "b", "c"].iter().zip(0..).map(|(n, age)| ((*n).to_owned(), age)).collect();
     let Finding::CutOff(text) = find("c", &reports(&[("a", "c"), ("b", "c"), ("c", "ab")]), ages) else { panic!() };
-    for part in ["from c to the Pods of a (10.9.9.97), b (10.9.9.98)", "10.0.0.0/24", "--advertise-address"] {
+    for part in ["from c (10.0.0.0/24) to the Pods of a (10.9.9.97), b (10.9.9.98)", "trellis net tunnels"] {
         assert!(text.contains(part), "{text}");
     }
     let many: Ages = (0..20).map(|i| (format!("n{i:02}"), i)).collect();
