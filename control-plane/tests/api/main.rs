@@ -8,6 +8,7 @@ mod join;
 mod log;
 mod members;
 mod objects;
+mod patches;
 mod recovery;
 mod rest;
 mod rest_client;

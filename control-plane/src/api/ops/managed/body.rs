@@ -12,6 +12,8 @@ use crate::store::MAX_OBJECT_BYTES;
 
 /// Most unknown or duplicate fields that one answer names.
 const MAX_REPORTED_FIELDS: usize = 100;
+/// Paths of duplicate fields are cut off at this length.
+const MAX_PATH_BYTES: usize = 1024;
 
 /// A parsed request body.
 pub(super) struct Body {
@@ -164,7 +166,8 @@ impl<'de> Visitor<'de> for Parse<'_> {
                 }
                 Entry::Occupied(mut entry) => {
                     if self.duplicates.len() < MAX_REPORTED_FIELDS {
-                        self.duplicates.push(Path::Field(self.path, entry.key()).to_string());
+                        let path = Path::Field(self.path, entry.key()).to_string();
+                        self.duplicates.push(path[..path.floor_char_boundary(MAX_PATH_BYTES)].to_owned());
                     }
                     entry.insert(value);
                 }
