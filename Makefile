@@ -14,7 +14,7 @@ FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_prox
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-underlay test-upgrade test-vm bench chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-underlay test-upgrade test-parity test-vm bench chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -60,6 +60,11 @@ test-upgrade: ## Test rolling upgrades from the previous release
 	@scripts/need build
 	@scripts/need test
 	@scripts/test upgrade $(SCENARIO)
+
+test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
+	@scripts/need build
+	@$(CARGO) build --bins
+	@scripts/with-kube-apiserver scripts/parity/run $(TARGET)/debug $(SCENARIO)
 
 bench: ## Run the benchmarks, with etcd and podman for comparison; writes target/bench/latest.json
 	@scripts/need build

@@ -1,0 +1,138 @@
+"""One manifest for every built-in kind, and for a custom resource. Each leaves out what the server should default."""
+
+LABELS = {"app": "parity"}
+SELECTOR = {"matchLabels": LABELS}
+
+
+def pod_spec(**more):
+    container = {
+        "name": "main",
+        "image": "registry.invalid/main:1",
+        "args": ["a", "b"],
+        "ports": [{"containerPort": 53}, {"containerPort": 54, "protocol": "UDP"}],
+        "env": [{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
+        "resources": {"limits": {"cpu": "500m", "memory": "64Mi"}},
+        "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}],
+        "livenessProbe": {"httpGet": {"port": 80}},
+        "readinessProbe": {"grpc": {"port": 81}},
+        "lifecycle": {"preStop": {"httpGet": {"port": 80}}},
+    }
+    sources = [{"downwardAPI": {"items": [{"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]}}]
+    return {
+        "containers": [container, {"name": "side", "image": "registry.invalid/side"}],
+        "initContainers": [{"name": "init", "image": "registry.invalid/init:1"}],
+        "volumes": [
+            {"name": "scratch", "emptyDir": {}},
+            {"name": "config", "configMap": {"name": "c"}},
+            {"name": "secret", "secret": {"secretName": "s"}},
+            {"name": "host", "hostPath": {"path": "/tmp"}},
+            {"name": "projected", "projected": {"sources": sources}},
+        ],
+        "nodeSelector": {"disk": "none"},
+        "tolerations": [{"key": "k", "operator": "Exists"}],
+        "imagePullSecrets": [{"name": "pull"}],
+        "topologySpreadConstraints": [
+            {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": SELECTOR}
+        ],
+        "automountServiceAccountToken": False,
+        **more,
+    }
+
+
+def template(**more):
+    return {"metadata": {"labels": LABELS}, "spec": pod_spec(**more)}
+
+
+def manifest(api_version, kind, **fields):
+    return {"apiVersion": api_version, "kind": kind, **fields}
+
+
+def definition(group):
+    item = {"type": "object", "required": ["name"], "properties": {
+        "name": {"type": "string"}, "protocol": {"type": "string", "default": "TCP"}, "port": {"type": "integer"}}}
+    strings = {"type": "object", "additionalProperties": {"type": "string"}}
+    spec = {"type": "object", "properties": {
+        "replicas": {"type": "integer", "default": 1},
+        "ports": {"type": "array", "items": item,
+                  "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name", "protocol"]},
+        "tags": {"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"},
+        "args": {"type": "array", "items": {"type": "string"}},
+        "settings": strings,
+        "selector": {**strings, "x-kubernetes-map-type": "atomic"},
+        "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}}
+    status = {"type": "object", "properties": {"replicas": {"type": "integer"}, "phase": {"type": "string"}}}
+    version = {
+        "name": "v1", "served": True, "storage": True,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec, "status": status}}},
+        "subresources": {
+            "status": {}, "scale": {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}},
+    }
+    spec = {"group": group, "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"}, "versions": [version]}
+    return manifest("apiextensions.k8s.io/v1", "CustomResourceDefinition", metadata={"name": f"widgets.{group}"}, spec=spec)
+
+
+CLAIM = {"accessModes": ["ReadWriteOnce"], "storageClassName": "none", "resources": {"requests": {"storage": "1Gi"}}}
+JOB = {"suspend": True, "template": template(restartPolicy="Never")}
+RBAC = "rbac.authorization.k8s.io/v1"
+RULES = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]
+BINDING = {
+    "roleRef": {"kind": "ClusterRole", "name": "view"},
+    "subjects": [{"kind": "User", "name": "u"}, {"kind": "ServiceAccount", "name": "s", "namespace": "default"}],
+}
+BACKEND = {"service": {"name": "s", "port": {"number": 80}}}
+REFERENCE = {"kind": "Pod", "namespace": "parity", "name": "p"}
+
+WIDGET = manifest("parity.example/v1", "Widget", spec={
+    "ports": [{"name": "a", "port": 1}], "tags": ["a"], "args": ["a"], "settings": {"a": "1"}, "selector": {"a": "1"},
+    "free": {"a": {"b": [1]}}})
+
+OBJECTS = [
+    manifest("v1", "ConfigMap", data={"a": "1"}, binaryData={"b": "AA=="}),
+    manifest("v1", "Endpoints", subsets=[{"addresses": [{"ip": "10.1.0.1"}], "ports": [{"port": 80}]}]),
+    manifest("v1", "Event", involvedObject=REFERENCE, reason="Test", message="m", type="Normal"),
+    manifest("v1", "LimitRange", spec={"limits": [{"type": "Container", "max": {"ephemeral-storage": "1Gi"}}]}),
+    manifest("v1", "Namespace"),
+    manifest("v1", "Node", spec={"unschedulable": True, "taints": [{"key": "k", "effect": "NoSchedule"}]}),
+    manifest("v1", "PersistentVolume", spec={
+        "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/tmp"}}),
+    manifest("v1", "PersistentVolumeClaim", spec=CLAIM),
+    manifest("v1", "Pod", spec=pod_spec()),
+    manifest("v1", "PodTemplate", template=template()),
+    manifest("v1", "ReplicationController", spec={"template": template()}),
+    manifest("v1", "ResourceQuota", spec={"hard": {"services.loadbalancers": "10"}}),
+    manifest("v1", "Secret", data={"a": "MQ=="}, stringData={"b": "2"}),
+    manifest("v1", "Service", spec={"type": "NodePort", "selector": LABELS, "ports": [
+        {"name": "a", "port": 53}, {"name": "b", "port": 54, "protocol": "UDP", "targetPort": "dns"}]}),
+    manifest("v1", "ServiceAccount", secrets=[{"name": "s"}], imagePullSecrets=[{"name": "p"}]),
+    definition("other.example"),
+    manifest("apps/v1", "ControllerRevision", revision=1, data={"spec": {"a": 1}}),
+    manifest("apps/v1", "DaemonSet", spec={"selector": SELECTOR, "template": template()}),
+    manifest("apps/v1", "Deployment", spec={"selector": SELECTOR, "template": template()}),
+    manifest("apps/v1", "ReplicaSet", spec={"selector": SELECTOR, "template": template()}),
+    manifest("apps/v1", "StatefulSet", spec={
+        "selector": SELECTOR, "template": template(), "volumeClaimTemplates": [{"metadata": {"name": "d"}, "spec": CLAIM}]}),
+    manifest("autoscaling/v2", "HorizontalPodAutoscaler", spec={
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "none"}, "maxReplicas": 2,
+        "behavior": {"scaleDown": {"stabilizationWindowSeconds": 60}}}),
+    manifest("batch/v1", "CronJob", spec={"schedule": "0 0 1 1 *", "jobTemplate": {"spec": JOB}}),
+    manifest("batch/v1", "Job", spec=JOB),
+    manifest("coordination.k8s.io/v1", "Lease", spec={"holderIdentity": "h", "leaseDurationSeconds": 10}),
+    manifest("discovery.k8s.io/v1", "EndpointSlice", addressType="IPv4", endpoints=[{"addresses": ["10.1.0.1"]}],
+             ports=[{"port": 80}]),
+    manifest("events.k8s.io/v1", "Event", regarding=REFERENCE, reason="Test", note="m", type="Normal", action="Test",
+             eventTime="2020-01-01T00:00:00.000000Z", reportingController="parity.example/c", reportingInstance="i"),
+    manifest("networking.k8s.io/v1", "Ingress", spec={"defaultBackend": BACKEND, "rules": [
+        {"host": "a.example", "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": BACKEND}]}}]}),
+    manifest("networking.k8s.io/v1", "IngressClass", spec={
+        "controller": "parity.example/c", "parameters": {"kind": "K", "name": "n"}}),
+    manifest("networking.k8s.io/v1", "NetworkPolicy", spec={
+        "podSelector": SELECTOR, "egress": [{"ports": [{"port": 80}], "to": [{"namespaceSelector": {}}]}]}),
+    manifest("policy/v1", "PodDisruptionBudget", spec={"minAvailable": 1, "selector": SELECTOR}),
+    manifest(RBAC, "ClusterRole", rules=RULES),
+    manifest(RBAC, "ClusterRoleBinding", **BINDING),
+    manifest(RBAC, "Role", rules=RULES),
+    manifest(RBAC, "RoleBinding", **BINDING),
+    manifest("scheduling.k8s.io/v1", "PriorityClass", value=7),
+    manifest("storage.k8s.io/v1", "StorageClass", provisioner="parity.example/none", parameters={"a": "1"}),
+    WIDGET,
+]
