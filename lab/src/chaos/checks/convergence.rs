@@ -125,7 +125,7 @@ pub(crate) fn check(problems: &[String], at: Seconds, slowest: Option<Seconds>) 
     let violations = problems.iter().map(|problem| Violation::at(at, format!("After healing, {problem}."))).collect();
     let summary = match slowest {
         Some(seconds) if problems.is_empty() => format!("at most {seconds:.1} s after a fault ended"),
-        _ => format!("{} problems remained", problems.len()),
+        _ => format!("problems at the deadline: {}", problems.len()),
     };
     Outcome::new(NAME, summary, violations)
 }

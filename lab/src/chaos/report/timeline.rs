@@ -178,7 +178,11 @@ impl Canvas {
         let bucket = |sample: &Sample| (sample.start / length).floor();
         let buckets: Vec<&[Sample]> = check.samples.chunk_by(|a, b| bucket(a) == bucket(b)).collect();
         let failed = |samples: &[Sample]| samples.iter().filter(|sample| sample.error.is_some()).count();
-        self.lane(&check.name, &format!("{:.2}% succeeded", check.success_percent()), HEIGHT);
+        self.lane(
+            check.name.trim_start_matches("http://"),
+            &format!("{:.2}% succeeded", check.success_percent()),
+            HEIGHT,
+        );
         let both_clean =
             |a: &&[Sample], b: &&[Sample]| failed(a) + failed(b) == 0 && bucket(&b[0]) - bucket(&a[0]) < 1.5;
         for run in buckets.chunk_by(both_clean) {

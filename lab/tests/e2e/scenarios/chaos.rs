@@ -67,13 +67,39 @@ pub fn three_replicas(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// Does to the test's own objects what a faulty cluster would: loses a write, invents a value, drops a policy.
+fn sabotage(cluster: &Cluster) {
+    const NAMESPACE: &str = "trellis-chaos";
+    wait::until_true("the kill", LIMIT * 3, || cluster.lab.power("n3").unwrap() == Power::Off).unwrap();
+    cluster.api.delete("NetworkPolicy", NAMESPACE, "protected", None).unwrap();
+    for map in cluster.api.list("ConfigMap", NAMESPACE, "").unwrap() {
+        let patch = match map["metadata"]["name"].as_str().unwrap() {
+            name @ "writes-0" => [name, r#"{"data": null}"#],
+            name if name.starts_with("register-") => [name, r#"{"data": {"value": "999999"}}"#],
+            _ => continue,
+        };
+        cluster.trellis(&["patch", "-n", NAMESPACE, "configmap", patch[0], "--type", "merge", "-p", patch[1]]).ok();
+    }
+}
+
+/// The same run shows that the cluster checks notice real damage.
 pub fn pinned(cluster: &mut Cluster) -> Outcome {
-    let ran = chaos(cluster, &["run", &format!("{EXAMPLES}/pinned.toml"), "--no-cluster-checks"]);
+    let ran = std::thread::scope(|scope| {
+        scope.spawn(|| sabotage(cluster));
+        chaos(cluster, &["run", &format!("{EXAMPLES}/pinned.toml")])
+    });
     assert_eq!(ran.code, 1, "{}{}", ran.stderr, ran.stdout);
     let cause = "Deployment default/chaos-pinned is pinned to n3 by its nodeSelector";
     let page = fs::read_to_string(report_directory(cluster).join("index.html")).unwrap();
     assert!(ran.stdout.contains(cause) && ran.stdout.contains("a single replica") && page.contains(cause), "{ran:?}");
-    assert_eq!(report(cluster)["cluster"][0]["status"], "passed", "the cluster itself recovered: {}", ran.stdout);
+    let failed = ran.stdout.lines().filter_map(|line| line.strip_prefix("FAIL ")?.trim().split(": ").next());
+    let expected = [
+        "http://chaos-pinned.default/",
+        "No acknowledged write lost",
+        "Reads and conditional writes linearizable",
+        "No forbidden packet",
+    ];
+    assert_eq!(failed.collect::<Vec<_>>(), expected, "{}", ran.stdout);
     assert_eq!(cluster.api.get("Deployment", "default", "chaos-pinned").unwrap(), None);
     Outcome::Passed
 }
