@@ -305,7 +305,7 @@ pub fn backup_and_restore(cluster: &mut Cluster) -> Outcome {
     let image = web::write_archive(cluster.folder()).unwrap();
     on_copy(&["image", "import", image.to_str().unwrap(), "--node", "n2"]).ok();
     until("the restored Pod to run", || {
-        let ran = on_copy(&["exec", "old", "--", "true"]);
+        let ran = on_copy(&["exec", "old", "--", "sh", "-c", ":"]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
     drop(other);
