@@ -13,6 +13,9 @@ const TIMEOUT: u8 = 124;
 /// As a shell tells of a program that SIGPIPE ended.
 const NO_READER: u8 = 141;
 
+/// How the refusal of a member with a full disk begins.
+const DISK_FULL: &str = "the disk of control-plane member";
+
 /// Every way in which a verb ends that is not success.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
@@ -152,7 +155,11 @@ fn reason(s: &Status) -> String {
 /// What the server says, all causes listed.
 pub fn server_text(s: &Status) -> String {
     if s.code() == Code::Unavailable && status::details(s).is_none() {
-        return format!("error: the control plane cannot be reached: {}", s.message());
+        // The client tried every member, and reports the last refusal without its details.
+        return match s.message().find(DISK_FULL) {
+            Some(at) => format!("Error from server (ServiceUnavailable): {}", &s.message()[at..]),
+            None => format!("error: the control plane cannot be reached: {}", s.message()),
+        };
     }
     let causes = status::details(s).map(|d| d.causes).unwrap_or_default();
     let mut text = match reason(s).as_str() {
