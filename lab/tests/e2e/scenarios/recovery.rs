@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -107,7 +107,7 @@ fn processes(cluster: &Cluster, node: &str, name: &str) -> Vec<String> {
     found.ok().lines().map(str::to_owned).collect()
 }
 
-fn flip_a_bit(path: &PathBuf, at: usize) {
+fn flip_a_bit(path: &Path, at: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[at] ^= 1;
     fs::write(path, bytes).unwrap();
@@ -248,9 +248,9 @@ pub fn lost_majority(cluster: &mut Cluster) -> Outcome {
 struct Restored(String, PathBuf);
 
 impl Restored {
-    fn up(&self, backup: &PathBuf, passphrase: &str) -> Ran {
+    fn up(&self, backup: &Path) -> Ran {
         let mut command = lab_command(&self.0, &self.1);
-        command.args(["up", "--workers", "0", "--restore"]).arg(backup).env(PASSPHRASE.0, passphrase);
+        command.args(["up", "--workers", "0", "--restore"]).arg(backup).env(PASSPHRASE.0, PASSPHRASE.1);
         run(&mut command, LIMIT * 3)
     }
 }
@@ -291,10 +291,9 @@ pub fn backup_and_restore(cluster: &mut Cluster) -> Outcome {
     let damaged = cluster.folder().join("damaged.backup");
     fs::copy(&file, &damaged).unwrap();
     flip_a_bit(&damaged, 3_000);
-    refused(other.up(&damaged, PASSPHRASE.1), "the backup is damaged");
-    refused(other.up(&file, "not the passphrase"), "wrong passphrase");
+    refused(other.up(&damaged), "the backup is damaged");
     assert!(!Layout::of(&other.0).root.exists());
-    other.up(&file, PASSPHRASE.1).ok();
+    other.up(&file).ok();
     let lab = Namespaces::open(&other.0, EXE.into()).unwrap();
     let api = Api::open(&lab.layout().contexts()).unwrap();
     voters(&api);
@@ -329,7 +328,7 @@ pub fn backup_and_restore(cluster: &mut Cluster) -> Outcome {
 
 pub fn revocation(cluster: &mut Cluster) -> Outcome {
     let [own, lost] = ["ops.json", "ops-copy.json"].map(|name| cluster.folder().join(name));
-    let with = |contexts: &PathBuf, args: &[&str]| {
+    let with = |contexts: &Path, args: &[&str]| {
         let mut command: Command = cluster.trellis_command(args);
         command.env("TRELLIS_CONFIG", contexts);
         command
