@@ -123,7 +123,7 @@ spec:
   terminationGracePeriodSeconds: 0
   containers:
   - name: traefik
-    image: busybox:1.37
+    image: libc:1
     command:
     - /traefik
     - --global.checknewversion=false
@@ -142,7 +142,7 @@ spec:
   terminationGracePeriodSeconds: 0
   containers:
   - name: backend
-    image: busybox:1.37
+    image: libc:1
     command: [sh, -c, "mkdir /www; echo from the backend >/www/index.html; exec httpd -f -p 8080 -h /www"]
 "#;
 
@@ -154,7 +154,8 @@ pub fn traefik(cluster: &mut Cluster) -> Outcome {
     };
     let (program, on_node) = (program.canonicalize().unwrap(), cluster.lab.layout().node("n4").path("data/traefik"));
     fs::hard_link(&program, &on_node).or_else(|_| fs::copy(&program, &on_node).map(drop)).unwrap();
-    images::import(cluster, &[Builder::new("busybox:1.37")]);
+    // Traefik needs the dynamic loader, which any program of this machine brings along.
+    images::import(cluster, &[Builder::new("libc:1").program("/usr/bin/env")]);
     home.write("traefik.yaml", TRAEFIK);
     home.sh("kubectl apply -f traefik.yaml").ok();
     let address = cluster.wait_ready("edge", "app=traefik", 1).remove(0).address;
@@ -173,7 +174,7 @@ pub fn traefik(cluster: &mut Cluster) -> Outcome {
     home.sh("kubectl -n edge delete ingress app").ok();
     home.eventually(&get("app.test"), "404 Not Found");
 
-    home.sh("kubectl delete -f traefik.yaml --wait=false").ok();
+    home.sh("kubectl delete -f traefik.yaml --wait=false --ignore-not-found").ok();
     fs::remove_file(on_node).unwrap();
     Outcome::Passed
 }

@@ -84,7 +84,12 @@ fn every_field_of_every_served_kind_has_the_name_and_type_of_the_model() {
         let value = decode(kind.api_version(), kind.name(), &full(message, &[])).unwrap();
         let (object, unknown) = AnyObject::from_value(kind, &value).unwrap();
         assert_eq!(unknown, Vec::<String>::new(), "{kind}");
-        assert_eq!(object.to_value(), value, "{kind}");
+        let mut stored = object.to_value();
+        // The model writes these into an embedded object, too.
+        if let Some(Value::Object(claim)) = stored.pointer_mut("/spec/volumeClaimTemplates/0") {
+            claim.retain(|name, _| name != "apiVersion" && name != "kind");
+        }
+        assert_eq!(stored, value, "{kind}");
     }
 }
 
