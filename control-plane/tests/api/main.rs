@@ -3,6 +3,7 @@
 
 mod access;
 mod bed;
+mod custom_resources;
 mod fixtures;
 mod join;
 mod log;

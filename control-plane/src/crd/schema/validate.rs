@@ -18,7 +18,9 @@ const MAX_ERRORS: usize = 100;
 impl Schema {
     /// Every problem of a resource, as the successor of `old` if there is one.
     pub(in crate::crd) fn validate(&self, value: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        self.validate_at(value, old, &Path::default())
+        let mut errors = self.validate_at(value, old, &Path::default());
+        errors.iter_mut().filter(|error| error.field.is_empty()).for_each(|error| error.field = "(root)".to_owned());
+        errors
     }
 
     pub(super) fn validate_at(&self, value: &Value, old: Option<&Value>, path: &Path) -> Vec<FieldError> {

@@ -10,7 +10,7 @@ use crate::{
     harness::Outcome,
 };
 
-fn leader(cluster: &Cluster) -> String {
+pub fn leader(cluster: &Cluster) -> String {
     let named = || {
         let status = cluster.api.status().map_err(|e| e.to_string())?;
         let leader = status.members.iter().find(|m| m.id == status.leader_id && m.reachable());

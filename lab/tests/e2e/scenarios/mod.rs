@@ -8,6 +8,7 @@ mod by_hand;
 mod chaos;
 mod cli;
 mod containers;
+mod custom_resources;
 mod daemons;
 mod debug;
 mod disruption;
@@ -64,6 +65,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "the_demonstration_tells_its_timeline", body: lab_verbs::demo },
     Scenario { name: "logs_exec_and_port_forward_work_through_any_member", body: streams::through_any_member },
     Scenario { name: "the_kubeconfig_survives_the_loss_of_any_member", body: api_port::survives_any_member },
+    Scenario { name: "a_kube_rs_controller_reconciles_through_a_leader_kill", body: custom_resources::controller },
     Scenario { name: "an_exec_ends_with_its_caller", body: streams::caller_dies },
     Scenario { name: "logs_know_previous_tail_and_follow", body: streams::logs_options },
     Scenario { name: "logs_since_and_follow_over_rotation", body: logs::since_and_rotation },
