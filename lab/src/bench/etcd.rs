@@ -115,6 +115,11 @@ impl Etcd {
         Ok(etcd)
     }
 
+    /// The client URL and process ID of each member.
+    pub fn members(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.endpoints.iter().map(String::as_str).zip(self.members.iter().map(Child::id))
+    }
+
     /// `count` connections, spread over the members, once the cluster takes writes.
     pub fn connect(&self, runtime: &tokio::runtime::Runtime, count: usize) -> Result<Vec<Channel>> {
         // A channel's driver is spawned as it is made.
@@ -164,7 +169,7 @@ pub async fn put(channel: Channel, key: Vec<u8>, value: Vec<u8>) -> std::result:
     grpc.unary(request, path, codec).await.map(drop).map_err(|e| e.to_string())
 }
 
-fn free_ports(count: usize) -> Result<Vec<u16>> {
+pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
     let listeners: Vec<TcpListener> = (0..count)
         .map(|_| TcpListener::bind("127.0.0.1:0").map_err(Error::io("find a free port")))
         .collect::<Result<_>>()?;

@@ -63,6 +63,18 @@ impl Found {
     }
 }
 
+/// The PSS of each control-plane member, in megabytes.
+pub(super) fn of_members(bench: &Bench<'_>) -> Vec<f64> {
+    pss_megabytes(&bench.lab.layout().root.to_string_lossy()).of("trellis-control")
+}
+
+/// The PSS of a process, in megabytes.
+pub(super) fn pss_of(pid: impl std::fmt::Display) -> Option<f64> {
+    let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+    let kilobytes = rollup.lines().find_map(|l| l.strip_prefix("Pss:"))?.trim().trim_end_matches(" kB");
+    Some(kilobytes.trim().parse::<f64>().ok()? / 1024.0)
+}
+
 /// Only of processes whose root lies in the lab.
 fn pss_megabytes(lab: &str) -> Found {
     let mut all = Found::default();
@@ -76,13 +88,8 @@ fn pss_megabytes(lab: &str) -> Found {
         }
         let mounts = fs::read_to_string(path.join("mountinfo")).unwrap_or_default();
         let Some(node) = node_of(&mounts, lab) else { continue };
-        let Ok(rollup) = fs::read_to_string(path.join("smaps_rollup")) else { continue };
-        let kilobytes = rollup
-            .lines()
-            .find_map(|l| l.strip_prefix("Pss:"))
-            .and_then(|v| v.trim().trim_end_matches(" kB").trim().parse::<f64>().ok());
-        if let Some(kilobytes) = kilobytes {
-            all.0.entry((name, node.to_owned())).or_default().push(kilobytes / 1024.0);
+        if let Some(megabytes) = pss_of(entry.file_name().display()) {
+            all.0.entry((name, node.to_owned())).or_default().push(megabytes);
         }
     }
     all

@@ -17,6 +17,7 @@ mod podman;
 mod podns;
 mod pods;
 mod report;
+mod rest;
 mod services;
 mod starts;
 mod traffic;
@@ -68,6 +69,7 @@ const GROUPS: &[Group] = &[
     ("memory", memory::idle),
     // Before the loads, whose objects stay.
     ("memory-with-pods", memory::with_pods),
+    ("rest-api", rest::run),
     ("api-writes", writes::run),
     ("unary-writes", writes::unary),
     ("pod-creates", pods::creates),

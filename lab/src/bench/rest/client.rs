@@ -1,0 +1,82 @@
+//! The REST client for both servers: HTTP/2 with JSON, over mutual TLS.
+
+use std::sync::Arc;
+
+use http_body_util::{BodyExt as _, Full};
+use hyper::{
+    Method, Request,
+    body::Bytes,
+    client::conn::http2::{self, SendRequest},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UnixStream},
+};
+use tokio_rustls::TlsConnector;
+use trellis_proto::{client::ClusterContext, identity::MEMBER_SERVER_NAME};
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Connections to all members of one cluster.
+#[derive(Clone)]
+pub struct Client(Arc<[SendRequest<Full<Bytes>>]>);
+
+impl Client {
+    /// Opens `count` connections, to each endpoint in turn.
+    pub async fn connect(context: &ClusterContext, count: usize) -> Result<Self, String> {
+        let tls = connector(context).map_err(|error| error.to_string())?;
+        let mut connections = Vec::new();
+        for endpoint in context.endpoints.iter().cycle().take(count) {
+            connections.push(connect(&tls, endpoint).await.map_err(|error| format!("{endpoint}: {error}"))?);
+        }
+        Ok(Self(connections.into()))
+    }
+
+    /// Sends a request on the connection of the `n`th client, and reads the whole response. Only 2xx is a success.
+    pub async fn send(&self, n: usize, method: Method, path: &str, body: String) -> Result<Bytes, String> {
+        let exchange = async {
+            let request = Request::builder().method(method).uri(format!("https://{MEMBER_SERVER_NAME}{path}"));
+            let request = request.header("content-type", "application/json").header("user-agent", "trellis-bench");
+            let mut connection = self.0[n % self.0.len()].clone();
+            let response = connection.send_request(request.body(Full::from(body))?).await?;
+            let (status, body) = (response.status(), response.into_body().collect().await?.to_bytes());
+            if status.is_success() {
+                return Ok(body);
+            }
+            Err::<_, Failure>(format!("{status}: {:.300}", String::from_utf8_lossy(&body)).into())
+        };
+        exchange.await.map_err(|error| format!("{path}: {error}"))
+    }
+}
+
+fn connector(context: &ClusterContext) -> Result<TlsConnector, Failure> {
+    trellis_proto::tls::install_crypto();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(context.ca.as_bytes())?)?;
+    let chain = vec![CertificateDer::from_pem_slice(context.certificate.as_bytes())?];
+    let key = PrivateKeyDer::from_pem_slice(context.key.as_bytes())?;
+    let mut config = rustls::ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+async fn connect(tls: &TlsConnector, endpoint: &str) -> Result<SendRequest<Full<Bytes>>, Failure> {
+    if let Some(path) = endpoint.strip_prefix("unix://") {
+        return handshake(tls, UnixStream::connect(path).await?).await;
+    }
+    let stream = TcpStream::connect(endpoint.trim_start_matches("https://")).await?;
+    stream.set_nodelay(true)?;
+    handshake(tls, stream).await
+}
+
+async fn handshake(
+    tls: &TlsConnector,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<SendRequest<Full<Bytes>>, Failure> {
+    let stream = tls.connect(ServerName::try_from(MEMBER_SERVER_NAME)?, stream).await?;
+    let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}

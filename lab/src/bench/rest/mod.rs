@@ -1,0 +1,121 @@
+//! The REST API compared with kube-apiserver and etcd: the same client, three members each, taking turns.
+
+mod client;
+mod kubernetes;
+
+use std::time::{Duration, Instant};
+
+use hyper::Method;
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::json;
+
+use super::{
+    Bench, load, memory, pods,
+    report::{Aim, Figure},
+};
+use crate::{Error, Result, cluster::contexts, wait};
+use client::Client;
+use kubernetes::Kubernetes;
+
+const PEER: &str = "kube-apiserver and etcd, 3 members";
+/// Created in each round. `TRELLIS_BENCH_PODS` overrides it.
+const PODS: usize = 5_000;
+const CREATE_ROUNDS: usize = 3;
+const LIST_ROUNDS: usize = 9;
+const CLIENTS: usize = 64;
+const CONNECTIONS: usize = 6;
+const START_LIMIT: Duration = Duration::from_secs(300);
+const PATH: &str = "/api/v1/namespaces/default/pods";
+
+fn failed(why: String) -> Error {
+    Error::Format { what: "a REST request".to_owned(), why }
+}
+
+pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
+    let count = match std::env::var("TRELLIS_BENCH_PODS") {
+        Ok(text) => text.parse().ok().filter(|count| (1..=100_000).contains(count)).ok_or_else(|| Error::Format {
+            what: "TRELLIS_BENCH_PODS".to_owned(),
+            why: "expected a number from 1 to 100000".to_owned(),
+        })?,
+        Err(_) => PODS,
+    };
+    let runtime = load::runtime()?;
+    bench.progress.now("starting kube-apiserver");
+    let kubernetes = Kubernetes::start(bench.lab, bench.exe, &kubernetes::find()?)?;
+    let theirs = wait::until("kube-apiserver is ready", START_LIMIT, || runtime.block_on(ready(&kubernetes.context)))?;
+    let ours = runtime.block_on(ready(&contexts::read(&bench.lab.layout().contexts())?)).map_err(failed)?;
+    let clients = [&ours, &theirs];
+    let add_memory = |bench: &mut Bench<'_>, when: &str| {
+        let (name, members) = (format!("REST, PSS of a member, {when}"), memory::of_members(bench));
+        bench.report.add(Figure::beside(name, "MB", members, PEER, kubernetes.memory(), Aim::RatioAtMost(0.1)));
+    };
+    let idle = memory::of_members(bench);
+    bench.report.add(Figure::limit("REST, PSS of an idle member", "MB", idle, Aim::AtMost(50.0)));
+    add_memory(bench, "idle");
+
+    let (mut rates, mut millis) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    for round in 0..CREATE_ROUNDS {
+        bench.progress.now(&format!("{count} Pods, round {} of {CREATE_ROUNDS}", round + 1));
+        for (client, rates) in clients.into_iter().zip(&mut rates) {
+            rates.push(runtime.block_on(create(client, round * count..(round + 1) * count))?);
+        }
+        if round == 0 {
+            for n in 0..LIST_ROUNDS {
+                for (client, millis) in clients.into_iter().zip(&mut millis) {
+                    millis.push(runtime.block_on(list(client, n, count)).map_err(failed)?);
+                }
+            }
+            add_memory(bench, &format!("{count} Pods"));
+        }
+    }
+    for (name, unit, [ours, theirs], aim) in [
+        (format!("REST, Pod creates, {CLIENTS} clients"), "/s", rates, Aim::RatioAtLeast(3.0)),
+        (format!("REST, list of {count} Pods"), "ms", millis, Aim::RatioAtMost(0.333)),
+    ] {
+        bench.report.add(Figure::beside(name, unit, ours, PEER, theirs, aim));
+    }
+    drop(kubernetes);
+    let ours = &ours;
+    let delete =
+        |n| async move { ours.send(n, Method::DELETE, &format!("{PATH}/rest{n}"), String::new()).await.map(drop) };
+    runtime.block_on(load::each(0..CREATE_ROUNDS * count, CLIENTS, delete))
+}
+
+/// A client whose every member is ready and has the default Namespace.
+async fn ready(context: &trellis_proto::client::ClusterContext) -> std::result::Result<Client, String> {
+    let client = Client::connect(context, CONNECTIONS).await?;
+    for n in 0..CONNECTIONS {
+        for path in ["/readyz", "/api/v1/namespaces/default"] {
+            client.send(n, Method::GET, path, String::new()).await?;
+        }
+    }
+    Ok(client)
+}
+
+/// Pods per second.
+async fn create(client: &Client, numbers: std::ops::Range<usize>) -> Result<f64> {
+    let (count, begin) = (numbers.len(), Instant::now());
+    let create = |n| async move {
+        let mut pod = pods::pod(&format!("rest{n}"), &json!({}));
+        // The peer has no scheduler, so Trellis' must not place the Pod either.
+        pod["spec"]["schedulingGates"] = json!([{"name": "trellis.dev/bench"}]);
+        client.send(n, Method::POST, PATH, pod.to_string()).await.map(drop)
+    };
+    load::each(numbers, CLIENTS, create).await?;
+    Ok(count as f64 / begin.elapsed().as_secs_f64())
+}
+
+/// Milliseconds until the last byte of a consistent, unpaged list, which must have `count` Pods.
+async fn list(client: &Client, n: usize, count: usize) -> std::result::Result<f64, String> {
+    #[derive(Deserialize)]
+    struct List {
+        items: Vec<IgnoredAny>,
+    }
+    let begin = Instant::now();
+    let body = client.send(n, Method::GET, PATH, String::new()).await?;
+    let millis = begin.elapsed().as_secs_f64() * 1e3;
+    match serde_json::from_slice::<List>(&body).map_err(|error| error.to_string())?.items.len() {
+        found if found == count => Ok(millis),
+        found => Err(format!("the list has {found} Pods instead of {count}")),
+    }
+}
