@@ -30,6 +30,18 @@ fn owned<'a>(object: &'a Value, manager: &str) -> &'a Value {
 }
 
 #[tokio::test]
+async fn the_directives_of_a_strategic_patch_cause_no_warning() {
+    let bed = Bed::start().await;
+    let rest = Rest::admin(&bed);
+    apply(&rest, WEB, "first", &web(json!({"name": "c", "image": "i:1"}))).await.expect(201);
+    let container = json!({"name": "c", "$setElementOrder/env": [{"name": "A"}], "env": [{"name": "A", "value": "1"}]});
+    let spec = json!({"$setElementOrder/containers": [{"name": "c"}], "containers": [container]});
+    let reply = rest.patch(WEB, STRATEGIC, &json!({"spec": {"template": {"spec": spec}}})).await;
+    assert_eq!(reply.expect(200)["spec"]["template"]["spec"]["containers"][0]["env"][0]["value"], "1");
+    assert_eq!(reply.headers.get("warning"), None);
+}
+
+#[tokio::test]
 async fn every_write_records_its_manager_and_grpc_does_not_show_it() {
     let bed = Bed::start().await;
     let rest = Rest::admin(&bed).header("user-agent", "tool/1.0 (linux)");

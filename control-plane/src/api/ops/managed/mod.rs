@@ -78,7 +78,9 @@ impl Write {
             other => other,
         })?;
         let mut warnings = self.validate(&unknown)?;
-        warnings.extend(warnings::for_manifest(self.kind, &self.body.value));
+        // A strategic patch's directives are not fields. Applied to an empty object, it leaves what it sets.
+        let set = (self.form == Form::StrategicPatch).then(|| self.applied_to(serde_json::Map::new().into()).ok());
+        warnings.extend(warnings::for_manifest(self.kind, set.flatten().as_ref().unwrap_or(&self.body.value)));
         Ok((object, warnings))
     }
 
