@@ -83,8 +83,11 @@ fn port_forward(home: &mut Home, kubectl: &str, transport: &str) {
     let address = log.split_once("Forwarding from ").unwrap().1.split(' ').next().unwrap();
     let download = format!("curl -fsS http://{address}/{transport} | cmp - large && echo same");
     assert_eq!(home.sh(&format!("for i in 1 2 3; do {download} & done; wait")).ok(), "same\n".repeat(3));
-    // An abandoned connection does not disturb the next one.
-    home.sh(&format!("curl -s http://{address}/{transport} | head -c 1 >/dev/null")).ok();
+    // An abandoned connection does not disturb the next one. Older clients stop reading altogether.
+    let version: serde_json::Value = serde_json::from_str(&home.sh("kubectl version --client -o json").ok()).unwrap();
+    if version["clientVersion"]["minor"].as_str() >= Some("34") {
+        home.sh(&format!("curl -s http://{address}/{transport} | head -c 1 >/dev/null")).ok();
+    }
     assert_eq!(home.sh(&format!("curl -fsS http://{address}/")).ok(), "home\n");
 }
 
