@@ -14,7 +14,7 @@ FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_prox
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-underlay test-upgrade test-parity test-vm bench chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-underlay test-upgrade test-parity test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -78,6 +78,12 @@ chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 20 mi
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) --bins
 	@scripts/chaos $(BIN)/trellis-lab --seed $(or $(SEED),1) --report $(TARGET)/chaos
+
+bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simulated nodes (NODES=100,1000)
+	@scripts/need build
+	@scripts/need bench
+	@$(CARGO) build --release --bins
+	@TRELLIS_PATIENCE=$${TRELLIS_PATIENCE:-10} $(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES))
 
 fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
 	@scripts/need build

@@ -169,6 +169,19 @@ pub enum Command {
         #[arg(long, default_value_t = 20)]
         failovers: usize,
     },
+    /// Benchmark the control plane with simulated nodes, with Kubernetes for comparison
+    #[command(after_help = "Example:\n  trellis-lab bench-scale --nodes 100")]
+    BenchScale {
+        /// Cluster sizes, up to 5,000
+        #[arg(long, value_delimiter = ',', default_value = "100,1000", value_parser = clap::value_parser!(u16).range(1..=5000))]
+        nodes: Vec<u16>,
+        /// Pods on each node, up to 110
+        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
+        pods_per_node: u8,
+        /// File for the results in JSON
+        #[arg(long, default_value = "target/bench/scale.json")]
+        output: PathBuf,
+    },
     /// Stop, start, restart (SIGTERM) or crash (SIGKILL) a daemon of a node
     #[command(after_help = "Example:\n  trellis-lab daemon crash n2 node-agent")]
     Daemon {

@@ -91,6 +91,16 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
             let programs = Programs::of(&exe)?;
             bench::run(exe, &programs, &request)
         }
+        Command::BenchScale { nodes, pods_per_node, output } => {
+            let request = bench::scale::Request {
+                name: args.name.as_deref().unwrap_or(BENCH_NAME).to_owned(),
+                nodes: nodes.iter().copied().map(usize::from).collect(),
+                pods_per_node: usize::from(*pods_per_node),
+                output: output.clone(),
+            };
+            let exe = own_exe()?;
+            bench::scale::run(&exe, &Programs::of(&exe)?, &request)
+        }
         Command::Daemon { action, node, daemon } => control_daemon(&open(name)?, action, node, daemon),
     };
     done.map(|()| ExitCode::SUCCESS)

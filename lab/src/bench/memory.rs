@@ -64,8 +64,8 @@ impl Found {
 }
 
 /// The PSS of each control-plane member, in megabytes.
-pub(super) fn of_members(bench: &Bench<'_>) -> Vec<f64> {
-    pss_megabytes(&bench.lab.layout().root.to_string_lossy()).of("trellis-control")
+pub(super) fn of_members(lab: &crate::backend::Namespaces) -> Vec<f64> {
+    pss_megabytes(&lab.layout().root.to_string_lossy()).of("trellis-control")
 }
 
 /// The PSS of a process, in megabytes.

@@ -18,6 +18,7 @@ mod podns;
 mod pods;
 mod report;
 mod rest;
+pub mod scale;
 mod services;
 mod starts;
 mod traffic;

@@ -37,10 +37,7 @@ impl Client {
     /// Sends a request on the connection of the `n`th client, and reads the whole response. Only 2xx is a success.
     pub async fn send(&self, n: usize, method: Method, path: &str, body: String) -> Result<Bytes, String> {
         let exchange = async {
-            let request = Request::builder().method(method).uri(format!("https://{MEMBER_SERVER_NAME}{path}"));
-            let request = request.header("content-type", "application/json").header("user-agent", "trellis-bench");
-            let mut connection = self.0[n % self.0.len()].clone();
-            let response = connection.send_request(request.body(Full::from(body))?).await?;
+            let response = self.open(n, method, path, body).await?;
             let (status, body) = (response.status(), response.into_body().collect().await?.to_bytes());
             if status.is_success() {
                 return Ok(body);
@@ -48,6 +45,32 @@ impl Client {
             Err::<_, Failure>(format!("{status}: {:.300}", String::from_utf8_lossy(&body)).into())
         };
         exchange.await.map_err(|error| format!("{path}: {error}"))
+    }
+
+    /// Passes each line of a response to `on_line`, until it ends.
+    pub async fn watch(&self, path: &str, mut on_line: impl FnMut(&[u8])) -> Result<(), Failure> {
+        let (mut body, mut buffer) = (self.open(0, Method::GET, path, String::new()).await?.into_body(), Vec::new());
+        while let Some(frame) = body.frame().await {
+            buffer.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            let complete = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+            buffer[..complete].split_inclusive(|byte| *byte == b'\n').for_each(&mut on_line);
+            buffer.drain(..complete);
+        }
+        Ok(())
+    }
+
+    /// A PATCH is a merge patch.
+    async fn open(
+        &self,
+        n: usize,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Result<hyper::Response<hyper::body::Incoming>, Failure> {
+        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let request = Request::builder().method(method).uri(format!("https://{MEMBER_SERVER_NAME}{path}"));
+        let request = request.header("content-type", content_type).header("user-agent", "trellis-bench");
+        Ok(self.0[n % self.0.len()].clone().send_request(request.body(Full::from(body))?).await?)
     }
 }
 

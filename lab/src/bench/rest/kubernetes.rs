@@ -1,4 +1,4 @@
-//! The peer: one kube-apiserver for each of three etcd members, on loopback, without controllers or a scheduler.
+//! The peer: one kube-apiserver for each of three etcd members, on loopback. The controllers and the scheduler are optional.
 
 use std::{
     env, fs,
@@ -29,13 +29,14 @@ pub struct Kubernetes {
     /// The endpoints and an administrator's credentials.
     pub context: ClusterContext,
     servers: Vec<Child>,
+    controllers: Vec<Child>,
     cgroups: Vec<CgroupDir>,
     etcd: Etcd,
 }
 
 impl Drop for Kubernetes {
     fn drop(&mut self) {
-        for server in &mut self.servers {
+        for server in self.controllers.iter_mut().chain(&mut self.servers) {
             drop(server.kill());
             drop(server.wait());
         }
@@ -61,7 +62,13 @@ impl Kubernetes {
     pub fn start(lab: &Namespaces, lab_exe: &Path, program: &Path) -> Result<Self> {
         let directory = lab.layout().root.join("kube-apiserver");
         let context = write_certificates(&directory)?;
-        let mut cluster = Self { context, servers: Vec::new(), cgroups: Vec::new(), etcd: Etcd::start(lab, lab_exe)? };
+        let mut cluster = Self {
+            context,
+            servers: Vec::new(),
+            controllers: Vec::new(),
+            cgroups: Vec::new(),
+            etcd: Etcd::start(lab, lab_exe)?,
+        };
         let members: Vec<String> = cluster.etcd.members().map(|(endpoint, _)| endpoint.to_owned()).collect();
         for (i, (etcd, port)) in members.iter().zip(free_ports(members.len())?).enumerate() {
             let (mut command, cgroups) =
@@ -87,6 +94,36 @@ impl Kubernetes {
         Ok(cluster)
     }
 
+    /// Starts the kube-controller-manager and kube-scheduler that lie next to `program`, without client rate limits.
+    pub fn start_controllers(&mut self, lab: &Namespaces, lab_exe: &Path, program: &Path) -> Result<()> {
+        let directory = lab.layout().root.join("kube-apiserver");
+        let cluster = serde_json::json!({"server": self.context.endpoints[0], "certificate-authority": "ca.crt",
+            "tls-server-name": trellis_proto::identity::MEMBER_SERVER_NAME});
+        let config = serde_json::json!({"apiVersion": "v1", "kind": "Config", "current-context": "c",
+            "clusters": [{"name": "c", "cluster": cluster}],
+            "users": [{"name": "u", "user": {"client-certificate": "client.crt", "client-key": "client.key"}}],
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}]});
+        fs::write(directory.join("kubeconfig"), config.to_string()).map_err(Error::io("write a kubeconfig"))?;
+        for name in ["kube-controller-manager", "kube-scheduler"] {
+            let (mut command, cgroups) =
+                peer::command(lab, lab_exe, &format!("{name}.k0"), &program.with_file_name(name).to_string_lossy())?;
+            self.cgroups.extend(cgroups);
+            let log = fs::File::create(directory.join(format!("{name}.log"))).map_err(Error::io("create a log"))?;
+            command
+                .current_dir(&directory)
+                .args(["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0"])
+                .args(["--kube-api-qps=100000", "--kube-api-burst=100000"]);
+            let started = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
+            self.controllers.push(started.map_err(Error::io(format!("start {name}")))?);
+        }
+        Ok(())
+    }
+
+    /// Their PSS together, in megabytes.
+    pub fn controller_memory(&self) -> f64 {
+        self.controllers.iter().filter_map(|child| pss_of(child.id())).sum()
+    }
+
     /// The PSS of each kube-apiserver together with its etcd member, in megabytes.
     pub fn memory(&self) -> Vec<f64> {
         let pairs = self.servers.iter().zip(self.etcd.members());
@@ -103,7 +140,13 @@ fn write_certificates(directory: &Path) -> Result<ClusterContext> {
     let client = authority.issue(&Identity::Admin("bench".into())).map_err(failed)?;
     let ca = authority.certificate_pem();
     fs::create_dir_all(directory).map_err(Error::io(directory.display().to_string()))?;
-    for (name, pem) in [("ca.crt", ca), ("server.crt", server.pem.as_str()), ("server.key", server.key_pem.as_str())] {
+    for (name, pem) in [
+        ("ca.crt", ca),
+        ("server.crt", server.pem.as_str()),
+        ("server.key", server.key_pem.as_str()),
+        ("client.crt", client.pem.as_str()),
+        ("client.key", client.key_pem.as_str()),
+    ] {
         let options = fs::File::options().write(true).create(true).truncate(true).mode(0o600).clone();
         options
             .open(directory.join(name))

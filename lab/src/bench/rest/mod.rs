@@ -1,7 +1,7 @@
 //! The REST API compared with kube-apiserver and etcd: the same client, three members each, taking turns.
 
-mod client;
-mod kubernetes;
+pub(super) mod client;
+pub(super) mod kubernetes;
 
 use std::time::{Duration, Instant};
 
@@ -46,10 +46,10 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let ours = runtime.block_on(ready(&contexts::read(&bench.lab.layout().contexts())?)).map_err(failed)?;
     let clients = [&ours, &theirs];
     let add_memory = |bench: &mut Bench<'_>, when: &str| {
-        let (name, members) = (format!("REST, PSS of a member, {when}"), memory::of_members(bench));
+        let (name, members) = (format!("REST, PSS of a member, {when}"), memory::of_members(bench.lab));
         bench.report.add(Figure::beside(name, "MB", members, PEER, kubernetes.memory(), Aim::RatioAtMost(0.1)));
     };
-    let idle = memory::of_members(bench);
+    let idle = memory::of_members(bench.lab);
     bench.report.add(Figure::limit("REST, PSS of an idle member", "MB", idle, Aim::AtMost(50.0)));
     add_memory(bench, "idle");
 
@@ -82,7 +82,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
 }
 
 /// A client whose every member is ready and has the default Namespace.
-async fn ready(context: &trellis_proto::client::ClusterContext) -> std::result::Result<Client, String> {
+pub(super) async fn ready(context: &trellis_proto::client::ClusterContext) -> std::result::Result<Client, String> {
     let client = Client::connect(context, CONNECTIONS).await?;
     for n in 0..CONNECTIONS {
         for path in ["/readyz", "/api/v1/namespaces/default"] {

@@ -1,0 +1,94 @@
+//! What the simulated nodes of both systems have in common: their objects, and the count of their Pods.
+
+use std::{
+    collections::HashSet,
+    net::Ipv4Addr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Instant,
+};
+
+use serde_json::{Value, json};
+
+/// The progress of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct Fleet(Mutex<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    bound: HashSet<String>,
+    last_bound: Option<Instant>,
+    running: usize,
+    failure: Option<String>,
+}
+
+impl Fleet {
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a Pod that its node has seen. Returns whether it is new.
+    pub(super) fn note_bound(&self, pod: &Value) -> bool {
+        let mut counts = self.counts();
+        let new = counts.bound.insert(pod["metadata"]["uid"].to_string());
+        if new {
+            counts.last_bound = Some(Instant::now());
+        }
+        new
+    }
+
+    pub(super) fn note_running(&self) {
+        self.counts().running += 1;
+    }
+
+    pub(super) fn bound(&self) -> usize {
+        self.counts().bound.len()
+    }
+
+    pub(super) fn last_bound(&self) -> Option<Instant> {
+        self.counts().last_bound
+    }
+
+    pub(super) fn running(&self) -> usize {
+        self.counts().running
+    }
+
+    pub(super) fn failure(&self) -> Option<String> {
+        self.counts().failure.clone()
+    }
+
+    /// Runs a part of a node. Its failure ends the measurement.
+    pub(super) fn spawn(self: &Arc<Self>, task: impl Future<Output = Result<(), String>> + Send + 'static) {
+        let fleet = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Err(why) = task.await {
+                fleet.counts().failure.get_or_insert(why);
+            }
+        });
+    }
+}
+
+pub(super) fn node_name(number: usize) -> String {
+    format!("sim{number}")
+}
+
+/// A Ready Node. Its address is in the range for benchmarks (RFC 2544), which the lab does not route.
+pub(super) fn node(number: usize) -> Value {
+    let name = node_name(number);
+    let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 1)) + number as u32);
+    let capacity = json!({"cpu": "32", "memory": "128Gi", "pods": "110"});
+    json!({"apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": name, "labels": {"simulated": "true", "kubernetes.io/hostname": name}},
+        "status": {"capacity": capacity, "allocatable": capacity,
+            "addresses": [{"type": "InternalIP", "address": address}],
+            "conditions": [{"type": "Ready", "status": "True", "reason": "Simulated"}]}})
+}
+
+/// The status of a node's `index`th Pod once it runs.
+pub(super) fn running_status(node: usize, index: u32) -> Value {
+    let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 128, 0, 2)) + ((node as u32) << 8) + index);
+    let conditions =
+        ["PodScheduled", "Initialized", "ContainersReady", "Ready"].map(|t| json!({"type": t, "status": "True"}));
+    json!({"phase": "Running", "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions,
+        "containerStatuses": [{"name": "c", "image": "example.invalid/app:1", "imageID": "", "ready": true,
+            "started": true, "restartCount": 0, "state": {"running": {}}}]})
+}

@@ -1,0 +1,185 @@
+//! A simulated Trellis node. It joins, and then makes the calls of an agent and of a netd with their certificates.
+//! It runs no containers and takes no part in gossip.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+use trellis_proto::{
+    api::{
+        CreateRequest, CreateTokenRequest, EventType, JoinRequest, PatchRequest, Projection, RenewLeaseRequest,
+        ReportNetworkRequest, WatchEvent, WatchRequest, cluster_client::ClusterClient,
+    },
+    client::{ClusterContext, Connection, request_id},
+    identity::Identity,
+    patience::stretched,
+    pki,
+};
+
+use super::fleet::{self, Fleet};
+use crate::cluster::api::key;
+
+/// The periods of the real daemons.
+const LEASE_PERIOD: Duration = Duration::from_millis(400);
+const REPORT_PERIOD: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(400);
+const CALL_LIMIT: Duration = Duration::from_secs(120);
+
+fn text(status: Status) -> String {
+    status.message().to_owned()
+}
+
+pub(super) async fn start(
+    admin: &Connection,
+    context: &ClusterContext,
+    number: usize,
+    fleet: &Arc<Fleet>,
+) -> Result<(), String> {
+    let name = fleet::node_name(number);
+    let [agent, netd] = join(admin, context, number).await?;
+    let (lease, reports) = (agent()?, netd()?);
+    let (agent, netd) = (agent()?, netd()?);
+
+    let node = fleet::node(number);
+    let create = CreateRequest {
+        key: Some(key("Node", "", &name)),
+        json: node.to_string().into(),
+        request_id: request_id(),
+        dry_run: false,
+    };
+    agent.call_within(CALL_LIMIT, |chan| chan.create(create.clone())).await.map_err(text)?;
+    tokio::spawn(renew_lease(lease, name.clone()));
+    patch_status(&agent, "Node", "", &name, &node["status"]).await?;
+
+    let of_kind =
+        |kind, field_selector| WatchRequest { key: Some(key(kind, "", "")), field_selector, ..WatchRequest::default() };
+    let of_kinds = |kinds: &[&str], projection: Projection| WatchRequest {
+        kinds: kinds.iter().map(|kind| key(kind, "", "")).collect(),
+        projection: projection.into(),
+        ..WatchRequest::default()
+    };
+    tokio::spawn(watch(agent.clone(), of_kind("Node", format!("metadata.name={name}")), drop));
+    tokio::spawn(watch(agent.clone(), of_kind("Service", String::new()), drop));
+    tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
+    let applied = Arc::new(AtomicU64::new(0));
+    tokio::spawn(report(reports, name.clone(), Arc::clone(&applied)));
+    let required = of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network);
+    tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
+
+    let (fleet, mut started) = (Arc::clone(fleet), 0);
+    tokio::spawn(watch(agent.clone(), of_kind("Pod", format!("spec.nodeName={name}")), move |event| {
+        let pod = event.object.and_then(|object| serde_json::from_slice::<Value>(&object.json).ok());
+        let Some(pod) = pod.filter(|pod| fleet.note_bound(pod)) else { return };
+        let (agent, counted, status) = (agent.clone(), Arc::clone(&fleet), fleet::running_status(number, started));
+        started += 1;
+        fleet.spawn(async move {
+            patch_status(&agent, "Pod", "default", pod["metadata"]["name"].as_str().unwrap_or_default(), &status)
+                .await?;
+            counted.note_running();
+            Ok(())
+        });
+    }));
+    Ok(())
+}
+
+/// Returns a function for the agent and one for netd that opens a connection with its certificate.
+async fn join(
+    admin: &Connection,
+    context: &ClusterContext,
+    number: usize,
+) -> Result<[impl Fn() -> Result<Connection, String> + use<>; 2], String> {
+    let name = fleet::node_name(number);
+    let token = CreateTokenRequest { ttl_seconds: CALL_LIMIT.as_secs() * 2, control_plane: false };
+    let token = admin.call_within(CALL_LIMIT, |chan| async move { ClusterClient::new(chan).create_token(token).await });
+    let agent = pki::request(&Identity::Agent(name.clone())).map_err(|error| error.to_string())?;
+    let netd = pki::request(&Identity::Netd(name.clone())).map_err(|error| error.to_string())?;
+    let request = JoinRequest {
+        token: token.await.map_err(text)?.into_inner().token,
+        node_name: name,
+        agent_csr: agent.pem.clone(),
+        netd_csr: netd.pem.clone(),
+        ..JoinRequest::default()
+    };
+    let send = |chan| {
+        let request = request.clone();
+        async move { ClusterClient::new(chan).join(request).await }
+    };
+    let reply = admin.call_within(CALL_LIMIT, send).await.map_err(text)?.into_inner();
+    let mut endpoints = context.endpoints.clone();
+    endpoints.rotate_left(number % context.endpoints.len().max(1));
+    Ok([(reply.agent_certificate, agent), (reply.netd_certificate, netd)].map(|(certificate, made)| {
+        let own = ClusterContext {
+            endpoints: endpoints.clone(),
+            certificate,
+            key: made.key_pem.to_string(),
+            ..context.clone()
+        };
+        move || own.connect("node").map_err(|error| error.to_string())
+    }))
+}
+
+async fn patch_status(
+    agent: &Connection,
+    kind: &str,
+    namespace: &str,
+    name: &str,
+    status: &Value,
+) -> Result<(), String> {
+    let request = PatchRequest {
+        key: Some(key(kind, namespace, name)),
+        merge_patch: json!({"status": status}).to_string().into(),
+        subresource: "status".to_owned(),
+        request_id: request_id(),
+        dry_run: false,
+    };
+    agent.call_within(CALL_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
+}
+
+/// A missed renewal needs no handling here: the control plane notices it.
+async fn renew_lease(connection: Connection, node: String) {
+    let request = RenewLeaseRequest { node, instance: request_id() };
+    loop {
+        let mut nodes = connection.nodes();
+        drop(tokio::join!(nodes.renew_lease(request.clone()), tokio::time::sleep(stretched(LEASE_PERIOD))));
+    }
+}
+
+async fn report(connection: Connection, node: String, applied: Arc<AtomicU64>) {
+    loop {
+        let applied_revision = applied.load(Ordering::Relaxed);
+        let request = ReportNetworkRequest { node: node.clone(), applied_revision, ..ReportNetworkRequest::default() };
+        let mut nodes = connection.nodes();
+        drop(tokio::join!(nodes.report_network(request), tokio::time::sleep(REPORT_PERIOD)));
+    }
+}
+
+fn revision(event: &WatchEvent) -> u64 {
+    event.revision.max(event.object.as_ref().map_or(0, |object| object.revision))
+}
+
+/// Resumes a broken watch as the daemons do, and lists again after a compaction.
+async fn watch(connection: Connection, mut request: WatchRequest, mut on_event: impl FnMut(WatchEvent)) {
+    loop {
+        let follow = async {
+            let mut stream = connection.resources().watch(request.clone()).await?.into_inner();
+            while let Some(event) = stream.message().await? {
+                // The initial objects are not in the order of their revisions.
+                if request.from_revision > 0 || event.r#type() == EventType::Bookmark {
+                    request.from_revision = revision(&event);
+                }
+                on_event(event);
+            }
+            Ok::<_, Status>(())
+        };
+        if follow.await.is_err_and(|status| status.code() == Code::OutOfRange) {
+            request.from_revision = 0;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
