@@ -1,6 +1,9 @@
 //! Patches, server-side apply, field validation and OpenAPI over REST, and what gRPC clients see of them.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use trellis_proto::api;
 
 use crate::bed::{Bed, config, eventually, get, key, value};
@@ -88,7 +91,8 @@ async fn field_validation_has_three_levels() {
     assert!(message.ends_with(r#"duplicate field \"data.a\", unknown field \"dat\"""#), "{message}");
     for (level, warnings) in [("", 2), ("Warn", 2), ("Ignore", 0)] {
         let reply = post(level).await;
-        assert_eq!(reply.expect(201)["data"]["a"], "2");
+        let dry_run = reply.expect(201);
+        assert_eq!((&dry_run["data"]["a"], dry_run["metadata"].get("resourceVersion")), (&json!("2"), None));
         assert_eq!(reply.headers.get_all("warning").iter().count(), warnings, "{level}");
     }
     post("Lax").await.expect(422);
@@ -193,4 +197,20 @@ async fn openapi_describes_built_in_kinds_to_both_transports() {
     let reply = bed.admin().discovery().get_schema(request).await.unwrap().into_inner();
     let schemas: Value = serde_json::from_slice(&reply.schemas).unwrap();
     assert_eq!(schemas[&reply.name], document["components"]["schemas"]["io.k8s.api.apps.v1.Deployment"]);
+}
+
+#[tokio::test]
+async fn a_connection_survives_an_answer_that_precedes_the_body() {
+    let bed = Bed::start().await;
+    let mut connection = Rest::admin(&bed).connect().await;
+    let mut received = Vec::new();
+    let head = format!("POST {MAPS}?fieldValidation=Lax HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\n");
+    for (sent, expected) in [(&*head, "not \\\"Lax"), ("{}GET /livez HTTP/1.1\r\nhost: h\r\n\r\n", "200 OK")] {
+        connection.write_all(sent.as_bytes()).await.unwrap();
+        connection.flush().await.unwrap();
+        while !String::from_utf8_lossy(&received).contains(expected) {
+            let read = tokio::time::timeout(Duration::from_secs(60), connection.read_buf(&mut received)).await;
+            assert_ne!(read.unwrap().unwrap(), 0, "closed after {}", String::from_utf8_lossy(&received));
+        }
+    }
 }

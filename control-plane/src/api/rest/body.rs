@@ -18,7 +18,7 @@ use crate::api::ops::yaml_to_json;
 const MAX_BYTES: usize = 3 * 1024 * 1024;
 /// Leaves room below the JSON parser's limit of 128 for the levels that managedFields and lists add.
 const MAX_DEPTH: usize = 100;
-/// How much of an oversized body is discarded, and for how long, so that the client can finish sending and read the
+/// How much of an unwanted body is discarded, and for how long, so that the client can finish sending and read the
 /// response.
 const DISCARD_LIMIT: (usize, Duration) = (8 * MAX_BYTES, Duration::from_secs(5));
 /// A body takes room in steps of this size, however small its frames are.
@@ -47,12 +47,28 @@ pub(super) async fn read(mut body: Body, room: &Room, permits: &mut Vec<Permit>)
     Ok(bytes.into())
 }
 
-fn too_large(unread: Body) -> Error {
+/// A body that is read to its end if the request is answered without it. Otherwise an HTTP/1.1 connection would close
+/// without notice, and the client's next request on it would fail.
+pub(super) struct Unread(pub Body);
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        if !self.0.is_end_stream() {
+            discard(std::mem::take(&mut self.0));
+        }
+    }
+}
+
+fn discard(unread: Body) {
     let (bytes, time) = DISCARD_LIMIT;
     tokio::spawn(tokio::time::timeout(time, async move {
         let mut unread = Limited::new(unread, bytes);
         while let Some(Ok(_)) = unread.frame().await {}
     }));
+}
+
+fn too_large(unread: Body) -> Error {
+    discard(unread);
     let message = format!("Request entity too large: limit is {MAX_BYTES}");
     Error::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message)
 }

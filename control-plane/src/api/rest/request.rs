@@ -65,7 +65,7 @@ pub(crate) struct Request {
     /// Counts the request against the caller's limit. A task that outlives the response keeps a clone.
     pub permit: Arc<Permit>,
     /// The mutex only makes the request `Sync`.
-    body: Mutex<Body>,
+    body: Mutex<body::Unread>,
     room: Room,
     /// Counts the bytes that were read against the caller's limit.
     buffered: Vec<Permit>,
@@ -73,7 +73,8 @@ pub(crate) struct Request {
 
 impl Request {
     pub(super) fn new(caller: Caller, head: Parts, query: Query, body: Body, permit: Permit, room: Room) -> Self {
-        Self { caller, head, query, permit: Arc::new(permit), body: Mutex::new(body), room, buffered: Vec::new() }
+        let body = Mutex::new(body::Unread(body));
+        Self { caller, head, query, permit: Arc::new(permit), body, room, buffered: Vec::new() }
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
@@ -88,12 +89,12 @@ impl Request {
 
     /// The unread body, without any limit.
     pub fn take_body(&mut self) -> Body {
-        std::mem::take(self.body.get_mut().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.body.get_mut().unwrap_or_else(PoisonError::into_inner).0)
     }
 
     /// Replaces the body.
     pub fn set_body(&mut self, body: Body) {
-        self.body = Mutex::new(body);
+        self.body = Mutex::new(body::Unread(body));
     }
 
     /// The body as it was sent, up to the size limit.

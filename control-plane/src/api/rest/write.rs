@@ -1,5 +1,6 @@
 //! Create, update and patch.
 
+use bytes::Bytes;
 use http::StatusCode;
 use trellis_model::Subresource;
 
@@ -57,7 +58,17 @@ fn field_options(request: &Request) -> Result<FieldOptions> {
 
 pub(super) fn written(answer: Answer, view: &View) -> Result<Response> {
     let code = if answer.effect == Effect::Created { StatusCode::CREATED } else { StatusCode::OK };
-    let mut response = response::json(code, view.object(answer.json, answer.revision)?);
+    let json = if answer.revision == 0 { without_revision(answer.json) } else { answer.json };
+    let mut response = response::json(code, view.object(json, answer.revision)?);
     response::warn(&mut response, &answer.warnings);
     Ok(response)
+}
+
+/// The result of a dry-run create has no `resourceVersion`, so that it can be sent again as a real create.
+fn without_revision(json: Bytes) -> Bytes {
+    const FIELD: &[u8] = b"\"resourceVersion\":\"0\",";
+    match memchr::memmem::find(&json, FIELD) {
+        Some(at) => [&json[..at], &json[at + FIELD.len()..]].concat().into(),
+        None => json,
+    }
 }
