@@ -92,7 +92,7 @@ OBJECTS = [
     manifest("v1", "Event", involvedObject=REFERENCE, reason="Test", message="m", type="Normal"),
     manifest("v1", "LimitRange", spec={"limits": [{"type": "Container", "max": {"ephemeral-storage": "1Gi"}}]}),
     manifest("v1", "Namespace"),
-    manifest("v1", "Node", spec={"unschedulable": True, "taints": [{"key": "k", "effect": "NoSchedule"}]}),
+    manifest("v1", "Node", spec={"providerID": "parity://node"}),
     manifest("v1", "PersistentVolume", spec={
         "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/tmp"}}),
     manifest("v1", "PersistentVolumeClaim", spec=CLAIM),
