@@ -126,7 +126,8 @@ async fn everything_that_discovery_lists_is_served() {
 async fn writes_report_conflicts_causes_and_warnings() {
     let bed = Bed::start().await;
     let (rest, path) = (Rest::admin(&bed), format!("{MAPS}/a"));
-    rest.post(&format!("{MAPS}?dryRun=All"), &config("a")).await.expect(201);
+    let dry = rest.post(&format!("{MAPS}?dryRun=All"), &config("a")).await.expect(201);
+    assert_eq!((&dry["metadata"]["name"], dry["metadata"].get("resourceVersion")), (&json!("a"), None));
     assert_eq!(rest.get(&path).await.expect(404)["details"], json!({"name": "a", "kind": "configmaps"}));
     rest.post(&format!("{MAPS}?dryRun=Some"), &config("a")).await.expect(422);
 
@@ -217,6 +218,7 @@ async fn watches_send_initial_events_changes_and_bookmarks() {
     assert_eq!((&end["type"], &end["object"]["kind"]), (&json!("BOOKMARK"), &json!("ConfigMap")));
     assert_eq!(end["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
 
+    assert_eq!(rest.get(&format!("{MAPS}/a?watch=true")).await.expect(200), created, "only collections are watched");
     rest.patch(&format!("{MAPS}/a"), MERGE, &json!({"data": {"k": "w"}})).await.expect(200);
     let unlabeled = json!({"metadata": {"labels": null}});
     rest.patch(&format!("{MAPS}/a"), MERGE, &unlabeled).await.expect(200);

@@ -95,7 +95,9 @@ impl Route {
     pub fn verb(&self, method: &Method, query: &Query) -> Result<Verb> {
         let collection = self.name.is_empty();
         Ok(match *method {
-            Method::GET | Method::HEAD if self.subresource.is_empty() && (self.watch || query.flag("watch")) => {
+            Method::GET | Method::HEAD
+                if (self.watch && self.subresource.is_empty()) || (collection && query.flag("watch")) =>
+            {
                 Verb::Watch
             }
             _ if self.watch => return Err(Error::method_not_allowed()),
