@@ -316,6 +316,39 @@ async fn pods_are_bound_updated_and_evicted_through_subresources() {
 }
 
 #[tokio::test]
+async fn autoscalers_are_also_served_as_v1() {
+    let bed = Bed::start().await;
+    let rest = Rest::admin(&bed);
+    let all = |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers");
+    let (v1, v2) = (format!("{}/web", all("v1")), format!("{}/web", all("v2")));
+    let spec = json!({"maxReplicas": 3, "minReplicas": 1, "targetCPUUtilizationPercentage": 50,
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}});
+    let manifest = json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler",
+        "metadata": {"name": "web"}, "spec": spec});
+    let created = rest.post(&all("v1"), &manifest).await.expect(201);
+    assert_eq!((&created["apiVersion"], &created["spec"]), (&manifest["apiVersion"], &spec));
+
+    let apply = format!("{v1}?fieldManager=test&force=true");
+    let replace = json!([{"op": "replace", "path": "/spec/targetCPUUtilizationPercentage", "value": 70}]);
+    for (path, content_type, patch, expected) in [
+        (&v1, MERGE, json!({"spec": {"targetCPUUtilizationPercentage": 60}}), 60),
+        (&v1, "application/json-patch+json", replace, 70),
+        (&v1, MERGE, json!({"spec": {"targetCPUUtilizationPercentage": null}}), 80),
+        (&apply, "application/apply-patch+yaml", manifest.clone(), 50),
+    ] {
+        rest.patch(path, content_type, &patch).await.expect(200);
+        let stored = rest.get(&v2).await.expect(200);
+        assert_eq!(stored["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], expected);
+    }
+
+    let behavior = json!({"spec": {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 5}}}});
+    rest.patch(&v2, MERGE, &behavior).await.expect(200);
+    assert_eq!(rest.get(&all("v1")).await.expect(200)["items"][0]["spec"], spec);
+    let refused = rest.put(&v1, &manifest).await.expect(400);
+    assert!(refused["message"].as_str().unwrap().contains("autoscaling/v2"), "{refused}");
+}
+
+#[tokio::test]
 async fn a_namespace_stays_until_it_is_finalized() {
     let bed = Bed::start().await;
     let (rest, path) = (Rest::admin(&bed), "/api/v1/namespaces/team");

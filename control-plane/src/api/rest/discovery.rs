@@ -127,7 +127,8 @@ fn entries_of(kind: Resource) -> impl Iterator<Item = Entry> {
             _ => entry,
         }
     });
-    std::iter::once(main).chain(parts)
+    let older = (kind == Resource::HorizontalPodAutoscaler).then_some(Entry { version: "v1", ..main });
+    std::iter::once(main).chain(parts).chain(older)
 }
 
 /// Everything that is served.

@@ -5,6 +5,7 @@
 //! sent as a `Status` object.
 
 mod access;
+mod autoscaling_v1;
 mod body;
 mod delete;
 mod discovery;

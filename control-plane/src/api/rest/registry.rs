@@ -11,6 +11,11 @@ pub(super) async fn resolve(state: &State, route: &Route) -> Result<Resource> {
     if (&*route.group, &*route.version, &*route.resource) == (super::events::GROUP, "v1", "events") {
         return Ok(Resource::Event);
     }
+    if (&*route.group, &*route.version, &*route.resource, &*route.subresource)
+        == ("autoscaling", "v1", "horizontalpodautoscalers", "")
+    {
+        return Ok(Resource::HorizontalPodAutoscaler);
+    }
     let unsupported = || unsupported_group(&route.group).map(|why| Error::new(StatusCode::NOT_FOUND, "NotFound", why));
     let kind = state.ops.resolve(&route.group, &route.version, &route.resource).await?;
     kind.ok_or_else(|| unsupported().unwrap_or_else(Error::no_route))

@@ -100,6 +100,9 @@ async fn resource(state: &State, request: Request, route: &Route, verb: Verb) ->
         (super::events::GROUP, "events", "") => {
             stored(state, super::events::to_core(request, verb).await?, route, verb).await
         }
+        ("autoscaling", "horizontalpodautoscalers", "") if route.version == "v1" => {
+            stored(state, super::autoscaling_v1::to_v2(state, request, route, verb).await?, route, verb).await
+        }
         (metrics::GROUP, _, _) => metrics::serve(state, request, route, verb).await,
         ("", "bindings", "") | ("", "pods", "binding") => subresources::bind(state, request, route, verb).await,
         ("", "pods", "eviction") => subresources::evict(state, request, route, verb).await,

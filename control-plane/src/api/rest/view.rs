@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::{AnyObject, Resource};
 
-use super::{Error, Request, Result, Route, events};
+use super::{Error, Request, Result, Route, autoscaling_v1, events};
 use crate::api::ops::ApiError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,12 +26,16 @@ enum RowObject {
     Object,
 }
 
+type Conversion = fn(&[u8]) -> serde_json::Result<Bytes>;
+
 /// The representation that a client asked for.
 #[derive(Clone, Debug)]
 pub(super) struct View {
     kind: Resource,
     /// That of the request's path.
     api_version: String,
+    /// From the stored version to that one.
+    convert: Option<Conversion>,
     shape: Shape,
     /// The `apiVersion` of Tables and metadata.
     meta_version: &'static str,
@@ -97,12 +101,18 @@ impl View {
         // A Scale has no columns.
         let is_scale_table = route.subresource == "scale" && matches!(shape, Shape::Table(_));
         let shape = if is_scale_table { Shape::Object } else { shape };
-        Ok(Self { kind, api_version: route.api_version(), shape, meta_version })
+        let api_version = route.api_version();
+        let convert: Option<Conversion> = match api_version.as_str() {
+            events::API_VERSION => Some(events::from_core),
+            autoscaling_v1::API_VERSION => Some(autoscaling_v1::from_v2),
+            _ => None,
+        };
+        Ok(Self { kind, api_version, convert, shape, meta_version })
     }
 
     /// One stored object as a response or a watch event.
     pub fn object(&self, json: Bytes, revision: u64) -> Result<Bytes> {
-        if self.shape == Shape::Object && self.api_version != events::API_VERSION {
+        if self.shape == Shape::Object && self.convert.is_none() {
             return Ok(json);
         }
         let is_table = matches!(self.shape, Shape::Table(_));
@@ -174,10 +184,9 @@ impl View {
     }
 
     fn write_object(&self, out: &mut Vec<u8>, json: &[u8]) -> Result<()> {
-        if self.api_version == events::API_VERSION {
-            out.extend_from_slice(&events::from_core(json).map_err(corrupt)?);
-        } else {
-            out.extend_from_slice(json);
+        match self.convert {
+            Some(convert) => out.extend_from_slice(&convert(json).map_err(corrupt)?),
+            None => out.extend_from_slice(json),
         }
         Ok(())
     }
