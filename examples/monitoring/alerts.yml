@@ -35,6 +35,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Member {{ $labels.member }} does not answer the leader."
+      - alert: TrellisMemberDiskFull
+        expr: trellis_raft_disk_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The member on {{ $labels.instance }} refuses writes because its disk is full."
       - alert: TrellisFrequentElections
         expr: max(delta(trellis_raft_term[15m])) > 4
         labels: {severity: warning}

@@ -56,12 +56,14 @@ impl Lab {
         assert!(matches!(done, Written::Done(_)), "{done:?}");
     }
 
-    /// Pods bound, by node.
+    /// Pods bound, by node, without those that are marked as lost.
     fn bound(&self) -> BTreeMap<String, usize> {
         let (lists, _) = self.backend.store().list_kinds(&[("", "Pod")]);
         let mut out = BTreeMap::new();
         for pod in &lists[0] {
-            if let Some(n) = pod.object.index.field("spec.nodeName") {
+            if let Some(n) = pod.object.index.field("spec.nodeName")
+                && !trellis_model::node_loss::is_lost(&serde_json::from_slice(&pod.object.json).unwrap())
+            {
                 *out.entry(n.to_owned()).or_default() += 1;
             }
         }

@@ -21,6 +21,11 @@ pub async fn collect(consensus: &Consensus, metrics: &mut Metrics) {
     metrics.gauge("trellis_raft_last_log_index", "The last entry in the log", raft.last_log_index.unwrap_or(0));
     metrics.gauge("trellis_raft_applied_index", "The last entry applied to the store", raft.applied_index.unwrap_or(0));
     metrics.gauge("trellis_raft_snapshot_index", "The last entry in the snapshot", raft.snapshot_index.unwrap_or(0));
+    metrics.gauge(
+        "trellis_raft_disk_full",
+        "Whether this member refuses writes for lack of space",
+        consensus.disk_full().is_some(),
+    );
     metrics.gauge("trellis_store_revision", "The revision of the last change", store.revision);
     metrics.gauge("trellis_store_objects", "Stored objects", store.objects);
     metrics.gauge("trellis_store_object_bytes", "The size of the stored objects", store.object_bytes);

@@ -11,12 +11,15 @@ pub(super) async fn live() -> Response {
     response::text(StatusCode::OK, "ok")
 }
 
-/// Succeeds only if a quorum confirms that this member can serve a linearizable read.
+/// See [`crate::monitoring::ready`].
 pub(super) async fn ready(extract::State(state): extract::State<Arc<State>>) -> Result<Response> {
     let _permit = state.limits.anonymous()?;
     // The caller may be anonymous, so the details are only on the member's loopback port.
     Ok(match crate::monitoring::ready(&state.consensus).await {
         Ok(()) => response::text(StatusCode::OK, "ok"),
-        Err(_) => response::text(StatusCode::SERVICE_UNAVAILABLE, "not ready: this member cannot reach a quorum\n"),
+        Err(_) => response::text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "not ready: this member cannot reach a quorum, or its disk is full\n",
+        ),
     })
 }
