@@ -44,11 +44,25 @@ async fn renew(step: &Step, tokens: &mut Tokens) {
     }
 }
 
-/// Makes all volumes ready; what it answers is to be held for [`keep_fresh`].
-pub async fn prepare(step: &Step) -> Result<Sources, String> {
+async fn cached_tokens(step: &Step) -> Tokens {
+    Tokens::cached(step.ctx.conn.clone(), Arc::clone(step.ctx.refs.kept()), Arc::clone(&step.pod)).await
+}
+
+/// [`prepare_sources`] with the result that [`keep_fresh`] takes.
+pub async fn prepare(step: &Step) -> Result<Held, String> {
+    prepare_sources(step).await.map(|sources| sources.held)
+}
+
+/// [`keep_sources_fresh`] with the tokens in the disk cache.
+pub async fn keep_fresh(step: Step, held: Held, object: watch::Receiver<Arc<Pod>>) {
+    let tokens = cached_tokens(&step).await;
+    keep_sources_fresh(step, Sources { held, tokens }, object).await;
+}
+
+/// Makes all volumes ready; what it answers is to be held for [`keep_sources_fresh`].
+pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let mut held = step.ctx.refs.hold(step.namespace(), volume::references(&step.pod));
-    let mut tokens =
-        Tokens::cached(step.ctx.conn.clone(), Arc::clone(step.ctx.refs.kept()), Arc::clone(&step.pod)).await;
+    let mut tokens = cached_tokens(step).await;
     renew(step, &mut tokens).await;
     let refs = with_tokens(held.get().await?, step, &tokens);
     let (ctx, links) = (&step.ctx, step.dir.volumes());
@@ -62,7 +76,7 @@ pub async fn prepare(step: &Step) -> Result<Sources, String> {
 }
 
 /// Rewrites what changed, as long as it is polled; `object` has the Pod as it is now.
-pub async fn keep_fresh(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
+pub async fn keep_sources_fresh(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
     let Sources { mut held, mut tokens } = sources;
     if held.is_empty() && !volume::show_pod(&step.pod) && !tokens::are_needed(&step.pod) {
         return;

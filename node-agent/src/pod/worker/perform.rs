@@ -94,13 +94,13 @@ impl Worker {
         // Stays as long as the Pod does where its content may change.
         self.refresher = Some(self.tasks.spawn(async move {
             let prepared = match steps::image_volumes::mount_all(&snapshot, retry).await {
-                Ok(()) => volumes::prepare(&snapshot).await,
+                Ok(()) => volumes::prepare_sources(&snapshot).await,
                 Err(message) => Err(message),
             };
             match prepared {
                 Ok(sources) => {
                     drop(tx.send(Message::Event(Event::VolumesReady)).await);
-                    volumes::keep_fresh(snapshot, sources, object).await;
+                    volumes::keep_sources_fresh(snapshot, sources, object).await;
                 }
                 Err(message) => drop(tx.send(Message::Event(Event::VolumesFailed { message })).await),
             }
