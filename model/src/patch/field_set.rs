@@ -8,6 +8,9 @@ use serde_json::{Map, Value};
 /// Paths are cut off at this depth when encoded, so that an object with its `managedFields` can be parsed again.
 const MAX_DEPTH: usize = 100;
 
+/// Paths in messages are cut off at this length.
+const MAX_PATH_BYTES: usize = 1024;
+
 /// A trie of paths. A step is `f:NAME` for a field, `k:{KEYS}` for a list item with keys, or `v:VALUE` for an item of
 /// a set. No child is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,14 +87,17 @@ impl FieldSet {
         both
     }
 
-    /// Every path, in the notation of conflict messages: `.spec.containers[name="web"].image`.
-    pub fn paths(&self) -> Vec<String> {
+    /// The first `limit` paths, in the notation of conflict messages: `.spec.containers[name="web"].image`.
+    pub fn paths(&self, limit: usize) -> Vec<String> {
         let mut paths = Vec::new();
-        self.collect_paths("", &mut paths);
+        self.collect_paths("", limit, &mut paths);
         paths
     }
 
-    fn collect_paths(&self, prefix: &str, paths: &mut Vec<String>) {
+    fn collect_paths(&self, prefix: &str, limit: usize, paths: &mut Vec<String>) {
+        if paths.len() == limit {
+            return;
+        }
         if self.member {
             paths.push(prefix.to_owned());
         }
@@ -108,7 +114,7 @@ impl FieldSet {
                 ("v", value) => write!(path, "[={value}]"),
                 (_, index) => write!(path, "[{index}]"),
             };
-            child.collect_paths(&path, paths);
+            child.collect_paths(&path[..path.floor_char_boundary(MAX_PATH_BYTES)], limit, paths);
         }
     }
 

@@ -11,6 +11,8 @@ use super::structured::{Difference, ambiguous_item, compare, extract, fields_of,
 use crate::apply::{LAST_APPLIED, last_applied, noted};
 use crate::schema::Schema;
 
+/// Most conflicts that one error names.
+const MAX_CONFLICTS: usize = 500;
 /// Most entries for ordinary updates; older ones are merged into one.
 const MAX_UPDATERS: usize = 10;
 const MERGED_UPDATERS: &str = "ancient-changes";
@@ -208,13 +210,15 @@ impl Ownership {
 
     /// Whether two lists of entries differ in nothing but times and order.
     pub fn same_owners(a: &[ManagedFieldsEntry], b: &[ManagedFieldsEntry]) -> bool {
-        let same = |a: &ManagedFieldsEntry, b: &ManagedFieldsEntry| {
-            (&a.manager, &a.operation, &a.api_version, &a.subresource, &a.fields_v1)
-                == (&b.manager, &b.operation, &b.api_version, &b.subresource, &b.fields_v1)
-        };
-        let covers =
-            |a: &[ManagedFieldsEntry], b: &[ManagedFieldsEntry]| a.iter().all(|a| b.iter().any(|b| same(a, b)));
-        a.len() == b.len() && covers(a, b) && covers(b, a)
+        fn identity(entry: &ManagedFieldsEntry) -> [&Option<String>; 4] {
+            [&entry.manager, &entry.operation, &entry.api_version, &entry.subresource]
+        }
+        let [a, b] = [a, b].map(|entries| {
+            let mut owners: Vec<_> = entries.iter().map(|entry| (identity(entry), &entry.fields_v1)).collect();
+            owners.sort_by_key(|(identity, _)| *identity);
+            owners
+        });
+        a == b
     }
 
     /// Whether no manager is recorded.
@@ -302,7 +306,7 @@ impl Ownership {
             }
             let mut conflicts = Vec::new();
             for entry in others() {
-                let fields = entry.fields.intersection(&contested).paths();
+                let fields = entry.fields.intersection(&contested).paths(MAX_CONFLICTS - conflicts.len());
                 conflicts.extend(fields.into_iter().map(|field| Conflict { manager: entry.to_string(), field }));
             }
             if !conflicts.is_empty() {
