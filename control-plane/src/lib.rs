@@ -21,3 +21,7 @@ pub mod settings;
 mod simulation;
 pub mod storage;
 pub mod store;
+
+/// The stack size of threads that decode objects; only the pages in use take memory. A CRD's schema is recursive,
+/// and at the deepest nesting that the JSON parser accepts it overflows the default of 2 MiB.
+pub const THREAD_STACK_BYTES: usize = 32 << 20;

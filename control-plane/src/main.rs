@@ -6,6 +6,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
+use trellis_control_plane::THREAD_STACK_BYTES;
 use trellis_control_plane::config::{Args, LogFormat, Settings};
 use trellis_control_plane::run::{self, RunError};
 use trellis_proto::service::{READY, STOPPING, notify};
@@ -38,7 +39,13 @@ fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, |n| n.get() / 2).max(1)
 }
 
+/// The main thread's stack size depends on the environment, so the work runs on another thread.
 fn main() -> anyhow::Result<()> {
+    let thread = std::thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(start)?;
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn start() -> anyhow::Result<()> {
     // Where a machine gives them unasked, they nearly double what an idle member takes.
     let small_pages = rustix::thread::disable_transparent_huge_pages(true);
     let Arguments { args, metrics_address } = Arguments::parse();
@@ -62,7 +69,7 @@ fn main() -> anyhow::Result<()> {
             runtime
         }
     };
-    runtime.enable_all().build()?.block_on(serve(args, metrics_address))
+    runtime.thread_stack_size(THREAD_STACK_BYTES).enable_all().build()?.block_on(serve(args, metrics_address))
 }
 
 async fn serve(args: Args, metrics_address: monitoring::Address) -> anyhow::Result<()> {

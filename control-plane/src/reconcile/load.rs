@@ -124,14 +124,16 @@ pub(super) async fn load<R: Reader>(store: &Store, make: impl Fn() -> R) -> (R, 
 
 async fn attempt<R: Reader>(store: Store, reader: R) -> Result<(R, Watcher), LoadError> {
     let (tell, told) = oneshot::channel();
-    std::thread::Builder::new().name("controllers-load".to_owned()).spawn(move || {
-        yield_to_calls();
-        let done = List::begin(store, reader).and_then(|list| list.run(|| !tell.is_closed()));
-        if let Some(done) = done.transpose() {
-            // Whoever asked may have turned away just now.
-            drop(tell.send(done));
-        }
-    })?;
+    std::thread::Builder::new().name("controllers-load".to_owned()).stack_size(crate::THREAD_STACK_BYTES).spawn(
+        move || {
+            yield_to_calls();
+            let done = List::begin(store, reader).and_then(|list| list.run(|| !tell.is_closed()));
+            if let Some(done) = done.transpose() {
+                // Whoever asked may have turned away just now.
+                drop(tell.send(done));
+            }
+        },
+    )?;
     told.await.map_err(|_| LoadError::Panicked)?
 }
 

@@ -145,8 +145,19 @@ async fn invalid_definitions_webhooks_and_aggregation_are_refused() {
     let webhooks = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     says(&rest.post(webhooks, &json!({})).await.expect(404), "admission webhooks");
     says(&rest.post("/apis/apiregistration.k8s.io/v1/apiservices", &json!({})).await.expect(404), "API aggregation");
+}
 
-    // The deepest schema that fits in a request must not overflow the stack.
+#[test]
+fn the_deepest_schema_that_fits_in_a_request_does_not_overflow_the_stack() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.thread_stack_size(trellis_control_plane::THREAD_STACK_BYTES).enable_all().build().unwrap();
+    let thread = std::thread::Builder::new().stack_size(trellis_control_plane::THREAD_STACK_BYTES);
+    thread.spawn(move || runtime.block_on(install_deep_schema())).unwrap().join().unwrap();
+}
+
+async fn install_deep_schema() {
+    let (_bed, rest) = start().await;
+    let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
     let deep = (0..88).fold(json!({"type": "string"}), |inner, _| json!({"type": "array", "items": inner}));
     let mut crd = definition();
     *crd.pointer_mut(&format!("{spec}/properties"))
