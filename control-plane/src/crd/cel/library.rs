@@ -73,6 +73,14 @@ fn refusal(function: &str, values: &[&Value]) -> Option<&'static str> {
             let digits = |rest: &str| rest.bytes().take_while(u8::is_ascii_digit).count();
             template.split("%.").skip(1).any(|rest| digits(rest) > 2).then_some("the precision is above 99")
         }
+        ("sum", [Value::List(items), ..]) => {
+            let fits = items.iter().try_fold((0_i64, 0_u64), |(signed, unsigned), item| match item {
+                Value::Int(n) => Some((signed.checked_add(*n)?, unsigned)),
+                Value::UInt(n) => Some((signed, unsigned.checked_add(*n)?)),
+                _ => Some((signed, unsigned)),
+            });
+            fits.is_none().then_some("the sum overflows")
+        }
         ("sort", [Value::List(items), ..]) => {
             let comparable = |item: &Value| {
                 std::mem::discriminant(item) == std::mem::discriminant(&items[0]) && item.partial_cmp(item).is_some()
