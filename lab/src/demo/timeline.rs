@@ -302,7 +302,7 @@ mod tests {
                 (2, "suspected: a neighbour's probes of n4 go unanswered"),
                 (4, "known: a first node takes n4 for dead"),
                 (6, "known to all 2 others"),
-                (7, "the control plane agrees: n4 is Unknown, its Pods are evicted"),
+                (7, "the control plane agrees: n4 is Unknown, its Pods are replaced"),
                 (12, "rebound: web-new to n2"),
                 (13, "running: web-new is Ready on n2"),
             ]

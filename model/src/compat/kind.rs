@@ -147,6 +147,8 @@ mod tests {
         let e = Kind::from_api_version_kind("example.com/v1", "Widget").unwrap_err();
         let text = e.to_string();
         assert!(text.starts_with("no matches for kind \"Widget\" in version \"example.com/v1\""), "{text}");
+        assert!(text.contains("CustomResourceDefinition"), "{text}");
+        let text = Kind::from_api_version_kind("apps/v1", "Widget").unwrap_err().to_string();
         assert!(text.contains("Deployment (apps/v1)"), "{text}");
     }
 }

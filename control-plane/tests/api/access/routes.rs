@@ -190,6 +190,12 @@ fn messages(service: &str, method: &str) -> Vec<Vec<u8>> {
             let delete = |key| api::write_request::Write::Delete(api::DeleteRequest { key, ..Default::default() });
             keys.map(|key| api::WriteRequest { id: 1, write: Some(delete(key)) }.encode_to_vec()).collect()
         }
+        ("Discovery", "GetSchema") => {
+            vec![
+                api::GetSchemaRequest { group: String::new(), version: "v1".into(), kind: "Pod".into() }
+                    .encode_to_vec(),
+            ]
+        }
         // Each of their requests has the key as its first field.
         ("Resources" | "Discovery" | "Evictions", _) => {
             keys.map(|key| api::GetRequest { key, consistency: 0 }.encode_to_vec()).collect()
@@ -228,7 +234,7 @@ async fn no_grpc_method_is_open_to_invalid_or_unprivileged_credentials() {
                     "{path}, credential {i}"
                 );
             }
-            let is_open = matches!((service, method), ("Cluster", "Status") | ("Discovery", "Discover"));
+            let is_open = matches!((service, method), ("Cluster", "Status") | ("Discovery", "Discover" | "GetSchema"));
             for message in messages {
                 let expected = if is_open { Code::Ok } else { Code::PermissionDenied };
                 assert_eq!(client.grpc(&path, &unprivileged, &message).await, expected, "{path} {message:?}");
