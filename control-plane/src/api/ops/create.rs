@@ -222,7 +222,7 @@ pub(super) fn place(object: &mut AnyObject, target: &Target) -> Result<Target, A
     Ok(Target { kind, namespace, name })
 }
 
-fn agree(what: &str, asked: &str, said: Option<&str>) -> Result<String, ApiError> {
+pub(super) fn agree(what: &str, asked: &str, said: Option<&str>) -> Result<String, ApiError> {
     let said = said.unwrap_or_default();
     if !asked.is_empty() && !said.is_empty() && asked != said {
         return Err(ApiError::BadRequest(format!(

@@ -168,6 +168,7 @@ impl Ops {
         fields: &FieldOptions,
     ) -> Result<Answer, ApiError> {
         let write = Write::new(target.kind, part, Form::Whole, body, fields)?;
+        super::create::agree("name", &target.name, write.body.value["metadata"]["name"].as_str())?;
         match self.modify_part(&Call { caller, target, options }, part, &write).await {
             Err(ApiError::NotFound { .. })
                 if part == Part::Main && write.revision().is_none() && update_creates(target.kind) =>
