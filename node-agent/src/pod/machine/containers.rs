@@ -201,6 +201,7 @@ impl Machine {
         let label = format!("{}_{}({})", self.plan.name, self.plan.namespace, self.plan.uid);
         let ending = self.ending.is_some();
         let policy = self.plan.restart;
+        let fenceable = self.fenceable;
         let Some(c) = self.find(container).filter(|c| c.is_current(attempt) && c.alive()) else {
             return;
         };
@@ -220,6 +221,9 @@ impl Machine {
             c.crashed = false;
             c.crash_backoff.reset();
         }
+        // Fencing is not a crash. The minimum run time keeps a container that kills itself from restarting in a loop.
+        let killed = exit.code == 128 + 9 && !exit.oom_killed && c.stopping.is_none();
+        let fenced = fenceable && killed && ran.as_secs() >= 1;
         c.id.clear();
         let ended = Ended { exit, reason: reason.to_owned(), id: id.to_owned() };
         c.config_error = None;
@@ -228,7 +232,7 @@ impl Machine {
         c.probe_ready = false;
         let again = !ending && advance::restarts(c, &ended, policy);
         c.state = State::Ended(ended.clone());
-        if !again || c.replaced {
+        if !again || c.replaced || fenced {
             return;
         }
         if !c.crashed {

@@ -60,6 +60,8 @@ const EVICTION_GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct Machine {
     pub(crate) plan: PodPlan,
+    /// The Pod has `trellis.dev/fence-after`, so its shim may kill its containers.
+    pub(crate) fenceable: bool,
     pub(crate) containers: Vec<Record>,
     pub(crate) addresses: Vec<String>,
     /// What a finished Pod had: status goes on showing it, as in Kubernetes.
@@ -108,6 +110,7 @@ impl Machine {
         }
         Self {
             plan,
+            fenceable: false,
             containers,
             addresses: Vec::new(),
             released: Vec::new(),

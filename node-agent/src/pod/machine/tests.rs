@@ -168,6 +168,22 @@ fn host_network_pods_are_not_attached() {
 }
 
 #[test]
+fn fencing_does_not_count_towards_the_crash_backoff() {
+    let mut m = running(RestartPolicy::Always);
+    m.fenceable = true;
+    for attempt in 0..6 {
+        let now = f64::from(attempt + 1) * 10.0;
+        // The last one is a real crash, and as the first it restarts at once too.
+        let code = if attempt < 5 { 137 } else { 1 };
+        assert_eq!(acts(m.on_event(exited("a", attempt, code, now), at(now))), [image("a")]);
+        assert_eq!(acts(m.on_event(ready("a"), at(now))), [start("a", attempt + 1)]);
+        m.on_event(started("a", attempt + 1, now), at(now));
+    }
+    m.on_event(exited("a", 6, 1, 70.0), at(70.0));
+    assert_eq!(reason(&m, "a"), "CrashLoopBackOff");
+}
+
+#[test]
 fn crashes_restart_at_once_then_back_off_and_reset_after_ten_minutes() {
     let mut m = running(RestartPolicy::Always);
     let effects = acts(m.on_event(exited("a", 0, 1, 1.0), at(1.0)));

@@ -131,6 +131,7 @@ impl Worker {
     }
 
     async fn run(mut self) {
+        self.machine.fenceable = trellis_model::node_loss::fence_after(&self.pod.metadata).is_some();
         let first = match self.deletion() {
             // Before anything is begun: a Pod that is to go must not start first.
             _ if self.gone => Event::Gone,
