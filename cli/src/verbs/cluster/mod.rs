@@ -32,7 +32,9 @@ pub const EXAMPLES: &str = "Examples:
   sudo trellis cluster join --token trellis.v1.… --server 192.168.1.10
   trellis cluster status
   trellis cluster status --check       # exits with 1 if the cluster is unhealthy
+  trellis cluster settings get
   trellis cluster settings set node-lost-timeout=10m
+  trellis cluster settings reset node-lost-timeout
   trellis cluster members -o json
   trellis cluster remove n3            # then stop its control plane and delete its data
   trellis cluster add n3               # a machine that was unreachable when it joined
@@ -40,6 +42,9 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster backup home.backup
   sudo trellis cluster restore home.backup
   sudo trellis cluster recover         # on a surviving member, after the majority is lost for good
+  trellis cluster replace n3           # lets another machine join under that name
+  trellis cluster admin list
+  trellis cluster admin create backup-job --context-out backup-job.json
   trellis cluster admin revoke admin   # after a certificate was lost; replaces your own
   sudo trellis cluster context         # on a member, to recover administrator access";
 
