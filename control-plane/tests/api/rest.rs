@@ -74,6 +74,7 @@ async fn only_a_machines_grpc_connection_is_closed_for_missing_a_ping() {
     let bed = Bed::start().await;
     let agent = Rest::as_identity(&bed, &Identity::Agent("n1".into()));
     // Never answers, and ends when the server closes the connection.
+    #[allow(clippy::async_yields_async, reason = "the caller decides when to wait for the task")]
     let silent = async |client: Rest| {
         let mut stream = client.connect().await;
         stream.write_all(PREFACE_AND_SETTINGS).await.unwrap();
