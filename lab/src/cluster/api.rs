@@ -40,7 +40,7 @@ pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
         "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => "apps",
         "Job" | "CronJob" => "batch",
         "HorizontalPodAutoscaler" => "autoscaling",
-        "NetworkPolicy" => "networking.k8s.io",
+        "NetworkPolicy" | "Ingress" => "networking.k8s.io",
         "EndpointSlice" => "discovery.k8s.io",
         _ => "",
     };

@@ -129,7 +129,7 @@ pub fn through_any_member(cluster: &mut Cluster) -> Outcome {
 
 const COUNTER: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"counter","labels":{"app":"counter"}},
 "spec":{"terminationGracePeriodSeconds":0,"containers":[{"name":"c","image":"trellis.local/demo/web:1",
-"command":["sh","-c","i=0; while [ $i -lt 20 ]; do i=$((i+1)); echo line $i; done; test -e /tmp/x; sleep 1; exit 3"]}]}}"#;
+"command":["sh","-c","i=0; while [ $i -lt 20 ]; do i=$((i+1)); echo line $i; done; until test -e /tmp/end; do sleep 1; done; exit 3"]}]}}"#;
 
 pub fn logs_options(cluster: &mut Cluster) -> Outcome {
     cluster.import_web_image();
@@ -144,6 +144,7 @@ pub fn logs_options(cluster: &mut Cluster) -> Outcome {
     assert_eq!(tail, "line 19\nline 20\n");
     let stamped = cluster.trellis(&["logs", "counter", "--tail", "1", "--timestamps"]).ok();
     assert!(stamped.starts_with("20") && stamped.contains("Z line 20"), "{stamped}");
+    cluster.trellis(&["exec", "counter", "--", "touch", "/tmp/end"]);
     // It ends with code 3 and is started again: its lines are "previous" then.
     let restarted = || {
         let pod = cluster.api.get("Pod", "default", "counter").unwrap().unwrap();
