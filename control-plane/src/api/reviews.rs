@@ -83,6 +83,10 @@ pub(super) fn parse<T: DeserializeOwned>(group: &str, kind: &str, json: &[u8]) -
     }
     let or_empty = |value: &Value| if value.is_null() { json!({}) } else { value.clone() };
     (object["metadata"], object["spec"]) = (or_empty(&sent["metadata"]), or_empty(&sent["spec"]));
+    // A derived struct also decodes from an array, and setting a field of an array panics.
+    if !object["spec"].is_object() {
+        return Err(bad("spec must be a JSON object".into()));
+    }
     let spec = T::deserialize(&object["spec"]).map_err(|e| bad(format!("spec: {e}")))?;
     Ok((object, spec))
 }

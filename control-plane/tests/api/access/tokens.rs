@@ -86,3 +86,9 @@ async fn every_member_accepts_a_token_also_after_a_restart_but_no_other_cluster(
     let (other, _) = start().await;
     whoami(&Rest::anonymous(&other).token(&token)).await.expect(401);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_request_whose_spec_is_an_array_is_refused() {
+    let (_bed, admin) = start().await;
+    request_token(&admin, "default", json!([null, null, null])).await.expect(400);
+}
