@@ -67,7 +67,9 @@ async fn authenticated(
     };
 
     // The request counts against the limits until its response has been sent.
-    let buffered = usize::try_from(response.body().size_hint().lower()).unwrap_or(usize::MAX);
+    // A proxied body is not buffered: its size hint is the Pod's Content-Length.
+    let buffered = if long_running { 0 } else { response.body().size_hint().lower() };
+    let buffered = usize::try_from(buffered).unwrap_or(usize::MAX);
     let held = (permit, state.limits.unread(caller, buffered)?);
     Ok(response.map(|body| {
         Body::new(body.map_err(move |error| {
