@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
+use trellis_model::Resource;
 use trellis_proto::api::{self, write_reply::Result as Outcome, write_request::Write};
 use trellis_proto::server::PeerInfo;
 
@@ -21,8 +22,8 @@ use crate::api::cluster::refuse_replaced;
 use crate::api::limits::{Calls, Limits, Permit};
 use crate::api::ops::admit::subresource;
 use crate::api::ops::delete::DeleteArgs;
-use crate::api::ops::{ApiError, Effect, Ops, WriteOptions};
-use crate::auth::Caller;
+use crate::api::ops::{Answer, ApiError, Effect, Ops, WriteOptions};
+use crate::auth::{Caller, access_to};
 use crate::raft::Leadership;
 
 /// Writes of one stream at once: an eighth of what a client may have under way; more wait in the
@@ -86,7 +87,11 @@ impl Writes {
             foreground: r.foreground,
         };
         let caller = &authorized(&self.ops, caller, "delete", &target, "").await?;
-        let done = self.ops.delete(caller, &target, &args, &options).await.map_err(status)?;
+        let mut done = self.ops.delete(caller, &target, &args, &options).await.map_err(status)?;
+        // Otherwise the right to delete a Secret, with a dry run, would be the right to read it.
+        if target.kind == Resource::Secret && self.ops.decide(caller, &access_to("get", &target, "")).await.is_none() {
+            done.answer = Answer::of_gone(&target);
+        }
         Ok(api::DeleteReply { object: Some(object(done.answer)), removed: done.removed })
     }
 

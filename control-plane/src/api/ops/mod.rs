@@ -149,7 +149,7 @@ pub struct Answer {
 
 impl Answer {
     /// To a write that was done before and whose object is gone: its identity is all that is known.
-    fn of_gone(target: &Target) -> Self {
+    pub(crate) fn of_gone(target: &Target) -> Self {
         let Target { kind, namespace, name } = target;
         let mut object =
             serde_json::json!({"apiVersion": kind.api_version(), "kind": kind.name(), "metadata": {"name": name}});

@@ -236,3 +236,15 @@ async fn bindings_do_not_change_the_rights_of_node_certificates() {
         assert_eq!(code(create(&bed.client(&identity), "ConfigMap", &config("a")).await), Code::PermissionDenied);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_a_secret_does_not_reveal_it() {
+    let (bed, admin) = start().await;
+    let secret = object("v1", "Secret", "s", json!({"data": {"password": "c2VjcmV0"}}));
+    admin.post(&format!("{CORE}/secrets"), &secret).await.expect(201);
+    grant(&admin, "jane", false, json!([rule(&["delete"], "", &["secrets"])])).await;
+    let (_, grpc) = user(&bed, "jane", &[]).await;
+    let request = api::DeleteRequest { key: key("", "Secret", "default", "s"), dry_run: true, ..Default::default() };
+    let reply = api::resources_client::ResourcesClient::new(grpc.chan()).delete(request).await.unwrap().into_inner();
+    assert!(!String::from_utf8_lossy(&reply.object.unwrap().json).contains("c2VjcmV0"));
+}
