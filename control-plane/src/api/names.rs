@@ -14,6 +14,7 @@
 //! | `locked-out/<name>` | the record of a member that a recovery or restore left out |
 //! | `replaceable/<node>` | empty; the next machine to join under the name takes over its Node |
 //! | `administrators/<name>` | when an administrator was revoked and the keys issued since, JSON |
+//! | `revoked-users/<name>` | the keys issued to a user since the last revocation, one per line |
 
 use crate::store::{Op, Store, SysWhen};
 
@@ -78,4 +79,9 @@ pub fn replaceable(node: &str) -> String {
 /// An administrator.
 pub fn administrator(name: &str) -> String {
     format!("administrators/{name}")
+}
+
+/// A user whose certificates were revoked.
+pub fn revoked_user(name: &str) -> String {
+    format!("revoked-users/{name}")
 }

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Extensions, Request, Status};
 use trellis_proto::api::access_client::AccessClient;
-use trellis_proto::api::{AccessReply, ReviewRequest};
+use trellis_proto::api::recovery_client::RecoveryClient;
+use trellis_proto::api::{AccessReply, ReviewRequest, RevokeUserRequest};
 
 use crate::cli::Global;
 use crate::error::CliError;
@@ -21,7 +22,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis auth can-i --list --as=system:serviceaccount:default:app
   trellis auth whoami
   trellis auth create-user jane --group=developers --duration=720h
-  trellis auth create-user jane -n staging --context-out=jane.json";
+  trellis auth create-user jane -n staging --context-out=jane.json
+  trellis auth revoke-user jane";
 
 /// Arguments of `auth`.
 #[derive(clap::Args, Debug)]
@@ -44,6 +46,11 @@ enum Action {
     },
     /// Issue a certificate for a user who has only the rights that RBAC grants, and save it as a context
     CreateUser(create_user::Args),
+    /// Revoke all certificates issued for a user so far
+    RevokeUser {
+        /// Name of the user
+        name: String,
+    },
 }
 
 /// Whom to impersonate.
@@ -117,6 +124,15 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     match args.action {
         Action::CanI(args) => can_i::run(&Session::open(global), &args).await,
         Action::CreateUser(args) => create_user::run(global, args).await,
+        Action::RevokeUser { name } => {
+            let session = Session::open(global);
+            let call = session.conn()?.call(|channel| {
+                let request = RevokeUserRequest { name: name.clone() };
+                async move { RecoveryClient::new(channel).revoke_user(request).await }
+            });
+            call.await.map_err(explain)?;
+            output::print(&format!("earlier certificates of user {name:?} revoked\n"))
+        }
         Action::Whoami { subject, output } => {
             let review = subject.review(&Session::open(global), "SelfSubjectReview", json!({})).await?;
             let user = &review["status"]["userInfo"];

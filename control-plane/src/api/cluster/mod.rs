@@ -25,6 +25,7 @@ use trellis_proto::tls::Credentials;
 
 pub use config::{Bootstrap, ClusterConfig, MemberRecord, Registration, seed};
 pub use replaced::refuse_replaced;
+pub(crate) use revoked::enroll_user;
 pub use revoked::{close_on_revocation, refuse_revoked};
 pub use sole_member::make_sole_member;
 

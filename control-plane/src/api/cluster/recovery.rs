@@ -23,7 +23,7 @@ use crate::api::ops::{ApiError, now_millis};
 use crate::api::status::status;
 use crate::auth::Caller;
 use crate::store::snapshot::Capture;
-use crate::store::{Command, Op, SysWhen};
+use crate::store::{Command, Op, Outcome, SysWhen};
 
 /// Each one holds a thread, and keeps old versions of objects in memory.
 pub(super) const BACKUPS_AT_ONCE: usize = 2;
@@ -223,5 +223,23 @@ impl Recovery for ClusterService {
         administrators::revoke(&self.ops, call.holder(), name).await.map_err(status)?;
         tracing::warn!(caller = call.name, name, "revoked an administrator's certificates");
         Ok(Response::new(api::RevokeAdministratorReply {}))
+    }
+
+    async fn revoke_user(
+        &self,
+        request: Request<api::RevokeUserRequest>,
+    ) -> Result<Response<api::RevokeUserReply>, Status> {
+        let call = self.admin_call(&request, "revoking a user")?;
+        let user = pki::UserSubject { name: request.into_inner().name, groups: Vec::new() };
+        user.validate().map_err(|error| status(ApiError::BadRequest(error.to_string())))?;
+        self.require_revocation_level("revocation").await.map_err(status)?;
+        let put = Op::SysPut { key: names::revoked_user(&user.name), when: SysWhen::Always, value: Bytes::new() };
+        match self.ops.backend().propose(Command::new(now_millis(), vec![put])).await.map_err(status)? {
+            Outcome::Done { .. } => {
+                tracing::warn!(caller = call.name, user = user.name, "revoked a user's certificates")
+            }
+            other => return Err(status(ApiError::Internal(format!("cannot store the revocation: {other:?}")))),
+        }
+        Ok(Response::new(api::RevokeUserReply {}))
     }
 }

@@ -12,7 +12,7 @@ use trellis_proto::pki::{CERTIFICATE_LIFETIME, UserSubject};
 use trellis_proto::tls::Credentials;
 
 use super::status::status;
-use crate::api::cluster::authority;
+use crate::api::cluster::{authority, enroll_user};
 use crate::api::limits::Limits;
 use crate::api::ops::{ApiError, Ops};
 use crate::api::reviews::{self, Review};
@@ -72,6 +72,7 @@ impl Access for AccessService {
         let r = request.into_inner();
         let user = UserSubject { name: r.name, groups: r.groups };
         let certificate = self.sign(&r.csr, &user, Duration::from_secs(r.lifetime_seconds)).map_err(status)?;
+        enroll_user(&self.ops, &user.name, &r.csr).await.map_err(status)?;
         tracing::info!(%caller, user = user.name, groups = ?user.groups, r.lifetime_seconds, "issued a user certificate");
         Ok(Response::new(api::SignUserReply { certificate }))
     }

@@ -248,3 +248,16 @@ async fn deleting_a_secret_does_not_reveal_it() {
     let reply = api::resources_client::ResourcesClient::new(grpc.chan()).delete(request).await.unwrap().into_inner();
     assert!(!String::from_utf8_lossy(&reply.object.unwrap().json).contains("c2VjcmV0"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoking_a_user_refuses_only_its_earlier_certificates() {
+    let (bed, _admin) = start().await;
+    let ((old, _), (other, _)) = (user(&bed, "jane", &[]).await, user(&bed, "joe", &[]).await);
+    let request = api::RevokeUserRequest { name: "jane".into() };
+    api::recovery_client::RecoveryClient::new(bed.admin().chan()).revoke_user(request).await.unwrap();
+    whoami(&old).await.expect(401);
+    let (new, _) = user(&bed, "jane", &[]).await;
+    whoami(&new).await.expect(201);
+    whoami(&other).await.expect(201);
+    whoami(&old).await.expect(401);
+}
