@@ -43,7 +43,8 @@ pub(super) fn cost(function: &str, values: &[Value], sizes: &[u64]) -> u64 {
     let first = sizes.first().copied().unwrap_or(0);
     let others: u64 = sizes.iter().skip(1).sum();
     match (function, values) {
-        ("lists.range", [Value::Int(length)]) => length.unsigned_abs(),
+        // The library ignores surplus arguments.
+        ("lists.range", [Value::Int(length), ..]) => length.unsigned_abs(),
         ("split", [Value::String(text), ..]) => text.len() as u64,
         ("replace", [Value::String(text), _, Value::String(to), ..]) => {
             (text.len() as u64 + 1) * (to.len() as u64) / 10

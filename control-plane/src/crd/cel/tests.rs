@@ -75,6 +75,7 @@ fn expensive_expressions_hit_the_cost_limit() {
     for source in [
         "lists.range(1000).all(a, lists.range(1000).all(b, true)) || true".to_owned(),
         "lists.range(9000000000000).size() > 0".to_owned(),
+        "lists.range(9000000000000, 1).size() > 0".to_owned(),
         format!("['aaaaaaaaaa']{}.size() > 0", ".map(s, s + s + s + s)".repeat(30)),
         format!("[1]{} == []", ".map(x, [x, x, x, x])".repeat(30)),
         format!("'aaaaaaaaaa'{} == ''", ".replace('a', 'aaaaaaaaaa')".repeat(30)),
