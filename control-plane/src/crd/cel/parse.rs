@@ -10,6 +10,9 @@ use crate::crd::pattern;
 const MAX_SOURCE_BYTES: usize = 32 * 1024;
 /// Bounds the recursion of the parser, the evaluator and `drop`.
 const MAX_DEPTH: usize = 100;
+/// Bounds the nesting of values, which are dropped and converted recursively. Each list, map or optional that an
+/// expression builds can add one level, and chained macros stack them without nesting the expression.
+const MAX_CONTAINERS: usize = 256;
 /// From the lowest precedence to the highest.
 const BINARY_OPERATORS: [&[&str]; 3] = [&["==", "!=", "<", "<=", ">", ">=", "in"], &["+", "-"], &["*", "/", "%"]];
 const TYPES: [&str; 10] = ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "type", "uint"];
@@ -92,11 +95,15 @@ pub(super) fn parse(source: &str) -> Result<Program, String> {
         next: 0,
         depth: 0,
         deepest: 0,
+        containers: 0,
         scope: vec!["self", "oldSelf"],
         uses_old_self: false,
         field_paths: Vec::new(),
     };
     let root = parser.expression()?;
+    if parser.containers > MAX_CONTAINERS {
+        return Err(format!("the expression builds more than {MAX_CONTAINERS} lists, maps and optionals"));
+    }
     match parser.peek(0) {
         None => Ok(Program { root, uses_old_self: parser.uses_old_self, field_paths: parser.field_paths }),
         Some(_) => Err(parser.error("expected an operator")),
@@ -109,6 +116,8 @@ struct Parser<'s> {
     /// The current nesting, and the deepest level that the expression being parsed reaches.
     depth: usize,
     deepest: usize,
+    /// The literals, macros and calls so far that build a list, map or optional.
+    containers: usize,
     scope: Vec<&'s str>,
     uses_old_self: bool,
     field_paths: Vec<Vec<String>>,
@@ -255,6 +264,7 @@ impl<'s> Parser<'s> {
     fn primary(&mut self) -> Parsed {
         let token = self.peek(0).cloned();
         self.next += 1;
+        self.containers += usize::from(matches!(token, Some(Token::Symbol("[" | "{"))));
         Ok(match token {
             Some(Token::Literal(value)) => Expr::Literal(value),
             Some(Token::Int(n)) => {
@@ -311,6 +321,7 @@ impl<'s> Parser<'s> {
             };
         }
         let function = library::find(name).ok_or_else(|| format!("undeclared reference to '{name}'"))?;
+        self.containers += usize::from(function.starts_with("optional.of"));
         Ok(match (function, target, args.as_slice()) {
             ("matches", Some(target), [Expr::Literal(Value::String(regex))]) => {
                 Expr::Matches(Box::new(target), pattern::compile(regex).map_err(|why| format!("the pattern {why}"))?)
@@ -333,6 +344,7 @@ impl<'s> Parser<'s> {
             "optFlatMap" => (Macro::OptFlatMap, false),
             _ => return self.call(name, Some(range)),
         };
+        self.containers += usize::from(matches!(kind, Macro::Map | Macro::TransformMap | Macro::OptMap));
         let outer = self.scope.len();
         for _ in 0..=usize::from(two_variables) {
             let variable = self.word()?;

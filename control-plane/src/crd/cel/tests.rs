@@ -71,6 +71,13 @@ fn errors_name_their_cause() {
 }
 
 #[test]
+fn chained_macros_cannot_nest_values_without_bound() {
+    let nested = |macros: usize| format!("[1]{}.size() == 1", ".map(x, [[[[[[[[[[x]]]]]]]]]])".repeat(macros));
+    assert_eq!(run(&nested(5)), Ok(Cel::Bool(true)));
+    assert!(matches!(run(&nested(30)), Err(Error::Failed(why)) if why.contains("more than 256 lists")));
+}
+
+#[test]
 fn expensive_expressions_hit_the_cost_limit() {
     for source in [
         "lists.range(1000).all(a, lists.range(1000).all(b, true)) || true".to_owned(),
