@@ -112,6 +112,11 @@ fn merge_list(schema: Schema<'_>, items: &mut Vec<Value>, patch: &[Value], order
         return Ok(());
     }
     items.retain(|item| !deleted.contains(&id(item)));
+    // As in Kubernetes, a new list keeps items that share a key, such as one port number for TCP and UDP.
+    if items.is_empty() && key.is_some() {
+        items.resize(changes.len(), Value::Null);
+        return items.iter_mut().zip(changes).try_for_each(|(item, new)| merge_value(schema.item(), item, new, None));
+    }
     let existing = items.len();
     let mut position = positions(items.iter().map(id));
     for change in &changes {

@@ -55,6 +55,16 @@ fn a_strategic_patch_handles_sets_unions_and_plain_lists() {
 }
 
 #[test]
+fn a_strategic_patch_keeps_items_that_share_a_key_in_a_new_list() {
+    let ports = json!([{"containerPort": 53, "protocol": "UDP"}, {"containerPort": 53, "protocol": "TCP"}]);
+    let patch = json!({"spec": {"containers": [{"name": "d", "ports": ports, "env": named("ABA")}]}});
+    for live in ["a", "d"] {
+        let patched = strategic(Resource::Pod, json!({"spec": {"containers": named(live)}}), patch.clone()).unwrap();
+        assert_eq!(patched["spec"]["containers"][0], patch["spec"]["containers"][0]);
+    }
+}
+
+#[test]
 fn a_malformed_strategic_patch_names_its_fault() {
     for (patch, fault) in [
         (json!({"containers": [{"image": "i"}]}), "merge key \"name\""),
