@@ -11,6 +11,8 @@ const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const SET_ORDER: &str = "$setElementOrder/";
 const DELETE_VALUES: &str = "$deleteFromPrimitiveList/";
+/// Most items of one list in a patch that merge into the same item. Each takes time linear in that item's size.
+const MAX_MERGES_PER_ITEM: usize = 8;
 
 type Object = Map<String, Value>;
 type Result<T> = std::result::Result<T, PatchError>;
@@ -119,8 +121,14 @@ fn merge_list(schema: Schema<'_>, items: &mut Vec<Value>, patch: &[Value], order
     }
     let existing = items.len();
     let mut position = positions(items.iter().map(id));
+    let mut merges = vec![0; existing + changes.len()];
     for change in &changes {
         let at = *position.entry(id(change)).or_insert(items.len());
+        merges[at] += 1;
+        if key.is_some() && merges[at] > MAX_MERGES_PER_ITEM {
+            let what = "the number of list items with the same merge key in the patch";
+            return Err(PatchError::TooLarge { what, limit: MAX_MERGES_PER_ITEM, actual: merges[at] });
+        }
         if at == items.len() {
             items.push(Value::Null);
         }

@@ -65,6 +65,13 @@ fn a_strategic_patch_keeps_items_that_share_a_key_in_a_new_list() {
 }
 
 #[test]
+fn a_strategic_patch_cannot_merge_into_one_item_without_bound() {
+    let containers = |count: usize| json!({"spec": {"containers": named(&"a".repeat(count))}});
+    assert_eq!(strategic(Resource::Pod, containers(1), containers(8)), Ok(containers(1)));
+    assert!(matches!(strategic(Resource::Pod, containers(1), containers(9)), Err(PatchError::TooLarge { .. })));
+}
+
+#[test]
 fn a_malformed_strategic_patch_names_its_fault() {
     for (patch, fault) in [
         (json!({"containers": [{"image": "i"}]}), "merge key \"name\""),
