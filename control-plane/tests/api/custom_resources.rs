@@ -116,7 +116,7 @@ async fn deleting_a_definition_deletes_its_resources_and_ends_their_watches() {
     bed.run().await;
     let mut watch = rest.watch(&format!("{SITES}?watch=true")).await;
     assert_eq!(watch.next().await.unwrap()["type"], "ADDED");
-    rest.delete(CRD).await.expect(200);
+    assert_eq!(rest.delete(CRD).await.expect(200)["kind"], "CustomResourceDefinition");
     assert_eq!(watch.next().await.unwrap()["type"], "DELETED");
     assert_eq!(watch.next().await.unwrap()["object"]["code"], 410);
     rest.get(SITES).await.expect(404);
