@@ -21,9 +21,9 @@ pub struct Args {
     /// daemon, demo, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
-    /// Directory that contains the Vagrantfile [default: the current one]
-    #[arg(long, global = true, value_name = "DIR", default_value = ".", hide_default_value = true)]
-    pub vagrant_dir: PathBuf,
+    /// Directory that contains the Vagrantfile [default: $VAGRANT_CWD, or the current one]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub vagrant_dir: Option<PathBuf>,
     #[command(subcommand)]
     pub command: Command,
 }

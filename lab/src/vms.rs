@@ -1,6 +1,12 @@
 //! The verbs that make sense on the VMs of the Vagrantfile; Vagrant itself makes and removes them.
 
-use std::{collections::BTreeMap, io::Write, path::Path, process::ExitCode};
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    io::Write,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use trellis_lab::{
     Error, Result,
@@ -13,7 +19,8 @@ use crate::commands::{control_daemon, partition};
 
 /// Does what was asked.
 pub fn dispatch(args: &Args) -> Result<ExitCode> {
-    let folder = args.vagrant_dir.canonicalize().map_err(Error::io(args.vagrant_dir.display().to_string()))?;
+    let folder = vagrant_dir(args.vagrant_dir.clone(), std::env::var_os("VAGRANT_CWD"));
+    let folder = folder.canonicalize().map_err(Error::io(folder.display().to_string()))?;
     let lab = Vagrant::open(&folder)?;
     let done = match &args.command {
         Command::Up(up) if up.restore.is_some() => Err(Error::Lacking {
@@ -49,6 +56,11 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
+/// Without the flag, this is the directory that `vagrant` itself would use.
+fn vagrant_dir(flag: Option<PathBuf>, vagrant_cwd: Option<OsString>) -> PathBuf {
+    flag.or(vagrant_cwd.filter(|dir| !dir.is_empty()).map(PathBuf::from)).unwrap_or_else(|| PathBuf::from("."))
+}
+
 fn show_status(lab: &Vagrant, output: &str) -> Result<()> {
     if lab.topology().control_planes().any(|n| lab.power(&n.name).is_ok_and(|p| p == Power::On)) {
         // Without a context the status has the power of the nodes, and no more.
@@ -74,4 +86,17 @@ fn exec(lab: &Vagrant, node: &str, env: &[String], command: &[String]) -> Result
     let _ = std::io::stdout().write_all(output.stdout.as_bytes());
     let _ = std::io::stderr().write_all(output.stderr.as_bytes());
     Ok(ExitCode::from(u8::try_from(output.code).unwrap_or(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flag_overrides_vagrant_cwd_which_overrides_the_current_directory() {
+        assert_eq!(vagrant_dir(Some("/flag".into()), Some("/src".into())), Path::new("/flag"));
+        assert_eq!(vagrant_dir(None, Some("/src".into())), Path::new("/src"));
+        assert_eq!(vagrant_dir(None, Some(OsString::new())), Path::new("."));
+        assert_eq!(vagrant_dir(None, None), Path::new("."));
+    }
 }

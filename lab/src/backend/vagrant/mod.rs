@@ -123,7 +123,10 @@ impl Vagrant {
 
     fn vagrant(&self, args: &[&str]) -> Result<String> {
         let what = format!("vagrant {}", args.join(" "));
-        let output = execute(Command::new("vagrant").args(args).current_dir(&self.folder), &what)?;
+        let mut vagrant = Command::new("vagrant");
+        // An inherited VAGRANT_CWD would override the working directory.
+        vagrant.args(args).current_dir(&self.folder).env_remove("VAGRANT_CWD");
+        let output = execute(&mut vagrant, &what)?;
         if output.code == 0 { Ok(output.stdout) } else { Err(failed(&what, &output)) }
     }
 
