@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use trellis_proto::patience::factor;
 
 use super::image::{Entry, Image};
 use crate::{Error, Result};
@@ -100,7 +101,8 @@ pub fn deployment(name: &str, replicas: u32) -> Value {
                         "ports": [{"name": "http", "containerPort": PORT}],
                         "env": [field("NODE_NAME", "spec.nodeName"), field("POD_IP", "status.podIP")],
                         "readinessProbe": {
-                            "httpGet": {"path": "/", "port": "http"}, "periodSeconds": 1, "failureThreshold": 1
+                            "httpGet": {"path": "/", "port": "http"}, "periodSeconds": 1, "failureThreshold": 1,
+                            "timeoutSeconds": factor(),
                         },
                         "resources": {"requests": {"cpu": "10m", "memory": "8Mi"}, "limits": {"memory": "32Mi"}},
                     }],
