@@ -13,6 +13,7 @@ use trellis_proto::{
         recovery_client::RecoveryClient, resources_client::ResourcesClient,
     },
     client::{Chan, Connection, request_id},
+    patience::stretched,
 };
 
 use super::contexts;
@@ -79,7 +80,7 @@ impl Api {
         F: Fn(Chan, Q) -> Fut,
         Fut: Future<Output = std::result::Result<tonic::Response<T>, Status>>,
     {
-        let reply = self.connection.call_within(limit, |chan| method(chan, request.clone()));
+        let reply = self.connection.call_within(stretched(limit), |chan| method(chan, request.clone()));
         self.runtime.block_on(reply).map(tonic::Response::into_inner)
     }
 
