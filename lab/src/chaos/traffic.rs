@@ -60,6 +60,11 @@ impl Recorded {
             self.samples.push(Sample { check, node, start: now - latency, latency, error });
         }
     }
+
+    /// A success from before a node's restart does not show that its requests work now.
+    fn forget_latest(&mut self, node: usize) {
+        self.latest.retain(|(_, sender), _| *sender != Some(node));
+    }
 }
 
 pub(crate) struct Traffic<'a> {
@@ -103,6 +108,7 @@ impl<'a> Traffic<'a> {
         if self.clients.contains_key(&index) {
             return Ok(());
         }
+        self.recorded.lock().forget_latest(index);
         let mut command = Command::from(self.lab.client_command(node)?);
         // Its own process group keeps Ctrl-C from it.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
@@ -296,4 +302,20 @@ async fn last_line(stream: Option<impl AsyncRead + Unpin>) -> String {
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     }
     String::from_utf8_lossy(&bytes).trim().lines().next_back().unwrap_or_default().chars().take(200).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restarted_node_has_no_latest_result_but_keeps_its_samples() {
+        let mut recorded = Recorded::default();
+        for sender in [None, Some(0), Some(1)] {
+            recorded.add(0, sender, Duration::ZERO, None, 1.0);
+        }
+        recorded.forget_latest(1);
+        assert_eq!(recorded.latest.keys().copied().collect::<Vec<_>>(), [(0, None), (0, Some(0))]);
+        assert_eq!(recorded.samples.len(), 3);
+    }
 }
