@@ -4,7 +4,8 @@
 //! table ip trellis-tunnel {
 //!   chain prerouting { udp dport PORT ip daddr <own> ip saddr @nodes notrack    so no host port can divert it
 //!                      iif <underlay> ip saddr & MASK @encrypted drop }         WireGuard only
-//!   chain input      { udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop }
+//!   chain input      { udp dport PORT ct state new drop                         a Service translated it to this port
+//!                      udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop }
 //!   chain forward    { udp dport PORT ip daddr @nodes drop }                    it would be masqueraded as this node
 //!   chain output     { udp dport PORT ip daddr @nodes notrack }
 //!   chain postrouting { oif <tunnel> ip saddr <own> snat to <gateway> }         so the reply takes the tunnel
@@ -76,6 +77,8 @@ fn chains(device: Device, index: Option<u32>, local: Local, plan: &Plan) -> Vec<
     let mut prerouting = vec![from_node(Expr::NoTrack)];
     let unencrypted = |mask| vec![Expr::InputIs(local.underlay_index), Expr::SourceNetworkIn(mask, ENCRYPTED), deny()];
     prerouting.extend(masks.into_iter().map(unencrypted));
+    // Real tunnel packets are untracked. A Pod's packet to a node port has its node's source address too.
+    let translated = on_port(&[Expr::NewConnection, deny()]);
     let own_source =
         |index| vec![Expr::OutputIs(index), Expr::In(Field::Source, local.address.into()), Expr::Snat(local.gateway)];
 
@@ -86,10 +89,26 @@ fn chains(device: Device, index: Option<u32>, local: Local, plan: &Plan) -> Vec<
     };
     vec![
         chain("prerouting", 0, RAW_PRIORITY, false, prerouting),
-        chain("input", 1, 0, false, vec![from_node(Expr::Verdict(Verdict::Accept)), on_port(&[deny()])]),
+        chain("input", 1, 0, false, vec![translated, from_node(Expr::Verdict(Verdict::Accept)), on_port(&[deny()])]),
         chain("forward", 2, 0, false, vec![to_node(deny())]),
         chain("output", 3, RAW_PRIORITY, false, vec![to_node(Expr::NoTrack)]),
         // After the Service table, whose own translation must come first.
         chain("postrouting", 4, 101, true, index.map(own_source).into_iter().collect()),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_translated_packet_is_dropped_before_its_source_is_trusted() {
+        let local =
+            Local { address: Ipv4Addr::new(172, 30, 0, 11), gateway: Ipv4Addr::new(10, 244, 1, 1), underlay_index: 2 };
+        let chains = chains(Device::Vxlan, Some(3), local, &Plan::default());
+        let first = chains.iter().find(|chain| chain.name == "input").and_then(|chain| chain.rules.first());
+        let expected =
+            vec![Expr::ProtocolIs(17), Expr::PortIs(4789), Expr::NewConnection, Expr::Verdict(Verdict::Drop)];
+        assert_eq!(first, Some(&expected));
+    }
 }
