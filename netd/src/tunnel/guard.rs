@@ -6,7 +6,7 @@
 //!                      iif <underlay> ip saddr & MASK @encrypted drop }         WireGuard only
 //!   chain input      { udp dport PORT ct state new drop                         a Service translated it to this port
 //!                      udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop }
-//!   chain forward    { udp dport PORT ip daddr @nodes drop }                    it would be masqueraded as this node
+//!   chain forward    { udp dport PORT ip daddr @peers drop }                    it would be masqueraded as this node
 //!   chain output     { udp dport PORT ip daddr @nodes notrack }
 //!   chain postrouting { oif <tunnel> ip saddr <own> snat to <gateway> }         so the reply takes the tunnel
 //! }
@@ -24,9 +24,11 @@ use crate::kernel::table::{Chain, Contents, Element, Expr, Field, Hook, Set, Tab
 
 const TABLE: &str = "trellis-tunnel";
 const NODES: &str = "nodes";
+const PEERS: &str = "peers";
 const ENCRYPTED: &str = "encrypted";
 const SETS: &[Set] = &[
     Set { name: NODES, key: &[Type::Address], contents: Contents::Keys },
+    Set { name: PEERS, key: &[Type::Address], contents: Contents::Keys },
     Set { name: ENCRYPTED, key: &[Type::Address], contents: Contents::Keys },
 ];
 /// Before connection tracking, and after defragmentation.
@@ -55,8 +57,9 @@ pub(super) fn sync(
     let chains = chains(device, index, local, plan);
     let element = |set, address: Ipv4Addr| Element { set, key: address.octets().to_vec(), value: Value::None };
     let nodes = plan.endpoints.keys().map(|address| element(NODES, *address));
+    let peers = plan.peers.iter().map(|address| element(PEERS, *address));
     let elements: BTreeSet<Element> =
-        nodes.chain(plan.encrypted.iter().map(|n| element(ENCRYPTED, n.network()))).collect();
+        nodes.chain(peers).chain(plan.encrypted.iter().map(|n| element(ENCRYPTED, n.network()))).collect();
     let tags = chains.iter().map(|chain| (chain.name.clone(), (chain.hook, chain.tags()))).collect();
     if table.read()?.is_some_and(|found| found.well_formed && found.chains == tags && found.elements == elements) {
         return Ok(());
@@ -70,7 +73,7 @@ fn chains(device: Device, index: Option<u32>, local: Local, plan: &Plan) -> Vec<
     let from_node = |action| {
         on_port(&[Expr::In(Field::Destination, local.address.into()), Expr::Member(vec![Field::Source], NODES), action])
     };
-    let to_node = |action| on_port(&[Expr::Member(vec![Field::Destination], NODES), action]);
+    let to_node = |set, action| on_port(&[Expr::Member(vec![Field::Destination], set), action]);
     let deny = || Expr::Verdict(Verdict::Drop);
 
     let masks: BTreeSet<Ipv4Addr> = plan.encrypted.iter().map(|cidr| cidr.mask()).collect();
@@ -90,8 +93,8 @@ fn chains(device: Device, index: Option<u32>, local: Local, plan: &Plan) -> Vec<
     vec![
         chain("prerouting", 0, RAW_PRIORITY, false, prerouting),
         chain("input", 1, 0, false, vec![translated, from_node(Expr::Verdict(Verdict::Accept)), on_port(&[deny()])]),
-        chain("forward", 2, 0, false, vec![to_node(deny())]),
-        chain("output", 3, RAW_PRIORITY, false, vec![to_node(Expr::NoTrack)]),
+        chain("forward", 2, 0, false, vec![to_node(PEERS, deny())]),
+        chain("output", 3, RAW_PRIORITY, false, vec![to_node(NODES, Expr::NoTrack)]),
         // After the Service table, whose own translation must come first.
         chain("postrouting", 4, 101, true, index.map(own_source).into_iter().collect()),
     ]

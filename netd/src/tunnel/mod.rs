@@ -80,6 +80,8 @@ pub struct Plan {
     pub required: bool,
     /// The nodes behind the device, by underlay address.
     pub endpoints: BTreeMap<Ipv4Addr, Endpoint>,
+    /// All other nodes, if there is a device. One may accept tunnel packets from here before it is an endpoint.
+    pub peers: BTreeSet<Ipv4Addr>,
     /// The nodes with direct routes. A node in neither set has no route.
     pub direct: BTreeSet<Ipv4Addr>,
     /// The Pod CIDRs from which no unencrypted packet may arrive.
@@ -100,6 +102,7 @@ impl Plan {
         let mut plan = Self { device, required, ..Self::default() };
         let mut keys = BTreeSet::new();
         for peer in peers {
+            plan.peers.extend(device.map(|_| peer.address));
             let ready = peer.tunnel.filter(|tunnel| device.is_some() && tunnel.device == device);
             let endpoint = |key| Endpoint { pod_cidrs: peer.pod_cidrs.to_vec(), key };
             if mode == Mode::Wireguard {

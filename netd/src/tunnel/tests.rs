@@ -90,3 +90,9 @@ fn wireguard_never_falls_back() {
     let twice = plan(Mode::Wireguard, &[(NEAR, with_key(1)), (FAR, with_key(1))]);
     assert_eq!(twice.endpoints.iter().map(|(a, e)| (*a, e.key)).collect::<Vec<_>>(), [(NEAR, Some([1; 32]))]);
 }
+
+#[test]
+fn a_node_is_guarded_before_it_publishes_its_device() {
+    let plan = plan(Mode::Vxlan, &[(NEAR, with(None))]);
+    assert!(plan.endpoints.is_empty() && plan.peers.contains(&NEAR));
+}
