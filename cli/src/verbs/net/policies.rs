@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use trellis_model::k8s_openapi::api::core::v1::Namespace;
+use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_model::policy::{NamespaceView, Namespaces, Peers, PodPolicy, PodView, Policy, Protocol, Rules, compile};
+use trellis_model::resource::Strategy;
 
 use super::ports::Ports;
 use crate::error::CliError;
@@ -94,7 +96,7 @@ impl Policies {
     }
 
     pub fn add_policy(&mut self, object: &Value) -> Result<(), CliError> {
-        self.list.push(Policy::from_k8s(&typed(object)?).map_err(CliError::local)?);
+        self.list.push(Policy::from_k8s(&with_defaults(object)?).map_err(CliError::local)?);
         Ok(())
     }
 
@@ -138,6 +140,21 @@ impl Policies {
         }
         if policies.is_empty() { Decision::Open } else { Decision::Denied { policies, direction } }
     }
+}
+
+/// A policy as the API would store it.
+fn with_defaults(object: &Value) -> Result<NetworkPolicy, CliError> {
+    let mut policy: NetworkPolicy = typed(object)?;
+    Strategy::set_defaults(&mut policy);
+    Ok(policy)
+}
+
+/// One warning for each field for which the API would reject a policy.
+pub fn validation_warnings(object: &Value) -> Result<Vec<String>, CliError> {
+    let (namespace, name) = identity(object);
+    let mut errors = Vec::new();
+    Strategy::validate(&with_defaults(object)?, &mut errors);
+    Ok(errors.iter().map(|error| format!("the API would reject NetworkPolicy {namespace}/{name}: {error}")).collect())
 }
 
 /// The ports that compiled rules allow with the peers that `matches` accepts.

@@ -125,3 +125,12 @@ fn port_sets_subtract_up_to_their_edges() {
     assert_eq!(Ports::all().without(&some).to_string(), "SCTP 1-65535; TCP 21-79,81-65534; UDP 1-65535");
     assert_eq!(Ports::all().without(&some).union(&some), Ports::all());
 }
+
+#[test]
+fn policies_in_manifests_are_defaulted_and_validated() {
+    let with_types = |types: &str| POLICY.replace("[Ingress, Egress]", types);
+    assert_eq!(graph(&[APPLICATION, &with_types("[]")]), graph(&[APPLICATION, &with_types("[Ingress]")]));
+    let warnings = |policy: &str| world(&objects(&[policy]).unwrap()).warnings.concat();
+    assert_eq!(warnings(POLICY), "");
+    assert!(warnings(&with_types("[ingress]")).contains("would reject NetworkPolicy data/db: spec.policyTypes[0]"));
+}

@@ -7,7 +7,7 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 use serde_json::{Value, json};
 use trellis_model::policy::{Peer, PodView};
 
-use super::policies::{Policies, typed};
+use super::policies::{Policies, typed, validation_warnings};
 use crate::error::CliError;
 use crate::kinds::{Kind, builtin};
 use crate::manifest::Input;
@@ -165,7 +165,10 @@ impl Objects {
         for (id, object) in &self.all {
             match id.kind.as_str() {
                 "Namespace" => world.policies.add_namespace(object)?,
-                "NetworkPolicy" => world.policies.add_policy(object)?,
+                "NetworkPolicy" => {
+                    world.policies.add_policy(object)?;
+                    world.warnings.extend(validation_warnings(object)?);
+                }
                 "Pod" if !matches!(object["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) => {
                     pods.push((self.workload_of(object), PodView::from_pod(&typed(object)?)));
                 }
