@@ -134,3 +134,10 @@ fn policies_in_manifests_are_defaulted_and_validated() {
     assert_eq!(warnings(POLICY), "");
     assert!(warnings(&with_types("[ingress]")).contains("would reject NetworkPolicy data/db: spec.policyTypes[0]"));
 }
+
+#[test]
+fn a_workload_without_pods_counts_as_its_absent_owner() {
+    let owned = APPLICATION.replace("{name: web}", "{name: web, ownerReferences: [{kind: Shop, name: shop}]}");
+    let expected = "default/shop[Shop] data/db[StatefulSet] TCP 5432".to_owned();
+    assert!(lines(&graph(&[&owned, POLICY])).contains(&expected));
+}

@@ -146,13 +146,8 @@ impl Objects {
     fn workload_of(&self, object: &Value) -> Id {
         let (mut id, mut current) = (Id::of(object), Some(object));
         for _ in 0..MAX_OWNER_DEPTH {
-            let owners = current.and_then(|object| object["metadata"]["ownerReferences"].as_array());
-            let Some(owner) = owners.and_then(|all| all.iter().find(|o| o["controller"] == true).or(all.first()))
-            else {
-                break;
-            };
-            let text = |field: &str| owner[field].as_str().unwrap_or_default().to_owned();
-            id = Id { name: text("name"), kind: text("kind"), ..id };
+            let Some(owner) = current.and_then(owner_of) else { break };
+            id = owner;
             current = self.all.get(&id);
         }
         id
@@ -178,11 +173,10 @@ impl Objects {
         pods.retain(|(workload, _)| !self.replaced.contains(workload));
         let running: BTreeSet<Id> = pods.iter().map(|(workload, _)| workload.clone()).collect();
         for (id, object) in self.all.iter().filter(|(id, _)| WORKLOADS.contains(&id.kind.as_str())) {
-            if self.workload_of(object) == *id && !running.contains(id) {
-                let (labels, spec) = template(object).map(|t| (&t["metadata"]["labels"], &t["spec"])).unzip();
-                let metadata = json!({"name": id.name, "namespace": id.namespace, "labels": labels});
-                let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
-                pods.push((id.clone(), PodView::from_pod(&typed(&pod)?)));
+            let workload = self.workload_of(object);
+            // An owner that is among the objects has the current template.
+            if owner_of(object).is_none_or(|owner| !self.all.contains_key(&owner)) && !running.contains(&workload) {
+                pods.push((workload, template_pod(id, object)?));
             }
         }
         world.add_members(pods, pod_cidr)?;
@@ -190,8 +184,23 @@ impl Objects {
     }
 }
 
+fn owner_of(object: &Value) -> Option<Id> {
+    let owners = object["metadata"]["ownerReferences"].as_array()?;
+    let owner = owners.iter().find(|owner| owner["controller"] == true).or(owners.first())?;
+    let text = |field: &str| owner[field].as_str().unwrap_or_default().to_owned();
+    Some(Id { namespace: identity(object).0.into(), name: text("name"), kind: text("kind") })
+}
+
 fn template(workload: &Value) -> Option<&Value> {
     workload.pointer("/spec/template").or(workload.pointer("/spec/jobTemplate/spec/template"))
+}
+
+/// What policies see of a Pod made from the workload's template.
+fn template_pod(id: &Id, workload: &Value) -> Result<PodView, CliError> {
+    let (labels, spec) = template(workload).map(|t| (&t["metadata"]["labels"], &t["spec"])).unzip();
+    let metadata = json!({"name": id.name, "namespace": id.namespace, "labels": labels});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+    Ok(PodView::from_pod(&typed(&pod)?))
 }
 
 impl World {
