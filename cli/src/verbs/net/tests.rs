@@ -141,3 +141,39 @@ fn a_workload_without_pods_counts_as_its_absent_owner() {
     let expected = "default/shop[Shop] data/db[StatefulSet] TCP 5432".to_owned();
     assert!(lines(&graph(&[&owned, POLICY])).contains(&expected));
 }
+
+#[test]
+fn a_diff_keeps_what_applying_would_keep() {
+    let live = r#"
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: default
+  uid: u
+  labels: {team: a, tier: b}
+  annotations: {kubectl.kubernetes.io/last-applied-configuration: '{"metadata": {"labels": {"tier": "b"}}}'}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db, namespace: data, uid: u}
+spec: {template: {metadata: {labels: {app: db}}, spec: {dnsPolicy: ClusterFirst, containers: [{name: c}]}}}
+"#;
+    let manifests = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: default}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db, namespace: data}
+spec: {template: {metadata: {labels: {app: db}}, spec: {containers: [{name: c}]}}}
+";
+    let diff_with = |label: &str| {
+        let policy = POLICY.replace("kubernetes.io/metadata.name: default", label);
+        let base = objects(&[APPLICATION, live, &policy]).unwrap();
+        let after = base.with(objects(&[manifests]).unwrap());
+        diff::changes(&world(&base), &world(&after)).iter().flat_map(lines).collect::<Vec<_>>()
+    };
+    assert_eq!(diff_with("team: a"), Vec::<String>::new());
+    assert_eq!(diff_with("tier: b"), ["default/web[Deployment] data/db[StatefulSet] TCP 5432"]);
+}

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 use serde_json::{Value, json};
+use trellis_model::apply::LAST_APPLIED;
 use trellis_model::policy::{Peer, PodView};
 
 use super::policies::{Policies, typed, validation_warnings};
@@ -130,10 +131,14 @@ impl Objects {
         let mut next = self.clone();
         for (id, mut object) in changes.all {
             let old = self.all.get(&id);
+            // Only a stored object has a UID. Manifests under --base are replaced as a whole.
+            if let Some(live) = old.filter(|old| old["metadata"]["uid"].is_string()) {
+                keep_unapplied(live, &mut object);
+            }
             match id.kind.as_str() {
                 "Pod" => object["status"] = old.map_or_else(|| json!({}), |old| old["status"].clone()),
-                _ if old.is_some_and(|old| template(old) != template(&object)) => {
-                    next.replaced.insert(id.clone());
+                _ if old.is_some_and(|old| template_pod(&id, old).ok() != template_pod(&id, &object).ok()) => {
+                    next.replaced.insert(self.workload_of(&object));
                 }
                 _ => {}
             }
@@ -181,6 +186,25 @@ impl Objects {
         }
         world.add_members(pods, pod_cidr)?;
         Ok(world)
+    }
+}
+
+/// Like `apply`, keeps the owners and labels that did not come from the last applied manifest.
+fn keep_unapplied(live: &Value, object: &mut Value) {
+    if object["metadata"]["ownerReferences"].is_null() {
+        object["metadata"]["ownerReferences"] = live["metadata"]["ownerReferences"].clone();
+    }
+    let applied = live["metadata"]["annotations"][LAST_APPLIED].as_str();
+    let applied: Value = applied.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+    for path in ["/metadata", "/spec/template/metadata"] {
+        let Some(found) = live.pointer(path).and_then(|metadata| metadata["labels"].as_object()) else { continue };
+        let Some(metadata) = object.pointer_mut(path).and_then(Value::as_object_mut) else { continue };
+        let Some(labels) = metadata.entry("labels").or_insert_with(|| json!({})).as_object_mut() else { continue };
+        for (key, value) in found {
+            if applied.pointer(path).is_none_or(|metadata| metadata["labels"].get(key).is_none()) {
+                labels.entry(key.clone()).or_insert_with(|| value.clone());
+            }
+        }
     }
 }
 
