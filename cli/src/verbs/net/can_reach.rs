@@ -245,6 +245,16 @@ impl Check<'_> {
     async fn endpoints(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
         let (namespace, name) = identity(service);
         let (port_name, to) = service_port(service, port, self.protocol)?;
+        // Every node's netd answers DNS queries, so this Service has no endpoints.
+        if let Some(address) =
+            cluster_ip(service).filter(|_| (namespace, name, to.1) == ("kube-system", "kube-dns", 53))
+        {
+            let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
+            let (allowed, lines) = self.explain(remote, None, to);
+            self.lines.extend(lines);
+            let shown = with_port(&format!("service {namespace}/{name}"), to);
+            return Ok(Verdict { allowed, to: shown, target: Some((address, to)) });
+        }
         let here = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
         let of_service = Query { labels: format!("kubernetes.io/service-name={name}"), ..here.clone() };
         let (slices, pods) = tokio::try_join!(
