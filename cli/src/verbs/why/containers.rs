@@ -14,7 +14,7 @@ pub fn any_waiting(pod: &Value) -> bool {
     statuses(pod).any(|status| status["state"]["waiting"].is_object())
 }
 
-/// At most one finding for each container. `events` are the Pod's warnings, newest first.
+/// `events` are the Pod's warnings, newest first.
 pub async fn examine(lookup: Lookup<'_>, pod: &Value, events: &[Value]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for status in statuses(pod) {
@@ -24,10 +24,15 @@ pub async fn examine(lookup: Lookup<'_>, pod: &Value, events: &[Value]) -> Vec<F
         let is_own = |event: &&Value| event["involvedObject"]["fieldPath"].as_str().is_none_or(|p| p.ends_with(&path));
         let events: Vec<Value> = events.iter().filter(is_own).cloned().collect();
         let container = Container { lookup, pod, spec, status, name: text(&spec["name"]), events: &events };
-        findings.extend(match container.not_created() {
-            Some(finding) => Some(finding),
-            None => container.exited().await.or_else(|| container.not_ready()),
-        });
+        if let Some(finding) = container.not_created() {
+            findings.push(finding);
+            continue;
+        }
+        let exit = container.exited().await;
+        // An earlier crash does not explain why a running container is not ready now.
+        let probe =
+            container.not_ready().filter(|_| exit.as_ref().is_none_or(|exit| exit.reason != Reason::ProbeFailing));
+        findings.extend(exit.into_iter().chain(probe));
     }
     findings
 }
