@@ -143,7 +143,7 @@ impl LeaseTable {
         let term = self.term.ok_or(LeaseError::NotLeader)?;
         if let Some(lease) = self.leases.get_mut(node) {
             let silent_for = now.saturating_duration_since(lease.renewed_at);
-            let recovered = !lease.heard || silent_for >= OVERDUE_AFTER;
+            let recovered = !lease.heard || silent_for >= overdue_after();
             if silent_for >= lease_ttl() {
                 lease.alive_since = now;
             }
