@@ -11,6 +11,7 @@ use trellis_model::taints;
 use trellis_model::{Resource, Typed};
 
 use super::{Input, RelatedPods};
+use crate::controllers::pods;
 use crate::reconcile::builtin::ready_status;
 use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Write, Written};
 
@@ -51,7 +52,7 @@ impl<T: Replicated> Controller for Replicator<T> {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<T>(), Watch::owned::<Pod>(), Watch::mapped(adopters::<T>), Watch::observed::<Node>()]
+        vec![Watch::primary::<T>(), Watch::observed::<Pod>(), Watch::mapped(adopters::<T>), Watch::observed::<Node>()]
     }
 
     fn priority(&self) -> Priority {
@@ -59,13 +60,13 @@ impl<T: Replicated> Controller for Replicator<T> {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        if !change.before::<Pod>().zip(change.after::<Pod>()).is_some_and(|(old, new)| still_starting(old, new)) {
+            change.versions::<Pod>().filter_map(|pod| owner_key::<T>(pod)).for_each(|key| cx.enqueue(key));
+        }
         // Pods on a lost node do not count as ready.
         if change.flips_node_lost() {
-            for pod in cx.cache.pods_on(&change.key.name) {
-                if let Some(owner) = pod.controller().filter(|owner| owner.kind == T::RESOURCE.name()) {
-                    cx.enqueue(ObjectKey::new(T::RESOURCE, pod.namespace(), owner.name.as_str()));
-                }
-            }
+            let cache = cx.cache;
+            cache.pods_on(&change.key.name).filter_map(|pod| owner_key::<T>(pod)).for_each(|key| cx.enqueue(key));
         }
     }
 
@@ -93,6 +94,21 @@ impl<T: Replicated> Controller for Replicator<T> {
         cx.record(super::event(T::RESOURCE, &T::view(set), "FailedCreate", message.clone()).warning());
         self.refused.insert(key.clone(), message);
     }
+}
+
+fn owner_key<T: Replicated>(pod: &Item<Pod>) -> Option<ObjectKey> {
+    let owner = pod.controller().filter(|owner| owner.kind == T::RESOURCE.name())?;
+    Some(ObjectKey::new(T::RESOURCE, pod.namespace(), owner.name.as_str()))
+}
+
+/// Whether a change only reports the progress of a Pod that is not ready yet, such as its binding or why it has none.
+/// That gives its owner nothing to do, and a reconcile would read all of the owner's Pods.
+pub(super) fn still_starting(old: &Item<Pod>, new: &Item<Pod>) -> bool {
+    let (before, after) = (&old.object.metadata, &new.object.metadata);
+    [old, new].into_iter().all(|pod| pods::active(pod) && !pods::ready(&pod.object))
+        && before.labels == after.labels
+        && before.annotations == after.annotations
+        && before.owner_references == after.owner_references
 }
 
 /// The objects that would adopt a Pod.

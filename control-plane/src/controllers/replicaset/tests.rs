@@ -186,3 +186,20 @@ fn a_replication_controller_converges_through_leader_changes() {
         assert!(sim.pods().is_empty() && sim.list::<ReplicaSet>().is_empty());
     }
 }
+
+#[test]
+fn the_progress_of_a_starting_pod_needs_no_reconcile() {
+    let now = Now::read();
+    let skipped = |old: P, new: P| {
+        let [old, new] = [old, new].map(|pod| Item { revision: 1, object: pod.0 });
+        super::controller::still_starting(&old, &new)
+    };
+    let pending = || P::new("p");
+    assert!(skipped(pending(), pending().on("a").phase("Running")));
+    assert!(!skipped(pending(), pending().ready(&now, 0)));
+    assert!(!skipped(pending().ready(&now, 0), pending()));
+    assert!(!skipped(pending(), pending().phase("Failed")));
+    let mut relabelled = pending();
+    relabelled.0.metadata.labels.get_or_insert_default().insert("app".into(), "other".into());
+    assert!(!skipped(pending(), relabelled));
+}
