@@ -348,6 +348,8 @@ impl Scheduler {
         }
         let candidates: Vec<usize> = better.iter().filter_map(|n| self.by_name.get(n).copied()).collect();
         let turns: Vec<Turn> = self.waiting.iter().cloned().collect();
+        // The last Pod that fitted nowhere since the last binding.
+        let mut refused: Option<Arc<PodInfo>> = None;
         for turn in turns {
             if out.len() >= max {
                 // The rest is tried in the next call.
@@ -356,6 +358,9 @@ impl Scheduler {
                 return;
             }
             let Some(info) = self.pods.get(&turn.2).map(|e| e.info.clone()) else { continue };
+            if refused.as_ref().is_some_and(|other| self.same_outcome(&info, other)) {
+                continue;
+            }
             let best = if retry == Retry::All || !info.rules.is_empty() {
                 self.choose(&info)
             } else {
@@ -363,6 +368,7 @@ impl Scheduler {
                 let fitting = candidates.iter().copied().filter(|i| self.fits(&info, &placement, *i));
                 fitting.min_by_key(|i| score(&info, &placement, &self.nodes[*i]))
             };
+            refused = best.is_none().then(|| info.clone());
             if let Some(index) = best {
                 self.waiting.remove(&turn);
                 self.waiting_with_rules.remove(&turn.2);
@@ -372,6 +378,11 @@ impl Scheduler {
         if !self.waiting.is_empty() {
             self.refresh_at.get_or_insert(now + REFRESH_AFTER);
         }
+    }
+
+    /// Whether the filters' results for one Pod hold for the other. A nomination treats its own Pod differently.
+    fn same_outcome(&self, pod: &PodInfo, other: &PodInfo) -> bool {
+        self.nominations.is_empty() && pod.is_equivalent(other)
     }
 
     fn widen_retry(&mut self, scope: Retry) {
@@ -412,6 +423,7 @@ impl Scheduler {
             self.refresh = self.waiting.iter().map(|(_, _, k)| k.clone()).collect();
         }
         let room = max.saturating_sub(out.len()).min(REFRESH_BATCH);
+        let mut explained: Option<(Arc<PodInfo>, String)> = None;
         for _ in 0..room {
             if self.budget.left(now) == 0 {
                 return;
@@ -425,7 +437,9 @@ impl Scheduler {
                 self.refresh_at.get_or_insert(now + REFRESH_AFTER);
                 continue;
             }
-            let message = self.explain(&info);
+            let known = explained.take().filter(|(other, _)| self.same_outcome(&info, other));
+            let message = known.map_or_else(|| self.explain(&info), |(_, message)| message);
+            explained = self.nominations.is_empty().then(|| (info.clone(), message.clone()));
             if *told != *message {
                 self.budget.take(now);
                 self.set_state(&key, State::Waiting(seq, Arc::from(message.as_str())));

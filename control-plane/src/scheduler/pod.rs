@@ -145,8 +145,19 @@ impl PodInfo {
 
     /// Whether nothing that scheduling looks at differs.
     pub fn same_needs(&self, other: &PodInfo) -> bool {
-        self.uid == other.uid
-            && self.requests == other.requests
+        self.uid == other.uid && self.same_requirements(other)
+    }
+
+    /// Whether both fit the same nodes and are refused for the same reasons, as a workload's replicas usually are.
+    pub(super) fn is_equivalent(&self, other: &PodInfo) -> bool {
+        self.key.0 == other.key.0
+            && self.volumes.is_empty()
+            && self.same_requirements(other)
+            && self.spec().map(|spec| &spec.affinity) == other.spec().map(|spec| &spec.affinity)
+    }
+
+    fn same_requirements(&self, other: &PodInfo) -> bool {
+        self.requests == other.requests
             && self.ports == other.ports
             && self.volumes == other.volumes
             && self.capabilities == other.capabilities

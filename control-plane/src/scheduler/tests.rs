@@ -322,6 +322,32 @@ fn a_flood_of_pods_that_fit_nowhere_is_told_of_bit_by_bit() {
 }
 
 #[test]
+fn only_equivalent_waiting_pods_share_a_result() {
+    let mut s = Scheduler::new();
+    add_node(&mut s, node("a", "1", "8Gi"));
+    for (name, host) in [("first", "c"), ("second", "c"), ("third", "b")] {
+        let mut p = wanting(name, "2", "1Gi");
+        let term = serde_json::json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host]}]});
+        let affinity = serde_json::json!({"nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}});
+        p.spec.as_mut().unwrap().affinity = Some(serde_json::from_value(affinity).unwrap());
+        add(&mut s, p);
+    }
+    add(&mut s, wanting("large", "8", "1Gi"));
+    assert_eq!(decide(&mut s).len(), 4);
+    add_node(&mut s, node("b", "4", "8Gi"));
+    assert_eq!(decide(&mut s), [("third".to_owned(), "b".to_owned())]);
+    let later = s.next_deadline().unwrap() + Duration::from_secs(2);
+    let message = |decision: Decision| match decision {
+        Decision::Unschedulable { message, .. } => message,
+        other => panic!("{other:?}"),
+    };
+    let messages: Vec<String> = s.schedule(10, later).into_iter().map(message).collect();
+    let selector = "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.";
+    assert_eq!(messages, [selector, selector, "0/2 nodes are available: 2 Insufficient cpu."]);
+}
+
+#[test]
 fn a_refused_binding_gives_the_room_back() {
     let mut s = Scheduler::new();
     add_node(&mut s, node("a", "1", "8Gi"));
