@@ -76,8 +76,9 @@ struct StatusView<'a> {
     pod_ips: Option<&'a RawValue>,
 }
 
-/// Projections kept, of some hundred bytes each: every netd asks for those of the latest changes, at about the same time.
-const RECENT: usize = 512;
+/// Projections kept, about 4 MB in all. Every netd's watch needs the old and the new version of each change, and in a
+/// burst the watches are several batches of 512 changes apart.
+const RECENT: usize = 8_192;
 
 /// The network projections of the latest Pods that were asked for.
 #[derive(Debug, Default)]
@@ -116,7 +117,8 @@ impl Projections {
         }
         let broken = |e: serde_json::Error| ApiError::Internal(format!("{}: {e}", pod.key));
         let view: PodView<'_> = serde_json::from_slice(&pod.object.json).map_err(broken)?;
-        let json = Bytes::from(serde_json::to_vec(&view).map_err(broken)?);
+        // The copy has no spare capacity.
+        let json = Bytes::copy_from_slice(&serde_json::to_vec(&view).map_err(broken)?);
         let mut recent = self.recent();
         if recent.by_revision.insert(pod.revision, json.clone()).is_none() {
             recent.order.push_back(pod.revision);
@@ -162,7 +164,7 @@ mod tests {
         };
         assert!(!projections.differ(&pod, &next(6, "\"hostIP\":\"secret\"", "\"hostIP\":\"other\"")).unwrap());
         assert!(projections.differ(&pod, &next(7, "Running", "Failed")).unwrap());
-        for revision in 8..8 + 2 * RECENT as u64 {
+        for revision in 8..8 + RECENT as u64 {
             projections.network(&next(revision, "", ""), 5).unwrap();
         }
         let recent = projections.recent();
