@@ -274,6 +274,13 @@ impl Consensus {
         }
     }
 
+    /// The term of the last entry in this member's log; 0 if it is empty.
+    pub fn last_log_term(&self) -> u64 {
+        let metrics = self.inner.raft.data_metrics();
+        let last = metrics.borrow_watched().last_log;
+        last.map_or(0, |id| id.committed_leader_id().term)
+    }
+
     /// Renews a node's lease in the leader's memory.
     pub async fn renew_lease(&self, node: &str, instance: &str) -> Result<LeaseGrant, LeaderError> {
         let inner = &self.inner;

@@ -58,11 +58,12 @@ fn check(own: &str, answers: &[(&str, Result<StatusReply, Status>)], force: bool
                      lost member)"
                 ));
             }
-            Ok(status) => logs.push((status.last_log_index, *name == own, name)),
+            Ok(status) => logs.push(((status.last_log_term, status.last_log_index), *name == own, name)),
             Err(refusal) if refusal.code() == Code::PermissionDenied => return Err(refusal.message().to_owned()),
             Err(_) => {}
         }
     }
+    // Raft's order: a deposed leader's longer log may lack committed entries of a later term.
     // Among equals this member sorts last.
     match logs.into_iter().max() {
         Some((_, false, name)) if !force => Err(format!(
@@ -89,6 +90,9 @@ mod tests {
             assert!(check(own(), at(9), false).unwrap_err().contains("\"n2\" is running"));
             check(own(), at(9), true).unwrap();
         }
+        let later_term = || Ok(StatusReply { last_log_term: 2, last_log_index: 5, ..StatusReply::default() });
+        check(later_term(), at(9), false).unwrap();
+        assert!(check(at(9), later_term(), false).unwrap_err().contains("\"n2\" is running"));
         let led = Ok(StatusReply { leader_id: 2, ..StatusReply::default() });
         assert!(check(at(9), led, true).unwrap_err().contains("needs no recovery"));
         assert_eq!(check(down(), Err(Status::permission_denied("locked out")), true).unwrap_err(), "locked out");

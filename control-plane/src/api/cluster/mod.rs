@@ -134,6 +134,7 @@ impl Cluster for ClusterService {
             term: stats.term,
             revision: self.ops.store().revision(),
             last_log_index: stats.last_log_index.unwrap_or(0),
+            last_log_term: self.consensus.last_log_term(),
             applied_log_index: stats.applied_index.unwrap_or(0),
             version: env!("CARGO_PKG_VERSION").into(),
             feature_level: self.ops.store().feature_level(),
