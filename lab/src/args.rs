@@ -178,6 +178,9 @@ pub enum Command {
         /// Pods on each node, up to 110
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
         pods_per_node: u8,
+        /// Send every Pod to every netd, as in a cluster with a NetworkPolicy
+        #[arg(long)]
+        all_pods: bool,
         /// File for the results in JSON
         #[arg(long, default_value = "target/bench/scale.json")]
         output: PathBuf,

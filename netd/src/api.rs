@@ -5,6 +5,10 @@
 //! at one revision; a broken watch goes on from the last revision on another member, and one whose
 //! revision was compacted away begins anew.
 //!
+//! Only policies depend on other nodes' Pods, and sending every Pod to every node is what limits a cluster's size.
+//! So netd watches only its own Pods until it meets a NetworkPolicy. It then lists again, with all Pods, before it
+//! applies that policy or anything after it.
+//!
 //! Services and EndpointSlices have a second watch, because a control plane refuses them until all its
 //! members are upgraded. netd keeps asking, and works with its saved Services in the meantime.
 
@@ -39,20 +43,31 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// Follows all kinds until the engine is gone.
 pub async fn follow(connection: Connection, events: mpsc::Sender<Event>) {
+    follow_for(connection, None, events).await;
+}
+
+/// Like [`follow`]. With a node, other nodes' Pods are left out until there is a NetworkPolicy.
+pub async fn follow_for(connection: Connection, node: Option<String>, events: mpsc::Sender<Event>) {
     tokio::join!(
-        follow_kinds(&connection, &Kind::REQUIRED, &events),
-        follow_kinds(&connection, &Kind::OPTIONAL, &events)
+        follow_kinds(&connection, &Kind::REQUIRED, node.as_deref(), &events),
+        follow_kinds(&connection, &Kind::OPTIONAL, None, &events)
     );
 }
 
-async fn follow_kinds(connection: &Connection, kinds: &[Kind], events: &mpsc::Sender<Event>) {
+async fn follow_kinds(connection: &Connection, kinds: &[Kind], mut node: Option<&str>, events: &mpsc::Sender<Event>) {
     let mut pause = PAUSE_MIN;
     // 0: everything there is must be told first.
     let mut heard = 0;
     loop {
         let member = connection.in_use();
         let (begun, from) = (Instant::now(), heard);
-        let failure = stream(connection, kinds, &mut heard, events).await;
+        let failure = match stream(connection, kinds, node, &mut heard, events).await {
+            End::Failed(failure) => failure,
+            End::NeedsAllPods => {
+                (node, heard) = (None, 0);
+                continue;
+            }
+        };
         // A watch that lasted was no failed try, even if nothing happened meanwhile.
         if heard > from || begun.elapsed() > PAUSE_MAX {
             pause = PAUSE_MIN;
@@ -84,32 +99,47 @@ fn is_refusal(status: &Status) -> bool {
     matches!(status.code(), FailedPrecondition | InvalidArgument | NotFound | PermissionDenied | Unimplemented)
 }
 
-/// Reads a watch until it fails; `heard` is moved on with every event.
-async fn stream(connection: &Connection, kinds: &[Kind], heard: &mut u64, events: &mpsc::Sender<Event>) -> Status {
+/// Why a watch ended.
+enum End {
+    Failed(Status),
+    /// A watch of one node's Pods met a NetworkPolicy.
+    NeedsAllPods,
+}
+
+/// Reads a watch until it ends; `heard` is moved on with every event. With `node`, only its Pods are watched.
+async fn stream(
+    connection: &Connection,
+    kinds: &[Kind],
+    node: Option<&str>,
+    heard: &mut u64,
+    events: &mpsc::Sender<Event>,
+) -> End {
     let request = WatchRequest {
         kinds: kinds.iter().copied().map(key).collect(),
         from_revision: *heard,
         projection: if kinds.contains(&Kind::Pod) { Projection::Network } else { Projection::Full }.into(),
+        pod_field_selector: node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default(),
         ..WatchRequest::default()
     };
     let silent = || Status::deadline_exceeded("the watch was silent for 12 s");
     let opened = tokio::time::timeout(SILENCE, connection.resources().watch(request)).await;
     let mut stream = match opened {
         Ok(Ok(response)) => response.into_inner(),
-        Ok(Err(status)) => return status,
-        Err(_) => return silent(),
+        Ok(Err(status)) => return End::Failed(status),
+        Err(_) => return End::Failed(silent()),
     };
     // What there is, until the first bookmark says that it is everything.
     let mut there = (*heard == 0).then(BTreeMap::<Kind, Vec<Incoming>>::new);
     loop {
         let message = match tokio::time::timeout(SILENCE, stream.message()).await {
             Ok(Ok(Some(message))) => message,
-            Ok(Ok(None)) => return Status::unavailable("the watch ended"),
-            Ok(Err(status)) => return status,
-            Err(_) => return silent(),
+            Ok(Ok(None)) => return End::Failed(Status::unavailable("the watch ended")),
+            Ok(Err(status)) => return End::Failed(status),
+            Err(_) => return End::Failed(silent()),
         };
         let revision = message.revision.max(message.object.as_ref().map_or(0, |object| object.revision));
         let event = match (message.r#type(), message.object.and_then(incoming)) {
+            (_, Some((Kind::NetworkPolicy, _))) if node.is_some() => return End::NeedsAllPods,
             (EventType::Added, Some((kind, object))) if there.is_some() => {
                 there.get_or_insert_default().entry(kind).or_default().push(object);
                 continue;
@@ -125,10 +155,12 @@ async fn stream(connection: &Connection, kinds: &[Kind], heard: &mut u64, events
                     continue;
                 }
             },
-            (other, _) => return Status::internal(format!("{other:?} event without an object that netd knows")),
+            (other, _) => {
+                return End::Failed(Status::internal(format!("{other:?} event without an object that netd knows")));
+            }
         };
         if events.send(event).await.is_err() {
-            return Status::cancelled("netd is stopping");
+            return End::Failed(Status::cancelled("netd is stopping"));
         }
         *heard = (*heard).max(revision);
     }

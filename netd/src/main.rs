@@ -369,7 +369,7 @@ async fn follow_api(
     let known = endpoints(&node, &view.borrow());
     let watches = Connection::new(known.clone(), tls.clone());
     let reports = Connection::new(known, tls);
-    tokio::spawn(api::follow(watches.clone(), events.clone()));
+    tokio::spawn(api::follow_for(watches.clone(), Some(node.node_name.clone()), events.clone()));
     tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     let engine::Outputs { applied, unrouted, tunnel, .. } = outputs;
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), tunnel));

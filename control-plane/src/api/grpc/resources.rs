@@ -203,6 +203,7 @@ impl Resources for ResourcesService {
             from_revision: r.from_revision,
             network: is_network(r.projection),
             also,
+            pod_field_selector: r.pod_field_selector,
         };
         let caller = authorized(&self.ops, &caller, "watch", &first, "").await?;
         let watch = self.ops.watch(&caller, &first, &args).await.map_err(status)?;

@@ -41,6 +41,8 @@ pub struct WatchArgs {
     pub network: bool,
     /// Other kinds to follow in the same stream.
     pub also: Vec<Target>,
+    /// With several kinds: a field selector for the Pods among them.
+    pub pod_field_selector: String,
 }
 
 /// What happened to an object, as seen through the selectors.
@@ -135,6 +137,9 @@ impl Ops {
             let why = "a watch of several kinds takes no selectors, namespaces or names";
             return Err(ApiError::BadRequest(why.into()));
         }
+        if alone && !args.pod_field_selector.is_empty() {
+            return Err(ApiError::BadRequest("pod_field_selector is only for a watch of several kinds".into()));
+        }
         if args.also.len() >= MAX_KINDS {
             let why = format!("the watch names {} kinds; the limit is {MAX_KINDS}", args.also.len() + 1);
             return Err(ApiError::BadRequest(why));
@@ -145,7 +150,9 @@ impl Ops {
                 return Err(ApiError::BadRequest(format!("a watch names {} twice", target.kind.name())));
             }
             let network = args.network && (alone || target.kind == Resource::Pod);
-            let texts = (&*args.label_selector, &*args.field_selector, network);
+            let fields =
+                if !alone && target.kind == Resource::Pod { &args.pod_field_selector } else { &args.field_selector };
+            let texts = (&*args.label_selector, &**fields, network);
             let (rule, selectors, network) = self.selection(caller, Verb::Watch, target, texts)?;
             sights.push(Sight { target: target.clone(), rule, selectors, network });
         }

@@ -1,5 +1,4 @@
 //! A simulated Kubernetes node: a kubelet's Node, Lease, watches and status updates, and kube-proxy's watches.
-//! Unlike netd it does not watch every Pod, which only a NetworkPolicy agent would.
 
 use std::{sync::Arc, time::Duration};
 

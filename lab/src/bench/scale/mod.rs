@@ -51,6 +51,8 @@ pub struct Request {
     pub nodes: Vec<usize>,
     /// Also the number of Deployments.
     pub pods_per_node: usize,
+    /// Whether every netd watches every Pod, as it does in a cluster with a NetworkPolicy.
+    pub all_pods: bool,
     /// Where the JSON goes.
     pub output: PathBuf,
 }
@@ -82,18 +84,17 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
         for &nodes in &request.nodes {
             let workload = Workload { nodes, deployments: request.pods_per_node, anti_affinity };
             progress.done(&format!("measuring {}", workload.name()));
-            let ours = in_lab(exe, programs, request, |lab| trellis(lab, &progress, workload));
+            let ours = in_lab(exe, programs, request, |lab| trellis(lab, &progress, workload, request.all_pods));
             let theirs = in_lab(exe, programs, request, |lab| kubernetes(lab, exe, &progress, workload));
             match (&ours, theirs) {
                 (Ok(ours), Ok(theirs)) => compare(&mut report, workload, *ours, theirs),
                 (Ok(ours), Err(error)) => {
-                    let rate = vec![workload.pods() as f64 / ours.bound_seconds];
-                    report.add(Figure::limit(
-                        format!("{}, Pods bound", workload.name()),
-                        "/s",
-                        rate,
-                        Aim::AtLeast(0.0),
-                    ));
+                    let rate = workload.pods() as f64 / ours.bound_seconds;
+                    for (what, unit, value) in [("Pods bound", "/s", rate), ("control plane PSS", "MB", ours.megabytes)]
+                    {
+                        let name = format!("{}, {what}", workload.name());
+                        report.add(Figure::limit(name, unit, vec![value], Aim::AtLeast(0.0)));
+                    }
                     report.missing(&format!("{}, Kubernetes", workload.name()), &error.to_string());
                 }
                 (Err(error), _) => report.missing(&workload.name(), &error.to_string()),
@@ -154,13 +155,13 @@ fn in_lab(
     lab.destroy().and(contexts::remove_from_users(&request.name)).and(measured)
 }
 
-fn trellis(lab: &Namespaces, progress: &Progress, workload: Workload) -> Result<Measured> {
+fn trellis(lab: &Namespaces, progress: &Progress, workload: Workload, all_pods: bool) -> Result<Measured> {
     up::bring_up(lab, lab.layout(), progress)?;
     let (api, context) = (Api::open(&lab.layout().contexts())?, contexts::read(&lab.layout().contexts())?);
     let (runtime, fleet) = (load::runtime()?, Arc::new(Fleet::default()));
     progress.now(&format!("joining {} nodes", workload.nodes));
     runtime.block_on(load::each(0..workload.nodes, JOINS_AT_ONCE, |n| {
-        node::start(api.connection(), &context, n, &fleet)
+        node::start(api.connection(), &context, n, all_pods, &fleet)
     }))?;
     let client = wait::until("the REST API", START_LIMIT, || runtime.block_on(rest::ready(&context)))?;
     let bound_seconds = schedule(&runtime, &client, &fleet, progress, workload)?;

@@ -39,12 +39,12 @@ pub(super) async fn start(
     admin: &Connection,
     context: &ClusterContext,
     number: usize,
+    all_pods: bool,
     fleet: &Arc<Fleet>,
 ) -> Result<(), String> {
     let name = fleet::node_name(number);
     let [agent, netd] = join(admin, context, number).await?;
-    let (lease, reports) = (agent()?, netd()?);
-    let (agent, netd) = (agent()?, netd()?);
+    let (agent, reports, netd) = (agent()?, netd()?, netd()?);
 
     let node = fleet::node(number);
     let create = CreateRequest {
@@ -54,7 +54,7 @@ pub(super) async fn start(
         dry_run: false,
     };
     agent.call_within(CALL_LIMIT, |chan| chan.create(create.clone())).await.map_err(text)?;
-    tokio::spawn(renew_lease(lease, name.clone()));
+    tokio::spawn(renew_lease(agent.clone(), name.clone()));
     patch_status(&agent, "Node", "", &name, &node["status"]).await?;
 
     let of_kind =
@@ -69,7 +69,10 @@ pub(super) async fn start(
     tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
     let applied = Arc::new(AtomicU64::new(0));
     tokio::spawn(report(reports, name.clone(), Arc::clone(&applied)));
-    let required = of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network);
+    let mut required = of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network);
+    if !all_pods {
+        required.pod_field_selector = format!("spec.nodeName={name}");
+    }
     tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
 
     let (fleet, mut started) = (Arc::clone(fleet), 0);

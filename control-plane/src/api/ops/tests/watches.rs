@@ -193,6 +193,24 @@ async fn several_kinds_in_one_watch_come_in_the_order_of_their_revisions() {
 }
 
 #[tokio::test]
+async fn the_pod_selector_of_several_kinds_hides_only_other_pods() {
+    let bed = Bed::new().await;
+    let from_revision = bed.ops.store().revision();
+    let args = WatchArgs { pod_field_selector: "spec.nodeName=n1".into(), from_revision, ..several() };
+    let mut watch = bed.ops.watch(&netd("n1"), &all_pods(), &args).await.unwrap();
+    for (name, node) in [("remote", "n2"), ("local", "n1")] {
+        bed.create(Resource::Pod, &pod(name)).await.unwrap();
+        bed.bind(name, node).await;
+    }
+    bed.create(Resource::NetworkPolicy, &policy("p")).await.unwrap();
+    for name in ["local", "p"] {
+        assert_eq!(change(&mut watch).await, (WatchKind::Added, name.into()));
+    }
+    let alone = WatchArgs { also: Vec::new(), ..args };
+    assert!(matches!(bed.ops.watch(&netd("n1"), &all_pods(), &alone).await, Err(ApiError::BadRequest(_))));
+}
+
+#[tokio::test]
 async fn several_kinds_are_refused_where_one_may_not_be_seen_or_is_narrowed() {
     let bed = Bed::new().await;
     let refused = |target: Target, args: WatchArgs| {
