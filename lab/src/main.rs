@@ -18,8 +18,21 @@ fn main() -> ExitCode {
     match commands::dispatch(args) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("trellis-lab: {error}");
+            eprintln!("trellis-lab: {}", without_controls(&error.to_string()));
             ExitCode::from(failure)
         }
+    }
+}
+
+/// Errors quote users' files, whose escape sequences must not reach the terminal.
+fn without_controls(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), " ")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn errors_keep_lines_but_no_escape_sequences() {
+        assert_eq!(super::without_controls("a\x1b[2J\r\n\tb"), "a [2J \n\tb");
     }
 }
