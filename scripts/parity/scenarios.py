@@ -41,7 +41,7 @@ def ordinary_writes(base, server):
     for level in ["Strict", "Warn", "Ignore", "Bogus"]:
         server.step(f"unknown field, {level}", "POST", collection, {**new, "bogus": 1}, fieldValidation=level, dryRun="All")
     twice = json.dumps(new).replace('"a": "1"', '"a": "0", "a": "1"')
-    server.step("duplicate field", "POST", collection, twice, fieldValidation="Strict")
+    server.step("duplicate field", "POST", collection, twice, fieldValidation="Strict", dryRun="All")
     server.step("wrong type", "POST", collection, named(base, "wrong", labels=1))
     # With a slash in a Service's name, kube-apiserver tries every address of the Service CIDR.
     server.step("invalid name", "POST", collection, named(base, "A_b" if base["kind"] == "Service" else "a/b"))
