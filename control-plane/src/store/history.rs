@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::tag::{Tag, TagFilter};
 use super::{GroupKind, Key, Versioned};
 
 /// The entry of [`History::dropped`] that applies to every kind.
@@ -61,6 +62,8 @@ impl Default for HistoryLimits {
 #[derive(Debug)]
 pub(super) struct History {
     events: VecDeque<Event>,
+    /// One for each event.
+    tags: VecDeque<Tag>,
     bytes: usize,
     limits: HistoryLimits,
     /// Everything after this revision is here.
@@ -72,7 +75,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(limits: HistoryLimits) -> Self {
-        Self { events: VecDeque::new(), bytes: 0, limits, floor: 0, dropped: BTreeMap::new() }
+        Self { events: VecDeque::new(), tags: VecDeque::new(), bytes: 0, limits, floor: 0, dropped: BTreeMap::new() }
     }
 
     /// Restores what [`History::parts`] gave.
@@ -95,6 +98,7 @@ impl History {
 
     pub(super) fn push(&mut self, event: Event) {
         self.bytes += event.weight();
+        self.tags.push_back(Tag::of(&event));
         self.events.push_back(event);
     }
 
@@ -114,6 +118,7 @@ impl History {
         let Some(event) = self.events.pop_front() else {
             return;
         };
+        self.tags.pop_front();
         self.bytes -= event.weight();
         self.floor = event.revision;
         if let Some(key) = event.key() {
@@ -152,5 +157,12 @@ impl History {
     pub(super) fn after(&self, revision: u64) -> impl DoubleEndedIterator<Item = &Event> {
         let start = self.events.partition_point(|e| e.revision <= revision);
         self.events.range(start..)
+    }
+
+    /// Those of them that `filter` does not rule out.
+    pub(super) fn candidates<'a>(&'a self, revision: u64, filter: &'a TagFilter) -> impl Iterator<Item = &'a Event> {
+        let start = self.events.partition_point(|e| e.revision <= revision);
+        let tagged = self.tags.range(start..).zip(self.events.range(start..));
+        tagged.filter(|(tag, _)| filter.may_match(tag)).map(|(_, event)| event)
     }
 }

@@ -30,6 +30,7 @@ mod requests;
 pub mod snapshot;
 mod state;
 mod system;
+mod tag;
 #[cfg(test)]
 mod tests;
 mod watch;

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 use super::history::Event;
 use super::state::State;
+use super::tag::TagFilter;
 use super::{GroupKind, Store, Versioned};
 
 /// Most events in one batch, except that a transaction is never cut in two.
@@ -77,6 +78,8 @@ pub struct WatchBatch {
 pub struct Watcher {
     store: Store,
     filter: WatchFilter,
+    tags: TagFilter,
+    skips_remote_pods: bool,
     cursor: u64,
     bell: Arc<Notify>,
 }
@@ -86,9 +89,16 @@ impl Watcher {
         let bell = Arc::new(Notify::new());
         // Registered before the first look, so that no change falls in between.
         store.bells().add(&filter.kinds, &bell);
-        let watcher = Self { store, filter, cursor: from, bell };
+        let tags = TagFilter::of(&filter);
+        let watcher = Self { store, filter, tags, skips_remote_pods: false, cursor: from, bell };
         watcher.store.read(|state| watcher.reachable(state))?;
         Ok(watcher)
+    }
+
+    /// Skips nearly all Pods of other nodes. [`Watcher::next`] then also returns an empty batch when it skipped some.
+    pub(crate) fn skip_remote_pods(&mut self, node: &str) {
+        self.tags.restrict("Pod", node);
+        self.skips_remote_pods = true;
     }
 
     /// Everything up to here has been delivered.
@@ -99,8 +109,8 @@ impl Watcher {
     /// Waits for matching changes. Safe to cancel: nothing is lost.
     pub async fn next(&mut self) -> Result<WatchBatch, Compacted> {
         loop {
-            let batch = self.poll()?;
-            if !batch.events.is_empty() {
+            let (from, batch) = (self.cursor, self.poll()?);
+            if !batch.events.is_empty() || (self.skips_remote_pods && batch.revision > from) {
                 return Ok(batch);
             }
             self.bell.notified().await;
@@ -127,7 +137,7 @@ impl Watcher {
         self.reachable(state)?;
         let mut events = Vec::new();
         let mut last_end = 0;
-        for event in state.history().after(self.cursor) {
+        for event in state.history().candidates(self.cursor, &self.tags) {
             if events.len() >= BATCH_EVENTS && event.txn_end != last_end {
                 return Ok(WatchBatch { events, revision: last_end });
             }

@@ -121,8 +121,12 @@ impl Ops {
             [only] => filter(&only.target, &only.selectors),
             several => WatchFilter::kinds(several.iter().map(|sight| sight.target.group_kind())),
         };
-        let (pending, watcher) =
+        let (pending, mut watcher) =
             if from == 0 { self.begin(&sights, filter)? } else { (VecDeque::new(), self.store().watch(filter, from)?) };
+        let pods = sights.iter().find(|sight| sights.len() > 1 && sight.target.kind == Resource::Pod);
+        if let Some(node) = pods.and_then(|pods| pods.selectors.required("spec.nodeName")) {
+            watcher.skip_remote_pods(node);
+        }
         let (told, told_at) = (watcher.cursor(), Instant::now());
         Ok(WatchStream { ops: self.clone(), caller: caller.clone(), sights, watcher, pending, told, told_at })
     }
@@ -258,6 +262,8 @@ impl WatchStream {
                 return Ok(WatchItem::Bookmark(cursor));
             }
             let batch = match tokio::time::timeout_at(until, self.watcher.next()).await {
+                // Only hidden changes, for which a bookmark is due later.
+                Ok(Ok(batch)) if batch.events.is_empty() => continue,
                 Ok(batch) => batch?,
                 Err(_) => {
                     // Silence may be this member's alone, cut off from the others: then the watch

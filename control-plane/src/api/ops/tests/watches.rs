@@ -206,6 +206,14 @@ async fn the_pod_selector_of_several_kinds_hides_only_other_pods() {
     for name in ["local", "p"] {
         assert_eq!(change(&mut watch).await, (WatchKind::Added, name.into()));
     }
+    // Addresses are reused only once every netd has reported their Pods' revisions.
+    bed.create(Resource::Pod, &pod("hidden")).await.unwrap();
+    loop {
+        let WatchItem::Bookmark(at) = next(&mut watch).await else { panic!("a hidden Pod was sent") };
+        if at == bed.ops.store().revision() {
+            break;
+        }
+    }
     let alone = WatchArgs { also: Vec::new(), ..args };
     assert!(matches!(bed.ops.watch(&netd("n1"), &all_pods(), &alone).await, Err(ApiError::BadRequest(_))));
 }
