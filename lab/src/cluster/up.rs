@@ -30,7 +30,7 @@ const API_LIMIT: Duration = Duration::from_secs(60);
 /// The aim is ten seconds for everything; this is where hope ends.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 /// Environment of the lab's caller that daemons get too.
-const PASSED_ON: &[&str] = &["RUST_LOG", "RUST_BACKTRACE"];
+const PASSED_ON: &[&str] = &["RUST_LOG", "RUST_BACKTRACE", "TRELLIS_PATIENCE"];
 
 /// Starts the nodes and makes them a cluster.
 pub fn bring_up(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> Result<()> {
