@@ -49,11 +49,10 @@ pub fn find() -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let directories = env::split_paths(&path).chain(env::home_dir().map(|home| home.join(INSTALLED)));
     let named = env::var_os("TRELLIS_KUBE_APISERVER").map(PathBuf::from);
-    named.or_else(|| directories.map(|d| d.join("kube-apiserver")).find(|file| file.exists())).ok_or_else(|| {
-        Error::Lacking {
-            what: "no kube-apiserver on this machine".to_owned(),
-            how: "install micromamba and run make bench again, or set TRELLIS_KUBE_APISERVER".to_owned(),
-        }
+    let found = named.or_else(|| directories.map(|d| d.join("kube-apiserver")).find(|file| file.exists()));
+    found.filter(|file| file.exists()).ok_or_else(|| Error::Lacking {
+        what: "no kube-apiserver on this machine".to_owned(),
+        how: "install micromamba and run make bench again, or set TRELLIS_KUBE_APISERVER".to_owned(),
     })
 }
 
@@ -85,6 +84,8 @@ impl Kubernetes {
                 .arg("--service-cluster-ip-range=10.96.0.0/16")
                 // The same as for a member of system:masters.
                 .args(["--authorization-mode=AlwaysAllow", "--enable-priority-and-fairness=false"])
+                // Otherwise it answers a burst of status updates with 429.
+                .args(["--max-requests-inflight=0", "--max-mutating-requests-inflight=0"])
                 // It needs the ServiceAccounts that a controller would create.
                 .arg("--disable-admission-plugins=ServiceAccount");
             let server = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();

@@ -85,7 +85,9 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
             let workload = Workload { nodes, deployments: request.pods_per_node, anti_affinity };
             progress.done(&format!("measuring {}", workload.name()));
             let ours = in_lab(exe, programs, request, |lab| trellis(lab, &progress, workload, request.all_pods));
+            progress.done(&outcome("Trellis", &ours));
             let theirs = in_lab(exe, programs, request, |lab| kubernetes(lab, exe, &progress, workload));
+            progress.done(&outcome("Kubernetes", &theirs));
             match (&ours, theirs) {
                 (Ok(ours), Ok(theirs)) => compare(&mut report, workload, *ours, theirs),
                 (Ok(ours), Err(error)) => {
@@ -109,6 +111,14 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
     progress.finish();
     print!("{}", report.table());
     super::write(&request.output, &report)
+}
+
+/// A large run takes many minutes, so its result is shown at once.
+fn outcome(system: &str, result: &Result<Measured>) -> String {
+    match result {
+        Ok(run) => format!("{system}: all Pods bound after {:.1} s, {:.0} MB", run.bound_seconds, run.megabytes),
+        Err(error) => format!("{system}: {error}"),
+    }
 }
 
 fn compare(report: &mut Report, workload: Workload, ours: Measured, theirs: Measured) {
