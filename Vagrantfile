@@ -18,6 +18,7 @@ require "digest"
 require "fileutils"
 require "ipaddr"
 require "json"
+require "monitor"
 require "open3"
 require "rubygems/package"
 require "yaml"
@@ -275,6 +276,16 @@ module Trellis
     machine.communicate.sudo("install -d -m 700 #{File.dirname(CONTEXT)} && echo #{context} | base64 -d | install -m 600 /dev/stdin #{CONTEXT}")
   end
 
+end
+
+# Machine#state locks the machine's index entry, and fails if another thread holds it. Nodes wait for each other in
+# parallel threads, and Vagrant calls it from many places, so the calls take turns.
+unless defined?(TrellisSerialState)
+  module TrellisSerialState
+    LOCK = Monitor.new
+    def state = LOCK.synchronize { super() }
+  end
+  Vagrant::Machine.prepend(TrellisSerialState)
 end
 
 # Vagrant asks its environment for the provider, after it has read this file.
