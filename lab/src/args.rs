@@ -178,6 +178,9 @@ pub enum Command {
         /// Pods on each node, up to 110
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
         pods_per_node: u8,
+        /// Which workloads to run: without anti-affinity (false), with it (true), or both
+        #[arg(long, value_delimiter = ',', default_value = "false,true", value_name = "BOOL", action = clap::ArgAction::Append)]
+        anti_affinity: Vec<bool>,
         /// Send every Pod to every netd, as in a cluster with a NetworkPolicy
         #[arg(long)]
         all_pods: bool,

@@ -91,11 +91,12 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
             let programs = Programs::of(&exe)?;
             bench::run(exe, &programs, &request)
         }
-        Command::BenchScale { nodes, pods_per_node, all_pods, output } => {
+        Command::BenchScale { nodes, pods_per_node, anti_affinity, all_pods, output } => {
             let request = bench::scale::Request {
                 name: args.name.as_deref().unwrap_or(BENCH_NAME).to_owned(),
                 nodes: nodes.iter().copied().map(usize::from).collect(),
                 pods_per_node: usize::from(*pods_per_node),
+                anti_affinity: anti_affinity.clone(),
                 all_pods: *all_pods,
                 output: output.clone(),
             };

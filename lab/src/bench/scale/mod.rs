@@ -51,6 +51,8 @@ pub struct Request {
     pub nodes: Vec<usize>,
     /// Also the number of Deployments.
     pub pods_per_node: usize,
+    /// The workloads: each size is measured once for each value.
+    pub anti_affinity: Vec<bool>,
     /// Whether every netd watches every Pod, as it does in a cluster with a NetworkPolicy.
     pub all_pods: bool,
     /// Where the JSON goes.
@@ -79,7 +81,7 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
     let raised = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     raised.map_err(|errno| Error::io("raise the limit of open files")(errno.into()))?;
     let (progress, mut report) = (Progress::new(), Report::default());
-    for anti_affinity in [false, true] {
+    for &anti_affinity in &request.anti_affinity {
         let mut smallest: Option<(Workload, Measured)> = None;
         for &nodes in &request.nodes {
             let workload = Workload { nodes, deployments: request.pods_per_node, anti_affinity };

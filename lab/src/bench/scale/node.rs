@@ -141,7 +141,8 @@ async fn patch_status(
         request_id: request_id(),
         dry_run: false,
     };
-    agent.call_within(CALL_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
+    // A real agent never gives up on a status.
+    agent.call_within(super::RUN_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
 }
 
 /// A missed renewal needs no handling here: the control plane notices it.
