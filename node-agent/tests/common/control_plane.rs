@@ -26,6 +26,8 @@ struct State {
 #[derive(Clone)]
 pub struct FakeControlPlane {
     state: Arc<Mutex<State>>,
+    /// Held from reading an object until writing it back, so that no concurrent change is lost.
+    changing: Arc<Mutex<()>>,
     news: Arc<watch::Sender<u64>>,
 }
 
@@ -36,7 +38,7 @@ pub fn key(kind: &str, name: &str) -> ObjectKey {
 
 impl FakeControlPlane {
     pub async fn start(socket: &Path, credentials: &Arc<Credentials>) -> Self {
-        let this = Self { state: Arc::default(), news: Arc::new(watch::channel(0).0) };
+        let this = Self { state: Arc::default(), changing: Arc::default(), news: Arc::new(watch::channel(0).0) };
         let tls = server_config(credentials, ClientAuth::Required).unwrap();
         let incoming = listen(&Listen::Unix(socket.to_owned()), tls).await.unwrap();
         let server = tonic::transport::Server::builder()
@@ -119,6 +121,7 @@ impl FakeControlPlane {
     /// False where the Pod is gone already.
     pub fn try_terminate(&self, name: &str, grace: i64) -> bool {
         let key = key("Pod", name);
+        let _changing = self.changing.lock().unwrap();
         let Some(mut pod) = self.get(&key) else { return false };
         pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         pod["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
@@ -192,6 +195,7 @@ impl resources_server::Resources for FakeControlPlane {
         let r = r.into_inner();
         let key = r.key.unwrap();
         let new: Value = serde_json::from_slice(&r.json).unwrap();
+        let _changing = self.changing.lock().unwrap();
         let mut old = FakeControlPlane::get(self, &key).ok_or_else(|| Status::not_found("none"))?;
         if old["metadata"]["resourceVersion"] != new["metadata"]["resourceVersion"] {
             return Err(Status::aborted("conflict"));
