@@ -14,7 +14,7 @@ FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_prox
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-underlay test-upgrade test-parity test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -35,7 +35,7 @@ lab-down: ## Remove that cluster (NAME=lab)
 	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) -p trellis-lab --bin trellis-lab
 	@$(BIN)/trellis-lab -n $(NAME) down
 
-test: ## Every test, the end-to-end ones on a real lab included; ends with what ran, what was skipped, why
+test: ## Run the tests, including end-to-end ones on a real lab; ends with what ran, what was skipped, why
 	@scripts/need build
 	@scripts/need test
 	@scripts/test
@@ -49,6 +49,11 @@ test-e2e: ## Run the end-to-end scenarios; SCENARIO=word selects those whose nam
 	@scripts/need build
 	@scripts/need test
 	@scripts/test e2e $(SCENARIO)
+
+test-long: ## Run the long end-to-end scenarios, which make test leaves out
+	@scripts/need build
+	@scripts/need test
+	@scripts/test e2e --long
 
 test-underlay: ## Run the Service, DNS, policy and tunnel scenarios across two subnets, then with /32 addresses
 	@scripts/need build
@@ -73,7 +78,7 @@ bench: ## Run the benchmarks, with etcd and podman for comparison; writes target
 	@mkdir -p target/bench
 	@$(TARGET)/release/trellis-lab bench
 
-chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 20 minutes (SEED=1); writes target/chaos
+chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1); writes target/chaos
 	@scripts/need build
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) --bins
@@ -83,7 +88,7 @@ bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simu
 	@scripts/need build
 	@scripts/need bench
 	@$(CARGO) build --release --bins
-	@TRELLIS_PATIENCE=$${TRELLIS_PATIENCE:-10} $(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES))
+	@TRELLIS_PATIENCE=$${TRELLIS_PATIENCE:-20} $(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES))
 
 fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
 	@scripts/need build

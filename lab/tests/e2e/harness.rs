@@ -34,8 +34,12 @@ pub fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let words = words(&args);
-    let chosen: Vec<&Scenario> =
-        all.iter().filter(|s| words.is_empty() || words.iter().any(|w| s.name.contains(w))).collect();
+    let long = args.iter().any(|a| a == "--long");
+    let is_chosen = |scenario: &&Scenario| match words.as_slice() {
+        [] => scenarios::LONG.contains(&scenario.name) == long,
+        words => words.iter().any(|word| scenario.name.contains(word)),
+    };
+    let chosen: Vec<&Scenario> = all.iter().filter(is_chosen).collect();
     println!("\nrunning {} tests", chosen.len());
     if chosen.is_empty() {
         // Nothing ran, so nothing was shown: a scenario that was renamed must not pass for ever.

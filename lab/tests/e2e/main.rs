@@ -3,6 +3,7 @@
 //! One lab serves all scenarios, one after the other, so this is a program of its own rather than
 //! libtest's: it prints the same lines. `cargo test -p trellis-lab --test e2e -- NAME…` runs the
 //! scenarios whose name contains one of the words. Needs root.
+//! Without words it leaves out the long scenarios; `--long` runs only those.
 //! With `--upgrade` it runs the upgrade scenarios instead, each on a lab of its own.
 #![allow(clippy::unwrap_used, missing_docs)]
 

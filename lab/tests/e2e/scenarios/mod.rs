@@ -55,6 +55,18 @@ pub const UPGRADE: &[Scenario] = &[
     Scenario { name: "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", body: upgrade::new_leader },
 ];
 
+/// The scenarios of [`ALL`] that `make test` leaves to `make test-long`, to keep CI short.
+pub const LONG: &[&str] = &[
+    "logs_since_and_follow_over_rotation",
+    "an_autoscaler_follows_real_load",
+    "pods_and_network_work_without_a_control_plane",
+    "a_node_reboots_without_a_control_plane_and_its_pods_run",
+    "a_node_that_stood_still_declares_nobody_dead",
+    "a_node_cut_off_one_way_does_not_flap",
+    "a_removed_member_is_told_so_and_its_wiped_machine_joins_anew",
+    "certificates_that_live_for_seconds_are_renewed",
+];
+
 pub const ALL: &[Scenario] = &[
     // First: seconds after the others joined through n1, they must do without it.
     Scenario { name: "the_first_members_death_right_after_up_is_survived", body: slice::survives_the_first_member },
