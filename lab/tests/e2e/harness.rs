@@ -26,7 +26,7 @@ pub struct Scenario {
 pub fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let upgrade = args.iter().any(|a| a == "--upgrade");
-    let all = if upgrade { scenarios::UPGRADE } else { scenarios::ALL };
+    let all = if upgrade { scenarios::UPGRADE.iter().collect() } else { scenarios::all() };
     if args.iter().any(|a| a == "--list") {
         for scenario in all {
             println!("{}: test", scenario.name);
@@ -36,10 +36,10 @@ pub fn main() -> ExitCode {
     let words = words(&args);
     let long = args.iter().any(|a| a == "--long");
     let is_chosen = |scenario: &&Scenario| match words.as_slice() {
-        [] => scenarios::LONG.contains(&scenario.name) == long,
+        [] => scenarios::is_long(scenario.name) == long,
         words => words.iter().any(|word| scenario.name.contains(word)),
     };
-    let chosen: Vec<&Scenario> = all.iter().filter(is_chosen).collect();
+    let chosen: Vec<&Scenario> = all.iter().copied().filter(is_chosen).collect();
     println!("\nrunning {} tests", chosen.len());
     if chosen.is_empty() {
         // Nothing ran, so nothing was shown: a scenario that was renamed must not pass for ever.

@@ -6,6 +6,10 @@ mod apps;
 mod batch;
 mod by_hand;
 mod chaos;
+mod chaos_data;
+mod chaos_faults;
+mod chaos_network;
+mod chaos_reports;
 mod cli;
 mod containers;
 mod custom_resources;
@@ -24,11 +28,13 @@ mod manual;
 mod members;
 mod monitoring;
 mod node_loss;
+mod node_timing;
 mod nodes;
 mod objects;
 mod outside;
 mod policy;
 mod ports;
+mod pressure;
 mod private_registry;
 mod reachability;
 mod reboot;
@@ -43,20 +49,51 @@ mod terminal;
 mod trust;
 mod tunnels;
 pub mod upgrade;
+mod volume_backup;
+mod volume_binding;
+mod volume_transfer;
 mod why;
 mod wires;
 mod workloads;
 
 use crate::harness::Scenario;
 
-/// Selected by `--upgrade`, instead of [`ALL`].
+/// Selected by `--upgrade`, instead of [`all`].
 pub const UPGRADE: &[Scenario] = &[
     Scenario { name: "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", body: upgrade::old_leader },
     Scenario { name: "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", body: upgrade::new_leader },
 ];
 
-/// The scenarios of [`ALL`] that `make test` leaves to `make test-long`, to keep CI short.
-pub const LONG: &[&str] = &[
+/// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
+const MODULES: &[(&[Scenario], &[Scenario])] = &[
+    (volume_binding::SCENARIOS, volume_binding::LONG),
+    (volume_transfer::SCENARIOS, volume_transfer::LONG),
+    (volume_backup::SCENARIOS, volume_backup::LONG),
+    (pressure::SCENARIOS, pressure::LONG),
+    (chaos_reports::SCENARIOS, chaos_reports::LONG),
+    (chaos_faults::SCENARIOS, chaos_faults::LONG),
+    (chaos_network::SCENARIOS, chaos_network::LONG),
+    (chaos_data::SCENARIOS, chaos_data::LONG),
+    (node_timing::SCENARIOS, node_timing::LONG),
+];
+
+/// It removes the lab.
+const LAST: &Scenario = &Scenario { name: "down_leaves_nothing", body: slice::down_leaves_nothing };
+
+/// Every scenario except the upgrades, in running order.
+pub fn all() -> Vec<&'static Scenario> {
+    let of_modules = MODULES.iter().flat_map(|(short, long)| short.iter().chain(*long));
+    GENERAL.iter().chain(of_modules).chain([LAST]).collect()
+}
+
+/// Whether `make test` leaves the scenario to `make test-long`, to keep CI short.
+pub fn is_long(name: &str) -> bool {
+    let mut of_modules = MODULES.iter().flat_map(|(_, long)| *long);
+    LONG.contains(&name) || of_modules.any(|scenario| scenario.name == name)
+}
+
+/// The long scenarios of [`GENERAL`].
+const LONG: &[&str] = &[
     "logs_since_and_follow_over_rotation",
     "an_autoscaler_follows_real_load",
     "pods_and_network_work_without_a_control_plane",
@@ -67,7 +104,7 @@ pub const LONG: &[&str] = &[
     "certificates_that_live_for_seconds_are_renewed",
 ];
 
-pub const ALL: &[Scenario] = &[
+const GENERAL: &[Scenario] = &[
     // First: seconds after the others joined through n1, they must do without it.
     Scenario { name: "the_first_members_death_right_after_up_is_survived", body: slice::survives_the_first_member },
     Scenario { name: "a_deployment_spreads_and_answers_across_nodes", body: slice::spreads_and_answers },
@@ -181,6 +218,4 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "recovery_from_a_full_disk_needs_only_space", body: recovery::full_disk },
     Scenario { name: "recovery_from_a_lost_majority_keeps_pods_running", body: recovery::lost_majority },
     Scenario { name: "recovery_from_a_backup_brings_back_every_object", body: recovery::backup_and_restore },
-    // Last: it ends the lab.
-    Scenario { name: "down_leaves_nothing", body: slice::down_leaves_nothing },
 ];

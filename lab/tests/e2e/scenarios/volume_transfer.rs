@@ -1,0 +1,7 @@
+//! Exporting, importing, moving and abandoning volumes.
+
+use crate::harness::Scenario;
+
+pub const SCENARIOS: &[Scenario] = &[];
+
+pub const LONG: &[Scenario] = &[];
