@@ -7,7 +7,7 @@ use trellis_lab::{
     Result,
     backend::ChaosBackend,
     chaos::{
-        self, Options,
+        self, Options, Timing,
         scenario::{KillNodes, Request, Scenario, parse_duration},
     },
 };
@@ -68,6 +68,9 @@ pub struct Common {
     /// Check only the application and convergence, without the test's own Pods and API clients
     #[arg(long)]
     no_cluster_checks: bool,
+    /// How quickly the cluster reacts to a lost node
+    #[arg(long, value_enum, default_value_t)]
+    timing: Timing,
 }
 
 impl Chaos {
@@ -90,7 +93,7 @@ impl Chaos {
         if common.no_cluster_checks {
             scenario.disable_cluster_checks();
         }
-        let options = Options { seed: common.seed, report: common.report.clone(), keep };
+        let options = Options { seed: common.seed, report: common.report.clone(), keep, timing: common.timing };
         let report = chaos::run(lab, &scenario, &options)?;
         let page = common.report.join("index.html");
         // The exit code is the verdict, also when nobody reads the summary.

@@ -24,7 +24,9 @@ mod plan;
 mod report;
 mod runner;
 pub mod scenario;
+mod timing;
 mod traffic;
 
 pub use report::{Report, Verdict};
 pub use runner::{Options, run};
+pub use timing::Timing;

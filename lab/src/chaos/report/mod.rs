@@ -1,5 +1,6 @@
 //! The result of a test, as text, HTML, JSON and JUnit XML.
 
+pub(crate) mod data;
 mod directory;
 mod html;
 mod junit;
@@ -68,6 +69,7 @@ pub struct Report {
     pub(crate) error: Option<String>,
     pub(crate) figures: Figures,
     pub(crate) application: Vec<Outcome>,
+    pub(crate) data: Vec<data::DataResult>,
     pub(crate) cluster: Vec<Outcome>,
     pub(crate) faults: Vec<FaultRecord>,
     pub(crate) availability: Vec<Availability>,
@@ -189,7 +191,7 @@ impl Report {
     }
 
     fn outcomes(&self) -> impl Iterator<Item = &Outcome> {
-        self.application.iter().chain(&self.cluster)
+        self.data.iter().map(|data| &data.outcome).chain(&self.application).chain(&self.cluster)
     }
 }
 

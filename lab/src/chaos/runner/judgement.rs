@@ -67,6 +67,7 @@ impl Runner<'_> {
             error: error.map(|error| error.to_string()),
             figures,
             application,
+            data: Vec::new(),
             cluster,
             faults,
             availability,

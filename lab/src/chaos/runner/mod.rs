@@ -29,6 +29,7 @@ use super::{
     observer::{self, Observed},
     report::{Logs, Report, ReportDirectory, printable},
     scenario::Scenario,
+    timing::Timing,
     traffic::Traffic,
 };
 use crate::{Error, Result, backend::ChaosBackend, cluster::Api, progress::Progress};
@@ -44,12 +45,15 @@ pub struct Options {
     pub report: PathBuf,
     /// Keep the objects of the scenario's manifests.
     pub keep: bool,
+    /// How quickly the cluster reacts to a lost node.
+    pub timing: Timing,
 }
 
 struct Runner<'a> {
     lab: &'a dyn ChaosBackend,
     scenario: &'a Scenario,
     seed: u64,
+    timing: Timing,
     progress: Progress,
     interrupted: Arc<AtomicBool>,
     clock: Clock,
@@ -128,6 +132,7 @@ impl<'a> Runner<'a> {
             lab,
             scenario,
             seed: options.seed.or(scenario.seed).unwrap_or_else(|| rand::random::<u32>().into()),
+            timing: options.timing,
             progress: Progress::new(),
             interrupted,
             api: Api::open(&lab.lab_layout().contexts())?,

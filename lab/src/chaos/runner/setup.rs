@@ -34,6 +34,8 @@ impl Runner<'_> {
         if scenario.faults.iter().any(|fault| fault.action == Action::DiskFull) {
             self.add_disks()?;
         }
+        self.timing.apply(lab)?;
+        self.wait_for_nodes()?;
         self.progress.now("deploying");
         self.delete_namespace()?;
         self.application.deploy()?;
@@ -112,6 +114,9 @@ impl Runner<'_> {
         let removed = self.delete_namespace().and_then(|()| if keep { Ok(()) } else { self.application.remove() });
         if let Err(error) = removed {
             self.progress.done(&format!("cannot remove the test's objects: {error}"));
+        }
+        if let Err(error) = self.timing.restore(self.lab) {
+            self.progress.done(&format!("cannot restore the lab's timing: {error}"));
         }
         self.progress.finish();
     }

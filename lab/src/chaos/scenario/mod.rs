@@ -1,6 +1,9 @@
 //! A validated chaos test: what to deploy, what to check, which faults to inject and what to expect.
 
+mod check;
+mod fault;
 mod file;
+mod source;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -9,16 +12,18 @@ use std::{path::PathBuf, time::Duration};
 
 use trellis_proto::patience::stretched;
 
-pub(crate) use self::values::{DurationRange, Http, Target};
 pub use self::values::{Request, parse_duration};
+pub(crate) use self::{
+    check::{Check, Probe},
+    fault::{Action, Fault, Timing},
+    values::{DurationRange, Http, Target},
+};
 use crate::{Error, Result, topology::Topology};
 
 const MAX_CHECKS: usize = 16;
 const MAX_FAULTS: u32 = 10_000;
 /// Every request is kept in memory until the report is written.
 const MAX_FAULT_TIME: Duration = Duration::from_secs(6 * 3600);
-const MIN_INTERVAL: Duration = Duration::from_millis(10);
-const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,110 +47,6 @@ pub struct Scenario {
     pub(crate) converge_within: Duration,
     pub(crate) replacement_p99: Option<Duration>,
     pub(crate) cluster_checks: bool,
-}
-
-/// A probe of the application that is repeated throughout the test.
-#[derive(Clone, Debug)]
-pub(crate) struct Check {
-    pub name: String,
-    pub probe: Probe,
-    pub interval: Duration,
-    pub timeout: Duration,
-    pub max_outage: Duration,
-    /// In percent.
-    pub min_success: Option<f64>,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum Probe {
-    /// Sent from the nodes, in turn.
-    Request(Request),
-    /// Run on this machine.
-    Command { argv: Vec<String>, directory: PathBuf },
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Fault {
-    pub action: Action,
-    /// Only a partition has more than one group.
-    pub groups: Vec<Vec<Target>>,
-    pub except: Option<Target>,
-    pub timing: Timing,
-    pub duration: DurationRange,
-    /// `FILE:LINE`, for errors.
-    pub origin: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Timing {
-    /// After the start of the test, whatever else is in effect.
-    At(Duration),
-    /// This many times, shuffled with the other random faults, each after the cluster has converged.
-    Random(u32),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Kill,
-    Pause,
-    Wipe,
-    Crash {
-        daemon: String,
-    },
-    Partition {
-        one_way: bool,
-    },
-    /// In hundredths of a percent.
-    Loss(u32),
-    Delay(Duration),
-    DiskFull,
-}
-
-impl Action {
-    /// The `kind` in scenario files and reports.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Kill => "kill",
-            Self::Pause => "pause",
-            Self::Wipe => "wipe",
-            Self::Crash { .. } => "crash",
-            Self::Partition { .. } => "partition",
-            Self::Loss(_) => "loss",
-            Self::Delay(_) => "delay",
-            Self::DiskFull => "disk-full",
-        }
-    }
-
-    /// Whether it acts on the node itself. A node can have only one such fault at a time.
-    pub fn is_node_fault(&self) -> bool {
-        !matches!(self, Self::Partition { .. } | Self::Loss(_) | Self::Delay(_))
-    }
-
-    /// Whether the two cannot be in effect on one node at the same time.
-    pub fn excludes(&self, other: &Self) -> bool {
-        self.kind() == other.kind() || (self.is_node_fault() && other.is_node_fault())
-    }
-}
-
-impl Fault {
-    pub fn count(&self) -> u32 {
-        match self.timing {
-            Timing::At(_) => 1,
-            Timing::Random(count) => count,
-        }
-    }
-}
-
-impl Check {
-    fn validate(&self) -> Result<(), String> {
-        if self.interval < MIN_INTERVAL {
-            return Err(format!("the interval must be at least {MIN_INTERVAL:?}"));
-        }
-        if self.timeout.is_zero() || self.timeout > MAX_TIMEOUT {
-            return Err(format!("the timeout must be above 0s and at most {MAX_TIMEOUT:?}"));
-        }
-        Ok(())
-    }
 }
 
 impl Scenario {

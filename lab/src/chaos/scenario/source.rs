@@ -1,0 +1,55 @@
+//! What the tables of a scenario file share: durations, paths, and errors that name their line.
+
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::{or_default, parse_duration};
+use crate::{Error, Result, topology::Topology};
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Time(pub Duration);
+
+impl TryFrom<String> for Time {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        parse_duration(&text).map(Self)
+    }
+}
+
+pub(super) fn time_or(given: Option<Time>, default: Duration) -> Duration {
+    or_default(given.map(|time| time.0), default)
+}
+
+pub(super) struct Source<'a> {
+    pub path: &'a Path,
+    pub text: &'a str,
+    pub topology: &'a Topology,
+}
+
+impl Source<'_> {
+    pub fn origin(&self, span: Range<usize>) -> String {
+        let line = 1 + self.text.bytes().take(span.start).filter(|byte| *byte == b'\n').count();
+        format!("{}:{line}", self.path.display())
+    }
+
+    pub fn error(&self, span: Range<usize>, why: impl Into<String>) -> Error {
+        Error::Format { what: self.origin(span), why: why.into() }
+    }
+
+    pub fn directory(&self) -> &Path {
+        self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    }
+
+    pub fn file(&self, file: &Spanned<PathBuf>) -> Result<PathBuf> {
+        let path = self.directory().join(file.get_ref());
+        if path.is_file() { Ok(path) } else { Err(self.error(file.span(), format!("{path:?} is not a file"))) }
+    }
+}
