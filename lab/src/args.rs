@@ -254,9 +254,20 @@ pub struct Up {
     /// Restore the cluster from a `trellis cluster backup` file (passphrase: prompt or TRELLIS_BACKUP_PASSPHRASE)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["bare", "if_missing"])]
     pub restore: Option<PathBuf>,
+    /// Size of each node's disk, a sparse image, in GiB (1 to 4096) [default: 64]
+    #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u64).range(1..=4096))]
+    pub disk_size: Option<u64>,
+    /// Keep the nodes' data in plain directories; unsynced writes then survive `kill`
+    #[arg(long, conflicts_with = "disk_size")]
+    pub no_disks: bool,
 }
 
 impl Up {
+    pub fn disk_bytes(&self) -> Option<u64> {
+        let bytes = self.disk_size.map_or(trellis_lab::backend::DEFAULT_DISK_BYTES, |gib| gib << 30);
+        (!self.no_disks).then_some(bytes)
+    }
+
     pub fn outbound(&self) -> Result<Outbound> {
         match (self.offline, self.egress) {
             (false, false) => Ok(Outbound::Pulls),

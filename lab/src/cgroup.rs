@@ -226,6 +226,16 @@ pub fn freeze(dirs: &[CgroupDir], frozen: bool) -> Result<()> {
     })
 }
 
+/// Keeps every process from returning to user space, without waiting for those that are in the kernel.
+pub fn begin_freezing(dirs: &[CgroupDir]) {
+    let v2 = dirs.iter().any(|dir| dir.is_v2() && fs::write(dir.path.join("cgroup.freeze"), "1").is_ok());
+    if !v2 {
+        for dir in dirs {
+            let _ = fs::write(dir.path.join("freezer.state"), "FROZEN");
+        }
+    }
+}
+
 /// Is the node paused?
 #[must_use]
 pub fn is_frozen(dirs: &[CgroupDir]) -> bool {

@@ -12,7 +12,7 @@ use std::{
 use nix::sys::stat::{Mode, umask};
 use trellis_lab::{
     Error, Result,
-    backend::{Backend, Namespaces},
+    backend::{Backend, ChaosBackend, Namespaces},
     bench, cgroup, chaos,
     cluster::{contexts, restore::Staged, up},
     demo,
@@ -38,6 +38,7 @@ const BENCH_NAME: &str = "bench";
 const REMAINS_LIMIT: Duration = Duration::from_secs(5);
 /// Between two looks at a growing log.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(200);
+const UNSYNCED_WRITES_SURVIVE: &str = "unsynced writes survive `kill`";
 
 pub fn dispatch(args: Args) -> Result<ExitCode> {
     if args.vagrant {
@@ -67,7 +68,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Up(options) => up(args.name.clone(), options),
         Command::Down { all } => down(name, *all),
         Command::Status { output } => show_status(name, output),
-        Command::Kill { node } => open(name)?.kill(node),
+        Command::Kill { node } => kill(&open(name)?, node),
         Command::Start { node } => {
             let lab = open(name)?;
             up::restart(&lab, lab.layout(), node)
@@ -112,6 +113,14 @@ fn open(name: &str) -> Result<Namespaces> {
     Namespaces::open(name, own_exe()?)
 }
 
+fn kill(lab: &Namespaces, node: &str) -> Result<()> {
+    lab.kill(node)?;
+    if !lab.loses_unsynced_writes(node) {
+        eprintln!("{UNSYNCED_WRITES_SURVIVE} on {node}, because it has no disk of its own");
+    }
+    Ok(())
+}
+
 fn own_exe() -> Result<PathBuf> {
     std::env::current_exe().map_err(Error::io("find this program"))
 }
@@ -145,6 +154,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     let lab = Namespaces::new(topology, bin_dir, exe)?.with_outbound(outbound);
     layout.begin()?;
     lab.create()?;
+    let disks = options.disk_bytes().map(|size| lab.add_disks(size));
     if let Some(programs) = programs {
         programs.gather(lab.bin_dir())?;
     }
@@ -160,6 +170,13 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     })?;
     layout.finished()?;
     println!("lab {name} is up after {:.1} s", progress.elapsed().as_secs_f64());
+    match disks {
+        Some(Ok(())) => {}
+        Some(Err(error)) => {
+            println!("{UNSYNCED_WRITES_SURVIVE}, because the nodes have no disks of their own: {error}")
+        }
+        None => println!("{UNSYNCED_WRITES_SURVIVE}, because of --no-disks"),
+    }
     if !options.bare {
         println!("{}", outbound.describe());
         println!("context {} is current: try `trellis get nodes`", contexts::name_of(name));
@@ -185,7 +202,7 @@ fn is_there(layout: &Layout, exe: PathBuf, options: &Up) -> Result<()> {
     let blind = layout.contexts().exists() && lab.has_lost_programs();
     if blind {
         println!("the programs of lab {} were deleted: restarting its nodes", layout.name);
-        lab.topology().nodes.iter().try_for_each(|node| lab.kill(&node.name))?;
+        lab.topology().nodes.iter().try_for_each(|node| lab.power_off(&node.name))?;
     }
     if lab.underlay().is_ok() && !restarting.exists() && !blind {
         println!("lab {} is already running", layout.name);

@@ -77,6 +77,9 @@ pub enum Error {
         /// What the kernel said.
         source: rtnetlink::Error,
     },
+    /// A loop device, tap device or file system refused a request.
+    #[error(transparent)]
+    Kernel(#[from] trellis_sandbox::SandboxError),
     /// A program ended with a failure.
     #[error("{what} failed ({status}){output}")]
     Command {

@@ -9,7 +9,7 @@
 //!   relay.*, egress.*, expose-<port>.*   process IDs and logs of the helpers in [`crate::outside`]
 //!   nodes/<node>/etc         the node's /etc/trellis
 //!               /data        the node's /var/lib/trellis
-//!               /data.ext4   mounted on `data`, once a chaos test has needed to fill the node's disk
+//!               /data.ext4   the node's disk, mounted on `data`; missing in a lab without disks
 //!               /run         the node's /run/trellis without its shims, emptied when the node starts
 //!               /logs        the node's /var/log/trellis, a file a daemon
 //!               /lab         the node's /run/lab: the sockets of its init and of the pull relay

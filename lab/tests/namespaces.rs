@@ -13,7 +13,7 @@ use std::{
 
 use trellis_lab::{
     Error,
-    backend::{Backend, Namespaces, Power},
+    backend::{Backend, ChaosBackend, Namespaces, Power},
     cgroup,
     fault::underlay::Underlay,
     layout::Layout,
@@ -255,6 +255,47 @@ fn pausing_stops_and_resuming_goes_on() {
     assert!(moved.is_err(), "it ran on while paused");
     bare.lab.resume("n1").unwrap();
     wait::until_true("counting on", LIMIT, || count() > stopped).unwrap();
+}
+
+#[test]
+fn a_kill_drops_exactly_what_was_not_synced() {
+    let test = "a_kill_drops_exactly_what_was_not_synced";
+    let Some(bare) = Bare::up(test, 1) else { return };
+    if !bare.lab.loses_unsynced_writes("n1") {
+        eprintln!("SKIPPED: {test}: the node has no disk of its own");
+        return;
+    }
+    let data = bare.lab.layout().node("n1").path("data");
+    let read = |name: &str| fs::read_to_string(data.join(name)).unwrap_or_default();
+    let write = "cd /var/lib/trellis; echo synced >> log; sync log .; echo unsynced >> log; echo unsynced > new";
+    // The open file keeps the dead file system alive, as another mount namespace would.
+    let mut held = Vec::new();
+    for round in 1..=3 {
+        assert_eq!(bare.exec("n1", &["sh", "-ec", write]).code, 0);
+        held.push(fs::File::open(data.join("log")).unwrap());
+        bare.lab.kill("n1").unwrap();
+        assert_eq!((read("log"), read("new")), ("synced\n".repeat(round), String::new()));
+        bare.lab.start("n1").unwrap();
+    }
+    drop(held);
+    assert_eq!(bare.exec("n1", &["sh", "-ec", write]).code, 0);
+    bare.lab.power_off("n1").unwrap();
+    assert_eq!((read("log"), read("new")), ("synced\n".repeat(4) + "unsynced\n", "unsynced\n".to_owned()));
+}
+
+#[test]
+fn a_lab_without_disks_says_that_unsynced_writes_survive() {
+    if !nix::unistd::geteuid().is_root() {
+        eprintln!("SKIPPED: a_lab_without_disks_says_that_unsynced_writes_survive: a lab needs root");
+        return;
+    }
+    let name = unique();
+    let up = lab(&name).args(["up", "--bare", "--no-disks", "--control-planes", "1", "--workers", "0"]).output();
+    let bare = Bare { lab: Namespaces::open(&name, EXE.into()).unwrap(), name };
+    assert!(String::from_utf8_lossy(&up.unwrap().stdout).contains("unsynced writes survive"));
+    assert!(!bare.lab.loses_unsynced_writes("n1"));
+    let killed = lab(&bare.name).args(["kill", "n1"]).output().unwrap();
+    assert!(killed.status.success() && String::from_utf8_lossy(&killed.stderr).contains("unsynced writes survive"));
 }
 
 fn start(bare: &Bare, name: &str, argv: &[&str]) {

@@ -29,6 +29,11 @@ pub trait ChaosBackend: Backend {
     /// Whether the node's data directory can be filled without filling this machine's disk.
     fn has_own_disk(&self, node: &str) -> bool;
 
+    /// Whether a kill drops the writes that the node has not synced, as a power cut does.
+    fn loses_unsynced_writes(&self, node: &str) -> bool {
+        self.has_own_disk(node)
+    }
+
     /// Moves the data directory of a node that is off to a file system of its own.
     fn add_disk(&self, node: &str) -> Result<()>;
 
@@ -61,7 +66,7 @@ impl ChaosBackend for Namespaces {
     }
 
     fn add_disk(&self, node: &str) -> Result<()> {
-        disk::create(&self.layout().node(node))
+        disk::create(&self.layout().node(node), disk::DEFAULT_DISK_BYTES)
     }
 
     fn log_position(&self, node: &str, daemon: &str) -> u64 {

@@ -1,71 +1,163 @@
-//! A file system of its own for a node's data directory, so that it can be filled.
+//! A file system of its own for a node's data directory, so that it can lose power and be filled.
 //!
 //! It is ext4 in a sparse image. Filling it with `fallocate` writes no data, so it takes no space on this machine.
 
 use std::{
     fs::{self, File},
+    io,
     os::unix::fs::MetadataExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use nix::mount::{MntFlags, umount2};
+use nix::{
+    errno::Errno,
+    mount::{MntFlags, MsFlags, umount2},
+};
+use trellis_sandbox::{faults::shut_down_file_system, loop_device::LoopDevice};
 
 use crate::{Error, Result, layout::NodeLayout, node::NODE_PATH};
 
-const SIZE_BYTES: u64 = 16 << 30;
+/// The size of a node's disk, unless the lab was created with another.
+pub const DEFAULT_DISK_BYTES: u64 = 64 << 30;
+
+/// A sparse image reads as zeros, so nothing needs to be initialized.
+const FORMAT_OPTIONS: &[&str] = &[
+    "-q",
+    "-F",
+    "-t",
+    "ext4",
+    "-m",
+    "0",
+    "-b",
+    "4096",
+    "-J",
+    "size=16",
+    "-O",
+    "sparse_super2,^resize_inode",
+    "-E",
+    "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
+];
+/// `discard` returns the space of deleted files to this machine.
+const MOUNT_OPTIONS: &str = "noinit_itable,discard";
 
 fn image(node: &NodeLayout) -> PathBuf {
     node.path("data.ext4")
 }
 
+/// Exists from a power cut until the dead file system is unmounted, so that an interrupted `kill` can be finished.
+fn cut_marker(node: &NodeLayout) -> PathBuf {
+    node.path("data.cut")
+}
+
+pub(super) fn exists(node: &NodeLayout) -> bool {
+    image(node).exists()
+}
+
 pub(super) fn is_mounted(node: &NodeLayout) -> bool {
     let device = |path| fs::metadata(path).map(|metadata| metadata.dev());
-    matches!((device(node.path("data")), device(node.root.clone())), (Ok(data), Ok(parent)) if data != parent)
-}
-
-/// Creates the image from the data directory and mounts it there. The node must be off.
-pub(super) fn create(node: &NodeLayout) -> Result<()> {
-    if !image(node).exists() {
-        let partial = node.path("data.ext4.part");
-        let io = || Error::io(partial.display().to_string());
-        File::create(&partial).and_then(|file| file.set_len(SIZE_BYTES)).map_err(io())?;
-        let options = ["-q", "-F", "-t", "ext4", "-m", "0", "-J", "size=16", "-E", "lazy_itable_init=1", "-d"];
-        run(Command::new("mke2fs").args(options).arg(node.path("data")).arg(&partial), "e2fsprogs")?;
-        fs::rename(&partial, image(node)).map_err(io())?;
-        mount(node).inspect_err(|_| {
-            // Without loop devices the node keeps its directory.
-            let _ = fs::remove_file(image(node));
-        })?;
+    match (device(node.path("data")), device(node.root.clone())) {
+        (Ok(data), Ok(parent)) => data != parent,
+        // A file system that was shut down may refuse even this.
+        (Err(error), _) => error.raw_os_error() == Some(Errno::EIO as i32),
+        _ => false,
     }
-    mount(node)
 }
 
-/// Mounts the node's image, if it has one and it is not mounted, as after a reboot of this machine.
-pub(super) fn mount(node: &NodeLayout) -> Result<()> {
-    if !image(node).exists() || is_mounted(node) {
+/// Creates the image from the data directory and mounts it there. The node must be off. After an error the node keeps
+/// its directory.
+pub(super) fn create(node: &NodeLayout, size_bytes: u64) -> Result<()> {
+    if exists(node) {
+        return mount(node);
+    }
+    let partial = node.path("data.ext4.part");
+    let io = || Error::io(partial.display().to_string());
+    let created = File::create(&partial)
+        .and_then(|file| file.set_len(size_bytes))
+        .map_err(io())
+        .and_then(|()| format(node, &partial))
+        .and_then(|()| fs::rename(&partial, image(node)).map_err(io()))
+        .and_then(|()| mount(node));
+    if created.is_ok() {
+        let _ = fs::remove_dir(node.path("data").join("lost+found"));
+    } else {
+        let _ = fs::remove_file(&partial);
+        let _ = fs::remove_file(image(node));
+    }
+    created
+}
+
+fn format(node: &NodeLayout, image: &Path) -> Result<()> {
+    let mut command = Command::new("mke2fs");
+    command.args(FORMAT_OPTIONS).arg("-d").arg(node.path("data")).arg(image);
+    let output = command.env("PATH", NODE_PATH).stdin(Stdio::null()).output().map_err(|error| Error::Lacking {
+        what: format!("cannot run mke2fs ({error})"),
+        how: "apt-get install e2fsprogs".to_owned(),
+    })?;
+    if output.status.success() {
         return Ok(());
     }
-    run(Command::new("mount").args(["-o", "loop,noinit_itable"]).arg(image(node)).arg(node.path("data")), "mount")
+    let printed = format!("\n    {}", String::from_utf8_lossy(&output.stderr).trim());
+    Err(Error::Command { what: "mke2fs".to_owned(), status: output.status.to_string(), output: printed })
+}
+
+/// Mounts the node's image, if it has one that is not mounted, as after a power cut or a reboot of this machine.
+pub(super) fn mount(node: &NodeLayout) -> Result<()> {
+    let Some(_lock) = lock(node)? else { return Ok(()) };
+    if cut_marker(node).exists() {
+        shut_down(node)?;
+        unmount(node)?;
+        fs::remove_file(cut_marker(node)).map_err(Error::io(cut_marker(node).display().to_string()))?;
+    }
+    if is_mounted(node) {
+        return Ok(());
+    }
+    let (device, data) = (LoopDevice::open(&image(node))?, node.path("data"));
+    nix::mount::mount(Some(device.path()), &data, Some("ext4"), MsFlags::empty(), Some(MOUNT_OPTIONS))
+        .map_err(Error::errno(format!("mount {}", image(node).display())))
+}
+
+/// Drops everything that the node has not synced. The disk is unusable until [`mount`].
+pub(super) fn cut_power(node: &NodeLayout) -> Result<()> {
+    let Some(_lock) = lock(node)? else { return Ok(()) };
+    fs::write(cut_marker(node), "").map_err(Error::io(cut_marker(node).display().to_string()))?;
+    shut_down(node)
+}
+
+/// The old file system can outlive its unmount, in another mount namespace or through an open file. Fencing its device
+/// keeps it from writing to the image after that is mounted again.
+fn shut_down(node: &NodeLayout) -> Result<()> {
+    let Some(device) = LoopDevice::find(&image(node))? else { return Ok(()) };
+    match shut_down_file_system(&node.path("data"), &device) {
+        Err(error) if error.errno() != Some(Errno::EIO as i32) => Err(error.into()),
+        _ => Ok(device.fence()?),
+    }
+}
+
+/// Writes everything to the disk, as an orderly shutdown does.
+pub(super) fn sync(node: &NodeLayout) -> Result<()> {
+    if !exists(node) || cut_marker(node).exists() {
+        return Ok(());
+    }
+    let data = node.path("data");
+    let synced = File::open(&data).and_then(|directory| Ok(rustix::fs::syncfs(directory)?));
+    synced.map_err(Error::io(format!("sync {}", data.display())))
 }
 
 pub(super) fn unmount(node: &NodeLayout) -> Result<()> {
-    if !image(node).exists() || !is_mounted(node) {
+    if !exists(node) || !is_mounted(node) {
         return Ok(());
     }
     let data = node.path("data");
     umount2(&data, MntFlags::MNT_DETACH).map_err(Error::errno(format!("unmount {}", data.display())))
 }
 
-fn run(command: &mut Command, package: &str) -> Result<()> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.env("PATH", NODE_PATH).stdin(Stdio::null()).output().map_err(|error| Error::Lacking {
-        what: format!("cannot run {program} to give the node a disk ({error})"),
-        how: format!("apt-get install {package}"),
-    })?;
-    if output.status.success() {
-        return Ok(());
+/// Serializes the commands that act on one disk. `None` if the node has no image.
+fn lock(node: &NodeLayout) -> Result<Option<File>> {
+    let locked = File::open(image(node)).and_then(|file| file.lock().map(|()| file));
+    match locked {
+        Ok(file) => Ok(Some(file)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::io(format!("lock {}", image(node).display()))(error)),
     }
-    let printed = format!("\n    {}", String::from_utf8_lossy(&output.stderr).trim());
-    Err(Error::Command { what: program, status: output.status.to_string(), output: printed })
 }

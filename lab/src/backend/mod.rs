@@ -4,6 +4,7 @@
 mod chaos;
 mod disk;
 mod namespaces;
+mod power;
 mod vagrant;
 mod wires;
 
@@ -12,6 +13,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 use serde::Serialize;
 
 pub use chaos::ChaosBackend;
+pub use disk::DEFAULT_DISK_BYTES;
 pub use namespaces::Namespaces;
 pub use vagrant::Vagrant;
 

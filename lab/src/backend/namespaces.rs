@@ -241,7 +241,7 @@ impl Backend for Namespaces {
         }
         // The inits first: their namespaces end as a whole and at once.
         for node in &self.topology.nodes {
-            self.kill(&node.name)?;
+            self.cut_power(&node.name)?;
         }
         cgroup::destroy(&self.cgroups)?;
         for node in &self.topology.nodes {
@@ -294,16 +294,9 @@ impl Backend for Namespaces {
     }
 
     fn kill(&self, node: &str) -> Result<()> {
-        let index = self.topology.index(node)?;
-        if let Ok(underlay) = self.underlay() {
-            underlay.silence(index)?;
-        }
-        let cgroups = self.cgroups_of(node)?;
-        cgroup::thaw_all(&cgroups);
-        let Some(init) = self.init(node)? else { return Ok(()) };
-        init.kill_and_wait()?;
-        let _ = fs::remove_file(self.layout.node(node).path("init.pid"));
-        Ok(())
+        self.cut_power(node)?;
+        // This replays the journal, so that the node's files can be examined while it is off.
+        disk::mount(&self.layout.node(node))
     }
 
     fn pause(&self, node: &str) -> Result<()> {
@@ -319,7 +312,6 @@ impl Backend for Namespaces {
     fn wipe(&self, node: &str) -> Result<()> {
         self.kill(node)?;
         let layout = self.layout.node(node);
-        disk::mount(&layout)?;
         for folder in ["etc", "data", "run"] {
             empty(&layout.path(folder))?;
         }
