@@ -27,6 +27,8 @@ pub enum Capability {
     Fencing,
     /// Projects ServiceAccount tokens into volumes.
     ServiceAccountTokens,
+    /// Exports, imports and moves provisioned volumes. Checked by those operations, not by the scheduler.
+    VolumeTransfer,
 }
 
 impl Capability {
@@ -40,6 +42,7 @@ impl Capability {
         Self::ReadinessGates,
         Self::Fencing,
         Self::ServiceAccountTokens,
+        Self::VolumeTransfer,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -53,13 +56,14 @@ impl Capability {
             Self::ReadinessGates => "ReadinessGates",
             Self::Fencing => "Fencing",
             Self::ServiceAccountTokens => "ServiceAccountTokens",
+            Self::VolumeTransfer => "VolumeTransfer",
         }
     }
 
     fn is_required_by(self, spec: &PodSpec) -> bool {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
-            Self::Resize | Self::Fencing => false,
+            Self::Resize | Self::Fencing | Self::VolumeTransfer => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

@@ -40,9 +40,9 @@ pub fn stored(store: &Store, kind: Resource) -> Vec<Arc<Versioned>> {
     store.list((kind.group(), kind.name()), None, None, 0, None).unwrap().items
 }
 
-/// The feature level at which every kind is served.
+/// The feature level of a new cluster.
 pub fn latest_level() -> u32 {
-    Resource::ALL.iter().map(|kind| kind.info().feature_level).max().unwrap()
+    crate::store::FEATURE_LEVEL
 }
 
 fn watch_all(store: &Store) -> Watcher {

@@ -213,9 +213,9 @@ impl<'a> Upgrade<'a> {
     }
 
     fn wait_for_feature_level(&self) {
-        until("feature level 2", || {
+        until("feature level 3", || {
             let status = self.cluster.api.status().map_err(|e| e.to_string())?;
-            if status.feature_level == 2 { Ok(()) } else { Err(format!("{status:?}")) }
+            if status.feature_level == 3 { Ok(()) } else { Err(format!("{status:?}")) }
         });
     }
 
