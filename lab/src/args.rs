@@ -17,8 +17,8 @@ pub struct Args {
     /// Name of the lab [default: "lab"; for `up -f`, the `name` in the file]
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
-    /// Act on the Vagrant VMs (up, down, status, kill, start, pause, resume, wipe, partition, heal, exec,
-    /// daemon, demo, chaos)
+    /// Act on the Vagrant VMs (up, down, status, kill, start, pause, resume, wipe, partition, loss, delay,
+    /// heal, exec, daemon, demo, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
     /// Directory that contains the Vagrantfile [default: $VAGRANT_CWD, or the current one]
@@ -73,7 +73,7 @@ pub enum Command {
                             trellis-lab expose service/web 8080:http --namespace shop\n  \
                             trellis-lab expose --stop service/web")]
     Expose(Expose),
-    /// Cut a node's power: disconnect it from the network, then kill all its processes
+    /// Cut a node's power: disconnect it, kill its processes and drop its unsynced writes
     #[command(after_help = "Example:\n  trellis-lab kill n4")]
     Kill { node: String },
     /// Power a node on; a wiped node joins the cluster again
@@ -107,7 +107,7 @@ pub enum Command {
         /// 0 to 100, with at most two decimals; 0 turns it off
         percent: String,
     },
-    /// Delay a node's packets in each direction (needs the kernel's netem)
+    /// Delay a node's packets in each direction
     #[command(after_help = "Example:\n  trellis-lab delay n5 100ms")]
     Delay {
         node: String,
@@ -198,6 +198,10 @@ pub enum Command {
     },
     #[command(hide = true)]
     Relay,
+    #[command(name = "delay-line", hide = true)]
+    DelayLine { node: String, millis: u64 },
+    #[command(name = "port-faults", hide = true)]
+    PortFaults,
     #[command(name = "api-port", hide = true)]
     ApiPort,
     #[command(name = "expose-forward", hide = true)]

@@ -11,7 +11,9 @@ use std::{
 use trellis_lab::{
     Error, Result,
     backend::{Backend, Power, Vagrant},
-    demo, status,
+    demo,
+    fault::state::{parse_delay, parse_percent},
+    status,
 };
 
 use crate::args::{Args, Command};
@@ -36,6 +38,8 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Resume { node } => lab.resume(node),
         Command::Wipe { node } => lab.wipe(node),
         Command::Partition { groups, one_way } => partition(&lab, groups, *one_way),
+        Command::Loss { node, percent } => lab.lose(node, parse_percent(percent)?),
+        Command::Delay { node, by } => lab.delay(node, parse_delay(by)?),
         Command::Heal => lab.heal(),
         Command::Exec { node, env, command } => return exec(&lab, node, env, command),
         Command::Daemon { action, node, daemon } => control_daemon(&lab, action, node, daemon),

@@ -164,8 +164,8 @@ fn a_share_of_the_packets_is_lost_each_way() {
 }
 
 #[test]
-fn packets_are_late_or_the_kernel_says_what_it_lacks() {
-    let test = "packets_are_late_or_the_kernel_says_what_it_lacks";
+fn packets_are_delayed_each_way_until_healed() {
+    let test = "packets_are_delayed_each_way_until_healed";
     let Some(bare) = Bare::up(test) else { return };
     let round_trip = |bare: &Bare| {
         let (a, b) = (bare.socket("n1"), bare.socket("n2"));
@@ -179,15 +179,7 @@ fn packets_are_late_or_the_kernel_says_what_it_lacks() {
         begin.elapsed()
     };
     bare.passes("n1", "n2");
-    match bare.0.delay("n2", Duration::from_millis(150)) {
-        Ok(()) => {}
-        Err(e) => {
-            assert!(e.to_string().contains("lacks sch_netem"), "{e}");
-            assert_eq!(bare.0.wires().unwrap().delay_millis.len(), 0, "what was refused is not remembered");
-            eprintln!("SKIPPED: {test}: the delay itself: {e}");
-            return;
-        }
-    }
+    bare.0.delay("n2", Duration::from_millis(150)).unwrap();
     assert!(round_trip(&bare) >= Duration::from_millis(300), "150 ms each way");
     bare.0.kill("n2").unwrap();
     bare.0.start("n2").unwrap();

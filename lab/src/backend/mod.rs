@@ -92,20 +92,14 @@ pub trait Backend: Send + Sync {
 
     /// Packets from nodes of the first group to nodes of the second are dropped; those back pass.
     /// Ends an earlier partition.
-    fn cut_one_way(&self, _from: &[String], _to: &[String]) -> Result<()> {
-        wires::cannot("be partitioned one way")
-    }
+    fn cut_one_way(&self, from: &[String], to: &[String]) -> Result<()>;
 
     /// Of the packets from and to a node this share each is lost, in hundredths of a percent
     /// ([`crate::fault::state::WHOLE`] is all); 0 ends it.
-    fn lose(&self, _node: &str, _share: u32) -> Result<()> {
-        wires::cannot("lose packets")
-    }
+    fn lose(&self, node: &str, share: u32) -> Result<()>;
 
     /// Packets from and to a node take so much longer each way; zero ends it.
-    fn delay(&self, _node: &str, _by: Duration) -> Result<()> {
-        wires::cannot("delay packets")
-    }
+    fn delay(&self, node: &str, by: Duration) -> Result<()>;
 
     /// Everybody reaches everybody; nothing is lost or late.
     fn heal(&self) -> Result<()>;

@@ -8,7 +8,7 @@ use nix::{
 };
 
 use super::{Backend, Namespaces, disk};
-use crate::{Result, cgroup, cgroup::CgroupDir};
+use crate::{Result, cgroup, cgroup::CgroupDir, fault::delay_line};
 
 impl Namespaces {
     /// Gives each node a file system of its own. Call it before the nodes are started. A node for which that fails
@@ -35,6 +35,8 @@ impl Namespaces {
         if let Ok(underlay) = self.underlay() {
             underlay.silence(index)?;
         }
+        // It would keep the node's network namespace alive.
+        delay_line::stop(self, node)?;
         let (cgroups, layout) = (self.cgroups_of(node)?, self.layout().node(node));
         let Some(init) = self.init(node)? else {
             cgroup::thaw_all(&cgroups);

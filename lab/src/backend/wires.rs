@@ -4,7 +4,11 @@
 use std::{path::PathBuf, time::Duration};
 
 use super::Namespaces;
-use crate::{Error, Result, backend::Backend, fault::state::Wires};
+use crate::{
+    Error, Result,
+    backend::Backend,
+    fault::{delay_line, state::Wires},
+};
 
 impl Namespaces {
     fn wires_file(&self) -> PathBuf {
@@ -42,7 +46,14 @@ impl Namespaces {
     /// Tried before it is remembered: a kernel may be unable to.
     pub(super) fn hold_up(&self, node: &str, by: Duration) -> Result<()> {
         let index = self.topology().index(node)?;
-        self.underlay()?.delay(index, self.init(node)?.map(|init| init.pid), by)?;
+        let init = self.init(node)?.map(|init| init.pid);
+        delay_line::stop(self, node)?;
+        match self.underlay()?.delay(index, init, by) {
+            // The kernel has no netem. A node that is off gets its delay when it starts.
+            Err(Error::Lacking { .. }) if init.is_none() => {}
+            Err(Error::Lacking { .. }) => delay_line::start(self, node, by)?,
+            applied => applied?,
+        }
         self.change(|wires| wires.delay(index, by))
     }
 
@@ -93,12 +104,4 @@ impl Namespaces {
         }
         wires.store(&self.wires_file())
     }
-}
-
-/// What a backend answers that cannot do a fault.
-pub(super) fn cannot(what: &str) -> Result<()> {
-    Err(Error::Lacking {
-        what: format!("Vagrant VMs cannot {what}"),
-        how: "use a namespace lab (`trellis-lab up`)".to_owned(),
-    })
 }

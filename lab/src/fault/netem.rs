@@ -1,6 +1,6 @@
 //! Delay: the kernel's network emulator (tc-netem(8)) as a link's queueing discipline.
 //!
-//! Not every kernel has it; where it is missing, that is said, with the way to get it.
+//! Where the kernel lacks it, the result is [`crate::Error::Lacking`], and [`super::delay_line`] takes over.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) async fn apply(interface: &str, by: Duration) -> Result<()> {
     let Some(index) = index_of(&connect()?, interface).await? else { return Ok(()) };
     let what = format!("delay packets on {interface}");
     match message(index, by).send(SockProtocol::NetlinkRoute, 1) {
-        Ok(()) => Ok(()),
+        Ok(_) => Ok(()),
         // Without a delay there is nothing to delete.
         Err(e) if by.is_zero() && matches!(e.raw_os_error(), Some(nix::libc::ENOENT | nix::libc::EINVAL)) => Ok(()),
         Err(e) if e.raw_os_error() == Some(nix::libc::ENOENT) => lacking(

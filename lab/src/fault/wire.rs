@@ -1,7 +1,10 @@
 //! Netlink messages that no crate in use here can write: nfnetlink batches and queueing
 //! disciplines. A message is a header, fixed fields, and attributes that may hold attributes.
 
-use std::{io, os::fd::AsRawFd};
+use std::{
+    io,
+    os::fd::{AsRawFd, OwnedFd},
+};
 
 use nix::sys::{
     socket::{
@@ -84,8 +87,8 @@ impl Batch {
     }
 
     /// Sends all in the calling thread's network namespace and waits for the answer to message
-    /// `last`, which must ask for one; the first refusal is the result.
-    pub(super) fn send(&self, protocol: SockProtocol, last: u32) -> io::Result<()> {
+    /// `last`, which must ask for one; the first refusal is the result. Returns the socket.
+    pub(super) fn send(&self, protocol: SockProtocol, last: u32) -> io::Result<OwnedFd> {
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(ANSWER_SECONDS, 0))?;
@@ -98,7 +101,7 @@ impl Batch {
                     return Err(io::Error::from_raw_os_error(code));
                 }
                 if sequence == last {
-                    return Ok(());
+                    return Ok(fd);
                 }
             }
         }

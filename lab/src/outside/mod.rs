@@ -84,17 +84,17 @@ fn cluster_networks(topology: &Topology) -> [Ipv4Network; 2] {
 }
 
 /// A background process on the host, with `NAME.pid` and `NAME.log` in the lab's directory.
-struct Helper<'a> {
+pub(crate) struct Helper<'a> {
     lab: &'a Namespaces,
     name: String,
 }
 
 impl<'a> Helper<'a> {
-    fn new(lab: &'a Namespaces, name: impl Into<String>) -> Self {
+    pub(crate) fn new(lab: &'a Namespaces, name: impl Into<String>) -> Self {
         Self { lab, name: name.into() }
     }
 
-    fn file(&self, extension: &str) -> PathBuf {
+    pub(crate) fn file(&self, extension: &str) -> PathBuf {
         self.lab.layout().root.join(format!("{}.{extension}", self.name))
     }
 
@@ -102,7 +102,7 @@ impl<'a> Helper<'a> {
         Process::load(&self.file("pid"))
     }
 
-    fn stop(&self) -> Result<()> {
+    pub(crate) fn stop(&self) -> Result<()> {
         self.process().map_or(Ok(()), |process| process.kill_and_wait())
     }
 
@@ -116,7 +116,7 @@ impl<'a> Helper<'a> {
     }
 
     /// The command that runs a hidden subcommand of `trellis-lab` for this lab.
-    fn subcommand(&self, name: &str) -> Result<Command> {
+    pub(crate) fn subcommand(&self, name: &str) -> Result<Command> {
         let mut command = self.command(&self.lab.exe().to_string_lossy())?;
         command.args(["--name", &self.lab.layout().name, name]);
         // The default or relative directory must mean the same after the change to /.
@@ -126,7 +126,7 @@ impl<'a> Helper<'a> {
     }
 
     /// Starts the command and waits until it is `ready`.
-    fn start(&self, mut command: Command, mut ready: impl FnMut() -> bool) -> Result<()> {
+    pub(crate) fn start(&self, mut command: Command, mut ready: impl FnMut() -> bool) -> Result<()> {
         let what = format!("the lab's {} process", self.name);
         let mut child = command.spawn().map_err(Error::io(format!("start {what}")))?;
         if let Some(process) = Process::of(child.id().cast_signed()) {

@@ -6,6 +6,7 @@
 
 mod chaos;
 mod provider;
+mod wires;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,8 +40,6 @@ const SSH_LIMIT_PATIENT: Duration = Duration::from_secs(30);
 const SSH_CONFIG: &str = "trellis-ssh-config";
 /// The folder of contexts and archives, below `.vagrant`.
 const STATE: &str = "trellis-lab";
-/// nftables table that a partition consists of.
-const PARTITION: &str = "trellis_lab_partition";
 /// As on the VMs' private network by default; VirtualBox allows no other without a word to it.
 const SUBNET: &str = "192.168.56.0/24";
 
@@ -188,15 +187,6 @@ impl Vagrant {
         if output.code == 0 { Ok(output.stdout) } else { Err(failed(&format!("sh on {node}"), &output)) }
     }
 
-    /// The interface that carries the node's address, and its hardware address.
-    fn hardware(&self, node: &str) -> Result<String> {
-        let address = self.topology.node(node)?.address;
-        let script = format!(
-            "i=$(ip -o -4 address | awk -v a='{address}/' 'index($4, a) == 1 {{ print $2; exit }}'); cat /sys/class/net/$i/address"
-        );
-        Ok(self.as_root(node, &script)?.trim().to_owned())
-    }
-
     fn running(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for node in &self.topology.nodes {
@@ -207,55 +197,12 @@ impl Vagrant {
         Ok(names)
     }
 
-    /// The groups of the last partition; there is none when nothing is parted.
-    fn wires_file(&self) -> PathBuf {
-        self.layout.root.join("wires.json")
-    }
-
     /// Waits for a node that was off or stood still, and brings it to its side: neither `partition` nor `heal`
     /// reached it meanwhile.
     fn catch_up(&self, node: &str) -> Result<()> {
         wait::until(&format!("a login on {node}"), BOOT_LIMIT, || self.logged_in(node))?;
-        self.rejoin(node)?;
-        self.part()
+        self.apply_wires()
     }
-
-    /// Ends what a partition did to a node that runs.
-    fn rejoin(&self, node: &str) -> Result<()> {
-        // Made first, so that removing it cannot fail.
-        self.as_root(node, &format!("nft 'table inet {PARTITION} {{ }} ; delete table inet {PARTITION}'")).map(drop)
-    }
-
-    /// Parts the nodes that run as the file says, by hardware address: what a Pod sends carries its own address,
-    /// but its node's frame. It only adds rules: those against a node that is off at the moment stay.
-    fn part(&self) -> Result<()> {
-        let wires = Wires::load(&self.wires_file())?;
-        if wires.groups.is_empty() {
-            return Ok(());
-        }
-        let mut running = Vec::new();
-        for node in self.running()? {
-            running.push((self.topology.index(&node)?, self.hardware(&node)?));
-        }
-        for (node, _) in &running {
-            let elements = beyond(&wires, *node, &running).join(", ");
-            if !elements.is_empty() {
-                self.as_root(
-                    &self.topology.nodes[*node].name,
-                    &format!(
-                        "nft 'table inet {PARTITION} {{ chain in {{ type filter hook prerouting priority -500; ether saddr {{ {elements} }} drop; }}; }}'"
-                    ),
-                )?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The hardware addresses, of those given, that a node must not hear; nodes in no group form another one.
-fn beyond<'a>(wires: &Wires, node: usize, running: &'a [(usize, String)]) -> Vec<&'a str> {
-    let group = wires.group_of(node);
-    running.iter().filter(|(other, _)| wires.group_of(*other) != group).map(|(_, address)| address.as_str()).collect()
 }
 
 /// Beside what Vagrant keeps of the VMs, whose owner need not be root; unless the environment names a place for
@@ -368,30 +315,33 @@ impl Backend for Vagrant {
     }
 
     fn partition(&self, groups: &[Vec<String>]) -> Result<()> {
-        let indices = |group: &Vec<String>| -> Result<BTreeSet<usize>> {
-            group.iter().map(|node| self.topology.index(node)).collect()
-        };
-        let groups = groups.iter().map(indices).collect::<Result<Vec<_>>>()?;
-        self.heal()?;
-        // Remembered first: a node that starts meanwhile comes to its own side.
-        let root = &self.layout.root;
-        fs::create_dir_all(root).map_err(Error::io(root.display().to_string()))?;
-        Wires { groups, ..Wires::default() }.store(&self.wires_file())?;
-        self.part()
+        let groups = groups.iter().map(|group| self.indices(group)).collect::<Result<Vec<_>>>()?;
+        self.change_wires(|wires| {
+            wires.rejoin();
+            wires.groups = groups.into_iter().map(BTreeSet::from_iter).collect();
+        })
+    }
+
+    fn cut_one_way(&self, from: &[String], to: &[String]) -> Result<()> {
+        let (from, to) = (self.indices(from)?, self.indices(to)?);
+        self.change_wires(|wires| {
+            wires.rejoin();
+            wires.cut(&from, &to);
+        })
+    }
+
+    fn lose(&self, node: &str, share: u32) -> Result<()> {
+        let index = self.topology.index(node)?;
+        self.change_wires(|wires| wires.lose(index, share))
+    }
+
+    fn delay(&self, node: &str, by: Duration) -> Result<()> {
+        let index = self.topology.index(node)?;
+        self.change_wires(|wires| wires.delay(index, by))
     }
 
     fn heal(&self) -> Result<()> {
-        // First: a node that starts meanwhile is not cut off again.
-        let file = self.wires_file();
-        if let Err(e) = fs::remove_file(&file)
-            && e.kind() != io::ErrorKind::NotFound
-        {
-            return Err(Error::io(file.display().to_string())(e));
-        }
-        for node in self.running()? {
-            self.rejoin(&node)?;
-        }
-        Ok(())
+        self.change_wires(|wires| *wires = Wires::default())
     }
 
     fn power(&self, node: &str) -> Result<Power> {

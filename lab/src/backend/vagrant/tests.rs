@@ -95,16 +95,6 @@ fn a_partition_is_remembered_for_vms_that_are_off_until_it_is_healed() {
 }
 
 #[test]
-fn a_node_hears_only_its_own_group_and_those_in_none_each_other() {
-    let wires = Wires { groups: vec![BTreeSet::from([0, 1]), BTreeSet::from([2])], ..Wires::default() };
-    let running = [(0, "a"), (1, "b"), (2, "c"), (3, "d"), (4, "e")].map(|(node, address)| (node, address.to_owned()));
-    assert_eq!(beyond(&wires, 0, &running), ["c", "d", "e"]);
-    assert_eq!(beyond(&wires, 2, &running), ["a", "b", "d", "e"]);
-    assert_eq!(beyond(&wires, 4, &running), ["a", "b", "c"]);
-    assert!(beyond(&Wires::default(), 0, &running).is_empty(), "nothing is parted");
-}
-
-#[test]
 fn what_providers_say_is_understood() {
     assert_eq!(Provider::Libvirt.power("running\n\n"), Power::On);
     assert_eq!(Provider::Libvirt.power("paused\n"), Power::Paused);

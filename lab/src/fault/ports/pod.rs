@@ -1,0 +1,185 @@
+//! The fault of one Pod's ports. It sits on the Pod's veth pair, so it applies to every client, whatever address that
+//! used.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    os::unix::fs::MetadataExt,
+    time::Duration,
+};
+
+use futures::TryStreamExt;
+use netlink_packet_route::link::LinkAttribute;
+use trellis_proto::patience::stretched;
+
+use super::{Effect, PodPorts};
+use crate::{
+    Error, Result,
+    fault::{
+        nft::{Chain, Family, Hook, OwnedTable, Table},
+        shaper::{Packets, Port, Protocol, Shape, Shaper, unique_name},
+    },
+    netlink::{connect, get, index_of},
+    netns, wait,
+};
+
+const POD_INTERFACE: &str = "eth0";
+const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
+const PROOF_LIMIT: Duration = Duration::from_secs(3);
+
+pub(super) struct PodFault {
+    target: PodPorts,
+    /// A process in the Pod's network namespace.
+    pid: i32,
+    mechanism: Mechanism,
+}
+
+enum Mechanism {
+    Shapers { requests: Shaper, replies: Shaper },
+    Reject { table: OwnedTable, name: String },
+}
+
+impl PodFault {
+    /// Returns when a probe has met the fault.
+    pub fn inject(target: PodPorts, effect: Effect) -> Result<Self> {
+        let (pid, node_side) = find_pod(target.address)?;
+        let mechanism = match effect {
+            Effect::Shape(shape) => shape_ports(pid, node_side, &target.ports, shape)?,
+            Effect::Reset => reject_ports(pid, target.ports.clone())?,
+        };
+        let fault = Self { target, pid, mechanism };
+        fault.target.ports.iter().try_for_each(|port| fault.prove(*port))?;
+        Ok(fault)
+    }
+
+    pub fn target(&self) -> &PodPorts {
+        &self.target
+    }
+
+    fn prove(&self, port: Port) -> Result<()> {
+        let address = SocketAddr::from((self.target.address, port.number));
+        let queued = || match &self.mechanism {
+            Mechanism::Shapers { requests, .. } => requests.packets(),
+            Mechanism::Reject { .. } => 0,
+        };
+        let before = queued();
+        wait::until_true(&format!("a probe of {address} to meet the fault"), stretched(PROOF_LIMIT), || {
+            let probed = probe(address, port.protocol);
+            match self.mechanism {
+                Mechanism::Shapers { .. } => queued() > before,
+                Mechanism::Reject { .. } => probed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused),
+            }
+        })
+    }
+
+    /// Returns when the kernel no longer has the fault.
+    pub fn remove(self) -> Result<()> {
+        let remains = match self.mechanism {
+            Mechanism::Shapers { requests, replies } => {
+                let taps = [(own_pid(), requests.tap_name().to_owned()), (self.pid, replies.tap_name().to_owned())];
+                drop((requests, replies));
+                taps.into_iter().any(|(pid, tap)| has_interface(pid, tap))
+            }
+            Mechanism::Reject { table, name } => {
+                drop(table);
+                // A Pod that is gone has taken its namespace along.
+                netns::inside(self.pid, move || Ok(Table::exists(Family::Ipv4, &name))).unwrap_or(false)
+            }
+        };
+        if remains {
+            let why = "its fault is still in the kernel".to_owned();
+            return Err(Error::Format { what: format!("Pod {}", self.target.address), why });
+        }
+        Ok(())
+    }
+}
+
+/// This process runs in the node's network namespace.
+fn own_pid() -> i32 {
+    std::process::id().cast_signed()
+}
+
+fn shape_ports(pid: i32, node_side: String, ports: &BTreeSet<Port>, shape: Shape) -> Result<Mechanism> {
+    let start = |pid, interface: String, direction: fn(Port) -> Packets| {
+        let selected: Vec<Packets> = ports.iter().copied().map(direction).collect();
+        netns::inside_async(pid, move || async move { Shaper::start(&interface, &selected, shape).await })
+    };
+    let requests = start(own_pid(), node_side, Packets::To)?;
+    let replies = start(pid, POD_INTERFACE.to_owned(), Packets::From)?;
+    Ok(Mechanism::Shapers { requests, replies })
+}
+
+fn reject_ports(pid: i32, ports: BTreeSet<Port>) -> Result<Mechanism> {
+    netns::inside(pid, move || {
+        let reject = |port: Port| {
+            let from_outside = Packets::To(port).rule().input_interface(POD_INTERFACE);
+            match port.protocol {
+                Protocol::Tcp => from_outside.reject_with_reset(),
+                Protocol::Udp => from_outside.reject_port_unreachable(),
+            }
+        };
+        let chains = vec![Chain { name: "input", hook: Hook::Input, rules: ports.into_iter().map(reject).collect() }];
+        let name = unique_name();
+        let table = Table { family: Family::Ipv4, name: &name, chains }.create_owned();
+        Ok(Mechanism::Reject { table: table.map_err(Error::io("reject the Pod's connections"))?, name })
+    })
+}
+
+fn probe(address: SocketAddr, protocol: Protocol) -> io::Result<()> {
+    if protocol == Protocol::Tcp {
+        return TcpStream::connect_timeout(&address, PROBE_TIMEOUT).map(drop);
+    }
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect(address)?;
+    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    socket.send(&[])?;
+    socket.recv(&mut [0]).map(drop)
+}
+
+fn has_interface(pid: i32, name: String) -> bool {
+    let index = netns::inside_async(pid, move || async move { index_of(&connect()?, &name).await });
+    matches!(index, Ok(Some(_)))
+}
+
+/// A process in the network namespace that has `address`, and the name of the node's end of its veth pair.
+fn find_pod(address: Ipv4Addr) -> Result<(i32, String)> {
+    let namespace_of = |pid: i32| fs::metadata(format!("/proc/{pid}/ns/net")).ok().map(|metadata| metadata.ino());
+    let mut seen = BTreeSet::from_iter(namespace_of(own_pid()));
+    let entries = fs::read_dir("/proc").map_err(Error::io("/proc"))?;
+    // The lowest PID comes first, and is the one that holds the Pod's namespaces.
+    let pids: BTreeSet<i32> = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
+    for pid in pids {
+        if !namespace_of(pid).is_some_and(|namespace| seen.insert(namespace)) {
+            continue;
+        }
+        // The process may exit meanwhile.
+        if let Ok(Some(peer)) = netns::inside_async(pid, move || peer_index(address)) {
+            return Ok((pid, netns::inside_async(own_pid(), move || interface_name(peer))?));
+        }
+    }
+    Err(Error::Format { what: format!("Pod {address}"), why: "it does not run on this node".to_owned() })
+}
+
+async fn peer_index(address: Ipv4Addr) -> Result<Option<u32>> {
+    let net = connect()?;
+    let mut matching = net.address().get().set_address_filter(IpAddr::V4(address)).execute();
+    if matching.try_next().await.map_err(Error::netlink("list addresses"))?.is_none() {
+        return Ok(None);
+    }
+    let attributes = get(&net, POD_INTERFACE).await?.map(|link| link.attributes).unwrap_or_default();
+    Ok(attributes.into_iter().find_map(|attribute| match attribute {
+        LinkAttribute::Link(index) => Some(index),
+        _ => None,
+    }))
+}
+
+async fn interface_name(index: u32) -> Result<String> {
+    let what = format!("look up interface {index}");
+    let link = connect()?.link().get().match_index(index).execute().try_next().await.map_err(Error::netlink(&what))?;
+    let name = link.into_iter().flat_map(|link| link.attributes).find_map(|attribute| match attribute {
+        LinkAttribute::IfName(name) => Some(name),
+        _ => None,
+    });
+    name.ok_or_else(|| Error::io(what)(io::ErrorKind::NotFound.into()))
+}
