@@ -113,6 +113,7 @@ fn a_node_is_a_machine_of_its_own() {
     assert!(init.contains("node-init"), "{init}");
     assert_eq!(bare.exec("n1", &["ls", "/var/lib/trellis-lab"]).stdout, "");
     // What lies in its folders outlives a power cut; what lies beside them does not.
+    assert_eq!(bare.exec("n1", &["sync", "/var/lib/trellis"]).code, 0);
     bare.lab.kill("n1").unwrap();
     bare.lab.start("n1").unwrap();
     assert_eq!(bare.exec("n1", &["ls", "/var/lib/trellis"]).stdout.trim(), "kept");

@@ -80,10 +80,10 @@ pub(super) fn create(node: &NodeLayout, size_bytes: u64) -> Result<()> {
         .and_then(|()| mount(node));
     if created.is_ok() {
         let _ = fs::remove_dir(node.path("data").join("lost+found"));
-    } else {
-        let _ = fs::remove_file(&partial);
-        let _ = fs::remove_file(image(node));
+        return sync(node);
     }
+    let _ = fs::remove_file(&partial);
+    let _ = fs::remove_file(image(node));
     created
 }
 

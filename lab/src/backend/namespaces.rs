@@ -315,7 +315,8 @@ impl Backend for Namespaces {
         for folder in ["etc", "data", "run"] {
             empty(&layout.path(folder))?;
         }
-        Ok(())
+        // Or the next power cut would bring the files back.
+        disk::sync(&layout)
     }
 
     fn partition(&self, groups: &[Vec<String>]) -> Result<()> {
