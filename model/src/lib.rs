@@ -25,6 +25,7 @@ mod kinds;
 pub mod merge;
 pub mod names;
 pub mod node_affinity;
+pub mod node_labels;
 pub mod node_loss;
 pub mod patch;
 pub mod pod_security;

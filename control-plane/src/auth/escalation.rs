@@ -4,7 +4,7 @@ use trellis_model::k8s_openapi::api::rbac::v1::{PolicyRule, RoleRef};
 use trellis_model::rbac::{self, Access, ResourceAccess};
 use trellis_model::{AnyObject, Resource};
 
-use super::{Caller, default_roles};
+use super::{Caller, default_roles, methods};
 use crate::api::ops::{ApiError, Ops};
 
 /// A rule stands for the product of its lists, and each permission is compared with each of the user's rules.
@@ -75,7 +75,7 @@ impl Ops {
                 "a role with more than {MAX_PERMISSIONS} permissions needs the verb escalate or bind"
             ));
         }
-        let missing = wanted().filter(|access| !held.iter().any(|rule| access.is_allowed_by(rule)));
+        let missing = wanted().filter(|access| !held.iter().any(|rule| methods::allows(rule, access)));
         let mut listed: Vec<String> = missing.take(MAX_LISTED + 1).map(|access| access.to_string()).collect();
         if listed.is_empty() {
             return Ok(());

@@ -13,6 +13,8 @@ mod authn;
 mod authz;
 pub mod default_roles;
 mod escalation;
+mod methods;
+pub(crate) mod node_restriction;
 mod policy;
 pub mod references;
 pub mod rules;
@@ -55,7 +57,7 @@ impl Caller {
     pub fn may_administer(&self) -> bool {
         let grant = if let Self::User(user) = self { user.grant.as_deref() } else { None };
         self.is_trusted()
-            || matches!(grant, Some(Grant::Path { verb, path }) if verb == "post" && path.starts_with("/trellis."))
+            || matches!(grant, Some(Grant::Path { verb, path }) if verb == "post" && methods::names_service(path))
     }
 
     /// Its name in reviews and refusals. Bindings to the name of a certificate's role have no effect.

@@ -9,6 +9,7 @@ use trellis_model::k8s_openapi::api::rbac::v1::{
 use trellis_model::rbac::Access;
 use trellis_model::{Resource, Typed};
 
+use super::methods;
 use super::user::{UserInfo, split_service_account};
 use crate::store::{Derived, Store, Versioned};
 
@@ -103,6 +104,6 @@ impl Policy {
 
     /// The first binding that allows the access.
     pub(super) fn allowing<'a>(&'a self, user: &'a UserInfo, access: &Access<'_>) -> Option<&'a Binding> {
-        self.rules(user, access.namespace()).find(|(_, rule)| access.is_allowed_by(rule)).map(|(binding, _)| binding)
+        self.rules(user, access.namespace()).find(|(_, rule)| methods::allows(rule, access)).map(|(binding, _)| binding)
     }
 }

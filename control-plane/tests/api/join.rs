@@ -209,3 +209,15 @@ async fn a_machine_whose_node_was_deleted_stays_if_it_registers_again_and_not_if
     let api::write_reply::Result::Refused(refusal) = answer else { panic!("{answer:?}") };
     assert!(refusal.message.contains("or replaced"), "{}", refusal.message);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_cannot_join_under_the_name_of_a_member_whose_node_was_deleted() {
+    let bed = Bed::start().await;
+    let node = serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}});
+    create(&bed.admin(), "Node", &node).await.unwrap();
+    let delete = api::DeleteRequest { key: key("", "Node", "", "n1"), ..Default::default() };
+    bed.admin().resources().delete(delete).await.unwrap();
+    let (request, _) = asking("n1", &token(&bed, 600, false).await);
+    let refused = join(&bed, &request).await.unwrap_err();
+    assert!(refused.message().contains("as a control-plane member"), "{refused}");
+}

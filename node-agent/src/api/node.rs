@@ -11,7 +11,7 @@ use k8s_openapi::{
 };
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 use tokio::sync::watch;
-use trellis_model::capabilities::Capabilities;
+use trellis_model::{capabilities::Capabilities, node_labels};
 use trellis_proto::{
     api::{Consistency, GetRequest, ObjectKey},
     client::Connection,
@@ -178,7 +178,8 @@ impl NodeReporter {
             }
             Err(error) => return Err(error),
         };
-        let mut node = self.labelled(&key, node).await?;
+        let node = self.labelled(&key, node).await?;
+        let mut node = self.with_role(&key, node).await?;
         let cidr = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref());
         self.machine.pods = cidr.and_then(pods_in).unwrap_or(PODS_MAX);
         let status = self.status(node.status.as_ref(), &network);
@@ -215,7 +216,7 @@ impl NodeReporter {
         Node {
             metadata: ObjectMeta {
                 name: Some(self.config.node_name.clone()),
-                labels: Some(self.own_labels().into_iter().chain(self.config.labels.clone()).collect()),
+                labels: Some(self.own_labels().into_iter().chain(self.configured_labels()).collect()),
                 ..Default::default()
             },
             spec: Some(NodeSpec { taints: (!taints.is_empty()).then_some(taints), ..Default::default() }),
@@ -225,7 +226,7 @@ impl NodeReporter {
 
     /// What a node's labels say of the machine itself.
     fn own_labels(&self) -> BTreeMap<String, String> {
-        let mut all: BTreeMap<String, String> = [
+        [
             ("kubernetes.io/hostname", self.config.node_name.as_str()),
             ("kubernetes.io/os", "linux"),
             ("kubernetes.io/arch", architecture()),
@@ -235,11 +236,41 @@ impl NodeReporter {
         ]
         .into_iter()
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
-        .collect();
+        .collect()
+    }
+
+    /// The labels in `node.json` that a node may give itself. One that it may not would keep it from registering.
+    fn configured_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.config.labels.clone();
         if self.config.is_control_plane() {
-            all.insert("node-role.kubernetes.io/control-plane".into(), String::new());
+            labels.remove(node_labels::CONTROL_PLANE);
         }
-        all
+        labels.retain(|label, _| {
+            let restricted = node_labels::is_restricted(label);
+            if restricted {
+                tracing::warn!(label, "node.json: only an administrator can set this label; use `trellis label node`");
+            }
+            !restricted
+        });
+        labels
+    }
+
+    /// Labels the Node of a control-plane member. A machine that was removed from the control plane is refused, and
+    /// goes on as a worker.
+    async fn with_role(&self, key: &ObjectKey, node: Node) -> Result<Node, ApiError> {
+        let mut labelled = node.clone();
+        let labels = labelled.metadata.labels.get_or_insert_default();
+        let before = labels.insert(node_labels::CONTROL_PLANE.into(), String::new());
+        if !self.config.is_control_plane() || before.is_some_and(|value| value.is_empty()) {
+            return Ok(node);
+        }
+        match update(&self.conn, key, &labelled, "").await {
+            Err(ApiError::Call { status, .. }) if status.code() == tonic::Code::PermissionDenied => {
+                tracing::warn!(reason = status.message(), "cannot label this Node as a control-plane member");
+                Ok(node)
+            }
+            other => other,
+        }
     }
 
     /// Puts right what the labels say of the machine itself. All others are the cluster's, also those that the node was

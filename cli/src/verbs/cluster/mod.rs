@@ -209,6 +209,12 @@ impl Machine {
             if let Some(why) = bad {
                 return Err(CliError::Usage(format!("--labels {text}: {why}")));
             }
+            if trellis_model::node_labels::is_restricted(k) && !(control_plane && k == CONTROL_PLANE_LABEL) {
+                eprintln!(
+                    "Warning: a node cannot give itself the label {k}; set it with `trellis label node NAME {text}`"
+                );
+                continue;
+            }
             out.insert(k.to_owned(), v.to_owned());
         }
         if control_plane {

@@ -135,6 +135,15 @@ impl ClusterService {
                 ))
             });
         }
+        // The agent of that name may label its Node as a member's.
+        if !member && self.member_record(&r.node_name).is_some() {
+            let node = &r.node_name;
+            let why = format!(
+                "a machine has joined as {node:?} already, as a control-plane member: join under another name, or \
+                 remove it first (`trellis cluster remove {node}` and `trellis delete node {node}`)"
+            );
+            return Err(ApiError::Conflict { plural: "nodes".into(), name: node.clone(), why });
+        }
         let keys = csrs.map(|csr| pki::request_key(csr)).collect::<Result<_, _>>();
         let keys = keys.map_err(|e| ApiError::BadRequest(e.to_string()))?;
         let used = Use { purpose: purpose.to_owned(), at_millis: now_millis() };

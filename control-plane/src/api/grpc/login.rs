@@ -1,7 +1,7 @@
 //! Authentication and authorization of gRPC calls by users and ServiceAccounts.
 //!
-//! Methods that work on objects authorize each call with its verb and target. Every other method is a non-resource URL,
-//! so a new one is closed to users until a ClusterRole grants `post` on its path.
+//! Methods that work on objects authorize each call with its verb and target. Every other method, and so every new
+//! one, needs `cluster-admin` or a ClusterRole that grants `post` on its service by name; see `auth/methods.rs`.
 
 use serde::Deserialize;
 use tonic::Status;

@@ -2,23 +2,17 @@
 
 use std::sync::Arc;
 
-use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
-use trellis_model::{AnyObject, Resource, storage};
+use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use trellis_model::{AnyObject, Resource, Typed as _, storage};
 
 use super::{ApiError, Ops, Target, encode};
 use crate::admission::stored;
+use crate::api::names;
 use crate::auth::Caller;
+use crate::auth::node_restriction::{self, Machine};
 use crate::auth::references::refers_to;
 use crate::auth::rules::{self, Rule, Verb};
 use crate::store::Versioned;
-
-/// Only administrators put labels of this domain, and of those below it, on Nodes (KEP-279).
-const RESTRICTED_DOMAIN: &str = "node-restriction.kubernetes.io";
-
-fn is_restricted(label: &str) -> bool {
-    let above = label.split_once('/').and_then(|(domain, _)| domain.strip_suffix(RESTRICTED_DOMAIN));
-    above.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-}
 
 fn bound_to(pod: &Versioned, node: &str) -> bool {
     pod.object.index.field("spec.nodeName") == Some(node)
@@ -88,46 +82,23 @@ impl Ops {
         new: &AnyObject,
     ) -> Result<(), ApiError> {
         self.prevent_escalation(caller, old, new)?;
-        let Rule::Named(own) = rule else { return Ok(()) };
         let verb = if old.is_some() { Verb::Update } else { Verb::Create };
-        if new.name() != own {
+        if matches!(rule, Rule::Named(own) if new.name() != own) {
             return Err(refuse(caller, verb, target, "a node agent can only access its own Node"));
         }
-        let AnyObject::Node(new) = new else { return Ok(()) };
-        let restricted = |labels: &Option<std::collections::BTreeMap<String, String>>| {
-            let all = labels.iter().flatten();
-            let own = all.filter(|(k, _)| is_restricted(k));
-            own.map(|(k, v)| (k.clone(), v.clone())).collect::<Vec<_>>()
-        };
-        let why = match old {
-            Some(AnyObject::Node(old)) => {
-                let (a, b) = (&old.metadata, &new.metadata);
-                if old.spec.clone().unwrap_or_default() != new.spec.clone().unwrap_or_default() {
-                    Some("an agent may not change the spec of its Node")
-                } else if a.finalizers != b.finalizers || a.owner_references != b.owner_references {
-                    Some("an agent may not change finalizers or owners of its Node")
-                } else if restricted(&a.labels) != restricted(&b.labels) {
-                    Some("labels of node-restriction.kubernetes.io are for administrators")
-                } else {
-                    None
-                }
+        let checked = match (rule, new) {
+            (Rule::Named(own), AnyObject::Node(new)) => {
+                let is_member = self.store().sys_get(&names::member(own)).is_some();
+                let machine = if is_member { Machine::Member } else { Machine::Worker };
+                node_restriction::check_node(old.and_then(Node::from_any), new, machine)
             }
-            _ => {
-                let (spec, meta) = (new.spec.clone().unwrap_or_default(), &new.metadata);
-                let held = meta.finalizers.as_ref().is_some_and(|f| !f.is_empty());
-                let owned = meta.owner_references.as_ref().is_some_and(|o| !o.is_empty());
-                if spec.pod_cidr.is_some() || spec.pod_cidrs.is_some_and(|c| !c.is_empty()) {
-                    Some("only the control plane can assign a Node's pod CIDR")
-                } else if held || owned {
-                    Some("an agent may not give its Node finalizers or owners")
-                } else if !restricted(&meta.labels).is_empty() {
-                    Some("labels of node-restriction.kubernetes.io are for administrators")
-                } else {
-                    None
-                }
-            }
+            (Rule::BoundTo(_), AnyObject::Pod(new)) => match old.and_then(Pod::from_any) {
+                Some(old) => node_restriction::check_pod_status(old, new),
+                None => Ok(()),
+            },
+            _ => Ok(()),
         };
-        why.map_or(Ok(()), |why| Err(refuse(caller, verb, target, why)))
+        checked.map_err(|violation| refuse(caller, verb, target, &violation.to_string()))
     }
 
     /// Does a Pod that is bound to the node refer to the target?

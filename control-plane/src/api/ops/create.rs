@@ -121,7 +121,7 @@ impl Ops {
         // Read before plugins read the Namespace, so that the precondition covers what they saw.
         let namespace = self.namespace_check(kind, &key.namespace).await;
         let mut prepared = self.admission().admit_create(object, now())?;
-        self.allows_change(call.caller, call.target, rule, None, &prepared.object)?;
+        self.allows_change(call.caller, call.target, rule, None, &prepared.object).map_err(Rejection::by_plugin)?;
         // The answer needs no index.
         let index = std::mem::take(&mut prepared.stored.index);
         let put = Op::Put { key: key.clone(), when: When::Absent, object: Stored { index, ..prepared.stored.clone() } };

@@ -197,7 +197,7 @@ impl Ops {
         match self.inner.admission.admit_update(&old, new, part)? {
             Change::None => Ok(Step::Same(warnings)),
             Change::Put(prepared) => {
-                self.allows_change(caller, target, rule, Some(&old), &prepared.object)?;
+                self.allows_change(caller, target, rule, Some(&old), &prepared.object).map_err(Rejection::by_plugin)?;
                 Ok(Step::Write(Write::Put(prepared), warnings))
             }
             // An agent has no finalizer of its own to take from its Node.

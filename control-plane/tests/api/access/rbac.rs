@@ -45,7 +45,7 @@ async fn a_user_has_the_rights_of_its_bindings_on_both_transports() {
     admin.delete(&format!("{RBAC}/namespaces/default/rolebindings/edit")).await.expect(200);
     assert_eq!(code(get(&grpc, "", "ConfigMap", "default", "a").await), Code::PermissionDenied);
 
-    // Administrative methods are non-resource URLs.
+    // A rule can grant an administrative method by naming its service.
     let join_token = || async { grpc.cluster().create_token(api::CreateTokenRequest::default()).await };
     assert_eq!(code(join_token().await), Code::PermissionDenied);
     grant(&admin, "jane", true, json!([{"verbs": ["post"], "nonResourceURLs": ["/trellis.api.v1.Cluster/*"]}])).await;
@@ -260,4 +260,40 @@ async fn revoking_a_user_refuses_only_its_earlier_certificates() {
     whoami(&new).await.expect(201);
     whoami(&other).await.expect(201);
     whoami(&old).await.expect(401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wildcard_url_grants_no_credentials_and_cannot_be_traded_for_them() {
+    let (bed, admin) = start().await;
+    let (rest, grpc) = user(&bed, "jane", &[]).await;
+    let roles = rule(&["create"], "rbac.authorization.k8s.io", &["clusterroles"]);
+    grant(&admin, "jane", true, json!([{"verbs": ["*"], "nonResourceURLs": ["*"]}, roles])).await;
+    let join_token = || async {
+        grpc.cluster().create_token(api::CreateTokenRequest { control_plane: true, ttl_seconds: 60 }).await
+    };
+    let certificate = || async {
+        let csr = UserSubject { name: "x".into(), groups: vec![] }.request().unwrap().pem;
+        let request = api::SignUserRequest { name: "x".into(), groups: vec![], csr, lifetime_seconds: 60 };
+        AccessClient::new(grpc.chan()).sign_user(request).await
+    };
+    assert_eq!(code(join_token().await), Code::PermissionDenied);
+    assert_eq!(code(certificate().await), Code::PermissionDenied);
+
+    let role = |name: &str, url: &str| {
+        rbac_object("ClusterRole", name, json!({"rules": [{"verbs": ["post"], "nonResourceURLs": [url]}]}))
+    };
+    let path = format!("{RBAC}/clusterroles");
+    rest.post(&path, &role("metrics", "/metrics")).await.expect(201);
+    rest.post(&path, &role("tokens", "/trellis.api.v1.Cluster/*")).await.expect(403);
+
+    let jane = json!({"kind": "User", "name": "jane"});
+    bind(&admin, jane.clone(), false, "cluster-admin").await;
+    assert_eq!(code(join_token().await), Code::PermissionDenied, "only in one Namespace");
+    let everything = json!({"roleRef": {"kind": "ClusterRole", "name": "cluster-admin"}, "subjects": [jane]});
+    admin
+        .post(&format!("{RBAC}/clusterrolebindings"), &rbac_object("ClusterRoleBinding", "jane", everything))
+        .await
+        .expect(201);
+    join_token().await.unwrap();
+    certificate().await.unwrap();
 }

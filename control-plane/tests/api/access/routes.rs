@@ -220,6 +220,13 @@ async fn no_grpc_method_is_open_to_invalid_or_unprivileged_credentials() {
     let (bed, admin) = start().await;
     let mut client = Client::new(&bed, &admin).await;
     let (invalid, unprivileged) = (client.invalid.clone(), client.unprivileged.clone());
+    let account = super::object("v1", "ServiceAccount", "urls", json!({}));
+    admin.post(&format!("{CORE}/serviceaccounts"), &account).await.expect(201);
+    let wildcards = json!([{"verbs": ["*"], "nonResourceURLs": ["*", "/*", "/trellis*", "/trellis.api.v1.*"]}]);
+    super::grant(&admin, "system:serviceaccount:default:urls", true, wildcards).await;
+    let any_url = Some(token(&admin, "urls", json!({})).await);
+    assert_eq!(client.rest("GET", "/", &any_url).await, 200, "the rule is in force");
+    assert_eq!(client.rest("GET", "/api/v1/secrets", &any_url).await, 403);
     let mut tried = 0;
     for file in Descriptors::decode(trellis_proto::DESCRIPTORS).unwrap().files {
         for (service, method) in file.services.iter().flat_map(|s| s.methods.iter().map(|m| (&*s.name, &*m.name))) {
@@ -238,6 +245,7 @@ async fn no_grpc_method_is_open_to_invalid_or_unprivileged_credentials() {
             for message in messages {
                 let expected = if is_open { Code::Ok } else { Code::PermissionDenied };
                 assert_eq!(client.grpc(&path, &unprivileged, &message).await, expected, "{path} {message:?}");
+                assert_eq!(client.grpc(&path, &any_url, &message).await, expected, "{path} with wildcard URLs");
             }
             tried += 1;
         }

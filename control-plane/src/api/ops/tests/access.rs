@@ -176,7 +176,7 @@ async fn an_agent_registers_its_own_node_and_decides_little_about_it() {
     ] {
         forbidden(bed.patch(&me, &own, Part::Main, bad).await);
     }
-    let elsewhere = json!({"metadata": {"labels": {"my-node-restriction.kubernetes.io/a": "b"}}});
+    let elsewhere = json!({"metadata": {"labels": {"node.kubernetes.io/a": "b"}}});
     bed.patch(&me, &own, Part::Main, elsewhere).await.unwrap();
     let other = Target::new(Resource::Node, "", "n2");
     forbidden(bed.get(&me, &other).await);
@@ -192,6 +192,62 @@ async fn an_agent_registers_its_own_node_and_decides_little_about_it() {
     bed.get(&me, &own).await.unwrap();
     bed.patch(&admin(), &own, Part::Main, free).await.unwrap();
     assert!(matches!(refused(bed.get(&admin(), &own).await), ApiError::NotFound { .. }));
+}
+
+#[tokio::test]
+async fn only_the_agent_of_a_member_labels_its_node_and_only_with_that_role() {
+    const ROLE: &str = trellis_model::node_labels::CONTROL_PLANE;
+    let bed = Bed::new().await;
+    let record =
+        Op::SysPut { key: crate::api::names::member("m"), when: crate::store::SysWhen::Always, value: "{}".into() };
+    bed.ops.backend().propose(Command::new(1, vec![record])).await.unwrap();
+    let labelled = |name: &str, label: &str| {
+        let mut node = node(name);
+        node["metadata"]["labels"] = json!({label: ""});
+        node
+    };
+    let change = |label: &str, value: Value| json!({"metadata": {"labels": {label: value}}});
+    let (worker, own) = (agent("w"), Target::new(Resource::Node, "", "w"));
+    let restricted = [ROLE, "node-role.kubernetes.io/worker", "kubernetes.io/role", "a.k8s.io/b"];
+    for label in restricted {
+        forbidden(bed.create_as(&worker, Resource::Node, &labelled("w", label)).await);
+    }
+    bed.create_as(&worker, Resource::Node, &labelled("w", "topology.kubernetes.io/zone")).await.unwrap();
+    for label in restricted {
+        let (json, options) = (labelled("w", label).to_string(), WriteOptions::default());
+        forbidden(bed.ops.update(&worker, &own, Part::Main, json.as_bytes(), &options).await);
+        forbidden(bed.ops.apply(&worker, &own, json.as_bytes(), &options).await);
+        forbidden(bed.patch(&worker, &own, Part::Main, change(label, "".into())).await);
+        let reported = bed.patch(&worker, &own, Part::Status, change(label, "".into())).await.unwrap();
+        assert!(reported["metadata"]["labels"].get(label).is_none(), "{reported}");
+
+        // What an administrator has set does not stand in the agent's way, and stays.
+        bed.patch(&admin(), &own, Part::Main, change(label, "a".into())).await.unwrap();
+        bed.patch(&worker, &own, Part::Main, change("disk", label.len().to_string().into())).await.unwrap();
+        forbidden(bed.patch(&worker, &own, Part::Main, change(label, "b".into())).await);
+        forbidden(bed.patch(&worker, &own, Part::Main, change(label, Value::Null)).await);
+        bed.patch(&admin(), &own, Part::Main, change(label, Value::Null)).await.unwrap();
+    }
+
+    let (member, own) = (agent("m"), Target::new(Resource::Node, "", "m"));
+    bed.create_as(&member, Resource::Node, &labelled("m", ROLE)).await.unwrap();
+    forbidden(bed.patch(&member, &own, Part::Main, change(ROLE, Value::Null)).await);
+    bed.patch(&admin(), &own, Part::Main, change(ROLE, Value::Null)).await.unwrap();
+    bed.patch(&member, &own, Part::Main, change(ROLE, "".into())).await.unwrap();
+    forbidden(bed.patch(&member, &own, Part::Main, change(restricted[1], "".into())).await);
+}
+
+#[tokio::test]
+async fn an_agent_sets_no_config_source_and_no_resource_claims() {
+    let bed = Bed::new().await;
+    let mut configured = node("n1");
+    configured["spec"] =
+        json!({"configSource": {"configMap": {"namespace": "a", "name": "b", "kubeletConfigKey": "c"}}});
+    forbidden(bed.create_as(&agent("n1"), Resource::Node, &configured).await);
+    bed.create(Resource::Pod, &pod("p")).await.unwrap();
+    bed.bind("p", "n1").await;
+    let claims = json!({"status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "b"}]}});
+    forbidden(bed.patch(&agent("n1"), &target(Resource::Pod, "p"), Part::Status, claims).await);
 }
 
 #[tokio::test]
