@@ -9,6 +9,7 @@ mod claims;
 mod controller;
 #[cfg(test)]
 mod tests;
+mod update;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -26,7 +27,7 @@ pub use controller::StatefulSetController;
 
 use super::pods;
 use super::workload::history::History;
-use super::workload::{BURST, FailureBackoff, Owner, Readiness, guard, nonzero, scaled};
+use super::workload::{BURST, FailureBackoff, Owner, Readiness, guard, nonzero};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item, Now, Plan, Write};
 
@@ -38,6 +39,10 @@ fn split_ordinal(name: &str) -> Option<(&str, u32)> {
     let (parent, digits) = name.rsplit_once('-')?;
     let ordinal = digits.parse::<u32>().ok()?;
     (ordinal.to_string() == digits).then_some((parent, ordinal))
+}
+
+fn identity_labels(name: &str, ordinal: u32) -> [(String, String); 2] {
+    [(POD_NAME_LABEL.to_owned(), name.to_owned()), (POD_INDEX_LABEL.to_owned(), ordinal.to_string())]
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -187,16 +192,26 @@ impl<'a> Planner<'a> {
         let retention = self.claims().apply_retention(pods);
         self.plan.writes.extend(retention.into_iter().take(BURST));
         let rolling = self.spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref()) != Some("OnDelete");
-        if rolling {
-            self.replace_stuck();
-        }
+        let unblocking = rolling && self.replace_stuck();
         let all_available = self.scale_up(backoff);
-        if self.ordered && !all_available {
-            return;
+        if !self.ordered || all_available {
+            let surplus = self.scale_down();
+            if rolling && !unblocking && !(self.ordered && surplus) {
+                self.roll();
+            }
         }
-        let surplus = self.scale_down();
-        if rolling && !(self.ordered && surplus) {
-            self.roll();
+        self.restore_identities();
+    }
+
+    /// Restores the label by which a Service selects a single Pod.
+    fn restore_identities(&mut self) {
+        for (ordinal, Replica { pod, .. }) in self.replicas.range(self.ordinals.clone()) {
+            let is_going = pod.deleting() || self.deleted.contains(ordinal);
+            if pod.label(POD_NAME_LABEL) != Some(pod.name()) && !is_going && !self.full() {
+                let mut object = pod.object.clone();
+                object.metadata.labels.get_or_insert_default().extend(identity_labels(pod.name(), *ordinal));
+                self.plan.writes.push(pod.update(object));
+            }
         }
     }
 
@@ -215,18 +230,6 @@ impl<'a> Planner<'a> {
         });
         let events: Vec<_> = events.collect();
         self.plan.events.extend(events);
-    }
-
-    /// Deletes outdated Pods that are not Ready and would block the update that may fix them. In an ordered set, a Pod of
-    /// the current revision that has started gets time to recover.
-    fn replace_stuck(&mut self) {
-        for (ordinal, replica) in self.outdated() {
-            let pod = &replica.pod.object;
-            let abandoned = replica.revision() != self.current_revision();
-            if !pods::ready(pod) && !is_finished(pod) && (!self.ordered || abandoned || pods::phase(pod) == "Pending") {
-                self.delete(ordinal, replica.pod);
-            }
-        }
     }
 
     /// Creates missing Pods and deletes finished ones. Returns whether all Pods are available.
@@ -273,23 +276,6 @@ impl<'a> Planner<'a> {
         true
     }
 
-    /// Deletes outdated Pods, highest first, as far as `maxUnavailable` allows.
-    fn roll(&mut self) {
-        let rolling = self.spec.update_strategy.as_ref().and_then(|s| s.rolling_update.as_ref());
-        let allowed = scaled(rolling.and_then(|r| r.max_unavailable.as_ref()), self.ordinals.len(), false).max(1);
-        let available = self.replicas.range(self.ordinals.clone()).filter(|(_, replica)| replica.available()).count();
-        let budget = allowed.saturating_sub(self.ordinals.len() - available);
-        for (ordinal, replica) in self.outdated().into_iter().filter(|(_, r)| r.available()).take(budget) {
-            self.delete(ordinal, replica.pod);
-        }
-    }
-
-    /// The Pods that an update must replace, highest first.
-    fn outdated(&self) -> Vec<(u32, Replica<'a>)> {
-        let all = self.replicas.range(self.ordinals.clone()).rev().map(|(ordinal, replica)| (*ordinal, *replica));
-        all.filter(|(ordinal, replica)| *ordinal >= self.first_updated && replica.revision() != self.update).collect()
-    }
-
     fn create(&mut self, ordinal: u32) {
         let name = format!("{}-{ordinal}", self.owner.name());
         let obstacle = match self.cache.get::<Pod>(self.owner.namespace(), &name) {
@@ -306,12 +292,11 @@ impl<'a> Planner<'a> {
             return;
         }
         let (revision, template) = match &self.current {
-            Some((revision, template)) if ordinal < self.first_updated => (*revision, template),
+            Some((revision, template)) if self.keeps_current_revision(ordinal) => (*revision, template),
             _ => (self.update, &self.spec.template),
         };
         let mut pod = self.owner.new_pod(name.clone(), template, revision);
-        let identity = [(POD_NAME_LABEL.to_owned(), name.clone()), (POD_INDEX_LABEL.to_owned(), ordinal.to_string())];
-        pod.metadata.labels.get_or_insert_default().extend(identity);
+        pod.metadata.labels.get_or_insert_default().extend(identity_labels(&name, ordinal));
         let spec = pod.spec.get_or_insert_default();
         spec.hostname = Some(name);
         spec.subdomain = self.spec.service_name.clone().filter(|service| !service.is_empty());

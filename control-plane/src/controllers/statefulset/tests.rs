@@ -340,3 +340,123 @@ fn it_converges_with_the_leader_lost_at_arbitrary_points() {
         assert_eq!((status(&sim).current_replicas, names::<ControllerRevision>(&sim).len()), (Some(3), 2));
     }
 }
+
+/// The Pod fails its readiness probe for a while, without a restart.
+fn blip(sim: &mut Sim, name: &str) {
+    let container = json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
+        "state": {"running": {"startedAt": sim.now.time()}}});
+    sim.pass(Duration::from_secs(2));
+    let unready = json!({"type": "Ready", "status": "False", "lastTransitionTime": sim.now.time()});
+    sim.update("default", name, |pod: &mut Pod| {
+        let status = pod.status.as_mut().unwrap();
+        status.conditions = Some(vec![serde_json::from_value(unready).unwrap()]);
+        status.container_statuses = Some(vec![serde_json::from_value(container).unwrap()]);
+    });
+    sim.settle();
+}
+
+fn policies() -> [Value; 3] {
+    let limited = json!({"rollingUpdate": {"maxUnavailable": 1}});
+    [
+        json!({}),
+        json!({"podManagementPolicy": "Parallel"}),
+        json!({"podManagementPolicy": "Parallel", "updateStrategy": limited}),
+    ]
+}
+
+#[test]
+fn pods_that_a_stuck_update_has_not_reached_keep_their_revision() {
+    for policy in policies() {
+        let mut sim = running(policy.clone());
+        set_image(&mut sim, "broken");
+        sim.run();
+        let before = uids::<Pod>(&sim);
+        blip(&mut sim, "db-0");
+        blip(&mut sim, "db-1");
+        sim.run();
+        // As after a reboot, while the init containers run.
+        sim.report(&pod_key("db-1"), "Pending", |_| {});
+        sim.run();
+        assert_eq!(
+            (images(&sim), uids::<Pod>(&sim)),
+            (["v1", "v1", "broken"].map(String::from).into(), before),
+            "{policy}"
+        );
+        set_image(&mut sim, "v2");
+        sim.converge();
+        assert_eq!(images(&sim), ["v2"; 3], "{policy}");
+    }
+}
+
+#[test]
+fn a_broken_template_reaches_at_most_max_unavailable_pods_whenever_others_blip() {
+    use rand::{RngExt as _, SeedableRng as _};
+    for seed in 0..12 {
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        let limit = 1 + seed as usize % 2;
+        let policy = if seed % 4 < 2 { "Parallel" } else { "OrderedReady" };
+        let rolling = json!({"partition": 2, "maxUnavailable": (limit > 1).then_some(limit)});
+        let mut sim = running(
+            json!({"replicas": 5, "podManagementPolicy": policy, "updateStrategy": {"rollingUpdate": rolling}}),
+        );
+        // An unfinished update leaves healthy Pods at a third revision.
+        set_image(&mut sim, "v2");
+        sim.converge();
+        patch(&mut sim, json!({"updateStrategy": {"rollingUpdate": {"partition": 0}}}));
+        set_image(&mut sim, "broken");
+        for _ in 0..40 {
+            let name = format!("db-{}", random.random_range(0..5));
+            match sim.find::<Pod>("default", &name) {
+                Some(pod) if pods::ready(&pod) && pod.metadata.deletion_timestamp.is_none() => blip(&mut sim, &name),
+                _ => {}
+            }
+            for key in sim.agent_work().into_iter().filter(|_| random.random_bool(0.6)) {
+                sim.agent(&key);
+            }
+            sim.settle();
+        }
+        sim.run();
+        let expected = [&["v1", "v1", "v2", "v2"][..5 - limit], &["broken"; 2][..limit]].concat();
+        assert_eq!(images(&sim), expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn an_update_starts_at_the_highest_ordinal_although_a_lower_pod_is_unready() {
+    for policy in policies() {
+        let mut sim = running(policy.clone());
+        blip(&mut sim, "db-0");
+        set_image(&mut sim, "broken");
+        sim.run();
+        assert_eq!(images(&sim), ["v1", "v1", "broken"], "{policy}");
+    }
+}
+
+#[test]
+fn a_set_that_never_started_is_repaired_by_a_new_template() {
+    for mut policy in policies() {
+        policy["template"] = json!({"spec": {"containers": [{"name": "c", "image": "broken"}]}});
+        let mut sim = running(policy.clone());
+        set_image(&mut sim, "v2");
+        sim.converge();
+        assert_eq!(images(&sim), ["v2"; 3], "{policy}");
+    }
+}
+
+#[test]
+fn without_a_partition_a_deleted_pod_keeps_its_revision_until_its_turn() {
+    let mut sim = running(json!({"updateStrategy": {"type": "RollingUpdate"}}));
+    set_image(&mut sim, "broken");
+    sim.run();
+    sim.delete(&pod_key("db-0"));
+    sim.run();
+    assert_eq!(images(&sim), ["v1", "v1", "broken"]);
+}
+
+#[test]
+fn a_removed_pod_name_label_is_restored() {
+    let mut sim = running(json!({}));
+    sim.update("default", "db-1", |pod: &mut Pod| drop(pod.metadata.labels.as_mut().unwrap().remove(POD_NAME_LABEL)));
+    sim.run();
+    assert_eq!(sim.pods().remove(1).metadata.labels.unwrap()[POD_NAME_LABEL], "db-1");
+}
