@@ -1,4 +1,5 @@
 //! Enforces ResourceQuotas. A transaction that uses more also writes the new usage, at the quota's revision.
+//! What it deletes is subtracted first, so it can replace an object in a full quota.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use trellis_model::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use trellis_model::quota::{self, Usage};
 use trellis_model::resource::is_custom_group;
-use trellis_model::{AnyObject, Resource};
+use trellis_model::{AnyObject, Resource, node_loss};
 
 use super::{Admission, Plugin, Request, parse, stored_in};
 use crate::api::ops::ApiError;
@@ -38,6 +39,16 @@ struct Account {
 }
 
 impl Account {
+    /// Subtracts the usage of a deleted object. That alone writes nothing: the quota controller follows.
+    fn credit(&mut self, freed: &Usage) {
+        let Some(used) = self.quota.status.as_mut().and_then(|status| status.used.as_mut()) else { return };
+        for (resource, amount) in quota::parsed(Some(&*used)) {
+            let Some(freed) = freed.get(&resource) else { continue };
+            let left = if *freed < amount { amount.minus(*freed) } else { Default::default() };
+            used.insert(resource, Quantity(left.to_string()));
+        }
+    }
+
     /// Charges the increase from `before` to `after`, or says why it does not fit.
     fn charge(&mut self, before: &Usage, after: &Usage) -> Result<(), String> {
         let name = self.quota.metadata.name.clone().unwrap_or_default();
@@ -83,6 +94,22 @@ fn charge(accounts: &mut [Account], store: &Store, key: &Key, object: &Stored) -
     Ok(())
 }
 
+fn credit(accounts: &mut [Account], store: &Store, key: &Key) -> Result<(), ApiError> {
+    let Some(deleted) = store.get(key) else { return Ok(()) };
+    let (freed, pod) = usage(kind_of(key)?, &deleted.object)?;
+    // The quota controller may have stopped counting it, because its node is lost.
+    if pod.as_ref().is_some_and(|pod| pod.metadata.deletion_timestamp.is_some() || node_loss::is_replaced(pod)) {
+        return Ok(());
+    }
+    let counting = accounts.iter_mut().filter(|account| quota::applies(&account.quota, pod.as_ref()));
+    counting.for_each(|account| account.credit(&freed));
+    Ok(())
+}
+
+fn is_counted(key: &Key) -> bool {
+    !key.namespace.is_empty() && key.kind != Resource::Event.name() && !is_custom_group(&key.group)
+}
+
 impl Plugin for ResourceQuotas {
     /// A Pod that states no amount of a limited resource could use any.
     fn validate(&self, request: &Request<'_>, object: &AnyObject, _: &mut Vec<String>) -> Result<(), ApiError> {
@@ -119,11 +146,13 @@ impl Plugin for ResourceQuotas {
 
     fn extend(&self, admission: &Admission, store: &Store, ops: &mut Vec<Op>) -> Result<(), ApiError> {
         let mut namespaces: BTreeMap<&str, Vec<Account>> = BTreeMap::new();
-        for op in ops.iter() {
-            let Op::Put { key, object, .. } = op else { continue };
-            if key.namespace.is_empty() || key.kind == Resource::Event.name() || is_custom_group(&key.group) {
-                continue;
-            }
+        let puts = || {
+            ops.iter().filter_map(|op| match op {
+                Op::Put { key, object, .. } if is_counted(key) => Some((key, object)),
+                _ => None,
+            })
+        };
+        for (key, _) in puts() {
             if !namespaces.contains_key(key.namespace.as_str()) {
                 let quotas = stored_in::<ResourceQuota>(store, &key.namespace)?.into_iter();
                 namespaces.insert(
@@ -131,7 +160,18 @@ impl Plugin for ResourceQuotas {
                     quotas.map(|(revision, quota)| Account { quota, revision, charged: false }).collect(),
                 );
             }
-            if let Some(accounts) = namespaces.get_mut(key.namespace.as_str()).filter(|accounts| !accounts.is_empty()) {
+        }
+        namespaces.retain(|_, accounts| !accounts.is_empty());
+        for op in ops.iter() {
+            if let Op::Delete { key, .. } = op
+                && is_counted(key)
+                && let Some(accounts) = namespaces.get_mut(key.namespace.as_str())
+            {
+                credit(accounts, store, key)?;
+            }
+        }
+        for (key, object) in puts() {
+            if let Some(accounts) = namespaces.get_mut(key.namespace.as_str()) {
                 charge(accounts, store, key, object)?;
             }
         }

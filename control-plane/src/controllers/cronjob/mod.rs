@@ -155,7 +155,13 @@ fn start_due_run(
     }
     if policy == Some("Replace") {
         let jobs = active.drain(..).filter_map(|job| cache.get::<Job>(cron.namespace(), job.name.as_deref()?));
-        jobs.filter(|job| !job.deleting()).for_each(|job| delete(cron, job, plan));
+        let replaced: Vec<_> = jobs.filter(|job| !job.deleting()).collect();
+        replaced.iter().for_each(|job| delete(cron, job, plan));
+        // A Job with finalizers uses its quota until it is gone, so a refusal of the new one must not undo its deletion.
+        if replaced.iter().any(|job| job.object.metadata.finalizers.as_ref().is_some_and(|all| !all.is_empty())) {
+            plan.writes.push(cron.check());
+            return Ok(());
+        }
     }
     let created = event(cron, "SuccessfulCreate", format!("Created job {name}"));
     active.push(ObjectReference {

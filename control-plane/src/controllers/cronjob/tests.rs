@@ -106,3 +106,47 @@ fn a_change_of_leader_neither_doubles_nor_drops_a_run() {
         assert_eq!((uids.len(), runs(&sim).len()), (4, 0));
     }
 }
+
+fn with_quota_of_one_job(patch: Value) -> Sim {
+    let mut sim = cluster(patch);
+    sim.apply(json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"namespace": "default", "name": "q"},
+        "spec": {"hard": {"count/jobs.batch": "1"}}}));
+    sim.run();
+    wait(&mut sim, 60);
+    sim
+}
+
+#[test]
+fn a_replaced_job_frees_its_quota_in_the_same_transaction() {
+    let mut sim = with_quota_of_one_job(json!({"concurrencyPolicy": "Replace"}));
+    for minute in 2..5 {
+        wait(&mut sim, 60);
+        assert_eq!(runs(&sim), [minute]);
+    }
+    // Only as much as was deleted.
+    let job = sim.list::<Job>().remove(0);
+    let copy = |name: &str| {
+        let template = job.spec.as_ref().unwrap().template.spec.clone();
+        let manifest = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"namespace": "default", "name": name},
+            "spec": {"template": {"spec": template}}});
+        Write::Create(crate::simulation::object(manifest))
+    };
+    let delete = Write::Delete { key: ObjectKey::of(Resource::Job, &job.metadata), uid: String::new(), revision: None };
+    assert!(sim.commit(vec![copy("a"), copy("b"), delete.clone()]).refusal().is_some());
+    assert!(matches!(sim.commit(vec![copy("a"), delete]), Written::Done(_)));
+    assert!(sim.commit(vec![copy("b")]).refusal().is_some());
+}
+
+#[test]
+fn a_replaced_job_with_a_finalizer_is_deleted_although_its_successor_must_wait() {
+    let mut sim = with_quota_of_one_job(json!({"concurrencyPolicy": "Replace"}));
+    sim.allow_refusals = true;
+    let name = sim.list::<Job>().remove(0).metadata.name.unwrap();
+    sim.update("default", &name, |job: &mut Job| job.metadata.finalizers = Some(vec!["example.com/hold".into()]));
+    wait(&mut sim, 60);
+    assert_eq!(runs(&sim), [1]);
+    assert!(sim.list::<Job>()[0].metadata.deletion_timestamp.is_some());
+    sim.update("default", &name, |job: &mut Job| job.metadata.finalizers = None);
+    (0..3).for_each(|_| wait(&mut sim, 10));
+    assert_eq!(runs(&sim), [2]);
+}
