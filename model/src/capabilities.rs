@@ -29,6 +29,8 @@ pub enum Capability {
     ServiceAccountTokens,
     /// Exports, imports and moves provisioned volumes. Checked by those operations, not by the scheduler.
     VolumeTransfer,
+    /// Its netd honors the setting `node-monitor-grace-period`. No Pod requires it.
+    NodeMonitorGracePeriod,
 }
 
 impl Capability {
@@ -43,6 +45,7 @@ impl Capability {
         Self::Fencing,
         Self::ServiceAccountTokens,
         Self::VolumeTransfer,
+        Self::NodeMonitorGracePeriod,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -57,13 +60,14 @@ impl Capability {
             Self::Fencing => "Fencing",
             Self::ServiceAccountTokens => "ServiceAccountTokens",
             Self::VolumeTransfer => "VolumeTransfer",
+            Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
 
     fn is_required_by(self, spec: &PodSpec) -> bool {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
-            Self::Resize | Self::Fencing | Self::VolumeTransfer => false,
+            Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

@@ -21,6 +21,9 @@ pub const NODE_LOST: &str = "NodeLost";
 pub const REPLACES: &str = "trellis.dev/replaces";
 /// The annotation that makes a node kill a Pod after this long without the control plane.
 pub const FENCE_AFTER: &str = "trellis.dev/fence-after";
+/// The annotation of the Namespace `kube-system` that holds [`settings::NODE_MONITOR_GRACE_PERIOD`] while it is not zero.
+/// netd then keeps a node's routes and endpoints although gossip reports it dead.
+pub const MONITOR_GRACE_PERIOD: &str = "trellis.dev/node-monitor-grace-period";
 
 /// The Pod's [`CONDITION`].
 pub fn condition(pod: &Pod) -> Option<&PodCondition> {

@@ -17,6 +17,7 @@ const HOUR: u64 = 3600;
 
 /// Every setting, in the order in which they are listed.
 pub const ALL: &[&dyn Definition] = &[
+    &NODE_MONITOR_GRACE_PERIOD,
     &NODE_FAILOVER_DELAY,
     &NODE_LOST_TIMEOUT,
     &NODE_NOT_READY_GRACE,
@@ -26,6 +27,14 @@ pub const ALL: &[&dyn Definition] = &[
     &FENCE_MARGIN,
     &POD_NETWORK,
 ];
+
+/// If not zero, a node is dead once its agent has been silent for this long, and gossip has no say.
+pub const NODE_MONITOR_GRACE_PERIOD: Setting<Duration> = Setting {
+    name: "node-monitor-grace-period",
+    default: "0s",
+    help: "Detect dead nodes as Kubernetes does, only after this long without a heartbeat; 0s uses gossip",
+    parse: |text| duration(text, 0..=HOUR),
+};
 
 /// How long a node is dead before its Pods are replaced.
 pub const NODE_FAILOVER_DELAY: Setting<Duration> = Setting {

@@ -294,6 +294,7 @@ impl Cluster {
             Kind::Namespace => {
                 let namespace: Namespace = decode("Namespace", &key, &object.json)?;
                 self.set_mode(&object.name, &namespace.metadata);
+                self.set_failure_detection(&object.name, &namespace.metadata);
                 let labels = NamespaceView::from_namespace(&namespace).labels;
                 let changed = self.namespaces.get(&object.name) != Some(&labels);
                 self.policy_inputs += u64::from(changed);
@@ -439,7 +440,8 @@ impl Cluster {
         let mut routes = BTreeMap::new();
         for (name, node) in self.nodes.iter().filter(|(name, _)| *name != own) {
             let member = view.member(name);
-            let dead = member.is_some_and(|m| m.liveness == Liveness::Dead) && !(api_is_fresh && node.heard);
+            let reported_dead = self.follows_gossip() && member.is_some_and(|m| m.liveness == Liveness::Dead);
+            let dead = reported_dead && !(api_is_fresh && node.heard);
             let gossiped = member.and_then(|m| v4(m.identity.address.ip()));
             let Some(address) = node.address.or(gossiped) else { continue };
             for cidr in &node.pod_cidrs {

@@ -54,6 +54,23 @@ fn two_nodes() -> Cluster {
 }
 
 #[test]
+fn gossip_takes_no_route_away_while_a_monitor_grace_period_is_set() {
+    let mut cluster = two_nodes();
+    let mut route_with = |name: &str, annotations: serde_json::Value| {
+        let json =
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "annotations": annotations}});
+        let namespace = Incoming { namespace: String::new(), name: name.into(), json: json.to_string().into_bytes() };
+        cluster.upsert(Kind::Namespace, &namespace).unwrap();
+        routes(&cluster, vec![member("n2", "10.244.2.0/24", "172.30.0.12", Liveness::Dead)], false).remove(0)
+    };
+    let set = json!({trellis_model::node_loss::MONITOR_GRACE_PERIOD: "50s"});
+    assert_eq!(route_with("default", set.clone()), "10.244.2.0/24 unreachable");
+    assert_eq!(route_with("kube-system", set), "10.244.2.0/24 via 172.30.0.12");
+    assert_eq!(route_with("default", json!({})), "10.244.2.0/24 via 172.30.0.12");
+    assert_eq!(route_with("kube-system", json!({})), "10.244.2.0/24 unreachable");
+}
+
+#[test]
 fn routes_follow_api_and_liveness() {
     let cluster = two_nodes();
     let alive = || member("n2", "10.244.2.0/24", "172.30.0.12", Liveness::Alive);

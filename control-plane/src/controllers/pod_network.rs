@@ -1,10 +1,12 @@
-//! Copies the `pod-network` setting to the annotation that netd watches.
+//! Copies the settings `pod-network` and `node-monitor-grace-period` to the annotations that netd watches.
 
 use std::any::Any;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 use trellis_model::Resource;
-use trellis_model::settings::{POD_NETWORK, Settings};
+use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
+use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, POD_NETWORK, Settings};
 use trellis_model::tunnel::{MODE_ANNOTATION, MODE_NAMESPACE, Mode};
 
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, Watch, Write};
@@ -14,6 +16,7 @@ use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, W
 pub struct PodNetworkController {
     /// `None` until the settings are read, and for as long as this one was never set.
     mode: Option<Mode>,
+    grace_period: Duration,
     settings_read: bool,
 }
 
@@ -43,8 +46,9 @@ impl Controller for PodNetworkController {
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
         let Some(settings) = input.downcast_ref::<Settings>() else { return };
         let mode = settings.text(POD_NETWORK.name).map(|_| settings.get(&POD_NETWORK));
-        if !self.settings_read || self.mode != mode {
-            (self.mode, self.settings_read) = (mode, true);
+        let grace_period = settings.get(&NODE_MONITOR_GRACE_PERIOD);
+        if !self.settings_read || self.mode != mode || self.grace_period != grace_period {
+            (self.mode, self.grace_period, self.settings_read) = (mode, grace_period, true);
             cx.enqueue(key());
         }
     }
@@ -56,9 +60,20 @@ impl Controller for PodNetworkController {
         // netd keeps its mode when the annotation disappears, so a reset must write the default.
         let published = Mode::of(&cached.object.metadata);
         let wanted = self.mode.or(published.map(|_| Mode::default()));
-        let Some(mode) = wanted.filter(|_| wanted != published) else { return Plan::default() };
+        let before = cached.object.metadata.annotations.clone().unwrap_or_default();
+        let mut annotations = before.clone();
+        if let Some(mode) = wanted {
+            annotations.insert(MODE_ANNOTATION.into(), mode.to_string());
+        }
+        match self.grace_period.as_secs() {
+            0 => annotations.remove(MONITOR_GRACE_PERIOD),
+            seconds => annotations.insert(MONITOR_GRACE_PERIOD.into(), format!("{seconds}s")),
+        };
+        if annotations == before {
+            return Plan::default();
+        }
         let mut namespace = Namespace::clone(&cached.object);
-        namespace.metadata.annotations.get_or_insert_default().insert(MODE_ANNOTATION.into(), mode.to_string());
+        namespace.metadata.annotations = (!annotations.is_empty()).then_some(annotations);
         Plan::new([Write::Update { object: namespace.into(), revision: cached.revision }])
     }
 }

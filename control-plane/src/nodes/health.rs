@@ -14,6 +14,9 @@
 //!
 //! A node that went while no netd was there to see it (all lost power, and it did not return) is in
 //! nobody's view. `Silent` for 40 s, and absent for 5 s where all that live are known, it is `Dead` too.
+//!
+//! With a grace period (the setting `node-monitor-grace-period`) gossip is ignored, as Kubernetes has none: a node is
+//! `Healthy` until its agent has been silent for that long, and then `Dead`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,9 +117,21 @@ pub struct HealthMonitor {
     gossip_trusted: bool,
     /// The view has every node that renewed its lease lately: one that it lacks is not only new to our netd.
     gossip_complete: bool,
+    /// Zero: gossip decides.
+    grace_period: Duration,
 }
 
 impl HealthMonitor {
+    /// Takes effect with the next assessment.
+    pub(crate) fn set_grace_period(&mut self, grace_period: Duration) {
+        self.grace_period = grace_period;
+    }
+
+    /// By how much the grace period lengthens each lease.
+    fn lease_extension(&self) -> Duration {
+        self.grace_period.saturating_sub(lease_ttl())
+    }
+
     /// A node exists; `prior` is what an earlier leader wrote into its object. Who was well gets
     /// a whole lease from now on; who was lost stays so until its agent is heard.
     pub fn add(&mut self, node: &Arc<str>, prior: NodeHealth, now: Instant) {
@@ -167,7 +182,11 @@ impl HealthMonitor {
         let names: Vec<Arc<str>> = self.tracks.keys().cloned().collect();
         for node in names {
             let age = self.age(&node, now);
-            let gossip = self.gossip_says(&node);
+            let gossip = match self.grace_period {
+                Duration::ZERO => self.gossip_says(&node),
+                _ if age < lease_ttl() => Liveness::Alive,
+                _ => Liveness::Dead,
+            };
             let Some(track) = self.tracks.get_mut(&node) else { continue };
             track.absent_since = (gossip == Liveness::Absent).then(|| track.absent_since.unwrap_or(now));
             let next = step(*track, gossip, age, now);
@@ -198,7 +217,7 @@ impl HealthMonitor {
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let anybody_lost = self.lost > 0;
         let steps = self.tracks.iter().filter_map(|(node, track)| {
-            let renewed = (*self.signals.renewed.get(node)?)?;
+            let renewed = (*self.signals.renewed.get(node)?)? + self.lease_extension();
             let age = now.saturating_duration_since(renewed);
             let marks: &[Duration] = match track.health {
                 NodeHealth::Dead | NodeHealth::Silent => &[],
@@ -216,7 +235,7 @@ impl HealthMonitor {
 
     fn age(&self, node: &str, now: Instant) -> Duration {
         match self.signals.renewed.get(node) {
-            Some(Some(at)) => now.saturating_duration_since(*at),
+            Some(Some(at)) => now.saturating_duration_since(*at + self.lease_extension()),
             Some(None) => Duration::MAX,
             None => Duration::ZERO,
         }

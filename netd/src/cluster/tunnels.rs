@@ -1,9 +1,10 @@
-//! The cluster's network mode and the tunnels that its Nodes publish.
+//! The cluster settings that netd follows, and the tunnels that its Nodes publish.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
+use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
 use trellis_model::tunnel::{MODE_NAMESPACE, Mode, NodeTunnel};
 
 use super::Cluster;
@@ -14,6 +15,9 @@ pub(super) struct Tunnels {
     pub(super) nodes: BTreeMap<String, NodeTunnel>,
     #[serde(skip)]
     mode_changed: bool,
+    /// `node-monitor-grace-period` is set, so only the control plane declares a node dead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    ignore_gossip: bool,
 }
 
 impl Cluster {
@@ -25,6 +29,20 @@ impl Cluster {
     /// What a Node has published.
     pub fn tunnel_of(&self, node: &str) -> Option<&NodeTunnel> {
         self.tunnels.nodes.get(node)
+    }
+
+    /// Whether a node that gossip reports dead loses its routes and endpoints.
+    pub(crate) fn follows_gossip(&self) -> bool {
+        !self.tunnels.ignore_gossip
+    }
+
+    pub(super) fn set_failure_detection(&mut self, namespace: &str, metadata: &ObjectMeta) {
+        if namespace != MODE_NAMESPACE {
+            return;
+        }
+        let ignore_gossip = metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MONITOR_GRACE_PERIOD));
+        self.changes += u64::from(self.tunnels.ignore_gossip != ignore_gossip);
+        self.tunnels.ignore_gossip = ignore_gossip;
     }
 
     pub(crate) fn take_mode_changed(&mut self) -> bool {

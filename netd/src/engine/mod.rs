@@ -313,6 +313,8 @@ impl Engine {
             }
             Kind::Namespace => {
                 (self.policy.dirty, self.tunnel.dirty) = (true, true);
+                // `kube-system` says whether gossip counts.
+                self.liveness_changed();
                 // After a reboot, an outdated mode could send unencrypted packets.
                 self.checkpoint.urgent |= self.cluster.take_mode_changed();
             }

@@ -1,6 +1,7 @@
 //! The ClusterSettings service.
 
 use tonic::{Request, Response, Status};
+use trellis_model::settings::NODE_MONITOR_GRACE_PERIOD;
 use trellis_proto::api;
 use trellis_proto::api::cluster_settings_server::ClusterSettings;
 
@@ -13,6 +14,8 @@ use crate::store::{Command, Op, Outcome};
 
 /// A leader below this level would ignore the settings.
 const FEATURE_LEVEL: u32 = 2;
+/// The settings that were added later, each with the first level whose leaders act on it.
+const LATER_SETTINGS: &[(&str, u32)] = &[(NODE_MONITOR_GRACE_PERIOD.name, 3)];
 
 /// The service.
 #[derive(Debug, Clone)]
@@ -65,6 +68,13 @@ impl ClusterSettings for SettingsService {
         if self.consensus.store().feature_level() < FEATURE_LEVEL {
             let why = "cluster settings cannot be changed until every control-plane member has been upgraded";
             return Err(status(ApiError::Precondition(why.to_owned())));
+        }
+        for (name, level) in LATER_SETTINGS {
+            let is_set = changes.iter().any(|change| change.name == *name && change.value.is_some());
+            if is_set && self.consensus.store().feature_level() < *level {
+                let why = format!("{name} needs feature level {level}; upgrade every control-plane member first");
+                return Err(status(ApiError::Precondition(why)));
+            }
         }
         // Deleting a key that does not exist would fail the transaction.
         ops.retain(|op| !matches!(op, Op::SysDelete { key, .. } if self.consensus.store().sys_get(key).is_none()));

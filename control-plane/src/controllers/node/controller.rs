@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Taint};
-use trellis_model::settings::{NODE_NOT_READY_GRACE, Settings};
+use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::NO_EXECUTE;
 use trellis_model::{Resource, node_loss};
 
@@ -93,6 +93,11 @@ impl Controller for NodeController {
             self.assessment_due = true;
             self.set_reach(reach, cx);
         } else if let Some(settings) = input.downcast_ref::<Settings>().filter(|new| **new != self.settings) {
+            let grace_period = settings.get(&NODE_MONITOR_GRACE_PERIOD);
+            if grace_period != self.settings.get(&NODE_MONITOR_GRACE_PERIOD) {
+                self.monitor.set_grace_period(grace_period);
+                cx.request_input::<NodeInput>(cx.now.mono);
+            }
             self.settings = settings.clone();
             enqueue_all(cx);
         } else if let Some(PodRanges { ranges, allocated }) = input.downcast_ref::<PodRanges>()

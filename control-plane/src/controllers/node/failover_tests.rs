@@ -302,3 +302,37 @@ fn a_node_without_the_capability_neither_gets_nor_fences_a_pod() {
     wait(&mut sim, 100);
     assert_eq!(uids(&sim), before);
 }
+
+#[test]
+fn a_monitor_grace_period_delays_the_loss_and_is_published_for_netd() {
+    let published = |sim: &Sim| {
+        let namespace = sim.find::<k8s_openapi::api::core::v1::Namespace>("", "kube-system").unwrap();
+        namespace.metadata.annotations.unwrap_or_default().remove(node_loss::MONITOR_GRACE_PERIOD)
+    };
+    let mut sim = cluster();
+    sim.apply(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system"}}));
+    sim.set("node-monitor-grace-period", "50s");
+    sim.set("node-failover-delay", "1h");
+    run(&mut sim, "Deployment", 1, json!({}));
+    assert_eq!(published(&sim).as_deref(), Some("50s"));
+    let (original, node) = (uids(&sim), first_node(&sim));
+    let ready = |sim: &Sim| super::ready_status(&sim.get_node(&node)).map(str::to_owned).unwrap();
+
+    kill(&mut sim, &node);
+    wait(&mut sim, 25);
+    wait(&mut sim, 18);
+    assert_eq!((ready(&sim).as_str(), pods::ready(&sim.pods()[0])), ("True", true), "although gossip reports it dead");
+    wait(&mut sim, 8);
+    assert_eq!((ready(&sim).as_str(), pods::ready(&sim.pods()[0])), ("Unknown", false));
+    wait(&mut sim, 285);
+    assert_eq!(uids(&sim), original, "no replacement while it tolerates the loss");
+    wait(&mut sim, 20);
+    assert!(uids(&sim).is_disjoint(&original) && pods::ready(&sim.pods()[0]));
+
+    revive(&mut sim, &node);
+    sim.set("node-monitor-grace-period", "0s");
+    sim.run();
+    assert_eq!((ready(&sim).as_str(), published(&sim)), ("True", None));
+    kill(&mut sim, &node);
+    assert_eq!(ready(&sim), "Unknown");
+}
