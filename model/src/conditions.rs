@@ -38,6 +38,7 @@ macro_rules! condition {
 condition!(k8s_openapi::api::batch::v1::JobCondition);
 condition!(k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscalerCondition);
 condition!(k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionCondition);
+condition!(k8s_openapi::api::core::v1::NamespaceCondition);
 condition!(PodCondition);
 condition!(NodeCondition);
 condition!(DeploymentCondition);

@@ -13,6 +13,7 @@ mod ephemeral_containers;
 mod ingress_class;
 mod limit_range;
 mod node_names;
+mod owner_references;
 mod pipeline;
 mod pod_security;
 mod priority;
@@ -24,6 +25,7 @@ mod storage_class;
 
 use trellis_model::{AnyObject, Subresource};
 
+pub(crate) use pipeline::set_propagation;
 pub use pipeline::{Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
 
 use crate::api::ops::ApiError;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, Time};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::patch::Ownership;
 use trellis_model::{AnyObject, CRD_FINALIZER, FieldError, Resource, Subresource};
 
-use super::{PLUGINS, Request, service_account};
+use super::{PLUGINS, Request, owner_references, service_account};
 use crate::api::ops::encode::{Encoded, encode};
 use crate::api::ops::ownership::record_controller_update;
 use crate::api::ops::{ApiError, Sealer};
@@ -142,6 +142,7 @@ impl Admission {
         meta.uid = Some(uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string());
         meta.creation_timestamp = Some(Time(whole_seconds(now)));
         meta.generation = has_generation.then_some(1);
+        let duplicates = owner_references::deduplicate(meta);
         if let Some(store) = &self.store {
             super::default_tolerations::add(store, &mut object);
         }
@@ -149,7 +150,8 @@ impl Admission {
         self.mutate(None, &mut object, Subresource::Main)?;
         object.prepare_create();
         refuse_invalid(&object, object.validate_create())?;
-        let warnings = self.validate(None, &object, Subresource::Main)?;
+        let mut warnings = self.validate(None, &object, Subresource::Main)?;
+        warnings.extend(duplicates);
         Ok(Prepared { warnings, ..Prepared::new(object, &self.sealer)? })
     }
 
@@ -173,6 +175,7 @@ impl Admission {
             return Err(ApiError::conflict(old.kind(), old.name(), why).into());
         }
         let owners = new.meta_mut().managed_fields.take();
+        let duplicates = owner_references::deduplicate(new.meta_mut()).filter(|_| part == Subresource::Main);
         let mut new = if part == Subresource::Status {
             old.clone().with_status_of(&new)
         } else if part != Subresource::Main {
@@ -186,7 +189,8 @@ impl Admission {
         new.set_defaults();
         self.mutate(Some(old), &mut new, part)?;
         refuse_invalid(&new, new.validate_change(old, part))?;
-        let warnings = self.validate(Some(old), &new, part)?;
+        let mut warnings = self.validate(Some(old), &new, part)?;
+        warnings.extend(duplicates);
         let mut change = self.changed(old, new, owners)?;
         if let Change::Put(prepared) = &mut change {
             prepared.warnings = warnings;
@@ -289,16 +293,17 @@ impl Admission {
     ) -> Result<Prepared, ApiError> {
         let mut new = old.clone();
         let meta = new.meta_mut();
-        let has = |finalizer: &str| meta.finalizers.iter().flatten().any(|f| f == finalizer);
-        if let Some(finalizer) = finalizer.filter(|f| !has(f)) {
-            meta.finalizers.get_or_insert_default().push(finalizer.to_owned());
+        if finalizer.is_some() {
+            set_propagation(meta, finalizer);
         }
         if is_live_definition(old) {
             trellis_model::defaults::add_finalizer(meta, CRD_FINALIZER);
         }
+        if meta.deletion_timestamp.is_none() {
+            meta.generation = meta.generation.map(|g| g + 1);
+        }
         meta.deletion_timestamp = Some(Time(whole_seconds(deletion)));
         meta.deletion_grace_period_seconds = Some(grace_seconds);
-        meta.generation = meta.generation.map(|g| g + 1);
         meta.resource_version = None;
         if let AnyObject::Namespace(namespace) = &mut new {
             let status = namespace.status.get_or_insert_with(NamespaceStatus::default);
@@ -306,6 +311,16 @@ impl Admission {
         }
         Prepared::new(new, &self.sealer)
     }
+}
+
+/// Leaves `finalizer` as the only one of [`ORPHAN`] and [`FOREGROUND`].
+pub(crate) fn set_propagation(meta: &mut ObjectMeta, finalizer: Option<&str>) {
+    let mut finalizers = meta.finalizers.take().unwrap_or_default();
+    finalizers.retain(|f| Some(f.as_str()) == finalizer || (f != ORPHAN && f != FOREGROUND));
+    if let Some(finalizer) = finalizer.filter(|wanted| finalizers.iter().all(|f| f != wanted)) {
+        finalizers.push(finalizer.to_owned());
+    }
+    meta.finalizers = (!finalizers.is_empty()).then_some(finalizers);
 }
 
 fn refuse_invalid(object: &AnyObject, causes: Vec<FieldError>) -> Result<(), ApiError> {

@@ -30,6 +30,19 @@ pub const BY_KIND: Index<CustomResourceDefinition> = Index::new("kind", |crd| {
     Vec::from_iter(is_established(&crd.object).then(|| format!("{}.{}", spec.names.kind, spec.group)))
 });
 
+/// The established definition of a custom kind.
+pub(super) fn definition_of(cache: &Cache, kind: Resource) -> Option<&Arc<Crd>> {
+    if !kind.is_custom() {
+        return None;
+    }
+    cache.indexed(&BY_KIND, &format!("{kind}.{}", kind.group())).next()
+}
+
+/// Whether this is a custom kind whose definition is gone. Its objects remain if that was removed by force.
+pub(super) fn is_undefined(cache: &Cache, kind: Resource) -> bool {
+    kind.is_custom() && definition_of(cache, kind).is_none()
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct CrdController;

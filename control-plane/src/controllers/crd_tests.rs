@@ -114,3 +114,47 @@ fn garbage_collection_and_namespace_deletion_see_custom_resources() {
     let exists = |name| sim.find::<ConfigMap>("default", name).is_some();
     assert_eq!((exists("grandchild"), exists("kept")), (false, true));
 }
+
+#[test]
+fn resources_whose_definition_was_removed_by_force_do_not_hold_their_namespace() {
+    for definition_goes_first in [true, false] {
+        let mut sim = Sim::new();
+        sim.apply(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}));
+        sim.apply(definition("widgets", "Widget"));
+        sim.settle();
+        create(&sim, "Widget", json!({"namespace": "shop", "name": "w", "finalizers": ["example.com/hold"]})).unwrap();
+        let (crd, shop) =
+            (ObjectKey::new(CRD, "", "widgets.example.com"), ObjectKey::new(Resource::Namespace, "", "shop"));
+        if definition_goes_first {
+            sim.delete(&crd);
+            sim.settle();
+            terminate(&mut sim, shop.clone());
+        } else {
+            terminate(&mut sim, shop.clone());
+            sim.settle();
+            let status = json!(sim.find::<Namespace>("", "shop").unwrap().status).to_string();
+            assert!(status.contains("widgets.example.com has 1 resource instances"), "{status}");
+            sim.delete(&crd);
+        }
+        sim.settle();
+        assert!(sim.get(&shop).is_none() && sim.get(&key("Widget", "shop", "w")).is_none());
+    }
+}
+
+#[test]
+fn a_namespaced_custom_resource_cannot_own_a_cluster_scoped_object() {
+    let mut sim = Sim::new();
+    sim.apply(definition("widgets", "Widget"));
+    sim.settle();
+    let owner = create(&sim, "Widget", json!({"name": "w"})).unwrap();
+    sim.apply(
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "ownerReferences": [owner]}}),
+    );
+    sim.settle();
+    terminate(&mut sim, ObjectKey::new(CRD, "", "widgets.example.com"));
+    sim.settle();
+    sim.restart_leader();
+    sim.apply(definition("widgets", "Widget"));
+    sim.settle();
+    assert_eq!(sim.find::<Namespace>("", "shop").unwrap().metadata.deletion_timestamp, None);
+}

@@ -12,37 +12,50 @@
 //! second look at the store is needed, unlike in Kubernetes. An owner of a kind that is not
 //! served counts as existing; a custom kind is served while it has an established definition.
 //!
+//! An owner must be cluster-scoped or in its dependent's Namespace. One in another Namespace counts as absent. A
+//! cluster-scoped object that names a namespaced owner is never collected. Both get an `OwnerRefInvalidNamespace` Event.
+//!
 //! An upgrade can start to serve a kind that stored objects already name as their owner. Those references dangle, but
 //! the upgrade must not delete anything. So the collector records the revision from which each kind is served, and an
-//! older object loses an owner of that kind only when the collector sees the owner being deleted.
+//! older object loses an owner of that kind only when the collector sees the owner being deleted. Likewise, an
+//! object from before the rule on Namespaces keeps an owner in another Namespace.
 //!
 //! Cost of a plan: O(owners + dependents of the object).
 
 use std::any::Any;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::Resource;
 
-use super::crd::BY_KIND;
+use super::crd::{BY_KIND, is_undefined};
 use super::pods;
+use crate::admission::set_propagation;
 use crate::api::ops::admit::{FOREGROUND, ORPHAN};
+use crate::api::ops::delete::KEPT_NAMESPACES;
 use crate::crd::{CustomResourceDefinition, is_established};
 use crate::reconcile::cache::{Meta, Owner};
 use crate::reconcile::writer::count_of;
 use crate::reconcile::{
-    Cache, Change, Context, Controller, Item, MetaEdit, Now, ObjectKey, Plan, Priority, Watch, Write, Written,
+    Cache, Change, Context, Controller, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, Priority, Watch, Write,
+    Written,
 };
 use crate::store::{FIRST_FEATURE_LEVEL, Store};
 
 /// Dependents changed in one transaction.
 const BURST: usize = 250;
+const COMPONENT: &str = "garbage-collector";
+/// Holds the revision from which an owner in another Namespace counts as absent.
+const OWNER_SCOPE_SINCE: &str = "served-since/owner-scope";
 
 /// The collector's input: since when the kinds above the first feature level are served.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServedSince {
     recorded: BTreeMap<Resource, u64>,
+    /// See [`OWNER_SCOPE_SINCE`].
+    owner_scope: Option<u64>,
     /// The writes that record the kinds that have just become served.
     unrecorded: Vec<Write>,
 }
@@ -62,6 +75,12 @@ impl ServedSince {
                 }
             }
         }
+        since.owner_scope = store.sys_get(OWNER_SCOPE_SINCE).map(|found| count_of(&found.value));
+        // Members of the first release do not know these records.
+        if since.owner_scope.is_none() && level > FIRST_FEATURE_LEVEL {
+            let counter = OWNER_SCOPE_SINCE.to_owned();
+            since.unrecorded.push(Write::Raise { key: record_key(), counter, above: 0, to: revision.max(1) });
+        }
         since
     }
 }
@@ -79,13 +98,15 @@ fn record_key() -> ObjectKey {
 #[derive(Debug, Default)]
 pub struct GarbageCollector {
     served: ServedSince,
-    /// Deleted owners of new kinds that still have dependents.
-    deleted_owners: HashSet<Arc<str>>,
+    /// Deleted owners of new kinds that still have dependents, with their Namespaces.
+    deleted_owners: HashMap<Arc<str>, Arc<str>>,
+    /// The objects whose invalid owner reference has been reported, by UID.
+    reported: HashSet<Arc<str>>,
 }
 
 impl Controller for GarbageCollector {
     fn name(&self) -> &'static str {
-        "garbage-collector"
+        COMPONENT
     }
 
     fn watches(&self) -> Vec<Watch> {
@@ -107,7 +128,7 @@ impl Controller for GarbageCollector {
         if !served.unrecorded.is_empty() {
             cx.enqueue(record_key());
         }
-        if before.recorded != served.recorded {
+        if before.recorded != served.recorded || before.owner_scope != served.owner_scope {
             self.scan(cx);
         }
     }
@@ -115,14 +136,15 @@ impl Controller for GarbageCollector {
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         let cache = cx.cache;
         let established = |crd: &Arc<Item<CustomResourceDefinition>>| is_established(&crd.object);
-        if change.after().is_some_and(established) && change.before().is_some_and(|crd| !established(crd)) {
+        if change.before().is_some_and(|crd| established(crd) != change.after().is_some_and(established)) {
             self.scan(cx);
         }
         if let Some(old) = &change.old_meta {
             if !cache.uid_exists(&old.uid) {
+                self.reported.remove(&old.uid);
                 for dependent in cache.dependents(&old.uid) {
                     if is_new(change.key.kind) {
-                        self.deleted_owners.insert(old.uid.clone());
+                        self.deleted_owners.insert(old.uid.clone(), change.key.namespace.clone());
                     }
                     cx.enqueue(dependent.clone());
                 }
@@ -131,7 +153,7 @@ impl Controller for GarbageCollector {
                 self.deleted_owners.remove(&owner.uid);
             }
         }
-        if change.new_meta.as_ref().is_some_and(|meta| self.needs_work(cache, meta)) {
+        if change.new_meta.as_ref().is_some_and(|meta| self.needs_work(cache, &change.key, meta)) {
             cx.enqueue(change.key.clone());
         }
         // An owner that is deleted in the foreground waits for its dependents.
@@ -146,13 +168,17 @@ impl Controller for GarbageCollector {
         }
         let (cache, now) = (cx.cache, cx.now);
         let Some(meta) = cache.meta(key) else { return Plan::default() };
-        let has = |finalizer: &str| meta.deleting && meta.finalizers.iter().any(|f| f == finalizer);
-        let plan = if has(ORPHAN) {
+        if let Some(owner) = meta.owners.iter().find(|owner| self.is_out_of_scope(cache, key, owner))
+            && self.reported.insert(meta.uid.clone())
+        {
+            cx.record(invalid_owner_event(key, meta, owner));
+        }
+        let plan = if is_deleting_with(meta, ORPHAN) {
             orphan(cache, key, meta)
-        } else if has(FOREGROUND) {
-            foreground(self, cache, key, meta, now)
+        } else if is_deleting_with(meta, FOREGROUND) {
+            self.foreground(cache, key, meta, now)
         } else {
-            Plan::new(without(cache, key, meta, now, |owner| self.is_gone(cache, meta, owner)))
+            Plan::new(self.collect(cache, key, meta, now))
         };
         plan.splittable()
     }
@@ -167,17 +193,48 @@ impl Controller for GarbageCollector {
 impl GarbageCollector {
     fn scan(&self, cx: &mut Context<'_>) {
         let cache = cx.cache;
-        cache.all_meta().filter(|(_, meta)| self.needs_work(cache, meta)).for_each(|(key, _)| cx.enqueue(key.clone()));
+        let due = cache.all_meta().filter(|(key, meta)| self.needs_work(cache, key, meta));
+        due.for_each(|(key, _)| cx.enqueue(key.clone()));
     }
 
-    fn needs_work(&self, cache: &Cache, meta: &Meta) -> bool {
-        meta.deleting || meta.owners.iter().any(|owner| self.is_gone(cache, meta, owner))
+    fn needs_work(&self, cache: &Cache, key: &ObjectKey, meta: &Meta) -> bool {
+        let is_suspect =
+            |owner: &Owner| self.is_gone(cache, key, meta, owner) || self.is_out_of_scope(cache, key, owner);
+        meta.deleting || meta.owners.iter().any(is_suspect)
     }
 
-    fn is_gone(&self, cache: &Cache, dependent: &Meta, owner: &Owner) -> bool {
+    /// Whether the owner is namespaced, but not in the dependent's Namespace.
+    fn is_out_of_scope(&self, cache: &Cache, dependent: &ObjectKey, owner: &Owner) -> bool {
+        if !dependent.namespace.is_empty() {
+            let found = cache.key_of_uid(&owner.uid);
+            return found.is_some_and(|key| !key.namespace.is_empty() && key.namespace != dependent.namespace);
+        }
+        if let Some(kind) = owner.resource {
+            return kind.namespaced();
+        }
+        let definition = owner.custom_kind.as_ref().and_then(|kind| cache.indexed(&BY_KIND, kind).next());
+        let namespace = cache.key_of_uid(&owner.uid).map(|key| &key.namespace).or(self.deleted_owners.get(&owner.uid));
+        definition.is_some_and(|crd| crd.object.spec.scope == "Namespaced") || namespace.is_some_and(|n| !n.is_empty())
+    }
+
+    fn is_collectable(&self, cache: &Cache, key: &ObjectKey, meta: &Meta) -> bool {
+        if !key.namespace.is_empty() {
+            return true;
+        }
+        let is_kept = key.kind == Resource::Namespace && KEPT_NAMESPACES.contains(&&*key.name);
+        !is_kept && !meta.owners.iter().any(|owner| self.is_out_of_scope(cache, key, owner))
+    }
+
+    fn is_gone(&self, cache: &Cache, key: &ObjectKey, dependent: &Meta, owner: &Owner) -> bool {
+        if cache.uid_exists(&owner.uid) {
+            let is_enforced = self.served.owner_scope.is_some_and(|since| dependent.created > since);
+            return is_enforced && self.is_out_of_scope(cache, key, owner);
+        }
         let created_since = |kind| self.served.recorded.get(&kind).is_some_and(|since| dependent.created > *since);
-        let seen_deleted = || self.deleted_owners.contains(&owner.uid);
-        let verifiable = match (owner.resource, &owner.custom_kind) {
+        let seen_deleted = || self.deleted_owners.contains_key(&owner.uid);
+        match (owner.resource, &owner.custom_kind) {
+            // Events are not in the owner graph.
+            (Some(kind), _) if kind == Resource::Event => false,
             (Some(kind), _) => !is_new(kind) || created_since(kind) || seen_deleted(),
             (None, Some(kind)) => {
                 (created_since(Resource::CustomResourceDefinition) && cache.count_indexed(&BY_KIND, kind) > 0)
@@ -185,27 +242,91 @@ impl GarbageCollector {
             }
             // Reindexing reveals the kind.
             (None, None) => dependent.outdated,
+        }
+    }
+
+    /// The write by which an object loses the owners that are gone or wait for it. It is deleted with the last one.
+    fn collect(&self, cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now) -> Option<Write> {
+        if meta.deleting || !self.is_collectable(cache, key, meta) {
+            return None;
+        }
+        let waits = |owner: &Owner| {
+            let found = cache.key_of_uid(&owner.uid).and_then(|key| cache.meta(key));
+            // The `orphan` finalizer goes first if a stored object has both.
+            found.is_some_and(|meta| is_deleting_with(meta, FOREGROUND) && !is_deleting_with(meta, ORPHAN))
         };
-        verifiable && !cache.uid_exists(&owner.uid)
+        let is_lost = |owner: &&Owner| waits(owner) || self.is_gone(cache, key, meta, owner);
+        let lost: Vec<&Owner> = meta.owners.iter().filter(is_lost).collect();
+        if lost.is_empty() {
+            return None;
+        }
+        if meta.outdated {
+            // An owner that is not found may be of a kind that is not served.
+            return Some(Write::Reindex { key: key.clone(), revision: meta.revision });
+        }
+        if lost.len() < meta.owners.len() {
+            let drop_owners = lost.iter().map(|owner| owner.uid.to_string()).collect();
+            let edit = MetaEdit { drop_owners, drop_finalizer: None };
+            return Some(Write::EditMeta { key: key.clone(), revision: meta.revision, edit });
+        }
+        if meta.owners.iter().any(waits) && cache.dependents(&meta.uid).next().is_some() {
+            return delete_in_foreground(cache, key, meta, now);
+        }
+        delete(cache, key, meta, now)
+    }
+
+    fn foreground(&self, cache: &Cache, key: &ObjectKey, meta: &Arc<Meta>, now: &Now) -> Plan {
+        let mut plan = Plan::default();
+        let mut blocked = false;
+        for dependent_key in cache.dependents(&meta.uid) {
+            let Some(dependent) = cache.meta(dependent_key) else { continue };
+            let blocks = dependent.owners.iter().any(|owner| owner.uid == meta.uid && owner.blocks);
+            // Objects that own each other would wait for each other for ever.
+            let is_cycle = || dependent.deleting && descends(cache, meta, &dependent.uid);
+            let can_go =
+                self.is_collectable(cache, dependent_key, dependent) && !is_undefined(cache, dependent_key.kind);
+            blocked |= blocks && can_go && !is_cycle();
+            if plan.writes.len() < BURST {
+                plan.writes.extend(self.collect(cache, dependent_key, dependent, now));
+            }
+        }
+        if plan.writes.is_empty() && !blocked {
+            plan.writes.push(drop_finalizer(key, meta, FOREGROUND));
+        }
+        plan
     }
 }
 
-/// The write by which an object loses owners: it goes with the last one.
-fn without(cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now, lost: impl Fn(&Owner) -> bool) -> Option<Write> {
-    let (lost, left): (Vec<_>, Vec<_>) = meta.owners.iter().partition(|o| lost(o));
-    if meta.deleting || lost.is_empty() {
-        return None;
+fn is_deleting_with(meta: &Meta, finalizer: &str) -> bool {
+    meta.deleting && meta.finalizers.iter().any(|f| f == finalizer)
+}
+
+fn invalid_owner_event(key: &ObjectKey, meta: &Meta, owner: &Owner) -> EventRecord {
+    let about = ObjectMeta {
+        name: Some(key.name.to_string()),
+        namespace: (!key.namespace.is_empty()).then(|| key.namespace.to_string()),
+        uid: Some(meta.uid.to_string()),
+        ..ObjectMeta::default()
+    };
+    let uid = &owner.uid;
+    let message = if key.namespace.is_empty() {
+        format!("The owner with UID {uid:.64?} is namespaced, so this cluster-scoped object is never garbage collected")
+    } else {
+        format!("The owner with UID {uid:.64?} does not exist in namespace {:?}", key.namespace)
+    };
+    EventRecord::new(key.kind, &about, COMPONENT, "OwnerRefInvalidNamespace", message).warning()
+}
+
+/// Like [`delete`], but the object stays until its own dependents are gone.
+fn delete_in_foreground(cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now) -> Option<Write> {
+    match delete(cache, key, meta, now)? {
+        // A Pod with a grace period.
+        Write::Update { mut object, revision } => {
+            set_propagation(object.meta_mut(), Some(FOREGROUND));
+            Some(Write::Update { object, revision })
+        }
+        _ => Some(Write::Terminate { key: key.clone(), revision: meta.revision, foreground: true }),
     }
-    if meta.outdated {
-        // An owner that is not found may be of a kind that is not served.
-        return Some(Write::Reindex { key: key.clone(), revision: meta.revision });
-    }
-    if left.is_empty() {
-        return delete(cache, key, meta, now);
-    }
-    let drop_owners = lost.iter().map(|o| o.uid.to_string()).collect();
-    let edit = MetaEdit { drop_owners, drop_finalizer: None };
-    Some(Write::EditMeta { key: key.clone(), revision: meta.revision, edit })
 }
 
 fn orphan(cache: &Cache, key: &ObjectKey, meta: &Arc<Meta>) -> Plan {
@@ -217,34 +338,6 @@ fn orphan(cache: &Cache, key: &ObjectKey, meta: &Arc<Meta>) -> Plan {
     }
     if plan.writes.is_empty() {
         plan.writes.push(drop_finalizer(key, meta, ORPHAN));
-    }
-    plan
-}
-
-fn foreground(collector: &GarbageCollector, cache: &Cache, key: &ObjectKey, meta: &Arc<Meta>, now: &Now) -> Plan {
-    let mut plan = Plan::default();
-    let mut blocked = false;
-    for dependent in cache.dependents(&meta.uid) {
-        let Some(m) = cache.meta(dependent) else { continue };
-        let blocks = m.owners.iter().any(|o| o.uid == meta.uid && o.blocks);
-        // Objects that own each other would wait for each other for ever.
-        blocked |= blocks && !(m.deleting && descends(cache, meta, &m.uid));
-        if plan.writes.len() < BURST {
-            let lost = |o: &Owner| o.uid == meta.uid || collector.is_gone(cache, m, o);
-            let write = without(cache, dependent, m, now, lost);
-            let owns = || cache.dependents(&m.uid).next().is_some();
-            plan.writes.extend(write.map(|write| match write {
-                Write::Delete { key, revision: Some(revision), .. } | Write::Terminate { key, revision, .. }
-                    if owns() =>
-                {
-                    Write::Terminate { key, revision, foreground: true }
-                }
-                other => other,
-            }));
-        }
-    }
-    if plan.writes.is_empty() && !blocked {
-        plan.writes.push(drop_finalizer(key, meta, FOREGROUND));
     }
     plan
 }
@@ -287,3 +380,7 @@ pub fn delete(cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now) -> Option<
     }
     Some(Write::Terminate { key: key.clone(), revision: meta.revision, foreground: false })
 }
+
+#[cfg(test)]
+#[path = "gc_tests.rs"]
+mod tests;

@@ -69,7 +69,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(statefulset::StatefulSetController::default()),
         Box::new(daemonset::DaemonSetController::default()),
         Box::new(crd::CrdController),
-        Box::new(namespace::NamespaceController),
+        Box::new(namespace::NamespaceController::default()),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),
         Box::new(retention::EventRetention { ttl: config.event_ttl, max: config.max_events }),

@@ -1,24 +1,37 @@
-//! Namespace termination: everything in a terminating Namespace is deleted, then it goes itself.
-//! Nothing is created behind its back: each creation checks the Namespace's revision.
+//! Namespace termination: its Pods are deleted first, then everything else in it, then it goes itself.
+//!
+//! While a Pod stops, it keeps its Secrets, Services and NetworkPolicies. Nothing is created behind this controller's
+//! back: each creation checks the Namespace's revision.
 //!
 //! Cost of a plan: O(objects in it), in transactions of at most [`BURST`].
 
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Namespace, Pod};
-use trellis_model::{AnyObject, Resource};
+use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
+use trellis_model::{Resource, conditions};
 
+use super::crd::{BY_KIND, definition_of, is_undefined};
 use super::gc;
+use crate::reconcile::cache::Meta;
 use crate::reconcile::{Cache, Change, Context, Controller, Item, Now, ObjectKey, Plan, Priority, Watch, Write};
 
 /// Objects deleted in one transaction.
 pub const BURST: usize = 250;
 /// This controller's entry in `spec.finalizers`.
 const FINALIZER: &str = "kubernetes";
+/// The shortest time between two updates of a Namespace's conditions. Each one is sent to every netd.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Kinds or finalizers that one condition names.
+const MAX_LISTED: usize = 50;
 
 /// Empties terminating Namespaces.
-#[derive(Debug)]
-pub struct NamespaceController;
+#[derive(Debug, Default)]
+pub struct NamespaceController {
+    /// When the conditions of each terminating Namespace may be written again.
+    next_report: HashMap<ObjectKey, Instant>,
+}
 
 impl Controller for NamespaceController {
     fn name(&self) -> &'static str {
@@ -26,7 +39,7 @@ impl Controller for NamespaceController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<Namespace>(), Watch::all_metadata()]
+        vec![Watch::primary::<Namespace>(), Watch::all_metadata(), Watch::indexed(&BY_KIND).optional()]
     }
 
     fn priority(&self) -> Priority {
@@ -34,51 +47,131 @@ impl Controller for NamespaceController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        if let Some(namespace) = cx.cache.get::<Namespace>("", &change.key.namespace).filter(|n| n.deleting()) {
+        let cache = cx.cache;
+        if change.key.kind == Resource::CustomResourceDefinition && change.new_meta.is_none() {
+            cache.all::<Namespace>().filter(|n| n.deleting()).for_each(|namespace| cx.enqueue(namespace.key()));
+        }
+        if let Some(namespace) = cache.get::<Namespace>("", &change.key.namespace).filter(|n| n.deleting()) {
             cx.enqueue(namespace.key());
         }
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
-        cx.cache
-            .by_key::<Namespace>(key)
-            .map(|namespace| plan(cx.cache, namespace, cx.now))
-            .unwrap_or_default()
-            .splittable()
+        let Some(namespace) = cx.cache.by_key::<Namespace>(key).filter(|namespace| namespace.deleting()) else {
+            self.next_report.remove(key);
+            return Plan::default();
+        };
+        let mut plan = plan(cx.cache, namespace, cx.now);
+        if !plan.writes.is_empty() {
+            return plan.splittable();
+        }
+        let reported = with_conditions(cx.cache, namespace, cx.now);
+        if reported == namespace.object {
+            return plan;
+        }
+        match self.next_report.get(key) {
+            Some(due) if *due > cx.now.mono => plan.requeue(*due),
+            _ => {
+                self.next_report.insert(key.clone(), cx.now.mono + REPORT_INTERVAL);
+                plan.writes.push(namespace.update(reported));
+            }
+        }
+        plan
     }
 }
 
-/// Plans the next step of a Namespace that is to go.
+/// Plans the next deletions in a terminating Namespace.
 pub fn plan(cache: &Cache, namespace: &Arc<Item<Namespace>>, now: &Now) -> Plan {
-    let mut plan = Plan::default();
     if !namespace.deleting() {
-        return plan;
+        return Plan::default();
     }
-    let has_pods = cache.in_namespace::<Pod>(namespace.name()).next().is_some();
-    let mut left = 0;
-    for (key, meta) in cache.content_of(namespace.name()) {
-        left += 1;
-        if plan.writes.len() == BURST {
-            break;
-        }
-        // While a Pod still ends, it is protected as before.
-        if key.kind != Resource::NetworkPolicy || !has_pods {
-            plan.writes.extend(gc::delete(cache, key, meta, now));
-        }
-    }
-    if left > 0 {
-        return plan;
+    let mut content = awaited(cache, namespace.name()).peekable();
+    if content.peek().is_some() {
+        return Plan::new(content.filter_map(|(key, meta)| delete(cache, key, meta, now)).take(BURST));
     }
     // Events do not keep a Namespace: they go in the transaction after it is empty.
     let events = cache.metadata().events_of(namespace.name()).take(BURST);
-    plan.writes.extend(events.map(|key| Write::Delete { key: key.clone(), uid: String::new(), revision: None }));
+    let mut plan = Plan::new(events.map(|key| Write::Delete { key: key.clone(), uid: String::new(), revision: None }));
     if plan.writes.is_empty() && !held_by_others(namespace) {
-        plan.writes.push(finalize(namespace));
+        plan.writes.push(finalize(cache, namespace, now));
     }
     plan
 }
 
-/// Its own finalizer is taken out already: whose the others are takes them out, or nobody does.
+/// The objects that must go next: the Pods while there are any, then all others.
+fn awaited<'a>(cache: &'a Cache, namespace: &'a str) -> Box<dyn Iterator<Item = (&'a ObjectKey, &'a Arc<Meta>)> + 'a> {
+    let mut pods = cache.meta_in(Resource::Pod, namespace).peekable();
+    if pods.peek().is_some() { Box::new(pods) } else { Box::new(cache.content_of(namespace)) }
+}
+
+fn delete(cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now) -> Option<Write> {
+    // Its definition was removed by force, so no client can remove its finalizers.
+    if is_undefined(cache, key.kind) {
+        return Some(Write::Delete { key: key.clone(), uid: meta.uid.to_string(), revision: Some(meta.revision) });
+    }
+    gc::delete(cache, key, meta, now)
+}
+
+/// The Namespace with the conditions that say what holds it. Clients match on Kubernetes' reasons and messages.
+fn with_conditions(cache: &Cache, namespace: &Item<Namespace>, now: &Now) -> Namespace {
+    let mut kinds = BTreeMap::<Resource, usize>::new();
+    let mut finalizers = BTreeMap::<&str, usize>::new();
+    for (key, meta) in awaited(cache, namespace.name()) {
+        *kinds.entry(key.kind).or_default() += 1;
+        for finalizer in &meta.finalizers {
+            *finalizers.entry(finalizer).or_default() += 1;
+        }
+    }
+    let kinds = listed(kinds.into_iter().map(|(kind, count)| {
+        let plural = definition_of(cache, kind).map_or(kind.plural(), |crd| crd.object.spec.names.plural.as_str());
+        format!("{plural}.{} has {count} resource instances", kind.group())
+    }));
+    let finalizers =
+        listed(finalizers.into_iter().map(|(name, count)| format!("{name} in {count} resource instances")));
+
+    let mut object = namespace.object.clone();
+    let status = object.status.get_or_insert_default();
+    let mut set = |type_: &str, holds: bool, reason: &str, message: &str| {
+        let condition = NamespaceCondition {
+            type_: type_.to_owned(),
+            status: if holds { "True" } else { "False" }.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            last_transition_time: None,
+        };
+        conditions::set(&mut status.conditions, condition, now.time());
+    };
+    // The controller reads the store, not discovery, so these three failures cannot occur.
+    set("NamespaceDeletionDiscoveryFailure", false, "ResourcesDiscovered", "All resources are known");
+    set("NamespaceDeletionGroupVersionParsingFailure", false, "ParsedGroupVersions", "All API versions are known");
+    set("NamespaceDeletionContentFailure", false, "ContentDeleted", "No deletion has failed");
+    if kinds.is_empty() {
+        set("NamespaceContentRemaining", false, "ContentRemoved", "No content remains");
+    } else {
+        let message = format!("Some resources are remaining: {kinds}");
+        set("NamespaceContentRemaining", true, "SomeResourcesRemain", &message);
+    }
+    if finalizers.is_empty() {
+        set("NamespaceFinalizersRemaining", false, "ContentHasNoFinalizers", "No content is held by a finalizer");
+    } else {
+        let message = format!("Some content in the namespace has finalizers remaining: {finalizers}");
+        set("NamespaceFinalizersRemaining", true, "SomeFinalizersRemain", &message);
+    }
+    object
+}
+
+fn listed(entries: impl Iterator<Item = String>) -> String {
+    let mut entries: Vec<String> = entries.collect();
+    entries.sort();
+    let omitted = entries.len().saturating_sub(MAX_LISTED);
+    if omitted > 0 {
+        entries.truncate(MAX_LISTED);
+        entries.push(format!("and {omitted} more"));
+    }
+    entries.join(", ")
+}
+
+/// Whether this controller's finalizer is removed already, and only those of others remain.
 fn held_by_others(namespace: &Item<Namespace>) -> bool {
     let in_spec = namespace.object.spec.as_ref().and_then(|s| s.finalizers.as_deref()).unwrap_or_default();
     let in_metadata = namespace.object.metadata.finalizers.as_deref().unwrap_or_default();
@@ -86,10 +179,14 @@ fn held_by_others(namespace: &Item<Namespace>) -> bool {
 }
 
 /// Takes the `kubernetes` finalizer from spec; without others the Namespace is gone with it.
-fn finalize(namespace: &Item<Namespace>) -> Write {
-    let mut object = namespace.object.clone();
+fn finalize(cache: &Cache, namespace: &Item<Namespace>, now: &Now) -> Write {
+    let mut object = with_conditions(cache, namespace, now);
     let spec = object.spec.get_or_insert_default();
     let others: Vec<String> = spec.finalizers.take().into_iter().flatten().filter(|f| f != FINALIZER).collect();
     spec.finalizers = (!others.is_empty()).then_some(others);
-    Write::Update { object: AnyObject::Namespace(Box::new(object)), revision: namespace.revision }
+    namespace.update(object)
 }
+
+#[cfg(test)]
+#[path = "namespace_tests.rs"]
+mod tests;

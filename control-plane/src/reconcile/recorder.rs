@@ -106,9 +106,14 @@ impl Recorder {
         }
         self.sequence += 1;
         let suffix = format!("{}{:05x}", self.prefix, self.sequence);
+        // The name of a ClusterRole, for example, is not valid in an Event's, which would fail the whole batch.
+        let mut subject = text(&record.about.name);
+        if !trellis_model::names::check_dns1123_subdomain(&subject).is_empty() {
+            subject = text(&record.about.kind).to_lowercase();
+        }
         let event = Event {
             metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
-                name: Some(event_name(&text(&record.about.name), &suffix)),
+                name: Some(event_name(&subject, &suffix)),
                 namespace: Some(namespace),
                 ..Default::default()
             },

@@ -40,6 +40,7 @@ pub(crate) fn create(object: &AnyObject, out: &mut Vec<FieldError>) {
         (false, _) => out.push(FieldError::forbidden(&ns_path, "not allowed on this type")),
     }
     common(meta, &path, out);
+    collectable(meta, &ObjectMeta::default(), &path, out);
     if !kind.is_custom() {
         qualified_finalizers(meta, &[], &path, out);
     }
@@ -51,6 +52,24 @@ fn qualified_finalizers(meta: &ObjectMeta, before: &[String], path: &Path, out: 
         if !f.contains('/') && !STANDARD_FINALIZERS.contains(&f.as_str()) && !before.contains(f) {
             let m = "name is neither a standard finalizer name nor is it fully qualified";
             out.push(FieldError::invalid(&path.child("finalizers").index(i), f.as_str(), m));
+        }
+    }
+}
+
+/// Refuses what the garbage collector cannot honor, unless the stored object (`before`) has it already.
+fn collectable(meta: &ObjectMeta, before: &ObjectMeta, path: &Path, out: &mut Vec<FieldError>) {
+    let has_both_policies = |meta: &ObjectMeta| {
+        let has = |wanted: &str| meta.finalizers.iter().flatten().any(|finalizer| finalizer == wanted);
+        has("orphan") && has("foregroundDeletion")
+    };
+    if has_both_policies(meta) && !has_both_policies(before) {
+        let why = "finalizer orphan and foregroundDeletion cannot be both set";
+        out.push(FieldError::invalid(&path.child("finalizers"), shown(&meta.finalizers), why));
+    }
+    for (i, owner) in meta.owner_references.iter().flatten().enumerate() {
+        let is_event = owner.api_version == "v1" && owner.kind == "Event";
+        if is_event && !before.owner_references.iter().flatten().any(|stored| stored == owner) {
+            out.push(FieldError::forbidden(&path.child("ownerReferences").index(i), "an Event cannot be an owner"));
         }
     }
 }
@@ -112,6 +131,7 @@ pub(crate) fn update(old: &AnyObject, new: &AnyObject, out: &mut Vec<FieldError>
         }
     }
     common(b, &path, out);
+    collectable(b, a, &path, out);
     if !new.kind().is_custom() {
         qualified_finalizers(b, &before, &path, out);
     }

@@ -85,6 +85,7 @@ impl Writes {
             revision: r.revision,
             orphan: r.orphan,
             foreground: r.foreground,
+            ..DeleteArgs::default()
         };
         let caller = &authorized(&self.ops, caller, "delete", &target, "").await?;
         let mut done = self.ops.delete(caller, &target, &args, &options).await.map_err(status)?;

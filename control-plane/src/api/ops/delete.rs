@@ -22,6 +22,7 @@ use super::admit::{FOREGROUND, ORPHAN, has_finalizers};
 use super::{
     Answer, ApiError, Call, Committed, Effect, Ops, Prepared, Target, WRITE_ATTEMPTS, WriteOptions, access, encode, now,
 };
+use crate::admission::set_propagation;
 use crate::api::names;
 use crate::auth::{Caller, Rule, Verb};
 use crate::store::{Op, OpError, Store, Versioned, When};
@@ -31,7 +32,7 @@ pub(crate) const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// Ten years. Whoever asks for more means for ever, and the end must be a time that can be written.
 pub(crate) const MAX_GRACE_SECONDS: i64 = 10 * 365 * 24 * 3600;
 /// Namespaces that are never deleted.
-const KEPT_NAMESPACES: [&str; 2] = ["default", "kube-system"];
+pub(crate) const KEPT_NAMESPACES: [&str; 2] = ["default", "kube-system"];
 
 /// What a Delete asks for besides its target.
 #[derive(Debug, Clone, Default)]
@@ -46,6 +47,20 @@ pub struct DeleteArgs {
     pub orphan: bool,
     /// Dependents go first.
     pub foreground: bool,
+    /// What applies if neither `orphan` nor `foreground` is set.
+    pub otherwise: Propagation,
+}
+
+/// What becomes of the dependents when a deletion asks neither to orphan them nor to delete them first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Propagation {
+    /// As the object's `orphan` or `foregroundDeletion` finalizer says; without one they are deleted afterwards.
+    #[default]
+    Unspecified,
+    /// The same, but without such a finalizer they stay. Jobs and ReplicationControllers have this default over REST.
+    OrphanByDefault,
+    /// They are deleted afterwards, and both finalizers are removed.
+    Background,
 }
 
 /// What a Delete did.
@@ -102,6 +117,10 @@ impl Ops {
         self.require_served(target.kind).await?;
         let rule = self.rule(caller, Verb::Delete, target)?;
         let request_id = call.request_id(0)?;
+        if args.foreground {
+            // The object would go at once if this replica lacked its dependents.
+            self.backend().read_barrier().await?;
+        }
         for _ in 0..WRITE_ATTEMPTS {
             let current = match self.current_under(target, &rule).await {
                 Err(gone @ ApiError::NotFound { .. }) => {
@@ -130,10 +149,13 @@ impl Ops {
                     return if conflicts && done() { self.done_before(target, args, &current) } else { Err(conflict) };
                 }
                 Ok(Step::Already) => {
-                    // There may be a new object of this name, which nobody has told to go.
+                    // There may be a new object of this name, or other finalizers than this replica had.
                     self.backend().read_barrier().await?;
                     let now = self.store().get(&current.key);
-                    if now.is_some_and(|now| now.object.index.uid != current.object.index.uid) {
+                    if now.is_some_and(|now| {
+                        let differs = now.object.index.uid != current.object.index.uid;
+                        differs || (args.orphan && now.revision != current.revision)
+                    }) {
                         continue;
                     }
                     Step::Already
@@ -187,28 +209,42 @@ impl Ops {
             _ => 0,
         };
         let begun = begun(old);
-        // What runs already is shortened by a grace period that is asked for, and by nothing else.
-        if begun.is_some_and(|(_, runs)| runs > 0) && args.grace_seconds.is_none() {
+        // A grace period that is running is shortened by one that is asked for, and changed by nothing else.
+        let running = begun.map(|(_, seconds)| seconds).filter(|seconds| *seconds > 0);
+        if running.is_some_and(|seconds| args.grace_seconds.is_none() || grace >= seconds) {
             return Ok(Step::Already);
         }
-        let finalizer = if begun.is_some() {
-            None
-        } else if args.orphan {
-            Some(ORPHAN)
-        } else {
-            (args.foreground && !self.store().by_owner(old.uid()).is_empty()).then_some(FOREGROUND)
-        };
-        if grace == 0 && !has_finalizers(old) && finalizer.is_none() {
+        let mut new = old.clone();
+        self.apply_propagation(args, &mut new);
+        let grace = if begun.is_some() && running.is_none() { 0 } else { grace };
+        if grace == 0 && !has_finalizers(&new) {
             return Ok(Step::Remove);
         }
-        if begun.is_some_and(|(_, runs)| grace >= runs) {
+        if begun.is_some() && running.is_none() && new == *old {
             return Ok(Step::Already);
         }
         // A shorter grace period counts from the first delete too, as in Kubernetes.
         let from = begun.map_or(now(), |(at, _)| at);
         let at = from.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(from);
-        let prepared = self.inner.admission.prepare_termination(old, at, grace, finalizer)?;
+        let prepared = self.inner.admission.prepare_termination(&new, at, grace, None)?;
         Ok(Step::Terminate(Box::new(prepared)))
+    }
+
+    /// Sets the finalizer that tells the garbage collector what to do with the object's dependents.
+    fn apply_propagation(&self, args: &DeleteArgs, object: &mut AnyObject) {
+        // The collector does not follow Events, and would never remove the finalizer.
+        if object.kind() == Resource::Event {
+            return set_propagation(object.meta_mut(), None);
+        }
+        let has_policy = object.meta().finalizers.iter().flatten().any(|f| f == ORPHAN || f == FOREGROUND);
+        let finalizer = match args.otherwise {
+            _ if args.orphan => Some(ORPHAN),
+            _ if args.foreground => (!self.store().by_owner(object.uid()).is_empty()).then_some(FOREGROUND),
+            Propagation::Background => None,
+            Propagation::OrphanByDefault if !has_policy => Some(ORPHAN),
+            Propagation::OrphanByDefault | Propagation::Unspecified => return,
+        };
+        set_propagation(object.meta_mut(), finalizer);
     }
 
     /// One try; `None`: somebody was faster.

@@ -12,7 +12,7 @@ use super::list_options::{self, catch_up};
 use super::request::dry_run;
 use super::view::View;
 use super::{Error, Request, Response, Result, State, body, read, response};
-use crate::api::ops::delete::DeleteArgs;
+use crate::api::ops::delete::{DeleteArgs, Propagation};
 use crate::api::ops::{ApiError, Target, WriteOptions};
 
 /// Deletions of one collection that are in flight together, and so can share a disk write.
@@ -61,8 +61,15 @@ impl Deletion {
                 return invalid(FieldError::not_supported(&field, other, &["Foreground", "Background", "Orphan"]));
             }
             (None, Some(orphan)) => (orphan, false),
+            (None, None) => (false, false),
+        };
+        let otherwise = if policy.is_some() || legacy.is_some() {
+            Propagation::Background
+        } else if kind == Resource::Job || kind == Resource::ReplicationController {
             // These two keep the default of early Kubernetes releases.
-            (None, None) => (kind == Resource::Job || kind == Resource::ReplicationController, false),
+            Propagation::OrphanByDefault
+        } else {
+            Propagation::Unspecified
         };
         let by_default = kind == Resource::Job && policy.is_none() && legacy.is_none();
         let warnings = by_default.then(|| ORPHANED_PODS.to_owned()).into_iter().collect();
@@ -79,7 +86,7 @@ impl Deletion {
         let mut options = request.write_options()?;
         options.dry_run |= dry_run("DeleteOptions", body.dry_run.iter().flatten().map(String::as_str))?;
         let uid = preconditions.uid.unwrap_or_default();
-        Ok(Self { args: DeleteArgs { grace_seconds, uid, revision, orphan, foreground }, options, warnings })
+        Ok(Self { args: DeleteArgs { grace_seconds, uid, revision, orphan, foreground, otherwise }, options, warnings })
     }
 
     async fn read(request: &mut Request, kind: Resource) -> Result<Self> {

@@ -73,7 +73,9 @@ impl Controller for JobController {
         }
         let throttle = self.throttles.get_mut(key);
         let max_creates = throttle.as_ref().map_or(BURST, |t| if t.retry_at > now.mono { 0 } else { t.batch });
-        let mut plan = super::plan(&Input { job, pods: &owned, max_creates }, now, &mut || cx.random());
+        // A plan that creates in a terminating Namespace is dropped, and with it the removal of the Pods' finalizers.
+        let allowed = if cache.active_namespace(job.namespace()).is_some() { max_creates } else { 0 };
+        let mut plan = super::plan(&Input { job, pods: &owned, max_creates: allowed }, now, &mut || cx.random());
         if let Some(throttle) = throttle {
             throttle.creating = plan.writes.iter().any(|write| matches!(write, Write::Create(_)));
             if max_creates == 0 {

@@ -86,6 +86,10 @@ impl Planner<'_> {
 
     /// Whether the Pod belongs to a Deployment whose versions must not overlap.
     fn is_recreated(&self, pod: &Item<Pod>) -> bool {
+        // A terminating Namespace starts no successor, and deletes the Deployment only after its Pods.
+        if self.cache.active_namespace(pod.namespace()).is_none() {
+            return false;
+        }
         let set = self.owner::<ReplicaSet>(pod);
         let owner = set.and_then(|set| set.controller()).filter(|owner| owner.kind == Resource::Deployment.name());
         let deployment = owner.and_then(|owner| self.cache.get::<Deployment>(pod.namespace(), &owner.name));

@@ -620,3 +620,58 @@ async fn an_event_is_small() {
     let refused = refused(bed.create(Resource::Event, &event(9_000)).await);
     assert!(matches!(refused, ApiError::TooLarge(_)), "{refused}");
 }
+
+#[tokio::test]
+async fn each_deletion_of_a_terminating_object_sets_its_propagation_anew() {
+    use super::super::delete::Propagation;
+    let bed = Bed::new().await;
+    let mut owner = config_map("owner", "");
+    owner["metadata"]["finalizers"] = json!(["example.com/hold"]);
+    let uid = bed.create(Resource::ConfigMap, &owner).await.unwrap()["metadata"]["uid"].take();
+    let mut child = config_map("child", "");
+    child["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid}]);
+    bed.create(Resource::ConfigMap, &child).await.unwrap();
+
+    let otherwise = |otherwise| DeleteArgs { otherwise, ..DeleteArgs::default() };
+    let mut deleted_at = None;
+    for (args, policy) in [
+        (DeleteArgs::default(), None),
+        (DeleteArgs { orphan: true, ..DeleteArgs::default() }, Some("orphan")),
+        (DeleteArgs::default(), Some("orphan")),
+        (DeleteArgs { foreground: true, ..DeleteArgs::default() }, Some("foregroundDeletion")),
+        (otherwise(Propagation::OrphanByDefault), Some("foregroundDeletion")),
+        (otherwise(Propagation::Background), None),
+        (otherwise(Propagation::OrphanByDefault), Some("orphan")),
+    ] {
+        let owner = target(Resource::ConfigMap, "owner");
+        bed.ops.delete(&admin(), &owner, &args, &WriteOptions::default()).await.unwrap();
+        let meta = bed.get(&admin(), &owner).await.unwrap()["metadata"].take();
+        let expected: Vec<&str> = ["example.com/hold"].into_iter().chain(policy).collect();
+        assert_eq!(meta["finalizers"], json!(expected), "{args:?}");
+        assert_eq!(*deleted_at.get_or_insert(meta["deletionTimestamp"].clone()), meta["deletionTimestamp"]);
+    }
+}
+
+#[tokio::test]
+async fn duplicate_owners_are_stored_once_and_impossible_metadata_is_refused() {
+    let bed = Bed::new().await;
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "o", "uid": "u", "controller": true});
+    let mut child = config_map("child", "");
+    child["metadata"]["ownerReferences"] = json!([owner, owner]);
+    let (at, json) = (target(Resource::ConfigMap, "child"), child.to_string());
+    let created = bed.ops.create(&admin(), &at, json.as_bytes(), &WriteOptions::default()).await.unwrap();
+    assert_eq!(read(&created)["metadata"]["ownerReferences"], json!([owner]));
+    assert!(created.warnings.iter().any(|warning| warning.contains("duplicate entries")), "{:?}", created.warnings);
+
+    let other = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "o", "uid": "u"});
+    let patch = json!({"metadata": {"ownerReferences": [owner, other, owner, other]}});
+    let patched = bed.patch(&admin(), &at, Part::Main, patch).await.unwrap();
+    assert_eq!(patched["metadata"]["ownerReferences"], json!([owner, other]));
+
+    let event = json!({"apiVersion": "v1", "kind": "Event", "name": "e", "uid": "u"});
+    for metadata in [json!({"ownerReferences": [event]}), json!({"finalizers": ["orphan", "foregroundDeletion"]})] {
+        let refusal = refused(bed.patch(&admin(), &at, Part::Main, json!({"metadata": metadata})).await);
+        assert!(matches!(refusal, ApiError::Invalid { .. }), "{refusal}");
+    }
+}
