@@ -11,7 +11,10 @@ use crate::{
     backend::{Backend, Namespaces},
     netns,
     outside::Helper,
+    wait,
 };
+
+const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 fn helper<'a>(lab: &'a Namespaces, node: &str) -> Helper<'a> {
     Helper::new(lab, format!("delay-{node}"))
@@ -28,7 +31,11 @@ pub(crate) fn start(lab: &Namespaces, node: &str, by: Duration) -> Result<()> {
 }
 
 pub(crate) fn stop(lab: &Namespaces, node: &str) -> Result<()> {
-    helper(lab, node).stop()
+    let Some(process) = helper(lab, node).process() else { return Ok(()) };
+    process.kill_and_wait()?;
+    // Packets are still diverted until the last thread has closed the files.
+    let threads = || fs::read_dir(format!("/proc/{}/task", process.pid)).map_or(0, Iterator::count);
+    wait::until_true("the end of the delay", STOP_LIMIT, || threads() <= 1)
 }
 
 /// The body of `trellis-lab delay-line`. It runs until it is killed.

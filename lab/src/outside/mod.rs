@@ -98,11 +98,11 @@ impl<'a> Helper<'a> {
         self.lab.layout().root.join(format!("{}.{extension}", self.name))
     }
 
-    fn process(&self) -> Option<Process> {
+    pub(crate) fn process(&self) -> Option<Process> {
         Process::load(&self.file("pid"))
     }
 
-    pub(crate) fn stop(&self) -> Result<()> {
+    fn stop(&self) -> Result<()> {
         self.process().map_or(Ok(()), |process| process.kill_and_wait())
     }
 
