@@ -25,7 +25,8 @@ impl<'a> Application<'a> {
 
     pub fn deploy(&mut self) -> Result<()> {
         let uses_demo = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(web::IMAGE));
-        if self.scenario.cluster_checks || self.scenario.manifests.iter().any(uses_demo) {
+        let has_own_pods = self.scenario.cluster_checks || !self.scenario.data.is_empty();
+        if has_own_pods || self.scenario.manifests.iter().any(uses_demo) {
             self.archives.push(web::write_archive(&self.lab.lab_layout().root)?);
         }
         self.import(&["--all-nodes"])?;

@@ -13,6 +13,7 @@ mod causes;
 mod checks;
 pub mod client;
 mod clock;
+pub(crate) mod data;
 mod faults;
 mod history;
 mod impact;

@@ -10,7 +10,7 @@ use super::{Outcome, Violation};
 use crate::{
     chaos::{
         clock::Seconds,
-        history,
+        data, history,
         objects::{self, Objects, PodState, Workload, has_taint, items, text},
     },
     cluster::api::condition,
@@ -69,6 +69,9 @@ fn workload_problems(all: &Objects) -> Vec<String> {
     }
     let mut problems = Vec::new();
     for object in all.of("Deployment").chain(all.of("StatefulSet")).chain(all.of("DaemonSet")) {
+        if data::is_client(object) {
+            continue;
+        }
         let workload = Workload::named(object);
         let desired = object["spec"]["replicas"].as_u64().or(object["status"]["desiredNumberScheduled"].as_u64());
         let (pods, desired) = (pods.remove(&workload).unwrap_or_default(), desired.unwrap_or(0));

@@ -204,19 +204,34 @@ impl Specification for Register {
     }
 }
 
-fn is_linearizable(entries: &[&Entry]) -> bool {
-    // Each operation is a process of its own, because a client goes on while its unknown swap is outstanding.
-    let mut actions = vec![
-        (u64::MAX - 2, entries.len(), Action::Call(Operation::End)),
-        (u64::MAX - 1, entries.len(), Action::Response(Operation::End)),
-    ];
-    for (process, entry) in entries.iter().enumerate() {
-        actions.push((entry.called, process, Action::Call(entry.operation)));
-        actions.push((entry.returned.unwrap_or(u64::MAX), process, Action::Response(entry.operation)));
+/// An operation with its positions in the order of all calls and returns.
+pub(crate) struct Timed<T> {
+    pub operation: T,
+    pub called: u64,
+    pub returned: u64,
+}
+
+/// The WGL search, which is exponential in the number of concurrent operations.
+pub(crate) fn has_valid_order<S: Specification>(operations: impl Iterator<Item = Timed<S::Operation>>) -> bool {
+    // Each operation is a process of its own, because a client goes on while its unknown write is outstanding.
+    let mut actions = Vec::new();
+    for (process, timed) in operations.enumerate() {
+        actions.push((timed.called, process, Action::Call(timed.operation.clone())));
+        actions.push((timed.returned, process, Action::Response(timed.operation)));
     }
     actions.sort_by_key(|(position, ..)| *position);
     let actions = actions.into_iter().map(|(_, process, action)| (process, action)).collect();
-    WGLChecker::<Register>::is_linearizable(History::from_actions(actions))
+    WGLChecker::<S>::is_linearizable(History::from_actions(actions))
+}
+
+fn is_linearizable(entries: &[&Entry]) -> bool {
+    let timed = |entry: &&Entry| Timed {
+        operation: entry.operation,
+        called: entry.called,
+        returned: entry.returned.unwrap_or(u64::MAX),
+    };
+    let end = Timed { operation: Operation::End, called: u64::MAX - 2, returned: u64::MAX - 1 };
+    has_valid_order::<Register>(entries.iter().map(timed).chain([end]))
 }
 
 pub(crate) fn check(log: &Log) -> Outcome {

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use self::dns::Resolver;
-use super::scenario::Request;
+use super::{data::relay, scenario::Request};
 use crate::{Error, Result};
 
 /// The test's Pods report to this port of their node.
@@ -60,6 +60,9 @@ pub(crate) enum Event {
 pub fn main() -> Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line).map_err(Error::io("read the client's configuration"))?;
+    if let Ok(config) = serde_json::from_str(&line) {
+        return relay::main(config);
+    }
     let config: Config = serde_json::from_str(&line)
         .map_err(|error| Error::Format { what: "the client's configuration".to_owned(), why: error.to_string() })?;
     let (close, closed) = oneshot::channel::<()>();

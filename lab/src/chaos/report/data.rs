@@ -22,6 +22,9 @@ pub(crate) struct DataResult {
     /// The words of the check's commands, or its Service. They tell which workloads it depends on.
     #[serde(skip)]
     pub mentions: Vec<String>,
+    /// The checker's input: its path in the report's directory, and its JSON.
+    #[serde(skip)]
+    pub history: Option<(String, String)>,
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -67,6 +67,9 @@ impl ReportDirectory {
         self.file("logs/requests.csv", requests(report))?;
         let operations = report.operations.iter().filter_map(|entry| serde_json::to_string(entry).ok());
         self.file("logs/operations.jsonl", operations.map(|line| line + "\n").collect::<String>())?;
+        for (path, json) in report.data.iter().filter_map(|data| data.history.as_ref()) {
+            self.file(path, json)?;
+        }
         for (node, daemon, position) in &logs.0 {
             let log = lab.log_since(node, daemon, *position);
             let log = log.unwrap_or_else(|error| format!("cannot read the log: {error}\n").into_bytes());

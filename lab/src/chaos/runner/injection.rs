@@ -40,6 +40,7 @@ impl<'a> Runner<'a> {
         let (timed, random) = steps.split_at(steps.iter().filter(|step| step.at.is_some()).count());
         let mut selector = Selector::default();
         self.clock.start();
+        self.data.mark_first_fault();
         if timed.is_empty() {
             self.sleep_until(stretched(LEAD_IN).as_secs_f64())?;
         }
@@ -117,6 +118,7 @@ impl<'a> Runner<'a> {
         faults::inject(self.lab, action, &groups)?;
         if matches!(action, Action::Kill | Action::Wipe) {
             groups.iter().flatten().for_each(|node| self.traffic.stop_client(node));
+            groups.iter().flatten().for_each(|node| self.data.stop_relay(node));
         }
         Ok(Active { action, record: self.faults.len() - 1, until: self.clock.now() + step.duration.as_secs_f64() })
     }
@@ -134,6 +136,7 @@ impl<'a> Runner<'a> {
         self.faults[fault.record].end = Some(self.clock.now());
         if matches!(fault.action, Action::Kill | Action::Wipe) {
             nodes.iter().try_for_each(|node| self.traffic.start_client(node))?;
+            nodes.iter().try_for_each(|node| self.data.start_relay(node))?;
         }
         if *fault.action == Action::Wipe {
             for node in &nodes {
@@ -167,6 +170,7 @@ impl<'a> Runner<'a> {
             .poll(self.scenario.checks.iter().map(|check| check.max_outage).max().unwrap_or_default(), || {
                 self.traffic.all_pass()
             })?;
+        self.wait_for_writes()?;
         let first = self.faults.iter().find(|fault| fault.converged.is_none()).map_or(at, |fault| fault.start);
         let end = self.faults.iter().filter_map(|fault| fault.end).fold(0.0, f64::max);
         self.faults.iter_mut().for_each(|fault| fault.converged = fault.converged.or(Some(at)));

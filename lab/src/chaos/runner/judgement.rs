@@ -19,6 +19,7 @@ impl Runner<'_> {
         self.progress.now("checking");
         let (scenario, topology, duration) = (self.scenario, self.lab.topology(), self.clock.now());
         self.traffic.stop();
+        let data = self.data.finish();
         let recorded = std::mem::take(&mut *self.traffic.recorded.lock());
         let history = self.observed.lock().history.clone();
         for fault in &mut self.faults {
@@ -67,7 +68,7 @@ impl Runner<'_> {
             error: error.map(|error| error.to_string()),
             figures,
             application,
-            data: Vec::new(),
+            data,
             cluster,
             faults,
             availability,

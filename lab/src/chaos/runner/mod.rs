@@ -1,5 +1,6 @@
 //! Runs one test: set up, inject the faults, heal, judge, clean up.
 
+mod data;
 mod injection;
 mod judgement;
 mod setup;
@@ -24,6 +25,7 @@ use super::{
     application::Application,
     checks::{api_clients::ApiClients, convergence},
     clock::{Clock, Shared},
+    data::DataChecks,
     faults::{self, FaultRecord},
     members::{self, Member},
     observer::{self, Observed},
@@ -62,6 +64,7 @@ struct Runner<'a> {
     observed: Shared<Observed>,
     application: Application<'a>,
     traffic: Traffic<'a>,
+    data: DataChecks<'a>,
     api_clients: Option<ApiClients>,
     faults: Vec<FaultRecord>,
     /// Why the cluster did not converge in time. The test injects no further fault.
@@ -79,6 +82,7 @@ pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Re
     let mut runner = Runner::new(lab, scenario, options)?;
     if let Err(error) = runner.set_up() {
         runner.traffic.stop();
+        runner.data.stop();
         // Setup restarts nodes to give them disks.
         let _ = faults::heal_all(lab);
         runner.clean_up(options.keep);
@@ -92,7 +96,7 @@ pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Re
             runner.progress.done(&format!("cannot heal the lab: {error}"));
         }
     } else {
-        finished = runner.find_leaks();
+        finished = runner.read_data().and_then(|()| runner.find_leaks());
     }
     let report = runner.judge(finished.err());
     let written = directory.write(&report, &logs, lab);
@@ -140,6 +144,7 @@ impl<'a> Runner<'a> {
             members,
             application: Application::new(lab, scenario),
             traffic: Traffic::new(lab, scenario, runtime.handle().clone(), clock.clone()),
+            data: DataChecks::new(lab, runtime.handle().clone(), clock.clone()),
             clock,
             api_clients: None,
             faults: Vec::new(),

@@ -10,7 +10,7 @@ use crate::{
     chaos::{
         canary::{self, NAMESPACE},
         checks::{api_clients::ApiClients, convergence},
-        faults,
+        data, faults,
         objects::text,
         observer::leader_of,
         plan::{Selector, Step, View},
@@ -55,6 +55,7 @@ impl Runner<'_> {
             self.traffic.all_pass()?;
             if scenario.cluster_checks { self.traffic.recorded.lock().canaries.working() } else { Ok(()) }
         })?;
+        self.start_data_checks()?;
         self.wait_until_healthy()?;
         self.check_targets()?;
         if scenario.cluster_checks {
@@ -106,6 +107,7 @@ impl Runner<'_> {
     }
 
     fn delete_namespace(&self) -> Result<()> {
+        data::remove_all(&self.api)?;
         self.api.delete("Namespace", "", NAMESPACE, None)
     }
 

@@ -12,6 +12,7 @@ use toml::Spanned;
 use super::{
     DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Scenario,
     check::CheckTable,
+    data::DataTable,
     fault::{FaultTable, refuse_overlaps},
     source::{Source, Time, time_or},
 };
@@ -29,6 +30,7 @@ struct ScenarioTable {
     images: Vec<Spanned<PathBuf>>,
     settle: Option<Time>,
     check: Vec<Spanned<CheckTable>>,
+    data: Vec<Spanned<DataTable>>,
     fault: Vec<Spanned<FaultTable>>,
     expect: ExpectTable,
 }
@@ -68,6 +70,7 @@ impl Scenario {
             manifests: files(&table.manifests)?,
             images: files(&table.images)?,
             checks: table.check.iter().map(|check| source.check(check, &table.expect)).collect::<Result<_>>()?,
+            data: source.data_checks(&table.data)?,
             faults: table.fault.iter().map(|fault| source.fault(fault)).collect::<Result<_>>()?,
             settle: time_or(table.settle, DEFAULT_SETTLE),
             converge_within: time_or(table.expect.converge_within, DEFAULT_CONVERGENCE),

@@ -1,6 +1,7 @@
 //! A validated chaos test: what to deploy, what to check, which faults to inject and what to expect.
 
 mod check;
+mod data;
 mod fault;
 mod file;
 mod source;
@@ -12,6 +13,10 @@ use std::{path::PathBuf, time::Duration};
 
 use trellis_proto::patience::stretched;
 
+pub use self::data::data_table;
+#[cfg(test)]
+pub(crate) use self::data::tests::parse as parse_data_check;
+pub(crate) use self::data::{Commands, DataCheck, DataClient, EnvValue, Model, Preset, PresetKind};
 pub use self::values::{Request, parse_duration};
 pub(crate) use self::{
     check::{Check, Probe},
@@ -41,6 +46,7 @@ pub struct Scenario {
     pub(crate) manifests: Vec<PathBuf>,
     pub(crate) images: Vec<PathBuf>,
     pub(crate) checks: Vec<Check>,
+    pub(crate) data: Vec<DataCheck>,
     pub(crate) faults: Vec<Fault>,
     /// How long the cluster must stay converged before the next random fault, and at the end.
     pub(crate) settle: Duration,
@@ -114,6 +120,7 @@ impl KillNodes {
             manifests: Vec::new(),
             images: Vec::new(),
             checks: self.requests.iter().map(check).collect(),
+            data: Vec::new(),
             faults: vec![Fault {
                 action: Action::Kill,
                 groups: vec![vec![Target::Any]],

@@ -20,7 +20,7 @@ fn the_shipped_scenarios_are_valid_and_use_every_fault() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "toml") {
             let scenario = Scenario::load(&path, &topology()).unwrap();
-            assert!(!scenario.description.is_empty() && !scenario.checks.is_empty(), "{path:?}");
+            assert!(!scenario.description.is_empty() && scenario.checks.len() + scenario.data.len() > 0, "{path:?}");
             kinds.extend(scenario.faults.iter().map(|fault| fault.action.kind()));
         }
     }

@@ -1,0 +1,28 @@
+# One Redis on a persistent volume, with "appendfsync always".
+apiVersion: v1
+kind: Service
+metadata: {name: chaos-fsync-always}
+spec:
+  selector: {app: chaos-fsync-always}
+  ports: [{port: 6379}]
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: chaos-fsync-always}
+spec:
+  serviceName: chaos-fsync-always
+  selector: {matchLabels: {app: chaos-fsync-always}}
+  template:
+    metadata: {labels: {app: chaos-fsync-always}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers:
+      - name: redis
+        image: redis:7.0
+        imagePullPolicy: IfNotPresent
+        args: [--dir, /data, --save, "", --appendonly, "yes", --appendfsync, "always"]
+        readinessProbe: {tcpSocket: {port: 6379}, periodSeconds: 1}
+        volumeMounts: [{name: data, mountPath: /data}]
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
