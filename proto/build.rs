@@ -6,6 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "proto/access.proto",
         "proto/api.proto",
+        "proto/backups.proto",
         "proto/metrics.proto",
         "proto/netd.proto",
         "proto/network.proto",

@@ -11,6 +11,7 @@
 mod alike;
 pub mod apply;
 pub mod autoscaling;
+pub mod backup;
 pub mod batch;
 pub mod capabilities;
 mod compat;

@@ -5,10 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use jiff::SignedDuration;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 
+use crate::batch::Schedule;
+use crate::names;
 use crate::tunnel::{Mode, UnknownMode};
 
 /// The longest value, in bytes.
@@ -26,6 +30,11 @@ pub const ALL: &[&dyn Definition] = &[
     &NODE_FLAP_BACKOFF_MAX,
     &FENCE_MARGIN,
     &POD_NETWORK,
+    &BACKUP_SCHEDULE,
+    &BACKUP_VOLUMES,
+    &BACKUP_RETENTION,
+    &BACKUP_DIRECTORY,
+    &BACKUP_PASSPHRASE_SECRET,
 ];
 
 /// If not zero, a node is dead once its agent has been silent for this long, and gossip has no say.
@@ -99,6 +108,77 @@ pub const POD_NETWORK: Setting<Mode> = Setting {
     help: "Pod traffic between nodes: auto (direct where possible, else VXLAN), vxlan or wireguard",
     parse: |text| text.parse().map_err(|why: UnknownMode| why.to_string()),
 };
+
+/// When the leader writes a backup; `None` if it never does.
+pub const BACKUP_SCHEDULE: Setting<Option<Schedule>> = Setting {
+    name: "backup-schedule",
+    default: "off",
+    help: "When the leader writes a backup: a cron schedule in UTC, such as @daily, or off",
+    parse: backup_schedule,
+};
+
+/// Whether scheduled backups include the provisioned volumes.
+pub const BACKUP_VOLUMES: Setting<bool> = Setting {
+    name: "backup-volumes",
+    default: "false",
+    help: "Whether scheduled backups include volumes, whose Pods are frozen while they are read",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
+};
+
+/// How many scheduled backups stay in a member's directory.
+pub const BACKUP_RETENTION: Setting<usize> = Setting {
+    name: "backup-retention",
+    default: "7",
+    help: "Number of scheduled backups to keep in the directory",
+    parse: |text| {
+        let count = text.parse().ok().filter(|count| (1..=1000).contains(count));
+        count.ok_or_else(|| "must be a number from 1 to 1000".to_owned())
+    },
+};
+
+/// Where scheduled backups are written; `None` for `backups` in the member's data directory.
+pub const BACKUP_DIRECTORY: Setting<Option<PathBuf>> = Setting {
+    name: "backup-directory",
+    default: "auto",
+    help: "Directory for scheduled backups on each member; auto is backups/ in its data directory",
+    parse: backup_directory,
+};
+
+/// The name of the Secret with the passphrase of scheduled backups.
+pub const BACKUP_PASSPHRASE_SECRET: Setting<String> = Setting {
+    name: "backup-passphrase-secret",
+    default: "backup-passphrase",
+    help: "Secret in kube-system whose key \"passphrase\" encrypts scheduled backups",
+    parse: |text| match names::check_dns1123_subdomain(text).into_iter().next() {
+        None => Ok(text.to_owned()),
+        Some(why) => Err(format!("must be the name of a Secret: {why}")),
+    },
+};
+
+fn backup_schedule(text: &str) -> Result<Option<Schedule>, String> {
+    if text == "off" {
+        return Ok(None);
+    }
+    if text.contains("TZ") {
+        return Err("a time zone is not supported; the schedule is in UTC".to_owned());
+    }
+    let schedule = Schedule::parse(text)?;
+    match schedule.next_after(Timestamp::UNIX_EPOCH, &TimeZone::UTC) {
+        Some(_) => Ok(Some(schedule)),
+        None => Err("no date matches this schedule".to_owned()),
+    }
+}
+
+fn backup_directory(text: &str) -> Result<Option<PathBuf>, String> {
+    if text == "auto" {
+        return Ok(None);
+    }
+    let climbs = text.split('/').any(|part| part == "..");
+    if !text.starts_with('/') || climbs || text.contains(char::is_control) {
+        return Err("must be auto, or an absolute path without '..' or control characters".to_owned());
+    }
+    Ok(Some(text.into()))
+}
 
 /// A setting whose value is a `T`.
 #[derive(Debug, Clone, Copy)]
@@ -219,6 +299,25 @@ mod tests {
         }
         for text in ["", "15", "0s", "-5s", "1500ms", "61m", "PT5S", "5 s", "soon", "99999999999999999999h"] {
             assert!(duration(text, 1..=HOUR).unwrap_err().contains("from 1s to 1h"), "{text}");
+        }
+    }
+
+    #[test]
+    fn backup_settings_refuse_values_that_would_lose_backups() {
+        for (name, text) in [("backup-schedule", "0 3 29 2 *"), ("backup-directory", "/mnt/backups")] {
+            assert_eq!(find(name).unwrap().validate(text), Ok(()));
+        }
+        for (name, text, why) in [
+            ("backup-schedule", "daily", "5 fields"),
+            ("backup-schedule", "0 0 30 2 *", "no date"),
+            ("backup-schedule", "TZ=CET 0 3 * * *", "UTC"),
+            ("backup-retention", "0", "from 1 to 1000"),
+            ("backup-volumes", "yes", "true or false"),
+            ("backup-directory", "backups", "absolute"),
+            ("backup-directory", "/mnt/../etc", "absolute"),
+            ("backup-passphrase-secret", "correct horse", "name of a Secret"),
+        ] {
+            assert!(find(name).unwrap().validate(text).unwrap_err().contains(why), "{name}={text}");
         }
     }
 

@@ -23,6 +23,7 @@ pub mod peer {
 /// The encoded descriptors of all services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+pub mod backup;
 pub mod client;
 pub mod file;
 pub mod identity;

@@ -98,3 +98,22 @@ pub struct Rebuilt {
     /// The directory that holds the member's previous log and snapshot, if it had any.
     pub previous_data: Option<String>,
 }
+
+/// A [`Request`] with the fields that were added to its file later.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RequestFile {
+    /// What every release reads.
+    #[serde(flatten)]
+    pub request: Request,
+    /// The PersistentVolumes whose data the CLI restores afterwards. No Pod may start on them until then.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_volumes: Vec<String>,
+}
+
+impl RequestFile {
+    /// Combines the two.
+    pub fn new(request: Request, pending_volumes: Vec<String>) -> Self {
+        Self { request, pending_volumes }
+    }
+}

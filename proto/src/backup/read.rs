@@ -1,0 +1,169 @@
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::sync::Arc;
+
+use prost::Message;
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
+
+use super::{
+    CHECKSUM_BYTES, Cipher, Contents, Error, HEADER_BYTES, MAGIC, MAX_RECORD_BYTES, Position, VERSION_WITH_VOLUMES,
+    VERSION_WITHOUT_VOLUMES, Volume,
+};
+use crate::pki::{self, PkiError};
+use crate::recovery::{self, Manifest};
+
+type Plaintext = Zeroizing<Vec<u8>>;
+
+/// A backup whose checksum is correct.
+pub struct Intact<R> {
+    input: R,
+    header: [u8; HEADER_BYTES],
+    checksum_offset: u64,
+}
+
+impl<R: Read + Seek> Intact<R> {
+    /// Reads the whole file.
+    pub fn check(mut input: R) -> Result<Self, Error> {
+        let length = input.seek(SeekFrom::End(0))?;
+        input.rewind()?;
+        let mut start = Vec::new();
+        input.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut start)?;
+        if !start.starts_with(MAGIC) {
+            return Err(Error::NotABackup);
+        }
+        let covered = length.checked_sub(CHECKSUM_BYTES as u64).filter(|covered| *covered >= HEADER_BYTES as u64);
+        let (Ok(header), Some(covered)) = (<[u8; HEADER_BYTES]>::try_from(start), covered) else {
+            return Err(Error::Damaged("the file is truncated".into()));
+        };
+        input.rewind()?;
+        let (mut checksum, mut stored) = (Sha256::new(), [0; CHECKSUM_BYTES]);
+        io::copy(&mut input.by_ref().take(covered), &mut checksum)?;
+        input.read_exact(&mut stored)?;
+        if checksum.finalize()[..] != stored {
+            return Err(Error::Damaged("its checksum does not match, so the file is truncated or corrupt".into()));
+        }
+        if ![VERSION_WITHOUT_VOLUMES, VERSION_WITH_VOLUMES].contains(&header[7]) {
+            return Err(Error::Format(header[7].into()));
+        }
+        Ok(Self { input, header, checksum_offset: covered })
+    }
+
+    /// Reads the whole file again, and authenticates every record.
+    pub fn unlock(self, passphrase: &[u8]) -> Result<(Contents, Reader<R>), Error> {
+        let cipher = Arc::new(Cipher::new(self.header, passphrase)?);
+        let mut reader = Reader { input: self.input, cipher, position: Position::FIRST };
+        reader.seek(Position::FIRST)?;
+        let manifest = serde_json::from_slice::<Manifest>(&reader.record()?);
+        let manifest = manifest.map_err(|error| Error::Damaged(format!("manifest: {error}")))?;
+        if manifest.version > recovery::VERSION {
+            return Err(Error::Format(manifest.version));
+        }
+        reader.copy_data(&mut io::sink())?;
+        let lists_volumes = self.header[7] == VERSION_WITH_VOLUMES || reader.position.offset < self.checksum_offset;
+        let volumes = if lists_volumes { Some(reader.volumes()?) } else { None };
+        Ok((Contents { manifest, volumes }, reader))
+    }
+}
+
+/// A backup that was decrypted once without an error.
+pub struct Reader<R> {
+    input: R,
+    cipher: Arc<Cipher>,
+    position: Position,
+}
+
+/// The decrypted archive of one volume.
+pub struct VolumeData<R> {
+    reader: Reader<R>,
+    record: Plaintext,
+    consumed: usize,
+    ended: bool,
+}
+
+impl<R: Read + Seek> Read for VolumeData<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.consumed == self.record.len() && !self.ended {
+            self.record = self.reader.record().map_err(io::Error::other)?;
+            self.consumed = 0;
+            self.ended = self.record.is_empty();
+        }
+        let length = (&self.record[self.consumed..]).read(out)?;
+        self.consumed += length;
+        Ok(length)
+    }
+}
+
+impl<R: Read + Seek> Reader<R> {
+    /// Writes the store's snapshot to `out`.
+    pub fn copy_snapshot(&mut self, out: &mut impl Write) -> Result<(), Error> {
+        self.seek(Position::FIRST)?;
+        self.record()?;
+        self.copy_data(out).map(drop)
+    }
+
+    /// Reads a volume's archive from `input`, which is the same file opened again.
+    pub fn volume_data<I: Read + Seek>(&self, input: I, volume: &Volume) -> Result<VolumeData<I>, Error> {
+        let mut reader = Reader { input, cipher: Arc::clone(&self.cipher), position: volume.data };
+        reader.seek(volume.data)?;
+        Ok(VolumeData { reader, record: Plaintext::default(), consumed: 0, ended: false })
+    }
+
+    /// Copies up to the next empty record, and returns the number of bytes.
+    fn copy_data(&mut self, out: &mut impl Write) -> Result<u64, Error> {
+        let mut bytes = 0;
+        loop {
+            let data = self.record()?;
+            if data.is_empty() {
+                return Ok(bytes);
+            }
+            out.write_all(&data)?;
+            bytes += data.len() as u64;
+        }
+    }
+
+    fn volumes(&mut self) -> Result<Vec<Volume>, Error> {
+        let mut volumes = Vec::new();
+        loop {
+            let id = self.record()?;
+            if id.is_empty() {
+                return Ok(volumes);
+            }
+            let data = self.position;
+            let bytes = self.copy_data(&mut io::sink())?;
+            let end = self.record()?;
+            volumes.push(Volume { id: decode(&id)?, end: decode(&end)?, bytes, data });
+        }
+    }
+
+    fn seek(&mut self, position: Position) -> io::Result<()> {
+        self.position = position;
+        self.input.seek(SeekFrom::Start(position.offset)).map(drop)
+    }
+
+    fn record(&mut self) -> Result<Plaintext, Error> {
+        let number = self.position.records_before + 1;
+        let damaged = || Error::Damaged(format!("record {number} is missing or was modified"));
+        let mut read = |into: &mut [u8]| match self.input.read_exact(into) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged()),
+            other => Ok(other?),
+        };
+        let mut length = [0; 4];
+        read(&mut length)?;
+        let length = u32::from_le_bytes(length) as usize;
+        if length > MAX_RECORD_BYTES {
+            return Err(damaged());
+        }
+        let mut sealed = vec![0; length];
+        read(&mut sealed)?;
+        let context = self.cipher.context(self.position);
+        self.position.advance(length);
+        pki::open(&self.cipher.key, &context, &sealed).map_err(|error| match error {
+            PkiError::WrongKey { .. } if number == 1 => Error::WrongPassphrase,
+            _ => damaged(),
+        })
+    }
+}
+
+fn decode<M: Message + Default>(record: &[u8]) -> Result<M, Error> {
+    M::decode(record).map_err(|error| Error::Damaged(format!("the list of volumes: {error}")))
+}
