@@ -5,7 +5,9 @@
 
 use std::fmt;
 
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, PodSpec};
+
+use crate::storage;
 
 /// A Pod feature that an older node would ignore or fail on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,6 +33,10 @@ pub enum Capability {
     VolumeTransfer,
     /// Its netd honors the setting `node-monitor-grace-period`. No Pod requires it.
     NodeMonitorGracePeriod,
+    /// Finds a provisioned volume by `spec.local.path`, and announces a deletion before it begins.
+    VolumePaths,
+    /// Mounts volumes of a class with `enforceSize`.
+    SizeLimitedVolumes,
 }
 
 impl Capability {
@@ -44,6 +50,8 @@ impl Capability {
         Self::ReadinessGates,
         Self::Fencing,
         Self::ServiceAccountTokens,
+        Self::VolumePaths,
+        Self::SizeLimitedVolumes,
         Self::VolumeTransfer,
         Self::NodeMonitorGracePeriod,
     ];
@@ -59,6 +67,8 @@ impl Capability {
             Self::ReadinessGates => "ReadinessGates",
             Self::Fencing => "Fencing",
             Self::ServiceAccountTokens => "ServiceAccountTokens",
+            Self::VolumePaths => "VolumePaths",
+            Self::SizeLimitedVolumes => "SizeLimitedVolumes",
             Self::VolumeTransfer => "VolumeTransfer",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
@@ -68,6 +78,7 @@ impl Capability {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
             Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
+            Self::VolumePaths | Self::SizeLimitedVolumes => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }
@@ -122,6 +133,16 @@ impl Capabilities {
     /// Like [`Capabilities::required_by_pod`], without what annotations require.
     pub fn required_by(spec: &PodSpec) -> Self {
         Self::matching(|capability| capability.is_required_by(spec))
+    }
+
+    /// What a node needs to mount a volume, beyond [`Capability::PersistentVolumes`].
+    pub fn required_by_volume(volume: &PersistentVolume) -> Self {
+        let is_renamed = storage::provisioned_on(volume).is_some() && !storage::has_own_directory(volume);
+        Self::matching(|capability| match capability {
+            Capability::VolumePaths => is_renamed,
+            Capability::SizeLimitedVolumes => storage::is_size_limited(volume),
+            _ => false,
+        })
     }
 
     /// Whether the set has this capability.

@@ -1,6 +1,12 @@
 //! What the control plane, the agent and the CLI must agree on about persistent volumes.
 
+pub mod deletion;
+pub mod expansion;
+
+use std::path::{Component, Path, PathBuf};
+
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::Quantity;
 
@@ -12,6 +18,10 @@ pub const LOCAL_DIRECTORY: &str = "persistent-volumes";
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The annotation that names the node of a provisioned volume.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// The annotation of a claim that has been bound. Without its volume, such a claim is `Lost`.
+pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// The annotation of a claim or volume whose counterpart the controller chose.
+pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The annotation that marks the default StorageClass.
 pub const IS_DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 /// The predecessor of `spec.storageClassName`, which manifests still use.
@@ -25,6 +35,22 @@ pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 pub const DIRECTORY_CREATED: &str = "DirectoryCreated";
 /// `status.reason` of a released volume once its agent has deleted the directory.
 pub const DIRECTORY_DELETED: &str = "DirectoryDeleted";
+/// `status.reason` of a provisioned volume whose object a user created. Its directory must exist already.
+pub const DIRECTORY_ADOPTED: &str = "DirectoryAdopted";
+/// `status.reason` of a released volume whose deletion has begun and cannot be withdrawn.
+pub const DIRECTORY_DELETING: &str = "DirectoryDeleting";
+/// [`DIRECTORY_DELETING`] for a volume whose path is not the directory with its own name.
+pub const ADOPTED_DIRECTORY_DELETING: &str = "AdoptedDirectoryDeleting";
+/// The agent's default data directory, which `spec.local.path` shows. An agent with another one uses its own.
+pub const AGENT_DATA_DIRECTORY: &str = "/var/lib/trellis/node-agent";
+/// The StorageClass parameter that gives each volume a hard size limit.
+pub const ENFORCE_SIZE_PARAMETER: &str = "enforceSize";
+/// The annotation, with the value `true`, of a volume that has a hard size limit.
+pub const ENFORCE_SIZE: &str = "trellis.dev/enforce-size";
+/// The annotation of a size-limited volume whose file system has yet to grow: the size that it has meanwhile.
+pub const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
+/// The smallest size-limited volume. ext4 has no journal below this size.
+pub const MIN_ENFORCED_BYTES: u64 = 2 << 20;
 
 /// Whether a StorageClass with this provisioner is served by the built-in one. k3s's name is an alias.
 pub fn is_local_provisioner(name: &str) -> bool {
@@ -86,7 +112,69 @@ pub fn awaits_deletion(volume: &PersistentVolume) -> bool {
         && volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
 }
 
-/// `status.reason`: [`DIRECTORY_CREATED`], [`DIRECTORY_DELETED`] or empty.
+/// `status.reason`: one of the `DIRECTORY_` constants, or empty before the first use.
 pub fn directory_state(volume: &PersistentVolume) -> &str {
     volume.status.as_ref().and_then(|status| status.reason.as_deref()).unwrap_or_default()
+}
+
+/// Whether the provisioned volume has a hard size limit.
+pub fn is_size_limited(volume: &PersistentVolume) -> bool {
+    let annotation = volume.metadata.annotations.as_ref().and_then(|all| all.get(ENFORCE_SIZE));
+    provisioned_on(volume).is_some() && annotation.is_some_and(|value| value == "true")
+}
+
+/// Whether the class gives its volumes a hard size limit.
+pub fn enforces_size(class: &StorageClass) -> bool {
+    class.parameters.as_ref().and_then(|all| all.get(ENFORCE_SIZE_PARAMETER)).is_some_and(|value| value == "true")
+}
+
+/// The path that the provisioner gives a volume with this name.
+pub fn provisioned_path(name: &str) -> PathBuf {
+    Path::new(AGENT_DATA_DIRECTORY).join(LOCAL_DIRECTORY).join(name)
+}
+
+/// Where the data of a `local` or `hostPath` volume is. A directory that an agent created has the volume's name, even if
+/// the spec has another path: release 9d31ef9 ignored that, and Pods may have written to the directory since.
+pub fn data_path(volume: &PersistentVolume) -> Option<PathBuf> {
+    if provisioned_on(volume).is_some() && [DIRECTORY_CREATED, DIRECTORY_DELETING].contains(&directory_state(volume)) {
+        return volume.metadata.name.as_deref().map(provisioned_path);
+    }
+    let spec = volume.spec.as_ref()?;
+    let local = spec.local.as_ref().map(|source| &source.path);
+    local.or(spec.host_path.as_ref().map(|source| &source.path)).map(PathBuf::from)
+}
+
+/// The name of the directory in [`LOCAL_DIRECTORY`] that the volume's data is in.
+pub fn directory_name(volume: &PersistentVolume) -> Option<String> {
+    let path = data_path(volume)?;
+    match path.components().skip_while(|part| part.as_os_str() != LOCAL_DIRECTORY).nth(1)? {
+        Component::Normal(name) => name.to_str().map(str::to_owned),
+        _ => None,
+    }
+}
+
+/// Whether the data is in the directory with the volume's name, the only one that release 9d31ef9 can use.
+pub fn has_own_directory(volume: &PersistentVolume) -> bool {
+    data_path(volume) == volume.metadata.name.as_deref().map(provisioned_path)
+}
+
+/// Whether the two may have data in common.
+pub fn share_directory(one: &PersistentVolume, other: &PersistentVolume) -> bool {
+    let on_different_nodes = provisioned_on(one).zip(provisioned_on(other)).is_some_and(|(a, b)| a != b);
+    !on_different_nodes && directory_name(one).is_some_and(|name| directory_name(other) == Some(name))
+}
+
+/// The uid in `spec.claimRef`.
+pub fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
+    volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
+}
+
+/// `status.phase`, or an empty string.
+pub fn volume_phase(volume: &PersistentVolume) -> &str {
+    volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+}
+
+/// `status.phase`, or an empty string.
+pub fn claim_phase(claim: &PersistentVolumeClaim) -> &str {
+    claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }

@@ -189,7 +189,11 @@ fn remove(what: &Ending) -> anyhow::Result<usize> {
     let emptied = all.kill(VANISH_WITHIN).and_then(|_| all.remove(VANISH_WITHIN));
     match failed {
         Some(error) => Err(error),
-        None => emptied.map(|_| removed).map_err(Into::into),
+        None => {
+            emptied?;
+            volume::store::Store::new(&what.data_dir).unmount_all()?;
+            Ok(removed)
+        }
     }
 }
 

@@ -15,6 +15,7 @@ pub mod cgroup;
 pub mod cleanup;
 pub mod devices;
 pub mod error;
+pub mod ext4_image;
 pub mod faults;
 pub mod fds;
 pub mod loop_device;

@@ -11,6 +11,8 @@
 //! | configMap, downwardAPI | `<pod dir>/volumes/<name>` |
 //! | secret, projected | `<run dir>/agent/volumes/<uid>/<name>`: memory on a usual machine |
 pub mod atomic;
+mod disk_image;
+mod expand;
 pub mod image;
 pub mod local;
 pub mod mounts;
@@ -18,6 +20,7 @@ mod ownership;
 pub mod payload;
 pub mod persistent;
 pub mod reclaim;
+pub mod store;
 pub mod subpath;
 #[cfg(test)]
 mod tests;
@@ -135,7 +138,7 @@ impl Places {
             None if volume.secret.is_some() || volume.projected.is_some() => self.memory.join(&volume.name),
             None if volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() => {
                 let link = self.disk.join(&volume.name);
-                std::fs::read_link(&link).unwrap_or(link)
+                std::fs::canonicalize(&link).unwrap_or(link)
             }
             None => self.disk.join(&volume.name),
         }

@@ -1,36 +1,62 @@
 //! Mounting claims. Once a claim is resolved, `<pod>/volumes/<name>` is a link to the volume's directory, so the Pod
 //! starts again after a reboot without the control plane.
 
-use std::fs::{self, File, Permissions};
-use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
-use trellis_model::storage::{self, DIRECTORY_CREATED, LOCAL_DIRECTORY};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use trellis_model::storage::{self, DIRECTORY_ADOPTED, DIRECTORY_CREATED, deletion};
 use trellis_proto::client::Connection;
 
-use super::{local, ownership};
-use crate::api;
+use super::store::{Store, StoreError, io_error, sync_parents};
+use super::{VolumeError, local, ownership};
+use crate::api::{self, ApiError};
+use crate::pod::event::Note;
 
 /// The controller sets a new volume's phase just when its first Pod starts.
 const REPORT_ATTEMPTS: usize = 3;
 
-/// The directory of a provisioned volume.
-pub fn directory(data_dir: &Path, volume: &PersistentVolume) -> Option<PathBuf> {
-    let name = volume
-        .metadata
-        .name
-        .as_deref()
-        .filter(|name| trellis_model::names::check_dns1123_subdomain(name).is_empty())?;
-    Some(data_dir.join(LOCAL_DIRECTORY).join(name))
+/// Why a claim cannot be mounted.
+#[derive(Debug, thiserror::Error)]
+enum MountError {
+    #[error("the claim was not created for this Pod")]
+    ForeignClaim,
+    #[error("the claim is not bound yet")]
+    Unbound,
+    #[error("volume {0:?} is not bound to the claim")]
+    Misbound(String),
+    #[error("block volumes are not supported")]
+    Block,
+    #[error("only local and hostPath PersistentVolumes are supported")]
+    UnsupportedSource,
+    #[error("its data is on node {0}")]
+    OtherNode(String),
+    #[error("the volume's node affinity does not match node {0}")]
+    Affinity(String),
+    #[error("{} is not a directory on node {node}", path.display())]
+    NoDirectory { path: PathBuf, node: String },
+    #[error("the volume's data has been deleted")]
+    Deleted,
+    #[error("the volume has access mode ReadWriteOncePod and is already in use by another Pod")]
+    InUse,
+    #[error("the node agent is shutting down")]
+    ShuttingDown(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    HostPath(#[from] VolumeError),
 }
 
-/// Records in the volume's status what has happened to its directory.
-pub async fn report(conn: &Connection, mut volume: PersistentVolume, state: &str) -> Result<(), api::ApiError> {
-    volume.status.get_or_insert_default().reason = Some(state.to_owned());
-    let key = api::key("PersistentVolume", "", volume.metadata.name.as_deref().unwrap_or_default());
-    api::update(conn, &key, &volume, "status").await.map(drop)
+/// Writes the volume's status, on condition that nothing has changed since the volume was read.
+pub(super) async fn write_status(conn: &Connection, volume: &PersistentVolume) -> Result<PersistentVolume, ApiError> {
+    api::update(conn, &key_of(volume), volume, "status").await
+}
+
+fn key_of(volume: &PersistentVolume) -> trellis_proto::api::ObjectKey {
+    api::key("PersistentVolume", "", volume.metadata.name.as_deref().unwrap_or_default())
 }
 
 /// Where and for whom claims are resolved.
@@ -49,119 +75,196 @@ pub struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    /// Links every claim of the Pod.
-    pub async fn link_all(&self) -> Result<(), String> {
+    /// Links every claim of the Pod. Returns warnings for the Pod's Events.
+    pub async fn link_all(&self) -> Result<Vec<Note>, String> {
+        let mut warnings = Vec::new();
         for (volume, claim) in storage::claims_of(self.pod).collect::<Vec<_>>() {
-            let failed =
-                |why| format!("MountVolume.SetUp failed for volume {:?} (claim {claim:?}): {why}", volume.name);
-            self.link(volume, &claim).await.map_err(failed)?;
+            let linked = self.link(volume, &claim).await;
+            warnings.extend(linked.map_err(|error| self.explain(volume, &claim, &error))?);
         }
-        Ok(())
+        Ok(warnings)
     }
 
-    async fn link(&self, source: &Volume, claim: &str) -> Result<(), String> {
+    fn explain(&self, volume: &Volume, claim: &str, error: &MountError) -> String {
+        let failure = format!("MountVolume.SetUp failed for volume {:?} (claim {claim:?}): {error}", volume.name);
+        if !matches!(error, MountError::Store(StoreError::Missing(_))) {
+            return failure;
+        }
+        format!(
+            "{failure} on node {}; restore it, for example with `trellis volume import {claim} FILE`, or start empty \
+             with `trellis volume abandon {claim}`",
+            self.node
+        )
+    }
+
+    async fn link(&self, source: &Volume, claim: &str) -> Result<Option<Note>, MountError> {
+        let store = Store::new(self.data_dir);
         let link = self.links.join(&source.name);
         if let Ok(target) = fs::read_link(&link) {
-            return if target.exists() { Ok(()) } else { Err(self.missing(&target)) };
+            tokio::task::spawn_blocking(move || reopen(&store, &target)).await??;
+            return Ok(None);
         }
+        // Not later, in a blocking task: that can outlast the Pod, and its link would keep the volume in use.
+        fs::create_dir_all(self.links).map_err(io_error("create", self.links))?;
         let volume = self.bound_volume(source, claim).await?;
         let spec = volume.spec.clone().unwrap_or_default();
         if spec.volume_mode.as_deref() == Some("Block") {
-            return Err("block volumes are not supported".to_owned());
+            return Err(MountError::Block);
         }
         let target = match (storage::provisioned_on(&volume), &spec.local, &spec.host_path) {
-            (Some(node), ..) if node != self.node => return Err(format!("its data is on node {node}")),
-            (Some(_), ..) => self.provisioned(&volume).await?,
-            (None, Some(local), _) if Path::new(&local.path).is_dir() => PathBuf::from(&local.path),
-            (None, Some(local), _) => return Err(format!("{} is not a directory on node {}", local.path, self.node)),
+            (_, None, None) => return Err(MountError::UnsupportedSource),
+            (Some(node), ..) if node != self.node => return Err(MountError::OtherNode(node.to_owned())),
+            (Some(_), ..) => self.provisioned(&store, volume.clone()).await?,
+            (None, Some(local), _) => {
+                self.check_affinity(&volume).await?;
+                let path = PathBuf::from(&local.path);
+                if store.containing(&path).is_none() && !path.is_dir() {
+                    return Err(MountError::NoDirectory { path, node: self.node.to_owned() });
+                }
+                path
+            }
             (None, None, Some(host)) => {
                 self.check_affinity(&volume).await?;
-                local::host_path(&source.name, host).map_err(|e| e.to_string())?;
-                std::path::absolute(&host.path).map_err(|e| format!("{}: {e}", host.path))?
+                let path = std::path::absolute(&host.path).map_err(io_error("resolve", Path::new(&host.path)))?;
+                // A provisioned directory is mounted, or reported as missing; it is never created for a hostPath.
+                if store.containing(&path).is_none() {
+                    local::host_path(&source.name, host)?;
+                }
+                path
             }
-            (None, None, None) => return Err("only local and hostPath PersistentVolumes are supported".to_owned()),
         };
-        if spec.local.is_some() && storage::provisioned_on(&volume).is_none() {
-            self.check_affinity(&volume).await?;
-        }
         let security = self.pod.spec.as_ref().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
         // As in Kubernetes, fsGroup changes neither a hostPath nor a read-only volume.
         let read_only = source.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
-        let group =
-            security.fs_group.and_then(|id| u32::try_from(id).ok()).filter(|_| spec.local.is_some() && !read_only);
-        let on_mismatch_only = security.fs_group_change_policy.as_deref() == Some("OnRootMismatch");
-        let links = self.links.to_owned();
-        let linked = tokio::task::spawn_blocking(move || {
-            group.map_or(Ok(()), |group| ownership::apply(&target, group, on_mismatch_only))?;
-            fs::create_dir_all(&links)?;
-            symlink(&target, &link)?;
-            File::open(&links)?.sync_all()
-        });
-        linked.await.map_err(|e| e.to_string())?.map_err(|e: io::Error| e.to_string())
+        let fs_group = security.fs_group.filter(|_| spec.local.is_some() && !read_only);
+        let mount = Mount {
+            link,
+            target,
+            pod_uid: self.pod.metadata.uid.clone().unwrap_or_default(),
+            is_exclusive: spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod"),
+            fs_group: fs_group.and_then(|id| u32::try_from(id).ok()),
+            trusts_root: security.fs_group_change_policy.as_deref() == Some("OnRootMismatch"),
+        };
+        tokio::task::spawn_blocking(move || mount.create(&store)).await?
     }
 
-    async fn bound_volume(&self, source: &Volume, claim: &str) -> Result<PersistentVolume, String> {
+    async fn bound_volume(&self, source: &Volume, claim: &str) -> Result<PersistentVolume, MountError> {
         let key = api::key("PersistentVolumeClaim", self.pod.metadata.namespace.as_deref().unwrap_or_default(), claim);
-        let claim: PersistentVolumeClaim = api::get(self.conn, &key).await.map_err(|e| e.to_string())?;
+        let claim: PersistentVolumeClaim = api::get(self.conn, &key).await?;
         let mut owners = claim.metadata.owner_references.iter().flatten();
         if source.ephemeral.is_some() && !owners.any(|owner| Some(&owner.uid) == self.pod.metadata.uid.as_ref()) {
-            return Err("the claim was not created for this Pod".to_owned());
+            return Err(MountError::ForeignClaim);
         }
-        let key = api::key("PersistentVolume", "", storage::volume_name(&claim).ok_or("the claim is not bound yet")?);
-        let volume: PersistentVolume = api::get(self.conn, &key).await.map_err(|e| e.to_string())?;
-        let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
-        if holder != claim.metadata.uid.as_ref() {
-            return Err(format!("volume {:?} is not bound to the claim", key.name));
+        let name = storage::volume_name(&claim).filter(|_| storage::claim_phase(&claim) != "Pending");
+        let key = api::key("PersistentVolume", "", name.ok_or(MountError::Unbound)?);
+        let volume: PersistentVolume = api::get(self.conn, &key).await?;
+        if storage::claim_uid(&volume) != claim.metadata.uid.as_deref() || storage::claim_phase(&claim) != "Bound" {
+            return Err(MountError::Misbound(key.name));
         }
         Ok(volume)
     }
 
     /// A Pod with `spec.nodeName` in its manifest was not checked by the scheduler.
-    async fn check_affinity(&self, volume: &PersistentVolume) -> Result<(), String> {
+    async fn check_affinity(&self, volume: &PersistentVolume) -> Result<(), MountError> {
         let Some(required) = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref())
         else {
             return Ok(());
         };
-        let node: k8s_openapi::api::core::v1::Node =
-            api::get(self.conn, &api::key("Node", "", self.node)).await.map_err(|e| e.to_string())?;
-        if trellis_model::node_affinity::selector_matches(
-            required,
-            self.node,
-            &node.metadata.labels.unwrap_or_default(),
-        ) {
+        let node: Node = api::get(self.conn, &api::key("Node", "", self.node)).await?;
+        let labels = node.metadata.labels.unwrap_or_default();
+        if trellis_model::node_affinity::selector_matches(required, self.node, &labels) {
             return Ok(());
         }
-        Err(format!("the volume's node affinity does not match node {}", self.node))
+        Err(MountError::Affinity(self.node.to_owned()))
     }
 
     /// Creates the directory on first use. That is recorded before any container can write to it.
-    async fn provisioned(&self, volume: &PersistentVolume) -> Result<PathBuf, String> {
-        let path = directory(self.data_dir, volume).ok_or("the volume has an invalid name")?;
-        let key = api::key("PersistentVolume", "", volume.metadata.name.as_deref().unwrap_or_default());
-        let mut volume = volume.clone();
+    async fn provisioned(&self, store: &Store, mut volume: PersistentVolume) -> Result<PathBuf, MountError> {
         for attempt in 1..=REPORT_ATTEMPTS {
             if !storage::directory_state(&volume).is_empty() {
                 break;
             }
-            create(&path).map_err(|e| format!("cannot create {}: {e}", path.display()))?;
-            match report(self.conn, volume.clone(), DIRECTORY_CREATED).await {
-                Ok(()) => break,
-                Err(api::ApiError::Conflict(_)) if attempt < REPORT_ATTEMPTS => {}
-                Err(error) => return Err(error.to_string()),
+            let mut reported = volume.clone();
+            let mut state = DIRECTORY_ADOPTED;
+            if storage::has_own_directory(&volume) {
+                let location = store.locate(&volume)?;
+                tokio::task::spawn_blocking(move || location.create()).await??;
+                state = DIRECTORY_CREATED;
             }
-            volume = api::get(self.conn, &key).await.map_err(|e| e.to_string())?;
+            reported.status.get_or_insert_default().reason = Some(state.to_owned());
+            volume = match write_status(self.conn, &reported).await {
+                Err(ApiError::Conflict(_)) if attempt < REPORT_ATTEMPTS => api::get(self.conn, &key_of(&volume)).await?,
+                other => other?,
+            };
         }
-        if path.is_dir() { Ok(path) } else { Err(self.missing(&path)) }
-    }
-
-    fn missing(&self, path: &Path) -> String {
-        let (path, node) = (path.display(), self.node);
-        format!("its data directory {path} is missing on node {node}; restore it, or delete the claim to start empty")
+        if deletion::has_begun(&volume) && storage::awaits_deletion(&volume) {
+            return Err(MountError::Deleted);
+        }
+        let location = store.locate(&volume)?;
+        let path = location.path().to_owned();
+        // The claim's conditions report a failure, and the Pod can use the volume at its old size.
+        if let Err(error) = tokio::task::spawn_blocking(move || location.grow()).await? {
+            tracing::warn!(%error, path = %path.display(), "cannot grow a volume before mounting it");
+        }
+        Ok(path)
     }
 }
 
-fn create(path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o777))?;
-    path.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())
+/// Mounts the volume behind an existing link again, as is necessary after a reboot.
+fn reopen(store: &Store, target: &Path) -> Result<(), StoreError> {
+    if let Some(location) = store.containing(target) {
+        location.open()?;
+    }
+    if target.exists() { Ok(()) } else { Err(StoreError::Missing(target.to_owned())) }
+}
+
+/// A Pod's first mount of a volume.
+struct Mount {
+    link: PathBuf,
+    target: PathBuf,
+    pod_uid: String,
+    /// ReadWriteOncePod.
+    is_exclusive: bool,
+    fs_group: Option<u32>,
+    /// `fsGroupChangePolicy: OnRootMismatch`.
+    trusts_root: bool,
+}
+
+impl Mount {
+    fn create(&self, store: &Store) -> Result<Option<Note>, MountError> {
+        let location = store.containing(&self.target).unwrap_or_else(|| store.at(&self.target));
+        location.while_open(|| self.create_locked(store))?
+    }
+
+    fn create_locked(&self, store: &Store) -> Result<Option<Note>, MountError> {
+        let real = self.target.canonicalize().map_err(|_| StoreError::Missing(self.target.clone()))?;
+        let is_other_user = |(pod, target): &(String, PathBuf)| {
+            *pod != self.pod_uid && target.canonicalize().is_ok_and(|target| target == real)
+        };
+        let is_shared = (self.is_exclusive || self.fs_group.is_some()) && store.links()?.iter().any(is_other_user);
+        if is_shared && self.is_exclusive {
+            return Err(MountError::InUse);
+        }
+        let mut warning = None;
+        match self.fs_group {
+            // Changing the group would lock out the Pods that are using the volume.
+            Some(group) if is_shared => warning = group_mismatch(&real, group),
+            Some(group) => {
+                ownership::apply(&real, group, self.trusts_root).map_err(io_error("apply fsGroup to", &real))?;
+            }
+            None => {}
+        }
+        symlink(&self.target, &self.link).map_err(io_error("create", &self.link))?;
+        sync_parents(&self.link)?;
+        Ok(warning)
+    }
+}
+
+fn group_mismatch(directory: &Path, wanted: u32) -> Option<Note> {
+    let actual = fs::metadata(directory).ok()?.gid();
+    let message = format!(
+        "fsGroup {wanted} was not applied to {}, because another Pod is using the volume; its group is {actual}",
+        directory.display()
+    );
+    (actual != wanted).then_some(Note { warning: true, reason: "AlreadyMountedVolume", message, container: None })
 }

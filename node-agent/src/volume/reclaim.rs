@@ -1,94 +1,160 @@
-//! Deletes the directories of this node's provisioned volumes when the control plane has released them. A volume that
-//! is merely absent from the API keeps its data.
+//! Follows this node's provisioned volumes: deletes their data on an order (see
+//! [`trellis_model::storage::deletion`]) and grows them. A volume that is merely absent from the API keeps its data.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use trellis_model::storage::deletion::{self, Step};
 use trellis_model::storage::{self, DIRECTORY_DELETED};
+use trellis_proto::api::resources_client::ResourcesClient;
+use trellis_proto::api::{ListRequest, ObjectKey};
 use trellis_proto::client::Connection;
 
-use super::persistent::{directory, report};
+use super::expand;
+use super::persistent::write_status;
+use super::store::{Scratch, Store, StoreError};
 use crate::api::watch::{Item, follow};
 use crate::api::{self, ApiError};
 
-/// After a failed deletion.
-const RETRY_PERIOD: Duration = Duration::from_secs(5);
+/// The first delay after a failure, which doubles up to the last.
+const RETRY_FIRST: Duration = Duration::from_secs(1);
+const RETRY_LAST: Duration = Duration::from_secs(16);
 /// While the cluster does not serve PersistentVolumes.
 const UNSERVED_PERIOD: Duration = Duration::from_secs(30);
 
-/// Runs until the agent stops.
-pub async fn run(conn: Connection, node: String, data_dir: PathBuf) {
-    loop {
-        let (tx, items) = mpsc::channel(8);
-        let watch = follow(conn.clone(), api::key("PersistentVolume", "", ""), format!("spec.nodeName={node}"), tx);
-        if let (Err(error), ()) = tokio::join!(watch, reclaim(&conn, &data_dir, items)) {
-            tracing::debug!(%error, "the cluster does not serve PersistentVolumes yet");
-        }
-        tokio::time::sleep(UNSERVED_PERIOD).await;
-    }
+/// Runs until the agent stops. What an earlier run left in staging is listed at once, before any Pod can start.
+pub fn run(conn: Connection, node: String, data_dir: PathBuf) -> impl Future<Output = ()> {
+    let store = Store::new(&data_dir);
+    let leftovers = store.leftovers();
+    Reclaimer { conn, node, store }.run(leftovers)
 }
 
-async fn reclaim(conn: &Connection, data_dir: &Path, mut items: mpsc::Receiver<Item<PersistentVolume>>) {
-    // Whether a failure has been logged, by volume.
-    let mut due: BTreeMap<String, bool> = BTreeMap::new();
-    loop {
-        tokio::select! {
-            item = items.recv() => match item {
-                Some(Item::Present(volume)) if is_due(&volume) => drop(due.entry(volume.metadata.name.unwrap_or_default()).or_default()),
-                Some(_) => continue,
-                None => return,
-            },
-            () = tokio::time::sleep(RETRY_PERIOD), if !due.is_empty() => {}
+struct Reclaimer {
+    conn: Connection,
+    node: String,
+    store: Store,
+}
+
+/// A volume that needs work.
+struct Due {
+    at: Instant,
+    /// Zero until it has failed.
+    delay: Duration,
+}
+
+impl Reclaimer {
+    async fn run(self, leftovers: Vec<Scratch>) {
+        tokio::task::spawn_blocking(move || drop(leftovers));
+        loop {
+            let (tx, items) = mpsc::channel(8);
+            let watch = follow(self.conn.clone(), key(""), self.selector(), tx);
+            if let (Err(error), ()) = tokio::join!(watch, self.follow(items)) {
+                tracing::debug!(%error, "the cluster does not serve PersistentVolumes yet");
+            }
+            tokio::time::sleep(UNSERVED_PERIOD).await;
         }
-        for (name, logged) in std::mem::take(&mut due) {
-            if let Err(error) = delete(conn, data_dir, &name).await {
-                if !logged {
-                    tracing::warn!(volume = name, error, "cannot delete a released volume; retrying");
+    }
+
+    async fn follow(&self, mut items: mpsc::Receiver<Item<PersistentVolume>>) {
+        let mut due: BTreeMap<String, Due> = BTreeMap::new();
+        loop {
+            let next = due.iter().min_by_key(|(_, due)| due.at).map(|(name, due)| (name.clone(), due.at));
+            let wake_at = next.as_ref().map_or_else(Instant::now, |(_, at)| *at);
+            tokio::select! {
+                item = items.recv() => match item {
+                    Some(Item::Present(volume)) if needs_work(&volume) => {
+                        let name = volume.metadata.name.unwrap_or_default();
+                        due.insert(name, Due { at: Instant::now(), delay: Duration::ZERO });
+                    }
+                    Some(_) => {}
+                    None => return,
+                },
+                () = sleep_until(wake_at), if next.is_some() => {
+                    let Some((name, last)) = next.and_then(|(name, _)| due.remove_entry(&name)) else { continue };
+                    let Err(error) = self.sync(&name).await else { continue };
+                    if last.delay.is_zero() {
+                        tracing::warn!(volume = name, error = format!("{error:#}"), "retrying work on a volume");
+                    }
+                    let delay = (last.delay * 2).clamp(RETRY_FIRST, RETRY_LAST);
+                    due.insert(name, Due { at: Instant::now() + delay, delay });
                 }
-                due.insert(name, true);
             }
         }
     }
-}
 
-/// The phase lags behind an edit of `claimRef` that offers a released volume to another claim.
-fn is_due(volume: &PersistentVolume) -> bool {
-    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref());
-    claim.is_some_and(|uid| !uid.is_empty())
-        && storage::awaits_deletion(volume)
-        && storage::directory_state(volume) != DIRECTORY_DELETED
-}
-
-/// Reads the volume again first: the event may be old, and its policy `Retain` by now.
-async fn delete(conn: &Connection, data_dir: &Path, name: &str) -> Result<(), String> {
-    let volume: PersistentVolume = match api::get(conn, &api::key("PersistentVolume", "", name)).await {
-        Err(ApiError::NotFound(_)) => return Ok(()),
-        other => other.map_err(|e| e.to_string())?,
-    };
-    let Some(path) = directory(data_dir, &volume).filter(|_| is_due(&volume)) else { return Ok(()) };
-    let removed =
-        tokio::task::spawn_blocking(move || if path.exists() { trellis_sandbox::remove_tree(&path) } else { Ok(()) });
-    removed.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-    report(conn, volume, DIRECTORY_DELETED).await.map_err(|e| e.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, missing_docs)]
-    use serde_json::{Value, json};
-
-    #[test]
-    fn a_released_volume_that_is_offered_to_another_claim_keeps_its_data() {
-        let is_due = |claim: Value| {
-            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
-                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": claim}});
-            super::is_due(&serde_json::from_value(volume).unwrap())
+    /// Every step ends with a status write, whose watch event brings on the next.
+    async fn sync(&self, name: &str) -> anyhow::Result<()> {
+        let volume: PersistentVolume = match api::get(&self.conn, &key(name)).await {
+            Err(ApiError::NotFound(_)) => return Ok(()),
+            other => other?,
         };
-        assert!(is_due(json!({"name": "old", "uid": "u"})));
-        assert!(!is_due(json!({"name": "new"})));
-        assert!(!is_due(Value::Null));
+        if storage::provisioned_on(&volume) != Some(&self.node) {
+            return Ok(());
+        }
+        if expand::is_due(&volume) {
+            return expand::expand(&self.conn, &self.store, &volume).await;
+        }
+        let others = if deletion::has_begun(&volume) { self.list().await? } else { Vec::new() };
+        let Some(step) = deletion::next_step(&volume, &others) else { return Ok(()) };
+        if step == Step::Begin || step == Step::RemoveData {
+            self.prepare_or_remove(&volume, step).await?;
+        }
+        match write_status(&self.conn, &deletion::with_step(&volume, step)).await {
+            Ok(_) | Err(ApiError::Conflict(_) | ApiError::NotFound(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
+
+    /// A deletion does not begin while a Pod has the volume mounted, as after a forced deletion of the Pod.
+    async fn prepare_or_remove(&self, volume: &PersistentVolume, step: Step) -> anyhow::Result<()> {
+        let location = match self.store.locate(volume) {
+            Ok(location) if location.is_managed() => location,
+            _ => {
+                let name = volume.metadata.name.as_deref();
+                tracing::info!(volume = name, "keeping the data of a volume that is not a provisioned directory");
+                return Ok(());
+            }
+        };
+        let work = move || -> Result<(), StoreError> {
+            if step == Step::RemoveData { location.remove() } else { location.check_unused() }
+        };
+        tokio::task::spawn_blocking(work).await?.context("cannot delete its data")
+    }
+
+    async fn list(&self) -> anyhow::Result<Vec<PersistentVolume>> {
+        let mut request = ListRequest { key: Some(key("")), field_selector: self.selector(), ..ListRequest::default() };
+        let mut volumes = Vec::new();
+        loop {
+            let call = self.conn.call(|channel| {
+                let request = request.clone();
+                async move { ResourcesClient::new(channel).list(request).await }
+            });
+            let page = call.await.context("cannot list the node's volumes")?.into_inner();
+            for item in page.items {
+                volumes.push(serde_json::from_slice(&item.json)?);
+            }
+            if page.continue_token.is_empty() {
+                return Ok(volumes);
+            }
+            request.continue_token = page.continue_token;
+        }
+    }
+
+    fn selector(&self) -> String {
+        format!("spec.nodeName={}", self.node)
+    }
+}
+
+fn key(name: &str) -> ObjectKey {
+    api::key("PersistentVolume", "", name)
+}
+
+fn needs_work(volume: &PersistentVolume) -> bool {
+    expand::is_due(volume)
+        || (storage::awaits_deletion(volume) && storage::directory_state(volume) != DIRECTORY_DELETED)
 }

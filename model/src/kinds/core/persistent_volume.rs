@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::storage::{deletion, expansion};
 use crate::validate::{IMMUTABLE, claim, one_of, shown, volume};
 use crate::warnings::{items, unsupported};
 use crate::{defaults, storage, table};
@@ -58,6 +59,26 @@ impl Strategy for PersistentVolume {
     fn prepare_create(&mut self) {
         self.status = Some(PersistentVolumeStatus { phase: Some("Pending".to_owned()), ..Default::default() });
         defaults::add_finalizer(&mut self.metadata, storage::VOLUME_PROTECTION);
+        // An agent of release 9d31ef9 would otherwise create an empty directory with the volume's name.
+        if storage::provisioned_on(self).is_some() && !storage::has_own_directory(self) {
+            self.status.get_or_insert_default().reason = Some(storage::DIRECTORY_ADOPTED.to_owned());
+        }
+    }
+
+    /// The phase is the controller's verdict on one claim and policy, and agents delete data on it. An edit voids it.
+    fn prepare_update(&mut self, old: &Self) {
+        if storage::provisioned_on(old).is_none() {
+            return;
+        }
+        let starts_deletion = storage::awaits_deletion(self) && !storage::awaits_deletion(old);
+        if claim_identity(self) != claim_identity(old) || starts_deletion {
+            let status = self.status.get_or_insert_default();
+            status.phase = Some("Pending".to_owned());
+            status.message = deletion::message_with_note(old, None);
+        }
+        if storage::capacity(self) > storage::capacity(old) || expansion::size_before(old).is_some() {
+            expansion::begin(self, old);
+        }
     }
 
     fn copy_status(&mut self, from: &Self) {
@@ -110,6 +131,21 @@ impl Strategy for PersistentVolume {
         if storage::provisioned_on(old) != storage::provisioned_on(self) {
             let why = "the annotations that name the provisioner and the node of a volume are immutable";
             out.push(FieldError::forbidden(&Path::new("metadata.annotations"), why));
+        } else if storage::is_size_limited(old) != storage::is_size_limited(self) {
+            let why = format!("the annotation {} is immutable", storage::ENFORCE_SIZE);
+            out.push(FieldError::forbidden(&Path::new("metadata.annotations"), &why));
+        }
+        if storage::is_size_limited(old) && storage::capacity(self) < storage::capacity(old) {
+            out.push(FieldError::forbidden(&Path::new("spec.capacity"), "a size-limited volume cannot shrink"));
+        }
+        if deletion::has_begun(old) && storage::awaits_deletion(old) {
+            let why = "the node has begun to delete this volume's data, so it can no longer be bound or retained";
+            let policy = "persistentVolumeReclaimPolicy";
+            if claim_identity(self) != claim_identity(old) {
+                out.push(FieldError::forbidden(&Path::new("spec.claimRef"), why));
+            } else if before[policy] != after[policy] {
+                out.push(FieldError::forbidden(&Path::new("spec").child(policy), why));
+            }
         }
     }
 
@@ -151,6 +187,11 @@ impl Strategy for PersistentVolume {
             storage::provisioned_on(self).unwrap_or(table::NONE).to_owned(),
         ]
     }
+}
+
+fn claim_identity(volume: &PersistentVolume) -> Option<[&str; 3]> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some([&claim.namespace, &claim.name, &claim.uid].map(|part| part.as_deref().unwrap_or_default()))
 }
 
 fn sources(spec: &Value) -> Map<String, Value> {

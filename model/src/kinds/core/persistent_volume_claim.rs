@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
-use crate::{defaults, semantically_equal, storage, table, validate, warnings};
+use crate::{Quantity, defaults, semantically_equal, storage, table, validate, warnings};
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -71,9 +71,14 @@ impl Strategy for PersistentVolumeClaim {
         if !semantically_equal(&before, &after) {
             let why = "spec is immutable after creation except resources.requests for bound claims";
             out.push(FieldError::forbidden(&Path::new("spec"), why));
-        } else if is < was {
+        } else if is < was && status_capacity(old).is_none_or(|capacity| is <= capacity) {
+            // A request can be lowered only to retry an expansion that has not happened.
             let path = Path::new("spec.resources.requests.storage");
-            out.push(FieldError::forbidden(&path, "field can not be less than previous value"));
+            out.push(FieldError::forbidden(&path, "field can not be less than status.capacity"));
+        }
+        if storage::claim_class(old).is_some_and(|class| Some(class) != storage::claim_class(self)) && out.is_empty() {
+            let path = Path::new("metadata.annotations");
+            out.push(FieldError::forbidden(&path, "the storage class of a claim is immutable"));
         }
     }
 
@@ -103,6 +108,10 @@ impl Strategy for PersistentVolumeClaim {
             self.spec.as_ref().and_then(|spec| spec.volume_mode.clone()).unwrap_or_default(),
         ]
     }
+}
+
+fn status_capacity(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    Quantity::try_from(claim.status.as_ref()?.capacity.as_ref()?.get("storage")?).ok()
 }
 
 fn phase(claim: &PersistentVolumeClaim) -> &str {

@@ -45,6 +45,11 @@ impl Strategy for StorageClass {
         one_of(out, &Path::new("reclaimPolicy"), self.reclaim_policy.as_deref(), &["Delete", "Retain"]);
         let modes = ["Immediate", "WaitForFirstConsumer"];
         one_of(out, &Path::new("volumeBindingMode"), self.volume_binding_mode.as_deref(), &modes);
+        if storage::is_local_provisioner(&self.provisioner) {
+            let name = storage::ENFORCE_SIZE_PARAMETER;
+            let value = self.parameters.as_ref().and_then(|all| all.get(name)).map(String::as_str);
+            one_of(out, &Path::new("parameters").child(name), value, &["false", "true"]);
+        }
     }
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
@@ -63,8 +68,12 @@ impl Strategy for StorageClass {
         match manifest["provisioner"].as_str() {
             None | Some("kubernetes.io/no-provisioner") => {}
             Some(name) if storage::is_local_provisioner(name) => {
-                let ignored = ["mountOptions", "parameters"].into_iter().filter(|field| !manifest[field].is_null());
-                out.extend(ignored.map(unsupported));
+                if !manifest["mountOptions"].is_null() {
+                    out.push(unsupported("mountOptions"));
+                }
+                let parameters = manifest["parameters"].as_object().into_iter().flatten();
+                let ignored = parameters.filter(|(name, _)| *name != storage::ENFORCE_SIZE_PARAMETER);
+                out.extend(ignored.map(|(name, _)| unsupported(&format!("parameters.{name}"))));
                 if manifest["volumeBindingMode"] != "WaitForFirstConsumer" {
                     out.push("volumeBindingMode: a local volume is provisioned only when a Pod uses it".to_owned());
                 }

@@ -68,7 +68,9 @@ pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let (ctx, links) = (&step.ctx, step.dir.volumes());
     let claims =
         Resolver { conn: &ctx.conn, node: &ctx.node_name, data_dir: &ctx.data_dir, links: &links, pod: &step.pod };
-    claims.link_all().await?;
+    for warning in claims.link_all().await? {
+        ctx.recorder.note(&step.pod, warning);
+    }
     let copy = step.clone();
     let done = tokio::task::spawn_blocking(move || make_all(&copy, &refs));
     done.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;

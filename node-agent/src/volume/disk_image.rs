@@ -1,0 +1,131 @@
+//! The ext4 image behind a size-limited volume.
+//!
+//! The volume's data is the directory `data` inside the file system. That hides `lost+found` from Pods, and a path to
+//! the data does not exist while the image is not mounted.
+
+use std::ffi::OsStr;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use trellis_model::storage::MIN_ENFORCED_BYTES;
+use trellis_sandbox::{ext4_image, mounts};
+
+use super::local::is_mount_point;
+use super::store::{StoreError, create_open_directory, create_parent, io_error, remove_file, sync, sync_parents};
+
+const LOOP_CONTROL: &str = "/dev/loop-control";
+/// A service's `PATH` does not always have these.
+const TOOL_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
+/// Images grow in whole steps, because ext4 rounds its size down to blocks and pages.
+const SIZE_STEP_BYTES: u64 = 64 << 10;
+/// Smaller file systems get 1 KiB blocks, with which the smallest journal takes 1 MiB instead of 4.
+const LARGE_BLOCKS_FROM_BYTES: u64 = 64 << 20;
+/// e2fsck's exit codes 1 and 2 report errors that it corrected.
+const FSCK_CORRECTED: i32 = 3;
+
+#[derive(Debug, Clone)]
+pub(super) struct DiskImage {
+    pub file: PathBuf,
+    pub mount_point: PathBuf,
+    pub growing_marker: PathBuf,
+}
+
+impl DiskImage {
+    pub fn data(&self) -> PathBuf {
+        self.mount_point.join("data")
+    }
+
+    /// Creates a sparse image with an empty data directory, and leaves it mounted.
+    pub fn create(&self, bytes: u64) -> Result<(), StoreError> {
+        let bytes = image_bytes(bytes);
+        File::create_new(&self.file).and_then(|file| file.set_len(bytes)).map_err(io_error("create", &self.file))?;
+        let block_size = if bytes < LARGE_BLOCKS_FROM_BYTES { "1024" } else { "4096" };
+        self.run("mke2fs", &["-q", "-F", "-t", "ext4", "-m", "0", "-b", block_size, "-E", "lazy_journal_init=1"], 0)?;
+        self.mount()?;
+        create_open_directory(&self.data())
+    }
+
+    pub fn is_mounted(&self) -> bool {
+        is_mount_point(&self.mount_point).unwrap_or(false)
+    }
+
+    pub fn mount(&self) -> Result<(), StoreError> {
+        if self.is_mounted() {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.mount_point).map_err(io_error("create", &self.mount_point))?;
+        ext4_image::mount(&self.file, &self.mount_point)
+            .map_err(|error| if Path::new(LOOP_CONTROL).exists() { error.into() } else { StoreError::NoLoopDevices })
+    }
+
+    /// Every Pod that started since the mount has a copy of it in its mount namespace;
+    /// removing the mount point detaches those.
+    pub fn unmount(&self) -> Result<(), StoreError> {
+        mounts::detach(&self.mount_point)?;
+        match fs::remove_dir(&self.mount_point) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", &self.mount_point)(error)),
+            _ => Ok(ext4_image::wait_until_detached(&self.file)?),
+        }
+    }
+
+    /// Whether the file system has yet to grow to `bytes`. The image is extended first, so a marker file tells an
+    /// unfinished expansion from a finished one.
+    pub fn is_smaller_than(&self, bytes: u64) -> Result<bool, StoreError> {
+        let length = fs::metadata(&self.file).map_err(io_error("read", &self.file))?.len();
+        Ok(length < image_bytes(bytes) || self.growing_marker.exists())
+    }
+
+    /// Needs `CAP_SYS_RESOURCE`.
+    pub fn grow_online(&self, bytes: u64) -> Result<(), StoreError> {
+        self.extend_file(bytes)?;
+        ext4_image::grow_mounted(&self.file, &self.mount_point)?;
+        remove_file(&self.growing_marker)
+    }
+
+    /// No Pod may be using the volume. Leaves it unmounted.
+    pub fn grow_offline(&self, bytes: u64) -> Result<(), StoreError> {
+        self.unmount()?;
+        self.extend_file(bytes)?;
+        self.run("e2fsck", &["-f", "-p"], FSCK_CORRECTED)?;
+        self.run("resize2fs", &[], 0)?;
+        sync(&self.file)?;
+        remove_file(&self.growing_marker)
+    }
+
+    fn extend_file(&self, bytes: u64) -> Result<(), StoreError> {
+        create_parent(&self.growing_marker)?;
+        fs::write(&self.growing_marker, "").map_err(io_error("create", &self.growing_marker))?;
+        sync_parents(&self.growing_marker)?;
+        let extend = || {
+            let file = OpenOptions::new().write(true).open(&self.file)?;
+            file.set_len(image_bytes(bytes).max(file.metadata()?.len()))?;
+            file.sync_all()
+        };
+        extend().map_err(io_error("extend", &self.file))
+    }
+
+    fn run(&self, tool: &'static str, arguments: &[&str], highest_success: i32) -> Result<(), StoreError> {
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
+        let program = find_tool(tool, &search_path).ok_or(StoreError::ToolMissing(tool))?;
+        let output = Command::new(&program).args(arguments).arg(&self.file).stdin(Stdio::null()).output();
+        let output = output.map_err(io_error("run", &program))?;
+        if output.status.code().is_some_and(|code| code <= highest_success) {
+            return Ok(());
+        }
+        let text = String::from_utf8_lossy(&output.stderr);
+        let message = text.split_whitespace().take(60).collect::<Vec<_>>().join(" ");
+        Err(StoreError::ToolFailed { tool, status: output.status, message })
+    }
+}
+
+fn find_tool(tool: &str, search_path: &OsStr) -> Option<PathBuf> {
+    let directories =
+        std::env::split_paths(search_path).chain(TOOL_DIRECTORIES.iter().map(|dir| Path::new(dir).into()));
+    directories.map(|directory| directory.join(tool)).find(|program| program.is_file())
+}
+
+fn image_bytes(capacity: u64) -> u64 {
+    (capacity - capacity % SIZE_STEP_BYTES).max(MIN_ENFORCED_BYTES)
+}

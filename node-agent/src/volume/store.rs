@@ -1,0 +1,483 @@
+//! The data of provisioned volumes on this node. Every call blocks.
+//!
+//! | Below `<data dir>/persistent-volumes` | Holds |
+//! |---|---|
+//! | `NAME` | a volume's directory; for a size-limited volume, a link to `.mounts/NAME/data` |
+//! | `.images/NAME`, `.mounts/NAME` | the image of a size-limited volume, and where it is mounted |
+//! | `.growing/NAME` | marks an image that is larger than its file system |
+//! | `.staging/ID` | a volume that is being filled or deleted; removed when the agent starts |
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use rustix::fs::{CWD, RenameFlags};
+use trellis_model::names::check_dns1123_subdomain;
+use trellis_model::storage::{self, AGENT_DATA_DIRECTORY, LOCAL_DIRECTORY};
+use trellis_sandbox::{SandboxError, mounts};
+
+use super::disk_image::DiskImage;
+
+const IMAGES: &str = ".images";
+const MOUNTS: &str = ".mounts";
+const GROWING: &str = ".growing";
+const STAGING: &str = ".staging";
+
+/// Why a volume's data cannot be reached or changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs)]
+pub enum StoreError {
+    #[error("volume {0:?} was not provisioned by Trellis")]
+    NotProvisioned(String),
+    #[error("its data directory {} is missing", .0.display())]
+    Missing(PathBuf),
+    #[error("{} is not one of the node's provisioned directories, so Trellis does not replace or delete it", .0.display())]
+    Unmanaged(PathBuf),
+    #[error("{} is still mounted by the Pod with uid {pod}", path.display())]
+    InUse { path: PathBuf, pod: String },
+    #[error("{0} is not installed on the node; volumes with enforceSize need the e2fsprogs package")]
+    ToolMissing(&'static str),
+    #[error("the node has no /dev/loop-control; volumes with enforceSize need the kernel's loop module")]
+    NoLoopDevices,
+    #[error("{tool} failed ({status}): {message}")]
+    ToolFailed { tool: &'static str, status: ExitStatus, message: String },
+    #[error("cannot {verb} {}: {source}", path.display())]
+    Io { verb: &'static str, path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Kernel(#[from] SandboxError),
+}
+
+/// The provisioned volumes of one node.
+#[derive(Debug, Clone)]
+pub struct Store {
+    root: PathBuf,
+    pods: PathBuf,
+}
+
+/// Where one volume's data is, or would be.
+#[derive(Debug, Clone)]
+pub struct Location {
+    store: Store,
+    /// A directory of the store, or any other path, which is only ever read.
+    path: PathBuf,
+    /// `None` outside the store.
+    name: Option<String>,
+    limit_bytes: Option<u64>,
+}
+
+/// An empty volume that is filled and then installed. Dropping it removes it.
+#[derive(Debug)]
+pub struct Staging {
+    target: Location,
+    scratch: Scratch,
+    image: Option<DiskImage>,
+}
+
+/// The outcome of [`Location::grow`].
+#[derive(Debug)]
+pub enum Growth {
+    /// The volume has its full size.
+    Done,
+    /// It is in use and cannot grow while mounted, for this reason.
+    NeedsRestart(StoreError),
+}
+
+impl Store {
+    /// The store in the agent's data directory.
+    pub fn new(data_dir: &Path) -> Self {
+        let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
+        Self { root: data_dir.join(LOCAL_DIRECTORY), pods: data_dir.join("pods") }
+    }
+
+    /// Follows `spec.local.path`. The volume's node is not checked, so this also serves the target of a move.
+    pub fn locate(&self, volume: &PersistentVolume) -> Result<Location, StoreError> {
+        let not_provisioned = || StoreError::NotProvisioned(volume.metadata.name.clone().unwrap_or_default());
+        let path = storage::provisioned_on(volume).and(storage::data_path(volume)).ok_or_else(not_provisioned)?;
+        let mut location = self.at(&path);
+        let capacity = storage::capacity(volume).bytes().unsigned_abs();
+        location.limit_bytes = storage::is_size_limited(volume).then_some(capacity);
+        Ok(location)
+    }
+
+    /// The location of any path, such as the target of a Pod's link. A path below the default data directory stands
+    /// for the same one below this agent's.
+    pub fn at(&self, path: &Path) -> Location {
+        let shown_root = Path::new(AGENT_DATA_DIRECTORY).join(LOCAL_DIRECTORY);
+        let inside = path.strip_prefix(&self.root).or_else(|_| path.strip_prefix(shown_root)).ok();
+        let text = inside.and_then(Path::to_str).map(|name| name.trim_end_matches('/'));
+        let name = text.filter(|name| check_dns1123_subdomain(name).is_empty()).map(str::to_owned);
+        let path = match (&name, inside) {
+            (Some(name), _) => self.root.join(name),
+            (None, Some(inside)) => self.root.join(inside),
+            (None, None) => path.to_owned(),
+        };
+        Location { store: self.clone(), path, name, limit_bytes: None }
+    }
+
+    /// The volume that a path is, or is inside of.
+    pub fn containing(&self, path: &Path) -> Option<Location> {
+        path.ancestors().map(|ancestor| self.at(ancestor)).find(|location| location.name.is_some())
+    }
+
+    /// What an earlier run of the agent left in staging; dropping it removes it. Call this before any [`Location::stage`].
+    pub fn leftovers(&self) -> Vec<Scratch> {
+        let entries = fs::read_dir(self.root.join(STAGING)).into_iter().flatten().flatten();
+        entries.map(|entry| Scratch(entry.path())).collect()
+    }
+
+    /// Unmounts every size-limited volume, which detaches its loop device. No Pod may be running.
+    pub fn unmount_all(&self) -> Result<(), StoreError> {
+        mounts::detach_below(&self.root.join(STAGING))?;
+        for mount_point in entries(&self.root.join(MOUNTS))? {
+            let name = mount_point.file_name().unwrap_or_default();
+            self.at(&self.root.join(name)).image().map_or(Ok(()), |image| image.unmount())?;
+        }
+        Ok(())
+    }
+
+    /// The uid of each Pod that has a claim mounted, with the path that it links to.
+    pub(super) fn links(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
+        let mut links = Vec::new();
+        for pod in entries(&self.pods)? {
+            let uid = pod.file_name().unwrap_or_default().to_string_lossy();
+            let targets = entries(&pod.join("volumes"))?.into_iter().filter_map(|link| fs::read_link(link).ok());
+            links.extend(targets.map(|target| (uid.to_string(), target)));
+        }
+        Ok(links)
+    }
+
+    fn scratch(&self) -> Result<Scratch, StoreError> {
+        let path = self.root.join(STAGING).join(uuid::Uuid::new_v4().to_string());
+        fs::create_dir_all(&path).map_err(io_error("create", &path))?;
+        Ok(Scratch(path))
+    }
+}
+
+impl Location {
+    /// The path that Pods link to. For a size-limited volume it is a link that leads nowhere until [`Self::open`].
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether the store may create, replace and delete it.
+    pub fn is_managed(&self) -> bool {
+        self.name.is_some()
+    }
+
+    /// Whether the node has the volume's data.
+    pub fn exists(&self) -> bool {
+        self.image().is_some() || self.path.is_dir()
+    }
+
+    /// The sparse file that holds a size-limited volume. Its allocated blocks are the volume's disk usage.
+    pub fn image_file(&self) -> Option<PathBuf> {
+        self.image().map(|image| image.file)
+    }
+
+    /// Returns the real directory of the data, and mounts a size-limited volume for that. Creates no data.
+    pub fn open(&self) -> Result<PathBuf, StoreError> {
+        let _lock = self.lock();
+        self.open_locked()
+    }
+
+    /// Like [`Self::open`], for a reader without a Pod. The volume stays mounted until the guard is dropped.
+    pub fn open_pinned(&self) -> Result<(PathBuf, Pin), StoreError> {
+        let _lock = self.lock();
+        let directory = self.open_locked()?;
+        PINNED_PATHS.lock().unwrap_or_else(PoisonError::into_inner).push(self.path.clone());
+        Ok((directory, Pin(self.path.clone())))
+    }
+
+    /// Runs `action` while the volume is mounted and nothing else changes it or links to it.
+    pub(super) fn while_open<T>(&self, action: impl FnOnce() -> T) -> Result<T, StoreError> {
+        let _lock = self.lock();
+        if self.is_managed() {
+            self.open_locked()?;
+        }
+        Ok(action())
+    }
+
+    /// Creates an empty volume, unless there is one.
+    pub fn create(&self) -> Result<(), StoreError> {
+        let _lock = self.lock();
+        if self.exists() {
+            return Ok(());
+        }
+        self.stage()?.install_locked().map(drop)
+    }
+
+    /// Creates an empty volume of the kind and size that the PersistentVolume describes, on the same file system.
+    pub fn stage(&self) -> Result<Staging, StoreError> {
+        self.managed_name()?;
+        let scratch = self.store.scratch()?;
+        let image = self.limit_bytes.map(|_| DiskImage {
+            file: scratch.0.join("image"),
+            mount_point: scratch.0.join("mount"),
+            growing_marker: scratch.0.join("growing"),
+        });
+        match image.as_ref().zip(self.limit_bytes) {
+            Some((image, bytes)) => image.create(bytes)?,
+            None => create_open_directory(&scratch.0.join("data"))?,
+        }
+        Ok(Staging { target: self.clone(), scratch, image })
+    }
+
+    /// Deletes the data: all of it disappears at once. Does nothing if there is none, and fails while a Pod uses it.
+    pub fn remove(&self) -> Result<(), StoreError> {
+        let lock = self.lock();
+        self.managed_name()?;
+        self.check_unused()?;
+        let trash = self.trash()?;
+        self.move_image_to(&trash)?;
+        if self.path.symlink_metadata().is_ok() {
+            rename(&self.path, &trash.0.join("old"))?;
+        }
+        drop(lock);
+        trash.remove()
+    }
+
+    /// Grows a size-limited volume to its capacity: while mounted if the kernel allows it, or else while unused.
+    pub fn grow(&self) -> Result<Growth, StoreError> {
+        let _lock = self.lock();
+        let Some((image, bytes)) = self.image().zip(self.limit_bytes) else { return Ok(Growth::Done) };
+        if !image.is_smaller_than(bytes)? {
+            return Ok(Growth::Done);
+        }
+        let Err(refusal) = image.mount().and_then(|()| image.grow_online(bytes)) else { return Ok(Growth::Done) };
+        let is_pinned = PINNED_PATHS.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.path);
+        if is_pinned || self.user()?.is_some() {
+            return Ok(Growth::NeedsRestart(refusal));
+        }
+        image.grow_offline(bytes)?;
+        Ok(Growth::Done)
+    }
+
+    /// The uid of a Pod on this node that has the volume, or a part of it, mounted through a claim.
+    pub fn user(&self) -> Result<Option<String>, StoreError> {
+        let real = self.path.canonicalize().ok();
+        let leads_here = |target: &Path| {
+            let resolved = target.canonicalize().ok().zip(real.as_ref());
+            target.starts_with(&self.path) || resolved.is_some_and(|(target, real)| target.starts_with(real))
+        };
+        Ok(self.store.links()?.into_iter().find(|(_, target)| leads_here(target)).map(|(pod, _)| pod))
+    }
+
+    fn open_locked(&self) -> Result<PathBuf, StoreError> {
+        let mut directory = self.path.clone();
+        if let Some(image) = self.image() {
+            image.mount()?;
+            directory = image.data();
+            if self.path.symlink_metadata().is_err() {
+                let relative = directory.strip_prefix(&self.store.root).unwrap_or(&directory);
+                symlink(relative, &self.path).map_err(io_error("create", &self.path))?;
+            }
+        }
+        if directory.is_dir() { Ok(directory) } else { Err(StoreError::Missing(self.path.clone())) }
+    }
+
+    fn image_paths(&self) -> Option<DiskImage> {
+        let name = self.name.as_ref()?;
+        let path = |directory| self.store.root.join(directory).join(name);
+        Some(DiskImage { file: path(IMAGES), mount_point: path(MOUNTS), growing_marker: path(GROWING) })
+    }
+
+    /// What is on disk decides the kind, so that an annotation never hides data. A real directory comes first.
+    fn image(&self) -> Option<DiskImage> {
+        self.image_paths().filter(|image| image.file.is_file() && !is_real_directory(&self.path))
+    }
+
+    fn managed_name(&self) -> Result<&str, StoreError> {
+        self.name.as_deref().ok_or_else(|| StoreError::Unmanaged(self.path.clone()))
+    }
+
+    pub(super) fn check_unused(&self) -> Result<(), StoreError> {
+        match self.user()? {
+            Some(pod) => Err(StoreError::InUse { path: self.path.clone(), pod }),
+            None => Ok(()),
+        }
+    }
+
+    /// On a full disk no directory can be created, and a deletion must work there too.
+    fn trash(&self) -> Result<Scratch, StoreError> {
+        self.store.scratch().or_else(|error| {
+            if let Some(image) = self.image() {
+                image.unmount()?;
+                remove_file(&image.file)?;
+            } else if is_real_directory(&self.path) {
+                Scratch(self.path.clone()).remove()?;
+            } else {
+                return Err(error);
+            }
+            self.store.scratch()
+        })
+    }
+
+    fn move_image_to(&self, trash: &Scratch) -> Result<(), StoreError> {
+        let Some(image) = self.image_paths().filter(|image| image.file.exists()) else { return Ok(()) };
+        image.unmount()?;
+        rename(&image.file, &trash.0.join("old-image"))?;
+        remove_file(&image.growing_marker)
+    }
+
+    fn lock(&self) -> PathLock {
+        PathLock::acquire(&self.path)
+    }
+}
+
+impl Staging {
+    /// The directory to fill. It becomes the volume's root, with its owner and mode.
+    pub fn path(&self) -> PathBuf {
+        self.image.as_ref().map_or_else(|| self.scratch.0.join("data"), DiskImage::data)
+    }
+
+    /// Syncs the content and puts it in place of whatever the volume has on this node. After a crash the volume has
+    /// either all of its old or all of its new content. Close every file in it first. Fails while a Pod uses the volume.
+    pub fn install(self) -> Result<(), StoreError> {
+        let staged = self.path();
+        File::open(&staged).and_then(|dir| Ok(rustix::fs::syncfs(dir)?)).map_err(io_error("sync", &staged))?;
+        let lock = self.target.lock();
+        self.target.check_unused()?;
+        let replaced = self.install_locked()?;
+        drop(lock);
+        drop(replaced);
+        Ok(())
+    }
+
+    /// Returns the directory that now holds the old content.
+    fn install_locked(self) -> Result<Scratch, StoreError> {
+        let target = &self.target;
+        let Some((staged, installed)) = self.image.as_ref().zip(target.image_paths()) else {
+            let flags =
+                if target.path.symlink_metadata().is_ok() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
+            let renamed = rustix::fs::renameat_with(CWD, self.path(), CWD, &target.path, flags);
+            renamed.map_err(|error| io_error("replace", &target.path)(error.into()))?;
+            sync_parents(&target.path)?;
+            target.move_image_to(&self.scratch)?;
+            return Ok(self.scratch);
+        };
+        staged.unmount()?;
+        sync(&staged.file)?;
+        if installed.file.exists() {
+            installed.unmount()?;
+        }
+        create_parent(&installed.file)?;
+        rename(&staged.file, &installed.file)?;
+        remove_file(&installed.growing_marker)?;
+        if target.path.symlink_metadata().is_ok() {
+            rename(&target.path, &self.scratch.0.join("old"))?;
+        }
+        Ok(self.scratch)
+    }
+}
+
+/// A directory that is removed when this is dropped.
+#[derive(Debug)]
+pub struct Scratch(PathBuf);
+
+impl Scratch {
+    fn remove(&self) -> Result<(), StoreError> {
+        let Ok(real) = self.0.canonicalize() else { return Ok(()) };
+        mounts::detach_below(&real)?;
+        trellis_sandbox::remove_tree(&self.0).map_err(io_error("remove", &self.0))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = self.remove() {
+            tracing::warn!(%error, "cannot remove a staging directory; retrying when the agent starts");
+        }
+    }
+}
+
+/// See [`Location::open_pinned`].
+#[derive(Debug)]
+pub struct Pin(PathBuf);
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let mut pinned = PINNED_PATHS.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(index) = pinned.iter().position(|path| *path == self.0) {
+            pinned.swap_remove(index);
+        }
+    }
+}
+
+static PINNED_PATHS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+static LOCKED_PATHS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static PATH_UNLOCKED: Condvar = Condvar::new();
+
+/// Serializes the changes to one volume.
+struct PathLock(PathBuf);
+
+impl PathLock {
+    fn acquire(path: &Path) -> Self {
+        let mut locked = LOCKED_PATHS.lock().unwrap_or_else(PoisonError::into_inner);
+        while !locked.insert(path.to_owned()) {
+            locked = PATH_UNLOCKED.wait(locked).unwrap_or_else(PoisonError::into_inner);
+        }
+        Self(path.to_owned())
+    }
+}
+
+impl Drop for PathLock {
+    fn drop(&mut self) {
+        LOCKED_PATHS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        PATH_UNLOCKED.notify_all();
+    }
+}
+
+fn is_real_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
+}
+
+fn entries(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    match fs::read_dir(directory) {
+        Ok(entries) => Ok(entries.flatten().map(|entry| entry.path()).collect()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(Vec::new()),
+        Err(error) => Err(io_error("read", directory)(error)),
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
+    fs::rename(from, to).map_err(io_error("rename", from))?;
+    sync_parents(to)
+}
+
+pub(super) fn io_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError + use<> {
+    let path = path.to_owned();
+    move |source| StoreError::Io { verb, path, source }
+}
+
+/// A new volume is writable for every user.
+pub(super) fn create_open_directory(path: &Path) -> Result<(), StoreError> {
+    fs::create_dir(path).map_err(io_error("create", path))?;
+    fs::set_permissions(path, Permissions::from_mode(0o777)).map_err(io_error("set the mode of", path))
+}
+
+pub(super) fn create_parent(path: &Path) -> Result<(), StoreError> {
+    let parent = path.parent().unwrap_or(path);
+    fs::create_dir_all(parent).map_err(io_error("create", parent))
+}
+
+pub(super) fn remove_file(path: &Path) -> Result<(), StoreError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", path)(error)),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn sync(path: &Path) -> Result<(), StoreError> {
+    File::open(path).and_then(|file| file.sync_all()).map_err(io_error("sync", path))
+}
+
+/// The parent may be new too.
+pub(super) fn sync_parents(path: &Path) -> Result<(), StoreError> {
+    path.ancestors().skip(1).take(2).try_for_each(sync)
+}
