@@ -1,5 +1,7 @@
-//! Gives a new claim the default StorageClass, and lets a claim grow only if its class allows it.
+//! Gives a new claim the default StorageClass, lets a claim grow only if its class allows it, and refuses a new
+//! volume for a directory that is being deleted.
 
+use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_model::k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::{AnyObject, storage};
 
@@ -21,6 +23,9 @@ impl Plugin for StorageClasses {
     }
 
     fn validate(&self, request: &Request<'_>, object: &AnyObject, _: &mut Vec<String>) -> Result<(), ApiError> {
+        if let (AnyObject::PersistentVolume(volume), None) = (object, request.old) {
+            return refuse_deleted_directory(request, volume);
+        }
         let (AnyObject::PersistentVolumeClaim(claim), Some(AnyObject::PersistentVolumeClaim(old))) =
             (object, request.old)
         else {
@@ -36,4 +41,26 @@ impl Plugin for StorageClasses {
         let why = "a claim can only be resized if its StorageClass has allowVolumeExpansion: true";
         Err(ApiError::forbidden(object.kind(), object.name(), why))
     }
+}
+
+fn refuse_deleted_directory(request: &Request<'_>, volume: &PersistentVolume) -> Result<(), ApiError> {
+    let Some(directory) = storage::directory_name(volume) else { return Ok(()) };
+    // The provisioner's own volumes have a new directory, and are spared the scan.
+    if storage::claim_uid(volume).is_some_and(|uid| directory == format!("pvc-{uid}"))
+        && storage::has_own_directory(volume)
+    {
+        return Ok(());
+    }
+    for (_, other) in stored_in::<PersistentVolume>(request.store, "")? {
+        if storage::deletion::has_begun(&other)
+            && storage::awaits_deletion(&other)
+            && storage::share_directory(volume, &other)
+        {
+            let owner = other.metadata.name.unwrap_or_default();
+            let why = format!("its directory is being deleted as the data of the released volume {owner:?}");
+            let name = volume.metadata.name.as_deref().unwrap_or_default();
+            return Err(ApiError::forbidden(trellis_model::Resource::PersistentVolume, name, why));
+        }
+    }
+    Ok(())
 }

@@ -62,7 +62,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(volume::ClaimController::default()),
         Box::new(volume::VolumeController),
         Box::new(volume::EphemeralVolumeController),
-        Box::new(volume::DefaultClassController),
+        Box::new(volume::DefaultClassController::default()),
         Box::new(priority_class::SystemPriorityController),
         Box::new(disruption::DisruptionController),
         Box::new(quota::QuotaController),
@@ -82,7 +82,9 @@ pub type ConfigReader = Arc<dyn Fn(&Store) -> Config + Send + Sync>;
 /// The inputs that come from the store's system keyspace.
 pub fn inputs(store: &Store, config: ConfigReader) -> Vec<Box<dyn InputSource>> {
     let (for_nodes, for_gc, for_settings) = (store.clone(), store.clone(), store.clone());
+    let for_classes = store.clone();
     vec![
+        Box::new(Polled(move || volume::DefaultClassRecord::read(&for_classes))),
         Box::new(Polled(move || crate::settings::read(&for_settings))),
         Box::new(Polled(move || node::PodRanges::read(&for_nodes, config(&for_nodes).pod_ranges))),
         Box::new(Polled(move || gc::ServedSince::read(&for_gc))),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::Resource;
 use trellis_model::storage::claims_of;
@@ -11,7 +11,7 @@ use trellis_model::storage::claims_of;
 use super::pod::{PodInfo, PodKey};
 use super::{Decision, Scheduler, write};
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, WriteError, Written};
-use crate::storage::{FREE_VOLUMES, PODS_BY_CLAIM, Requirements};
+use crate::storage::{CLAIMS_BY_VOLUME, Host, PODS_BY_CLAIM, Requirements, VOLUMES_BY_DIRECTORY, VOLUMES_BY_OFFER};
 
 /// Decisions in one transaction.
 const BATCH: usize = 128;
@@ -91,8 +91,9 @@ impl Controller for SchedulerController {
             Watch::observed::<Node>(),
             Watch::observed::<Namespace>(),
             Watch::indexed(&PODS_BY_CLAIM),
-            Watch::indexed(&FREE_VOLUMES).optional(),
-            Watch::observed::<PersistentVolumeClaim>().optional(),
+            Watch::indexed(&VOLUMES_BY_OFFER).optional(),
+            Watch::indexed(&VOLUMES_BY_DIRECTORY).optional(),
+            Watch::indexed(&CLAIMS_BY_VOLUME).optional(),
             Watch::observed::<StorageClass>().optional(),
         ]
     }
@@ -195,8 +196,9 @@ impl SchedulerController {
     /// Binds a Pod and its claims in a transaction of their own: two such Pods may want the same claim or volume.
     fn submit_with_claims(&mut self, pod: &PodInfo, node: &str, cx: &mut Context<'_>) {
         let (write, event) = write::bind(pod, node, cx.now);
-        let labels = cx.cache.get::<Node>("", node).and_then(|node| node.object.metadata.labels.clone());
-        let mut plan = Plan::new(std::iter::once(write).chain(pod.volumes.writes(node, &labels.unwrap_or_default())));
+        let claim_writes = cx.cache.get::<Node>("", node).and_then(|node| pod.volumes.writes(Host::of(node)));
+        let Some(claim_writes) = claim_writes else { return self.scheduler.bind_failed(&pod.key, None) };
+        let mut plan = Plan::new(std::iter::once(write).chain(claim_writes));
         plan.events.push(event);
         self.start_batch(Batch::Bindings(vec![(pod.key.clone(), pod.item.revision)]), plan, cx);
     }

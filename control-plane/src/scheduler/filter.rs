@@ -7,6 +7,7 @@ use trellis_model::taints;
 
 use super::node::NodeInfo;
 use super::pod::PodInfo;
+use crate::storage::Host;
 
 /// Why a node was refused.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +66,8 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if pod.ports.iter().any(|port| node.ports.keys().any(|used| used.conflicts_with(port))) {
         return refuse(Reason::Ports);
     }
-    if let Some(why) = pod.volumes.refusal(&node.name, &offer.labels) {
+    let host = Host { name: &node.name, labels: &offer.labels, capabilities: offer.capabilities };
+    if let Some(why) = pod.volumes.refusal(host) {
         return refuse(Reason::Volume(why));
     }
     if node.pods + 1 > offer.max_pods {

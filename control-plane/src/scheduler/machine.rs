@@ -23,6 +23,7 @@ use super::rules::Labels;
 use super::score::{Score, score};
 use super::topology::{Nodes, Placement, Topology};
 use crate::reconcile::Item;
+use crate::storage::Rival;
 
 /// After nodes changed, how long until the conditions of waiting Pods are brought up to date:
 /// long enough for a burst of changes to count once.
@@ -409,11 +410,32 @@ impl Scheduler {
     }
 
     fn fits(&self, pod: &PodInfo, placement: &Placement<'_>, index: usize) -> bool {
+        if self.claim_holder(pod).is_some() {
+            return false;
+        }
         let node = self.seen_by(pod, index);
         filter::fits(pod, &node) && node.offer.as_ref().is_some_and(|offer| placement.refusal(&offer.labels).is_none())
     }
 
+    /// The Pod that has one of this Pod's ReadWriteOncePod claims. A candidate for preemption is not in its node's
+    /// account while it is being considered.
+    fn claim_holder<'a>(&self, pod: &'a PodInfo) -> Option<&'a Rival> {
+        pod.volumes.rivals().iter().find(|rival| match self.pods.get(&rival.pod).map(|entry| &entry.state) {
+            Some(State::Assumed(_, node) | State::Placed(node)) => {
+                self.node(node).is_some_and(|node| node.names.contains(&rival.pod))
+            }
+            _ => false,
+        })
+    }
+
     fn explain(&self, pod: &PodInfo) -> String {
+        if let Some(Rival { pod: (_, holder), claim }) = self.claim_holder(pod) {
+            let total = self.nodes.iter().filter(|node| node.offer.is_some()).count();
+            return format!(
+                "0/{total} nodes are available: persistentvolumeclaim {claim:?} has access mode ReadWriteOncePod and \
+                 is used by Pod {holder:?}."
+            );
+        }
         explain(pod, &self.placement(pod), (0..self.nodes.len()).map(|index| self.seen_by(pod, index)))
     }
 
@@ -517,7 +539,8 @@ impl Scheduler {
     fn unaccount(&mut self, node: &Arc<str>, pod: &PodInfo) {
         if let Some(i) = self.by_name.get(node).copied() {
             self.remove_from(i, pod);
-            self.widen_retry(if pod.rules.anti_affinity.is_empty() { Retry::WithRules } else { Retry::All });
+            let frees_other_nodes = !pod.rules.anti_affinity.is_empty() || !pod.volumes.rivals().is_empty();
+            self.widen_retry(if frees_other_nodes { Retry::All } else { Retry::WithRules });
             self.better.insert(node.clone());
             self.forget_if_empty(node);
         }

@@ -3,18 +3,45 @@
 //! A claim, its volume and the Pod that needs them are bound in one transaction, so no half-bound state exists.
 
 mod bind;
+mod matching;
 mod requirements;
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
-use trellis_model::storage::{IS_DEFAULT_CLASS, claims_of, volume_class};
+use trellis_model::capabilities::Capabilities;
+use trellis_model::storage::{self, BIND_COMPLETED, IS_DEFAULT_CLASS, claims_of, volume_class};
 
-pub use bind::{Unbound, bind, bound_claim};
-pub use requirements::Requirements;
+pub use bind::{bind, bound_claim, mark_bound, provision, reference};
+pub use matching::{Mismatch, Unbound};
+pub use requirements::{Requirements, Rival};
 
 use crate::reconcile::{Cache, Index, Item};
+
+const BETA_IS_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-class";
+
+/// What decides whether a node can have a volume.
+#[derive(Debug, Clone, Copy)]
+pub struct Host<'a> {
+    /// The Node's name.
+    pub name: &'a str,
+    /// Its labels.
+    pub labels: &'a BTreeMap<String, String>,
+    /// What its agent supports.
+    pub capabilities: Capabilities,
+}
+
+impl<'a> Host<'a> {
+    /// Reads a cached Node.
+    pub fn of(node: &'a Item<Node>) -> Self {
+        static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
+        let labels = node.object.metadata.labels.as_ref().unwrap_or(&NO_LABELS);
+        Self { name: node.name(), labels, capabilities: Capabilities::of_node(&node.object) }
+    }
+}
 
 /// A cached claim.
 pub type Claim = Arc<Item<PersistentVolumeClaim>>;
@@ -26,39 +53,67 @@ pub const PODS_BY_CLAIM: Index<Pod> = Index::new("claim", |pod| {
     claims_of(&pod.object).map(|(_, claim)| format!("{}/{claim}", pod.namespace())).collect()
 });
 
-/// Volumes that no claim is bound to: by `namespace/claim` if they are reserved for one, and otherwise by class.
-pub const FREE_VOLUMES: Index<PersistentVolume> = Index::new("free", |volume| {
+/// Volumes by the `namespace/claim` in their `claimRef`, and by class if they have none.
+pub const VOLUMES_BY_OFFER: Index<PersistentVolume> = Index::new("offer", |volume| {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     match volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
-        _ if volume.deleting() => Vec::new(),
         None => vec![volume_class(&volume.object).to_owned()],
-        Some(claim) if text(&claim.uid).is_empty() => vec![format!("{}/{}", text(&claim.namespace), text(&claim.name))],
-        Some(_) => Vec::new(),
+        Some(claim) => vec![format!("{}/{}", text(&claim.namespace), text(&claim.name))],
     }
 });
+
+/// Volumes by the provisioned directory that their data is in.
+pub const VOLUMES_BY_DIRECTORY: Index<PersistentVolume> =
+    Index::new("directory", |volume| storage::directory_name(&volume.object).into_iter().collect());
+
+/// Claims by `spec.volumeName`.
+pub const CLAIMS_BY_VOLUME: Index<PersistentVolumeClaim> =
+    Index::new("volume", |claim| storage::volume_name(&claim.object).map(str::to_owned).into_iter().collect());
 
 /// The Pods that refer to a claim.
 pub fn users<'a>(cache: &'a Cache, claim: &Claim) -> Vec<&'a Arc<Item<Pod>>> {
     cache.indexed(&PODS_BY_CLAIM, &format!("{}/{}", claim.namespace(), claim.name())).collect()
 }
 
-/// The volume that is bound to this claim, if both name each other.
+/// The volume of a `Bound` claim, if both name each other.
 pub fn volume_of<'a>(cache: &'a Cache, claim: &Claim) -> Option<&'a Volume> {
-    let volume = cache.get::<PersistentVolume>("", trellis_model::storage::volume_name(&claim.object)?)?;
-    let holder = volume.object.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref();
-    (holder == Some(claim.uid())).then_some(volume)
+    let volume = cache.get::<PersistentVolume>("", storage::volume_name(&claim.object)?)?;
+    let is_mutual = storage::claim_uid(&volume.object) == Some(claim.uid());
+    (is_mutual && storage::claim_phase(&claim.object) == "Bound").then_some(volume)
 }
 
-/// The name of the default class. Of several, the newest wins.
+/// The claim with the name and uid in the volume's `claimRef`.
+pub fn claim_of<'a>(cache: &'a Cache, volume: &PersistentVolume) -> Option<&'a Claim> {
+    let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    let claim = cache.get::<PersistentVolumeClaim>(reference.namespace.as_deref()?, reference.name.as_deref()?)?;
+    (storage::claim_uid(volume) == Some(claim.uid())).then_some(claim)
+}
+
+/// The other volumes that have the same provisioned directory.
+pub fn sharing_directory<'a>(cache: &'a Cache, volume: &'a Item<PersistentVolume>) -> impl Iterator<Item = &'a Volume> {
+    let directory = storage::directory_name(&volume.object).unwrap_or_default();
+    let others = cache.indexed(&VOLUMES_BY_DIRECTORY, &directory).filter(|other| other.name() != volume.name());
+    others.filter(|other| storage::share_directory(&volume.object, &other.object))
+}
+
+/// Whether the claim has had a volume, so that it never gets another.
+pub fn was_bound(claim: &PersistentVolumeClaim) -> bool {
+    let is_annotated = claim.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(BIND_COMPLETED));
+    is_annotated || ["Bound", "Lost"].contains(&storage::claim_phase(claim))
+}
+
+/// Whether the reclaim policy is `Delete`.
+pub fn has_delete_policy(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
+}
+
+/// The name of the default class. Of several, the newest wins, and then the first by name.
 pub fn default_class<'a>(classes: impl Iterator<Item = &'a StorageClass>) -> Option<String> {
     let is_default = |class: &&StorageClass| {
-        class
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|all| all.get(IS_DEFAULT_CLASS))
-            .is_some_and(|value| value == "true")
+        let annotation = |key| class.metadata.annotations.as_ref().and_then(|all| all.get(key));
+        [IS_DEFAULT_CLASS, BETA_IS_DEFAULT_CLASS].into_iter().filter_map(annotation).any(|value| value == "true")
     };
-    let newest = classes.filter(is_default).max_by_key(|class| class.metadata.creation_timestamp.as_ref().map(|t| t.0));
+    let created = |class: &StorageClass| class.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let newest = classes.filter(is_default).max_by_key(|class| (created(class), Reverse(class.metadata.name.clone())));
     newest?.metadata.name.clone()
 }

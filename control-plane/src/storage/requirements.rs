@@ -1,14 +1,15 @@
 //! What a Pod's claims require of its node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use trellis_model::capabilities::Capabilities;
 use trellis_model::node_affinity::selector_matches;
 use trellis_model::resources::is_finished;
-use trellis_model::storage::{claims_of, provisioned_on};
+use trellis_model::storage::{claims_of, provisioned_on, requested};
 
-use super::{Claim, Unbound, Volume, bind, users, volume_of};
-use crate::reconcile::builtin::node_of;
+use super::{Claim, Host, Unbound, Volume, bind, provision, users, volume_of, was_bound};
 use crate::reconcile::{Cache, Item, Write};
 
 /// A snapshot of a Pod's claims and their volumes. The default is that of a Pod without claims.
@@ -17,7 +18,18 @@ pub struct Requirements {
     /// Why no node will do.
     blocked: Option<String>,
     bound: Vec<(Claim, Volume)>,
+    /// Smallest first, so that each leaves the larger volumes to the next.
     unbound: Vec<Unbound>,
+    rivals: Vec<Rival>,
+}
+
+/// Another Pod that refers to one of the Pod's ReadWriteOncePod claims.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Rival {
+    /// Its namespace and name.
+    pub pod: (Arc<str>, Arc<str>),
+    /// The claim's name.
+    pub claim: String,
 }
 
 impl Requirements {
@@ -30,6 +42,7 @@ impl Requirements {
                 return Self { blocked: Some(format!("persistentvolumeclaim {name:?} {why}")), ..Self::default() };
             }
         }
+        out.unbound.sort_by_key(|unbound| requested(&unbound.claim.object));
         out
     }
 
@@ -41,14 +54,16 @@ impl Requirements {
         if ephemeral && claim.controller().is_none_or(|owner| owner.uid != pod.uid()) {
             return Err("was not created for this Pod".to_owned());
         }
-        if let Some(other) = exclusive_user(cache, claim).filter(|other| *other != pod.name()) {
-            return Err(format!("has access mode ReadWriteOncePod and is used by Pod {other:?}"));
-        }
+        self.rivals.extend(rivals(cache, pod, claim));
         if let Some(volume) = volume_of(cache, claim) {
             self.bound.push((claim.clone(), volume.clone()));
             return Ok(());
         }
         let unbound = Unbound::new(cache, claim);
+        if was_bound(&claim.object) {
+            let cause = unbound.mismatch.map(|mismatch| format!(": {mismatch}"));
+            return Err(format!("has lost its volume{}", cause.unwrap_or_default()));
+        }
         if unbound.candidates.is_empty() && unbound.provisioner.is_none() {
             return Err(format!("is not bound: {}", unbound.explain(cache)));
         }
@@ -64,37 +79,51 @@ impl Requirements {
         self.blocked.is_none() && self.bound.is_empty() && self.unbound.is_empty()
     }
 
-    /// Why the Pod cannot run on this node.
-    pub fn refusal(&self, node: &str, labels: &BTreeMap<String, String>) -> Option<String> {
-        self.choose(node, labels).err()
+    /// The Pod cannot run while one of these is on a node. The scheduler knows that, also of bindings in flight.
+    pub fn rivals(&self) -> &[Rival] {
+        &self.rivals
     }
 
-    /// What must commit together with the Pod's binding to a node that has no [`Requirements::refusal`].
-    pub fn writes(&self, node: &str, labels: &BTreeMap<String, String>) -> Vec<Write> {
+    /// Why the Pod cannot run on this node.
+    pub fn refusal(&self, host: Host<'_>) -> Option<String> {
+        self.choose(host).err()
+    }
+
+    /// What must commit together with the Pod's binding to a node; `None` if that has a [`Requirements::refusal`].
+    pub fn writes(&self, host: Host<'_>) -> Option<Vec<Write>> {
         let mut writes: Vec<Write> = self.bound.iter().map(|(claim, _)| claim.check()).collect();
-        for (unbound, chosen) in self.unbound.iter().zip(self.choose(node, labels).unwrap_or_default()) {
-            let existing = chosen.map(|volume| bind(&unbound.claim, volume));
-            writes.extend(existing.or_else(|| unbound.provision(node, labels)).into_iter().flatten());
+        for (unbound, chosen) in self.unbound.iter().zip(self.choose(host).ok()?) {
+            writes.extend(match chosen {
+                Some(volume) => bind(&unbound.claim, volume),
+                None => provision(&unbound.claim, &unbound.provisioner.as_ref()?.object, host.name),
+            });
         }
-        writes
+        Some(writes)
     }
 
     /// For each unbound claim an existing volume, or `None` to provision one.
-    fn choose(&self, node: &str, labels: &BTreeMap<String, String>) -> Result<Vec<Option<&Volume>>, String> {
+    fn choose(&self, host: Host<'_>) -> Result<Vec<Option<&Volume>>, String> {
         if let Some(why) = &self.blocked {
             return Err(format!("node(s) cannot run the Pod because {why}"));
         }
-        if let Some((claim, volume)) = self.bound.iter().find(|(_, volume)| !is_reachable(volume, node, labels)) {
-            let place =
-                provisioned_on(&volume.object).map(|node| format!(" (claim {:?} is on node {node})", claim.name()));
-            return Err(format!("node(s) didn't match PersistentVolume's node affinity{}", place.unwrap_or_default()));
+        for (claim, volume) in &self.bound {
+            if !is_reachable(volume, host) {
+                let place =
+                    provisioned_on(&volume.object).map(|node| format!(" (claim {:?} is on node {node})", claim.name()));
+                return Err(format!(
+                    "node(s) didn't match PersistentVolume's node affinity{}",
+                    place.unwrap_or_default()
+                ));
+            }
+            check_capabilities(volume, host)?;
         }
         let mut chosen: Vec<Option<&Volume>> = Vec::new();
         for unbound in &self.unbound {
             let is_free = |volume: &Volume| chosen.iter().flatten().all(|taken| taken.name() != volume.name());
-            let found = unbound.candidates.iter().find(|volume| is_free(volume) && is_reachable(volume, node, labels));
-            if found.is_none() && !unbound.can_provision(labels) {
-                return Err("node(s) didn't find available persistent volumes to bind".to_owned());
+            let found = unbound.candidates.iter().find(|volume| is_free(volume) && is_reachable(volume, host));
+            match found {
+                Some(volume) => check_capabilities(volume, host)?,
+                None => unbound.provisioning_refusal(host).map_or(Ok(()), Err)?,
             }
             chosen.push(found);
         }
@@ -102,16 +131,26 @@ impl Requirements {
     }
 }
 
-fn is_reachable(volume: &Volume, node: &str, labels: &BTreeMap<String, String>) -> bool {
+fn is_reachable(volume: &Volume, host: Host<'_>) -> bool {
     let required = volume.object.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
-    required.is_none_or(|selector| selector_matches(selector, node, labels))
+    required.is_none_or(|selector| selector_matches(selector, host.name, host.labels))
 }
 
-/// The one Pod that may use a ReadWriteOncePod claim: the one that is on a node, or else the oldest in the store.
-fn exclusive_user<'a>(cache: &'a Cache, claim: &Claim) -> Option<&'a str> {
-    let modes = claim.object.spec.as_ref()?.access_modes.as_ref()?;
-    modes.iter().find(|mode| *mode == "ReadWriteOncePod")?;
-    let active = users(cache, claim).into_iter().filter(|pod| !is_finished(&pod.object));
-    let created = |pod: &Item<Pod>| pod.object.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    Some(active.min_by_key(|pod| (node_of(pod).is_none(), created(pod)))?.name())
+fn check_capabilities(volume: &Volume, host: Host<'_>) -> Result<(), String> {
+    match host.capabilities.missing(Capabilities::required_by_volume(&volume.object)).next() {
+        Some(capability) => Err(format!("node(s) must be upgraded to support {capability}")),
+        None => Ok(()),
+    }
+}
+
+fn rivals(cache: &Cache, pod: &Item<Pod>, claim: &Claim) -> Vec<Rival> {
+    let mut modes = claim.object.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+    if !modes.any(|mode| mode == "ReadWriteOncePod") {
+        return Vec::new();
+    }
+    let others =
+        users(cache, claim).into_iter().filter(|other| other.name() != pod.name() && !is_finished(&other.object));
+    others
+        .map(|other| Rival { pod: (other.namespace().into(), other.name().into()), claim: claim.name().to_owned() })
+        .collect()
 }

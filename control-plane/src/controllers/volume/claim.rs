@@ -6,19 +6,23 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::Resource;
 use trellis_model::defaults::add_finalizer;
-use trellis_model::storage::{self as model, CLAIM_PROTECTION};
+use trellis_model::storage::{self as model, CLAIM_PROTECTION, deletion};
 
-use super::{COMPONENT, remove_finalizer};
+use super::{COMPONENT, expand, remove_finalizer};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Context, Controller, EventRecord, Index, ObjectKey, Plan, Watch, Write};
-use crate::storage::{self, Claim, FREE_VOLUMES, PODS_BY_CLAIM, Requirements, Unbound, Volume};
+use crate::reconcile::{Cache, Context, Controller, EventRecord, Index, Now, ObjectKey, Plan, Watch, Write};
+use crate::storage::{
+    self, CLAIMS_BY_VOLUME, Claim, Host, PODS_BY_CLAIM, Requirements, Unbound, VOLUMES_BY_DIRECTORY, VOLUMES_BY_OFFER,
+    Volume,
+};
 
 const UNBOUND: Index<PersistentVolumeClaim> =
-    Index::new("unbound", |claim| if phase(&claim.object) == "Bound" { Vec::new() } else { vec![String::new()] });
-
-fn phase(claim: &PersistentVolumeClaim) -> &str {
-    claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
-}
+    Index::new(
+        "unbound",
+        |claim| {
+            if model::claim_phase(&claim.object) == "Bound" { Vec::new() } else { vec![String::new()] }
+        },
+    );
 
 fn unbound_keys(cache: &Cache) -> Vec<ObjectKey> {
     cache.indexed(&UNBOUND, "").map(|claim| claim.key()).collect()
@@ -40,18 +44,20 @@ impl Controller for ClaimController {
         vec![
             Watch::primary::<PersistentVolumeClaim>(),
             Watch::indexed(&UNBOUND),
-            Watch::indexed(&FREE_VOLUMES),
+            Watch::indexed(&VOLUMES_BY_OFFER),
+            Watch::indexed(&VOLUMES_BY_DIRECTORY),
+            Watch::indexed(&CLAIMS_BY_VOLUME),
             Watch::indexed(&PODS_BY_CLAIM),
             Watch::mapped::<StorageClass>(|_, cache| unbound_keys(cache)),
             Watch::mapped::<Node>(|_, cache| unbound_keys(cache)),
             Watch::mapped::<PersistentVolume>(|volume, cache| {
-                match volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
-                    Some(claim) => {
-                        let (namespace, name) = (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
-                        vec![ObjectKey::new(Resource::PersistentVolumeClaim, namespace, name)]
-                    }
-                    None => unbound_keys(cache),
+                let mut keys: Vec<_> =
+                    cache.indexed(&CLAIMS_BY_VOLUME, volume.name()).map(|claim| claim.key()).collect();
+                match storage::claim_of(cache, &volume.object) {
+                    Some(claim) => keys.push(claim.key()),
+                    None => keys.extend(unbound_keys(cache)),
                 }
+                keys
             }),
             Watch::mapped::<Pod>(|pod, _| {
                 let key = |(_, name)| ObjectKey::new(Resource::PersistentVolumeClaim, pod.namespace(), name);
@@ -63,31 +69,21 @@ impl Controller for ClaimController {
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, reported) = (cx.cache, self.reported.remove(key));
         let Some(claim) = cache.by_key::<PersistentVolumeClaim>(key) else { return Plan::default() };
-        let mut new = claim.object.clone();
         if claim.deleting() {
-            // Only finalizers keep a Pod whose grace period is 0. In a foreground deletion, one waits for this claim.
-            let is_gone = |pod: &Pod| pod.metadata.deletion_grace_period_seconds == Some(0);
-            if storage::users(cache, claim).iter().all(|pod| node_of(pod).is_none() || is_gone(&pod.object)) {
-                remove_finalizer(&mut new.metadata, CLAIM_PROTECTION);
-            }
-            return Plan::new((new != claim.object).then(|| claim.update(new)));
+            return release(cache, claim);
         }
+        let mut new = claim.object.clone();
         add_finalizer(&mut new.metadata, CLAIM_PROTECTION);
         if let Some(volume) = storage::volume_of(cache, claim) {
-            return Plan::new(bound(claim, &new, volume));
-        }
-        if phase(&new) == "Bound" {
-            new.status.get_or_insert_default().phase = Some("Lost".to_owned());
-        } else if model::claim_class(&new).is_none() && model::volume_name(&new).is_none() {
-            // The claim is older than the default class.
-            let classes = cache.all::<StorageClass>().map(|class| &class.object);
-            new.spec.get_or_insert_default().storage_class_name = storage::default_class(classes);
+            return Plan::new(bound(claim, &new, volume, cx.now));
         }
         if new != claim.object {
             return Plan::new([claim.update(new)]);
         }
-        let waiting = match bind(cache, claim) {
-            Ok(writes) => return Plan::new(writes),
+        let unbound = Unbound::new(cache, claim);
+        let outcome = if storage::was_bound(&new) { rebind(&unbound) } else { bind(cache, &unbound) };
+        let waiting = match outcome {
+            Ok(plan) => return plan,
             Err(event) => *event,
         };
         self.reported.insert(key.clone(), waiting.message.clone());
@@ -98,42 +94,115 @@ impl Controller for ClaimController {
     }
 }
 
-/// Mirrors the volume in the claim's status. A provisioned volume is a directory, so expanding it is only bookkeeping.
-fn bound(claim: &Claim, new: &PersistentVolumeClaim, volume: &Volume) -> Vec<Write> {
-    let (mut writes, mut offered) = (Vec::new(), volume.object.clone());
-    if model::provisioned_on(&offered).is_some() && model::requested(new) > model::capacity(&offered) {
-        let size = k8s_openapi::apimachinery::pkg::api::resource::Quantity(model::requested(new).to_string());
-        offered.spec.get_or_insert_default().capacity = Some([("storage".to_owned(), size)].into());
-        writes.push(volume.update(offered.clone()));
+/// Lets a terminating claim go once no Pod uses it.
+fn release(cache: &Cache, claim: &Claim) -> Plan {
+    // Only finalizers keep a Pod whose grace period is 0. In a foreground deletion, one waits for this claim.
+    let is_gone = |pod: &Pod| pod.metadata.deletion_grace_period_seconds == Some(0);
+    let mut new = claim.object.clone();
+    if storage::users(cache, claim).iter().all(|pod| node_of(pod).is_none() || is_gone(&pod.object)) {
+        remove_finalizer(&mut new.metadata, CLAIM_PROTECTION);
     }
-    let new = storage::bound_claim(new, &offered);
+    if new == claim.object {
+        return Plan::default();
+    }
+    let mut writes = vec![claim.update(new)];
+    // A volume that was provisioned a moment ago has no record of its claim yet.
+    let volume = storage::volume_of(cache, claim).filter(|volume| model::provisioned_on(&volume.object).is_some());
+    if let Some(volume) = volume.filter(|volume| !deletion::was_bound(&volume.object)) {
+        let mut recorded = volume.object.clone();
+        storage::mark_bound(&mut recorded);
+        writes.push(volume.update(recorded));
+    }
+    Plan::new(writes)
+}
+
+/// Expands the volume if necessary, and mirrors it in the claim's status.
+fn bound(claim: &Claim, new: &PersistentVolumeClaim, volume: &Volume, now: &Now) -> Vec<Write> {
+    let mut offered = expand::resized(new, &volume.object);
+    let reference = offered.spec.get_or_insert_default().claim_ref.get_or_insert_default();
+    if (reference.namespace.as_deref(), reference.name.as_deref()) != (Some(claim.namespace()), Some(claim.name())) {
+        *reference = storage::reference(claim);
+    }
+    let mut new = storage::bound_claim(new, &offered);
+    expand::set_conditions(&mut new, &offered, now.time());
+    let mut writes = Vec::new();
+    writes.extend((offered != volume.object).then(|| volume.update(offered)));
     writes.extend((new != claim.object).then(|| claim.update(new)));
     writes
 }
 
-/// The writes that bind the claim, or the Event that says why it waits.
-fn bind(cache: &Cache, claim: &Claim) -> Result<Vec<Write>, Box<EventRecord>> {
-    let event = |reason, message| {
-        EventRecord::new(Resource::PersistentVolumeClaim, &claim.object.metadata, COMPONENT, reason, message)
-    };
-    let unbound = Unbound::new(cache, claim);
-    match unbound.candidates.first() {
-        None if unbound.provisioner.is_none() => {
-            return Err(event("FailedBinding", unbound.explain(cache)).warning().into());
-        }
-        Some(volume) if !unbound.waits_for_pod => return Ok(storage::bind(claim, volume).into()),
-        _ => {}
+/// The plan that binds a claim, or the Event that says why it waits.
+type Outcome = Result<Plan, Box<EventRecord>>;
+
+fn event(claim: &Claim, reason: &'static str, message: String) -> EventRecord {
+    EventRecord::new(Resource::PersistentVolumeClaim, &claim.object.metadata, COMPONENT, reason, message)
+}
+
+/// A claim that has been bound takes only its own volume again, and is `Lost` without it.
+fn rebind(unbound: &Unbound) -> Outcome {
+    let claim = &unbound.claim;
+    if let Some(volume) = unbound.candidates.first().filter(|_| model::volume_name(&claim.object).is_some()) {
+        return Ok(Plan::new(storage::bind(claim, volume)));
     }
-    // A Pod with `spec.nodeName` in its manifest never passes through the scheduler.
-    for pod in storage::users(cache, claim) {
-        let Some(node) = node_of(pod).and_then(|name| cache.get::<Node>("", name)) else { continue };
-        let (needs, labels) = (Requirements::of(cache, pod), node.object.metadata.labels.clone().unwrap_or_default());
-        return match needs.refusal(node.name(), &labels) {
-            None => Ok(needs.writes(node.name(), &labels)),
-            Some(why) => Err(event("FailedBinding", format!("Pod {:?} is on node {}: {why}", pod.name(), node.name()))
-                .warning()
-                .into()),
+    let mut lost = claim.object.clone();
+    let status = lost.status.get_or_insert_default();
+    status.phase = Some("Lost".to_owned());
+    status.access_modes = None;
+    status.capacity = None;
+    if lost != claim.object {
+        return Ok(Plan::new([claim.update(lost)]));
+    }
+    let mismatch = unbound.mismatch.as_ref().filter(|_| model::volume_name(&claim.object).is_some());
+    let reason = if mismatch.is_some_and(|mismatch| mismatch.is_taken()) { "ClaimMisbound" } else { "ClaimLost" };
+    let cause = mismatch.map_or_else(
+        || format!("it has the annotation {} but no volumeName", model::BIND_COMPLETED),
+        ToString::to_string,
+    );
+    Err(event(claim, reason, format!("the claim has lost its volume: {cause}")).warning().into())
+}
+
+fn bind(cache: &Cache, unbound: &Unbound) -> Outcome {
+    let claim = &unbound.claim;
+    if let Some(volume) = unbound.candidates.first().filter(|_| !unbound.waits_for_pod) {
+        return Ok(Plan::new(storage::bind(claim, volume)));
+    }
+    // The claim is older than the default class.
+    if model::claim_class(&claim.object).is_none()
+        && model::volume_name(&claim.object).is_none()
+        && let Some(class) = storage::default_class(cache.all::<StorageClass>().map(|class| &class.object))
+    {
+        let mut new = claim.object.clone();
+        new.spec.get_or_insert_default().storage_class_name = Some(class);
+        return Ok(Plan::new([claim.update(new)]));
+    }
+    let failed = |message| Err(event(claim, "FailedBinding", message).warning().into());
+    let mismatch = unbound.mismatch.as_ref();
+    let mismatch = mismatch.map(|mismatch| event(claim, mismatch.event_reason(), mismatch.to_string()).warning());
+    if unbound.candidates.is_empty() && unbound.provisioner.is_none() {
+        return mismatch.map_or_else(|| failed(unbound.explain(cache)), |event| Err(event.into()));
+    }
+    if let Some((name, class)) = unbound.selected_node().zip(unbound.provisioner.as_ref()) {
+        let Some(node) = cache.get::<Node>("", name) else {
+            return failed(format!("node {name} in the annotation {} does not exist", model::SELECTED_NODE));
+        };
+        return match unbound.provisioning_refusal(Host::of(node)) {
+            None => Ok(Plan::new(storage::provision(claim, &class.object, name))),
+            Some(why) => failed(format!("cannot provision a volume on node {name}: {why}")),
         };
     }
-    Err(event("WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned()).into())
+    // A Pod with `spec.nodeName` in its manifest never passes through the scheduler.
+    let users = storage::users(cache, claim);
+    for pod in &users {
+        let Some(node) = node_of(pod).and_then(|name| cache.get::<Node>("", name)) else { continue };
+        let (needs, host) = (Requirements::of(cache, pod), Host::of(node));
+        return match needs.refusal(host) {
+            None => Ok(Plan::new(needs.writes(host).unwrap_or_default())),
+            Some(why) => failed(format!("Pod {:?} is on node {}: {why}", pod.name(), node.name())),
+        };
+    }
+    let waiting = match users.first() {
+        Some(pod) => event(claim, "WaitForPodScheduled", format!("waiting for Pod {} to be scheduled", pod.name())),
+        None => event(claim, "WaitForFirstConsumer", "waiting for first consumer to be created before binding".into()),
+    };
+    Err(mismatch.unwrap_or(waiting).into())
 }

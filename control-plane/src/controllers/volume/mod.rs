@@ -3,12 +3,13 @@
 mod claim;
 mod default_class;
 mod ephemeral;
+mod expand;
 mod reclaim;
 #[cfg(test)]
 mod tests;
 
 pub use claim::ClaimController;
-pub use default_class::DefaultClassController;
+pub use default_class::{DefaultClassController, DefaultClassRecord};
 pub use ephemeral::EphemeralVolumeController;
 pub use reclaim::VolumeController;
 

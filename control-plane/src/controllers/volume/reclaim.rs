@@ -1,30 +1,54 @@
 //! Keeps the phase of each volume, and reclaims it when its claim is gone.
 //!
-//! ```text
-//! Available ─claim─> Bound ─claim deleted─> Released ─policy Delete: the agent deletes the directory─> removed
-//! ```
+//! Phase `Released` with policy `Delete` makes the node delete the data (see [`trellis_model::storage::deletion`]), so
+//! a provisioned volume whose data must stay is `Failed` instead, with the reason in its message.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use trellis_model::Resource;
+use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::defaults::add_finalizer;
-use trellis_model::storage::{self, DIRECTORY_DELETED, VOLUME_PROTECTION};
+use trellis_model::storage::deletion::{self, Step};
+use trellis_model::storage::{
+    self as model, BOUND_BY_CONTROLLER, DIRECTORY_DELETED, LOCAL_DIRECTORY, VOLUME_PROTECTION,
+};
 
-use super::remove_finalizer;
-use crate::reconcile::{Cache, Change, Context, Controller, Index, ObjectKey, Plan, Watch};
+use super::{COMPONENT, remove_finalizer};
+use crate::reconcile::{Cache, Change, Context, Controller, EventRecord, Index, ObjectKey, Plan, Watch};
+use crate::storage::{self, VOLUMES_BY_DIRECTORY, Volume};
 
 const BY_NODE: Index<PersistentVolume> =
-    Index::new("node", |volume| storage::provisioned_on(&volume.object).map(str::to_owned).into_iter().collect());
-const BY_CLAIM_UID: Index<PersistentVolume> = Index::new("claim-uid", |volume| {
-    volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.clone()).into_iter().collect()
-});
+    Index::new("node", |volume| model::provisioned_on(&volume.object).map(str::to_owned).into_iter().collect());
+const BY_CLAIM_UID: Index<PersistentVolume> =
+    Index::new("claim-uid", |volume| model::claim_uid(&volume.object).map(str::to_owned).into_iter().collect());
 
 /// See the module.
 #[derive(Debug)]
 pub struct VolumeController;
 
+/// What becomes of a volume.
+enum Verdict<'a> {
+    /// Free, or reserved for a claim that is yet to be bound.
+    Available,
+    /// The claim that it was reserved for has another volume.
+    Unbind,
+    Bound,
+    /// Its claim is gone, and its policy keeps the data.
+    Retain,
+    /// Its policy is `Delete`, but the data stays for this reason.
+    Refuse(String),
+    /// The object goes, and the data stays with this other volume.
+    LeaveTo(&'a Volume),
+    /// The node is to delete the data.
+    Order {
+        agent_announces: bool,
+    },
+    /// The data or its node is gone.
+    Remove,
+}
+
 impl Controller for VolumeController {
     fn name(&self) -> &'static str {
-        super::COMPONENT
+        COMPONENT
     }
 
     fn watches(&self) -> Vec<Watch> {
@@ -32,7 +56,11 @@ impl Controller for VolumeController {
             Watch::primary::<PersistentVolume>(),
             Watch::indexed(&BY_NODE),
             Watch::indexed(&BY_CLAIM_UID),
+            Watch::indexed(&VOLUMES_BY_DIRECTORY),
             Watch::observed::<Node>(),
+            Watch::mapped::<PersistentVolume>(|volume, cache| {
+                storage::sharing_directory(cache, volume).map(|other| other.key()).collect()
+            }),
             Watch::mapped::<PersistentVolumeClaim>(|claim, cache| {
                 cache.indexed(&BY_CLAIM_UID, claim.uid()).map(|volume| volume.key()).collect()
             }),
@@ -40,7 +68,9 @@ impl Controller for VolumeController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        if change.key.kind == Resource::Node && change.after::<Node>().is_none() {
+        let before = change.before::<Node>().map(|node| Capabilities::of_node(&node.object));
+        let after = change.after::<Node>().map(|node| Capabilities::of_node(&node.object));
+        if before != after {
             let cache = cx.cache;
             cache.indexed(&BY_NODE, &change.key.name).for_each(|volume| cx.enqueue(volume.key()));
         }
@@ -48,34 +78,139 @@ impl Controller for VolumeController {
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let Some(volume) = cx.cache.by_key::<PersistentVolume>(key) else { return Plan::default() };
-        let mut new = volume.object.clone();
-        let phase = phase(cx.cache, &new);
-        let status = new.status.get_or_insert_default();
-        if status.phase.as_deref() != Some(phase) {
-            status.phase = Some(phase.to_owned());
-            status.last_phase_transition_time = Some(cx.now.time());
+        // Only other finalizers hold it, and the decision to keep its data stands.
+        if deletion::is_gone(&volume.object) && model::volume_phase(&volume.object) == "Failed" {
+            return Plan::default();
         }
-        // Only provisioned volumes are deleted. The data of any other is retained, whatever its policy.
-        let node = storage::provisioned_on(&new).filter(|_| storage::awaits_deletion(&new));
-        let node_exists = node.is_some_and(|node| cx.cache.get::<Node>("", node).is_some());
-        let awaits_agent = node_exists && storage::directory_state(&new) != DIRECTORY_DELETED;
-        let reclaimed = node.is_some() && !awaits_agent;
+        let verdict = judge(cx.cache, volume);
+        let mut new = with_verdict(&volume.object, &verdict);
+        let phase_changed = model::volume_phase(&new) != model::volume_phase(&volume.object);
+        if phase_changed {
+            new.status.get_or_insert_default().last_phase_transition_time = Some(cx.now.time());
+        }
         if !volume.deleting() {
-            if reclaimed {
+            // An order is withdrawn first, so that the node cannot act on it while the object terminates.
+            let is_withdrawn = matches!(verdict, Verdict::LeaveTo(_)) && !phase_changed;
+            if is_withdrawn || matches!(verdict, Verdict::Remove) {
                 return Plan::new([volume.delete()]);
             }
             add_finalizer(&mut new.metadata, VOLUME_PROTECTION);
-        } else if phase != "Bound" && !awaits_agent {
+        } else if !matches!(verdict, Verdict::Bound | Verdict::Order { .. }) {
             remove_finalizer(&mut new.metadata, VOLUME_PROTECTION);
         }
-        Plan::new((new != volume.object).then(|| volume.update(new)))
+        if new == volume.object {
+            return Plan::default();
+        }
+        let failure = deletion::note(&new).filter(|_| phase_changed && model::volume_phase(&new) == "Failed");
+        let event = failure.map(|note| {
+            EventRecord::new(
+                Resource::PersistentVolume,
+                &new.metadata,
+                COMPONENT,
+                "VolumeFailedDelete",
+                note.to_owned(),
+            )
+        });
+        let mut plan = Plan::new([volume.update(new)]);
+        plan.events.extend(event.map(EventRecord::warning));
+        if let Verdict::LeaveTo(other) = verdict {
+            // Otherwise two released volumes could each leave the data to the other.
+            plan.writes.push(other.check());
+        }
+        plan
     }
 }
 
-fn phase(cache: &Cache, volume: &PersistentVolume) -> &'static str {
-    let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-    let Some(uid) = reference.uid.filter(|uid| !uid.is_empty()) else { return "Available" };
-    let claim = cache
-        .get::<PersistentVolumeClaim>(&reference.namespace.unwrap_or_default(), &reference.name.unwrap_or_default());
-    if claim.is_some_and(|claim| claim.uid() == uid) { "Bound" } else { "Released" }
+fn judge<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
+    let object = &volume.object;
+    if model::claim_uid(object).is_none() {
+        return Verdict::Available;
+    }
+    let Some(claim) = storage::claim_of(cache, object) else { return judge_released(cache, volume) };
+    match model::volume_name(&claim.object) {
+        Some(name) if name != volume.name() => Verdict::Unbind,
+        Some(_) if model::claim_phase(&claim.object) == "Bound" => Verdict::Bound,
+        _ => Verdict::Available,
+    }
+}
+
+/// Only provisioned volumes are deleted. The data of any other is retained, whatever its policy.
+fn judge_released<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
+    let object = &volume.object;
+    let Some(node_name) = model::provisioned_on(object).filter(|_| storage::has_delete_policy(object)) else {
+        return Verdict::Retain;
+    };
+    if model::directory_state(object) == DIRECTORY_DELETED {
+        return Verdict::Remove;
+    }
+    if !deletion::was_bound(object) {
+        return Verdict::Refuse(
+            "the data is retained, because the claim in claimRef did not release this volume".into(),
+        );
+    }
+    let Some(node) = cache.get::<Node>("", node_name) else { return Verdict::Remove };
+    let agent_announces = Capabilities::of_node(&node.object).contains(Capability::VolumePaths);
+    if deletion::has_begun(object) {
+        return Verdict::Order { agent_announces };
+    }
+    let mut others = storage::sharing_directory(cache, volume);
+    if let Some(other) = others.find(|other| deletion::keeps_data_of(&other.object, object)) {
+        return Verdict::LeaveTo(other);
+    }
+    let path = model::data_path(object).unwrap_or_default();
+    if !path.parent().is_some_and(|parent| parent.ends_with(LOCAL_DIRECTORY)) {
+        return Verdict::Refuse(format!(
+            "the data is retained, because {} is not a provisioned directory",
+            path.display()
+        ));
+    }
+    if !agent_announces && !model::has_own_directory(object) {
+        return Verdict::Refuse(format!("the data is deleted once node {node_name} has been upgraded"));
+    }
+    Verdict::Order { agent_announces }
+}
+
+fn with_verdict(volume: &PersistentVolume, verdict: &Verdict<'_>) -> PersistentVolume {
+    let mut new = volume.clone();
+    let (phase, note) = match verdict {
+        Verdict::Bound => {
+            storage::mark_bound(&mut new);
+            return new;
+        }
+        Verdict::Available | Verdict::Unbind => ("Available", None),
+        // The note also keeps the phase from being taken for that of release 9d31ef9, which wrote no record.
+        Verdict::Retain if !deletion::was_bound(volume) => {
+            ("Released", Some("the claim in claimRef was never bound to this volume".to_owned()))
+        }
+        Verdict::Retain | Verdict::Order { .. } | Verdict::Remove => ("Released", None),
+        Verdict::Refuse(why) => ("Failed", Some(why.clone())),
+        Verdict::LeaveTo(other) => {
+            ("Failed", Some(format!("the data is retained, because volume {} has the same directory", other.name())))
+        }
+    };
+    let status = new.status.get_or_insert_default();
+    status.phase = Some(phase.to_owned());
+    if model::provisioned_on(volume).is_some() {
+        status.message = deletion::message_with_note(volume, note.as_deref());
+    }
+    match verdict {
+        Verdict::Unbind => unbind(&mut new),
+        // An agent of release 9d31ef9 deletes without notice, so its order is final from the start.
+        Verdict::Order { agent_announces: false } if !deletion::has_begun(&new) => {
+            new = deletion::with_step(&new, Step::Begin);
+        }
+        _ => {}
+    }
+    new
+}
+
+/// A reservation that a user made keeps its name.
+fn unbind(volume: &mut PersistentVolume) {
+    let chosen_by_controller = volume.metadata.annotations.as_mut().and_then(|all| all.remove(BOUND_BY_CONTROLLER));
+    volume.metadata.annotations.take_if(|all| all.is_empty());
+    let reference = &mut volume.spec.get_or_insert_default().claim_ref;
+    match reference {
+        Some(reference) if chosen_by_controller.is_none() => reference.uid = None,
+        _ => *reference = None,
+    }
 }
