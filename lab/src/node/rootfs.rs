@@ -184,6 +184,9 @@ fn own_places(root: &Path) -> Result<()> {
         mknod(&dev.join(name), SFlag::S_IFCHR, Mode::from_bits_truncate(0o666), makedev(*major, *minor))
             .map_err(Error::errno(format!("make device {name}")))?;
     }
+    // For size-limited volumes. The agent creates the node of each loop device that it is given.
+    mknod(&dev.join("loop-control"), SFlag::S_IFCHR, Mode::from_bits_truncate(0o600), makedev(10, 237))
+        .map_err(Error::errno("make device loop-control"))?;
     fs_mount(
         "devpts",
         &dev.join("pts"),

@@ -273,12 +273,18 @@ impl Location {
         if let Some(image) = self.image() {
             image.mount()?;
             directory = image.data();
-            if self.path.symlink_metadata().is_err() {
-                let relative = directory.strip_prefix(&self.store.root).unwrap_or(&directory);
-                symlink(relative, &self.path).map_err(io_error("create", &self.path))?;
-            }
+            self.link_to(&image)?;
         }
         if directory.is_dir() { Ok(directory) } else { Err(StoreError::Missing(self.path.clone())) }
+    }
+
+    fn link_to(&self, image: &DiskImage) -> Result<(), StoreError> {
+        if self.path.symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        let data = image.data();
+        symlink(data.strip_prefix(&self.store.root).unwrap_or(&data), &self.path)
+            .map_err(io_error("create", &self.path))
     }
 
     fn image_paths(&self) -> Option<DiskImage> {
@@ -372,6 +378,7 @@ impl Staging {
         if target.path.symlink_metadata().is_ok() {
             rename(&target.path, &self.scratch.0.join("old"))?;
         }
+        target.link_to(&installed)?;
         Ok(self.scratch)
     }
 }

@@ -98,6 +98,8 @@ pub fn run(args: &Args) -> Result<(), CliError> {
 fn list_volumes(args: &Args) -> Result<(), CliError> {
     let directory = args.data_dir.join("node-agent").join(trellis_model::storage::LOCAL_DIRECTORY);
     let mut paths: Vec<PathBuf> = fs::read_dir(directory).into_iter().flatten().flatten().map(|e| e.path()).collect();
+    // The agent keeps images and mount points in hidden directories; each volume also has an entry of its own.
+    paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
     paths.sort();
     let lines: Vec<String> =
         paths.iter().map(|path| format!("  {}\n", output::escaped(&path.to_string_lossy()))).collect();
