@@ -5,6 +5,7 @@
 //! Nothing here passes or fails: the table says which aims were met.
 
 mod beside;
+mod data_checker;
 mod dns;
 mod etcd;
 mod failover;
@@ -70,6 +71,7 @@ const GROUPS: &[Group] = &[
     ("memory", memory::idle),
     // Before the loads, whose objects stay.
     ("memory-with-pods", memory::with_pods),
+    ("data-checker", data_checker::run),
     ("rest-api", rest::run),
     ("api-writes", writes::run),
     ("unary-writes", writes::unary),
