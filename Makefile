@@ -52,7 +52,7 @@ test-e2e: ## Run the end-to-end scenarios; SCENARIO=word selects those whose nam
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
-	@scripts/need test
+	@scripts/need test-long
 	@scripts/test e2e --long
 
 test-underlay: ## Run the Service, DNS, policy and tunnel scenarios across two subnets, then with /32 addresses

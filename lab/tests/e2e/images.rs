@@ -20,6 +20,14 @@ use crate::cluster::{Cluster, LIMIT, run};
 
 pub const NGINX: &str = "/usr/sbin/nginx";
 pub const REDIS: [&str; 2] = ["/usr/bin/redis-server", "/usr/bin/redis-cli"];
+pub const ETCD: [&str; 2] = ["/usr/bin/etcd", "/usr/bin/etcdctl"];
+const PYTHON: &str = "/usr/bin/python3";
+const PYTHON_PACKAGES: &str = "/usr/lib/python3/dist-packages";
+/// Patroni, and the client library for etcd that it only recommends.
+pub const PATRONI: [&str; 2] = ["/usr/lib/python3/dist-packages/patroni", "/usr/lib/python3/dist-packages/etcd"];
+/// What Patroni imports, if it is installed.
+const PATRONI_MODULES: [&str; 9] =
+    ["patroni", "etcd", "dateutil", "dns", "psutil", "psycopg2", "six.py", "urllib3", "yaml"];
 
 const NGINX_CONF: &str = "user nobody nogroup;
 pid /tmp/nginx.pid;
@@ -33,6 +41,20 @@ http {
 ";
 const NGINX_SITE: &str = "server { listen 80; location / { root /usr/share/nginx/html; } }\n";
 
+/// Does what the public image does: initializes an empty data directory, then serves as the user postgres.
+const START_POSTGRES: &str = r#"set -e
+mkdir -p "$PGDATA" /var/run/postgresql
+chown postgres "$PGDATA" /var/run/postgresql
+chmod 700 "$PGDATA"
+run="start-stop-daemon -S -c postgres:postgres -p /nonexistent -x"
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+    echo "$POSTGRES_PASSWORD" > /tmp/password
+    $run "$(readlink /usr/bin/initdb)" -- --pwfile=/tmp/password --no-locale --no-sync
+    echo 'host all all all scram-sha-256' >> "$PGDATA/pg_hba.conf"
+fi
+exec $run "$(readlink /usr/bin/postgres)" -- -c 'listen_addresses=*'
+"#;
+
 /// An image with busybox and all its applets, to which programs and files are added.
 pub struct Builder {
     name: String,
@@ -44,8 +66,7 @@ impl Builder {
     /// `name` is written as in a manifest, such as `busybox:1.37`. Without arguments, the image runs `sh`.
     pub fn new(name: &str) -> Self {
         let busybox = web::busybox().unwrap();
-        let name = if name.contains('/') { name.to_owned() } else { format!("docker.io/library/{name}") };
-        let mut this = Self { name, entries: BTreeMap::new() }.entry(Entry::program("bin/busybox", &busybox));
+        let mut this = Self::scratch(name).entry(Entry::program("bin/busybox", &busybox));
         for applet in run(Command::new(&busybox).arg("--list"), LIMIT).ok().lines().filter(|name| *name != "busybox") {
             this = this.entry(Entry::link(&format!("bin/{applet}"), "busybox"));
         }
@@ -56,6 +77,12 @@ impl Builder {
             .file("/etc/passwd", "root:x:0:0::/root:/bin/sh\nnobody:x:65534:65534::/:/bin/sh\n")
             .file("/etc/group", "root:x:0:\nnogroup:x:65534:\n")
             .command("sh")
+    }
+
+    /// An image without any file. A Pod must give it a command.
+    pub fn scratch(name: &str) -> Self {
+        let name = if name.contains('/') { name.to_owned() } else { format!("docker.io/library/{name}") };
+        Self { name, entries: BTreeMap::new() }
     }
 
     /// Adds or replaces an entry, and adds the folders above it.
@@ -100,6 +127,22 @@ impl Builder {
         self
     }
 
+    /// Copies a Python module or package of this machine, with the libraries of its extensions. A missing one is skipped.
+    fn python(self, path: &Path) -> Self {
+        let (name, whole) = (path.file_name().unwrap().to_str().unwrap(), path.to_str().unwrap());
+        if ["__pycache__", "test", "tests"].contains(&name) || name.starts_with("config-") {
+            return self;
+        }
+        if path.is_dir() {
+            return fs::read_dir(path).unwrap().fold(self, |image, child| image.python(&child.unwrap().path()));
+        }
+        match path.extension().and_then(|extension| extension.to_str()) {
+            Some("so") => self.program(whole),
+            _ if path.is_file() => self.entry(Entry::program(whole.trim_start_matches('/'), path)),
+            _ => self,
+        }
+    }
+
     /// Sets the shell words that run without arguments. As in the public images, a Pod's `args` replace them, or are
     /// appended if they begin with an option.
     pub fn command(self, words: &str) -> Self {
@@ -140,10 +183,63 @@ pub fn redis(name: &str) -> Builder {
     image.entry(Entry::folder("data", 0)).command("redis-server --protected-mode no --dir /data")
 }
 
+/// Like the public image, it has no shell.
+pub fn etcd(name: &str) -> Builder {
+    ETCD.into_iter().fold(Builder::scratch(name), Builder::program)
+}
+
+/// The newest installed server, such as /usr/lib/postgresql/15.
+pub fn installed_postgres() -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten().map(|entry| entry.path());
+    versions.filter(|version| version.join("bin/postgres").exists()).max()
+}
+
+pub fn postgres(name: &str, installed: &Path) -> Builder {
+    let (lib, version) = (installed.to_str().unwrap(), installed.file_name().unwrap().to_str().unwrap());
+    let mut image = Builder::new(name);
+    for program in ["postgres", "initdb", "psql", "pg_dump", "pg_isready"] {
+        let path = format!("{lib}/bin/{program}");
+        image = image.program(&path).entry(Entry::link(&format!("usr/bin/{program}"), &path));
+    }
+    for module in ["plpgsql", "dict_snowball"] {
+        image = image.program(&format!("{lib}/lib/{module}.so"));
+    }
+    image
+        .tree(&format!("/usr/share/postgresql/{version}"))
+        .entry(Entry::program("usr/share/zoneinfo/UTC", Path::new("/usr/share/zoneinfo/UTC")))
+        .file("/etc/passwd", "root:x:0:0::/root:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")
+        .file("/etc/group", "root:x:0:\npostgres:x:999:\n")
+        .file("/start-postgres", START_POSTGRES)
+        .command("sh /start-postgres")
+}
+
+/// PostgreSQL and Patroni, with the paths and the user of the Spilo image.
+pub fn spilo(name: &str, postgres_installation: &Path) -> Builder {
+    let mut image = postgres(name, postgres_installation).program(PYTHON);
+    let lib = postgres_installation.to_str().unwrap();
+    for program in ["pg_ctl", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump"] {
+        image = image.program(&format!("{lib}/bin/{program}"));
+    }
+    // /usr/bin/python3.11 has its library in /usr/lib/python3.11.
+    let python = fs::canonicalize(PYTHON).unwrap();
+    image = image.python(&Path::new("/usr/lib").join(python.file_name().unwrap()));
+    for module in PATRONI_MODULES {
+        image = image.python(&Path::new(PYTHON_PACKAGES).join(module));
+    }
+    if !lib.ends_with("/15") {
+        image = image.entry(Entry::link("usr/lib/postgresql/15", lib));
+    }
+    image
+        .program(&format!("{lib}/lib/libpqwalreceiver.so"))
+        .entry(Entry::text("usr/local/bin/patroni", 0o755, "#!/bin/sh\nexec python3 -m patroni \"$@\"\n"))
+        .file("/etc/passwd", "root:x:0:0::/root:/bin/sh\npostgres:x:101:103::/tmp:/bin/sh\n")
+        .file("/etc/group", "root:x:0:\npostgres:x:103:\n")
+}
+
 /// The reason to skip a scenario if one of these programs is not installed.
 pub fn missing(programs: &[&str]) -> Option<String> {
     let missing = programs.iter().find(|program| !Path::new(program).exists())?;
-    Some(format!("{missing} is not installed (make test installs it where it may)"))
+    Some(format!("{missing} is not installed (make test or make test-long installs it where it may)"))
 }
 
 /// Imports the images on every node.

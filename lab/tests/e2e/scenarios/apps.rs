@@ -1,12 +1,7 @@
 //! The StatefulSet and DaemonSet examples, driven through the CLI.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
-
 use serde_json::Value;
-use trellis_lab::{backend::Backend, wait, workload::image::Entry};
+use trellis_lab::{backend::Backend, wait};
 
 use crate::{
     cluster::{Cluster, LIMIT},
@@ -14,47 +9,8 @@ use crate::{
     images::{self, Builder},
 };
 
-/// Does what the public image does: initializes an empty data directory, then serves as the user postgres.
-const START_POSTGRES: &str = r#"set -e
-mkdir -p "$PGDATA" /var/run/postgresql
-chown postgres "$PGDATA" /var/run/postgresql
-chmod 700 "$PGDATA"
-run="start-stop-daemon -S -c postgres:postgres -p /nonexistent -x"
-if [ ! -s "$PGDATA/PG_VERSION" ]; then
-    echo "$POSTGRES_PASSWORD" > /tmp/password
-    $run "$(readlink /usr/bin/initdb)" -- --pwfile=/tmp/password --no-locale --no-sync
-    echo 'host all all all scram-sha-256' >> "$PGDATA/pg_hba.conf"
-fi
-exec $run "$(readlink /usr/bin/postgres)" -- -c 'listen_addresses=*'
-"#;
-
 fn example(name: &str) -> String {
     format!("{}/../examples/{name}", env!("CARGO_MANIFEST_DIR"))
-}
-
-/// The newest installed server, such as /usr/lib/postgresql/15.
-fn installed_postgres() -> Option<PathBuf> {
-    let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten().map(|entry| entry.path());
-    versions.filter(|version| version.join("bin/postgres").exists()).max()
-}
-
-fn postgres_image(installed: &Path) -> Builder {
-    let (lib, version) = (installed.to_str().unwrap(), installed.file_name().unwrap().to_str().unwrap());
-    let mut image = Builder::new("postgres:17");
-    for program in ["postgres", "initdb", "psql", "pg_dump", "pg_isready"] {
-        let path = format!("{lib}/bin/{program}");
-        image = image.program(&path).entry(Entry::link(&format!("usr/bin/{program}"), &path));
-    }
-    for module in ["plpgsql", "dict_snowball"] {
-        image = image.program(&format!("{lib}/lib/{module}.so"));
-    }
-    image
-        .tree(&format!("/usr/share/postgresql/{version}"))
-        .entry(Entry::program("usr/share/zoneinfo/UTC", Path::new("/usr/share/zoneinfo/UTC")))
-        .file("/etc/passwd", "root:x:0:0::/root:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")
-        .file("/etc/group", "root:x:0:\npostgres:x:999:\n")
-        .file("/start-postgres", START_POSTGRES)
-        .command("sh /start-postgres")
 }
 
 fn rollout(cluster: &Cluster, workload: &str) {
@@ -71,10 +27,10 @@ fn sql(cluster: &Cluster, statement: &str) -> String {
 }
 
 pub fn postgres(cluster: &mut Cluster) -> Outcome {
-    let Some(installed) = installed_postgres() else {
+    let Some(installed) = images::installed_postgres() else {
         return Outcome::Skipped("PostgreSQL is not installed (make test installs it where it may)".to_owned());
     };
-    images::import(cluster, &[postgres_image(&installed)]);
+    images::import(cluster, &[images::postgres("postgres:17", &installed)]);
     let applied = cluster.trellis(&["apply", "-f", &example("postgres")]);
     assert_eq!((applied.code, applied.stderr.as_str()), (0, ""));
     sql(cluster, "create table notes (text text primary key)");
