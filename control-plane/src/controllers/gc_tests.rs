@@ -85,7 +85,9 @@ fn an_object_whose_name_is_not_valid_for_an_event_is_reported_too() {
 fn a_system_namespace_is_not_collected() {
     let mut sim = cluster();
     let owner = ObjectKey::new(Resource::Namespace, "", "other");
-    let system = create(&mut sim, Resource::Namespace, "", "kube-system", &[&owner]);
+    let system = ObjectKey::new(Resource::Namespace, "", "default");
+    let reference = crate::reconcile::controller_ref(owner.kind, sim.get(&owner).unwrap().0.meta());
+    sim.edit(&system, |namespace| namespace.meta_mut().owner_references = Some(vec![reference]));
     terminate(&mut sim, &owner, false);
     sim.run();
     assert!(sim.get(&owner).is_none() && is_live(&sim, &system));

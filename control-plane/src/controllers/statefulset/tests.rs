@@ -416,7 +416,9 @@ fn a_broken_template_reaches_at_most_max_unavailable_pods_whenever_others_blip()
             sim.settle();
         }
         sim.run();
-        let expected = [&["v1", "v1", "v2", "v2"][..5 - limit], &["broken"; 2][..limit]].concat();
+        // An ordered set creates no Pod above a broken one.
+        let broken = if policy == "Parallel" { limit } else { 1 };
+        let expected = [&["v1", "v1", "v2", "v2"][..5 - limit], &["broken"; 2][..broken]].concat();
         assert_eq!(images(&sim), expected, "seed {seed}");
     }
 }
