@@ -19,6 +19,8 @@ pub mod cluster;
 pub mod demo;
 pub mod error;
 pub mod fault;
+#[cfg(test)]
+mod fixture_tests;
 pub mod http;
 pub mod layout;
 mod netlink;
