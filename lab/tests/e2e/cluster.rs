@@ -82,6 +82,11 @@ impl Cluster {
 
     /// Three members and `workers` workers, running the programs in `bin_dir` or else the current build.
     pub fn up_with(workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
+        Self::up_by(Path::new(EXE), workers, bin_dir)
+    }
+
+    /// The same, created by another build of `trellis-lab`.
+    pub fn up_by(lab_exe: &Path, workers: usize, bin_dir: Option<&Path>) -> Result<Self, String> {
         if !nix::unistd::geteuid().is_root() {
             return Err("SKIPPED: a lab needs root".to_owned());
         }
@@ -94,7 +99,23 @@ impl Cluster {
         let text = format!("control_planes = 3\nworkers = {workers}\ninsecure_registries = {plain:?}\n{more}\n");
         fs::write(&topology, text).map_err(|e| e.to_string())?;
         let bin_dir = bin_dir.into_iter().flat_map(|dir| [Path::new("--bin-dir"), dir]);
-        let ran = run(lab_command(&name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir), LIMIT * 3);
+        let ran = run(
+            lab_command_of(lab_exe, &name, folder.path()).arg("up").arg("-f").arg(&topology).args(bin_dir),
+            LIMIT * 3,
+        );
+        Self::opened(name, folder, &ran)
+    }
+
+    /// A lab of its own from `trellis-lab up ARGS`, with more environment variables.
+    pub fn up_named(suffix: &str, args: &[&str], env: &[(&str, &str)]) -> Result<Self, String> {
+        let name = format!("e2e{}{suffix}", std::process::id());
+        let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
+        let ran = run(lab_command(&name, folder.path()).arg("up").args(args).envs(env.iter().copied()), LIMIT * 5);
+        Self::opened(name, folder, &ran)
+    }
+
+    /// Opens the lab that `up` has made, or removes it if `up` failed.
+    fn opened(name: String, folder: tempfile::TempDir, ran: &Ran) -> Result<Self, String> {
         eprint!("{}", ran.stderr);
         let opened = Namespaces::open(&name, EXE.into()).map_err(|e| e.to_string());
         if ran.code != 0 {
@@ -343,7 +364,11 @@ impl Pod {
 
 /// `trellis-lab --name NAME`, with contexts in the folder.
 pub fn lab_command(name: &str, folder: &Path) -> Command {
-    let mut command = Command::new(EXE);
+    lab_command_of(Path::new(EXE), name, folder)
+}
+
+fn lab_command_of(lab_exe: &Path, name: &str, folder: &Path) -> Command {
+    let mut command = Command::new(lab_exe);
     command.env("TRELLIS_LAB_OFFLINE", "1");
     // The contexts of who runs the tests stay as they are.
     command.args(["--name", name]).env("TRELLIS_CONFIG", folder.join("contexts.json")).stdin(Stdio::null());

@@ -6,7 +6,10 @@ use std::{
     time::Instant,
 };
 
-use crate::{cluster::Cluster, scenarios};
+use crate::{
+    cluster::Cluster,
+    scenarios::{self, upgrade::Release},
+};
 
 /// How a scenario ended that did not fail.
 pub enum Outcome {
@@ -26,7 +29,8 @@ pub struct Scenario {
 pub fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let upgrade = args.iter().any(|a| a == "--upgrade");
-    let all = if upgrade { scenarios::UPGRADE.iter().collect() } else { scenarios::all() };
+    let all =
+        if upgrade { scenarios::UPGRADE.iter().map(|(_, scenario)| scenario).collect() } else { scenarios::all() };
     if args.iter().any(|a| a == "--list") {
         for scenario in all {
             println!("{}: test", scenario.name);
@@ -49,15 +53,21 @@ pub fn main() -> ExitCode {
     }
     let begin = Instant::now();
     let passed = if upgrade {
-        let programs = scenarios::upgrade::programs();
-        let lab = || Cluster::up_with(1, Some(programs.as_ref().map_err(String::clone)?.path()));
-        chosen.chunks(1).map(|one| run_on(lab(), one)).sum()
+        let upgrades = scenarios::UPGRADE.iter().filter(|(_, scenario)| is_chosen(&scenario));
+        upgrades.map(|(release, scenario)| run_upgrade(*release, scenario)).sum()
     } else {
         run_on(Cluster::up(), &chosen)
     };
     eprintln!("all scenarios took {:.1} s", begin.elapsed().as_secs_f64());
     summary(passed, chosen.len() - passed, all.len() - chosen.len());
     if passed == chosen.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs a scenario on a lab of its own that starts on a release.
+fn run_upgrade(release: Release, scenario: &Scenario) -> usize {
+    let programs = release.programs();
+    let lab = programs.as_ref().map_err(String::clone).and_then(|programs| programs.lab());
+    run_on(lab, &[scenario])
 }
 
 /// Runs scenarios on one lab and takes it down. Returns how many passed or were skipped.

@@ -59,10 +59,7 @@ mod workloads;
 use crate::harness::Scenario;
 
 /// Selected by `--upgrade`, instead of [`all`].
-pub const UPGRADE: &[Scenario] = &[
-    Scenario { name: "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", body: upgrade::old_leader },
-    Scenario { name: "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", body: upgrade::new_leader },
-];
+pub use upgrade::SCENARIOS as UPGRADE;
 
 /// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
 const MODULES: &[(&[Scenario], &[Scenario])] = &[

@@ -1,4 +1,6 @@
-//! Rolling upgrades from the previous release. Each scenario has a lab of its own; `make test-upgrade` runs them.
+//! Rolling upgrades from each release. Each scenario has a lab of its own; `make test-upgrade` runs them.
+
+mod stateful;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,33 +23,81 @@ use trellis_lab::{
 
 use crate::{
     cluster::{Cluster, EXE, LIMIT, Pod, Ran, run},
-    harness::Outcome,
+    harness::{Outcome, Scenario},
 };
 
 const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
+/// The feature level of the current build.
+const LEVEL: u32 = 3;
 const WORKER: &str = "n4";
 /// Subdirectory of the lab's programs that has the current build.
 const NEW: &str = "new";
 
-/// The released programs, with the current ones in a subdirectory. Every node mounts this directory.
-pub fn programs() -> Result<TempDir, String> {
-    let old = std::env::var_os("TRELLIS_OLD_BIN_DIR").ok_or("TRELLIS_OLD_BIN_DIR is not set; use make test-upgrade")?;
-    let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
-    let both = [
-        (Programs::within(Path::new(&old)), dir.path().to_owned()),
-        (Programs::of(Path::new(EXE)), dir.path().join(NEW)),
-    ];
-    for (programs, to) in both {
-        programs.and_then(|programs| programs.gather(&to)).map_err(|e| e.to_string())?;
-        // The control plane does not run as root.
-        fs::set_permissions(&to, Permissions::from_mode(0o755)).map_err(|e| e.to_string())?;
+/// Each scenario, with the release that it starts from.
+pub const SCENARIOS: &[(Release, Scenario)] = &[
+    (Release::Level1, Scenario { name: "a_rolling_upgrade_with_an_old_leader_keeps_pods_running", body: old_leader }),
+    (Release::Level1, Scenario { name: "a_rolling_upgrade_with_a_new_leader_keeps_pods_running", body: new_leader }),
+    (
+        Release::Level2,
+        Scenario { name: "an_upgrade_from_level_2_with_an_old_leader_keeps_data", body: stateful::old_leader },
+    ),
+    (
+        Release::Level2,
+        Scenario { name: "an_upgrade_from_level_2_with_a_new_leader_keeps_data", body: stateful::new_leader },
+    ),
+];
+
+/// A release, by its feature level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Release {
+    /// Commit 07edae4.
+    Level1,
+    /// Commit 9d31ef9.
+    Level2,
+}
+
+/// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
+pub struct MixedPrograms {
+    dir: TempDir,
+    lab_exe: PathBuf,
+}
+
+impl Release {
+    /// The first release cannot make backups.
+    fn of(programs: &Path) -> Self {
+        let help = run(Command::new(programs.join("trellis")).args(["cluster", "backup", "--help"]), LIMIT);
+        if help.code == 0 { Self::Level2 } else { Self::Level1 }
     }
-    Ok(dir)
+
+    pub fn programs(self) -> Result<MixedPrograms, String> {
+        let list = std::env::var_os("TRELLIS_OLD_BIN_DIR");
+        let list = list.ok_or("TRELLIS_OLD_BIN_DIR is not set; use make test-upgrade")?;
+        let old = std::env::split_paths(&list).find(|programs| Self::of(programs) == self);
+        let old = old.ok_or_else(|| format!("SKIPPED: TRELLIS_OLD_BIN_DIR has no programs of release {self:?}"))?;
+        let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+        let both =
+            [(Programs::within(&old), dir.path().to_owned()), (Programs::of(Path::new(EXE)), dir.path().join(NEW))];
+        for (programs, to) in both {
+            programs.and_then(|programs| programs.gather(&to)).map_err(|e| e.to_string())?;
+            // The control plane does not run as root.
+            fs::set_permissions(&to, Permissions::from_mode(0o755)).map_err(|e| e.to_string())?;
+        }
+        // The first release's `trellis-lab` has no offline mode.
+        let lab_exe = if self == Self::Level1 { EXE.into() } else { old.join("trellis-lab") };
+        Ok(MixedPrograms { dir, lab_exe })
+    }
+}
+
+impl MixedPrograms {
+    /// Three members and a worker that run the release.
+    pub fn lab(&self) -> Result<Cluster, String> {
+        Cluster::up_by(&self.lab_exe, 1, Some(self.dir.path()))
+    }
 }
 
 /// The released version leads until its member is the last one, and the worker follows the control plane.
-pub fn old_leader(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster);
+fn old_leader(cluster: &mut Cluster) -> Outcome {
+    let mut upgrade = Upgrade::begin(cluster, 0);
     for node in ["n2", "n3"] {
         upgrade.node(node);
         upgrade.check_with_leader("n1");
@@ -72,13 +122,13 @@ pub fn old_leader(cluster: &mut Cluster) -> Outcome {
     upgrade.cluster.wait_ready("default", "app=host-port", 1);
     upgrade.check_with_leader("n2");
     upgrade.service_works_everywhere(&address);
-    upgrade.downgrade_is_refused("n3");
+    upgrade.downgrade_is_refused("n3", 1);
     Outcome::Passed
 }
 
 /// The worker goes first, and the new version leads while released members follow.
-pub fn new_leader(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster);
+fn new_leader(cluster: &mut Cluster) -> Outcome {
+    let mut upgrade = Upgrade::begin(cluster, 0);
     upgrade.node(WORKER);
     upgrade.check_with_leader("n1");
     for node in ["n1", "n2"] {
@@ -109,8 +159,9 @@ struct Upgrade<'a> {
 }
 
 impl<'a> Upgrade<'a> {
-    fn begin(cluster: &'a Cluster) -> Self {
-        assert_eq!(cluster.api.status().unwrap().feature_level, 0, "the lab must start on the released programs");
+    /// `level` is what the release reports; the first one reports none.
+    fn begin(cluster: &'a Cluster, level: u32) -> Self {
+        assert_eq!(cluster.api.status().unwrap().feature_level, level, "the lab must start on the released programs");
         cluster.import_web_image();
         cluster.trellis(&["create", "secret", "generic", "login", "--from-literal=password=from-the-release"]).ok();
         cluster.wait_all_nodes_ready();
@@ -137,7 +188,8 @@ impl<'a> Upgrade<'a> {
         self.upgraded.push(name);
         until("the new agent to report", || {
             let node = self.cluster.api.get("Node", "", name).map_err(|e| e.to_string())?.unwrap_or_default();
-            if node["status"]["declaredFeatures"].is_array() { Ok(()) } else { Err(node["status"].to_string()) }
+            let features = node["status"]["declaredFeatures"].to_string();
+            if features.contains("VolumeTransfer") { Ok(()) } else { Err(node["status"].to_string()) }
         });
         self.cluster.wait_all_nodes_ready();
     }
@@ -203,7 +255,7 @@ impl<'a> Upgrade<'a> {
         let refused = self.cli(&self.new_cli, Some(member), &["apply", "-f", &file]);
         assert!(refused.code != 0 && refused.stderr.contains("upgrade"), "{refused:?}");
         let api = trellis_lab::cluster::Api::open(&self.context_for(member)).unwrap();
-        let expected = MEMBERS.map(|name| Some(if self.upgraded.contains(&name) { 2 } else { 1 }));
+        let expected = MEMBERS.map(|name| Some(if self.upgraded.contains(&name) { LEVEL } else { 1 }));
         until("the members' feature levels", || {
             let status = api.status().map_err(|e| e.to_string())?;
             assert_eq!(status.feature_level, 1);
@@ -213,9 +265,9 @@ impl<'a> Upgrade<'a> {
     }
 
     fn wait_for_feature_level(&self) {
-        until("feature level 3", || {
+        until("the current feature level", || {
             let status = self.cluster.api.status().map_err(|e| e.to_string())?;
-            if status.feature_level == 3 { Ok(()) } else { Err(format!("{status:?}")) }
+            if status.feature_level == LEVEL { Ok(()) } else { Err(format!("{status:?}")) }
         });
     }
 
@@ -243,7 +295,7 @@ impl<'a> Upgrade<'a> {
         assert_eq!(self.processes(), self.processes, "a container was restarted");
     }
 
-    fn downgrade_is_refused(&self, member: &str) {
+    fn downgrade_is_refused(&self, member: &str, released_level: u32) {
         let lab = &self.cluster.lab;
         lab.stop_daemon(member, "control-plane").unwrap();
         let daemons = up::daemons_of(lab.topology().node(member).unwrap());
@@ -251,7 +303,8 @@ impl<'a> Upgrade<'a> {
         until("the released control plane to refuse the data", || {
             let log = fs::read_to_string(lab.log(member, "control-plane")).map_err(|e| e.to_string())?;
             let last = || log.lines().last().unwrap_or_default().to_owned();
-            if log.contains("member.json: format version 2 is newer than 1") { Ok(()) } else { Err(last()) }
+            let refusal = format!("member.json: format version {LEVEL} is newer than {released_level}");
+            if log.contains(&refusal) { Ok(()) } else { Err(last()) }
         });
     }
 
