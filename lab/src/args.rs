@@ -153,7 +153,10 @@ pub enum Command {
     #[command(subcommand)]
     Chaos(crate::chaos_command::Chaos),
     #[command(name = "chaos-client", hide = true)]
-    ChaosClient,
+    ChaosClient {
+        #[arg(long)]
+        faults: bool,
+    },
     /// Run benchmarks in a separate, offline lab, with etcd and podman for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {

@@ -28,6 +28,7 @@ pub mod scenario;
 mod timing;
 mod traffic;
 
+pub use faults::helper::serve as serve_faults;
 pub use report::{Report, Verdict};
 pub use runner::{Options, run};
 pub use timing::Timing;

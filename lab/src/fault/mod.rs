@@ -3,6 +3,7 @@
 
 pub mod delay_line;
 mod filter;
+pub(crate) mod isolation;
 mod netem;
 mod nft;
 pub mod ports;

@@ -31,6 +31,8 @@ pub(super) enum Family {
 pub(super) enum Hook<'a> {
     /// Of [`Family::Ipv4`].
     Input,
+    /// Of [`Family::Ipv4`].
+    Output,
     /// Of [`Family::Bridge`].
     Forward,
     /// Of [`Family::Netdev`], on this interface.
@@ -181,6 +183,7 @@ impl Table<'_> {
             let hook = |number| Attributes::default().number(1, number).number(2, 0);
             let hook = match chain.hook {
                 Hook::Input => hook(1),
+                Hook::Output => hook(3),
                 Hook::Forward => hook(2),
                 Hook::Ingress(interface) => hook(0).text(3, interface),
                 Hook::Egress(interface) => hook(1).text(3, interface),

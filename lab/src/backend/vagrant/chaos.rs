@@ -23,7 +23,7 @@ const COPY: &str = "/usr/local/lib/trellis-lab-chaos";
 impl Vagrant {
     fn client_program(&self, node: &str) -> Result<String> {
         let script = format!(
-            "for p in trellis-lab {COPY}; do if $p {CLIENT_SUBCOMMAND} --help >/dev/null 2>&1; then echo $p; break; fi; done"
+            "for p in trellis-lab {COPY}; do if $p {CLIENT_SUBCOMMAND} --faults --help >/dev/null 2>&1; then echo $p; break; fi; done"
         );
         let found = self.as_root(node, &script)?;
         if !found.trim().is_empty() {

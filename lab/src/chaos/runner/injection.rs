@@ -13,40 +13,67 @@ use crate::{
     chaos::{
         checks::convergence,
         clock::Seconds,
-        faults::{self, FaultRecord},
+        faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof, host},
         impact,
         observer::leader_of,
-        plan::{self, Selector, Step, View},
+        plan::{self, Answers, Selector, Step, Targets, View},
         report::printable,
-        scenario::{Action, Target},
+        scenario::{Action, Fault, Target},
     },
 };
 
 /// Undisturbed traffic before the first random fault.
 const LEAD_IN: Duration = Duration::from_secs(1);
+/// How long a fault may go on beyond its duration until its effect is seen.
+const EFFECT_LIMIT: Duration = Duration::from_secs(10);
+const TARGET_COMMAND_LIMIT: Duration = Duration::from_secs(10);
 
-/// A fault that is in effect.
-struct Active<'a> {
-    action: &'a Action,
+/// A fault from its start until its undoing is proven.
+struct Running<'a> {
+    fault: &'a Fault,
+    injector: Box<dyn Injector>,
     /// Its index in the runner's records.
     record: usize,
-    until: Seconds,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    Injecting,
+    InEffect { until: Seconds },
+    Undone,
+}
+
+/// Faults that may overlap. The cluster must converge between two batches.
+#[derive(Default)]
+struct Batch<'a>(Vec<Running<'a>>);
+
+impl<'a> Batch<'a> {
+    fn active(&self) -> impl Iterator<Item = &Running<'a>> {
+        self.0.iter().filter(|running| running.phase != Phase::Undone)
+    }
+}
+
+fn failure(fault: &Fault, why: String) -> Error {
+    Error::Format { what: fault.origin.clone(), why: printable(&why) }
 }
 
 impl<'a> Runner<'a> {
     pub(super) fn inject_all(&mut self) -> Result<()> {
         let scenario = self.scenario;
-        let steps = plan::steps(&scenario.faults, self.seed);
+        let steps = plan::steps(&scenario.faults, self.seed, true);
         let (timed, random) = steps.split_at(steps.iter().filter(|step| step.at.is_some()).count());
         let mut selector = Selector::default();
         self.clock.start();
         self.data.mark_first_fault();
         if timed.is_empty() {
-            self.sleep_until(stretched(LEAD_IN).as_secs_f64())?;
+            self.sleep_until(stretched(LEAD_IN).as_secs_f64(), &mut Batch::default())?;
         }
-        for batch in [timed].into_iter().filter(|timed| !timed.is_empty()).chain(random.chunks(1)) {
-            self.run_batch(batch, &mut selector, steps.len())?;
+        for overlapping in [timed].into_iter().filter(|timed| !timed.is_empty()).chain(random.chunks(1)) {
+            let mut batch = self.run_batch(overlapping, &mut selector, steps.len())?;
             self.converge()?;
+            // Proving only now keeps the proofs out of the measured time until convergence.
+            (0..batch.0.len()).try_for_each(|index| self.require_proof(&mut batch, index))?;
             if !self.unconverged.is_empty() {
                 break;
             }
@@ -55,95 +82,286 @@ impl<'a> Runner<'a> {
     }
 
     /// Starts and ends faults in the order of their times, until none is left.
-    fn run_batch(&mut self, steps: &[Step<'a>], selector: &mut Selector, total: usize) -> Result<()> {
-        let (mut pending, mut active) = (steps.iter().peekable(), Vec::<Active<'a>>::new());
+    fn run_batch(&mut self, steps: &[Step<'a>], selector: &mut Selector, total: usize) -> Result<Batch<'a>> {
+        let (mut pending, mut batch) = (steps.iter().peekable(), Batch::default());
         // The planned times decide the order, so that a slow restart cannot make two faults overlap.
         let start_of = |step: &Step<'_>| step.at.map_or(0.0, |at| at.as_secs_f64());
-        let mut planned_ends: Vec<Seconds> = Vec::new();
+        let mut planned_ends: Vec<(usize, Seconds)> = Vec::new();
         loop {
-            let first_end = planned_ends.iter().copied().enumerate().min_by(|a, b| a.1.total_cmp(&b.1));
+            let first_end = planned_ends.iter().copied().min_by(|a, b| a.1.total_cmp(&b.1));
             if let Some(step) = pending.next_if(|step| first_end.is_none_or(|(_, end)| start_of(step) < end)) {
-                self.sleep_until(start_of(step))?;
-                active.push(self.begin(step, &active, selector, total)?);
-                planned_ends.push(start_of(step) + step.duration.as_secs_f64());
+                self.sleep_until(start_of(step), &mut batch)?;
+                planned_ends.push((batch.0.len(), start_of(step) + step.duration.as_secs_f64()));
+                self.begin(step, &mut batch, selector, total)?;
             } else if let Some((index, _)) = first_end {
-                planned_ends.remove(index);
-                let fault = active.remove(index);
-                self.sleep_until(fault.until)?;
-                self.end(&fault)?;
+                planned_ends.retain(|(other, _)| *other != index);
+                self.end(&mut batch, index)?;
             } else {
-                return Ok(());
+                return Ok(batch);
             }
         }
     }
 
-    fn begin(
-        &mut self,
+    /// The surroundings of the fault with this record.
+    fn context(&self, batch: &Batch<'a>, record: usize) -> Context<'_> {
+        let overlap = |other: &Running<'a>| Overlap {
+            action: &other.fault.action,
+            groups: self.faults[other.record].groups.clone(),
+        };
+        let others = batch.active().filter(|other| other.record != record).map(overlap).collect();
+        Context { lab: self.lab, api: &self.api, observed: &self.observed, others }
+    }
+
+    /// Refuses, before the first fault, one whose target matches nothing, such as a misspelled Pod.
+    pub(super) fn check_targets(&self) -> Result<()> {
+        let since = Instant::now();
+        self.wait("a leader", || {
+            self.observed.lock().status(since).and_then(leader_of).map(drop).ok_or("no leader".into())
+        })?;
+        for (entry, fault) in self.scenario.faults.iter().enumerate() {
+            let step = Step { fault, entry, at: None, duration: fault.duration.min, choice: self.seed, only: None };
+            // The application may still be electing the primary that a command asks for.
+            let has_command = fault.targets().any(|target| matches!(target, Target::Command(_)));
+            let limit = if has_command { self.scenario.converge_within } else { Duration::ZERO };
+            self.select(&step, &Batch::default(), &mut Selector::default(), limit)?;
+        }
+        Ok(())
+    }
+
+    /// Runs the fault's target commands.
+    fn ask_target_commands(&self, fault: &Fault) -> Result<Answers> {
+        let mut answers = Answers::new();
+        for target in fault.targets() {
+            if let Target::Command(target) = target {
+                let command = host::user_command(self.lab, target.command.words(), &fault.directory);
+                answers.insert(target.clone(), host::run(command, stretched(TARGET_COMMAND_LIMIT))?);
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Waits up to `limit` until every target matches. Also returns the leader.
+    fn select(
+        &self,
         step: &Step<'a>,
-        active: &[Active<'a>],
+        batch: &Batch<'a>,
         selector: &mut Selector,
-        total: usize,
-    ) -> Result<Active<'a>> {
-        let (action, topology) = (&step.fault.action, self.lab.topology());
-        let conflicting = active.iter().filter(|other| other.action.excludes(action));
-        let busy: Vec<String> = conflicting.flat_map(|other| self.faults[other.record].nodes.clone()).collect();
+        limit: Duration,
+    ) -> Result<(Targets, Option<String>)> {
+        let (fault, topology) = (step.fault, self.lab.topology());
+        let (mut busy, mut stopped) = (Vec::new(), Vec::new());
+        for other in batch.active() {
+            let record = &self.faults[other.record];
+            if other.fault.action.excludes(&fault.action) {
+                busy.extend(record.nodes.iter().chain(&record.pods).cloned());
+            }
+            if other.fault.action.stops_nodes() {
+                stopped.extend(record.nodes.iter().cloned());
+            }
+        }
         // While another fault is in effect, a status from before it may name a leader that is gone.
-        let by_role = step.fault.groups.iter().flatten().any(|t| matches!(t, Target::Leader | Target::Follower));
-        let since = if by_role && !active.is_empty() { Some(Instant::now()) } else { None };
-        let selected = self.poll(self.scenario.converge_within, || {
+        let by_role = fault.groups.iter().flatten().any(|target| matches!(target, Target::Leader | Target::Follower));
+        let since = (by_role && batch.active().next().is_some()).then(Instant::now);
+        let selected = self.poll(limit, || {
+            let answers = match self.ask_target_commands(fault) {
+                Ok(answers) => answers,
+                // Waiting does not help a program that cannot be started.
+                Err(error @ Error::Io { .. }) => return Ok(Err(error.to_string())),
+                Err(error) => return Err(error.to_string()),
+            };
             let observed = self.observed.lock();
             let leader = match since {
                 Some(since) => observed.status(since).and_then(leader_of),
                 None => observed.history.leaders.last().map(|leadership| leadership.node.as_str()),
             };
             let objects = &observed.history.objects;
-            let groups = selector.select(step, &View { topology, objects, leader, busy: &busy })?;
-            let mut record = FaultRecord::new(action, &groups, topology, leader);
-            if record.removes_nodes() {
-                record.impacts = impact::assess(objects, &record.impaired);
-            }
-            Ok((groups, record))
+            let view = View { topology, objects, leader, busy: &busy, stopped: &stopped, answers: &answers };
+            let targets = selector.select(step, &view).map_err(|error| error.to_string())?;
+            Ok(Ok((targets, leader.map(str::to_owned))))
         })?;
-        let (groups, mut record) = selected.map_err(|why| Error::Format { what: step.fault.origin.clone(), why })?;
-        let overlapping = active.iter().map(|other| &self.faults[other.record]).chain([&record]);
-        let removed: Vec<&String> = overlapping.filter(|f| f.removes_nodes()).flat_map(|f| &f.impaired).collect();
-        let members_left = topology.control_planes().filter(|node| !removed.contains(&&node.name)).count();
-        record.lost_quorum = members_left * 2 <= topology.control_planes().count();
-        let line =
-            format!("[{}/{total}] {} for {:.1} s", self.faults.len() + 1, record.label, step.duration.as_secs_f64());
-        self.progress.done(&line);
-        self.progress.now(&record.label);
-        record.start = self.clock.now();
-        self.faults.push(record);
-        faults::inject(self.lab, action, &groups)?;
-        if matches!(action, Action::Kill | Action::Wipe) {
-            groups.iter().flatten().for_each(|node| self.traffic.stop_client(node));
-            groups.iter().flatten().for_each(|node| self.data.stop_relay(node));
-        }
-        Ok(Active { action, record: self.faults.len() - 1, until: self.clock.now() + step.duration.as_secs_f64() })
+        selected.and_then(|selected| selected).map_err(|why| failure(fault, why))
     }
 
-    fn end(&mut self, fault: &Active<'_>) -> Result<()> {
-        let nodes = self.faults[fault.record].nodes.clone();
-        self.progress.now(&format!("undoing {}", self.faults[fault.record].label));
-        if *fault.action == Action::Wipe {
+    fn begin(&mut self, step: &Step<'a>, batch: &mut Batch<'a>, selector: &mut Selector, total: usize) -> Result<()> {
+        let (fault, index) = (step.fault, self.faults.len());
+        let (targets, leader) = self.select(step, batch, selector, self.scenario.converge_within)?;
+        let named = targets.describe(leader.as_deref());
+        let mut record = FaultRecord {
+            kind: fault.action.kind(),
+            label: format!("{} {named}", fault.action.kind()),
+            entry: step.entry,
+            nodes: targets.nodes(),
+            groups: targets.groups.clone(),
+            pods: targets.pods.iter().map(ToString::to_string).collect(),
+            hit_leader: leader.is_some_and(|leader| targets.nodes().contains(&leader)),
+            planned: step.duration.as_secs_f64(),
+            ..FaultRecord::default()
+        };
+        let mut injector = faults::injector(fault, targets);
+        let cx = self.context(batch, index);
+        injector.prepare(&cx).map_err(|error| failure(fault, error.to_string()))?;
+        injector.describe(&cx, &named, &mut record);
+        if record.removes_nodes() {
+            record.impacts = impact::assess(&self.observed.lock().history.objects, &record.impaired);
+        }
+        record.lost_quorum = self.loses_quorum(batch, &record);
+        let label = printable(&record.label);
+        self.progress.done(&format!("[{}/{total}] {label} for {:.1} s", index + 1, record.planned));
+        self.progress.now(&label);
+        record.start = self.clock.now();
+        self.faults.push(record);
+        let injected = injector.inject(&self.context(batch, index));
+        injected.map_err(|error| self.fail_injection(fault, index, error.to_string()))?;
+        batch.0.push(Running { fault, injector, record: index, phase: Phase::Injecting });
+        self.advance(batch, batch.0.len() - 1)
+    }
+
+    fn loses_quorum(&self, batch: &Batch<'a>, record: &FaultRecord) -> bool {
+        let topology = self.lab.topology();
+        let overlapping = batch.active().map(|other| &self.faults[other.record]).chain([record]);
+        let removed: Vec<&String> = overlapping.filter(|f| f.removes_nodes()).flat_map(|f| &f.impaired).collect();
+        let members_left = topology.control_planes().filter(|node| !removed.contains(&&node.name)).count();
+        members_left * 2 <= topology.control_planes().count()
+    }
+
+    fn fail_injection(&mut self, fault: &Fault, record: usize, why: String) -> Error {
+        let record = &mut self.faults[record];
+        let error = failure(fault, format!("{} did not take effect: {why}", record.label));
+        record.effect = Proof::Failed(why);
+        error
+    }
+
+    /// Continues an injection. When it is complete, the fault's duration starts.
+    fn advance(&mut self, batch: &mut Batch<'a>, index: usize) -> Result<()> {
+        let Running { fault, record, .. } = batch.0[index];
+        let overdue = self.clock.now() - self.faults[record].start > self.scenario.converge_within.as_secs_f64();
+        let cx = self.context(batch, record);
+        match batch.0[index].injector.advance(&cx) {
+            Ok(Progress::Done) => {}
+            Ok(Progress::Waiting(why)) if overdue => return Err(self.fail_injection(fault, record, why)),
+            Ok(Progress::Waiting(_)) => return Ok(()),
+            Err(error) => return Err(self.fail_injection(fault, record, error.to_string())),
+        }
+        if fault.action.cuts_power() {
+            for node in self.faults[record].nodes.clone() {
+                self.traffic.stop_client(&node);
+                self.data.stop_relay(&node);
+            }
+        }
+        batch.0[index].phase = Phase::InEffect { until: self.clock.now() + self.faults[record].planned };
+        Ok(())
+    }
+
+    /// Waits for the end of the fault's duration and for the proof of its effect, and undoes it.
+    fn end(&mut self, batch: &mut Batch<'a>, index: usize) -> Result<()> {
+        loop {
+            match batch.0[index].phase {
+                Phase::InEffect { until } => break self.sleep_until(until, batch)?,
+                _ => self.sleep_until(self.clock.now() + POLL_PERIOD.as_secs_f64(), batch)?,
+            }
+        }
+        self.require_proof(batch, index)?;
+        let Running { fault, record, .. } = batch.0[index];
+        let (nodes, label) = (self.faults[record].nodes.clone(), printable(&self.faults[record].label));
+        self.progress.now(&format!("undoing {label}"));
+        let cx = self.context(batch, record);
+        let injector = &mut batch.0[index].injector;
+        let undone = if fault.action == Action::Wipe {
             // Joining needs a leader, which the wipe may have removed.
-            let rejoin = || faults::undo(self.lab, fault.action, &nodes).map_err(|error| error.to_string());
-            self.wait("the wiped nodes to join", rejoin)?;
+            self.wait("the wiped nodes to join", || injector.undo(&cx).map_err(|error| error.to_string()))
         } else {
-            faults::undo(self.lab, fault.action, &nodes)?;
+            injector.undo(&cx)
+        };
+        if let Err(error) = undone {
+            self.faults[record].undone = Proof::Failed(error.to_string());
+            return Err(failure(fault, format!("cannot undo {label}: {error}")));
         }
-        self.faults[fault.record].end = Some(self.clock.now());
-        if matches!(fault.action, Action::Kill | Action::Wipe) {
-            nodes.iter().try_for_each(|node| self.traffic.start_client(node))?;
-            nodes.iter().try_for_each(|node| self.data.start_relay(node))?;
+        batch.0[index].phase = Phase::Undone;
+        self.faults[record].end = Some(self.clock.now());
+        if fault.action.cuts_power() {
+            for node in &nodes {
+                self.traffic.start_client(node)?;
+                self.data.start_relay(node)?;
+            }
         }
-        if *fault.action == Action::Wipe {
+        if fault.action == Action::Wipe {
             for node in &nodes {
                 self.wait("the import of images", || self.application.import_to(node).map_err(|e| e.to_string()))?;
             }
         }
         Ok(())
+    }
+
+    /// The proof that belongs to the fault's phase.
+    fn proof_of(&mut self, running: &Running<'a>) -> &mut Proof {
+        let record = &mut self.faults[running.record];
+        if running.phase == Phase::Undone { &mut record.undone } else { &mut record.effect }
+    }
+
+    /// Looks once for the proof that belongs to the fault's phase, unless there is one. Only a proof is recorded.
+    fn observe(&mut self, batch: &mut Batch<'a>, index: usize) -> Observation {
+        if let Proof::Proven(evidence) = self.proof_of(&batch.0[index]) {
+            return Observation::Seen(evidence.clone());
+        }
+        let cx = self.context(batch, batch.0[index].record);
+        let running = &mut batch.0[index];
+        let observed = match running.phase {
+            Phase::Undone => running.injector.prove_undone(&cx),
+            _ => running.injector.prove_effect(&cx),
+        };
+        let observed = observed.unwrap_or_else(|error| Observation::NotYet(error.to_string()));
+        if let Observation::Seen(evidence) = &observed {
+            *self.proof_of(running) = Proof::Proven(evidence.clone());
+        }
+        observed
+    }
+
+    /// Waits for the proof that belongs to the fault's phase. The test cannot go on without it.
+    fn require_proof(&mut self, batch: &mut Batch<'a>, index: usize) -> Result<()> {
+        let Running { fault, record, phase, .. } = batch.0[index];
+        let (limit, problem) = match phase {
+            Phase::Undone if self.unconverged.is_empty() => (self.scenario.converge_within, "was not undone"),
+            Phase::Undone => (Duration::ZERO, "was not undone"),
+            _ => (stretched(EFFECT_LIMIT), "did not take effect"),
+        };
+        let deadline = Instant::now() + limit;
+        let last = loop {
+            self.check_interrupt()?;
+            match self.observe(batch, index) {
+                Observation::Seen(_) => return Ok(()),
+                Observation::Masked(why) => {
+                    *self.proof_of(&batch.0[index]) = Proof::Masked(why);
+                    return Ok(());
+                }
+                Observation::NotYet(last) if Instant::now() >= deadline => break last,
+                Observation::NotYet(_) => thread::sleep(POLL_PERIOD),
+            }
+        };
+        // That the cluster did not repair a fault is a result of the test, which the convergence check reports.
+        if !self.unconverged.is_empty() && fault.action.is_repaired_by_cluster() {
+            return Ok(());
+        }
+        let error = failure(fault, format!("{} {problem}: {last}", self.faults[record].label));
+        *self.proof_of(&batch.0[index]) = Proof::Failed(last);
+        Err(error)
+    }
+
+    /// Uses the time until `at` for injections that are under way and for missing proofs, so that those delay no fault.
+    fn sleep_until(&mut self, at: Seconds, batch: &mut Batch<'a>) -> Result<()> {
+        loop {
+            for index in 0..batch.0.len() {
+                if batch.0[index].phase == Phase::Injecting {
+                    self.advance(batch, index)?;
+                } else if self.clock.now() < at {
+                    self.observe(batch, index);
+                }
+            }
+            self.check_interrupt()?;
+            match Duration::try_from_secs_f64(at - self.clock.now()) {
+                Ok(left) if !left.is_zero() => thread::sleep(left.min(POLL_PERIOD)),
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Waits until the cluster has converged and stayed so for the settle time, or fills in `unconverged`.
@@ -170,7 +388,6 @@ impl<'a> Runner<'a> {
             .poll(self.scenario.checks.iter().map(|check| check.max_outage).max().unwrap_or_default(), || {
                 self.traffic.all_pass()
             })?;
-        self.wait_for_writes()?;
         let first = self.faults.iter().find(|fault| fault.converged.is_none()).map_or(at, |fault| fault.start);
         let end = self.faults.iter().filter_map(|fault| fault.end).fold(0.0, f64::max);
         self.faults.iter_mut().for_each(|fault| fault.converged = fault.converged.or(Some(at)));
@@ -183,7 +400,7 @@ impl<'a> Runner<'a> {
             recent.filter(|sample| sample.error.is_some() && sample.node.is_none_or(healthy)).count()
         };
         self.progress.done(&format!("    converged {:.1} s after healing; failed requests: {failed}", at - end));
-        Ok(())
+        self.wait_for_writes()
     }
 
     /// Adds what the nodes still hold of deleted Pods to `unconverged`.
@@ -206,15 +423,5 @@ impl<'a> Runner<'a> {
         }
         self.unconverged = leaked;
         Ok(())
-    }
-
-    fn sleep_until(&self, at: Seconds) -> Result<()> {
-        loop {
-            self.check_interrupt()?;
-            match Duration::try_from_secs_f64(at - self.clock.now()) {
-                Ok(left) if !left.is_zero() => thread::sleep(left.min(POLL_PERIOD)),
-                _ => return Ok(()),
-            }
-        }
     }
 }

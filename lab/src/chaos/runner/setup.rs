@@ -12,8 +12,6 @@ use crate::{
         checks::{api_clients::ApiClients, convergence},
         data, faults,
         objects::text,
-        observer::leader_of,
-        plan::{Selector, Step, View},
         report::printable,
         scenario::Action,
     },
@@ -28,7 +26,7 @@ impl Runner<'_> {
         faults::heal_all(lab)?;
         for fault in &scenario.faults {
             let unsupported = |error: Error| Error::Format { what: fault.origin.clone(), why: error.to_string() };
-            faults::check_support(lab, &fault.action).map_err(unsupported)?;
+            faults::check_support(lab, fault).map_err(unsupported)?;
         }
         self.wait_for_nodes()?;
         if scenario.faults.iter().any(|fault| fault.action == Action::DiskFull) {
@@ -85,23 +83,6 @@ impl Runner<'_> {
             lab.add_disk(&node.name)?;
             up::restart(lab, lab.lab_layout(), &node.name)?;
             self.wait_for_nodes()?;
-        }
-        Ok(())
-    }
-
-    /// Refuses a fault whose target matches no node, such as a misspelled Pod.
-    fn check_targets(&self) -> Result<()> {
-        let since = Instant::now();
-        let leader = self.wait("a leader", || {
-            self.observed.lock().status(since).and_then(leader_of).map(str::to_owned).ok_or("no leader".to_owned())
-        })?;
-        let observed = self.observed.lock();
-        let objects = &observed.history.objects;
-        let view = View { topology: self.lab.topology(), objects, leader: Some(&leader), busy: &[] };
-        for fault in &self.scenario.faults {
-            let step = Step { fault, at: None, duration: fault.duration.min, choice: self.seed };
-            let selected = Selector::default().select(&step, &view);
-            selected.map_err(|why| Error::Format { what: fault.origin.clone(), why })?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The `[[fault]]` table.
 
-use std::time::Duration;
+use std::{ops::Range, path::PathBuf, time::Duration};
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -8,22 +8,28 @@ use toml::Spanned;
 use super::{
     DEFAULT_DURATION, DurationRange, MAX_FAULTS, Target,
     source::{Source, Time, time_or},
+    values::PodSelector,
 };
 use crate::{Error, Result, cluster::up::daemons_of, fault::state::parse_percent};
 
-/// A crashed daemon restarts by itself; this is the time until the test looks for convergence.
+/// For a fault that the cluster repairs by itself, this is the time until the test looks for convergence.
 const DEFAULT_CRASH_DURATION: Duration = Duration::from_secs(2);
+const MAX_PODS: usize = 32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
     pub action: Action,
-    /// Only a partition has more than one group.
+    /// The nodes. Only a partition has more than one group.
     pub groups: Vec<Vec<Target>>,
+    /// A fault has either nodes or Pods.
+    pub pods: Vec<Target>,
     pub except: Option<Target>,
     pub timing: Timing,
     pub duration: DurationRange,
     /// `FILE:LINE`, for errors.
     pub origin: String,
+    /// Where its commands run.
+    pub directory: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +55,13 @@ pub(crate) enum Action {
     Loss(u32),
     Delay(Duration),
     DiskFull,
+    KillPod,
+    KillContainer {
+        /// The Pod's first container if there is none.
+        container: Option<String>,
+    },
+    FreezePod,
+    PartitionPod,
 }
 
 impl Action {
@@ -63,15 +76,33 @@ impl Action {
             Self::Loss(_) => "loss",
             Self::Delay(_) => "delay",
             Self::DiskFull => "disk-full",
+            Self::KillPod => "kill-pod",
+            Self::KillContainer { .. } => "kill-container",
+            Self::FreezePod => "freeze-pod",
+            Self::PartitionPod => "partition-pod",
         }
     }
 
     /// Whether it acts on the node itself. A node can have only one such fault at a time.
     pub fn is_node_fault(&self) -> bool {
-        !matches!(self, Self::Partition { .. } | Self::Loss(_) | Self::Delay(_))
+        self.stops_nodes() || matches!(self, Self::Crash { .. } | Self::DiskFull)
     }
 
-    /// Whether the two cannot be in effect on one node at the same time.
+    /// Whether its nodes run nothing meanwhile.
+    pub fn stops_nodes(&self) -> bool {
+        self.cuts_power() || *self == Self::Pause
+    }
+
+    pub fn cuts_power(&self) -> bool {
+        matches!(self, Self::Kill | Self::Wipe)
+    }
+
+    /// Whether it has no undo, because it is the cluster that repairs it.
+    pub fn is_repaired_by_cluster(&self) -> bool {
+        matches!(self, Self::Crash { .. } | Self::KillPod | Self::KillContainer { .. })
+    }
+
+    /// Whether the two cannot be in effect on one node, or one Pod, at the same time.
     pub fn excludes(&self, other: &Self) -> bool {
         self.kind() == other.kind() || (self.is_node_fault() && other.is_node_fault())
     }
@@ -83,6 +114,11 @@ impl Fault {
             Timing::At(_) => 1,
             Timing::Random(count) => count,
         }
+    }
+
+    /// Every target, also the excepted one.
+    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+        self.groups.iter().flatten().chain(&self.pods).chain(&self.except)
     }
 }
 
@@ -97,6 +133,39 @@ enum Kind {
     Loss,
     Delay,
     DiskFull,
+    KillPod,
+    KillContainer,
+    FreezePod,
+    PartitionPod,
+}
+
+/// Which target fields a fault takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Nodes,
+    Pods,
+}
+
+impl Scope {
+    fn of(action: &Action) -> Self {
+        match action {
+            Action::KillPod | Action::KillContainer { .. } | Action::FreezePod | Action::PartitionPod => Self::Pods,
+            _ => Self::Nodes,
+        }
+    }
+
+    fn requirement(self) -> &'static str {
+        match self {
+            Self::Nodes => "needs exactly one of node, nodes and groups",
+            Self::Pods => "needs exactly one of pod and pods",
+        }
+    }
+}
+
+/// The value of one target field.
+enum Written {
+    Nodes(Vec<Vec<Target>>),
+    Pods(Vec<Target>),
 }
 
 #[derive(Deserialize)]
@@ -106,6 +175,8 @@ pub(super) struct FaultTable {
     node: Option<Spanned<Target>>,
     nodes: Option<Spanned<Vec<Target>>>,
     groups: Option<Spanned<Vec<Vec<Target>>>>,
+    pod: Option<Spanned<PodSelector>>,
+    pods: Option<Spanned<Vec<PodSelector>>>,
     except: Option<Spanned<Target>>,
     at: Option<Time>,
     count: Option<Spanned<u32>>,
@@ -114,19 +185,44 @@ pub(super) struct FaultTable {
     one_way: Option<Spanned<bool>>,
     percent: Option<Spanned<f64>>,
     delay: Option<Spanned<Time>>,
+    container: Option<Spanned<String>>,
+}
+
+impl FaultTable {
+    /// The target fields that are present.
+    fn targets(&self) -> Vec<(Written, Range<usize>)> {
+        fn field<T: Clone>(field: &Option<Spanned<T>>, read: fn(T) -> Written) -> Option<(Written, Range<usize>)> {
+            field.as_ref().map(|value| (read(value.get_ref().clone()), value.span()))
+        }
+        let fields = [
+            field(&self.node, |node| Written::Nodes(vec![vec![node]])),
+            field(&self.nodes, |nodes| Written::Nodes(vec![nodes])),
+            field(&self.groups, Written::Nodes),
+            field(&self.pod, |pod| Written::Pods(vec![pod.0])),
+            field(&self.pods, |pods| Written::Pods(pods.into_iter().map(|pod| pod.0).collect())),
+        ];
+        fields.into_iter().flatten().collect()
+    }
+}
+
+fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
+    field.as_ref().map(Spanned::span)
+}
+
+/// Whether it is an RFC 1123 label, as the names of containers and namespaces are.
+fn is_label(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=63).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
 impl Source<'_> {
     pub(super) fn fault(&self, spanned: &Spanned<FaultTable>) -> Result<Fault> {
         let table = spanned.get_ref();
         let action = self.action(spanned)?;
-        let (groups, span) = match (&table.node, &table.nodes, &table.groups) {
-            (Some(node), None, None) => (vec![vec![node.get_ref().clone()]], node.span()),
-            (None, Some(nodes), None) => (vec![nodes.get_ref().clone()], nodes.span()),
-            (None, None, Some(groups)) => (groups.get_ref().clone(), groups.span()),
-            _ => return Err(self.error(spanned.span(), "a fault needs exactly one of node, nodes and groups")),
+        let (groups, pods) = match self.targets(spanned, &action)? {
+            Written::Nodes(groups) => (groups, Vec::new()),
+            Written::Pods(pods) => (Vec::new(), pods),
         };
-        self.validate_groups(&action, &groups).map_err(|why| self.error(span, why))?;
         if let Some(except) = &table.except {
             self.validate_target(except.get_ref()).map_err(|why| self.error(except.span(), why))?;
         }
@@ -138,37 +234,75 @@ impl Source<'_> {
             }
             (None, count) => Timing::Random(count.as_ref().map_or(1, |count| *count.get_ref())),
         };
-        let default = if table.kind == Kind::Crash { DEFAULT_CRASH_DURATION } else { DEFAULT_DURATION };
+        let default = if action.is_repaired_by_cluster() { DEFAULT_CRASH_DURATION } else { DEFAULT_DURATION };
         Ok(Fault {
             action,
             groups,
+            pods,
             except: table.except.clone().map(Spanned::into_inner),
             timing,
             duration: table.duration.unwrap_or_else(|| DurationRange::exactly(time_or(None, default))),
             origin: self.origin(spanned.span()),
+            directory: self.directory().to_owned(),
         })
+    }
+
+    fn targets(&self, spanned: &Spanned<FaultTable>, action: &Action) -> Result<Written> {
+        let (scope, mut fields) = (Scope::of(action), spanned.get_ref().targets());
+        let misplaced = |span| self.error(span, format!("a {} fault {}", action.kind(), scope.requirement()));
+        let Some((written, span)) = fields.pop().filter(|_| fields.is_empty()) else {
+            return Err(misplaced(spanned.span()));
+        };
+        let valid = match (&written, scope) {
+            (Written::Nodes(_), Scope::Pods) | (Written::Pods(_), Scope::Nodes) => return Err(misplaced(span)),
+            (Written::Nodes(groups), _) => self.validate_groups(action, groups),
+            (Written::Pods(pods), _) if (1..=MAX_PODS).contains(&pods.len()) => {
+                pods.iter().try_for_each(|pod| self.validate_target(pod))
+            }
+            (Written::Pods(_), _) => Err(format!("a fault takes from 1 to {MAX_PODS} Pods")),
+        };
+        valid.map_err(|why| self.error(span, why))?;
+        Ok(written)
+    }
+
+    /// Refuses the fields of other kinds.
+    fn refuse_foreign_fields(&self, table: &FaultTable) -> Result<()> {
+        let specific: &[(&str, _, &[Kind], &str)] = &[
+            ("daemon", span(&table.daemon), &[Kind::Crash], "crash"),
+            ("groups", span(&table.groups), &[Kind::Partition], "partition"),
+            ("one_way", span(&table.one_way), &[Kind::Partition], "partition"),
+            ("percent", span(&table.percent), &[Kind::Loss], "loss"),
+            ("delay", span(&table.delay), &[Kind::Delay], "delay"),
+            ("container", span(&table.container), &[Kind::KillContainer], "kill-container"),
+        ];
+        for (field, span, kinds, names) in specific {
+            if let Some(span) = span.clone().filter(|_| !kinds.contains(&table.kind)) {
+                return Err(self.error(span, format!("`{field}` applies only to a {names} fault")));
+            }
+        }
+        Ok(())
     }
 
     fn action(&self, spanned: &Spanned<FaultTable>) -> Result<Action> {
         let table = spanned.get_ref();
-        let specific = [
-            ("daemon", table.daemon.as_ref().map(Spanned::span), Kind::Crash, "crash"),
-            ("groups", table.groups.as_ref().map(Spanned::span), Kind::Partition, "partition"),
-            ("one_way", table.one_way.as_ref().map(Spanned::span), Kind::Partition, "partition"),
-            ("percent", table.percent.as_ref().map(Spanned::span), Kind::Loss, "loss"),
-            ("delay", table.delay.as_ref().map(Spanned::span), Kind::Delay, "delay"),
-        ];
-        for (field, span, kind, name) in specific {
-            if let Some(span) = span.filter(|_| kind != table.kind) {
-                return Err(self.error(span, format!("`{field}` applies only to a {name} fault")));
-            }
-        }
+        self.refuse_foreign_fields(table)?;
         let missing = |field: &str| self.error(spanned.span(), format!("this fault needs `{field}`"));
         Ok(match table.kind {
             Kind::Kill => Action::Kill,
             Kind::Pause => Action::Pause,
             Kind::Wipe => Action::Wipe,
             Kind::DiskFull => Action::DiskFull,
+            Kind::KillPod => Action::KillPod,
+            Kind::FreezePod => Action::FreezePod,
+            Kind::PartitionPod => Action::PartitionPod,
+            Kind::KillContainer => {
+                if let Some(name) = table.container.as_ref().filter(|name| !is_label(name.get_ref())) {
+                    return Err(
+                        self.error(name.span(), "container must be 1 to 63 lowercase letters, digits and dashes")
+                    );
+                }
+                Action::KillContainer { container: table.container.clone().map(Spanned::into_inner) }
+            }
             Kind::Partition => Action::Partition { one_way: table.one_way.clone().is_some_and(Spanned::into_inner) },
             Kind::Crash => {
                 let daemon = table.daemon.as_ref().ok_or_else(|| missing("daemon"))?;
@@ -245,6 +379,9 @@ impl Source<'_> {
                 Ok(_) => Ok(()),
                 Err(error) => Err(format!("{error}; other targets are any, leader, follower, worker and pod:NAME")),
             },
+            Target::Command(command) if command.namespace.as_deref().is_some_and(|name| !is_label(name)) => {
+                Err("namespace must be 1 to 63 lowercase letters, digits and dashes".to_owned())
+            }
             Target::Follower if members == 1 => Err("the lab has no follower".to_owned()),
             Target::Worker if members == self.topology.nodes.len() => Err("the lab has no worker".to_owned()),
             _ => Ok(()),

@@ -21,7 +21,7 @@ pub use self::values::{Request, parse_duration};
 pub(crate) use self::{
     check::{Check, Probe},
     fault::{Action, Fault, Timing},
-    values::{DurationRange, Http, Target},
+    values::{DurationRange, Http, Target, TargetCommand},
 };
 use crate::{Error, Result, topology::Topology};
 
@@ -124,6 +124,8 @@ impl KillNodes {
             faults: vec![Fault {
                 action: Action::Kill,
                 groups: vec![vec![Target::Any]],
+                pods: Vec::new(),
+                directory: PathBuf::from("."),
                 except: None,
                 timing: Timing::Random(rounds),
                 duration: DurationRange::exactly(down),

@@ -3,9 +3,13 @@
 use std::{fmt, net::Ipv4Addr, time::Duration};
 
 use hyper::Uri;
-use serde::{Deserialize, Serialize};
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
+};
 
 const MAX_DURATION: Duration = Duration::from_secs(3600);
+const MAX_COMMAND_BYTES: usize = 16 << 10;
 
 /// Parses `250ms`, `1.5s` or `2m`, up to one hour.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -47,9 +51,54 @@ impl TryFrom<String> for DurationRange {
     }
 }
 
-/// Selects one node when a fault starts.
+/// A program and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(try_from = "String")]
+#[serde(try_from = "Vec<String>")]
+pub(crate) struct Argv(Vec<String>);
+
+impl Argv {
+    /// There is at least one.
+    pub fn words(&self) -> &[String] {
+        &self.0
+    }
+}
+
+impl TryFrom<Vec<String>> for Argv {
+    type Error = &'static str;
+
+    fn try_from(words: Vec<String>) -> Result<Self, Self::Error> {
+        if words.first().is_none_or(String::is_empty) {
+            return Err("the command is empty");
+        }
+        if words.iter().any(|word| word.contains('\0')) {
+            return Err("the command contains a NUL character");
+        }
+        if words.iter().map(|word| word.len() + 1).sum::<usize>() > MAX_COMMAND_BYTES {
+            return Err("the command exceeds the limit of 16 KiB");
+        }
+        Ok(Self(words))
+    }
+}
+
+impl fmt::Display for Argv {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const SHOWN: usize = 60;
+        let line = self.0.join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
+        write!(f, "{line:.SHOWN$}{}", if line.chars().count() > SHOWN { "..." } else { "" })
+    }
+}
+
+/// A command that prints the name or address of a Pod or node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TargetCommand {
+    pub command: Argv,
+    /// Of a Pod that is printed without one.
+    pub namespace: Option<String>,
+}
+
+/// Selects one node, or one Pod, when a fault starts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Any,
     Leader,
@@ -62,6 +111,46 @@ pub(crate) enum Target {
         namespace: String,
         selector: String,
     },
+    Command(TargetCommand),
+}
+
+/// The value of a `pod` field: a [`Target::Pod`], whose prefix is optional here, or a [`Target::Command`].
+#[derive(Clone, Debug)]
+pub(super) struct PodSelector(pub Target);
+
+/// Reads a string, or a table with a command.
+struct TargetVisitor {
+    /// The prefix that the string is read with.
+    prefix: &'static str,
+}
+
+impl<'de> Visitor<'de> for TargetVisitor {
+    type Value = Target;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string, or { command = [\"PROGRAM\", \"ARG\"] }")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Target, E> {
+        let rest = text.strip_prefix(self.prefix).unwrap_or(text);
+        Target::try_from(format!("{}{rest}", self.prefix)).map_err(E::custom)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Target, A::Error> {
+        TargetCommand::deserialize(MapAccessDeserializer::new(map)).map(Target::Command)
+    }
+}
+
+impl<'de> Deserialize<'de> for Target {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TargetVisitor { prefix: "" })
+    }
+}
+
+impl<'de> Deserialize<'de> for PodSelector {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TargetVisitor { prefix: "pod:" }).map(Self)
+    }
 }
 
 impl TryFrom<String> for Target {
@@ -100,6 +189,7 @@ impl fmt::Display for Target {
             Self::Worker => f.write_str("worker"),
             Self::Node(name) => f.write_str(name),
             Self::Pod { namespace, selector } => write!(f, "pod:{namespace}/{selector}"),
+            Self::Command(target) => write!(f, "`{}`", target.command),
         }
     }
 }

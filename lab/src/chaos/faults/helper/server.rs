@@ -1,0 +1,124 @@
+//! The helper's side of the conversation, and its record of what it must undo.
+
+use std::{
+    fs,
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    Reply, Request,
+    containers::{self, Containers},
+    echo,
+};
+use crate::{Error, Result, fault::isolation, netns};
+
+/// One file per pending [`Undo`], in case its helper is killed. A reboot ends these faults and empties the directory.
+const PENDING: &str = "/run/trellis-chaos";
+
+/// Reverses one change. It succeeds if the change was never made or its Pod is gone.
+#[derive(Serialize, Deserialize)]
+enum Undo {
+    Thaw(Containers),
+    Reconnect { pod_uid: String },
+}
+
+impl Undo {
+    fn run(&self) -> Result<()> {
+        match self {
+            Self::Thaw(containers) => containers.thaw(),
+            Self::Reconnect { pod_uid } => match containers::process_in_pod_network(pod_uid) {
+                Some(pid) => netns::inside(pid, isolation::reconnect),
+                None => Ok(()),
+            },
+        }
+    }
+}
+
+#[derive(Default)]
+struct Server {
+    pending: Vec<PathBuf>,
+}
+
+/// Runs the helper until stdin closes.
+pub fn serve() -> Result<()> {
+    let mut server = Server::default();
+    for line in io::stdin().lines().map_while(Result::ok) {
+        let invalid =
+            |error: serde_json::Error| Error::Format { what: "the request".to_owned(), why: error.to_string() };
+        let reply = match serde_json::from_str(&line).map_err(invalid).and_then(|request| server.handle(request)) {
+            Ok(value) => Reply::Done(value),
+            Err(error) => Reply::Failed(error.to_string()),
+        };
+        // If the reader is gone, stdin closes too.
+        let _ = writeln!(io::stdout(), "{}", json!(reply));
+    }
+    undo_all(server.pending.iter().rev())
+}
+
+impl Server {
+    fn handle(&mut self, request: Request) -> Result<Value> {
+        Ok(match request {
+            Request::Boot => json!(boot()?),
+            Request::Heal => {
+                let files = fs::read_dir(PENDING).into_iter().flatten().flatten();
+                undo_all(files.map(|file| file.path()))?;
+                Value::Null
+            }
+            Request::Echo { to, count, wait } => json!(echo::send(to, count, wait)?),
+            Request::Freeze(containers) => {
+                self.remember(&Undo::Thaw(containers.clone()))?;
+                containers.freeze()?;
+                json!(containers.count_frozen())
+            }
+            Request::CountFrozen(containers) => json!(containers.count_frozen()),
+            Request::Kill(containers) => json!(containers.kill()?),
+            Request::Isolate { pod_uid } => {
+                let pid = containers::process_in_pod_network(&pod_uid).ok_or_else(|| Error::Format {
+                    what: format!("Pod {pod_uid}"),
+                    why: "it has no process in a network namespace of its own".to_owned(),
+                })?;
+                self.remember(&Undo::Reconnect { pod_uid })?;
+                netns::inside(pid, isolation::isolate)?;
+                Value::Null
+            }
+        })
+    }
+
+    /// Call it before the change.
+    fn remember(&mut self, undo: &Undo) -> Result<()> {
+        let file = Path::new(PENDING).join(format!("{}-{}.json", std::process::id(), self.pending.len()));
+        let written = fs::create_dir_all(PENDING).and_then(|()| fs::write(&file, json!(undo).to_string()));
+        written.map_err(Error::io(file.display().to_string()))?;
+        self.pending.push(file);
+        Ok(())
+    }
+}
+
+/// One failure does not keep the other changes from being undone.
+fn undo_all(files: impl Iterator<Item = impl AsRef<Path>>) -> Result<()> {
+    let mut result = Ok(());
+    for file in files {
+        // Another helper may have undone it, or been killed before it wrote the file and made the change.
+        let undo = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice::<Undo>(&bytes).ok());
+        let undone = undo.map_or(Ok(()), |undo| undo.run());
+        if undone.is_ok() {
+            let _ = fs::remove_file(&file);
+        }
+        result = result.and(undone);
+    }
+    result
+}
+
+pub(crate) fn kernel_boot_id() -> Result<String> {
+    const PATH: &str = "/proc/sys/kernel/random/boot_id";
+    Ok(fs::read_to_string(PATH).map_err(Error::io(PATH))?.trim().to_owned())
+}
+
+/// The nodes of a namespace lab share a kernel, but each boot has its own init process.
+fn boot() -> Result<String> {
+    Ok(format!("{} {:?}", kernel_boot_id()?, crate::process::Process::of(1)))
+}

@@ -1,0 +1,198 @@
+//! Injects faults, undoes them, and proves both by observation.
+//!
+//! Each family of faults is one module that implements [`Injector`]. To add one, give it an [`Action`], an arm in
+//! [`injector`] and, if it can outlive a killed test, a step in [`heal_all`]. What must happen inside a node or a Pod
+//! is a request to the node's [`helper`].
+
+pub(crate) mod helper;
+pub(crate) mod host;
+mod network;
+mod node;
+mod pod;
+mod record;
+
+use std::collections::BTreeMap;
+
+pub(crate) use self::record::{FaultRecord, Proof};
+use super::{
+    clock::Shared,
+    observer::Observed,
+    plan::Targets,
+    scenario::{Action, Fault},
+};
+use crate::{
+    Result,
+    backend::{ChaosBackend, Power},
+    cluster::{Api, up},
+};
+
+/// One occurrence of a fault. The runner calls the methods in the order in which they are declared.
+pub(crate) trait Injector {
+    /// Fails, without disturbing the lab, if the lab cannot have this fault. Called before the test, without targets.
+    fn check_support(&self, _lab: &dyn ChaosBackend) -> Result<()> {
+        Ok(())
+    }
+
+    /// Does what takes time but has no effect yet, so that the fault's recorded start is accurate.
+    fn prepare(&mut self, _cx: &Context<'_>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Adjusts the record. By default its label is the kind and the `targets`, and no node is impaired.
+    fn describe(&self, _cx: &Context<'_>, _targets: &str, _record: &mut FaultRecord) {}
+
+    fn inject(&mut self, cx: &Context<'_>) -> Result<()>;
+
+    /// Continues an injection that takes time, without blocking. The fault's duration starts when it is done.
+    fn advance(&mut self, _cx: &Context<'_>) -> Result<Progress> {
+        Ok(Progress::Done)
+    }
+
+    /// Looks once for the fault's effect. The runner tries again after [`Observation::NotYet`] and after an error.
+    fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation>;
+
+    fn undo(&mut self, cx: &Context<'_>) -> Result<()>;
+
+    /// Like [`Injector::prove_effect`]. It may be called long after `undo`, and after other faults of its targets.
+    fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation>;
+}
+
+pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
+    let nodes = targets.nodes();
+    match &fault.action {
+        Action::Kill => Box::new(node::PowerCut::new(nodes)),
+        Action::Wipe => Box::new(node::Wipe::new(nodes)),
+        Action::Pause => Box::new(node::Pause::new(nodes)),
+        Action::Crash { daemon } => Box::new(node::Crash::new(nodes, daemon)),
+        Action::DiskFull => Box::new(node::DiskFull::new(nodes)),
+        Action::Partition { one_way } => Box::new(network::Partition { groups: targets.groups, one_way: *one_way }),
+        Action::Loss(share) => Box::new(network::Loss { nodes, share: *share }),
+        Action::Delay(by) => Box::new(network::Delay::new(nodes, *by)),
+        Action::KillPod => Box::new(pod::KillPod::new(targets.pods)),
+        Action::KillContainer { container } => Box::new(pod::KillContainer::new(targets.pods, container.clone())),
+        Action::FreezePod => Box::new(pod::Freeze::new(targets.pods)),
+        Action::PartitionPod => Box::new(pod::Partition::new(targets.pods)),
+    }
+}
+
+pub(crate) enum Progress {
+    Done,
+    /// What the injection is waiting for.
+    Waiting(String),
+}
+
+/// What one look at the lab showed. The text is the evidence, or what was seen instead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Observation {
+    Seen(String),
+    NotYet(String),
+    /// Another fault makes the observation impossible for now.
+    Masked(String),
+}
+
+impl Observation {
+    pub fn seen_if(seen: bool, text: String) -> Self {
+        if seen { Self::Seen(text) } else { Self::NotYet(text) }
+    }
+
+    /// Observes each item. The result is seen if all were, apart from masked ones, and masked if all were masked.
+    pub fn of_each<T>(items: impl IntoIterator<Item = T>, mut observe: impl FnMut(T) -> Result<Self>) -> Result<Self> {
+        let (mut texts, mut any_seen) = (Vec::new(), false);
+        for item in items {
+            match observe(item)? {
+                Self::NotYet(text) => return Ok(Self::NotYet(text)),
+                Self::Masked(text) => texts.push(text),
+                Self::Seen(text) => {
+                    any_seen = true;
+                    texts.push(text);
+                }
+            }
+        }
+        if texts.is_empty() {
+            return Ok(Self::NotYet("there is nothing to observe".to_owned()));
+        }
+        Ok(if any_seen { Self::Seen(texts.join("; ")) } else { Self::Masked(texts.join("; ")) })
+    }
+}
+
+pub(crate) struct Context<'a> {
+    pub lab: &'a dyn ChaosBackend,
+    pub api: &'a Api,
+    pub observed: &'a Shared<Observed>,
+    /// The other faults that are in effect.
+    pub others: Vec<Overlap<'a>>,
+}
+
+pub(crate) struct Overlap<'a> {
+    pub action: &'a Action,
+    pub groups: Vec<Vec<String>>,
+}
+
+impl Overlap<'_> {
+    fn hits(&self, node: &str) -> bool {
+        self.groups.iter().flatten().any(|own| own == node)
+    }
+}
+
+impl Context<'_> {
+    /// Whether no other fault keeps the node off or frozen.
+    pub fn is_running(&self, node: &str) -> bool {
+        !self.others.iter().any(|other| other.action.stops_nodes() && other.hits(node))
+    }
+
+    /// Makes an observation for which the node must be running.
+    pub fn observe_on(&self, node: &str, observe: impl FnOnce() -> Result<Observation>) -> Result<Observation> {
+        if self.is_running(node) {
+            return observe();
+        }
+        Ok(Observation::Masked(format!("another fault has stopped {node}")))
+    }
+}
+
+/// Fails, without disturbing the lab, if it cannot inject this fault.
+pub(crate) fn check_support(lab: &dyn ChaosBackend, fault: &Fault) -> Result<()> {
+    injector(fault, Targets::default()).check_support(lab)
+}
+
+/// Undoes every fault, whoever injected it. One failure does not keep the other nodes from being healed.
+pub(crate) fn heal_all(lab: &dyn ChaosBackend) -> Result<()> {
+    let mut healed = lab.heal();
+    let heal = |node: &str| {
+        match lab.power(node)? {
+            Power::Paused => lab.resume(node)?,
+            Power::On if lab.daemons_start_themselves() => {}
+            // For a running node this starts the daemons that are missing.
+            Power::On | Power::Off => up::restart(lab, lab.lab_layout(), node)?,
+        }
+        node::heal(lab, node)?;
+        helper::ask(lab, node, &helper::Request::Heal)
+    };
+    // A wiped node needs the control plane to rejoin, so it is tried again after the others.
+    let failed: Vec<_> = lab.topology().nodes.iter().filter(|node| heal(&node.name).is_err()).collect();
+    for node in failed {
+        healed = healed.and(heal(&node.name));
+    }
+    healed
+}
+
+/// Runs a script on a node and returns its output.
+pub(crate) fn shell(lab: &dyn ChaosBackend, node: &str, script: &str) -> Result<String> {
+    let output = lab.run(node, &["sh", "-ec", script], &BTreeMap::new())?;
+    up::succeeded(&format!("a command on {node}"), &output).map(|()| output.stdout)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::Observation::{self, Masked, NotYet, Seen};
+
+    #[test]
+    fn every_target_that_can_be_observed_must_show_the_effect() {
+        let all = |observations: &[Observation]| Observation::of_each(observations, |one| Ok(one.clone())).unwrap();
+        let (seen, masked, missing) = (Seen("a".into()), Masked("b".into()), NotYet("c".into()));
+        assert_eq!(all(&[seen.clone(), masked.clone()]), Seen("a; b".into()));
+        assert_eq!(all(&[seen, missing.clone()]), missing);
+        assert_eq!(all(std::slice::from_ref(&masked)), masked);
+        assert!(matches!(all(&[]), NotYet(_)));
+    }
+}
