@@ -15,6 +15,7 @@ use nix::{
     unistd::Pid,
 };
 
+use super::Progress;
 use crate::{
     Error, Result,
     backend::{ChaosBackend, Output},
@@ -39,6 +40,13 @@ pub(crate) fn user_command(lab: &dyn ChaosBackend, argv: &[String], directory: &
     command.args(&argv[1..]).current_dir(directory).env("PATH", path.unwrap_or(inherited));
     command.env("TRELLIS_CONFIG", std::path::absolute(&contexts).unwrap_or(contexts));
     command.env("TRELLIS_LAB", &lab.topology().name).env_remove("TRELLIS_CONTEXT");
+    command
+}
+
+/// The `trellis` program, addressing the lab.
+pub(super) fn trellis(lab: &dyn ChaosBackend, args: &[&str]) -> Command {
+    let mut command = user_command(lab, &[lab.cli().display().to_string()], Path::new("."));
+    command.args(args);
     command
 }
 
@@ -70,6 +78,14 @@ impl Job {
         let Some(status) = status else { return Ok(None) };
         self.exited = true;
         Ok(Some(Output { code: exit_code(status).into(), stdout: self.stdout.finish(), stderr: self.stderr.finish() }))
+    }
+
+    /// Fails if the program has failed.
+    pub fn progress(&mut self) -> Result<Progress> {
+        match self.poll()? {
+            Some(output) => self.check(output).map(|_| Progress::Done),
+            None => Ok(Progress::Waiting(format!("{} is still running: {}", self.what, self.last_line()))),
+        }
     }
 
     /// Waits for the program, whatever its exit code.

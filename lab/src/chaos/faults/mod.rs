@@ -4,11 +4,16 @@
 //! [`injector`] and, if it can outlive a killed test, a step in [`heal_all`]. What must happen inside a node or a Pod
 //! is a request to the node's [`helper`].
 
+mod clock;
+mod command;
 pub(crate) mod helper;
 pub(crate) mod host;
+mod journal;
 mod network;
 mod node;
+mod operations;
 mod pod;
+mod pressure;
 mod record;
 
 use std::collections::BTreeMap;
@@ -30,6 +35,11 @@ use crate::{
 pub(crate) trait Injector {
     /// Fails, without disturbing the lab, if the lab cannot have this fault. Called before the test, without targets.
     fn check_support(&self, _lab: &dyn ChaosBackend) -> Result<()> {
+        Ok(())
+    }
+
+    /// Fails if something that it names, other than a node or Pod, does not exist. Called before the first fault.
+    fn check_target(&self, _cx: &Context<'_>) -> Result<()> {
         Ok(())
     }
 
@@ -72,6 +82,12 @@ pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
         Action::KillContainer { container } => Box::new(pod::KillContainer::new(targets.pods, container.clone())),
         Action::FreezePod => Box::new(pod::Freeze::new(targets.pods)),
         Action::PartitionPod => Box::new(pod::Partition::new(targets.pods)),
+        Action::Pressure(load) => Box::new(pressure::Pressure::new(fault, *load, &targets)),
+        Action::Drain => Box::new(operations::Drain::new(nodes)),
+        Action::RestartNodes => Box::new(operations::RestartNode::new(nodes)),
+        Action::RestartWorkload(workload) => Box::new(operations::RestartWorkload::new(workload.clone())),
+        Action::Command(commands) => Box::new(command::CommandFault::new(commands, &fault.directory, &targets)),
+        Action::ClockJump { millis } => Box::new(clock::ClockJump::new(nodes, *millis)),
     }
 }
 
@@ -172,7 +188,13 @@ pub(crate) fn heal_all(lab: &dyn ChaosBackend) -> Result<()> {
     for node in failed {
         healed = healed.and(heal(&node.name));
     }
-    healed
+    healed.and(journal::heal(lab))
+}
+
+/// Whether the node runs on this machine's kernel, and so shares its clock, processors and memory.
+fn shares_kernel(lab: &dyn ChaosBackend, node: &str) -> Result<bool> {
+    let boot: String = helper::ask(lab, node, &helper::Request::Boot)?;
+    Ok(boot.starts_with(&helper::kernel_boot_id()?))
 }
 
 /// Runs a script on a node and returns its output.

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt, net::Ipv4Addr, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::Value;
+use trellis_proto::node_config::Role;
 
 use super::{
     objects::{self, Objects, PodState, items, text},
@@ -38,7 +39,7 @@ pub(crate) fn steps(faults: &[Fault], seed: u64, shuffle: bool) -> Vec<Step<'_>>
     let mut steps = Vec::new();
     for (entry, fault) in faults.iter().enumerate() {
         let at = if let Timing::At(at) = fault.timing { Some(at) } else { None };
-        for _ in 0..fault.count() {
+        for _ in 0..fault.rounds() {
             let duration = fault.duration.min + (fault.duration.max - fault.duration.min).mul_f64(rng.random());
             steps.push(Step { fault, entry, at, duration, choice: rng.random(), only: None });
         }
@@ -48,7 +49,14 @@ pub(crate) fn steps(faults: &[Fault], seed: u64, shuffle: bool) -> Vec<Step<'_>>
     if shuffle {
         steps[timed..].shuffle(&mut rng);
     }
-    steps
+    steps.into_iter().flat_map(in_turns).collect()
+}
+
+fn in_turns(step: Step<'_>) -> Vec<Step<'_>> {
+    match step.fault.turns() {
+        Some(nodes) => (0..nodes).map(|index| Step { only: Some(index), ..step }).collect(),
+        None => vec![step],
+    }
 }
 
 /// What a step acts on.
@@ -229,6 +237,7 @@ impl<'a> View<'a> {
         let is_eligible = |node: &&Node| {
             let has_daemon = match &fault.action {
                 Action::Crash { daemon } => daemons_of(node).iter().any(|spec| spec.name == *daemon),
+                Action::Drain => node.roles.contains(&Role::Worker),
                 _ => true,
             };
             let excepted = self.excepts(fault, |except| self.matches(except, node));

@@ -69,6 +69,13 @@ fn targets_follow_the_leader_and_pods() {
 }
 
 #[test]
+fn a_rolling_restart_takes_its_nodes_in_turn() {
+    let restart = |fields: &str| choose(&format!("kind = 'rolling-restart'\n{fields}"), "", 0).unwrap();
+    assert_eq!(restart(""), ["n1", "n2", "n3", "n4", "n5"]);
+    assert_eq!(restart("nodes = ['n4', 'leader']\ncount = 2"), ["n4", "n2", "n4", "n2"]);
+}
+
+#[test]
 fn a_pod_fault_takes_each_pod_once_but_never_a_client() {
     let freeze = |fields: &str| choose(&format!("kind = 'freeze-pod'\n{fields}"), "b", 0);
     let both = BTreeSet::from_iter(freeze("pod = 'app=web'\ncount = 2").unwrap());

@@ -123,7 +123,10 @@ impl<'a> Runner<'a> {
             // The application may still be electing the primary that a command asks for.
             let has_command = fault.targets().any(|target| matches!(target, Target::Command(_)));
             let limit = if has_command { self.scenario.converge_within } else { Duration::ZERO };
-            self.select(&step, &Batch::default(), &mut Selector::default(), limit)?;
+            let batch = Batch::default();
+            let (targets, _) = self.select(&step, &batch, &mut Selector::default(), limit)?;
+            let found = faults::injector(fault, targets).check_target(&self.context(&batch, 0));
+            found.map_err(|error| failure(fault, error.to_string()))?;
         }
         Ok(())
     }
@@ -388,6 +391,7 @@ impl<'a> Runner<'a> {
             .poll(self.scenario.checks.iter().map(|check| check.max_outage).max().unwrap_or_default(), || {
                 self.traffic.all_pass()
             })?;
+        self.wait_for_writes()?;
         let first = self.faults.iter().find(|fault| fault.converged.is_none()).map_or(at, |fault| fault.start);
         let end = self.faults.iter().filter_map(|fault| fault.end).fold(0.0, f64::max);
         self.faults.iter_mut().for_each(|fault| fault.converged = fault.converged.or(Some(at)));
@@ -400,7 +404,7 @@ impl<'a> Runner<'a> {
             recent.filter(|sample| sample.error.is_some() && sample.node.is_none_or(healthy)).count()
         };
         self.progress.done(&format!("    converged {:.1} s after healing; failed requests: {failed}", at - end));
-        self.wait_for_writes()
+        Ok(())
     }
 
     /// Adds what the nodes still hold of deleted Pods to `unconverged`.

@@ -1,20 +1,28 @@
 //! The `[[fault]]` table.
 
+mod action;
+mod fields;
+mod targets;
+
 use std::{ops::Range, path::PathBuf, time::Duration};
 
 use serde::Deserialize;
 use toml::Spanned;
 
+use self::targets::Written;
+pub(crate) use self::{
+    action::{Action, FaultCommands, Load},
+    targets::refuse_overlaps,
+};
 use super::{
     DEFAULT_DURATION, DurationRange, MAX_FAULTS, Target,
     source::{Source, Time, time_or},
-    values::PodSelector,
+    values::{Argv, PodSelector},
 };
-use crate::{Error, Result, cluster::up::daemons_of, fault::state::parse_percent};
+use crate::{Result, fault::state::parse_percent};
 
 /// For a fault that the cluster repairs by itself, this is the time until the test looks for convergence.
 const DEFAULT_CRASH_DURATION: Duration = Duration::from_secs(2);
-const MAX_PODS: usize = 32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
@@ -40,76 +48,18 @@ pub(crate) enum Timing {
     Random(u32),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Kill,
-    Pause,
-    Wipe,
-    Crash {
-        daemon: String,
-    },
-    Partition {
-        one_way: bool,
-    },
-    /// In hundredths of a percent.
-    Loss(u32),
-    Delay(Duration),
-    DiskFull,
-    KillPod,
-    KillContainer {
-        /// The Pod's first container if there is none.
-        container: Option<String>,
-    },
-    FreezePod,
-    PartitionPod,
-}
-
-impl Action {
-    /// The `kind` in scenario files and reports.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Kill => "kill",
-            Self::Pause => "pause",
-            Self::Wipe => "wipe",
-            Self::Crash { .. } => "crash",
-            Self::Partition { .. } => "partition",
-            Self::Loss(_) => "loss",
-            Self::Delay(_) => "delay",
-            Self::DiskFull => "disk-full",
-            Self::KillPod => "kill-pod",
-            Self::KillContainer { .. } => "kill-container",
-            Self::FreezePod => "freeze-pod",
-            Self::PartitionPod => "partition-pod",
-        }
-    }
-
-    /// Whether it acts on the node itself. A node can have only one such fault at a time.
-    pub fn is_node_fault(&self) -> bool {
-        self.stops_nodes() || matches!(self, Self::Crash { .. } | Self::DiskFull)
-    }
-
-    /// Whether its nodes run nothing meanwhile.
-    pub fn stops_nodes(&self) -> bool {
-        self.cuts_power() || *self == Self::Pause
-    }
-
-    pub fn cuts_power(&self) -> bool {
-        matches!(self, Self::Kill | Self::Wipe)
-    }
-
-    /// Whether it has no undo, because it is the cluster that repairs it.
-    pub fn is_repaired_by_cluster(&self) -> bool {
-        matches!(self, Self::Crash { .. } | Self::KillPod | Self::KillContainer { .. })
-    }
-
-    /// Whether the two cannot be in effect on one node, or one Pod, at the same time.
-    pub fn excludes(&self, other: &Self) -> bool {
-        self.kind() == other.kind() || (self.is_node_fault() && other.is_node_fault())
-    }
-}
-
 impl Fault {
+    /// The number of its steps.
     pub fn count(&self) -> u32 {
+        self.rounds().saturating_mul(self.turns().map_or(1, |nodes| u32::try_from(nodes).unwrap_or(u32::MAX)))
+    }
+
+    /// The number of its nodes, if it takes them one after the other.
+    pub fn turns(&self) -> Option<usize> {
+        (self.action == Action::RestartNodes).then(|| self.groups.iter().flatten().count())
+    }
+
+    pub fn rounds(&self) -> u32 {
         match self.timing {
             Timing::At(_) => 1,
             Timing::Random(count) => count,
@@ -137,35 +87,13 @@ enum Kind {
     KillContainer,
     FreezePod,
     PartitionPod,
-}
-
-/// Which target fields a fault takes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    Nodes,
-    Pods,
-}
-
-impl Scope {
-    fn of(action: &Action) -> Self {
-        match action {
-            Action::KillPod | Action::KillContainer { .. } | Action::FreezePod | Action::PartitionPod => Self::Pods,
-            _ => Self::Nodes,
-        }
-    }
-
-    fn requirement(self) -> &'static str {
-        match self {
-            Self::Nodes => "needs exactly one of node, nodes and groups",
-            Self::Pods => "needs exactly one of pod and pods",
-        }
-    }
-}
-
-/// The value of one target field.
-enum Written {
-    Nodes(Vec<Vec<Target>>),
-    Pods(Vec<Target>),
+    CpuPressure,
+    MemoryPressure,
+    IoPressure,
+    Drain,
+    RollingRestart,
+    Command,
+    ClockJump,
 }
 
 #[derive(Deserialize)]
@@ -186,23 +114,13 @@ pub(super) struct FaultTable {
     percent: Option<Spanned<f64>>,
     delay: Option<Spanned<Time>>,
     container: Option<Spanned<String>>,
-}
-
-impl FaultTable {
-    /// The target fields that are present.
-    fn targets(&self) -> Vec<(Written, Range<usize>)> {
-        fn field<T: Clone>(field: &Option<Spanned<T>>, read: fn(T) -> Written) -> Option<(Written, Range<usize>)> {
-            field.as_ref().map(|value| (read(value.get_ref().clone()), value.span()))
-        }
-        let fields = [
-            field(&self.node, |node| Written::Nodes(vec![vec![node]])),
-            field(&self.nodes, |nodes| Written::Nodes(vec![nodes])),
-            field(&self.groups, Written::Nodes),
-            field(&self.pod, |pod| Written::Pods(vec![pod.0])),
-            field(&self.pods, |pods| Written::Pods(pods.into_iter().map(|pod| pod.0).collect())),
-        ];
-        fields.into_iter().flatten().collect()
-    }
+    workers: Option<Spanned<u32>>,
+    size: Option<Spanned<String>>,
+    workload: Option<Spanned<String>>,
+    command: Option<Spanned<Argv>>,
+    undo: Option<Spanned<Argv>>,
+    verify: Option<Spanned<Argv>>,
+    offset: Option<Spanned<String>>,
 }
 
 fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
@@ -223,7 +141,14 @@ impl Source<'_> {
             Written::Nodes(groups) => (groups, Vec::new()),
             Written::Pods(pods) => (Vec::new(), pods),
         };
+        if action == Action::RestartNodes && table.at.is_some() && groups.concat().len() > 1 {
+            let why = "a rolling restart of several nodes waits for convergence between them, so it cannot have `at`";
+            return Err(self.error(spanned.span(), why));
+        }
         if let Some(except) = &table.except {
+            if table.targets().is_empty() {
+                return Err(self.error(except.span(), "`except` needs a target to make an exception from"));
+            }
             self.validate_target(except.get_ref()).map_err(|why| self.error(except.span(), why))?;
         }
         let timing = match (table.at, &table.count) {
@@ -247,24 +172,6 @@ impl Source<'_> {
         })
     }
 
-    fn targets(&self, spanned: &Spanned<FaultTable>, action: &Action) -> Result<Written> {
-        let (scope, mut fields) = (Scope::of(action), spanned.get_ref().targets());
-        let misplaced = |span| self.error(span, format!("a {} fault {}", action.kind(), scope.requirement()));
-        let Some((written, span)) = fields.pop().filter(|_| fields.is_empty()) else {
-            return Err(misplaced(spanned.span()));
-        };
-        let valid = match (&written, scope) {
-            (Written::Nodes(_), Scope::Pods) | (Written::Pods(_), Scope::Nodes) => return Err(misplaced(span)),
-            (Written::Nodes(groups), _) => self.validate_groups(action, groups),
-            (Written::Pods(pods), _) if (1..=MAX_PODS).contains(&pods.len()) => {
-                pods.iter().try_for_each(|pod| self.validate_target(pod))
-            }
-            (Written::Pods(_), _) => Err(format!("a fault takes from 1 to {MAX_PODS} Pods")),
-        };
-        valid.map_err(|why| self.error(span, why))?;
-        Ok(written)
-    }
-
     /// Refuses the fields of other kinds.
     fn refuse_foreign_fields(&self, table: &FaultTable) -> Result<()> {
         let specific: &[(&str, _, &[Kind], &str)] = &[
@@ -274,6 +181,13 @@ impl Source<'_> {
             ("percent", span(&table.percent), &[Kind::Loss], "loss"),
             ("delay", span(&table.delay), &[Kind::Delay], "delay"),
             ("container", span(&table.container), &[Kind::KillContainer], "kill-container"),
+            ("workers", span(&table.workers), &[Kind::CpuPressure, Kind::IoPressure], "cpu-pressure or io-pressure"),
+            ("size", span(&table.size), &[Kind::MemoryPressure], "memory-pressure"),
+            ("workload", span(&table.workload), &[Kind::RollingRestart], "rolling-restart"),
+            ("command", span(&table.command), &[Kind::Command], "command"),
+            ("undo", span(&table.undo), &[Kind::Command], "command"),
+            ("verify", span(&table.verify), &[Kind::Command], "command"),
+            ("offset", span(&table.offset), &[Kind::ClockJump], "clock-jump"),
         ];
         for (field, span, kinds, names) in specific {
             if let Some(span) = span.clone().filter(|_| !kinds.contains(&table.kind)) {
@@ -295,6 +209,29 @@ impl Source<'_> {
             Kind::KillPod => Action::KillPod,
             Kind::FreezePod => Action::FreezePod,
             Kind::PartitionPod => Action::PartitionPod,
+            Kind::Drain => Action::Drain,
+            Kind::CpuPressure => Action::Pressure(Load::Cpu { workers: self.workers(table, fields::MAX_CPU_WORKERS)? }),
+            Kind::IoPressure => Action::Pressure(Load::Io { workers: self.workers(table, fields::MAX_IO_WORKERS)? }),
+            Kind::MemoryPressure => {
+                let size = table.size.as_ref().ok_or_else(|| missing("size"))?;
+                Action::Pressure(Load::Memory { bytes: self.field(size, fields::size)? })
+            }
+            Kind::RollingRestart => match &table.workload {
+                Some(workload) => Action::RestartWorkload(self.field(workload, fields::workload)?),
+                None => Action::RestartNodes,
+            },
+            Kind::Command => {
+                let argv = |field: &Option<Spanned<Argv>>, name| field.clone().ok_or_else(|| missing(name));
+                Action::Command(FaultCommands {
+                    inject: argv(&table.command, "command")?.into_inner(),
+                    undo: argv(&table.undo, "undo")?.into_inner(),
+                    verify: argv(&table.verify, "verify")?.into_inner(),
+                })
+            }
+            Kind::ClockJump => {
+                let offset = table.offset.as_ref().ok_or_else(|| missing("offset"))?;
+                Action::ClockJump { millis: self.field(offset, fields::offset)? }
+            }
             Kind::KillContainer => {
                 if let Some(name) = table.container.as_ref().filter(|name| !is_label(name.get_ref())) {
                     return Err(
@@ -326,91 +263,4 @@ impl Source<'_> {
             }
         })
     }
-
-    fn validate_groups(&self, action: &Action, groups: &[Vec<Target>]) -> Result<(), String> {
-        let targets: Vec<&Target> = groups.iter().flatten().collect();
-        let nodes = self.topology.nodes.len();
-        if groups.is_empty() || groups.iter().any(Vec::is_empty) {
-            return Err("the list of nodes is empty".to_owned());
-        }
-        if targets.len() > nodes {
-            return Err(format!("{} nodes are listed, but the lab has {nodes}", targets.len()));
-        }
-        for (index, target) in targets.iter().enumerate() {
-            self.validate_target(target)?;
-            if matches!(target, Target::Node(_) | Target::Leader) && targets[..index].contains(target) {
-                return Err(format!("{target} is listed twice"));
-            }
-        }
-        match action {
-            Action::Partition { .. } if groups.len() == 1 && targets.len() == nodes => {
-                Err("no node is left for the other side of the partition".to_owned())
-            }
-            Action::Partition { one_way: true } if groups.len() > 2 => {
-                Err("a one-way partition has at most two groups".to_owned())
-            }
-            Action::Wipe => self.validate_wipe(&targets),
-            Action::Crash { daemon } => {
-                let named = self.topology.nodes.iter().filter(|n| targets.contains(&&Target::Node(n.name.clone())));
-                let mut lacking = named.filter(|node| daemons_of(node).iter().all(|spec| spec.name != *daemon));
-                lacking.next().map_or(Ok(()), |node| Err(format!("node {} runs no {daemon}", node.name)))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// A wiped member can rejoin only while the others have a quorum.
-    fn validate_wipe(&self, targets: &[&Target]) -> Result<(), String> {
-        let may_be_member = |target: &&&Target| match target {
-            Target::Worker => false,
-            Target::Node(name) => self.topology.node(name).is_ok_and(|node| node.is_control_plane()),
-            _ => true,
-        };
-        if targets.iter().filter(may_be_member).count() * 2 >= self.topology.control_planes().count() {
-            return Err("this could wipe a majority of the control plane, which destroys the cluster".to_owned());
-        }
-        Ok(())
-    }
-
-    fn validate_target(&self, target: &Target) -> Result<(), String> {
-        let members = self.topology.control_planes().count();
-        match target {
-            Target::Node(name) => match self.topology.node(name) {
-                Ok(_) => Ok(()),
-                Err(error) => Err(format!("{error}; other targets are any, leader, follower, worker and pod:NAME")),
-            },
-            Target::Command(command) if command.namespace.as_deref().is_some_and(|name| !is_label(name)) => {
-                Err("namespace must be 1 to 63 lowercase letters, digits and dashes".to_owned())
-            }
-            Target::Follower if members == 1 => Err("the lab has no follower".to_owned()),
-            Target::Worker if members == self.topology.nodes.len() => Err("the lab has no worker".to_owned()),
-            _ => Ok(()),
-        }
-    }
-}
-
-/// Refuses timed faults that cannot be in effect together.
-pub(super) fn refuse_overlaps(faults: &[Fault]) -> Result<()> {
-    let window = |fault: &Fault| match fault.timing {
-        Timing::At(at) => Some(at..at + fault.duration.max),
-        Timing::Random(_) => None,
-    };
-    for (index, later) in faults.iter().enumerate() {
-        for earlier in &faults[..index] {
-            let (Some(a), Some(b)) = (window(earlier), window(later)) else { continue };
-            if a.start >= b.end || b.start >= a.end {
-                continue;
-            }
-            let mut named = later.groups.iter().flatten().filter(|target| matches!(target, Target::Node(_)));
-            let shared = named.find(|target| earlier.groups.iter().flatten().any(|other| other == *target));
-            let why = match (&earlier.action, &later.action, shared) {
-                (Action::Partition { .. }, Action::Partition { .. }, _) => "two partitions overlap".to_owned(),
-                (Action::Wipe, Action::Wipe, _) => "two wipes overlap".to_owned(),
-                (a, b, Some(node)) if a.excludes(b) => format!("{node} is still under a {} fault", a.kind()),
-                _ => continue,
-            };
-            return Err(Error::Format { what: later.origin.clone(), why: format!("{why} (see {})", earlier.origin) });
-        }
-    }
-    Ok(())
 }

@@ -20,8 +20,8 @@ pub(crate) use self::data::{Commands, DataCheck, DataClient, EnvValue, Model, Pr
 pub use self::values::{Request, parse_duration};
 pub(crate) use self::{
     check::{Check, Probe},
-    fault::{Action, Fault, Timing},
-    values::{DurationRange, Http, Target, TargetCommand},
+    fault::{Action, Fault, FaultCommands, Load, Timing},
+    values::{Argv, DurationRange, Http, Target, TargetCommand},
 };
 use crate::{Error, Result, topology::Topology};
 

@@ -3,8 +3,10 @@
 //! It reads one [`Request`] per line from stdin and answers each with one line. When stdin closes, it undoes what it
 //! has done and exits, so that a fault ends even if the test is killed. Its pipe is not subject to network faults.
 
+mod clock;
 pub(crate) mod containers;
 pub(crate) mod echo;
+pub(crate) mod load;
 mod server;
 
 use std::{
@@ -21,6 +23,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use trellis_proto::patience::stretched;
 
 use self::containers::Containers;
+pub(super) use self::server::kernel_boot_id;
 pub use self::server::serve;
 use super::host::Capture;
 use crate::{Error, Result, backend::ChaosBackend, chaos::report::printable, wait};
@@ -51,6 +54,21 @@ pub(crate) enum Request {
     /// Drops all packets from and to a Pod until the helper exits.
     Isolate {
         pod_uid: String,
+    },
+    /// Runs a worker process until the helper exits.
+    StartLoad(load::Spec),
+    /// Returns the worker's [`load::Usage`], or `None` if it has exited.
+    MeasureLoad,
+    /// Returns whether the worker's cgroup exists.
+    HasLoad(load::Spec),
+    /// Makes this helper the worker.
+    Work(load::Spec),
+    /// Returns the wall-clock time of the kernel's boot, in seconds as an `f64`. Setting the clock shifts it.
+    ClockBase,
+    /// Shifts the wall clock until the helper exits. It is refused on the kernel with this boot ID.
+    JumpClock {
+        millis: i64,
+        protected_kernel: String,
     },
 }
 

@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Reply, Request,
+    Reply, Request, clock,
     containers::{self, Containers},
     echo,
+    load::{self, Worker},
 };
-use crate::{Error, Result, fault::isolation, netns};
+use crate::{Error, Result, cgroup, fault::isolation, netns};
 
 /// One file per pending [`Undo`], in case its helper is killed. A reboot ends these faults and empties the directory.
 const PENDING: &str = "/run/trellis-chaos";
@@ -24,6 +25,8 @@ const PENDING: &str = "/run/trellis-chaos";
 enum Undo {
     Thaw(Containers),
     Reconnect { pod_uid: String },
+    EndLoad(load::Spec),
+    RestoreClock { base: f64, protected_kernel: String },
 }
 
 impl Undo {
@@ -34,6 +37,8 @@ impl Undo {
                 Some(pid) => netns::inside(pid, isolation::reconnect),
                 None => Ok(()),
             },
+            Self::EndLoad(spec) => cgroup::destroy(&spec.cgroups()),
+            Self::RestoreClock { base, protected_kernel } => clock::set_base(*base, protected_kernel),
         }
     }
 }
@@ -41,6 +46,7 @@ impl Undo {
 #[derive(Default)]
 struct Server {
     pending: Vec<PathBuf>,
+    worker: Option<Worker>,
 }
 
 /// Runs the helper until stdin closes.
@@ -83,6 +89,22 @@ impl Server {
                 })?;
                 self.remember(&Undo::Reconnect { pod_uid })?;
                 netns::inside(pid, isolation::isolate)?;
+                Value::Null
+            }
+            Request::StartLoad(spec) => {
+                self.remember(&Undo::EndLoad(spec.clone()))?;
+                self.worker = Some(Worker::start(spec)?);
+                Value::Null
+            }
+            Request::MeasureLoad => json!(self.worker.as_ref().and_then(Worker::usage)),
+            Request::HasLoad(spec) => json!(spec.cgroups().iter().any(|dir| dir.path.exists())),
+            Request::Work(spec) => json!(load::work(&spec)?),
+            Request::ClockBase => json!(clock::base()?),
+            Request::JumpClock { millis, protected_kernel } => {
+                clock::require_own_kernel(&protected_kernel)?;
+                let base = clock::base()?;
+                self.remember(&Undo::RestoreClock { base, protected_kernel: protected_kernel.clone() })?;
+                clock::set_base(base + millis as f64 / 1e3, &protected_kernel)?;
                 Value::Null
             }
         })
