@@ -159,7 +159,7 @@ impl Consensus {
     /// request id, or when it certainly was not taken.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         command.check_limits()?;
-        if let Some(why) = self.disk_full() {
+        if let Some(why) = self.inner.refusal(&command) {
             return Err(ProposeError::DiskFull(why));
         }
         let encoded = command.encode().map_err(|e| ProposeError::Encode(e.to_string()))?;

@@ -70,7 +70,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn reader(&self, path: &Path) -> io::Result<Box<dyn Read + Send>>;
     /// Reads a part of a file.
     fn read_at(&self, path: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>>;
-    /// Renames a file within its folder.
+    /// Renames a file within its file system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
@@ -107,6 +107,9 @@ impl Disk for RealDisk {
     fn available(&self, dir: &Path) -> Option<u64> {
         // Some file systems report no size at all.
         let stats = rustix::fs::statvfs(dir).ok().filter(|stats| stats.f_blocks > 0)?;
+        if stats.f_files > 0 && stats.f_favail == 0 {
+            return Some(0);
+        }
         Some(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 

@@ -19,7 +19,7 @@ use super::consensus::{Inner, RaftHandle};
 use super::machine::Applied;
 use super::types::Leadership;
 use super::wire;
-use crate::store::Outcome;
+use crate::store::{Command, Outcome};
 
 /// A member without a quorum for this many election timeouts (2 s) says so at once, so that its
 /// clients turn to others: an election is over by then, or more than one failed.
@@ -44,10 +44,30 @@ pub(super) struct Written {
 impl Inner {
     /// Writes a batch through this member's own raft, which must lead.
     pub(super) async fn write_as_leader(&self, commands: Vec<Bytes>) -> Result<Written, Status> {
-        if let Some(why) = self.disk_full() {
-            // The caller tries again, and by then another member may lead.
-            return Err(Status::failed_precondition(why));
+        if !self.is_short_of_space() {
+            return self.append(commands).await;
         }
+        let refusal = |command: &Bytes| match Command::decode(command) {
+            Ok(command) => self.refusal(&command),
+            Err(error) => Some(error.to_string()),
+        };
+        let refusals: Vec<Option<String>> = commands.iter().map(refusal).collect();
+        let accepted = commands.into_iter().zip(&refusals).filter(|(_, refusal)| refusal.is_none());
+        let accepted: Vec<Bytes> = accepted.map(|(command, _)| command).collect();
+        let mut written = Written { answers: Vec::new(), next_index: 0 };
+        if !accepted.is_empty() {
+            written = self.append(accepted).await?;
+        }
+        for (position, refusal) in refusals.into_iter().enumerate() {
+            if let Some(why) = refusal {
+                // The caller tries again, and by then another member may lead.
+                written.answers.insert(position, Err(Unanswered::NotTaken(why)));
+            }
+        }
+        Ok(written)
+    }
+
+    async fn append(&self, commands: Vec<Bytes>) -> Result<Written, Status> {
         let count = commands.len();
         let stopped = |e| Status::unavailable(format!("this member has stopped: {e}"));
         let mut results = self.raft.client_write_many(commands.into_iter().map(Payload)).await.map_err(stopped)?;

@@ -18,6 +18,7 @@
 mod config;
 mod consensus;
 pub mod disk;
+mod essential;
 mod leader;
 mod lockout;
 mod log;

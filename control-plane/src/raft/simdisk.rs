@@ -88,7 +88,7 @@ enum Naming {
 
 impl Naming {
     fn folder(&self) -> Option<&Path> {
-        let (Naming::Link(path, _) | Naming::Rename(path, _) | Naming::Unlink(path)) = self;
+        let (Naming::Link(path, _) | Naming::Rename(_, path) | Naming::Unlink(path)) = self;
         path.parent()
     }
 

@@ -1,22 +1,35 @@
 //! A member whose disk is full.
 //!
-//! Log segments are preallocated, so the log can still be written for a while after the disk has filled up. A member
-//! refuses writes as soon as the next segment would not fit, which leaves the rest of the current one for votes and
-//! for following a leader. If that runs out too, the log's writer waits for space. Neither state stops the member.
+//! A member refuses to create or enlarge objects as soon as the next log segment would not fit. What is
+//! [essential](super::essential) to recover continues in the rest of the current segment and then in the [`Reserve`]:
+//! updates may use its first half, deletions all of it. If that runs out too, the log's writer waits for space.
+//! No state stops the member, and freed space rebuilds the reserve before other writes resume.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+use futures::future::join_all;
 
 use super::consensus::{Consensus, Inner};
 use super::disk::Disk;
+use super::essential::{self, Need};
+use super::log::Reserve;
 use super::{membership, version};
+use crate::store::Command;
 
 /// How often the free space is checked, and a write that found none is retried.
 pub(super) const CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// How often a leader whose disk is full looks for a successor.
 const TRANSFER_PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerProblem {
+    DiskFull,
+    Unreachable,
+}
 
 /// The state of a member's disk.
 #[derive(Debug)]
@@ -24,6 +37,11 @@ pub(super) struct Space {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     required_bytes: u64,
+    reserve: Arc<Reserve>,
+    /// The other members that cannot take writes, by ID.
+    peers: Mutex<BTreeMap<u64, PeerProblem>>,
+    /// This member leads, and cannot commit without members whose disks are full.
+    quorum_low: AtomicBool,
     low: AtomicBool,
     /// The log's writer is waiting for space.
     stalled: AtomicBool,
@@ -32,16 +50,33 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, required_bytes: u64) -> Arc<Self> {
-        let [low, stalled, closed] = Default::default();
-        Arc::new(Self { disk, dir, required_bytes, low, stalled, closed })
+    pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, required_bytes: u64, reserve: Arc<Reserve>) -> Arc<Self> {
+        let [quorum_low, low, stalled, closed] = Default::default();
+        Arc::new(Self { disk, dir, required_bytes, reserve, peers: Mutex::default(), quorum_low, low, stalled, closed })
+    }
+
+    pub(super) fn record_peer(&self, id: u64, problem: Option<PeerProblem>) {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        match problem {
+            Some(problem) => peers.insert(id, problem),
+            None => peers.remove(&id),
+        };
+    }
+
+    fn peer(&self, id: u64) -> Option<PeerProblem> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied()
+    }
+
+    /// The free space at which all writes are accepted.
+    fn wanted_bytes(&self) -> u64 {
+        self.required_bytes + self.reserve.missing_bytes()
     }
 
     /// Measures the free space. If it cannot be measured, writes find out.
     pub(super) fn check(&self) {
-        let low = self.disk.available(&self.dir).is_some_and(|bytes| bytes < self.required_bytes);
+        let low = self.disk.available(&self.dir).is_some_and(|bytes| bytes < self.wanted_bytes());
         match (self.low.swap(low, Ordering::Relaxed), low) {
-            (false, true) => tracing::error!(dir = %self.dir.display(), "the disk is full; refusing writes"),
+            (false, true) => tracing::error!(dir = %self.dir.display(), "the disk is full; refusing to create objects"),
             (true, false) => tracing::info!(dir = %self.dir.display(), "the disk has space again; accepting writes"),
             _ => {}
         }
@@ -88,13 +123,40 @@ impl Inner {
         format!(
             "the disk of control-plane member {} is full; writes resume when {} MiB are free in {}",
             own.map_or_else(|| self.id.to_string(), |m| m.member.name),
-            self.space.required_bytes.div_ceil(1 << 20),
+            self.space.wanted_bytes().div_ceil(1 << 20),
             self.space.dir.display()
         )
     }
 
     pub(super) fn disk_full(&self) -> Option<String> {
         self.space.is_full().then(|| self.disk_full_text())
+    }
+
+    /// Whether some writes may be refused. It costs less than [`Inner::refusal`].
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.space.is_full() || self.space.quorum_low.load(Ordering::Relaxed)
+    }
+
+    /// Why there is no space for this command, if there is none.
+    pub(super) fn refusal(&self, command: &Command) -> Option<String> {
+        if !self.is_short_of_space() {
+            return None;
+        }
+        let need = essential::classify(command, |key| self.store.get(key).map(|stored| stored.object.json.len()));
+        if !self.space.is_full() {
+            let why = "the control plane has no quorum of members with free disk space; until it has, only updates and \
+                       deletions are accepted";
+            return (need == Need::Growth).then(|| why.to_owned());
+        }
+        let reserve = &self.space.reserve;
+        let accepted = match need {
+            Need::Growth => false,
+            Need::Update => reserve.bytes() > reserve.missing_bytes(),
+            Need::Removal => true,
+        };
+        // The writer would wait for space for a larger entry, and every later deletion with it.
+        let fits = command.encode().is_ok_and(|bytes| bytes.len() as u64 <= reserve.file_bytes() * 7 / 8);
+        (!accepted || !fits || self.space.is_stalled()).then(|| self.disk_full_text())
     }
 }
 
@@ -115,9 +177,38 @@ impl Consensus {
 
 pub(super) async fn monitor(space: Arc<Space>) {
     loop {
-        tokio::time::sleep(CHECK_PERIOD).await;
+        if space.reserve.missing_bytes() > 0 {
+            let reserve = space.reserve.clone();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || reserve.refill()).await {
+                tracing::debug!(%error, "cannot reserve space for the Raft log; will retry");
+            }
+        }
         space.check();
+        tokio::time::sleep(CHECK_PERIOD).await;
     }
+}
+
+/// Keeps a leader that has space from using up the reserves of the followers that it needs for a quorum. The
+/// negotiation of the feature level finds a full disk; from then on the voters are asked more often.
+pub(super) async fn monitor_quorum(inner: Arc<Inner>) {
+    loop {
+        tokio::time::sleep(TRANSFER_PERIOD).await;
+        let mut others = inner.members();
+        others.retain(|other| other.voter && other.member.id != inner.id);
+        let problems = || others.iter().map(|other| inner.space.peer(other.member.id)).collect::<Vec<_>>();
+        let leads = inner.leadership.borrow().is_leader;
+        if leads && problems().contains(&Some(PeerProblem::DiskFull)) {
+            join_all(others.iter().map(|other| version::ask(&inner, &other.member))).await;
+        }
+        inner.space.quorum_low.store(leads && needs_full_peer(&problems()), Ordering::Relaxed);
+    }
+}
+
+/// Whether a leader with these other voters has no quorum without one whose disk is full.
+fn needs_full_peer(others: &[Option<PeerProblem>]) -> bool {
+    let healthy = 1 + others.iter().filter(|problem| problem.is_none()).count();
+    let voters = 1 + others.len();
+    others.contains(&Some(PeerProblem::DiskFull)) && healthy <= voters / 2
 }
 
 /// A leader whose disk is full transfers leadership to a voter that has space. If there is none it stays, for reads.
@@ -139,5 +230,22 @@ pub(super) async fn step_down_when_full(inner: Arc<Inner>) {
                 Err(error) => tracing::warn!(%error, "the disk is full, but leadership was not transferred"),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PeerProblem::{DiskFull, Unreachable};
+    use super::needs_full_peer;
+
+    #[test]
+    fn a_leader_restricts_writes_only_if_its_quorum_needs_a_full_disk() {
+        assert!(!needs_full_peer(&[]));
+        assert!(!needs_full_peer(&[Some(DiskFull), None]));
+        assert!(!needs_full_peer(&[Some(Unreachable), Some(Unreachable)]));
+        assert!(!needs_full_peer(&[Some(DiskFull), Some(DiskFull), None, None]));
+        assert!(needs_full_peer(&[Some(DiskFull)]));
+        assert!(needs_full_peer(&[Some(DiskFull), Some(DiskFull)]));
+        assert!(needs_full_peer(&[Some(DiskFull), Some(Unreachable)]));
     }
 }

@@ -133,6 +133,7 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     inner.space.check();
     run(&stop, Box::pin(space::monitor(inner.space.clone())));
     run(&stop, Box::pin(space::step_down_when_full(inner.clone())));
+    run(&stop, Box::pin(space::monitor_quorum(inner.clone())));
     let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
     run(&stop, Box::pin(upkeep));
     tokio::spawn(async move {

@@ -17,6 +17,7 @@ use trellis_proto::peer::raft_client::RaftClient;
 use trellis_proto::peer::{VersionReply, VersionRequest};
 
 use super::consensus::{Consensus, Inner};
+use super::space::PeerProblem;
 use super::types::{Member, MemberError};
 use crate::store::{Command, FIRST_FEATURE_LEVEL, Op};
 
@@ -60,6 +61,16 @@ pub(super) async fn probe(inner: &Inner, member: &Member) -> Option<u32> {
 
 /// Calls `Raft.Version` on another member, and notices if that one has [locked this one out](super::lockout).
 pub(super) async fn ask(inner: &Inner, member: &Member) -> Option<VersionReply> {
+    let reply = call_version(inner, member).await;
+    let problem = match &reply {
+        Some(reply) => reply.disk_full.then_some(PeerProblem::DiskFull),
+        None => Some(PeerProblem::Unreachable),
+    };
+    inner.space.record_peer(member.id, problem);
+    reply
+}
+
+async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
     // Not a shared channel: followers would otherwise keep idle connections to each other alive.
     let mut client = RaftClient::new(inner.peers.dial(&member.peer_address).ok()?);
     match tokio::time::timeout(stretched(PROBE_TIMEOUT), client.version(VersionRequest {})).await.ok()? {

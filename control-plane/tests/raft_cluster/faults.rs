@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use trellis_control_plane::raft::simdisk::SimDisk;
 use trellis_control_plane::raft::{ProposeError, Tuning};
+use trellis_control_plane::store::{Command, Op, When};
 
 use crate::calm;
 use crate::raft_support::{Cluster, eventually, key, put, within};
@@ -108,4 +109,70 @@ async fn a_leader_whose_disk_is_full_steps_down_and_waits_for_space() {
     cluster.disk = Arc::new(disk.die());
     cluster.start(1).await;
     eventually("it has everything", LIMIT, || cluster.node(1).store().get(&key("a"))).await;
+}
+
+fn delete(name: &str) -> Command {
+    Command::new(0, vec![Op::Delete { key: key(name), when: When::Always }])
+}
+
+/// No file can grow, as if another process took every freed byte.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn deletes_work_on_a_full_disk_across_a_restart_and_the_reserve_is_rebuilt() {
+    const OBJECTS: usize = 200;
+    let (mut cluster, mut disk) =
+        (Cluster::prepare(1, Tuning { segment_bytes: 128 << 10, ..calm() }).await, SimDisk::new(3));
+    cluster.disk = Arc::new(disk.clone());
+    cluster.form(1).await;
+    // The second round needs the whole reserve again.
+    for round in 0..2 {
+        for i in 0..OBJECTS {
+            within("a write", LIMIT, cluster.node(1).propose(put(&format!("k{i}"), "v"))).await.unwrap();
+        }
+        disk.exhaust(true);
+        eventually("it notices", LIMIT, || cluster.node(1).disk_full()).await;
+        let mut updates = 0;
+        let refused = loop {
+            let update = put("k0", &format!("{updates:01000}"));
+            match within("an update", LIMIT, cluster.node(1).propose(update)).await {
+                Ok(_) => updates += 1,
+                Err(error) => break error,
+            }
+        };
+        assert!(updates > 40 && matches!(refused, ProposeError::DiskFull(_)), "round {round}: {updates}, {refused}");
+        for i in 0..OBJECTS {
+            if i == OBJECTS / 2 {
+                cluster.stop(1).await;
+                disk = disk.die();
+                disk.exhaust(true);
+                cluster.disk = Arc::new(disk.clone());
+                cluster.start(1).await;
+                within("a read", LIMIT, cluster.node(1).read_barrier()).await.unwrap();
+                assert!(cluster.node(1).store().get(&key(&format!("k{}", i - 1))).is_none());
+            }
+            let outcome = within("a delete", LIMIT, cluster.node(1).propose(delete(&format!("k{i}")))).await;
+            assert!(outcome.unwrap().done().is_some());
+        }
+        assert!(matches!(cluster.node(1).propose(put("new", "v")).await, Err(ProposeError::DiskFull(_))));
+        disk.exhaust(false);
+        eventually("it notices the space", LIMIT, || cluster.node(1).disk_full().is_none().then_some(())).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn deletes_work_through_every_member_when_all_disks_are_full() {
+    let (mut cluster, disk) =
+        (Cluster::prepare(3, Tuning { segment_bytes: 64 << 10, ..calm() }).await, SimDisk::new(4));
+    cluster.disk = Arc::new(disk.clone());
+    cluster.form(3).await;
+    for id in 1..=3 {
+        within("a write", LIMIT, cluster.node(1).propose(put(&format!("k{id}"), "v"))).await.unwrap();
+    }
+    disk.exhaust(true);
+    for id in 1..=3 {
+        let member = cluster.node(id);
+        eventually("it notices", LIMIT, || member.disk_full()).await;
+        assert!(matches!(member.propose(put("new", "v")).await, Err(ProposeError::DiskFull(_))));
+        let outcome = within("a delete", LIMIT, member.propose(delete(&format!("k{id}")))).await;
+        assert!(outcome.unwrap().done().is_some());
+    }
 }

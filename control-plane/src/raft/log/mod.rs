@@ -4,11 +4,12 @@
 //! disk is their order in time ([`writer`]). Purging drops whole segments; each segment's head
 //! repeats what older ones said ([`record`]). At start the sequence is read back ([`recover`]).
 //! Segments are made and filled with zeros ahead ([`spare`]). The newest entries stay in memory for followers in step ([`memory`]); older ones are read
-//! from disk.
+//! from disk. On a full disk the log continues in reserved files ([`reserve`]).
 
 mod memory;
 mod record;
 mod recover;
+mod reserve;
 mod spare;
 mod writer;
 
@@ -28,6 +29,8 @@ use super::disk::Disk;
 use super::space::Space;
 use memory::{Looked, Place};
 use record::{Found, Record};
+pub(super) use reserve::Reserve;
+use spare::Spares;
 use writer::{Done, Job, SharedMemory, Writer, lock};
 
 /// Jobs that may wait for the writer; each is a batch of entries already.
@@ -54,10 +57,12 @@ impl LogStore {
         let found = recover::recover(&*disk, dir)?;
         let memory: SharedMemory = Arc::new(std::sync::Mutex::new(found.memory));
         let sizes = (tuning.segment_bytes, tuning.cache_bytes);
-        let writer =
-            Writer::new(disk.clone(), dir.to_path_buf(), memory.clone(), sizes, found.segments, found.next_segment)?;
+        let reserve = Arc::new(Reserve::open(disk.clone(), dir, tuning.segment_bytes));
+        let spares = Spares::new(disk.clone(), dir, tuning.segment_bytes, reserve.clone())?;
+        let (segments, number) = (found.segments, found.next_segment);
+        let writer = Writer::new(disk.clone(), dir.to_path_buf(), memory.clone(), sizes, segments, number, spares)?;
         let (jobs, queue) = mpsc::channel(JOBS);
-        let space = Space::new(disk.clone(), dir.to_path_buf(), tuning.segment_bytes);
+        let space = Space::new(disk.clone(), dir.to_path_buf(), tuning.segment_bytes, reserve);
         let weak = Arc::downgrade(&space);
         std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run(queue, &weak))?;
         Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs, space })

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use super::record;
+use super::reserve::Reserve;
 use crate::raft::disk::{Disk, DiskFile, PIECE_BYTES, gently, is_full};
 
 /// How the names of spares end. What precedes it is unique: no thread that a stopped log left
@@ -26,6 +27,14 @@ const MIN_BYTES: u64 = 4096;
 struct Spare {
     path: PathBuf,
     file: Box<dyn DiskFile>,
+    size: u64,
+}
+
+/// A file under the name of a segment.
+pub(super) struct Segment {
+    pub file: Box<dyn DiskFile>,
+    /// This much can be written even if the disk is full.
+    pub allocated_bytes: u64,
 }
 
 /// A spare that is being filled.
@@ -41,6 +50,7 @@ pub(super) struct Spares {
     dir: PathBuf,
     size: u64,
     making: Option<Making>,
+    reserve: Arc<Reserve>,
 }
 
 /// Fills a file piece by piece, until it is full or `wanted`.
@@ -67,7 +77,7 @@ fn make(
     let mut file = disk.create(&path)?;
     let filled = file.preallocate(size).and_then(|()| fill(&mut *file));
     match filled {
-        Ok(()) => Ok(Spare { path, file }),
+        Ok(()) => Ok(Spare { path, file, size }),
         Err(error) => {
             drop(disk.remove(&path));
             Err(error)
@@ -77,15 +87,20 @@ fn make(
 
 impl Spares {
     /// Removes what earlier ones left. None is made yet.
-    pub(super) fn new(disk: Arc<dyn Disk>, dir: &Path, size: u64) -> io::Result<Self> {
+    pub(super) fn new(disk: Arc<dyn Disk>, dir: &Path, size: u64, reserve: Arc<Reserve>) -> io::Result<Self> {
         for name in disk.list(dir)?.iter().filter(|n| n.ends_with(SUFFIX)) {
             disk.remove(&dir.join(name))?;
         }
-        Ok(Self { disk, dir: dir.to_path_buf(), size, making: None })
+        Ok(Self { disk, dir: dir.to_path_buf(), size, making: None, reserve })
     }
 
-    /// A file under the name of segment `number`: the spare, as far as it is filled, or one made now.
-    pub(super) fn take(&mut self, number: u64) -> io::Result<Box<dyn DiskFile>> {
+    pub(super) fn reserve_file_bytes(&self) -> u64 {
+        self.reserve.file_bytes()
+    }
+
+    /// A file under the name of segment `number`: the spare, as far as it is filled, or one made now. On a full
+    /// disk it may be as small as `min_bytes`, and may come from the reserve.
+    pub(super) fn take(&mut self, number: u64, min_bytes: u64) -> io::Result<Segment> {
         let path = self.dir.join(record::file_name(number));
         let made = self.making.take().map(|making| {
             making.wanted.store(true, Ordering::Relaxed);
@@ -95,18 +110,24 @@ impl Spares {
         let spare = match made {
             Some(Ok(spare)) => spare,
             // The disk may be full: what is needed now decides that.
-            Some(Err(_)) | None => self.make_largest()?,
+            Some(Err(_)) | None => match self.make_largest(min_bytes.max(MIN_BYTES)) {
+                Err(error) if is_full(&error) && min_bytes <= self.reserve.file_bytes() => {
+                    let file = self.reserve.take(&path)?;
+                    return Ok(Segment { file, allocated_bytes: self.reserve.file_bytes() });
+                }
+                made => made?,
+            },
         };
         self.disk.rename(&spare.path, &path)?;
-        Ok(spare.file)
+        Ok(Segment { file: spare.file, allocated_bytes: spare.size })
     }
 
-    /// Reserves less than a whole segment if the disk is nearly full. The file then grows as it is written.
-    fn make_largest(&self) -> io::Result<Spare> {
+    /// Reserves less than a whole segment if the disk is nearly full.
+    fn make_largest(&self, min_bytes: u64) -> io::Result<Spare> {
         let mut size = self.size;
         loop {
             match make(&*self.disk, &self.dir, size, |file| file.fill(0..size)) {
-                Err(error) if is_full(&error) && size > MIN_BYTES => size /= 2,
+                Err(error) if is_full(&error) && size > min_bytes => size = min_bytes.max(size / 2),
                 made => return made,
             }
         }
@@ -136,6 +157,11 @@ mod tests {
     use super::*;
     use crate::raft::disk::RealDisk;
 
+    fn spares(dir: &Path, size: u64) -> Spares {
+        let reserve = Reserve::open(Arc::new(RealDisk), &dir.join("log"), size);
+        Spares::new(Arc::new(RealDisk), dir, size, Arc::new(reserve)).unwrap()
+    }
+
     fn names(dir: &Path) -> Vec<String> {
         let mut names = RealDisk.list(dir).unwrap();
         names.sort();
@@ -147,10 +173,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("7-7.spare"), "left over").unwrap();
         std::fs::write(dir.path().join(record::file_name(1)), "a segment").unwrap();
-        let mut spares = Spares::new(Arc::new(RealDisk), dir.path(), 100_000).unwrap();
+        let mut spares = spares(dir.path(), 100_000);
         assert_eq!(names(dir.path()), [record::file_name(1)]);
         // None is ready: made now.
-        drop(spares.take(2).unwrap());
+        drop(spares.take(2, 0).unwrap());
         assert_eq!(names(dir.path()), [record::file_name(1), record::file_name(2)]);
         // Made ahead, once, however often it is begun.
         spares.begin();
@@ -161,7 +187,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(1));
         }
         assert_eq!(names(dir.path()).len(), 3);
-        spares.take(3).unwrap().write_at(0, b"head").unwrap();
+        spares.take(3, 0).unwrap().file.write_at(0, b"head").unwrap();
         assert_eq!(names(dir.path()), [1, 2, 3].map(record::file_name));
         let bytes = std::fs::read(dir.path().join(record::file_name(3))).unwrap();
         assert_eq!((bytes.len(), &bytes[..4]), (100_000, &b"head"[..]));
@@ -172,9 +198,9 @@ mod tests {
     fn a_spare_that_is_wanted_early_is_taken_as_it_is() {
         let dir = tempfile::tempdir().unwrap();
         let size = 64 * PIECE_BYTES;
-        let mut spares = Spares::new(Arc::new(RealDisk), dir.path(), size).unwrap();
+        let mut spares = spares(dir.path(), size);
         spares.begin();
-        spares.take(1).unwrap().write_at(0, b"head").unwrap();
+        spares.take(1, 0).unwrap().file.write_at(0, b"head").unwrap();
         assert_eq!(names(dir.path()), [record::file_name(1)], "no second one was made");
         assert_eq!(std::fs::metadata(dir.path().join(record::file_name(1))).unwrap().len(), size);
     }

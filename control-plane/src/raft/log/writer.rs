@@ -8,18 +8,24 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
 use super::memory::{Memory, Place};
 use super::record::{self, Head, MAGIC, MAGIC_LEN, Record};
-use super::spare::Spares;
+use super::spare::{Segment, Spares};
 use crate::raft::config::{Entry, LogId, TypeConfig, Vote};
 use crate::raft::disk::{Disk, DiskFile, SyncSite, gently, is_full};
 use crate::raft::space::{CHECK_PERIOD, Space};
 
 /// Most bytes in one write: beyond this, waiting longer only adds latency.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
+
+/// Bounds a record without its payload, a segment's head, and the records that end a commit.
+const RECORD_BYTES: u64 = 160;
+/// Bounds an entry that lists the members.
+const MEMBERSHIP_BYTES: u64 = 2048;
 
 /// Whom to tell that a job is durable.
 pub(super) enum Done {
@@ -45,6 +51,46 @@ pub(super) enum Job {
     Purge { upto: LogId, done: Done },
 }
 
+impl Job {
+    /// At least what it takes in a segment.
+    fn max_bytes(&self) -> u64 {
+        match self {
+            Job::Append { entries, .. } => entries.iter().map(max_entry_bytes).sum(),
+            Job::Vote { .. } | Job::Truncate { .. } | Job::Purge { .. } => RECORD_BYTES,
+        }
+    }
+
+    /// Removes the first entries of an append that is larger than `bytes`, and returns them as a job of their own.
+    fn split_front(&mut self, bytes: u64) -> Option<Job> {
+        let Job::Append { append, entries, .. } = self else { return None };
+        let mut total = 0;
+        let fitting = entries.iter().take_while(|entry| {
+            total += max_entry_bytes(entry);
+            total <= bytes
+        });
+        let count = fitting.count().max(1);
+        if count >= entries.len() {
+            return None;
+        }
+        // The remainder reports for both: a failure of this part breaks the log.
+        let done = Done::Caller(oneshot::channel().0);
+        Some(Job::Append { append: *append, entries: entries.drain(..count).collect(), done })
+    }
+}
+
+fn max_entry_bytes(entry: &Entry) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => RECORD_BYTES + payload.0.len() as u64,
+        EntryPayload::Blank => RECORD_BYTES,
+        EntryPayload::Membership(_) => MEMBERSHIP_BYTES,
+    }
+}
+
+/// The largest job that fits a new segment of this size.
+fn max_job_bytes(segment_bytes: u64) -> u64 {
+    segment_bytes.saturating_sub(2 * RECORD_BYTES)
+}
+
 pub(super) type SharedMemory = Arc<Mutex<Memory>>;
 
 pub(super) fn lock(memory: &SharedMemory) -> MutexGuard<'_, Memory> {
@@ -62,6 +108,8 @@ pub(super) struct Writer {
     /// The file's number and what the next head will say.
     head: Head,
     offset: u64,
+    /// Up to here the file can be written even if the disk is full.
+    allocated: u64,
     /// The file is durable up to there; its head is not before the first commit.
     synced: bool,
     segments: VecDeque<u64>,
@@ -87,6 +135,7 @@ impl Writer {
         sizes: (u64, usize),
         segments: Vec<u64>,
         number: u64,
+        mut spares: Spares,
     ) -> io::Result<Self> {
         let mut segments = VecDeque::from(segments);
         segments.push_back(number);
@@ -100,18 +149,18 @@ impl Writer {
                 purged: known.purged,
             }
         };
-        let mut spares = Spares::new(disk.clone(), &dir, sizes.0)?;
-        let (file, offset) = begin(&*disk, &dir, &head, &mut spares)?;
+        let (segment, offset) = begin(&*disk, &dir, &head, &mut spares, 0)?;
         Ok(Self {
             disk,
             dir,
             memory,
             segment_bytes: sizes.0,
             cache_bytes: sizes.1,
-            file,
+            file: segment.file,
             spares,
             head,
             offset,
+            allocated: segment.allocated_bytes,
             synced: false,
             segments,
             buffer: Vec::new(),
@@ -120,14 +169,26 @@ impl Writer {
     }
 
     pub(super) fn run(mut self, mut jobs: mpsc::Receiver<(Job, Option<LogId>)>, space: &Weak<Space>) {
-        while let Some((first, committed)) = jobs.blocking_recv() {
-            let mut batch = Batch { committed, ..Batch::default() };
+        // A job that did not fit the allocated space, and starts the next batch.
+        let mut deferred = None;
+        while let Some((mut first, mut committed)) = deferred.take().or_else(|| jobs.blocking_recv()) {
             self.buffer.clear();
+            // Each part must fit a reserved file, in case the disk is full.
+            if !self.fits(first.max_bytes())
+                && let Some(front) = first.split_front(max_job_bytes(self.spares.reserve_file_bytes()))
+            {
+                deferred = Some((std::mem::replace(&mut first, front), committed.take()));
+            }
+            let mut batch = Batch { committed, ..Batch::default() };
             // Staged even when preparing failed: the job's owner must be told.
-            let prepared = self.prepare(space);
+            let prepared = self.prepare(first.max_bytes(), space);
             let mut result = prepared.and(self.stage(first, &mut batch));
-            while self.buffer.len() < BATCH_BYTES && result.is_ok() {
+            while self.buffer.len() < BATCH_BYTES && result.is_ok() && deferred.is_none() {
                 let Ok((job, committed)) = jobs.try_recv() else { break };
+                if !self.fits(job.max_bytes()) {
+                    deferred = Some((job, committed));
+                    break;
+                }
                 batch.committed = committed;
                 result = self.stage(job, &mut batch);
             }
@@ -136,17 +197,37 @@ impl Writer {
         }
     }
 
-    fn prepare(&mut self, space: &Weak<Space>) -> io::Result<()> {
+    fn fits(&self, job_bytes: u64) -> bool {
+        self.offset + self.buffer.len() as u64 + job_bytes + RECORD_BYTES <= self.allocated
+    }
+
+    fn allocate(&mut self, job_bytes: u64) -> io::Result<()> {
+        if !self.fits(job_bytes) {
+            let end = self.offset + job_bytes + RECORD_BYTES;
+            self.file.preallocate(end)?;
+            self.allocated = end;
+        }
+        Ok(())
+    }
+
+    /// Finds space for a job before it is encoded: a record's checksum ties it to its segment.
+    fn prepare(&mut self, job_bytes: u64, space: &Weak<Space>) -> io::Result<()> {
         if let Some(why) = &self.broken {
             // After a failed fsync nobody knows what is on disk: never write on.
             return Err(io::Error::other(format!("the log failed before: {why}")));
         }
         if self.offset >= self.segment_bytes {
-            self.rotate(space)?;
+            self.rotate(job_bytes, space)?;
         } else if self.offset >= self.segment_bytes / 4 {
             self.spares.begin();
         }
-        Ok(())
+        match self.allocate(job_bytes) {
+            Err(error) if is_full(&error) && job_bytes <= max_job_bytes(self.segment_bytes) => {
+                self.rotate(job_bytes, space)
+            }
+            Err(error) if is_full(&error) => wait_for_space(space, || self.allocate(job_bytes)),
+            allocated => allocated,
+        }
     }
 
     fn stage(&mut self, job: Job, batch: &mut Batch) -> io::Result<()> {
@@ -232,14 +313,18 @@ impl Writer {
         }
     }
 
-    /// Begins the next segment. The finished one is whole and durable: it ends with the last
-    /// commit's fsync, and is never shorter than what was preallocated.
-    fn rotate(&mut self, space: &Weak<Space>) -> io::Result<()> {
+    /// Begins the next segment. The finished one must be durable and end with its last record first.
+    fn rotate(&mut self, job_bytes: u64, space: &Weak<Space>) -> io::Result<()> {
+        wait_for_space(space, || self.file.set_len(self.offset))?;
+        self.file.sync(SyncSite::Append)?;
         self.head.segment += 1;
         self.segments.push_back(self.head.segment);
         self.synced = false;
-        (self.file, self.offset) =
-            wait_for_space(space, || begin(&*self.disk, &self.dir, &self.head, &mut self.spares))?;
+        let (segment, offset) =
+            wait_for_space(space, || begin(&*self.disk, &self.dir, &self.head, &mut self.spares, job_bytes))?;
+        self.file = segment.file;
+        self.allocated = segment.allocated_bytes;
+        self.offset = offset;
         Ok(())
     }
 
@@ -286,12 +371,12 @@ fn remove(disk: &Arc<dyn Disk>, files: Vec<PathBuf>) {
 
 /// Begins a segment and makes its name durable; its head becomes so with the first commit, and until
 /// then nothing rests on it: older segments are dropped only after a commit.
-fn begin(disk: &dyn Disk, dir: &Path, head: &Head, spares: &mut Spares) -> io::Result<(Box<dyn DiskFile>, u64)> {
-    let mut file = spares.take(head.segment)?;
+fn begin(disk: &dyn Disk, dir: &Path, head: &Head, spares: &mut Spares, job_bytes: u64) -> io::Result<(Segment, u64)> {
+    let mut segment = spares.take(head.segment, job_bytes + 2 * RECORD_BYTES)?;
     let mut bytes = MAGIC.to_vec();
     debug_assert_eq!(bytes.len() as u64, MAGIC_LEN);
     record::encode(&mut bytes, head.segment, &Record::Head(head.clone()))?;
-    file.write_at(0, &bytes)?;
+    segment.file.write_at(0, &bytes)?;
     disk.sync_dir(dir, SyncSite::LogDir)?;
-    Ok((file, bytes.len() as u64))
+    Ok((segment, bytes.len() as u64))
 }
