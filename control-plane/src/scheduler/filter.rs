@@ -3,6 +3,7 @@
 
 use k8s_openapi::api::core::v1::Taint;
 use trellis_model::capabilities::Capability;
+use trellis_model::resources::qos_class;
 use trellis_model::taints;
 
 use super::node::NodeInfo;
@@ -49,7 +50,7 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if offer.unschedulable && !tolerates_cordon(pod) {
         return refuse(Reason::Unschedulable);
     }
-    let kept_out = taints::first_untolerated(&offer.taints, pod.tolerations(), &[taints::NO_SCHEDULE]).is_some();
+    let kept_out = offer.taints.iter().any(|taint| taint.effect == taints::NO_SCHEDULE && !tolerates(pod, taint));
     // Otherwise it would be replaced at once, and its replacement would come here again.
     if kept_out || !taints::can_stay(&offer.taints, pod.tolerations()) {
         return refuse(Reason::Taint);
@@ -100,6 +101,14 @@ pub fn fits(pod: &PodInfo, node: &NodeInfo) -> bool {
     let mut ok = node.offer.is_some();
     check(pod, node, |_| ok = false);
     ok
+}
+
+/// A Pod that is not BestEffort tolerates memory pressure without saying so.
+fn tolerates(pod: &PodInfo, taint: &Taint) -> bool {
+    if taint.key == taints::MEMORY_PRESSURE && pod.item.object.spec.as_ref().map(qos_class) != Some("BestEffort") {
+        return true;
+    }
+    pod.tolerations().iter().any(|toleration| taints::tolerates(toleration, taint))
 }
 
 fn tolerates_cordon(pod: &PodInfo) -> bool {

@@ -142,6 +142,19 @@ fn nodes_to_be_avoided_are_taken_when_no_other_fits() {
     assert_eq!(decide(&mut s)[0].1, "avoided", "the emptier one, for whom the taint does not count");
 }
 
+#[test]
+fn memory_pressure_keeps_out_only_best_effort_pods() {
+    use trellis_model::taints::{DISK_PRESSURE, MEMORY_PRESSURE, PID_PRESSURE};
+    for (taint, takes_burstable) in [(MEMORY_PRESSURE, true), (DISK_PRESSURE, false), (PID_PRESSURE, false)] {
+        let mut s = Scheduler::new();
+        add_node(&mut s, tainted("a", taint, "NoSchedule"));
+        add(&mut s, wanting("best-effort", "0", "0"));
+        assert!(decide(&mut s)[0].1.contains("untolerated taint"), "{taint}");
+        add(&mut s, wanting("burstable", "0", "1Mi"));
+        assert_eq!(decide(&mut s).contains(&("burstable".into(), "a".into())), takes_burstable, "{taint}");
+    }
+}
+
 fn upgraded(mut node: Node) -> Node {
     let declared = trellis_model::capabilities::Capabilities::supported().names();
     node.status.get_or_insert_default().declared_features = Some(declared);
