@@ -12,6 +12,7 @@ use crate::{
     image,
     monitoring::Monitor,
     pod::{
+        eviction::{self, EvictionConfig, Pressure},
         manager,
         registry::Registry,
         steps::{Context, STARTS_AT_ONCE, dns::LastDnsAddress},
@@ -64,6 +65,8 @@ pub struct Settings {
     pub image_limits: Limits,
     /// What one layer may unpack to.
     pub image_max_layer_bytes: u64,
+    /// When Pods are evicted.
+    pub eviction: EvictionConfig,
 }
 
 /// Runs the agent until `stop` is done. Pods run on after it.
@@ -92,7 +95,7 @@ pub async fn run_monitored(
         conn: ctx.conn.clone(),
         config: config.clone(),
         machine: ctx.machine.clone(),
-        data_dir: settings.data_dir.clone(),
+        pressure: ctx.pressure.clone(),
         network,
     };
     tokio::spawn(reporter.run());
@@ -167,7 +170,14 @@ fn context(settings: &Settings, config: &NodeConfig, credentials: &Arc<Credentia
     let options = Options { insecure_registries: insecure, limits, ..Options::default() };
     let images = ImageStore::open(&settings.data_dir.join("images"), options)?
         .with_registry_config(settings.config_dir.join("registries.json"));
+    let node = eviction::Node {
+        data_dir: &settings.data_dir,
+        cgroup_root: &settings.cgroup_root,
+        is_member: config.is_control_plane(),
+        image_min_age: settings.image_limits.min_age,
+    };
     Ok(Arc::new(Context {
+        pressure: Arc::new(Pressure::new(settings.eviction.clone(), &node)),
         netd: Netd::new(&settings.run_dir)?,
         images,
         refs: RefCache::new(conn.clone(), Kept::open(&settings.data_dir, &settings.config_dir)),

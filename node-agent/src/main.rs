@@ -1,12 +1,13 @@
 //! `trellis-node-agent`: see the library's documentation.
 #![forbid(unsafe_code)]
 
-use clap::{Parser, ValueEnum};
+use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
 use std::{path::PathBuf, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 use trellis_image::{gc::Limits, unpack};
 use trellis_node_agent::app::{Settings, run_monitored};
 use trellis_node_agent::end::{Ending, end_pods};
+use trellis_node_agent::pod::eviction::EvictionConfig;
 
 /// Work threads: the agent mostly waits.
 const THREADS: usize = 2;
@@ -60,6 +61,8 @@ struct Arguments {
     #[arg(long, value_name = "BYTES", env = "TRELLIS_IMAGE_MAX_LAYER_BYTES")]
     #[arg(default_value_t = unpack::Limits::default().layer_bytes, value_parser = clap::value_parser!(u64).range(1..))]
     image_max_layer_bytes: u64,
+    #[command(flatten)]
+    eviction: EvictionConfig,
     /// Where /metrics, /livez and /readyz are served over plain HTTP: IP (with port 10248), IP:PORT or "off".
     #[arg(long, env = "TRELLIS_METRICS_ADDRESS", value_name = "ADDRESS", default_value = "127.0.0.1")]
     metrics_address: trellis_proto::monitoring::Address,
@@ -103,6 +106,9 @@ fn main() -> anyhow::Result<()> {
         println!("{} Pods ended, {} of their containers by force", ended.pods, ended.killed);
         return Ok(());
     }
+    if let Err(error) = arguments.eviction.validate() {
+        Arguments::command().error(ErrorKind::ValueValidation, error).exit();
+    }
     trellis_proto::tls::install_crypto();
     let shim = match arguments.shim {
         Some(path) => path,
@@ -123,6 +129,7 @@ fn main() -> anyhow::Result<()> {
             max_age: Some(arguments.image_max_age).filter(|s| *s > 0).map(Duration::from_secs),
         },
         image_max_layer_bytes: arguments.image_max_layer_bytes,
+        eviction: arguments.eviction,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(THREADS)

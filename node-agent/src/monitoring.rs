@@ -4,11 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use tokio::sync::{Notify, watch};
 use trellis_proto::monitoring::{Metrics, Monitored};
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::Credentials;
 
+use crate::pod::eviction::{Condition, Pressure};
 use crate::pod::steps::Context;
 
 /// Outlasts a leader election.
@@ -77,6 +80,7 @@ impl Monitored for Monitor {
         metrics.gauges("trellis_agent_containers", "Containers by state", "state", states);
         let restarts: u64 = containers().map(|c| u64::from(c.attempts.saturating_sub(1))).sum();
         metrics.gauge("trellis_agent_container_restarts", "Restarts of the containers of this node's Pods", restarts);
+        collect_pressure(&self.ctx.pressure, metrics);
         let data_dir = self.ctx.data_dir.clone();
         if let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&data_dir)).await {
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
@@ -88,4 +92,17 @@ impl Monitored for Monitor {
             metrics.gauge("trellis_agent_disk_free_bytes", "Free space on that disk", bytes(disk.f_bavail));
         }
     }
+}
+
+fn collect_pressure(pressure: &Pressure, metrics: &mut Metrics) {
+    let conditions = pressure.status().conditions;
+    let states = Condition::ALL.map(|condition| (condition.name(), conditions.contains_key(&condition)));
+    metrics.gauges("trellis_agent_pressure", "Whether the node has a pressure condition", "condition", states);
+    let available = pressure.observations().into_iter().map(|(signal, observed)| (signal.name(), observed.available));
+    metrics.gauges("trellis_agent_signal_available", "What is left of each eviction signal", "signal", available);
+    let evictions = Family::<[(&'static str, &'static str); 1], Counter>::default();
+    for (signal, count) in pressure.evictions() {
+        evictions.get_or_create(&[("signal", signal)]).inc_by(count);
+    }
+    metrics.add("trellis_agent_evictions", "Pods that the agent has evicted", evictions);
 }

@@ -1,6 +1,7 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
 use super::{ApiError, create, get, key, refused, update};
+use crate::pod::eviction::{Condition, Conditions, Pressure};
 use crate::pod::status::time;
 use k8s_openapi::{
     api::core::v1::{
@@ -9,7 +10,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
 };
-use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_model::{capabilities::Capabilities, node_labels};
 use trellis_proto::{
@@ -21,7 +22,7 @@ use trellis_proto::{
 
 /// Without a change the status is written this often (Kubernetes: nodeStatusReportFrequency, 5 min).
 const REPORT_EVERY: Duration = Duration::from_secs(300);
-/// How often pressure is measured, and whether the Node is still there.
+/// How often the agent checks that its Node still exists.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
 /// After a failed write.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
@@ -29,21 +30,12 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 const CONFLICTS_EXPECTED: u32 = 5;
 /// Most Pods that a node takes, however many addresses it has.
 const PODS_MAX: i64 = 200;
-/// Kept for the node itself (kubelet's hard eviction threshold).
-const MEMORY_RESERVED_BYTES: u64 = 100 << 20;
-/// Below this share of free disk (kubelet: nodefs.available<10%) …
-const DISK_FREE_MIN: f64 = 0.10;
-/// … and with less than this the node reports DiskPressure: a tenth of a large disk holds many
-/// images yet.
-const DISK_FREE_MIN_BYTES: u64 = 10 << 30;
 
 /// What the kernel says about the machine.
 #[derive(Clone, Debug)]
 pub struct Machine {
     /// CPUs.
     pub cpus: i64,
-    /// Memory.
-    pub memory_bytes: u64,
     /// Size of the disk that Pods write to.
     pub disk_bytes: u64,
     /// For how many Pods there are addresses.
@@ -57,30 +49,18 @@ impl Machine {
     /// Asks the kernel; `data` is where Pods write.
     pub fn measure(data: &std::path::Path) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let memory = meminfo("MemTotal").unwrap_or(0);
         let disk = rustix::fs::statvfs(data).map_or(0, |s| s.f_blocks * s.f_frsize);
-        Self { cpus: i64::try_from(cpus).unwrap_or(1), memory_bytes: memory, disk_bytes: disk, pods: PODS_MAX }
+        Self { cpus: i64::try_from(cpus).unwrap_or(1), disk_bytes: disk, pods: PODS_MAX }
     }
 
-    fn capacity(&self) -> BTreeMap<String, Quantity> {
+    fn resources(&self, memory_bytes: u64) -> BTreeMap<String, Quantity> {
         let entries = [
             ("cpu", self.cpus.to_string()),
-            ("memory", format!("{}Ki", self.memory_bytes / 1024)),
+            ("memory", format!("{}Ki", memory_bytes / 1024)),
             ("ephemeral-storage", format!("{}Ki", self.disk_bytes / 1024)),
             ("pods", self.pods.to_string()),
         ];
         entries.into_iter().map(|(k, v)| (k.to_owned(), Quantity(v))).collect()
-    }
-
-    fn allocatable(&self) -> BTreeMap<String, Quantity> {
-        let mut all = self.capacity();
-        all.insert("memory".into(), Quantity(format!("{}Ki", self.allocatable_memory_bytes() / 1024)));
-        all
-    }
-
-    /// What Pods may use of the memory.
-    pub fn allocatable_memory_bytes(&self) -> u64 {
-        self.memory_bytes.saturating_sub(MEMORY_RESERVED_BYTES)
     }
 }
 
@@ -99,12 +79,6 @@ fn with_extended(mut amounts: BTreeMap<String, Quantity>, old: Option<&NodeStatu
     amounts
 }
 
-fn meminfo(field: &str) -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find(|l| l.strip_prefix(field).is_some_and(|r| r.starts_with(':')))?;
-    line.split_ascii_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib * 1024)
-}
-
 /// Keeps the Node object true.
 #[derive(Debug)]
 pub struct NodeReporter {
@@ -114,8 +88,8 @@ pub struct NodeReporter {
     pub config: NodeConfig,
     /// The machine.
     pub machine: Machine,
-    /// Where Pods write: for DiskPressure.
-    pub data_dir: PathBuf,
+    /// The source of the pressure conditions and of the memory figures.
+    pub pressure: Arc<Pressure>,
     /// netd's word.
     pub network: NetworkReady,
 }
@@ -126,6 +100,7 @@ impl NodeReporter {
         let mut written: Option<NodeStatus> = None;
         let mut last_write = tokio::time::Instant::now();
         let mut lost = 0;
+        let mut pressure = self.pressure.subscribe();
         loop {
             match self.report(written.as_ref(), last_write.elapsed() >= REPORT_EVERY).await {
                 Ok(Some(status)) => {
@@ -149,6 +124,7 @@ impl NodeReporter {
             }
             tokio::select! {
                 () = tokio::time::sleep(MEASURE_EVERY) => {}
+                _ = pressure.changed() => {}
                 changed = self.network.changed() => if changed.is_err() { return },
             }
         }
@@ -287,9 +263,10 @@ impl NodeReporter {
 
     fn status(&self, old: Option<&NodeStatus>, network: &Result<(), String>) -> NodeStatus {
         let address = |kind: &str, text: String| NodeAddress { type_: kind.into(), address: text };
+        let pressure = self.pressure.status();
         NodeStatus {
-            capacity: Some(with_extended(self.machine.capacity(), old)),
-            allocatable: Some(with_extended(self.machine.allocatable(), old)),
+            capacity: Some(with_extended(self.machine.resources(pressure.memory.capacity_bytes), old)),
+            allocatable: Some(with_extended(self.machine.resources(pressure.memory.allocatable_bytes), old)),
             addresses: Some(vec![
                 address("InternalIP", self.config.advertise_address.to_string()),
                 address("Hostname", self.config.node_name.clone()),
@@ -299,12 +276,16 @@ impl NodeReporter {
             }),
             node_info: Some(node_info()),
             declared_features: Some(Capabilities::supported().names()),
-            conditions: Some(self.conditions(old, network)),
+            conditions: Some(Self::conditions(old, network, &pressure.conditions)),
             ..old.cloned().unwrap_or_default()
         }
     }
 
-    fn conditions(&self, old: Option<&NodeStatus>, network: &Result<(), String>) -> Vec<NodeCondition> {
+    fn conditions(
+        old: Option<&NodeStatus>,
+        network: &Result<(), String>,
+        pressures: &Conditions,
+    ) -> Vec<NodeCondition> {
         let now = jiff::Timestamp::now();
         let empty = Vec::new();
         let before = old.and_then(|s| s.conditions.as_ref()).unwrap_or(&empty);
@@ -320,31 +301,16 @@ impl NodeReporter {
                 last_transition_time: same.and_then(|c| c.last_transition_time.clone()).or(Some(time(now))),
             }
         };
-        let memory_low = meminfo("MemAvailable").is_some_and(|b| b < MEMORY_RESERVED_BYTES);
-        // A disk that cannot be asked is not called full.
-        let disk_low = rustix::fs::statvfs(&self.data_dir).is_ok_and(|s| {
-            (s.f_bavail as f64) < DISK_FREE_MIN * s.f_blocks as f64 && s.f_bavail * s.f_frsize < DISK_FREE_MIN_BYTES
+        let pressure = |kind: Condition| {
+            let cause = pressures.get(&kind);
+            let message = cause.map_or(kind.all_clear(), String::as_str);
+            condition(kind.name(), cause.is_some(), kind.reason(cause.is_some()), message)
+        };
+        let mut all = Vec::from(Condition::ALL.map(pressure));
+        all.push(match network {
+            Ok(()) => condition("Ready", true, "NodeAgentReady", "the node agent can run Pods"),
+            Err(why) => condition("Ready", false, "NetworkNotReady", why),
         });
-        let mut all = vec![
-            match memory_low {
-                true => condition("MemoryPressure", true, "NodeHasInsufficientMemory", "less than 100Mi are available"),
-                false => condition("MemoryPressure", false, "NodeHasSufficientMemory", "enough memory is available"),
-            },
-            match disk_low {
-                true => condition(
-                    "DiskPressure",
-                    true,
-                    "NodeHasDiskPressure",
-                    "less than 10% of the disk and less than 10 GiB are free",
-                ),
-                false => condition("DiskPressure", false, "NodeHasNoDiskPressure", "enough disk space is available"),
-            },
-            condition("PIDPressure", false, "NodeHasSufficientPID", "enough process ids are available"),
-            match network {
-                Ok(()) => condition("Ready", true, "NodeAgentReady", "the node agent can run Pods"),
-                Err(why) => condition("Ready", false, "NetworkNotReady", why),
-            },
-        ];
         // Conditions of others (the control plane's NetworkUnavailable) are kept as they are.
         let own: Vec<String> = all.iter().map(|c| c.type_.clone()).collect();
         all.extend(before.iter().filter(|c| !own.contains(&c.type_)).cloned());

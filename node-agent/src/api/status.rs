@@ -5,6 +5,7 @@
 //! runs, would wait for the one before. So a status that says no more than "not yet" waits a moment
 //! for a better one.
 use super::{ApiError, get, key, update};
+use crate::pod::machine::{DISRUPTION_TARGET, EVICTED_BY_NODE};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -139,7 +140,8 @@ fn is_written(object: &Pod, merged: &PodStatus) -> bool {
 /// The agent's words, with the conditions of others as the object has them now.
 fn merge(ours: &PodStatus, theirs: Option<&PodStatus>) -> PodStatus {
     let mut merged = ours.clone();
-    let own = |kind: &str| OWN_CONDITIONS.contains(&kind);
+    let evicted = ours.conditions.iter().flatten().any(|c| c.reason.as_deref() == Some(EVICTED_BY_NODE));
+    let own = |kind: &str| OWN_CONDITIONS.contains(&kind) || evicted && kind == DISRUPTION_TARGET;
     let mut conditions: Vec<_> = ours.conditions.iter().flatten().filter(|c| own(&c.type_)).cloned().collect();
     let foreign = theirs.or(Some(ours)).and_then(|s| s.conditions.as_ref());
     conditions.extend(foreign.into_iter().flatten().filter(|c| !own(&c.type_)).cloned());

@@ -207,10 +207,17 @@ pub enum Event {
     },
     /// Images were brought to the node: one that could not be had may be among them.
     ImagesImported,
-    /// It takes more of the node's disk than it may.
+    /// It exceeds a disk limit of its own, or a node under pressure does not admit it.
     Evicted {
         /// Why, for people.
         message: String,
+    },
+    /// The node is short of a resource that it uses.
+    EvictedForPressure {
+        /// Why, for people.
+        message: String,
+        /// The most time that it gets to stop.
+        grace: Duration,
     },
     /// A deadline may have come.
     Tick,

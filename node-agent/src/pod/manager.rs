@@ -13,6 +13,7 @@ use super::{
     eviction::{self, Verdict},
     identity::Identities,
     persist::{self, Kept, PodDir},
+    reserve,
     steps::{Context, sandbox},
     worker::{Mailbox, Message, Worker},
 };
@@ -44,6 +45,7 @@ const QUEUE: usize = 64;
 const NETD_POLL: Duration = Duration::from_secs(1);
 /// A Pod whose watch is refused is of no use; the refusal may be a control plane of another age.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+const RESERVE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Runs for ever. `network` tells the Node's reporter whether netd works.
 pub async fn run(ctx: Arc<Context>, network: watch::Sender<Result<(), String>>) {
@@ -62,10 +64,21 @@ pub async fn run(ctx: Arc<Context>, network: watch::Sender<Result<(), String>>) 
     manager.load().await;
     let (evicted_tx, evicted_rx) = mpsc::channel(1);
     tokio::spawn(eviction::run(ctx.clone(), evicted_tx));
+    tokio::spawn(keep_reserve(ctx.clone()));
     let (seen_tx, seen_rx) = mpsc::channel(1);
     tokio::spawn(follow_netd(ctx.clone(), seen_tx));
     tokio::spawn(follow_pods(ctx, items_tx));
     manager.run(items_rx, over_rx, evicted_rx, seen_rx, network).await;
+}
+
+async fn keep_reserve(ctx: Arc<Context>) {
+    loop {
+        let data_dir = ctx.data_dir.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || reserve::refill(&data_dir)).await {
+            tracing::debug!(%error, "cannot reserve space for the Pods' state; will retry");
+        }
+        tokio::time::sleep(RESERVE_PERIOD).await;
+    }
 }
 
 /// Looks at what netd holds, on a task of its own: one that is stopped answers after seconds, if at
@@ -186,9 +199,9 @@ impl Manager {
                         self.start(successor);
                     }
                 }
-                Some((uid, message)) = evicted.recv() => {
+                Some((uid, event)) = evicted.recv() => {
                     if let Some(mailbox) = self.workers.get(&uid) {
-                        drop(mailbox.send(Message::Event(Event::Evicted { message })).await);
+                        drop(mailbox.send(Message::Event(event)).await);
                     }
                 }
                 Some(held) = netd.recv() => self.on_netd(held, &network),

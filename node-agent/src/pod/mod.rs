@@ -11,6 +11,7 @@ pub mod manager;
 pub mod persist;
 pub mod plan;
 pub mod registry;
+mod reserve;
 pub mod status;
 pub mod steps;
 pub mod worker;

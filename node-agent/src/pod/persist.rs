@@ -98,9 +98,17 @@ impl PodDir {
     /// speaks of, except how a Pod ended: see [`PodDir::sync_state`].
     pub fn save_state(&self, machine: &Machine) -> Result<(), PersistError> {
         match machine.snapshot() {
-            Some(s) => write_json(&self.state(), s),
+            Some(s) => write_json(&self.state(), s).or_else(|error| self.save_on_full_disk(s, error)),
             None => Ok(()),
         }
+    }
+
+    fn save_on_full_disk(&self, state: &impl Serialize, error: PersistError) -> Result<(), PersistError> {
+        let is_full = matches!(error.source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        let (true, Some(data_dir), Ok(json)) = (is_full, self.0.ancestors().nth(2), serde_json::to_vec(state)) else {
+            return Err(error);
+        };
+        super::reserve::overwrite(data_dir, &self.state(), &json).map_err(|_| error)
     }
 
     /// When this returns, the state that was written last is on disk. Waits for the disk.

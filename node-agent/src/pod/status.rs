@@ -1,6 +1,6 @@
 //! The machine's state in Kubernetes' words: `status` of a Pod.
 use super::{
-    machine::{CONFIG_ERROR, Ended, Machine, Phase, Record, State},
+    machine::{CONFIG_ERROR, DISRUPTION_TARGET, Ended, Machine, Phase, Record, State},
     plan::Role,
 };
 use jiff::Timestamp;
@@ -16,7 +16,8 @@ use trellis_model::resources::qos_class;
 /// The scheme of container ids in status.
 const ID_SCHEME: &str = "trellis://";
 /// The order in which conditions are written.
-const CONDITIONS: [&str; 4] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
+const CONDITIONS: [&str; 5] =
+    ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", DISRUPTION_TARGET];
 
 /// Kubernetes' times have whole seconds.
 pub fn time(at: Timestamp) -> Time {
@@ -92,7 +93,7 @@ fn conditions(machine: &Machine, old: &PodStatus, generation: Option<i64>) -> Ve
         })
         .collect();
     let others = old.conditions.iter().flatten();
-    all.extend(others.filter(|c| !CONDITIONS.contains(&c.type_.as_str())).cloned());
+    all.extend(others.filter(|c| !machine.conditions.contains_key(c.type_.as_str())).cloned());
     all
 }
 

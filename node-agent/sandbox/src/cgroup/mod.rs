@@ -7,6 +7,7 @@
 //!
 //! cgroup v1's freezer holds a frozen task back even from SIGKILL: whatever kills here thaws first.
 
+mod budget;
 mod detect;
 mod disk;
 mod limits;
@@ -18,6 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+pub use budget::{Budget, Resource};
 pub use detect::{CgroupRoot, Cgroups, Hierarchy, Version};
 pub use limits::Limits;
 

@@ -37,6 +37,7 @@ mod recover;
 mod tests;
 
 pub use phase::{Condition, Phase};
+pub(crate) use phase::{DISRUPTION_TARGET, EVICTED_BY_NODE};
 pub(crate) use record::{CONFIG_ERROR, DownStep, Ending, Step, StepAt, Stopping, Then, waiting};
 pub use record::{Ended, Record, State};
 pub use recover::{Persisted, ShimContainer, ShimReport};
@@ -70,6 +71,8 @@ pub struct Machine {
     pub(crate) deadline_exceeded: bool,
     /// Why it was evicted.
     pub(crate) evicted: Option<String>,
+    /// The eviction was for the node's sake, which makes the Pod a `DisruptionTarget`.
+    pub(crate) disrupted: bool,
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
     /// Why the readiness gates keep the Pod unready. The driver sets it from the object, before an event.
     pub(crate) unmet_gates: Option<String>,
@@ -117,6 +120,7 @@ impl Machine {
             start_time: now.wall,
             deadline_exceeded: false,
             evicted: None,
+            disrupted: false,
             conditions: BTreeMap::new(),
             unmet_gates: None,
             active_before: Duration::ZERO,
@@ -194,15 +198,23 @@ impl Machine {
                     out.push(warn("FailedKillPod", message, None));
                 }
             }
-            Event::Evicted { message } => {
-                if self.ending.is_none() && !self.is_finished() {
-                    out.push(warn("Evicted", message.clone(), None));
-                    self.evicted = Some(message);
-                    self.end(Then::Keep, EVICTION_GRACE.min(self.plan.grace), now);
-                }
-            }
+            Event::Evicted { message } => self.evict(message, EVICTION_GRACE, false, now, out),
+            Event::EvictedForPressure { message, grace } => self.evict(message, grace, true, now, out),
             Event::Tick => {}
             event => self.record_container(event, now, out),
+        }
+    }
+
+    /// A Pod that is already stopping for good is only hurried.
+    fn evict(&mut self, message: String, grace: Duration, for_pressure: bool, now: Now, out: &mut Vec<Effect>) {
+        let is_over = self.is_finished() || self.ending.as_ref().is_some_and(|ending| ending.then >= Then::Keep);
+        if !is_over {
+            out.push(warn("Evicted", message.clone(), None));
+            self.evicted = Some(message);
+            self.disrupted = for_pressure;
+        }
+        if !is_over || for_pressure {
+            self.end(Then::Keep, grace.min(self.plan.grace), now);
         }
     }
 

@@ -2,6 +2,11 @@
 use super::{super::plan::Role, DownStep, Machine, Record, State, Then, advance::restarts};
 use jiff::Timestamp;
 
+/// The condition that lets a Job tell an eviction from a failure. The control plane sets it too, with other reasons.
+pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
+/// Its reason after an eviction for node pressure.
+pub(crate) const EVICTED_BY_NODE: &str = "TerminationByKubelet";
+
 /// `status.phase`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -134,6 +139,9 @@ impl Machine {
         let over = matches!(phase, Phase::Succeeded | Phase::Failed);
         let sandbox = self.sandbox_ready() && !self.is_kept();
         self.condition("PodReadyToStartContainers", sandbox, "", String::new(), now);
+        if let Some(message) = self.evicted.clone().filter(|_| self.disrupted) {
+            self.condition(DISRUPTION_TARGET, true, EVICTED_BY_NODE, message, now);
+        }
         let completed = if phase == Phase::Succeeded { "PodCompleted" } else { "" };
         let uninit: Vec<String> = self
             .unready(|c| {

@@ -26,6 +26,8 @@ pub struct Persisted {
     /// Why it was evicted.
     #[serde(default)]
     evicted: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    disrupted: bool,
     initialized: bool,
     /// The Pod ran to its end; nothing of it is to be started again.
     finished: bool,
@@ -124,6 +126,10 @@ impl Persisted {
         self.version == VERSION && self.uid == uid
     }
 
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.evicted.is_some()
+    }
+
     /// As releases wrote it that did not keep the image a run was begun with.
     #[cfg(test)]
     pub(super) fn forget_begun_with(&mut self) {
@@ -171,6 +177,7 @@ impl Machine {
             start_time: self.start_time,
             deadline_exceeded: self.deadline_exceeded,
             evicted: self.evicted.clone(),
+            disrupted: self.disrupted,
             initialized: self.initialized,
             finished,
             // One that was lost is there until it is cleaned up: an agent that comes back before must do
@@ -231,6 +238,7 @@ impl Machine {
         m.active_since(saved.start_time, now);
         m.deadline_exceeded = saved.deadline_exceeded;
         m.evicted.clone_from(&saved.evicted);
+        m.disrupted = saved.disrupted;
         m.initialized = saved.initialized;
         m.released.clone_from(&saved.released);
         if shim.is_some() {

@@ -615,6 +615,32 @@ fn the_active_deadline_fails_the_pod() {
 }
 
 #[test]
+fn eviction_for_pressure_marks_a_disruption_and_hurries_a_deletion() {
+    let running = || {
+        let (mut m, _) = up(plan(RestartPolicy::Always, &[("a", Role::Main)]));
+        m.on_event(ready("a"), at(0.0));
+        m.on_event(started("a", 0, 0.0), at(0.0));
+        m
+    };
+    let pressure = || Event::EvictedForPressure { message: "low".into(), grace: Duration::from_secs(7) };
+    let mut m = running();
+    assert_eq!(acts(m.on_event(pressure(), at(5.0))), [ask("a", 0, 7)]);
+    let mut again = Machine::recover(m.plan.clone(), &m.snapshot().unwrap().clone(), None, at(6.0));
+    again.on_event(Event::Tick, at(6.0));
+    assert_eq!(again.conditions["DisruptionTarget"].reason, "TerminationByKubelet");
+
+    let mut m = running();
+    m.on_event(Event::Evicted { message: "over its own limit".into() }, at(5.0));
+    assert!(!m.conditions.contains_key("DisruptionTarget"));
+
+    let mut m = running();
+    m.on_event(Event::Delete { grace: Duration::from_secs(600) }, at(4.0));
+    m.on_event(pressure(), at(5.0));
+    assert!(m.is_removing() && m.evicted.is_none());
+    assert_eq!(m.next_deadline(), Some(at(12.0).mono));
+}
+
+#[test]
 fn an_evicted_pod_fails_and_stays_so() {
     let (mut m, _) = up(plan(RestartPolicy::Always, &[("a", Role::Main)]));
     m.on_event(ready("a"), at(0.0));

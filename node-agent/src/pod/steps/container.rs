@@ -220,7 +220,7 @@ fn build(
         user,
         mounts: unique,
         hostname: etc::hostname(&step.pod),
-        node_memory_bytes: step.ctx.machine.memory_bytes,
+        node_memory_bytes: step.ctx.pressure.memory().capacity_bytes,
     };
     let mut spec = spec::build(input).map_err(|e| e.to_string())?;
     trellis_shim_protocol::volumes::annotate(&mut spec, &volumes.volumes);

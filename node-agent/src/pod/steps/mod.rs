@@ -11,6 +11,7 @@ pub mod volumes;
 
 use super::{
     event::{Event, Note, Now},
+    eviction::Pressure,
     persist::PodDir,
     registry::Registry,
     worker::{Clock, Mailbox},
@@ -65,6 +66,8 @@ pub struct Context {
     pub host_ip: String,
     /// The machine.
     pub machine: Machine,
+    /// Its memory, and what it is short of.
+    pub pressure: Arc<Pressure>,
     /// `/var/lib/trellis/node-agent`
     pub data_dir: PathBuf,
     /// `/run/trellis`
@@ -111,7 +114,7 @@ impl Context {
             pod_ips: pod_ips.to_vec(),
             service_variables: Vec::new(),
             allocatable_cpu_milli: self.machine.cpus * 1000,
-            allocatable_memory_bytes: i64::try_from(self.machine.allocatable_memory_bytes()).unwrap_or(i64::MAX),
+            allocatable_memory_bytes: i64::try_from(self.pressure.memory().allocatable_bytes).unwrap_or(i64::MAX),
         }
     }
 }

@@ -3,7 +3,7 @@ use super::{
     super::{
         event::ProbeKind,
         keeper::Keeper,
-        machine::{Condition, GONE_GRACE, Machine, Persisted, ShimContainer, ShimReport},
+        machine::{Condition, DISRUPTION_TARGET, GONE_GRACE, Machine, Persisted, ShimContainer, ShimReport},
         persist::{PodDir, read_json},
         plan::PodPlan,
         status,
@@ -39,7 +39,12 @@ impl Worker {
         let now = ctx.now();
         let saved = read_json::<Persisted>(&dir.state()).filter(|s| s.fits(&plan.uid));
         let adopted = report.as_ref().is_some_and(|r| !r.dead);
-        let silent = saved.is_none() && !adopted && status::is_terminal(&pod);
+        // A full disk may have kept the eviction out of the saved state.
+        let was_evicted = pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted"));
+        let is_outdated = saved.as_ref().is_none_or(|saved| was_evicted && !saved.is_evicted());
+        let silent = is_outdated && !adopted && status::is_terminal(&pod);
+        let was_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+        let is_new = saved.is_none() && report.is_none() && !was_started && !silent;
         let mut machine = match (&saved, &report) {
             _ if silent => Machine::finished_elsewhere(plan, now),
             (Some(saved), report) => Machine::recover(plan, saved, report.as_ref(), now),
@@ -73,6 +78,7 @@ impl Worker {
             wishes,
             silent,
             gone,
+            is_new,
             finished: false,
         };
         if adopted {
@@ -140,7 +146,8 @@ async fn ask(
 }
 
 fn seed_conditions(machine: &mut Machine, pod: &Pod) {
-    for kind in ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"] {
+    let disruption = machine.disrupted.then_some(DISRUPTION_TARGET);
+    for kind in ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"].into_iter().chain(disruption) {
         let old = pod.status.iter().flat_map(|s| s.conditions.iter().flatten()).find(|c| c.type_ == kind);
         if let Some(c) = old
             && let Some(since) = &c.last_transition_time

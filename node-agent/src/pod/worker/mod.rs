@@ -37,6 +37,8 @@ pub(super) use adopt::{Report, shim_container};
 
 /// Events waiting for one Pod's machine. Senders wait for room: none is lost.
 const QUEUE: usize = 64;
+/// A controller replaces a rejected Pod at once, and with `nodeName` or a toleration the next one comes here again.
+const REJECTION_DELAY: Duration = Duration::from_secs(3);
 
 /// What the manager and the Pod's own tasks say to its worker.
 #[derive(Debug)]
@@ -101,6 +103,8 @@ pub struct Worker {
     silent: bool,
     /// The object left the API before anything was begun.
     gone: bool,
+    /// No agent of this node has admitted it yet.
+    is_new: bool,
     finished: bool,
 }
 
@@ -136,7 +140,7 @@ impl Worker {
             // Before anything is begun: a Pod that is to go must not start first.
             _ if self.gone => Event::Gone,
             Some(grace) => Event::Delete { grace },
-            None => Event::Tick,
+            None => self.admit().await,
         };
         self.save_object();
         self.feed(first);
@@ -164,6 +168,15 @@ impl Worker {
             }
         }
         self.tasks.shutdown().await;
+    }
+
+    /// The first event of a Pod that is not deleted.
+    async fn admit(&mut self) -> Event {
+        if !self.is_new || self.ctx.pressure.rejection(&self.pod).is_none() {
+            return Event::Tick;
+        }
+        tokio::time::sleep(REJECTION_DELAY).await;
+        self.ctx.pressure.rejection(&self.pod).map_or(Event::Tick, |message| Event::Evicted { message })
     }
 
     fn on_message(&mut self, message: Message) {

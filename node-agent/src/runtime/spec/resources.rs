@@ -34,7 +34,6 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container, node_memory_bytes: u64) 
     let requests = Amounts::from_map(resources.requests.as_ref());
     // A limit without a request is its own request (defaulting says so; files from before may not).
     let cpu_request = if requests.cpu_milli > 0 { requests.cpu_milli } else { limits.cpu_milli };
-    let memory_request = if requests.memory_bytes > 0 { requests.memory_bytes } else { limits.memory_bytes };
     let mut cpu = LinuxCpu::default();
     cpu.set_shares(Some(shares(cpu_request)));
     if let Some(quota) = quota(limits.cpu_milli) {
@@ -52,8 +51,7 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container, node_memory_bytes: u64) 
             out.set_memory(Some(memory));
         }
     }
-    let qos = pod.spec.as_ref().map_or("BestEffort", qos_class);
-    let score = oom_score_adj(qos, memory_request, node_memory_bytes);
+    let score = container_oom_score(pod, c, node_memory_bytes);
     if let Some(process) = spec.process_mut() {
         process.set_oom_score_adj(Some(score));
     }
@@ -70,6 +68,24 @@ pub fn container_cgroup(c: &Container) -> CgroupLimits {
         cpu_shares: Some(shares(requests.cpu_milli)),
         pids: None,
     }
+}
+
+fn memory_request(c: &Container) -> i64 {
+    let resources = c.resources.clone().unwrap_or_default();
+    let [requested, limit] = [resources.requests, resources.limits].map(|m| Amounts::from_map(m.as_ref()).memory_bytes);
+    if requested > 0 { requested } else { limit }
+}
+
+/// A node-critical Pod is protected like a Guaranteed one, and a sidecar at least like a container that it serves.
+fn container_oom_score(pod: &Pod, c: &Container, node_memory_bytes: u64) -> i32 {
+    let Some(spec) = &pod.spec else { return oom_score_adj("BestEffort", 0, node_memory_bytes) };
+    let is_node_critical = spec.priority_class_name.as_deref() == Some("system-node-critical");
+    let qos = if is_node_critical { "Guaranteed" } else { qos_class(spec) };
+    let mut request = memory_request(c);
+    if c.restart_policy.as_deref() == Some("Always") {
+        request = request.max(spec.containers.iter().map(memory_request).min().unwrap_or(0));
+    }
+    oom_score_adj(qos, request, node_memory_bytes)
 }
 
 /// kubelet's `GetContainerOOMScoreAdjust`.
@@ -121,5 +137,29 @@ pub fn start_failure(error: &impl std::fmt::Display, containers: &[Container]) -
             START_BYTES >> 20
         ),
         None => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn sidecars_and_node_critical_pods_are_killed_later() {
+        let container = |memory| json!({"name": "c", "resources": {"requests": {"memory": memory}}});
+        let mut sidecar = container("10");
+        sidecar["restartPolicy"] = json!("Always");
+        let spec = json!({"initContainers": [container("10"), sidecar], "containers": [container("500")]});
+        let mut pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let scores = |pod: &Pod| -> Vec<i32> {
+            let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+            inits.map(|c| container_oom_score(pod, c, 1000)).collect()
+        };
+        assert_eq!(scores(&pod), [990, 500]);
+        pod.spec.as_mut().unwrap().priority_class_name = Some("system-node-critical".into());
+        assert_eq!(scores(&pod), [-997, -997]);
     }
 }

@@ -1,0 +1,300 @@
+//! Eviction thresholds and reservations, in the syntax of the kubelet's flags.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trellis_model::quantity::Quantity;
+
+const MIB: u64 = 1 << 20;
+const MAX_DURATION_SECONDS: u64 = 24 * 60 * 60;
+
+/// A resource whose shortage evicts Pods. Memory is relieved first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Signal {
+    Memory,
+    Pids,
+    DiskBytes,
+    DiskInodes,
+}
+
+impl Signal {
+    pub(crate) const ALL: [Self; 4] = [Self::Memory, Self::Pids, Self::DiskBytes, Self::DiskInodes];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory.available",
+            Self::Pids => "pid.available",
+            Self::DiskBytes => "nodefs.available",
+            Self::DiskInodes => "nodefs.inodesFree",
+        }
+    }
+
+    pub(super) fn resource(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Pids => "pids",
+            Self::DiskBytes => "ephemeral-storage",
+            Self::DiskInodes => "inodes",
+        }
+    }
+
+    pub(super) fn is_disk(self) -> bool {
+        matches!(self, Self::DiskBytes | Self::DiskInodes)
+    }
+
+    /// An amount of this resource, for messages.
+    pub(super) fn format(self, amount: u64) -> String {
+        match self {
+            Self::Pids | Self::DiskInodes => amount.to_string(),
+            _ if amount >= 10 * MIB => format!("{}Mi", amount / MIB),
+            _ if amount > 0 => format!("{}Ki", amount.div_ceil(1024)),
+            _ => "0".to_owned(),
+        }
+    }
+
+    /// The kubelet has none for PIDs, and no cap for the disk.
+    fn default_threshold(self, capacity: u64) -> u64 {
+        match self {
+            Self::Memory => 100 * MIB,
+            Self::Pids => capacity / 10,
+            // A tenth of a large disk still holds many images.
+            Self::DiskBytes => (capacity / 10).min(10 << 30),
+            Self::DiskInodes => capacity / 20,
+        }
+    }
+
+    fn parse(text: &str) -> Result<Self, ConfigError> {
+        let known = Self::ALL.into_iter().find(|signal| signal.name() == text);
+        known.ok_or_else(|| ConfigError::UnknownSignal(text.to_owned()))
+    }
+}
+
+/// Why an eviction flag is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs)]
+pub enum ConfigError {
+    #[error("{0:?} must have the form NAME{1}VALUE")]
+    Syntax(String, char),
+    #[error("unknown signal {0:?}; use memory.available, nodefs.available, nodefs.inodesFree or pid.available")]
+    UnknownSignal(String),
+    #[error("cannot reserve {0:?}; use memory or pid")]
+    UnknownResource(String),
+    #[error("{0} is given twice")]
+    Duplicate(String),
+    #[error("{0:?} must be a quantity that is not negative, such as 500Mi, or a percentage from 0% to 100%")]
+    Amount(String),
+    #[error("{0:?} {1}")]
+    Duration(String, String),
+    #[error("the soft threshold for {0} needs an entry in --eviction-soft-grace-period")]
+    NoGracePeriod(&'static str),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Amount {
+    Absolute(u64),
+    Percent(f64),
+}
+
+impl Amount {
+    fn parse(text: &str) -> Result<Self, ConfigError> {
+        let invalid = || ConfigError::Amount(text.to_owned());
+        let Some(number) = text.strip_suffix('%') else {
+            let quantity = Quantity::parse(text).map_err(|_| invalid())?;
+            return u64::try_from(quantity.value()).map(Self::Absolute).map_err(|_| invalid());
+        };
+        match number.parse::<f64>() {
+            // As for the kubelet, both ends mean "off".
+            Ok(100.0) => Ok(Self::Absolute(0)),
+            Ok(percent) if (0.0..100.0).contains(&percent) => Ok(Self::Percent(percent)),
+            _ => Err(invalid()),
+        }
+    }
+
+    fn of(self, capacity: u64) -> u64 {
+        match self {
+            Self::Absolute(amount) => amount,
+            Self::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
+        }
+    }
+}
+
+type BySignal<T> = BTreeMap<Signal, T>;
+
+/// When Pods are evicted, and what is withheld from them. These are flags of the agent.
+#[derive(Clone, Debug, clap::Args)]
+#[command(about = None, long_about = None)]
+pub struct EvictionConfig {
+    /// Evict at once below these, such as "memory.available<500Mi,nodefs.available<5%"; 0 turns a signal off.
+    #[arg(long = "eviction-hard", env = "TRELLIS_EVICTION_HARD", value_name = "THRESHOLDS")]
+    #[arg(default_value = "", hide_default_value = true, value_parser = thresholds)]
+    hard: BySignal<Amount>,
+    /// Evict below these once their grace period has passed.
+    #[arg(long = "eviction-soft", env = "TRELLIS_EVICTION_SOFT", value_name = "THRESHOLDS")]
+    #[arg(default_value = "", hide_default_value = true, value_parser = thresholds)]
+    soft: BySignal<Amount>,
+    /// How long each soft threshold must be met, such as "memory.available=1m30s".
+    #[arg(long = "eviction-soft-grace-period", env = "TRELLIS_EVICTION_SOFT_GRACE_PERIOD", value_name = "PERIODS")]
+    #[arg(default_value = "", hide_default_value = true, value_parser = grace_periods)]
+    soft_grace: BySignal<Duration>,
+    /// The most time that a Pod gets to stop after a soft threshold.
+    #[arg(long = "eviction-max-pod-grace-period", env = "TRELLIS_EVICTION_MAX_POD_GRACE_PERIOD")]
+    #[arg(value_name = "SECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=MAX_DURATION_SECONDS))]
+    max_pod_grace_seconds: u64,
+    /// How far above its threshold a signal must get before eviction stops, such as "nodefs.available=1Gi".
+    #[arg(long = "eviction-minimum-reclaim", env = "TRELLIS_EVICTION_MINIMUM_RECLAIM", value_name = "AMOUNTS")]
+    #[arg(default_value = "", hide_default_value = true, value_parser = minimum_reclaims)]
+    minimum_reclaim: BySignal<Amount>,
+    /// How long a pressure condition outlasts its cause.
+    #[arg(long = "eviction-pressure-transition-period", env = "TRELLIS_EVICTION_PRESSURE_TRANSITION_PERIOD")]
+    #[arg(value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    pub(super) transition_period: Duration,
+    /// What Pods cannot use, such as "memory=512Mi,pid=1000"; by default it depends on the node's size.
+    #[arg(long = "system-reserved", env = "TRELLIS_SYSTEM_RESERVED", value_name = "AMOUNTS")]
+    #[arg(default_value = "", hide_default_value = true, value_parser = reservations)]
+    reserved: BySignal<Amount>,
+}
+
+impl EvictionConfig {
+    /// Checks what involves several flags.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        match self.soft.keys().find(|signal| !self.soft_grace.contains_key(signal)) {
+            Some(signal) => Err(ConfigError::NoGracePeriod(signal.name())),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn hard_threshold(&self, signal: Signal, capacity: u64) -> u64 {
+        self.hard.get(&signal).map_or(signal.default_threshold(capacity), |amount| amount.of(capacity))
+    }
+
+    /// The threshold and its grace period.
+    pub(super) fn soft_threshold(&self, signal: Signal, capacity: u64) -> Option<(u64, Duration)> {
+        Some((self.soft.get(&signal)?.of(capacity), *self.soft_grace.get(&signal)?))
+    }
+
+    pub(super) fn minimum_reclaim(&self, signal: Signal, capacity: u64) -> u64 {
+        self.minimum_reclaim.get(&signal).map_or(0, |amount| amount.of(capacity))
+    }
+
+    pub(super) fn max_pod_grace(&self) -> Duration {
+        Duration::from_secs(self.max_pod_grace_seconds)
+    }
+
+    /// The memory or PIDs that are kept for the daemons and the operating system.
+    pub(super) fn reserved(&self, signal: Signal, capacity: u64, is_member: bool) -> u64 {
+        if let Some(amount) = self.reserved.get(&signal) {
+            // A reservation that leaves nothing would set a limit under which no Pod can start.
+            return amount.of(capacity).min(capacity / 10 * 9);
+        }
+        let default = match signal {
+            Signal::Memory if is_member => (capacity / 5).clamp(128 * MIB, 1024 * MIB),
+            Signal::Memory => (capacity / 10).clamp(64 * MIB, 512 * MIB),
+            Signal::Pids => (capacity / 10).clamp(100, 2000),
+            Signal::DiskBytes | Signal::DiskInodes => 0,
+        };
+        default.min(capacity / 2)
+    }
+}
+
+/// Parses `NAME<separator>VALUE,...`.
+fn list<T>(
+    text: &str,
+    separator: char,
+    name: fn(&str) -> Result<Signal, ConfigError>,
+    value: fn(&str) -> Result<T, ConfigError>,
+) -> Result<BySignal<T>, ConfigError> {
+    let mut parsed = BTreeMap::new();
+    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+        let (left, right) = item.split_once(separator).ok_or_else(|| ConfigError::Syntax(item.into(), separator))?;
+        if parsed.insert(name(left.trim())?, value(right.trim())?).is_some() {
+            return Err(ConfigError::Duplicate(left.to_owned()));
+        }
+    }
+    Ok(parsed)
+}
+
+fn thresholds(text: &str) -> Result<BySignal<Amount>, ConfigError> {
+    list(text, '<', Signal::parse, Amount::parse)
+}
+
+fn minimum_reclaims(text: &str) -> Result<BySignal<Amount>, ConfigError> {
+    list(text, '=', Signal::parse, Amount::parse)
+}
+
+fn grace_periods(text: &str) -> Result<BySignal<Duration>, ConfigError> {
+    list(text, '=', Signal::parse, duration)
+}
+
+fn reservations(text: &str) -> Result<BySignal<Amount>, ConfigError> {
+    let resource = |name: &str| match name {
+        "memory" => Ok(Signal::Memory),
+        "pid" => Ok(Signal::Pids),
+        other => Err(ConfigError::UnknownResource(other.to_owned())),
+    };
+    list(text, '=', resource, Amount::parse)
+}
+
+fn duration(text: &str) -> Result<Duration, ConfigError> {
+    let parsed = trellis_model::settings::duration(text, 0..=MAX_DURATION_SECONDS);
+    parsed.map_err(|why| ConfigError::Duration(text.to_owned(), why))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    #![allow(clippy::unwrap_used)]
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        config: EvictionConfig,
+    }
+
+    fn parse(flags: &str) -> Result<EvictionConfig, clap::Error> {
+        Flags::try_parse_from(["agent"].into_iter().chain(flags.split_whitespace())).map(|flags| flags.config)
+    }
+
+    pub(in crate::pod::eviction) fn config(flags: &str) -> EvictionConfig {
+        parse(flags).unwrap()
+    }
+
+    #[test]
+    fn a_flag_replaces_only_the_defaults_that_it_names() {
+        let hard = |flags| Signal::ALL.map(|signal| config(flags).hard_threshold(signal, 1000));
+        assert_eq!(hard(""), [100 * MIB, 100, 100, 50]);
+        assert_eq!(hard("--eviction-hard memory.available<1Ki,nodefs.available<2.5%"), [1024, 100, 25, 50]);
+        assert_eq!(hard("--eviction-hard memory.available<0,pid.available<0%,nodefs.available<100%"), [0, 0, 0, 50]);
+        assert_eq!(config("").hard_threshold(Signal::DiskBytes, 4 << 40), 10 << 30);
+    }
+
+    #[test]
+    fn the_reservation_follows_the_size_and_role_of_the_node() {
+        let memory = |flags, mib: u64, is_member| config(flags).reserved(Signal::Memory, mib * MIB, is_member) / MIB;
+        assert_eq!([100, 512, 2000, 64_000].map(|mib| memory("", mib, false)), [50, 64, 200, 512]);
+        assert_eq!([100, 512, 2000, 64_000].map(|mib| memory("", mib, true)), [50, 128, 400, 1024]);
+        assert_eq!(memory("--system-reserved memory=300Mi", 1000, true), 300);
+        assert_eq!(memory("--system-reserved memory=5Gi", 1000, true), 900);
+    }
+
+    #[test]
+    fn an_invalid_flag_names_its_cause() {
+        for (flags, cause) in [
+            ("--eviction-hard memory.available=1Gi", "must have the form NAME<VALUE"),
+            ("--eviction-hard cpu.available<1", "unknown signal \"cpu.available\""),
+            ("--eviction-hard memory.available<-1Gi", "not negative"),
+            ("--eviction-hard memory.available<101%", "from 0% to 100%"),
+            ("--eviction-hard memory.available<NaN%", "from 0% to 100%"),
+            ("--eviction-hard pid.available<1,pid.available<2", "given twice"),
+            ("--eviction-soft-grace-period memory.available=soon", "must be a duration"),
+            ("--system-reserved cpu=1", "use memory or pid"),
+        ] {
+            let error = parse(flags).unwrap_err().to_string();
+            assert!(error.contains(cause), "{flags}: {error}");
+        }
+        let no_grace = config("--eviction-soft memory.available<1Gi");
+        assert_eq!(no_grace.validate(), Err(ConfigError::NoGracePeriod("memory.available")));
+    }
+}
