@@ -4,11 +4,12 @@ use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
 use trellis_lab::{
-    Result,
+    Error, Result,
     backend::ChaosBackend,
     chaos::{
-        self, Options, Timing,
-        scenario::{KillNodes, Request, Scenario, parse_duration},
+        Options, Report, Timing,
+        scenario::{KillNodes, Request, Scenario, data_table, parse_duration},
+        series::{self, FreshLab, Venue},
     },
 };
 
@@ -21,8 +22,12 @@ pub enum Chaos {
                             --max-outage 5s --report report")]
     KillNodes {
         /// http://SERVICE.NAMESPACE[:PORT]/PATH, requested from every node (repeatable)
-        #[arg(long, required = true, value_parser = Request::http)]
+        #[arg(long, required_unless_present = "data", value_parser = Request::http)]
         url: Vec<Request>,
+        /// A database to check for lost writes: postgres://SERVICE.NAMESPACE/DB, redis://... or etcd://... (repeatable)
+        // Not parsed by clap, which would repeat a URL with a password in its error.
+        #[arg(long, value_name = "URL")]
+        data: Vec<String>,
         /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         rounds: Option<u32>,
@@ -45,13 +50,19 @@ pub enum Chaos {
         common: Common,
     },
     /// Run a scenario file: manifests, checks, faults and expectations
-    #[command(after_help = "Example:\n  trellis-lab chaos run examples/chaos/leader-kill.toml --seed 7")]
+    #[command(after_help = "Examples:\n  trellis-lab chaos run examples/chaos/leader-kill.toml --seed 7\n  \
+                            trellis-lab chaos run --fresh --seeds 3 examples/chaos/redis-sentinel.toml")]
     Run {
         #[arg(value_name = "SCENARIO.toml")]
         scenario: PathBuf,
         /// Keep the objects that the scenario's manifests created
-        #[arg(long)]
+        #[arg(long, conflicts_with_all = ["fresh", "seeds"])]
         keep: bool,
+        /// Run N times, with consecutive seeds from --seed, the scenario's or 1; the reports are in DIR/seed-SEED
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+        seeds: Option<u32>,
+        #[command(flatten)]
+        fresh: Fresh,
         #[command(flatten)]
         common: Common,
     },
@@ -73,13 +84,74 @@ pub struct Common {
     timing: Timing,
 }
 
+/// The options of `--fresh`.
+#[derive(Args, Debug, Default)]
+pub struct Fresh {
+    /// Create a lab for each run, and remove it afterwards
+    #[arg(long)]
+    fresh: bool,
+    /// Number of control-plane nodes of the fresh lab [default: 3]
+    #[arg(long, value_name = "N", requires = "fresh")]
+    control_planes: Option<usize>,
+    /// Number of further nodes of the fresh lab [default: 2]
+    #[arg(long, value_name = "N", requires = "fresh")]
+    workers: Option<usize>,
+    /// Topology file of the fresh lab, as for `up --file`
+    #[arg(long, value_name = "FILE", requires = "fresh")]
+    topology: Option<PathBuf>,
+}
+
+impl Fresh {
+    fn venue<'a>(&self, lab: Option<&'a dyn ChaosBackend>) -> Result<Venue<'a>> {
+        match lab {
+            Some(_) if self.fresh => Err(Error::Lacking {
+                what: "--fresh is not available with --vagrant".to_owned(),
+                how: "create the VMs with `trellis-lab --vagrant up`".to_owned(),
+            }),
+            Some(lab) => Ok(Venue::Existing(lab)),
+            None => {
+                let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
+                let lab = FreshLab::new(exe, self.topology.clone(), self.control_planes, self.workers)?;
+                Ok(Venue::Fresh(Box::new(lab)))
+            }
+        }
+    }
+}
+
+impl Common {
+    fn options(&self, scenario: &mut Scenario, keep: bool) -> Options {
+        if self.no_cluster_checks {
+            scenario.disable_cluster_checks();
+        }
+        Options { seed: self.seed, report: self.report.clone(), keep, timing: self.timing }
+    }
+}
+
 impl Chaos {
-    pub fn run(&self, lab: &dyn ChaosBackend) -> Result<ExitCode> {
-        let (mut scenario, common, keep) = match self {
-            Self::Run { scenario, keep, common } => (Scenario::load(scenario, lab.topology())?, common, *keep),
-            Self::KillNodes { url, rounds, down, max_outage, interval, timeout, converge_within, common } => {
+    /// Whether the command creates its own labs.
+    pub fn is_fresh(&self) -> bool {
+        match self {
+            Self::KillNodes { .. } => false,
+            Self::Run { fresh, .. } => fresh.fresh,
+        }
+    }
+
+    /// `lab` is `None` only if the command [is fresh](Self::is_fresh).
+    pub fn run(&self, lab: Option<&dyn ChaosBackend>) -> Result<ExitCode> {
+        let verdict = match self {
+            Self::Run { scenario, keep, seeds, fresh, common } => {
+                let venue = fresh.venue(lab)?;
+                let mut scenario = Scenario::load(scenario, venue.topology())?;
+                let options = common.options(&mut scenario, *keep);
+                match seeds {
+                    Some(count) => series::run_seeds(&venue, &scenario, &options, *count, &mut std::io::stdout())?,
+                    None => run_once(&venue, &scenario, &options)?.verdict(),
+                }
+            }
+            Self::KillNodes { url, data, rounds, down, max_outage, interval, timeout, converge_within, common } => {
                 let test = KillNodes {
                     requests: url.clone(),
+                    data: data.iter().map(|url| data_table(url)).collect::<Result<_>>()?,
                     rounds: *rounds,
                     down: *down,
                     max_outage: *max_outage,
@@ -87,17 +159,20 @@ impl Chaos {
                     timeout: *timeout,
                     converge_within: *converge_within,
                 };
-                (test.scenario(lab.topology())?, common, false)
+                let venue = Fresh::default().venue(lab)?;
+                let mut scenario = test.scenario(venue.topology())?;
+                let options = common.options(&mut scenario, false);
+                run_once(&venue, &scenario, &options)?.verdict()
             }
         };
-        if common.no_cluster_checks {
-            scenario.disable_cluster_checks();
-        }
-        let options = Options { seed: common.seed, report: common.report.clone(), keep, timing: common.timing };
-        let report = chaos::run(lab, &scenario, &options)?;
-        let page = common.report.join("index.html");
-        // The exit code is the verdict, also when nobody reads the summary.
-        let _ = writeln!(std::io::stdout(), "{}Report: {}", report.summary(), page.display());
-        Ok(ExitCode::from(report.verdict().exit_code()))
+        Ok(ExitCode::from(verdict.exit_code()))
     }
+}
+
+fn run_once(venue: &Venue<'_>, scenario: &Scenario, options: &Options) -> Result<Report> {
+    let report = venue.run(scenario, options)?;
+    let page = options.report.join("index.html");
+    // The exit code is the verdict, also when nobody reads the summary.
+    let _ = writeln!(std::io::stdout(), "{}Report: {}", report.summary(), page.display());
+    Ok(report)
 }

@@ -50,7 +50,7 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         }
         Command::Chaos(command) => {
             lab.fetch_context()?;
-            return command.run(&lab);
+            return command.run(Some(&lab));
         }
         _ => Err(Error::Lacking {
             what: "this command is not available with --vagrant".to_owned(),

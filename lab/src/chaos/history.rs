@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::{
     checks::addresses::Addresses,
     clock::Seconds,
+    dependencies,
     objects::{self, Objects, PodState, Workload, items, text},
 };
 use crate::cluster::api::condition;
@@ -32,6 +33,8 @@ pub(crate) struct PodRecord {
     /// The last reported reason why it could not be scheduled or started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
+    #[serde(skip)]
+    pub belongs_to_test: bool,
 }
 
 /// From the first to the last time that a quorum confirmed the leader of a term.
@@ -100,6 +103,7 @@ impl History {
                 node: String::new(),
                 states: Vec::new(),
                 obstacle: None,
+                belongs_to_test: dependencies::belongs_to_test(object),
             });
             objects::node_of(object).clone_into(&mut pod.node);
             pod.obstacle = obstacle(object).or(pod.obstacle.take());

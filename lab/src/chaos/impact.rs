@@ -6,11 +6,14 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    canary,
     clock::Seconds,
+    dependencies,
     history::{History, PodRecord},
     objects::{self, Objects, PodState, Workload, items, text},
 };
+
+/// Covers the rounding of times that are added and subtracted.
+const TOLERANCE: Seconds = 1e-6;
 
 /// A workload that had Ready Pods on the nodes of a fault.
 #[derive(Clone, Debug, Serialize)]
@@ -21,40 +24,61 @@ pub(crate) struct Impact {
     pub ready: usize,
     /// The UIDs of those on the fault's nodes.
     pub hit: BTreeSet<String>,
-    /// The DNS names and addresses of the Services that select them.
+    /// What follows `pod:NAMESPACE/` in a target for the first of them.
     #[serde(skip)]
-    pub services: Vec<String>,
+    pub selector: String,
+    #[serde(skip)]
+    pub has_claim: bool,
     /// What keeps the Pods from running on another node.
     pub pinned_by: Option<&'static str>,
     pub fenced: bool,
     pub has_readiness_probe: bool,
     /// Seconds from the start of the fault until as many Pods were Ready on other nodes.
     pub replaced_after: Option<Seconds>,
+    /// Seconds from the start of the fault until the cluster no longer took the Pods for Ready.
+    pub detected_after: Option<Seconds>,
+    /// Seconds from the start of the fault until the last of the replacements was created.
+    pub recreated_after: Option<Seconds>,
     /// What a replacement last waited for.
     pub obstacle: Option<String>,
 }
 
 /// The impacts of a fault on `nodes` that starts now.
 pub(crate) fn assess(all: &Objects, nodes: &[String]) -> Vec<Impact> {
+    assess_where(all, nodes, |pod| nodes.iter().any(|node| node == objects::node_of(pod)))
+}
+
+/// The impacts of a fault on `pods`, which are `NAMESPACE/NAME`.
+pub(crate) fn assess_pods(all: &Objects, pods: &[String]) -> Vec<Impact> {
+    assess_where(all, &[], |pod| pods.contains(&format!("{}/{}", objects::namespace(pod), objects::name(pod))))
+}
+
+fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Value) -> bool) -> Vec<Impact> {
     let mut workloads: BTreeMap<Workload, Vec<&Value>> = BTreeMap::new();
     let ready = all.of("Pod").filter(|pod| PodState::of(pod) == PodState::Ready);
-    for pod in ready.filter(|pod| objects::namespace(pod) != canary::NAMESPACE) {
+    for pod in ready.filter(|pod| !dependencies::belongs_to_test(pod)) {
         workloads.entry(Workload::of(pod)).or_default().push(pod);
     }
     let impact = |(workload, pods): (Workload, Vec<&Value>)| {
-        let hit: Vec<&Value> =
-            pods.iter().copied().filter(|p| nodes.iter().any(|n| n == objects::node_of(p))).collect();
+        let hit: Vec<&Value> = pods.iter().copied().filter(|pod| is_hit(pod)).collect();
         let pod = *hit.first()?;
         let owner = all.get(&workload.kind, &workload.namespace, &workload.name);
         let has_node_name = owner.is_some_and(|owner| owner["spec"]["template"]["spec"]["nodeName"].is_string());
         Some(Impact {
             ready: pods.len(),
             hit: hit.iter().map(|pod| objects::uid(pod).to_owned()).collect(),
-            services: services_of(pod, all),
-            pinned_by: if has_node_name { Some("nodeName") } else { pinned_by(pod, all, nodes) },
+            selector: stable_selector(pod, &workload),
+            has_claim: has_claim(pod),
+            pinned_by: match nodes {
+                [] => None,
+                _ if has_node_name => Some("nodeName"),
+                _ => pinned_by(pod, all, nodes),
+            },
             fenced: pod["metadata"]["annotations"]["trellis.dev/fence-after"].is_string(),
             has_readiness_probe: items(&pod["spec"]["containers"]).any(|c| c["readinessProbe"].is_object()),
             replaced_after: None,
+            detected_after: None,
+            recreated_after: None,
             obstacle: None,
             workload,
         })
@@ -62,15 +86,15 @@ pub(crate) fn assess(all: &Objects, nodes: &[String]) -> Vec<Impact> {
     workloads.into_iter().filter_map(impact).collect()
 }
 
-fn services_of(pod: &Value, all: &Objects) -> Vec<String> {
-    let selecting = all.of("Service").filter(|service| {
-        objects::namespace(service) == objects::namespace(pod) && objects::has_labels(pod, &service["spec"]["selector"])
-    });
-    let names = |service: &Value| {
-        let name = format!("{}.{}.svc.cluster.local", objects::name(service), objects::namespace(service));
-        [format!("{}.{name}", objects::name(pod)), name, text(&service["spec"]["clusterIP"]).to_owned()]
-    };
-    selecting.flat_map(names).collect()
+/// A target that selects the same Pod in another run: its name if that is stable, or else its labels.
+fn stable_selector(pod: &Value, workload: &Workload) -> String {
+    if matches!(workload.kind.as_str(), "StatefulSet" | "Pod") {
+        return objects::name(pod).to_owned();
+    }
+    let labels = pod["metadata"]["labels"].as_object().into_iter().flatten();
+    let generated = ["pod-template-hash", "controller-revision-hash", "pod-template-generation"];
+    let stable = labels.filter(|(key, _)| !generated.contains(&key.as_str()));
+    stable.map(|(key, value)| format!("{key}={}", text(value))).collect::<Vec<_>>().join(",")
 }
 
 fn pinned_by(pod: &Value, all: &Objects, lost: &[String]) -> Option<&'static str> {
@@ -84,11 +108,15 @@ fn pinned_by(pod: &Value, all: &Objects, lost: &[String]) -> Option<&'static str
         Some("nodeSelector")
     } else if terms.is_array() && none_has(&|node| items(terms).any(|term| may_match(term, node))) {
         Some("node affinity")
-    } else if items(&spec["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object()) {
+    } else if has_claim(pod) {
         Some("PersistentVolumeClaim")
     } else {
         None
     }
+}
+
+fn has_claim(pod: &Value) -> bool {
+    items(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
 /// Evaluates only the operator `In`, which is the one that pins. For the rest, the scheduler's message is reported.
@@ -109,6 +137,15 @@ impl Impact {
         let ready_at = |at: &Seconds| elsewhere.clone().filter(|pod| pod.state_at(*at) == PodState::Ready).count();
         let changes = others.iter().flat_map(|pod| &pod.states).map(|(at, _)| *at).filter(during);
         self.replaced_after = changes.filter(|at| ready_at(at) >= self.ready).reduce(f64::min).map(|at| at - start);
+        let hit = self.hit.iter().filter_map(|uid| history.pods.get(uid));
+        let noticed = |pod: &PodRecord| {
+            pod.states.iter().find(|(at, state)| during(at) && *state != PodState::Ready).map(|(at, _)| at - start)
+        };
+        self.detected_after = hit.map(noticed).try_fold(0.0, |latest: Seconds, at| Some(latest.max(at?)));
+        let replaced_at = start + self.replaced_after.unwrap_or(f64::NEG_INFINITY);
+        let creations = elsewhere.filter_map(|pod| pod.states.first()).map(|(at, _)| *at);
+        let creations = creations.filter(|at| (start..=replaced_at + TOLERANCE).contains(at));
+        self.recreated_after = creations.reduce(f64::max).map(|at| at - start);
         let mut created = others.iter().filter(|pod| pod.states.first().is_some_and(|(at, _)| during(at)));
         self.obstacle = created.find_map(|pod| pod.obstacle.clone());
     }

@@ -9,9 +9,11 @@ use super::{
     causes,
     checks::{Outcome, Violation},
     clock::Seconds,
+    dependencies::Dependencies,
     faults::FaultRecord,
     history::History,
-    scenario::{Check, Probe},
+    impact::Impact,
+    scenario::Check,
     traffic::Sample,
 };
 use crate::topology::Topology;
@@ -90,11 +92,23 @@ pub(crate) fn from_healthy_nodes(
     samples
 }
 
+/// Whether a failure during `fault` can belong to an outage that began earlier. Overlapping faults share an outage,
+/// but a fault that starts after the cluster has converged begins its own.
+fn continues(outage: &Outage, fault: Option<usize>, faults: &[FaultRecord]) -> bool {
+    match (outage.fault, fault) {
+        (Some(earlier), Some(later)) if earlier != later => {
+            faults[earlier].converged.is_none_or(|converged| converged > faults[later].start)
+        }
+        (earlier, later) => earlier == later,
+    }
+}
+
 impl Availability {
     /// `samples` are this check's, ordered by their start.
     pub fn measure(check: &Check, samples: Vec<Sample>, faults: &[FaultRecord]) -> Self {
         let (interval, gap) = (check.interval.as_secs_f64(), stretched(OUTAGE_GAP).as_secs_f64());
         let (mut outages, mut errors) = (Vec::<Outage>::new(), BTreeMap::new());
+        let latency = Percentiles::of(samples.iter().filter(|s| s.error.is_none()).map(|s| s.latency));
         for (index, sample) in samples.iter().enumerate() {
             let Some(error) = &sample.error else { continue };
             *errors.entry(error.clone()).or_default() += 1;
@@ -103,22 +117,24 @@ impl Availability {
             let next = samples.get(index + 1).map_or(f64::INFINITY, |next| next.start);
             let until = next.min(sample.start + longest);
             let follows_failure = index > 0 && samples[index - 1].error.is_some();
+            // A request that was already overdue when a fault started did not fail because of that fault.
+            let due = sample.start + latency.map_or(sample.latency, |usual| usual.p99.min(sample.latency));
+            let fault = faults.iter().rposition(|fault| fault.start <= due);
             match outages.last_mut() {
-                Some(last) if follows_failure || sample.start - last.until <= gap => {
+                Some(last)
+                    if (follows_failure || sample.start - last.until <= gap) && continues(last, fault, faults) =>
+                {
                     last.until = until;
                     last.failures += 1;
                 }
-                _ => {
-                    let fault = faults.iter().rposition(|fault| fault.start <= sample.start + sample.latency);
-                    outages.push(Outage { from: sample.start, until, failures: 1, fault });
-                }
+                _ => outages.push(Outage { from: sample.start, until, failures: 1, fault }),
             }
         }
         Self {
             name: check.name.clone(),
             requests: samples.len(),
             failures: errors.values().sum(),
-            latency: Percentiles::of(samples.iter().filter(|s| s.error.is_none()).map(|s| s.latency)),
+            latency,
             errors,
             outages,
             samples,
@@ -134,42 +150,79 @@ impl Availability {
         100.0 * (self.requests - self.failures) as f64 / self.requests.max(1) as f64
     }
 
-    pub fn judge(&self, check: &Check, faults: &[FaultRecord], topology: &Topology) -> Outcome {
-        let request = if let Probe::Request(request) = &check.probe { Some(request) } else { None };
+    pub fn judge(
+        &self,
+        check: &Check,
+        dependencies: &Dependencies,
+        faults: &[FaultRecord],
+        topology: &Topology,
+    ) -> Outcome {
+        let explain =
+            |fault: Option<usize>| fault.map(|index| causes::explain(&faults[index], dependencies)).unwrap_or_default();
         let limit = check.max_outage.as_secs_f64();
         let (mut violations, mut longest) = (Vec::new(), 0.0_f64);
         for index in [None].into_iter().chain((0..faults.len()).map(Some)) {
-            let (total, fault) = (self.outage_of(index), index.map(|index| &faults[index]));
+            let total = self.outage_of(index);
             longest = longest.max(total);
-            let mut outages = self.outages.iter().filter(|outage| outage.fault == index);
-            let Some(first) = outages.next().filter(|_| total > limit) else { continue };
-            let when = fault.map_or("before the first fault".to_owned(), |fault| format!("after {}", fault.label));
+            let outages: Vec<&Outage> = self.outages.iter().filter(|outage| outage.fault == index).collect();
+            let Some(first) = outages.first().filter(|_| check.invariant || total > limit) else { continue };
+            let when = index.map_or("before the first fault".to_owned(), |i| format!("after {}", faults[i].label));
             let error = self.samples.iter().find(|s| s.start >= first.from && s.error.is_some());
             let error = error.and_then(|sample| sample.error.as_deref()).unwrap_or_default();
-            violations.push(Violation {
-                at: Some(first.from),
-                until: Some(outages.next_back().unwrap_or(first).until),
-                message: format!(
-                    "Requests failed for {total:.1} s {when}; the limit is {limit} s. First error: {error}"
-                ),
-                causes: fault.map(|fault| causes::explain(fault, request)).unwrap_or_default(),
-            });
+            let message = if check.invariant {
+                let failures: usize = outages.iter().map(|outage| outage.failures).sum();
+                format!("The invariant failed {when}; failures: {failures}. First error: {error}")
+            } else {
+                format!("Requests failed for {total:.1} s {when}; the limit is {limit} s. First error: {error}")
+            };
+            let until = outages.last().map(|last| last.until);
+            violations.push(Violation { at: Some(first.from), until, message, causes: explain(index) });
         }
         let percent = self.success_percent();
         if let Some(minimum) = check.min_success.filter(|minimum| self.requests > 0 && percent < *minimum) {
             let worst = self.outages.iter().max_by_key(|outage| outage.failures).and_then(|outage| outage.fault);
-            let causes = worst.map(|index| causes::explain(&faults[index], request)).unwrap_or_default();
             let message = format!("{percent:.2}% of the requests succeeded; the minimum is {minimum}%.");
-            violations.push(Violation { causes, ..Violation::new(message) });
+            violations.push(Violation { causes: explain(worst), ..Violation::new(message) });
         }
+        violations.extend(check.latency_p99.and_then(|limit| self.judge_latency(limit, faults)));
         if let Some(gap) = self.unmeasured(check, faults, topology).filter(|_| violations.is_empty()) {
             return Outcome::not_run(&self.name, gap);
         }
-        let summary = format!(
-            "{} requests, {percent:.2}% succeeded, longest outage {longest:.1} s (limit {limit} s)",
-            self.requests
-        );
+        let mut summary = if check.invariant {
+            format!("invariant, checked {} times, failed {} times", self.requests, self.failures)
+        } else {
+            format!(
+                "{} requests, {percent:.2}% succeeded, longest outage {longest:.1} s (limit {limit} s)",
+                self.requests
+            )
+        };
+        match (check.latency_p99, self.latency) {
+            (Some(limit), Some(latency)) => summary += &format!(", p99 {:.1} ms (limit {limit:?})", latency.p99 * 1e3),
+            (Some(_), None) if violations.is_empty() => {
+                return Outcome::not_run(&self.name, "no request succeeded, so there is no latency");
+            }
+            _ => {}
+        }
         Outcome::new(&self.name, summary, violations)
+    }
+
+    fn judge_latency(&self, limit: Duration, faults: &[FaultRecord]) -> Option<Violation> {
+        let p99 = self.latency?.p99;
+        if p99 <= limit.as_secs_f64() {
+            return None;
+        }
+        let mut slow: BTreeMap<Option<usize>, Vec<Seconds>> = BTreeMap::new();
+        for sample in self.samples.iter().filter(|s| s.error.is_none() && s.latency > limit.as_secs_f64()) {
+            let fault = faults.iter().rposition(|fault| fault.start <= sample.start + sample.latency);
+            slow.entry(fault).or_default().push(sample.start);
+        }
+        let (fault, starts) = slow.into_iter().max_by_key(|(_, starts)| starts.len())?;
+        let when = fault.map_or("before the first fault".to_owned(), |index| format!("after {}", faults[index].label));
+        let message = format!(
+            "The 99th percentile of the latency was {:.1} ms; the limit is {limit:?}. Most slow requests came {when}.",
+            p99 * 1e3
+        );
+        Some(Violation { at: starts.first().copied(), until: starts.last().copied(), ..Violation::new(message) })
     }
 
     /// Silence is not success: names a fault during which no result arrived although one should have.
@@ -192,12 +245,12 @@ impl Availability {
 
 /// For each workload that lost Pods in a kill or wipe, the seconds until they were replaced. If the node came back
 /// first, it is the time until the cluster had converged.
-pub(crate) fn replacement_times(faults: &[FaultRecord], end: Seconds) -> Vec<(&FaultRecord, Seconds)> {
+pub(crate) fn replacement_times(faults: &[FaultRecord], end: Seconds) -> Vec<(&FaultRecord, &Impact, Seconds)> {
     let mut times = Vec::new();
     for fault in faults.iter().filter(|fault| matches!(fault.kind, "kill" | "wipe")) {
         let fallback = fault.converged.unwrap_or(end) - fault.start;
         let expected = fault.impacts.iter().filter(|impact| impact.expects_replacement());
-        times.extend(expected.map(|impact| (fault, impact.replaced_after.unwrap_or(fallback))));
+        times.extend(expected.map(|impact| (fault, impact, impact.replaced_after.unwrap_or(fallback))));
     }
     times
 }
@@ -205,16 +258,16 @@ pub(crate) fn replacement_times(faults: &[FaultRecord], end: Seconds) -> Vec<(&F
 pub(crate) fn judge_replacements(faults: &[FaultRecord], end: Seconds, limit: Duration) -> Outcome {
     const NAME: &str = "Pods replaced in time";
     let (times, limit) = (replacement_times(faults, end), limit.as_secs_f64());
-    let Some(Percentiles { count, p50, p99, max }) = Percentiles::of(times.iter().map(|(_, time)| *time)) else {
+    let Some(Percentiles { count, p50, p99, max }) = Percentiles::of(times.iter().map(|(.., time)| *time)) else {
         return Outcome::not_run(NAME, "no kill or wipe hit a Deployment's Pod");
     };
-    let violation = |(fault, time): &(&FaultRecord, Seconds)| Violation {
+    let violation = |(fault, impact, time): &(&FaultRecord, &Impact, Seconds)| Violation {
         at: Some(fault.start),
         until: Some(fault.start + time),
         message: format!("Pods were missing for {time:.1} s after {}; the limit is {limit} s (p99).", fault.label),
-        causes: fault.impacts.iter().filter_map(|i| causes::not_replaced(i, &fault.nodes.join(", "))).collect(),
+        causes: causes::not_replaced(impact, fault).into_iter().collect(),
     };
-    let violations = times.iter().filter(|(_, time)| p99 > limit && *time > limit).map(violation).collect();
+    let violations = times.iter().filter(|(.., time)| p99 > limit && *time > limit).map(violation).collect();
     let summary = format!("{count} replacements: median {p50:.2} s, p99 {p99:.2} s (limit {limit} s), max {max:.2} s");
     Outcome::new(NAME, summary, violations)
 }
@@ -223,7 +276,10 @@ pub(crate) fn judge_replacements(faults: &[FaultRecord], end: Seconds, limit: Du
 pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::chaos::{checks::Status, scenario::Request};
+    use crate::chaos::{
+        checks::Status,
+        scenario::{Probe, Request, When},
+    };
 
     pub fn check() -> Check {
         Check {
@@ -233,6 +289,9 @@ pub(crate) mod tests {
             timeout: Duration::from_secs(1),
             max_outage: Duration::from_secs(2),
             min_success: None,
+            when: When::During,
+            invariant: false,
+            latency_p99: None,
         }
     }
 
@@ -259,7 +318,10 @@ pub(crate) mod tests {
         let (topology, faults) = (Topology::simple("lab", 3, 2).unwrap(), [kill()]);
         let samples = from_healthy_nodes(samples, &faults, &History::default(), &topology);
         let measured = Availability::measure(check, samples, &faults);
-        ((measured.outage_of(Some(0)) * 10.0).round() / 10.0, measured.judge(check, &faults, &topology))
+        (
+            (measured.outage_of(Some(0)) * 10.0).round() / 10.0,
+            measured.judge(check, &Dependencies::default(), &faults, &topology),
+        )
     }
 
     #[test]
@@ -288,6 +350,48 @@ pub(crate) mod tests {
         let strict = Check { min_success: Some(99.9), ..check() };
         assert_eq!(judge(&strict, samples(|i| i == 101 || i == 102)).1.status, Status::Failed);
         assert_eq!(judge(&check(), samples(|_| false)[..99].to_vec()).1.status, Status::NotRun);
+    }
+
+    /// The outages after the kill, and after a second one at 30 s.
+    fn charged(converged: Seconds, samples: Vec<Sample>) -> [Seconds; 2] {
+        let second = FaultRecord { start: 30.0, end: Some(40.0), ..kill() };
+        let faults = [FaultRecord { converged: Some(converged), ..kill() }, second];
+        let measured = Availability::measure(&check(), samples, &faults);
+        [0, 1].map(|fault| (measured.outage_of(Some(fault)) * 10.0).round() / 10.0)
+    }
+
+    #[test]
+    fn a_stray_failure_does_not_charge_the_next_faults_outage_to_the_previous_one() {
+        let stray = || samples(|i| (101..116).contains(&i) || i == 296 || (301..316).contains(&i));
+        assert_eq!(charged(25.0, stray()), [1.6, 1.5]);
+        // Faults that overlap share one outage, so that the second cannot halve it.
+        assert_eq!(charged(45.0, stray()), [3.5, 0.0]);
+    }
+
+    #[test]
+    fn a_request_that_hung_before_a_fault_started_is_not_charged_to_it() {
+        let mut samples = samples(|i| i == 292 || (301..316).contains(&i));
+        samples[292].latency = 1.0;
+        assert_eq!(charged(25.0, samples), [0.1, 1.5]);
+    }
+
+    #[test]
+    fn an_invariant_fails_at_its_first_failure() {
+        let invariant = Check { invariant: true, ..check() };
+        judge(&invariant, samples(|_| false)).1.assert_passes();
+        judge(&invariant, samples(|i| i == 102)).1.assert_fails("invariant failed after kill n1; failures: 1.");
+    }
+
+    #[test]
+    fn slow_requests_fail_a_latency_limit() {
+        let limited = Check { latency_p99: Some(Duration::from_millis(100)), ..check() };
+        let slow = |count: usize| {
+            let mut samples = samples(|_| false);
+            samples[250..250 + count].iter_mut().for_each(|sample| sample.latency = 0.3);
+            judge(&limited, samples).1
+        };
+        slow(5).assert_passes();
+        slow(50).assert_fails("was 300.0 ms; the limit is 100ms. Most slow requests came after kill n1");
     }
 
     #[test]

@@ -3,33 +3,36 @@
 use std::{
     collections::BTreeMap,
     net::Ipv4Addr,
-    path::PathBuf,
     process::Stdio,
     time::{Duration, Instant},
 };
 
-use nix::{sys::signal, unistd::Pid};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader},
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     process::Command,
     runtime::Handle,
     sync::oneshot,
     task::JoinHandle,
     time::{MissedTickBehavior, timeout},
 };
+use trellis_proto::patience::stretched;
 
 use super::{
     canary::Reports,
     client::{Config, Event, REPORT_PORT, Stream},
     clock::{Clock, Seconds, Shared},
+    command_check::{self, Outputs},
+    host,
     members::RETRY_DELAY,
-    scenario::{Check, Probe, Scenario},
+    scenario::{Check, Probe, Scenario, When},
 };
-use crate::{Result, backend::ChaosBackend};
+use crate::{Error, Result, backend::ChaosBackend};
 
 /// A client exits when its stdin closes. The ssh process of a dead VM does not, and is killed after this.
 const EXIT_LIMIT: Duration = Duration::from_secs(5);
-const MAX_STDERR_BYTES: u64 = 4096;
+const START_LIMIT: Duration = Duration::from_secs(30);
+/// An interval that is longer than a client with one request lives.
+const NO_SECOND_REQUEST: Duration = Duration::from_secs(24 * 3600);
 
 /// One request or command.
 #[derive(Clone, Debug)]
@@ -50,6 +53,7 @@ pub(crate) struct Recorded {
     /// Why each node's client last exited.
     exits: BTreeMap<usize, String>,
     pub canaries: Reports,
+    pub outputs: Outputs,
 }
 
 impl Recorded {
@@ -72,7 +76,8 @@ pub(crate) struct Traffic<'a> {
     scenario: &'a Scenario,
     runtime: Handle,
     clock: Clock,
-    dns: Option<Ipv4Addr>,
+    /// The ClusterIP of the cluster's DNS server.
+    pub dns: Option<Ipv4Addr>,
     /// Dropping the sender stops the node's client.
     clients: BTreeMap<usize, oneshot::Sender<()>>,
     commands: Vec<oneshot::Sender<()>>,
@@ -86,14 +91,13 @@ impl<'a> Traffic<'a> {
         Self { lab, scenario, runtime, clock, dns: None, clients, commands, tasks, recorded }
     }
 
-    pub fn start(&mut self, dns: Option<Ipv4Addr>) -> Result<()> {
-        self.dns = dns;
+    pub fn start(&mut self) -> Result<()> {
         let lab = self.lab;
         lab.topology().nodes.iter().try_for_each(|node| self.start_client(&node.name))?;
-        for (index, check) in self.scenario.checks.iter().enumerate() {
+        for (index, check) in repeated(self.scenario) {
             if let Probe::Command { argv, directory } = &check.probe {
                 let (stop, stopped) = oneshot::channel();
-                let command = self.command(argv, directory.clone());
+                let command = Command::from(host::command(lab, argv, directory));
                 let task = repeat(command, index, check.clone(), self.recorded.clone(), self.clock.clone(), stopped);
                 self.tasks.push(self.runtime.spawn(task));
                 self.commands.push(stop);
@@ -134,7 +138,7 @@ impl<'a> Traffic<'a> {
     /// Succeeds if every check's latest result from every sender is a success.
     pub fn all_pass(&self) -> Result<(), String> {
         let (recorded, nodes) = (self.recorded.lock(), &self.lab.topology().nodes);
-        for (index, check) in self.scenario.checks.iter().enumerate() {
+        for (index, check) in repeated(self.scenario) {
             let senders: Vec<Option<usize>> = match check.probe {
                 Probe::Request(_) => (0..nodes.len()).map(Some).collect(),
                 Probe::Command { .. } => vec![None],
@@ -167,24 +171,57 @@ impl<'a> Traffic<'a> {
         Config {
             dns: self.dns,
             listen: self.scenario.cluster_checks.then(|| (nodes[node].address, REPORT_PORT).into()),
-            streams: self.scenario.checks.iter().enumerate().filter_map(stream).collect(),
+            streams: repeated(self.scenario).filter_map(stream).collect(),
         }
     }
 
-    /// A command check, for which `trellis` is the lab's program and addresses the lab.
-    fn command(&self, argv: &[String], directory: PathBuf) -> Command {
-        let cli = self.lab.cli();
-        let inherited = std::env::var_os("PATH").unwrap_or_default();
-        let programs = cli.parent().filter(|parent| parent.is_absolute()).map(PathBuf::from);
-        let path = std::env::join_paths(programs.into_iter().chain(std::env::split_paths(&inherited)));
-        let contexts = self.lab.lab_layout().contexts();
-        let mut command = Command::new(&argv[0]);
-        command.args(&argv[1..]).current_dir(directory).env("PATH", path.unwrap_or(inherited));
-        command.env("TRELLIS_CONFIG", std::path::absolute(&contexts).unwrap_or(contexts));
-        command.env("TRELLIS_LAB", &self.lab.topology().name).env_remove("TRELLIS_CONTEXT");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0);
-        command
+    /// Runs a check once, from the first node if it is a request. Returns why it failed.
+    pub fn probe_once(&self, index: usize) -> Result<Option<String>> {
+        let check = &self.scenario.checks[index];
+        match &check.probe {
+            Probe::Command { argv, directory } => {
+                let mut command = Command::from(host::command(self.lab, argv, directory));
+                let run = command_check::run(&mut command, &check.name, self.clock.now(), check.timeout);
+                let run = self.runtime.block_on(run);
+                self.recorded.lock().outputs.add(run.clone());
+                Ok(run.error)
+            }
+            Probe::Request(request) => {
+                let (offset, interval) = (Duration::ZERO, NO_SECOND_REQUEST);
+                let stream =
+                    Stream { check: index, request: request.clone(), offset, interval, timeout: check.timeout };
+                let config = Config { streams: vec![stream], listen: None, ..self.config(0) };
+                let node = &self.lab.topology().nodes[0].name;
+                let answer = first_result(Command::from(self.lab.client_command(node)?), &config);
+                let answer =
+                    self.runtime.block_on(async { timeout(check.timeout + stretched(START_LIMIT), answer).await });
+                let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
+                answer.map_err(Error::io(format!("send the request of check {:?} from {node}", check.name)))
+            }
+        }
     }
+}
+
+/// Starts a client, and returns the error of its first request.
+async fn first_result(mut command: Command, config: &Config) -> std::io::Result<Option<String>> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
+    let mut child = command.kill_on_drop(true).spawn()?;
+    let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
+        return Err(std::io::ErrorKind::BrokenPipe.into());
+    };
+    stdin.write_all((serde_json::to_string(config)? + "\n").as_bytes()).await?;
+    let line = BufReader::new(stdout).lines().next_line().await?;
+    drop(stdin);
+    child.wait().await?;
+    match line.map(|line| serde_json::from_str(&line)) {
+        Some(Ok(Event::Request { error, .. })) => Ok(error),
+        _ => Err(std::io::Error::other("the client exited without a result")),
+    }
+}
+
+/// The checks that run throughout the test, with their indexes.
+fn repeated(scenario: &Scenario) -> impl Iterator<Item = (usize, &Check)> {
+    scenario.checks.iter().enumerate().filter(|(_, check)| check.when == When::During)
 }
 
 struct Client {
@@ -228,15 +265,16 @@ impl Client {
                 self.record(&line);
             }
         };
-        let exit = tokio::select! {
-            ((), printed) = futures::future::join(relay, last_line(stderr)) => Some(printed),
-            _ = stopped => None,
+        let mut printed = Vec::new();
+        let exited = tokio::select! {
+            _ = futures::future::join(relay, command_check::read_tail(stderr, &mut printed)) => true,
+            _ = stopped => false,
         };
         drop(stdin);
         if timeout(EXIT_LIMIT, child.wait()).await.is_err() {
             let _ = child.kill().await;
         }
-        Ok(exit)
+        Ok(exited.then(|| command_check::last_line(&printed).unwrap_or_default()))
     }
 
     fn record(&self, line: &str) {
@@ -267,41 +305,11 @@ async fn repeat(
             _ = ticks.tick() => {}
         }
         let start = Instant::now();
-        let error = run_once(&mut command, check.timeout).await.err();
-        recorded.lock().add(index, None, start.elapsed(), error, clock.now());
+        let run = command_check::run(&mut command, &check.name, clock.now(), check.timeout).await;
+        let mut recorded = recorded.lock();
+        recorded.add(index, None, start.elapsed(), run.error.clone(), clock.now());
+        recorded.outputs.add(run);
     }
-}
-
-async fn run_once(command: &mut Command, limit: Duration) -> Result<(), String> {
-    let mut child = command.spawn().map_err(|error| format!("cannot run the command: {error}"))?;
-    let (group, stderr) = (child.id(), child.stderr.take());
-    let finished = timeout(limit, async {
-        // The child is reaped last, so that its process group cannot be reused before the kill below.
-        let printed = last_line(stderr).await;
-        (printed, child.wait().await)
-    });
-    match finished.await {
-        Ok((_, Ok(status))) if status.success() => Ok(()),
-        Ok((printed, Ok(status))) => Err(format!("{status} {printed}").trim_end().to_owned()),
-        Ok((_, Err(error))) => Err(error.to_string()),
-        Err(_) => {
-            if let Some(group) = group {
-                let _ = signal::killpg(Pid::from_raw(group.cast_signed()), signal::SIGKILL);
-            }
-            let _ = child.wait().await;
-            Err("the command timed out".to_owned())
-        }
-    }
-}
-
-/// Reads to the end, and returns the last line of the first 4 KiB.
-async fn last_line(stream: Option<impl AsyncRead + Unpin>) -> String {
-    let mut bytes = Vec::new();
-    if let Some(mut stream) = stream {
-        let _ = (&mut stream).take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await;
-        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-    }
-    String::from_utf8_lossy(&bytes).trim().lines().next_back().unwrap_or_default().chars().take(200).collect()
 }
 
 #[cfg(test)]

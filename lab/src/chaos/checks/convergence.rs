@@ -24,7 +24,8 @@ pub(crate) const LIST_RESOURCES: &str = r#"list() { ls "$2" 2>/dev/null | sed -n
 list directory /var/lib/trellis/node-agent/pods '[0-9a-f-]\{36\}'
 list shim /run/trellis/shims '[0-9a-f-]\{36\}'
 list interface /sys/class/net 'trl[0-9a-f]\{12\}'
-find /sys/fs/cgroup -maxdepth 6 -type d -path '*/trellis/pod*' -prune 2>/dev/null | sed 's/.*\/pod/cgroup\t/'"#;
+find /sys/fs/cgroup -maxdepth 6 -type d -path '*/trellis/pod*' -prune 2>/dev/null | sed 's/.*\/pod/cgroup\t/'
+echo end"#;
 
 /// What keeps the cluster from having converged. `status` is the leader's view of the members.
 pub(crate) fn problems(all: &Objects, status: Option<&StatusReply>, topology: &Topology) -> Vec<String> {
@@ -118,6 +119,25 @@ pub(crate) fn leaks(node: &str, listing: &str, all: &Objects) -> Vec<String> {
     leaked.map(|(what, owner)| format!("{node} keeps the {what} {owner} of a Pod that is gone")).collect()
 }
 
+/// Why a node's [`LIST_RESOURCES`] cannot show that nothing leaked: it is cut short, or lacks a Ready Pod's resources.
+pub(crate) fn gap(node: &str, listing: &str, all: &Objects) -> Option<String> {
+    if listing.lines().next_back() != Some("end") {
+        return Some(format!("the listing of {node} is empty or incomplete"));
+    }
+    let held: BTreeSet<(&str, &str)> = listing.lines().filter_map(|line| line.split_once('\t')).collect();
+    for pod in all.of("Pod").filter(|pod| objects::node_of(pod) == node && PodState::of(pod) == PodState::Ready) {
+        let (uid, interface) = (objects::uid(pod), interface_of(objects::uid(pod)));
+        let mut expected = vec![("directory", uid), ("shim", uid), ("cgroup", uid)];
+        if pod["spec"]["hostNetwork"] != true {
+            expected.push(("interface", interface.as_str()));
+        }
+        if let Some((what, _)) = expected.into_iter().find(|resource| !held.contains(resource)) {
+            return Some(format!("the listing of {node} lacks the {what} of the running Pod {}", objects::name(pod)));
+        }
+    }
+    None
+}
+
 /// The name that netd gives the node's end of a Pod's veth pair.
 fn interface_of(uid: &str) -> String {
     Sha256::digest(uid.as_bytes()).iter().take(6).fold("trl".to_owned(), |name, byte| format!("{name}{byte:02x}"))
@@ -179,6 +199,16 @@ mod tests {
             all.get_mut("n1").unwrap()["spec"] = json!({"taints": [{"key": "trellis.dev/flapping"}]});
         });
         outcome.assert_passes();
+    }
+
+    #[test]
+    fn a_listing_that_could_not_show_a_leak_is_no_evidence() {
+        let all = Objects::with([pod("a", "n1")]);
+        let complete = "directory\ta\nshim\ta\ninterface\ttrlca978112ca1b\ncgroup\ta\nend\n";
+        assert_eq!([gap("n1", complete, &all), gap("n2", "end\n", &all)], [None, None]);
+        assert!(gap("n2", "", &all).unwrap().contains("empty"));
+        assert!(gap("n1", "end\n", &all).unwrap().contains("lacks the directory of the running Pod a"));
+        assert!(gap("n1", &complete.replace("cgroup\ta\n", ""), &all).unwrap().contains("lacks the cgroup"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Empty};
+use http_body_util::{BodyExt, Full};
 use hyper::{body::Bytes, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -22,7 +22,7 @@ pub(crate) async fn send(request: &Request, resolver: &Resolver, limit: Duration
         let connection = TcpStream::connect((address, request.port)).await.map_err(|error| error.kind().to_string())?;
         step = "the response";
         match &request.http {
-            Some(http) => get(connection, &request.authority(), http).await,
+            Some(http) => exchange(connection, &request.authority(), http).await,
             None => Ok(()),
         }
     };
@@ -30,17 +30,12 @@ pub(crate) async fn send(request: &Request, resolver: &Resolver, limit: Duration
     finished.unwrap_or_else(|_| Err(format!("{step} timed out")))
 }
 
-async fn get(connection: TcpStream, authority: &str, http: &Http) -> Result<(), String> {
+async fn exchange(connection: TcpStream, authority: &str, http: &Http) -> Result<(), String> {
     let text = |error: hyper::Error| error.to_string();
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await.map_err(text)?;
     // It ends when the sender and the response are dropped.
     tokio::spawn(driver);
-    let request = hyper::Request::get(http.path.as_str())
-        .header(header::HOST, authority)
-        .header(header::USER_AGENT, "trellis-lab-chaos")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| error.to_string())?;
+    let request = build(authority, http).map_err(|error| error.to_string())?;
     let mut response = sender.send_request(request).await.map_err(text)?;
     let status = response.status().as_u16();
     if !http.status.map_or((200..400).contains(&status), |expected| expected == status) {
@@ -60,6 +55,25 @@ async fn get(connection: TcpStream, authority: &str, http: &Http) -> Result<(), 
     }
 }
 
+fn build(authority: &str, http: &Http) -> Result<hyper::Request<Full<Bytes>>, hyper::http::Error> {
+    let mut request = hyper::Request::builder()
+        .method(http.method.as_deref().unwrap_or("GET"))
+        .uri(http.path.as_str())
+        .header(header::HOST, authority)
+        .header(header::USER_AGENT, "trellis-lab-chaos")
+        .header(header::CONNECTION, "close");
+    if let Some(body) = &http.body {
+        let is_json = body.trim_start().starts_with(['{', '[']);
+        let content_type = if is_json { "application/json" } else { "application/x-www-form-urlencoded" };
+        request = request.header(header::CONTENT_TYPE, content_type);
+    }
+    let mut request = request.body(Full::from(http.body.clone().unwrap_or_default()))?;
+    for (name, value) in &http.headers {
+        request.headers_mut().insert(header::HeaderName::try_from(name)?, value.try_into()?);
+    }
+    Ok(request)
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -73,13 +87,30 @@ mod tests {
     async fn probe(response: &'static str, status: Option<u16>, contains: Option<&str>) -> Result<(), String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut request = Request::http(&format!("http://{}/", listener.local_addr().unwrap())).unwrap();
-        request.http = Some(Http { path: "/".to_owned(), status, contains: contains.map(str::to_owned) });
+        request.http =
+            Some(Http { path: "/".to_owned(), status, contains: contains.map(str::to_owned), ..Http::default() });
         tokio::spawn(async move {
             let (mut connection, _) = listener.accept().await.unwrap();
             assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
             connection.write_all(response.as_bytes()).await.unwrap();
         });
         send(&request, &Resolver::new(None, &request), Duration::from_secs(60)).await
+    }
+
+    #[test]
+    fn a_request_has_its_method_body_and_headers() {
+        let post = |body: &str, headers: &[(&str, &str)]| {
+            let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let (method, body) = (Some("POST".to_owned()), Some(body.to_owned()));
+            build("web", &Http { path: "/".to_owned(), method, body, headers, ..Http::default() }).unwrap()
+        };
+        let json = post(r#"{"a": 1}"#, &[]);
+        assert_eq!(json.method(), "POST");
+        assert_eq!(json.headers()["content-type"], "application/json");
+        assert_eq!(hyper::body::Body::size_hint(json.body()).exact(), Some(8));
+        let own = post("a=1", &[("Host", "shop.example"), ("Content-Type", "text/csv")]);
+        assert_eq!(own.headers().get_all("host").iter().collect::<Vec<_>>(), ["shop.example"]);
+        assert_eq!(own.headers()["content-type"], "text/csv");
     }
 
     #[tokio::test]

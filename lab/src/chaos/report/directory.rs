@@ -12,8 +12,9 @@ use super::{Report, Verdict, html, junit, printable};
 use crate::{Error, Result, backend::ChaosBackend, cluster::up::daemons_of};
 
 const PAGE: &str = "index.html";
-const JSON: &str = "report.json";
+pub(crate) const JSON: &str = "report.json";
 const JUNIT: &str = "junit.xml";
+const POD_LOGS: &str = "logs/pods";
 /// Tells a report's page from any other `index.html`.
 pub(crate) const GENERATOR: &str = r#"<meta name="generator" content="trellis-lab chaos">"#;
 
@@ -34,11 +35,24 @@ impl Logs {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Document<'a> {
     version: u32,
     verdict: Verdict,
+    /// `checked` or `not checked`.
+    application_data: &'static str,
+    notes: Vec<String>,
     #[serde(flatten)]
     report: &'a Report,
+}
+
+/// One run of `--seeds`.
+pub(crate) struct SeedResult {
+    pub seed: u64,
+    pub verdict: Verdict,
+    pub line: String,
+    /// `None` if the run has no report.
+    pub subdirectory: Option<String>,
 }
 
 pub(crate) struct ReportDirectory(PathBuf);
@@ -50,14 +64,25 @@ impl ReportDirectory {
         if fs::read(path.join(PAGE)).is_ok_and(|page| !String::from_utf8_lossy(&page).contains(GENERATOR)) {
             return Err(Error::Format { what, why: format!("its {PAGE} is not a chaos report; choose another one") });
         }
-        let logs = path.join("logs");
+        let logs = path.join(POD_LOGS);
         let missing: Vec<&Path> = logs.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect();
         fs::create_dir_all(&logs).map_err(Error::io(what.clone()))?;
         missing.into_iter().for_each(give_to_caller);
         for file in [PAGE, JSON, JUNIT] {
             remove(&path.join(file)).map_err(Error::io(what.clone()))?;
         }
+        // Pods have other names in each run, so their logs would pile up.
+        let is_own = ["logs", POD_LOGS].iter().all(|directory| !path.join(directory).is_symlink());
+        for entry in fs::read_dir(&logs).map_err(Error::io(what.clone()))?.flatten() {
+            if is_own && is_pod_log(&entry.file_name().to_string_lossy()) {
+                remove(&entry.path()).map_err(Error::io(what.clone()))?;
+            }
+        }
         Ok(Self(path.to_owned()))
+    }
+
+    pub fn write_seeds(&self, scenario: &str, verdict: Verdict, tally: &str, results: &[SeedResult]) -> Result<()> {
+        self.file(PAGE, html::render_seeds(scenario, verdict, tally, results))
     }
 
     pub fn write(&self, report: &Report, logs: &Logs, lab: &dyn ChaosBackend) -> Result<()> {
@@ -65,6 +90,11 @@ impl ReportDirectory {
         self.file(JSON, json(report))?;
         self.file(JUNIT, junit::render(report))?;
         self.file("logs/requests.csv", requests(report))?;
+        self.file("logs/writes.csv", writes(report))?;
+        for log in &report.pod_logs {
+            let lines = log.lines.iter().map(|(at, line)| format!("{at:.3} {}\n", printable(line)));
+            self.file(&log.file, lines.collect::<String>())?;
+        }
         let operations = report.operations.iter().filter_map(|entry| serde_json::to_string(entry).ok());
         self.file("logs/operations.jsonl", operations.map(|line| line + "\n").collect::<String>())?;
         for (path, json) in report.data.iter().filter_map(|data| data.history.as_ref()) {
@@ -78,7 +108,7 @@ impl ReportDirectory {
         Ok(())
     }
 
-    fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
+    pub fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
         let path = self.0.join(name);
         // This runs as root, and must not write through a link.
         let created = remove(&path).and_then(|()| fs::File::create_new(&path));
@@ -90,15 +120,36 @@ impl ReportDirectory {
 }
 
 pub(crate) fn json(report: &Report) -> String {
-    serde_json::to_string_pretty(&Document { version: 1, verdict: report.verdict(), report }).unwrap_or_default()
+    let application_data = if report.data.is_empty() { "not checked" } else { "checked" };
+    let document = Document { version: 1, verdict: report.verdict(), application_data, notes: report.notes(), report };
+    serde_json::to_string_pretty(&document).unwrap_or_default()
+}
+
+/// `NAMESPACE_POD_CONTAINER_UID.log`.
+fn is_pod_log(name: &str) -> bool {
+    let parts: Vec<&str> = name.strip_suffix(".log").unwrap_or_default().split('_').collect();
+    matches!(parts[..], [_, _, _, uid] if uid.len() == 8 && uid.chars().all(|c| c.is_ascii_hexdigit()))
+}
+
+/// A CSV field. The apostrophe keeps a spreadsheet from evaluating the text.
+fn quote(text: &str) -> String {
+    let guard = if text.starts_with(['=', '+', '-', '@']) { "'" } else { "" };
+    format!("\"{guard}{}\"", printable(text).replace('"', "\"\""))
+}
+
+fn writes(report: &Report) -> String {
+    let mut csv = "check,node,seconds,value,fate\n".to_owned();
+    for data in &report.data {
+        let name = quote(&data.name);
+        for write in &data.writes {
+            let fate = format!("{:?}", write.fate).to_lowercase();
+            csv += &format!("{name},{},{:.3},{},{fate}\n", write.node, write.at, quote(&write.value));
+        }
+    }
+    csv
 }
 
 fn requests(report: &Report) -> String {
-    // The apostrophe keeps a spreadsheet from evaluating the text.
-    let quote = |text: &str| {
-        let guard = if text.starts_with(['=', '+', '-', '@']) { "'" } else { "" };
-        format!("\"{guard}{}\"", printable(text).replace('"', "\"\""))
-    };
     let mut csv = "check,node,start_seconds,latency_seconds,error\n".to_owned();
     for check in &report.availability {
         let name = quote(&check.name);

@@ -1,15 +1,53 @@
 //! The report as one HTML page, without scripts or external resources.
 
-use super::{Report, directory::GENERATOR, escape, timeline, worst_outage};
+use super::{Group, Report, SeedResult, Verdict, directory::GENERATOR, escape, evidence, timeline, worst_outage};
 use crate::chaos::{checks::Outcome, clock::Seconds, outages::Percentiles};
 
 const STYLE: &str = include_str!("style.css");
 /// Further violations are folded away, to keep the timeline near the top.
 const OPEN_VIOLATIONS: usize = 3;
+const MAX_NAMED_PODS: usize = 6;
+const FILES: &str = r#"<p class="dim">Also in this directory: <a href="report.json">report.json</a>,
+<a href="junit.xml">junit.xml</a>, <a href="logs/requests.csv">every request</a>,
+<a href="logs/writes.csv">every write</a> and the <a href="logs/">daemons' logs</a>.</p>"#;
 
 pub(crate) fn render(report: &Report) -> String {
-    let (name, verdict) = (escape(&report.scenario), report.verdict().word());
     let error = report.error.iter().map(|e| format!("<div class=\"violation\">Ended early: {}</div>", escape(e)));
+    let notes: String =
+        report.notes().iter().map(|note| format!("<div class=\"note\">{}</div>", escape(note))).collect();
+    let caveats: String = report.caveats().iter().map(|caveat| format!("; <b>{caveat}</b>")).collect();
+    let (description, lab, headline) = (escape(&report.description), escape(&report.lab), report.headline());
+    let body = [
+        format!("<p class=\"dim\">{description} Lab {lab}, {headline}{caveats}.</p>"),
+        error.collect(),
+        violations(report),
+        notes,
+        format!("<h2>Timeline</h2>{}", timeline::render(report)),
+        report.groups().iter().map(group).collect(),
+        format!("<h2>Figures</h2>{}", figures(report)),
+        format!("<h2>Faults</h2>{}", faults(report)),
+        errors(report),
+        evidence::render(report),
+        FILES.to_owned(),
+    ];
+    page(&report.scenario, report.verdict(), &body.join("\n"))
+}
+
+/// The page of `--seeds`, which links to each run's.
+pub(super) fn render_seeds(scenario: &str, verdict: Verdict, tally: &str, results: &[SeedResult]) -> String {
+    let row = |result: &SeedResult| {
+        let seed = match &result.subdirectory {
+            Some(directory) => format!("<a href=\"{}/index.html\">{}</a>", escape(directory), result.seed),
+            None => result.seed.to_string(),
+        };
+        format!("<td>{seed}</td>{}", cells(&[&result.line]))
+    };
+    let seeds = table("seeds", &["Seed", "Result"], results.iter().map(row));
+    page(scenario, verdict, &format!("<p class=\"dim\">{}.</p>{seeds}", escape(tally)))
+}
+
+fn page(scenario: &str, verdict: Verdict, body: &str) -> String {
+    let (name, verdict) = (escape(scenario), verdict.word());
     format!(
         r#"<!DOCTYPE html>
 <html lang="en"><head><meta charset="utf-8">{GENERATOR}
@@ -17,26 +55,9 @@ pub(crate) fn render(report: &Report) -> String {
 <meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
 <title>{verdict}: {name}</title><style>{STYLE}</style></head><body>
 <h1><span id="verdict" class="{verdict}">{verdict}</span> {name}</h1>
-<p class="dim">{} Lab {}, {}.</p>
-{}{}
-<h2>Timeline</h2>{}
-<h2>Checks</h2>{}
-<h2>Figures</h2>{}
-<h2>Faults</h2>{}{}
-<p class="dim">Also in this directory: <a href="report.json">report.json</a>, <a href="junit.xml">junit.xml</a>,
-<a href="logs/requests.csv">every request</a> and the <a href="logs/">daemons' logs</a>.</p>
+{body}
 </body></html>
-"#,
-        escape(&report.description),
-        escape(&report.lab),
-        report.headline(),
-        error.collect::<String>(),
-        violations(report),
-        timeline::render(report),
-        checks(report),
-        figures(report),
-        faults(report),
-        errors(report),
+"#
     )
 }
 
@@ -63,7 +84,7 @@ fn violations(report: &Report) -> String {
 }
 
 /// `rows` are HTML.
-fn table(id: &str, headings: &[&str], rows: impl Iterator<Item = String>) -> String {
+pub(super) fn table(id: &str, headings: &[&str], rows: impl Iterator<Item = String>) -> String {
     let headings: String = headings.iter().map(|heading| format!("<th>{heading}</th>")).collect();
     let rows: String = rows.map(|cells| format!("<tr>{cells}</tr>\n")).collect();
     format!(
@@ -71,7 +92,7 @@ fn table(id: &str, headings: &[&str], rows: impl Iterator<Item = String>) -> Str
     )
 }
 
-fn cells(texts: &[&str]) -> String {
+pub(super) fn cells(texts: &[&str]) -> String {
     texts.iter().map(|text| format!("<td>{}</td>", escape(text))).collect()
 }
 
@@ -79,12 +100,16 @@ fn seconds(value: Option<Seconds>) -> String {
     value.map_or("–".to_owned(), |value| format!("{value:.2} s"))
 }
 
-fn checks(report: &Report) -> String {
+fn group(group: &Group) -> String {
     let row = |outcome: &Outcome| {
         let status = format!("<td class=\"{:?}\">{}</td>", outcome.status, outcome.status.word());
         status + &cells(&[&outcome.name, &outcome.summary])
     };
-    table("checks", &["Result", "Check", "Evidence"], report.outcomes().map(row))
+    let unchecked = group.unchecked.iter().map(|what| {
+        "<td class=\"Unchecked\">–</td>".to_owned() + &cells(&[&format!("{}: not checked", what.name), what.advice])
+    });
+    let rows = group.outcomes.iter().map(row).chain(unchecked);
+    format!("<h2>{}</h2>{}", group.title, table(group.id, &["Result", "Check", "Evidence"], rows))
 }
 
 fn figures(report: &Report) -> String {
@@ -100,21 +125,26 @@ fn figures(report: &Report) -> String {
 
 fn faults(report: &Report) -> String {
     let rows = report.faults.iter().enumerate().map(|(index, fault)| {
-        let hit: usize = fault.impacts.iter().map(|impact| impact.hit.len()).sum();
+        let touched = match report.touched_by(index) {
+            None => "unknown".to_owned(),
+            Some([]) => "none".to_owned(),
+            Some(pods) if pods.len() > MAX_NAMED_PODS => format!("{} Pods", pods.len()),
+            Some(pods) => pods.join(", "),
+        };
         let replaced: Option<Vec<Seconds>> = fault.impacts.iter().map(|impact| impact.replaced_after).collect();
         cells(&[
             &(index + 1).to_string(),
             &fault.label,
             &seconds(Some(fault.start)),
             &seconds(fault.end.map(|end| end - fault.start)),
-            &hit.to_string(),
+            &touched,
             &seconds(replaced.and_then(|all| all.into_iter().reduce(f64::max))),
             &seconds(worst_outage(&report.availability, index)),
             &seconds(fault.converged.zip(fault.end).map(|(converged, end)| converged - end)),
         ])
     });
     let headings =
-        ["", "Fault", "Start", "Lasted", "Pods hit", "Replaced after", "Requests failing", "Converged after"];
+        ["", "Fault", "Start", "Lasted", "Application's Pods", "Replaced after", "Requests failing", "Converged after"];
     table("faults", &headings, rows)
 }
 

@@ -2,27 +2,32 @@
 
 pub(crate) mod data;
 mod directory;
+mod evidence;
 mod html;
 mod junit;
+mod lanes;
+mod notes;
 #[cfg(test)]
 mod tests;
+mod text;
 mod timeline;
 
-use std::{collections::BTreeMap, fmt::Write};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-pub(crate) use self::directory::{Logs, ReportDirectory};
+pub(crate) use self::directory::{Logs, ReportDirectory, SeedResult};
 use super::{
     checks::{Outcome, Status, linearizability},
     clock::Seconds,
+    command_check::CommandRun,
+    diagnostics::{events::Event, logs::ContainerLog},
     faults::FaultRecord,
     history::{Leadership, PodRecord},
+    objects::Workload,
     outages::{self, Availability, Percentiles},
+    timing::Timing,
 };
-
-/// The summary on the terminal shows this many violations of each check.
-const SUMMARY_VIOLATIONS: usize = 5;
 
 /// The overall result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -47,7 +52,7 @@ impl Verdict {
         }
     }
 
-    fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Passed => "PASSED",
             Self::Failed => "FAILED",
@@ -64,6 +69,7 @@ pub struct Report {
     pub(crate) description: String,
     pub(crate) lab: String,
     pub(crate) seed: u64,
+    pub(crate) timing: Timing,
     pub(crate) duration: Seconds,
     /// Why the test ended early.
     pub(crate) error: Option<String>,
@@ -71,14 +77,39 @@ pub struct Report {
     pub(crate) application: Vec<Outcome>,
     pub(crate) data: Vec<data::DataResult>,
     pub(crate) cluster: Vec<Outcome>,
+    /// Whether the test itself did what it claims.
+    pub(crate) run: Vec<Outcome>,
+    /// Those of the application.
+    pub(crate) workloads: BTreeSet<Workload>,
     pub(crate) faults: Vec<FaultRecord>,
+    /// For each fault, the application's Pods that it touched.
+    pub(crate) touched: Vec<Option<Vec<String>>>,
+    /// The killed nodes on which a kill is no real power cut.
+    pub(crate) unsynced_writes_survived: Vec<String>,
     pub(crate) availability: Vec<Availability>,
     pub(crate) leaders: Vec<Leadership>,
     pub(crate) nodes: Vec<String>,
     pub(crate) node_readiness: BTreeMap<String, Vec<(Seconds, bool)>>,
     pub(crate) pods: Vec<PodRecord>,
+    pub(crate) outputs: Vec<CommandRun>,
+    pub(crate) events: Vec<Event>,
+    pub(crate) pod_logs: Vec<ContainerLog>,
     #[serde(skip)]
     pub(crate) operations: Vec<linearizability::Entry>,
+}
+
+struct Group {
+    /// In HTML ids and JUnit class names.
+    id: &'static str,
+    title: &'static str,
+    outcomes: Vec<Outcome>,
+    unchecked: Vec<Unchecked>,
+}
+
+/// Something that a reader might expect the verdict to cover.
+struct Unchecked {
+    name: &'static str,
+    advice: &'static str,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -106,7 +137,7 @@ impl Figures {
         }
         figures.outage = outages.into_iter().filter_map(|(kind, all)| Some((kind, Percentiles::of(all)?))).collect();
         let replacements = outages::replacement_times(faults, duration);
-        figures.replacement = Percentiles::of(replacements.into_iter().map(|(_, seconds)| seconds));
+        figures.replacement = Percentiles::of(replacements.into_iter().map(|(.., seconds)| seconds));
         let batches = faults.chunk_by(|a, b| a.converged == b.converged);
         let time =
             |batch: &[FaultRecord]| Some(batch[0].converged? - batch.iter().filter_map(|f| f.end).reduce(f64::max)?);
@@ -162,36 +193,43 @@ impl Report {
         }
     }
 
-    /// The results for a terminal.
-    #[must_use]
-    pub fn summary(&self) -> String {
-        let mut lines = vec![String::new()];
-        for outcome in self.outcomes() {
-            lines.push(format!("{:<8}{}: {}", outcome.status.word(), outcome.name, outcome.summary));
-            for violation in outcome.violations.iter().take(SUMMARY_VIOLATIONS) {
-                lines.push(format!("          {}", violation.message));
-                lines.extend(violation.causes.iter().map(|cause| format!("            Likely cause: {cause}")));
-            }
+    /// The results under their headings.
+    fn groups(&self) -> Vec<Group> {
+        let data = self.data.iter().map(|data| data.outcome.clone());
+        let mut unchecked = Vec::new();
+        if self.data.is_empty() && self.application.is_empty() {
+            unchecked.push(Unchecked { name: "availability", advice: "Add a [[check]] to the scenario." });
         }
-        lines.push(String::new());
-        for (label, Percentiles { count, p50, p99, max }) in self.figures.rows() {
-            lines.push(format!("{label:<40}median {p50:.2} s, p99 {p99:.2} s, max {max:.2} s (n = {count})"));
+        if self.data.is_empty() {
+            let advice = "Add a [[data]] check, or --data, to find lost writes.";
+            unchecked.push(Unchecked { name: "application data", advice });
         }
-        lines.push(String::new());
-        lines.extend(self.error.iter().flat_map(|error| error.lines().map(str::to_owned)));
-        lines.push(format!("{}: {}, {}", self.verdict().word(), self.scenario, self.headline()));
-        lines.iter().fold(String::new(), |mut text, line| {
-            let _ = writeln!(text, "{}", printable(line));
-            text
-        })
+        let application = data.chain(self.application.clone()).collect();
+        vec![
+            Group { id: "application", title: "Your application", outcomes: application, unchecked },
+            Group { id: "cluster", title: "Trellis itself", outcomes: self.cluster.clone(), unchecked: Vec::new() },
+            Group { id: "run", title: "The test", outcomes: self.run.clone(), unchecked: Vec::new() },
+        ]
+    }
+
+    /// The application's Pods that a fault touched, if that is known.
+    fn touched_by(&self, fault: usize) -> Option<&[String]> {
+        self.touched.get(fault)?.as_deref()
+    }
+
+    /// The run of a failed command check that is closest to its first violation.
+    fn failed_run_of(&self, outcome: &Outcome) -> Option<&CommandRun> {
+        let at = outcome.violations.first()?.at.unwrap_or(0.0);
+        let failed = self.outputs.iter().filter(|run| run.check == outcome.name && run.error.is_some());
+        failed.min_by(|a, b| (a.at - at).abs().total_cmp(&(b.at - at).abs()))
     }
 
     fn headline(&self) -> String {
         format!("seed {}, {} in {:.0} s", self.seed, self.figures.counts(), self.duration)
     }
 
-    fn outcomes(&self) -> impl Iterator<Item = &Outcome> {
-        self.data.iter().map(|data| &data.outcome).chain(&self.application).chain(&self.cluster)
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = &Outcome> {
+        self.data.iter().map(|data| &data.outcome).chain(&self.application).chain(&self.cluster).chain(&self.run)
     }
 }
 

@@ -9,9 +9,13 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::*;
+use super::{
+    data::{DataResult, DataWrite, Fate},
+    *,
+};
 use crate::{
     chaos::{
+        dependencies::Graph,
         history::History,
         impact,
         objects::{Objects, fixtures},
@@ -25,12 +29,39 @@ use crate::{
 /// Text of a user that must stay text.
 const MARKUP: &str = "</title></svg><b id=\"injected\">&amp;]]>\u{1b}[31m";
 
+fn markup() -> String {
+    MARKUP.to_owned()
+}
+
+/// Of two writes a second from n1, those acknowledged from 12 s to 18 s are lost.
+fn lost_writes() -> DataResult {
+    let write = |index: u32| DataWrite {
+        value: markup(),
+        node: "n1".to_owned(),
+        at: f64::from(index) / 2.0,
+        fate: if (24..=36).contains(&index) { Fate::Lost } else { Fate::Acknowledged },
+    };
+    DataResult {
+        name: "orders".to_owned(),
+        outcome: Outcome::new("orders", "13 of 200 lost".to_owned(), Vec::new()),
+        acknowledged: 200,
+        unknown: 0,
+        lost: 13,
+        duplicated: 0,
+        invented: 0,
+        writes: (0..200).map(write).collect(),
+        mentions: Vec::new(),
+        history: None,
+    }
+}
+
 /// A single replica on n1 is killed at 10 s and replaced at 14 s.
 fn failed_report() -> Report {
     let topology = Topology::simple("lab", 3, 2).unwrap();
     let mut history = History::default();
     history.replace(Objects::with([fixtures::node("n1"), fixtures::service(), fixtures::pod("a", "n1")]), 0.0);
     let faults = vec![FaultRecord { impacts: impact::assess(&history.objects, &["n1".to_owned()]), ..kill() }];
+    let dependencies = Graph(history.objects.clone()).of_host("web");
     history.remove(&fixtures::node("n1"), 11.0);
     history.update(fixtures::pod(MARKUP, "n2"), 14.0);
     for (node, term, at) in [("n1", 1, 0.0), ("n1", 1, 10.0), ("n2", 2, 11.0), ("n2", 2, 100.0)] {
@@ -45,7 +76,7 @@ fn failed_report() -> Report {
         description: MARKUP.to_owned(),
         duration: 100.0,
         figures: Figures::of(&faults, &availability, 100.0),
-        application: vec![availability[0].judge(&check, &faults, &topology)],
+        application: vec![availability[0].judge(&check, &dependencies, &faults, &topology)],
         cluster: vec![Outcome::new("Converged", MARKUP.to_owned(), Vec::new())],
         faults,
         availability,
@@ -53,6 +84,31 @@ fn failed_report() -> Report {
         nodes: topology.nodes.iter().map(|node| node.name.clone()).collect(),
         node_readiness: history.nodes,
         pods: history.pods.into_values().collect(),
+        touched: vec![Some(vec![MARKUP.to_owned()])],
+        outputs: vec![CommandRun {
+            check: markup(),
+            at: 10.0,
+            error: Some(markup()),
+            stdout: format!("two primaries\n{MARKUP}"),
+            stderr: markup(),
+        }],
+        events: vec![Event {
+            at: 11.0,
+            warning: true,
+            object: markup(),
+            reason: markup(),
+            message: markup(),
+            count: 2,
+        }],
+        pod_logs: vec![ContainerLog {
+            namespace: markup(),
+            pod: markup(),
+            container: markup(),
+            node: markup(),
+            deleted: true,
+            file: markup(),
+            lines: vec![(10.0, markup())],
+        }],
         ..Report::default()
     }
 }
@@ -63,7 +119,7 @@ fn only_a_complete_test_without_violations_passes() {
     let passed = Report { application: Vec::new(), ..failed.clone() };
     let unchecked = Report { application: vec![Outcome::not_run("web", "no request")], ..failed.clone() };
     let interrupted = Report { error: Some("interrupted".to_owned()), ..passed.clone() };
-    assert!(junit::render(&interrupted).contains(r#"tests="2" failures="0" errors="1""#));
+    assert!(junit::render(&interrupted).contains(r#"tests="4" failures="0" errors="1" skipped="2""#));
     assert_eq!([passed, failed, unchecked, interrupted].map(|report| report.verdict().exit_code()), [0, 1, 2, 2]);
 }
 
@@ -76,6 +132,35 @@ fn the_summary_and_the_json_name_the_cause() {
     let json: Value = serde_json::from_str(&directory::json(&report)).unwrap();
     assert_eq!((&json["verdict"], &json["scenario"]), (&json!("failed"), &json!(MARKUP)));
     assert!((json["figures"]["outage"]["kill"]["max"].as_f64().unwrap() - 4.0).abs() < 0.01);
+}
+
+#[test]
+fn every_format_separates_the_application_from_trellis_and_says_that_data_was_not_checked() {
+    let report = failed_report();
+    for text in [report.summary(), html::render(&report), junit::render(&report)] {
+        let position = |wanted: &str| text.rfind(wanted).unwrap_or_else(|| panic!("{wanted}: {text}"));
+        assert!(position("Your application") < position("application data: not checked"));
+        assert!(position("Your application") < position("Trellis itself"));
+        assert!(text.contains("two primaries"), "{text}");
+    }
+    let checked = Report { data: vec![lost_writes()], ..report };
+    for text in [checked.summary(), html::render(&checked), junit::render(&checked), directory::json(&checked)] {
+        assert!(text.contains("13 of 200 lost") && !text.contains("not checked"), "{text}");
+    }
+}
+
+#[test]
+fn a_pass_says_what_it_does_not_cover() {
+    let passed = Report { application: Vec::new(), ..failed_report() };
+    assert!(passed.summary().contains("does not carry over"));
+    assert!(!Report { timing: Timing::Kubernetes, ..passed.clone() }.summary().contains("does not carry over"));
+    assert!(!passed.summary().contains("touched") && !passed.summary().contains("Unsynced"));
+    let weak = Report { touched: vec![Some(Vec::new())], unsynced_writes_survived: vec!["n1".to_owned()], ..passed };
+    for text in [weak.summary(), html::render(&weak), junit::render(&weak), directory::json(&weak)] {
+        assert!(text.contains("1 of 1 faults touched none of the application's Pods: kill n1"), "{text}");
+        assert!(text.contains("Unsynced writes survived the kill of n1"), "{text}");
+    }
+    assert!(weak.verdict_line().ends_with("; no fault touched the application"));
 }
 
 #[test]
@@ -104,8 +189,9 @@ onload = () => {
     verdict: page.getElementById('verdict').textContent,
     cause: page.querySelector('.cause').textContent,
     foreign: all('#injected, script, link, img, [src]').length,
-    name: page.querySelector('#checks td + td').textContent,
-    spans: ['.fault', '.bad', '.mark'].map(span),
+    name: page.querySelector('#application tr + tr td + td').textContent,
+    spans: ['.fault', '.bad', '.mark', '.lost'].map(span),
+    captions: all('#lanes text.inside').map(text => text.textContent),
     lanes: ['.fault', '.leader', '.down', '.Ready', '.latency', '.mark'].map(s => [...new Set(boxes(s).map(lane))]),
     red: wide.contentWindow.getComputedStyle(page.querySelector('#lanes .bad')).fill,
     linked: all('#lanes a').map(link => page.querySelector(link.getAttribute('href')).className),
@@ -146,7 +232,8 @@ fn the_page_renders_in_chromium() {
         eprintln!("SKIPPED: the chaos report's page: chromium is not on PATH");
         return;
     };
-    let (report, directory) = (failed_report(), tempfile::tempdir().unwrap());
+    let report = Report { data: vec![lost_writes()], ..failed_report() };
+    let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("index.html"), html::render(&report)).unwrap();
     fs::write(directory.path().join("junit.js"), format!("const junit = {};", json!(junit::render(&report)))).unwrap();
     fs::write(directory.path().join("harness.html"), HARNESS).unwrap();
@@ -159,12 +246,13 @@ fn the_page_renders_in_chromium() {
         "cause": "Likely cause: Deployment default/web has a single replica, which ran on n1. Run two or more.",
         "foreign": 0,
         "name": printable(MARKUP),
-        "spans": [[10, 20], [10, 14], [10, 14]],
+        "spans": [[10, 20], [10, 14], [10, 14], [12, 18]],
+        "captions": ["kill n1", "n1", "n2", "a", printable(MARKUP)],
         "lanes": [["Faults"], ["Leader"], ["n1"], ["n1", "n2"], ["Latency"], ["Violations"]],
         "red": "rgb(209, 47, 63)",
         "linked": ["violation"],
         "overflows": [false, false],
-        "junit": [0, 2, 1],
+        "junit": [0, 3, 1],
     });
     assert_eq!(found, expected);
 }

@@ -1,12 +1,9 @@
-//! The report's timeline: one SVG with a lane each for faults, the leader, every node's Pods, every check's requests
-//! and latency, and violations.
+//! The report's timeline: one SVG with a lane each for faults, the leader, every node's Pods, every data check's
+//! writes, every check's requests and latency, and violations.
 
 use super::{Report, escape};
 use crate::chaos::{
-    canary,
     clock::Seconds,
-    history::PodRecord,
-    objects::PodState,
     outages::{Availability, Percentiles},
     traffic::Sample,
 };
@@ -16,13 +13,13 @@ const MAX_WIDTH: f64 = 30_000.0;
 /// A long test scrolls sideways at this scale.
 const PIXELS_PER_SECOND: f64 = 8.0;
 const BUCKET_PIXELS: f64 = 4.0;
-const BAR_HEIGHT: f64 = 18.0;
-const PADDING: f64 = 5.0;
+pub(super) const BAR_HEIGHT: f64 = 18.0;
+pub(super) const PADDING: f64 = 5.0;
 const CHARACTER_WIDTH: f64 = 6.6;
 
-struct Canvas {
-    width: f64,
-    duration: Seconds,
+pub(super) struct Canvas {
+    pub width: f64,
+    pub duration: Seconds,
     /// The top of the current lane's content.
     top: f64,
     bottom: f64,
@@ -42,6 +39,7 @@ pub(crate) fn render(report: &Report) -> String {
         canvas.bar("leader", (leader.from, leader.until), 0.0, &leader.node, &title);
     }
     report.nodes.iter().for_each(|node| canvas.node(report, node));
+    report.data.iter().for_each(|data| canvas.writes(data, &report.nodes));
     report.availability.iter().for_each(|check| canvas.check(check));
     canvas.violations(report);
 
@@ -52,11 +50,11 @@ pub(crate) fn render(report: &Report) -> String {
     };
     let bands: String = report.faults.iter().map(|f| band((f.start, f.end.unwrap_or(duration)))).collect();
     let legend = [
-        ("ok", "Ready Pods, successful requests"),
-        ("NotReady", "Pods not Ready"),
-        ("NodeLost", "Pods lost or terminating"),
+        ("ok", "Ready, succeeded"),
+        ("NotReady", "Pod not Ready"),
+        ("NodeLost", "Pod lost or terminating, write not acknowledged"),
         ("down", "Node not Ready"),
-        ("bad", "Failed requests, violations"),
+        ("bad", "Failed request, lost write"),
     ];
     let swatch = |(class, text): &(&str, &str)| {
         format!(r#"<svg width="10" height="10"><rect class="{class}" width="10" height="10"/></svg>{text}"#)
@@ -81,7 +79,7 @@ impl Canvas {
         (self.x(from).min(self.width - 2.0), (self.x(until) - self.x(from)).max(2.0))
     }
 
-    fn lane(&mut self, label: &str, note: &str, content_height: f64) {
+    pub fn lane(&mut self, label: &str, note: &str, content_height: f64) {
         let (height, width, label) = (content_height + 2.0 * PADDING, self.width, escape(label));
         (self.top, self.bottom) = (self.bottom + PADDING, self.bottom + height);
         self.labels += &format!(
@@ -91,7 +89,7 @@ impl Canvas {
     }
 
     /// `offset` is from the top of the lane's content.
-    fn rect(&mut self, class: &str, time: (Seconds, Seconds), offset: f64, height: f64, title: &str) {
+    pub fn rect(&mut self, class: &str, time: (Seconds, Seconds), offset: f64, height: f64, title: &str) {
         let ((x, width), y, title) = (self.span(time), self.top + offset, escape(title));
         self.shapes += &format!(
             r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}"><title>{title}</title></rect>"#
@@ -100,13 +98,23 @@ impl Canvas {
 
     fn bar(&mut self, class: &str, time: (Seconds, Seconds), offset: f64, text: &str, title: &str) {
         self.rect(class, time, offset, BAR_HEIGHT, &format!("{title} ({:.1} s to {:.1} s)", time.0, time.1));
+        let shorter = [text, text.split(" (").next().unwrap_or(text), text.split(' ').next().unwrap_or(text)];
+        self.caption(time, offset, &shorter);
+    }
+
+    /// Writes the first of the texts that fits into a bar.
+    pub fn caption(&mut self, time: (Seconds, Seconds), offset: f64, texts: &[&str]) {
         let (x, width) = self.span(time);
         let fits = ((width - 4.0) / CHARACTER_WIDTH) as usize;
-        let shorter = [text, text.split(" (").next().unwrap_or(text), text.split(' ').next().unwrap_or(text)];
-        if let Some(text) = shorter.iter().find(|text| text.chars().count() <= fits) {
+        if let Some(text) = texts.iter().find(|text| text.chars().count() <= fits) {
             let y = self.top + offset + 13.0;
             self.shapes += &format!("<text class=\"inside\" x=\"{:.1}\" y=\"{y}\">{}</text>\n", x + 3.0, escape(text));
         }
+    }
+
+    pub fn row_label(&mut self, text: &str, offset: f64) {
+        let y = self.top + offset + 11.0;
+        self.shapes += &format!("<text class=\"row\" x=\"3\" y=\"{y}\">{}</text>\n", escape(text));
     }
 
     fn axis(&mut self) {
@@ -134,39 +142,6 @@ impl Canvas {
         self.lane("Faults", "", row_ends.len().max(1) as f64 * (BAR_HEIGHT + 2.0) - 2.0);
         for (fault, end, offset) in placed {
             self.bar("fault", (fault.start, end), offset, &fault.label, &fault.label);
-        }
-    }
-
-    /// Stacks the node's Pods by state.
-    fn node(&mut self, report: &Report, node: &str) {
-        const HEIGHT: f64 = 28.0;
-        let pods = report.pods.iter().filter(|pod| pod.node == node && pod.workload.namespace != canary::NAMESPACE);
-        let pods: Vec<&PodRecord> = pods.collect();
-        let mut times: Vec<Seconds> = pods.iter().flat_map(|pod| &pod.states).map(|(at, _)| *at).collect();
-        times.push(self.duration);
-        times.sort_by(f64::total_cmp);
-        times.dedup();
-        let present = |at: Seconds| pods.iter().filter(|pod| pod.state_at(at) != PodState::Gone).count();
-        let most = times.iter().map(|at| present(*at)).max().unwrap_or(0);
-        self.lane(node, &format!("Pods: up to {most}"), HEIGHT);
-        let readiness = report.node_readiness.get(node).map_or(&[][..], Vec::as_slice);
-        for (index, (from, _)) in readiness.iter().enumerate().filter(|(_, (_, ready))| !ready) {
-            let until = readiness.get(index + 1).map_or(self.duration, |(at, _)| *at);
-            self.rect("down", (*from, until), -PADDING, HEIGHT + 2.0 * PADDING, &format!("{node} is not Ready"));
-        }
-        let unit = HEIGHT / most.max(3) as f64;
-        for (from, until) in times.iter().zip(times.iter().skip(1)) {
-            let mut offset = HEIGHT;
-            for state in [PodState::Ready, PodState::NotReady, PodState::NodeLost, PodState::Terminating] {
-                let names: Vec<&str> =
-                    pods.iter().filter(|pod| pod.state_at(*from) == state).map(|pod| pod.name.as_str()).collect();
-                if !names.is_empty() {
-                    let height = names.len() as f64 * unit;
-                    offset -= height;
-                    let title = format!("{} {state:?}: {}", names.len(), names[..names.len().min(10)].join(", "));
-                    self.rect(&format!("{state:?}"), (*from, *until), offset, height, &title);
-                }
-            }
         }
     }
 

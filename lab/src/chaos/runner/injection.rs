@@ -11,7 +11,6 @@ use super::{POLL_PERIOD, Runner};
 use crate::{
     Error, Result,
     chaos::{
-        checks::convergence,
         clock::Seconds,
         faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof, host},
         impact,
@@ -404,28 +403,6 @@ impl<'a> Runner<'a> {
             recent.filter(|sample| sample.error.is_some() && sample.node.is_none_or(healthy)).count()
         };
         self.progress.done(&format!("    converged {:.1} s after healing; failed requests: {failed}", at - end));
-        Ok(())
-    }
-
-    /// Adds what the nodes still hold of deleted Pods to `unconverged`.
-    pub(super) fn find_leaks(&mut self) -> Result<()> {
-        if !self.unconverged.is_empty() {
-            return Ok(());
-        }
-        self.progress.now("looking for leaks");
-        let mut leaked = Vec::new();
-        let deadline = Instant::now() + self.scenario.converge_within;
-        for node in &self.lab.topology().nodes {
-            let leaks = self.poll(deadline.saturating_duration_since(Instant::now()), || {
-                let listing = faults::shell(self.lab, &node.name, convergence::LIST_RESOURCES).map_err(Err)?;
-                let leaks = convergence::leaks(&node.name, &listing, &self.observed.lock().history.objects);
-                if leaks.is_empty() { Ok(()) } else { Err(Ok(leaks)) }
-            })?;
-            if let Err(leaks) = leaks {
-                leaked.extend(leaks?);
-            }
-        }
-        self.unconverged = leaked;
         Ok(())
     }
 }

@@ -1,15 +1,27 @@
 //! Stops the clients and runs every check on what was recorded.
 
+use std::{collections::BTreeSet, ops::RangeInclusive};
+
 use super::Runner;
 use crate::{
     Error,
     chaos::{
+        causes::{self, LostWrite},
         checks::{
             Outcome, acknowledged_writes, addresses, convergence, identity, linearizability, member_state, policy,
             watches,
         },
+        clock::Seconds,
+        diagnostics::{Origin, events},
+        faults::FaultRecord,
+        history::History,
+        objects::PodState,
         outages::{self, Availability},
-        report::{Figures, Report},
+        report::{
+            Figures, Report,
+            data::{DataWrite, Fate},
+        },
+        scenario::When,
     },
 };
 
@@ -26,14 +38,18 @@ impl Runner<'_> {
             let until = fault.converged.unwrap_or(duration);
             fault.impacts.iter_mut().for_each(|impact| impact.follow_up(&history, &fault.impaired, fault.start, until));
         }
-        let faults = std::mem::take(&mut self.faults);
+        let faults = self.faults.clone();
 
         let samples = outages::from_healthy_nodes(recorded.samples, &faults, &history, topology);
         let (mut availability, mut application) = (Vec::new(), Vec::new());
         for (index, check) in scenario.checks.iter().enumerate() {
+            if check.when != When::During {
+                application.push(self.judge_attempts(index, check));
+                continue;
+            }
             let own = samples.iter().filter(|sample| sample.check == index).cloned().collect();
             let measured = Availability::measure(check, own, &faults);
-            application.push(measured.judge(check, &faults, topology));
+            application.push(measured.judge(check, &self.scope.checks[index], &faults, topology));
             availability.push(measured);
         }
         application.extend(scenario.replacement_p99.map(|limit| outages::judge_replacements(&faults, duration, limit)));
@@ -54,22 +70,28 @@ impl Runner<'_> {
             operations = log.entries;
         }
         let figures = Figures::of(&faults, &availability, duration);
-        cluster.push(match error {
-            None => convergence::check(&self.unconverged, duration, figures.convergence.map(|seconds| seconds.max)),
-            Some(_) => skipped(convergence::NAME),
+        cluster.push(match (&error, &self.leaks_unchecked) {
+            (Some(_), _) => skipped(convergence::NAME),
+            (None, Some(why)) if self.unconverged.is_empty() => Outcome::not_run(convergence::NAME, why),
+            (None, _) => convergence::check(&self.unconverged, duration, figures.convergence.map(|s| s.max)),
         });
 
-        Report {
+        let mut report = Report {
             scenario: scenario.name.clone(),
             description: scenario.description.clone(),
             lab: topology.name.clone(),
             seed: self.seed,
+            timing: self.timing,
             duration,
             error: error.map(|error| error.to_string()),
             figures,
             application,
             data,
             cluster,
+            workloads: self.scope.application.clone(),
+            touched: faults.iter().map(|fault| self.touched_by(fault, &history)).collect(),
+            unsynced_writes_survived: self.unsynced_writes_survived(),
+            outputs: recorded.outputs.into_runs(),
             faults,
             availability,
             leaders: history.leaders,
@@ -77,6 +99,73 @@ impl Runner<'_> {
             node_readiness: history.nodes,
             pods: history.pods.into_values().collect(),
             operations,
+            ..Report::default()
+        };
+        self.add_causes(&mut report);
+        self.add_diagnostics(&mut report);
+        report
+    }
+
+    /// The application's Pods that were on the fault's nodes while it lasted.
+    fn touched_by(&self, fault: &FaultRecord, history: &History) -> Option<Vec<String>> {
+        // The side of a partition that keeps the cluster is not touched, whichever side the scenario names.
+        let nodes = if fault.impaired.is_empty() { &fault.nodes } else { &fault.impaired };
+        if nodes.is_empty() {
+            return None;
+        }
+        let during = fault.start..fault.end.unwrap_or(f64::INFINITY);
+        let mut touched = BTreeSet::new();
+        for pod in history.pods.values().filter(|pod| self.scope.application.contains(&pod.workload)) {
+            let existed = pod.state_at(fault.start) != PodState::Gone
+                || pod.states.iter().any(|(at, state)| during.contains(at) && *state == PodState::Ready);
+            if existed && nodes.contains(&pod.node) {
+                touched.insert(format!("{}/{}", pod.workload.namespace, pod.name));
+            }
+        }
+        Some(touched.into_iter().collect())
+    }
+
+    fn unsynced_writes_survived(&self) -> Vec<String> {
+        let killed = self.faults.iter().filter(|fault| fault.kind == "kill").flat_map(|fault| &fault.nodes);
+        let killed: BTreeSet<&String> = killed.collect();
+        killed.into_iter().filter(|node| !self.lab.loses_unsynced_writes(node)).cloned().collect()
+    }
+
+    fn add_causes(&self, report: &mut Report) {
+        for data in &mut report.data {
+            let dependencies = self.scope.graph.of_texts(data.mentions.iter().map(String::as_str));
+            for violation in &mut data.outcome.violations {
+                let (Some(from), Some(until)) = (violation.at, violation.until) else { continue };
+                let lost = lost_writes(&data.writes, from..=until);
+                violation.causes.extend(causes::explain_losses(&lost, &self.faults, &dependencies));
+            }
+        }
+        let unconverged = report.cluster.iter_mut().filter(|outcome| outcome.name == convergence::NAME);
+        for violation in unconverged.flat_map(|outcome| &mut outcome.violations) {
+            let mut workloads = self.scope.application.iter();
+            if let Some(workload) = workloads.find(|workload| violation.message.contains(&format!("{workload} "))) {
+                violation
+                    .causes
+                    .push(format!("{workload} of your application did not recover; see its Events and logs."));
+            }
         }
     }
+
+    /// The verdict does not depend on these, so an error only leaves them out.
+    fn add_diagnostics(&mut self, report: &mut Report) {
+        self.progress.now("collecting Events and logs");
+        let origin = Origin::of(&self.clock);
+        if let Some(logs) = self.pod_logs.take() {
+            report.pod_logs = logs.finish(self.runtime.handle(), origin);
+        }
+        match self.list_all("Event") {
+            Ok(all) => report.events = events::select(&all, &report.workloads, &self.observed.lock().history, origin),
+            Err(error) => self.progress.done(&format!("the report has no Events: {error}")),
+        }
+    }
+}
+
+fn lost_writes(writes: &[DataWrite], during: RangeInclusive<Seconds>) -> Vec<LostWrite<'_>> {
+    let lost = writes.iter().filter(|write| write.fate == Fate::Lost && during.contains(&write.at));
+    lost.map(|write| LostWrite { at: write.at, node: &write.node }).collect()
 }

@@ -3,30 +3,30 @@
 mod data;
 mod injection;
 mod judgement;
+mod leaks;
+mod phases;
+mod scope;
 mod setup;
 
 use std::{
     fs::{File, TryLockError},
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     thread,
     time::{Duration, Instant},
 };
 
-use tokio::{
-    runtime::Runtime,
-    signal::unix::{SignalKind, signal},
-};
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use trellis_proto::api::Consistency;
 
 use super::{
     application::Application,
     checks::{api_clients::ApiClients, convergence},
     clock::{Clock, Shared},
     data::DataChecks,
+    diagnostics::logs::PodLogs,
     faults::{self, FaultRecord},
+    interrupt,
     members::{self, Member},
     observer::{self, Observed},
     report::{Logs, Report, ReportDirectory, printable},
@@ -34,7 +34,12 @@ use super::{
     timing::Timing,
     traffic::Traffic,
 };
-use crate::{Error, Result, backend::ChaosBackend, cluster::Api, progress::Progress};
+use crate::{
+    Error, Result,
+    backend::ChaosBackend,
+    cluster::{Api, api::key},
+    progress::Progress,
+};
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
@@ -57,7 +62,6 @@ struct Runner<'a> {
     seed: u64,
     timing: Timing,
     progress: Progress,
-    interrupted: Arc<AtomicBool>,
     clock: Clock,
     api: Api,
     members: Vec<Member>,
@@ -69,6 +73,12 @@ struct Runner<'a> {
     faults: Vec<FaultRecord>,
     /// Why the cluster did not converge in time. The test injects no further fault.
     unconverged: Vec<String>,
+    /// Why the search for leaks proves nothing.
+    leaks_unchecked: Option<String>,
+    scope: scope::Scope,
+    /// Of the checks that run before or after the faults.
+    attempts: Vec<phases::Attempts>,
+    pod_logs: Option<PodLogs>,
     /// Declared last, so that it is dropped after everything that uses it.
     runtime: Runtime,
 }
@@ -96,7 +106,7 @@ pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Re
             runner.progress.done(&format!("cannot heal the lab: {error}"));
         }
     } else {
-        finished = runner.read_data().and_then(|()| runner.find_leaks());
+        finished = runner.read_data().and_then(|()| runner.check_after()).and_then(|()| runner.find_leaks());
     }
     let report = runner.judge(finished.err());
     let written = directory.write(&report, &logs, lab);
@@ -122,15 +132,7 @@ impl<'a> Runner<'a> {
     fn new(lab: &'a dyn ChaosBackend, scenario: &'a Scenario, options: &Options) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
         let runtime = runtime.map_err(Error::io("start a runtime"))?;
-        let interrupted = Arc::new(AtomicBool::new(false));
-        for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-            let mut signals = runtime.block_on(async { signal(kind) }).map_err(Error::io("handle signals"))?;
-            let interrupted = Arc::clone(&interrupted);
-            runtime.spawn(async move {
-                signals.recv().await;
-                interrupted.store(true, Ordering::Relaxed);
-            });
-        }
+        interrupt::watch()?;
         let (clock, members) = (Clock::default(), members::connect(lab)?);
         Ok(Self {
             lab,
@@ -138,7 +140,6 @@ impl<'a> Runner<'a> {
             seed: options.seed.or(scenario.seed).unwrap_or_else(|| rand::random::<u32>().into()),
             timing: options.timing,
             progress: Progress::new(),
-            interrupted,
             api: Api::open(&lab.lab_layout().contexts())?,
             observed: observer::start(runtime.handle(), &members, &clock),
             members,
@@ -149,15 +150,23 @@ impl<'a> Runner<'a> {
             api_clients: None,
             faults: Vec::new(),
             unconverged: Vec::new(),
+            leaks_unchecked: None,
+            scope: scope::Scope::default(),
+            attempts: Vec::new(),
+            pod_logs: None,
             runtime,
         })
     }
 
     fn check_interrupt(&self) -> Result<()> {
-        if self.interrupted.load(Ordering::Relaxed) {
-            return Err(Error::Format { what: "the test".to_owned(), why: "interrupted".to_owned() });
-        }
-        Ok(())
+        interrupt::check()
+    }
+
+    /// All objects of a kind, in all namespaces.
+    fn list_all(&self, kind: &str) -> Result<Vec<Value>> {
+        let list = members::list(self.api.connection(), key(kind, "", ""), Consistency::default());
+        let list = self.api.runtime().block_on(list).map_err(Error::api(format!("list {kind}s")))?;
+        Ok(list.items.iter().filter_map(|item| serde_json::from_slice(&item.json).ok()).collect())
     }
 
     /// Polls until `attempt` succeeds. The inner error is its last one at the deadline; the outer is an interrupt.

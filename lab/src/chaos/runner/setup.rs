@@ -10,7 +10,9 @@ use crate::{
     chaos::{
         canary::{self, NAMESPACE},
         checks::{api_clients::ApiClients, convergence},
-        data, faults,
+        data,
+        diagnostics::logs::PodLogs,
+        faults, host,
         objects::text,
         report::printable,
         scenario::Action,
@@ -24,6 +26,7 @@ impl Runner<'_> {
         self.progress.done(&format!("{}, seed {}", printable(&scenario.name), self.seed));
         self.progress.now("healing earlier faults");
         faults::heal_all(lab)?;
+        host::write_kubeconfig(lab)?;
         for fault in &scenario.faults {
             let unsupported = |error: Error| Error::Format { what: fault.origin.clone(), why: error.to_string() };
             faults::check_support(lab, fault).map_err(unsupported)?;
@@ -47,7 +50,9 @@ impl Runner<'_> {
             canary::deploy(&self.api)?;
         }
         let dns = self.api.get("Service", "kube-system", "kube-dns")?.unwrap_or_default();
-        self.traffic.start(text(&dns["spec"]["clusterIP"]).parse().ok())?;
+        self.traffic.dns = text(&dns["spec"]["clusterIP"]).parse().ok();
+        self.check_before()?;
+        self.traffic.start()?;
         self.wait_until_healthy()?;
         self.wait("the checks to pass before the first fault", || {
             self.traffic.all_pass()?;
@@ -56,6 +61,10 @@ impl Runner<'_> {
         self.start_data_checks()?;
         self.wait_until_healthy()?;
         self.check_targets()?;
+        self.scope = self.find_scope()?;
+        // Logs have their own connection, so that they hold up no check.
+        let (connection, workloads) = (self.api.connection().for_bulk(), self.scope.application.clone());
+        self.pod_logs = Some(PodLogs::follow(self.runtime.handle(), connection, self.observed.clone(), workloads));
         if scenario.cluster_checks {
             let connection = self.api.connection();
             self.api_clients = Some(ApiClients::start(self.runtime.handle(), connection, &self.members, &self.clock)?);

@@ -1,12 +1,16 @@
 //! The `[[check]]` table.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+use hyper::{
+    Method,
+    header::{self, HeaderName, HeaderValue},
+};
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::{
-    DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Request,
+    DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Http, Request,
     file::ExpectTable,
     source::{Source, Time, time_or},
 };
@@ -14,19 +18,39 @@ use crate::Result;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_ONE_TIME_TIMEOUT: Duration = Duration::from_secs(600);
+const MAX_BODY_BYTES: usize = 64 << 10;
+const MAX_HEADERS: usize = 32;
 const DEFAULT_COMMAND_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+const DEFAULT_ONE_TIME_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A probe of the application that is repeated throughout the test.
+/// A probe of the application.
 #[derive(Clone, Debug)]
 pub(crate) struct Check {
     pub name: String,
     pub probe: Probe,
+    pub when: When,
+    /// A single failure is a violation.
+    pub invariant: bool,
     pub interval: Duration,
     pub timeout: Duration,
     pub max_outage: Duration,
     /// In percent.
     pub min_success: Option<f64>,
+    pub latency_p99: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum When {
+    /// Until it succeeds once, before any other check starts.
+    Before,
+    /// Throughout the test.
+    #[default]
+    During,
+    /// Until it succeeds once, after the last fault is healed.
+    After,
 }
 
 #[derive(Clone, Debug)]
@@ -37,72 +61,101 @@ pub(crate) enum Probe {
     Command { argv: Vec<String>, directory: PathBuf },
 }
 
-impl Check {
-    pub(super) fn validate(&self) -> Result<(), String> {
-        if self.interval < MIN_INTERVAL {
-            return Err(format!("the interval must be at least {MIN_INTERVAL:?}"));
-        }
-        if self.timeout.is_zero() || self.timeout > MAX_TIMEOUT {
-            return Err(format!("the timeout must be above 0s and at most {MAX_TIMEOUT:?}"));
-        }
-        Ok(())
-    }
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct CheckTable {
     name: Option<String>,
     http: Option<Spanned<String>>,
+    method: Option<Spanned<String>>,
+    headers: Option<Spanned<BTreeMap<String, String>>>,
+    body: Option<Spanned<String>>,
     status: Option<Spanned<u16>>,
     contains: Option<Spanned<String>>,
     tcp: Option<Spanned<String>>,
     command: Option<Spanned<Vec<String>>>,
+    #[serde(default)]
+    when: When,
+    #[serde(default)]
+    invariant: bool,
     interval: Option<Time>,
     timeout: Option<Time>,
-    max_outage: Option<Time>,
+    max_outage: Option<Spanned<Time>>,
     min_success: Option<Spanned<f64>>,
+    latency_p99: Option<Spanned<Time>>,
 }
 
 impl Source<'_> {
     pub(super) fn check(&self, spanned: &Spanned<CheckTable>, expect: &ExpectTable) -> Result<Check> {
         let table = spanned.get_ref();
         let probe = self.probe(spanned)?;
-        let (name, interval, timeout) = match &probe {
-            Probe::Request(request) => (request.to_string(), DEFAULT_INTERVAL, DEFAULT_TIMEOUT),
-            Probe::Command { argv, .. } => (argv.join(" "), DEFAULT_COMMAND_INTERVAL, DEFAULT_COMMAND_TIMEOUT),
+        self.refuse_unused_limits(table)?;
+        let repeats = table.when == When::During;
+        let (interval, timeout) = match &probe {
+            Probe::Request(_) => (DEFAULT_INTERVAL, DEFAULT_TIMEOUT),
+            Probe::Command { .. } if repeats => (DEFAULT_COMMAND_INTERVAL, DEFAULT_COMMAND_TIMEOUT),
+            Probe::Command { .. } => (DEFAULT_COMMAND_INTERVAL, DEFAULT_ONE_TIME_COMMAND_TIMEOUT),
         };
+        let max_timeout = if repeats { MAX_TIMEOUT } else { MAX_ONE_TIME_TIMEOUT };
         let min_success = table.min_success.as_ref().or(expect.min_success.as_ref());
         if let Some(percent) = min_success.filter(|percent| !(0.0..=100.0).contains(percent.get_ref())) {
             return Err(self.error(percent.span(), "min_success must be a percentage from 0 to 100"));
         }
+        let inner = |time: &Option<Spanned<Time>>| time.as_ref().map(|time| *time.get_ref());
         let check = Check {
-            name: table.name.clone().unwrap_or(name),
+            name: table.name.clone().unwrap_or_else(|| default_name(&probe, table.when)),
             probe,
+            when: table.when,
+            invariant: table.invariant,
             interval: time_or(table.interval, interval),
-            timeout: time_or(table.timeout, timeout),
-            max_outage: time_or(table.max_outage.or(expect.max_outage), DEFAULT_MAX_OUTAGE),
+            timeout: table.timeout.map_or(time_or(None, timeout).min(max_timeout), |time| time.0),
+            max_outage: time_or(inner(&table.max_outage).or(expect.max_outage), DEFAULT_MAX_OUTAGE),
             min_success: min_success.map(|percent| *percent.get_ref()),
+            latency_p99: inner(&table.latency_p99).or(expect.latency_p99).map(|time| time.0),
         };
-        check.validate().map_err(|why| self.error(spanned.span(), why))?;
+        if check.interval < MIN_INTERVAL {
+            return Err(self.error(spanned.span(), format!("the interval must be at least {MIN_INTERVAL:?}")));
+        }
+        if check.timeout.is_zero() || check.timeout > max_timeout {
+            return Err(self.error(spanned.span(), format!("the timeout must be above 0s and at most {max_timeout:?}")));
+        }
         Ok(check)
+    }
+
+    fn refuse_unused_limits(&self, table: &CheckTable) -> Result<()> {
+        let max_outage = table.max_outage.as_ref().map(Spanned::span);
+        let min_success = table.min_success.as_ref().map(Spanned::span);
+        let latency = table.latency_p99.as_ref().map(Spanned::span);
+        if let (true, Some(span)) = (table.invariant, max_outage.clone().or(min_success.clone())) {
+            return Err(self.error(span, "an invariant may never fail, so it has no max_outage or min_success"));
+        }
+        if let (When::Before | When::After, Some(span)) = (table.when, min_success.or(latency)) {
+            return Err(self.error(span, "min_success and latency_p99 apply only to a check with when = \"during\""));
+        }
+        if let (When::Before, Some(span)) = (table.when, max_outage) {
+            return Err(self.error(span, "max_outage does not apply to a check with when = \"before\""));
+        }
+        Ok(())
     }
 
     fn probe(&self, spanned: &Spanned<CheckTable>) -> Result<Probe> {
         let table = spanned.get_ref();
-        let http_only = table.status.as_ref().map(Spanned::span).or(table.contains.as_ref().map(Spanned::span));
-        if let (None, Some(span)) = (&table.http, http_only) {
-            return Err(self.error(span, "status and contains apply only to an http check"));
-        }
-        if let Some(status) = table.status.as_ref().filter(|status| !(200..600).contains(status.get_ref())) {
-            return Err(self.error(status.span(), "status must be from 200 to 599"));
+        let http_only = [
+            ("method", table.method.as_ref().map(Spanned::span)),
+            ("headers", table.headers.as_ref().map(Spanned::span)),
+            ("body", table.body.as_ref().map(Spanned::span)),
+            ("status", table.status.as_ref().map(Spanned::span)),
+            ("contains", table.contains.as_ref().map(Spanned::span)),
+        ];
+        for (field, span) in http_only {
+            if let (None, Some(span)) = (&table.http, span) {
+                return Err(self.error(span, format!("`{field}` applies only to an http check")));
+            }
         }
         match (&table.http, &table.tcp, &table.command) {
             (Some(url), None, None) => {
                 let mut request = Request::http(url.get_ref()).map_err(|why| self.error(url.span(), why))?;
                 if let Some(http) = &mut request.http {
-                    http.status = table.status.clone().map(Spanned::into_inner);
-                    http.contains = table.contains.clone().map(Spanned::into_inner);
+                    self.fill_in_http(http, table)?;
                 }
                 Ok(Probe::Request(request))
             }
@@ -117,5 +170,57 @@ impl Source<'_> {
             }
             _ => Err(self.error(spanned.span(), "a check needs exactly one of http, tcp and command")),
         }
+    }
+
+    fn fill_in_http(&self, http: &mut Http, table: &CheckTable) -> Result<()> {
+        if let Some(status) = table.status.as_ref().filter(|status| !(200..600).contains(status.get_ref())) {
+            return Err(self.error(status.span(), "status must be from 200 to 599"));
+        }
+        if let Some(body) = &table.body {
+            if body.get_ref().len() > MAX_BODY_BYTES {
+                return Err(self.error(body.span(), "the body exceeds the limit of 64 KiB"));
+            }
+            http.method = Some(Method::POST.to_string());
+        }
+        if let Some(method) = &table.method {
+            let name = method.get_ref().to_ascii_uppercase();
+            if !["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"].contains(&name.as_str()) {
+                return Err(self.error(method.span(), "method must be GET, HEAD, POST, PUT, PATCH, DELETE or OPTIONS"));
+            }
+            http.method = Some(name);
+        }
+        if let Some(headers) = &table.headers {
+            if headers.get_ref().len() > MAX_HEADERS {
+                return Err(self.error(headers.span(), format!("a request can have at most {MAX_HEADERS} headers")));
+            }
+            for (name, value) in headers.get_ref() {
+                let (Ok(parsed), Ok(_)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
+                    return Err(self.error(headers.span(), format!("header {name:?} has an invalid name or value")));
+                };
+                if parsed == header::CONTENT_LENGTH || parsed == header::TRANSFER_ENCODING {
+                    return Err(self.error(headers.span(), format!("header {name:?} is set from the body")));
+                }
+            }
+            http.headers = headers.get_ref().clone();
+        }
+        http.body = table.body.clone().map(Spanned::into_inner);
+        http.status = table.status.clone().map(Spanned::into_inner);
+        http.contains = table.contains.clone().map(Spanned::into_inner);
+        Ok(())
+    }
+}
+
+fn default_name(probe: &Probe, when: When) -> String {
+    let name = match probe {
+        Probe::Command { argv, .. } => argv.join(" "),
+        Probe::Request(request) => match request.http.as_ref().and_then(|http| http.method.as_ref()) {
+            Some(method) => format!("{method} {request}"),
+            None => request.to_string(),
+        },
+    };
+    match when {
+        When::Before => format!("{name} (before)"),
+        When::During => name,
+        When::After => format!("{name} (after)"),
     }
 }

@@ -13,6 +13,7 @@ use super::{
     DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Scenario,
     check::CheckTable,
     data::DataTable,
+    document::Document,
     fault::{FaultTable, refuse_overlaps},
     source::{Source, Time, time_or},
 };
@@ -26,6 +27,8 @@ struct ScenarioTable {
     name: Option<String>,
     description: String,
     seed: Option<u64>,
+    directory: Option<Spanned<PathBuf>>,
+    shuffle: Option<bool>,
     manifests: Vec<Spanned<PathBuf>>,
     images: Vec<Spanned<PathBuf>>,
     settle: Option<Time>,
@@ -40,6 +43,7 @@ struct ScenarioTable {
 pub(super) struct ExpectTable {
     pub max_outage: Option<Time>,
     pub min_success: Option<Spanned<f64>>,
+    pub latency_p99: Option<Time>,
     replacement_p99: Option<Time>,
     converge_within: Option<Time>,
     cluster_checks: Option<bool>,
@@ -58,13 +62,27 @@ impl Scenario {
     }
 
     pub(crate) fn parse(text: &str, path: &Path, topology: &Topology) -> Result<Self> {
-        let source = Source { path, text, topology };
-        let table: ScenarioTable =
-            toml::from_str(text).map_err(|error| source.error(error.span().unwrap_or_default(), error.message()))?;
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let source = Source { path, base: parent, text, topology };
+        let malformed = |error: toml::de::Error| source.error(error.span().unwrap_or_default(), error.message());
+        let table: ScenarioTable = toml::from_str(text).map_err(malformed)?;
+        let mut document = Document(toml::from_str(text).map_err(malformed)?);
+        let base = match &table.directory {
+            Some(directory) if !parent.join(directory.get_ref()).is_dir() => {
+                return Err(source.error(directory.span(), format!("{:?} is not a directory", directory.get_ref())));
+            }
+            Some(directory) => parent.join(directory.get_ref()),
+            None => parent.to_owned(),
+        };
+        let source = Source { base: &base, ..source };
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+        let name = table.name.clone().unwrap_or_else(|| stem.into_owned());
+        let absolute = base.canonicalize().map_err(Error::io(base.display().to_string()))?;
+        document.set("name", name.as_str());
+        document.set("directory", absolute.to_string_lossy().as_ref());
         let files = |list: &[Spanned<PathBuf>]| list.iter().map(|file| source.file(file)).collect::<Result<Vec<_>>>();
         let scenario = Self {
-            name: table.name.clone().unwrap_or_else(|| stem.into_owned()),
+            name,
             description: table.description.clone(),
             seed: table.seed,
             manifests: files(&table.manifests)?,
@@ -76,6 +94,8 @@ impl Scenario {
             converge_within: time_or(table.expect.converge_within, DEFAULT_CONVERGENCE),
             replacement_p99: table.expect.replacement_p99.map(|time| time.0),
             cluster_checks: table.expect.cluster_checks.unwrap_or(true),
+            shuffle: table.shuffle.unwrap_or(true),
+            document,
         };
         let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
         if scenario.faults.is_empty() {

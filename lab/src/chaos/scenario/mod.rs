@@ -2,8 +2,10 @@
 
 mod check;
 mod data;
+pub(crate) mod document;
 mod fault;
 mod file;
+mod kill_nodes;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -17,13 +19,15 @@ pub use self::data::data_table;
 #[cfg(test)]
 pub(crate) use self::data::tests::parse as parse_data_check;
 pub(crate) use self::data::{Commands, DataCheck, DataClient, EnvValue, Model, Preset, PresetKind};
-pub use self::values::{Request, parse_duration};
 pub(crate) use self::{
-    check::{Check, Probe},
+    check::{Check, Probe, When},
     fault::{Action, Fault, FaultCommands, Load, Timing},
     values::{Argv, DurationRange, Http, Target, TargetCommand},
 };
-use crate::{Error, Result, topology::Topology};
+pub use self::{
+    kill_nodes::KillNodes,
+    values::{Request, parse_duration},
+};
 
 const MAX_CHECKS: usize = 16;
 const MAX_FAULTS: u32 = 10_000;
@@ -53,12 +57,20 @@ pub struct Scenario {
     pub(crate) converge_within: Duration,
     pub(crate) replacement_p99: Option<Duration>,
     pub(crate) cluster_checks: bool,
+    /// Whether the faults without `at` run in a seeded order, instead of the listed one.
+    pub(crate) shuffle: bool,
+    /// What it was read from, with an absolute `directory`.
+    pub(crate) document: document::Document,
 }
 
 impl Scenario {
     /// Leaves out every cluster check except convergence.
     pub fn disable_cluster_checks(&mut self) {
         self.cluster_checks = false;
+        let expect = self.document.0.entry("expect").or_insert_with(|| toml::Table::new().into());
+        if let Some(expect) = expect.as_table_mut() {
+            expect.insert("cluster_checks".to_owned(), false.into());
+        }
     }
 
     fn validate_size(&self) -> Result<(), String> {
@@ -74,71 +86,6 @@ impl Scenario {
             return Err(format!("the faults take {:.1} hours; the limit is 6", time.as_secs_f64() / 3600.0));
         }
         Ok(())
-    }
-}
-
-/// The options of `chaos kill-nodes`. `None` selects the default.
-#[derive(Clone, Debug, Default)]
-pub struct KillNodes {
-    /// One check each.
-    pub requests: Vec<Request>,
-    /// The number of kills.
-    pub rounds: Option<u32>,
-    /// How long a node stays off.
-    pub down: Option<Duration>,
-    /// How long requests may fail after one kill.
-    pub max_outage: Option<Duration>,
-    /// The time between two requests.
-    pub interval: Option<Duration>,
-    /// The deadline of a request.
-    pub timeout: Option<Duration>,
-    /// The deadline for convergence.
-    pub converge_within: Option<Duration>,
-}
-
-impl KillNodes {
-    /// The equivalent scenario.
-    pub fn scenario(self, topology: &Topology) -> Result<Scenario> {
-        let invalid = |why: String| Error::Format { what: "kill-nodes".to_owned(), why };
-        if topology.nodes.len() < 2 {
-            return Err(invalid("the lab has only one node, so no other could send requests".to_owned()));
-        }
-        let rounds = self.rounds.unwrap_or(u32::try_from(topology.nodes.len()).unwrap_or(MAX_FAULTS));
-        let down = or_default(self.down, DEFAULT_DURATION);
-        let check = |request: &Request| Check {
-            name: request.to_string(),
-            probe: Probe::Request(request.clone()),
-            interval: or_default(self.interval, DEFAULT_INTERVAL),
-            timeout: or_default(self.timeout, DEFAULT_TIMEOUT),
-            max_outage: or_default(self.max_outage, DEFAULT_MAX_OUTAGE),
-            min_success: None,
-        };
-        let scenario = Scenario {
-            name: "kill-nodes".to_owned(),
-            description: format!("Kills one node at a time, for {down:?} each."),
-            seed: None,
-            manifests: Vec::new(),
-            images: Vec::new(),
-            checks: self.requests.iter().map(check).collect(),
-            data: Vec::new(),
-            faults: vec![Fault {
-                action: Action::Kill,
-                groups: vec![vec![Target::Any]],
-                pods: Vec::new(),
-                directory: PathBuf::from("."),
-                except: None,
-                timing: Timing::Random(rounds),
-                duration: DurationRange::exactly(down),
-                origin: "kill-nodes".to_owned(),
-            }],
-            settle: stretched(DEFAULT_SETTLE),
-            converge_within: or_default(self.converge_within, DEFAULT_CONVERGENCE),
-            replacement_p99: None,
-            cluster_checks: true,
-        };
-        scenario.checks.iter().try_for_each(Check::validate).map_err(invalid)?;
-        scenario.validate_size().map_err(invalid)?;
-        Ok(scenario)
     }
 }
 

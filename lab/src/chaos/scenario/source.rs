@@ -30,6 +30,8 @@ pub(super) fn time_or(given: Option<Time>, default: Duration) -> Duration {
 
 pub(super) struct Source<'a> {
     pub path: &'a Path,
+    /// What relative paths refer to, and where commands run.
+    pub base: &'a Path,
     pub text: &'a str,
     pub topology: &'a Topology,
 }
@@ -45,7 +47,7 @@ impl Source<'_> {
     }
 
     pub fn directory(&self) -> &Path {
-        self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+        self.base
     }
 
     pub fn file(&self, file: &Spanned<PathBuf>) -> Result<PathBuf> {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::*;
+use crate::{Result, topology::Topology};
 
 fn topology() -> Topology {
     Topology::simple("lab", 3, 2).unwrap()
@@ -58,6 +59,18 @@ fn errors_name_the_line_and_the_cause() {
         (format!("{kill}[[check]]\ntcp = 'db:1'\nmin_success = nan"), 6, "percentage"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\n[[check]]\ntcp = 'db:1'"), 6, "duplicate check name"),
         (format!("{kill}[[check]]\ncommand = []"), 5, "empty"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\nwhen = 'later'"), 6, "expected one of `before`, `during`, `after`"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\nbody = 'a'"), 6, "`body` applies only to an http check"),
+        (format!("{kill}[[check]]\nhttp = 'http://a/'\nmethod = 'GET /'"), 6, "method must be"),
+        (
+            format!("{kill}[[check]]\nhttp = 'http://a/'\nheaders = {{ a = \"b\\r\\nc: d\" }}"),
+            6,
+            "invalid name or value",
+        ),
+        (format!("{kill}[[check]]\nhttp = 'http://a/'\nbody = '{}'", "a".repeat(65_537)), 6, "limit of 64 KiB"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\ninvariant = true\nmax_outage = '1s'"), 7, "may never fail"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\nwhen = 'after'\nlatency_p99 = '1s'"), 7, "apply only to a check with"),
+        (format!("\ndirectory = 'missing'\n{kill}"), 2, "is not a directory"),
         (format!("\nmanifests = ['missing.yaml']\n{kill}"), 2, "is not a file"),
     ] {
         let error = parse(&text).unwrap_err().to_string();

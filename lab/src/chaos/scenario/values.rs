@@ -1,6 +1,6 @@
 //! The values that scenario files and flags write as strings.
 
-use std::{fmt, net::Ipv4Addr, time::Duration};
+use std::{collections::BTreeMap, fmt, net::Ipv4Addr, time::Duration};
 
 use hyper::Uri;
 use serde::{
@@ -202,9 +202,14 @@ pub struct Request {
     pub(crate) http: Option<Http>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Http {
     pub path: String,
+    /// Without it, GET.
+    pub method: Option<String>,
+    pub headers: BTreeMap<String, String>,
+    pub body: Option<String>,
     /// Without it, 200 to 399 are successes.
     pub status: Option<u16>,
     pub contains: Option<String>,
@@ -219,7 +224,7 @@ impl Request {
             (Some("http"), Some(authority)) => {
                 let (host, port) = host_and_port(authority.as_str(), Some(80)).map_err(invalid)?;
                 let path = format!("{}{}", uri.path(), uri.query().map(|q| format!("?{q}")).unwrap_or_default());
-                Ok(Self { host, port, http: Some(Http { path, status: None, contains: None }) })
+                Ok(Self { host, port, http: Some(Http { path, ..Http::default() }) })
             }
             (Some("https"), _) => Err(invalid("https is not supported; use a tcp or command check in a scenario")),
             _ => Err(invalid("expected http://SERVICE.NAMESPACE[:PORT]/PATH")),

@@ -1,0 +1,234 @@
+//! Which workloads a check depends on, judged by the names that it and the Pods behind it mention.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::{
+    canary, data,
+    objects::{self, Objects, Workload, items, text},
+};
+
+const SYSTEM_NAMESPACE: &str = "kube-system";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Dependencies {
+    /// The workloads that the check names, or that are behind a Service that it names.
+    pub direct: BTreeSet<Workload>,
+    /// Those behind the Services that their Pods name in commands, variables and ConfigMaps, and so on.
+    pub indirect: BTreeSet<Workload>,
+}
+
+impl Dependencies {
+    pub fn contains(&self, workload: &Workload) -> bool {
+        self.direct.contains(workload) || self.indirect.contains(workload)
+    }
+
+    pub fn into_all(mut self) -> BTreeSet<Workload> {
+        self.direct.append(&mut self.indirect);
+        self.direct
+    }
+}
+
+/// Whether the test itself created the object.
+pub(crate) fn belongs_to_test(object: &Value) -> bool {
+    objects::namespace(object) == canary::NAMESPACE || data::is_client(object)
+}
+
+/// The cluster's objects before the first fault, with its ConfigMaps.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Graph(pub Objects);
+
+impl Graph {
+    /// The dependencies of a request to `host` from the namespace `default`.
+    pub fn of_host(&self, host: &str) -> Dependencies {
+        self.closure(self.behind_services(&Words::new("default", [host])))
+    }
+
+    /// The dependencies of a command or a manifest, which may also name Pods and workloads.
+    pub fn of_texts<'a>(&self, texts: impl IntoIterator<Item = &'a str>) -> Dependencies {
+        let words = Words::new("default", texts);
+        let mut direct = self.behind_services(&words);
+        for pod in self.pods() {
+            let workload = Workload::of(pod);
+            if words.name(objects::name(pod), &workload.namespace) || words.name(&workload.name, &workload.namespace) {
+                direct.insert(workload);
+            }
+        }
+        self.closure(direct)
+    }
+
+    /// Every workload that is neither the cluster's nor the test's.
+    pub fn user_workloads(&self) -> BTreeSet<Workload> {
+        self.pods().filter(|pod| objects::namespace(pod) != SYSTEM_NAMESPACE).map(Workload::of).collect()
+    }
+
+    fn pods(&self) -> impl Iterator<Item = &Value> {
+        self.0.of("Pod").filter(|pod| !belongs_to_test(pod))
+    }
+
+    fn closure(&self, direct: BTreeSet<Workload>) -> Dependencies {
+        let mut pending: Vec<Workload> = direct.iter().cloned().collect();
+        let mut found = Dependencies { direct, indirect: BTreeSet::new() };
+        while let Some(workload) = pending.pop() {
+            let Some(pod) = self.pods().find(|pod| Workload::of(pod) == workload) else { continue };
+            for other in self.behind_services(&Words::new(&workload.namespace, self.configuration(pod))) {
+                if !found.contains(&other) {
+                    pending.push(other.clone());
+                    found.indirect.insert(other);
+                }
+            }
+        }
+        found
+    }
+
+    fn behind_services(&self, words: &Words) -> BTreeSet<Workload> {
+        let mut found = BTreeSet::new();
+        for service in self.0.of("Service").filter(|service| words.name_service(service)) {
+            let namespace = objects::namespace(service);
+            // A Service without a selector, such as Patroni's, has only its endpoints.
+            let slices = self.0.of("EndpointSlice").filter(|slice| {
+                objects::namespace(slice) == namespace
+                    && slice["metadata"]["labels"]["kubernetes.io/service-name"] == objects::name(service)
+            });
+            let endpoints = slices.flat_map(|slice| items(&slice["endpoints"]));
+            let addresses: Vec<&Value> = endpoints.flat_map(|endpoint| items(&endpoint["addresses"])).collect();
+            let serves = |pod: &&Value| {
+                objects::namespace(pod) == namespace
+                    && (objects::has_labels(pod, &service["spec"]["selector"])
+                        || addresses.contains(&&pod["status"]["podIP"]))
+            };
+            found.extend(self.pods().filter(serves).map(Workload::of));
+        }
+        let by_address = self.pods().filter(|pod| words.all.contains(text(&pod["status"]["podIP"])));
+        found.extend(by_address.filter(|pod| pod["spec"]["hostNetwork"] != true).map(Workload::of));
+        found
+    }
+
+    /// The texts of a Pod in which it may name another Service.
+    fn configuration<'a>(&'a self, pod: &'a Value) -> Vec<&'a str> {
+        let spec = &pod["spec"];
+        let (mut texts, mut maps) = (Vec::new(), Vec::new());
+        for container in items(&spec["containers"]).chain(items(&spec["initContainers"])) {
+            texts.extend(items(&container["command"]).chain(items(&container["args"])).map(text));
+            for variable in items(&container["env"]) {
+                texts.push(text(&variable["value"]));
+                maps.push(&variable["valueFrom"]["configMapKeyRef"]["name"]);
+            }
+            maps.extend(items(&container["envFrom"]).map(|source| &source["configMapRef"]["name"]));
+        }
+        for volume in items(&spec["volumes"]) {
+            maps.push(&volume["configMap"]["name"]);
+            maps.extend(items(&volume["projected"]["sources"]).map(|source| &source["configMap"]["name"]));
+        }
+        for name in maps.into_iter().filter_map(Value::as_str) {
+            let data = self.0.get("ConfigMap", objects::namespace(pod), name).and_then(|map| map["data"].as_object());
+            texts.extend(data.into_iter().flat_map(|data| data.values().map(text)));
+        }
+        texts
+    }
+}
+
+/// The words of some texts that could be names or addresses.
+struct Words {
+    /// The namespace in which a name without one is looked up.
+    home: String,
+    all: BTreeSet<String>,
+}
+
+impl Words {
+    fn new<'a>(home: &str, texts: impl IntoIterator<Item = &'a str>) -> Self {
+        let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '.' | '_');
+        let words = texts.into_iter().flat_map(|text| text.split(is_separator)).map(|word| word.trim_matches('.'));
+        Self { home: home.to_owned(), all: words.filter(|word| !word.is_empty()).map(str::to_owned).collect() }
+    }
+
+    /// A name in another namespace counts only together with that namespace, as in `-n shop db-0`.
+    fn name(&self, name: &str, namespace: &str) -> bool {
+        self.all.contains(name) && (namespace == self.home || (namespace != name && self.all.contains(namespace)))
+    }
+
+    fn name_service(&self, service: &Value) -> bool {
+        let (name, namespace) = (objects::name(service), objects::namespace(service));
+        let is_host = |word: &String| {
+            let host = word.trim_end_matches(".cluster.local").trim_end_matches(".svc");
+            match host.split('.').collect::<Vec<_>>()[..] {
+                [first, second] if first == name && second == namespace => true,
+                // A Pod of a headless Service, such as db-0.db.
+                [_, second] => second == name && namespace == self.home,
+                [_, second, third] => second == name && third == namespace,
+                _ => false,
+            }
+        };
+        let address = text(&service["spec"]["clusterIP"]);
+        self.name(name, namespace) || (address != "None" && self.all.contains(address)) || self.all.iter().any(is_host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A Service and its one Pod, `NAME-0` of a StatefulSet.
+    fn application(namespace: &str, name: &str, container: &Value) -> [Value; 2] {
+        let service = json!({"kind": "Service",
+            "metadata": {"name": name, "namespace": namespace, "uid": format!("{namespace}/{name}")},
+            "spec": {"selector": {"app": name}, "clusterIP": "None"}});
+        let pod = json!({"kind": "Pod",
+            "metadata": {"name": format!("{name}-0"), "namespace": namespace, "uid": format!("{namespace}/{name}-0"),
+                "labels": {"app": name},
+                "ownerReferences": [{"kind": "StatefulSet", "name": name, "controller": true}]},
+            "spec": {"containers": [container]}});
+        [service, pod]
+    }
+
+    fn graph() -> Graph {
+        let settings = json!({"kind": "ConfigMap", "metadata": {"name": "settings", "namespace": "shop", "uid": "map"},
+            "data": {"url": "postgres://db-0.db:5432/orders"}});
+        let applications = [
+            application("default", "web", &json!({"env": [{"name": "API", "value": "http://api.shop.svc:80/"}]})),
+            application("shop", "api", &json!({"envFrom": [{"configMapRef": {"name": "settings"}}]})),
+            application("shop", "db", &json!({"args": ["--peers", "db-1.db"]})),
+            application("default", "db", &json!({})),
+            application("default", "etcd", &json!({"args": ["--web-root", "None"]})),
+        ];
+        Graph(Objects::with(applications.into_iter().flatten().chain([settings])))
+    }
+
+    fn names(workloads: &BTreeSet<Workload>) -> Vec<String> {
+        workloads.iter().map(|workload| format!("{}/{}", workload.namespace, workload.name)).collect()
+    }
+
+    #[test]
+    fn a_request_depends_on_its_service_and_on_what_that_mentions() {
+        for host in ["web", "web.default", "web.default.svc.cluster.local", "web-0.web"] {
+            let found = graph().of_host(host);
+            assert_eq!(names(&found.direct), ["default/web"], "{host}");
+            assert_eq!(names(&found.indirect), ["shop/api", "shop/db"], "{host}");
+        }
+        assert_eq!(graph().of_host("api"), Dependencies::default());
+    }
+
+    #[test]
+    fn a_command_depends_only_on_what_it_names() {
+        let all = |command: &str| names(&graph().of_texts([command]).into_all());
+        assert_eq!(all("trellis exec etcd-0 -- etcdctl put a b"), ["default/etcd"]);
+        assert_eq!(all("kubectl -n shop exec statefulset/api -- true"), ["shop/api", "shop/db"]);
+        assert!(all("test -e webhook.txt").is_empty());
+    }
+
+    #[test]
+    fn a_service_without_a_selector_leads_to_its_endpoints() {
+        let [mut service, mut pod] = application("default", "patroni", &json!({}));
+        service["metadata"]["name"] = json!("primary");
+        service["spec"]["selector"] = Value::Null;
+        pod["status"]["podIP"] = json!("10.244.1.2");
+        let slice = json!({"kind": "EndpointSlice",
+            "metadata": {"uid": "slice", "namespace": "default", "labels": {"kubernetes.io/service-name": "primary"}},
+            "endpoints": [{"addresses": ["10.244.1.2"]}]});
+        let graph = Graph(Objects::with([service, pod, slice]));
+        assert_eq!(names(&graph.of_host("primary").direct), ["default/patroni"]);
+    }
+}

@@ -1,0 +1,50 @@
+//! Commands of a scenario that run on this machine. For them, `trellis` and `kubectl` address the lab.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    os::unix::{fs::OpenOptionsExt, process::CommandExt},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use crate::{Error, Result, backend::ChaosBackend};
+
+const KUBECONFIG: &str = "chaos.kubeconfig";
+
+/// `argv` must not be empty. The command has no input, and its own process group keeps Ctrl-C from it.
+pub(crate) fn command(lab: &dyn ChaosBackend, argv: &[String], directory: &Path) -> Command {
+    let cli = lab.cli();
+    let programs = cli.parent().filter(|parent| parent.is_absolute()).map(PathBuf::from);
+    let inherited = std::env::var_os("PATH").unwrap_or_default();
+    let path = std::env::join_paths(programs.into_iter().chain(std::env::split_paths(&inherited)));
+    let layout = lab.lab_layout();
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]).current_dir(directory).stdin(Stdio::null()).process_group(0);
+    command.env("PATH", path.unwrap_or(inherited));
+    command.env("TRELLIS_LAB", &lab.topology().name);
+    command.env("TRELLIS_CONFIG", absolute(layout.contexts())).env_remove("TRELLIS_CONTEXT");
+    command.env("KUBECONFIG", absolute(layout.root.join(KUBECONFIG)));
+    // Under sudo, the default would leave root's files in the user's home.
+    command.env("KUBECACHEDIR", absolute(layout.root.join("kubectl-cache")));
+    command
+}
+
+/// Writes the kubeconfig that [`command`] names.
+pub(crate) fn write_kubeconfig(lab: &dyn ChaosBackend) -> Result<()> {
+    let what = "trellis config kubeconfig";
+    let argv = [lab.cli().display().to_string(), "config".to_owned(), "kubeconfig".to_owned()];
+    let output = command(lab, &argv, Path::new(".")).output().map_err(Error::io(what))?;
+    if !output.status.success() {
+        let printed = format!(": {}", String::from_utf8_lossy(&output.stderr).trim());
+        return Err(Error::Command { what: what.to_owned(), status: output.status.to_string(), output: printed });
+    }
+    let path = lab.lab_layout().root.join(KUBECONFIG);
+    let _ = fs::remove_file(&path);
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    file.and_then(|mut file| file.write_all(&output.stdout)).map_err(Error::io(path.display().to_string()))
+}
+
+fn absolute(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
+}

@@ -1,0 +1,49 @@
+//! Notes SIGINT, SIGTERM and SIGHUP for the rest of the process, so that one between two runs is not lost.
+
+use std::{
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+};
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::{Error, Result};
+
+static RECEIVED: AtomicBool = AtomicBool::new(false);
+static WATCHING: Mutex<bool> = Mutex::new(false);
+
+/// From now on the signals no longer end the process. Further calls do nothing.
+pub(crate) fn watch() -> Result<()> {
+    let mut watching = WATCHING.lock().unwrap_or_else(PoisonError::into_inner);
+    if *watching {
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(Error::io("start a runtime"))?;
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+        let mut signals = runtime.block_on(async { signal(kind) }).map_err(Error::io("handle signals"))?;
+        runtime.spawn(async move {
+            signals.recv().await;
+            RECEIVED.store(true, Ordering::Relaxed);
+        });
+    }
+    let spawned = thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>()));
+    spawned.map_err(Error::io("handle signals"))?;
+    *watching = true;
+    Ok(())
+}
+
+pub(crate) fn received() -> bool {
+    RECEIVED.load(Ordering::Relaxed)
+}
+
+/// Fails once a signal has arrived.
+pub(crate) fn check() -> Result<()> {
+    if received() {
+        return Err(Error::Format { what: "the test".to_owned(), why: "interrupted".to_owned() });
+    }
+    Ok(())
+}
