@@ -27,6 +27,7 @@ mod objects;
 mod observer;
 mod outages;
 mod plan;
+mod recording;
 mod report;
 mod runner;
 pub mod scenario;
@@ -35,6 +36,7 @@ mod timing;
 mod traffic;
 
 pub use faults::helper::serve as serve_faults;
+pub use recording::Targeting;
 pub use report::{Report, Verdict};
 pub use runner::{Options, run};
 pub use timing::Timing;

@@ -176,13 +176,25 @@ impl Availability {
                 format!("Requests failed for {total:.1} s {when}; the limit is {limit} s. First error: {error}")
             };
             let until = outages.last().map(|last| last.until);
-            violations.push(Violation { at: Some(first.from), until, message, causes: explain(index) });
+            let limit = (!check.invariant).then_some("max_outage");
+            violations.push(Violation {
+                until,
+                causes: explain(index),
+                limit,
+                fault: index,
+                ..Violation::at(first.from, message)
+            });
         }
         let percent = self.success_percent();
         if let Some(minimum) = check.min_success.filter(|minimum| self.requests > 0 && percent < *minimum) {
             let worst = self.outages.iter().max_by_key(|outage| outage.failures).and_then(|outage| outage.fault);
             let message = format!("{percent:.2}% of the requests succeeded; the minimum is {minimum}%.");
-            violations.push(Violation { causes: explain(worst), ..Violation::new(message) });
+            violations.push(Violation {
+                causes: explain(worst),
+                limit: Some("min_success"),
+                fault: worst,
+                ..Violation::new(message)
+            });
         }
         violations.extend(check.latency_p99.and_then(|limit| self.judge_latency(limit, faults)));
         if let Some(gap) = self.unmeasured(check, faults, topology).filter(|_| violations.is_empty()) {
@@ -222,7 +234,13 @@ impl Availability {
             "The 99th percentile of the latency was {:.1} ms; the limit is {limit:?}. Most slow requests came {when}.",
             p99 * 1e3
         );
-        Some(Violation { at: starts.first().copied(), until: starts.last().copied(), ..Violation::new(message) })
+        Some(Violation {
+            at: starts.first().copied(),
+            until: starts.last().copied(),
+            limit: Some("latency_p99"),
+            fault,
+            ..Violation::new(message)
+        })
     }
 
     /// Silence is not success: names a fault during which no result arrived although one should have.
@@ -266,6 +284,8 @@ pub(crate) fn judge_replacements(faults: &[FaultRecord], end: Seconds, limit: Du
         until: Some(fault.start + time),
         message: format!("Pods were missing for {time:.1} s after {}; the limit is {limit} s (p99).", fault.label),
         causes: causes::not_replaced(impact, fault).into_iter().collect(),
+        limit: None,
+        fault: None,
     };
     let violations = times.iter().filter(|(.., time)| p99 > limit && *time > limit).map(violation).collect();
     let summary = format!("{count} replacements: median {p50:.2} s, p99 {p99:.2} s (limit {limit} s), max {max:.2} s");

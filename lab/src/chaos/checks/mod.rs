@@ -33,11 +33,17 @@ pub(crate) struct Violation {
     pub message: String,
     /// Most likely first.
     pub causes: Vec<String>,
+    /// The field of the scenario whose limit was not met.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<&'static str>,
+    /// The index of the fault to which it is attributed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fault: Option<usize>,
 }
 
 impl Violation {
     pub fn new(message: String) -> Self {
-        Self { at: None, until: None, message, causes: Vec::new() }
+        Self { at: None, until: None, message, causes: Vec::new(), limit: None, fault: None }
     }
 
     pub fn at(at: Seconds, message: String) -> Self {

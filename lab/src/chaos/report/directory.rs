@@ -108,15 +108,19 @@ impl ReportDirectory {
         Ok(())
     }
 
-    pub fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
-        let path = self.0.join(name);
-        // This runs as root, and must not write through a link.
-        let created = remove(&path).and_then(|()| fs::File::create_new(&path));
-        let written = created.and_then(|mut file| io::Write::write_all(&mut file, content.as_ref()));
-        written.map_err(Error::io(path.display().to_string()))?;
-        give_to_caller(&path);
-        Ok(())
+    fn file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
+        write_file(&self.0.join(name), content)
     }
+}
+
+/// Replaces a file, which then belongs to the user who ran the command.
+pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
+    // This runs as root, and must not write through a link.
+    let created = remove(path).and_then(|()| fs::File::create_new(path));
+    let written = created.and_then(|mut file| io::Write::write_all(&mut file, content.as_ref()));
+    written.map_err(Error::io(path.display().to_string()))?;
+    give_to_caller(path);
+    Ok(())
 }
 
 pub(crate) fn json(report: &Report) -> String {

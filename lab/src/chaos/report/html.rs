@@ -1,7 +1,7 @@
 //! The report as one HTML page, without scripts or external resources.
 
 use super::{Group, Report, SeedResult, Verdict, directory::GENERATOR, escape, evidence, timeline, worst_outage};
-use crate::chaos::{checks::Outcome, clock::Seconds, outages::Percentiles};
+use crate::chaos::{checks::Outcome, clock::Seconds, faults::Proof, outages::Percentiles};
 
 const STYLE: &str = include_str!("style.css");
 /// Further violations are folded away, to keep the timeline near the top.
@@ -26,6 +26,7 @@ pub(crate) fn render(report: &Report) -> String {
         report.groups().iter().map(group).collect(),
         format!("<h2>Figures</h2>{}", figures(report)),
         format!("<h2>Faults</h2>{}", faults(report)),
+        format!("<h2>Proof of each fault</h2>{}", proofs(report)),
         errors(report),
         evidence::render(report),
         FILES.to_owned(),
@@ -125,7 +126,7 @@ fn figures(report: &Report) -> String {
 
 fn faults(report: &Report) -> String {
     let rows = report.faults.iter().enumerate().map(|(index, fault)| {
-        let touched = match report.touched_by(index) {
+        let touched = match fault.application_pods.as_deref() {
             None => "unknown".to_owned(),
             Some([]) => "none".to_owned(),
             Some(pods) if pods.len() > MAX_NAMED_PODS => format!("{} Pods", pods.len()),
@@ -146,6 +147,17 @@ fn faults(report: &Report) -> String {
     let headings =
         ["", "Fault", "Start", "Lasted", "Application's Pods", "Replaced after", "Requests failing", "Converged after"];
     table("faults", &headings, rows)
+}
+
+fn proofs(report: &Report) -> String {
+    let cell = |proof: &Proof| {
+        let class = if matches!(proof, Proof::Proven(_)) { "" } else { " class=\"warn\"" };
+        format!("<td{class}>{}</td>", escape(proof.text()))
+    };
+    let rows = report.faults.iter().enumerate().map(|(index, fault)| {
+        cells(&[&(index + 1).to_string(), &fault.label]) + &cell(&fault.effect) + &cell(&fault.undone)
+    });
+    table("proofs", &["", "Fault", "It took effect", "It was undone"], rows)
 }
 
 fn errors(report: &Report) -> String {

@@ -3,10 +3,12 @@
 pub(crate) mod data;
 mod directory;
 mod evidence;
+mod failures;
 mod html;
 mod junit;
 mod lanes;
 mod notes;
+mod proofs;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -14,9 +16,12 @@ mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-pub(crate) use self::directory::{Logs, ReportDirectory, SeedResult};
+pub(crate) use self::{
+    directory::{JSON, Logs, ReportDirectory, SeedResult, write_file},
+    proofs::judge_proofs,
+};
 use super::{
     checks::{Outcome, Status, linearizability},
     clock::Seconds,
@@ -26,11 +31,12 @@ use super::{
     history::{Leadership, PodRecord},
     objects::Workload,
     outages::{self, Availability, Percentiles},
+    recording::Recording,
     timing::Timing,
 };
 
 /// The overall result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// Every expectation held.
@@ -82,8 +88,6 @@ pub struct Report {
     /// Those of the application.
     pub(crate) workloads: BTreeSet<Workload>,
     pub(crate) faults: Vec<FaultRecord>,
-    /// For each fault, the application's Pods that it touched.
-    pub(crate) touched: Vec<Option<Vec<String>>>,
     /// The killed nodes on which a kill is no real power cut.
     pub(crate) unsynced_writes_survived: Vec<String>,
     pub(crate) availability: Vec<Availability>,
@@ -94,6 +98,7 @@ pub struct Report {
     pub(crate) outputs: Vec<CommandRun>,
     pub(crate) events: Vec<Event>,
     pub(crate) pod_logs: Vec<ContainerLog>,
+    pub(crate) recording: Recording,
     #[serde(skip)]
     pub(crate) operations: Vec<linearizability::Entry>,
 }
@@ -210,11 +215,6 @@ impl Report {
             Group { id: "cluster", title: "Trellis itself", outcomes: self.cluster.clone(), unchecked: Vec::new() },
             Group { id: "run", title: "The test", outcomes: self.run.clone(), unchecked: Vec::new() },
         ]
-    }
-
-    /// The application's Pods that a fault touched, if that is known.
-    fn touched_by(&self, fault: usize) -> Option<&[String]> {
-        self.touched.get(fault)?.as_deref()
     }
 
     /// The run of a failed command check that is closest to its first violation.

@@ -60,6 +60,6 @@ impl Report {
 
     /// The faults that touched none of the application's Pods, with their indexes.
     fn missed(&self) -> impl Iterator<Item = (usize, &FaultRecord)> {
-        self.faults.iter().enumerate().filter(|(index, _)| self.touched_by(*index).is_some_and(<[String]>::is_empty))
+        self.faults.iter().enumerate().filter(|(_, fault)| fault.application_pods.as_ref().is_some_and(Vec::is_empty))
     }
 }

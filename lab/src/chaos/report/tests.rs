@@ -16,6 +16,7 @@ use super::{
 use crate::{
     chaos::{
         dependencies::Graph,
+        faults::Proof,
         history::History,
         impact,
         objects::{Objects, fixtures},
@@ -60,7 +61,12 @@ fn failed_report() -> Report {
     let topology = Topology::simple("lab", 3, 2).unwrap();
     let mut history = History::default();
     history.replace(Objects::with([fixtures::node("n1"), fixtures::service(), fixtures::pod("a", "n1")]), 0.0);
-    let faults = vec![FaultRecord { impacts: impact::assess(&history.objects, &["n1".to_owned()]), ..kill() }];
+    let faults = vec![FaultRecord {
+        impacts: impact::assess(&history.objects, &["n1".to_owned()]),
+        application_pods: Some(vec![markup()]),
+        effect: Proof::Proven(markup()),
+        ..kill()
+    }];
     let dependencies = Graph(history.objects.clone()).of_host("web");
     history.remove(&fixtures::node("n1"), 11.0);
     history.update(fixtures::pod(MARKUP, "n2"), 14.0);
@@ -84,7 +90,6 @@ fn failed_report() -> Report {
         nodes: topology.nodes.iter().map(|node| node.name.clone()).collect(),
         node_readiness: history.nodes,
         pods: history.pods.into_values().collect(),
-        touched: vec![Some(vec![MARKUP.to_owned()])],
         outputs: vec![CommandRun {
             check: markup(),
             at: 10.0,
@@ -155,12 +160,28 @@ fn a_pass_says_what_it_does_not_cover() {
     assert!(passed.summary().contains("does not carry over"));
     assert!(!Report { timing: Timing::Kubernetes, ..passed.clone() }.summary().contains("does not carry over"));
     assert!(!passed.summary().contains("touched") && !passed.summary().contains("Unsynced"));
-    let weak = Report { touched: vec![Some(Vec::new())], unsynced_writes_survived: vec!["n1".to_owned()], ..passed };
+    let weak = Report {
+        faults: vec![FaultRecord { application_pods: Some(Vec::new()), ..kill() }],
+        unsynced_writes_survived: vec!["n1".to_owned()],
+        ..passed
+    };
     for text in [weak.summary(), html::render(&weak), junit::render(&weak), directory::json(&weak)] {
         assert!(text.contains("1 of 1 faults touched none of the application's Pods: kill n1"), "{text}");
         assert!(text.contains("Unsynced writes survived the kill of n1"), "{text}");
     }
     assert!(weak.verdict_line().ends_with("; no fault touched the application"));
+}
+
+#[test]
+fn a_fault_without_proof_is_never_a_pass() {
+    let verdict = |effect: Proof, undone: Proof| {
+        let faults = vec![FaultRecord { effect, undone, ..kill() }];
+        Report { run: vec![judge_proofs(&faults)], faults, ..Report::default() }.verdict()
+    };
+    let proven = || Proof::Proven("seen".to_owned());
+    assert_eq!(verdict(proven(), proven()), Verdict::Passed);
+    assert_eq!(verdict(Proof::Missing, proven()), Verdict::Incomplete);
+    assert_eq!(verdict(proven(), Proof::Failed("still off".to_owned())), Verdict::Incomplete);
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn failure(fault: &Fault, why: String) -> Error {
 impl<'a> Runner<'a> {
     pub(super) fn inject_all(&mut self) -> Result<()> {
         let scenario = self.scenario;
-        let steps = plan::steps(&scenario.faults, self.seed, true);
+        let steps = plan::steps(&scenario.faults, self.seed, scenario.shuffle);
         let (timed, random) = steps.split_at(steps.iter().filter(|step| step.at.is_some()).count());
         let mut selector = Selector::default();
         self.clock.start();
@@ -205,6 +205,8 @@ impl<'a> Runner<'a> {
         injector.describe(&cx, &named, &mut record);
         if record.removes_nodes() {
             record.impacts = impact::assess(&self.observed.lock().history.objects, &record.impaired);
+        } else {
+            record.impacts = impact::assess_pods(&self.observed.lock().history.objects, &record.pods);
         }
         record.lost_quorum = self.loses_quorum(batch, &record);
         let label = printable(&record.label);

@@ -15,8 +15,11 @@ use crate::{
         diagnostics::{Origin, events},
         faults::FaultRecord,
         history::History,
+        impact::Impact,
         objects::PodState,
         outages::{self, Availability},
+        recording::Recording,
+        report::judge_proofs,
         report::{
             Figures, Report,
             data::{DataWrite, Fate},
@@ -34,11 +37,13 @@ impl Runner<'_> {
         let data = self.data.finish();
         let recorded = std::mem::take(&mut *self.traffic.recorded.lock());
         let history = self.observed.lock().history.clone();
-        for fault in &mut self.faults {
+        let mut faults = self.faults.clone();
+        for fault in &mut faults {
             let until = fault.converged.unwrap_or(duration);
             fault.impacts.iter_mut().for_each(|impact| impact.follow_up(&history, &fault.impaired, fault.start, until));
+            fault.application_pods = self.touched_by(fault, &history);
         }
-        let faults = self.faults.clone();
+        self.faults.clone_from(&faults);
 
         let samples = outages::from_healthy_nodes(recorded.samples, &faults, &history, topology);
         let (mut availability, mut application) = (Vec::new(), Vec::new());
@@ -89,7 +94,7 @@ impl Runner<'_> {
             data,
             cluster,
             workloads: self.scope.application.clone(),
-            touched: faults.iter().map(|fault| self.touched_by(fault, &history)).collect(),
+            run: vec![judge_proofs(&faults)],
             unsynced_writes_survived: self.unsynced_writes_survived(),
             outputs: recorded.outputs.into_runs(),
             faults,
@@ -102,15 +107,16 @@ impl Runner<'_> {
             ..Report::default()
         };
         self.add_causes(&mut report);
+        report.recording = self.record(&report);
         self.add_diagnostics(&mut report);
         report
     }
 
-    /// The application's Pods that were on the fault's nodes while it lasted.
+    /// The application's Pods that the fault acted on, or that were on its nodes. `None` if it names neither.
     fn touched_by(&self, fault: &FaultRecord, history: &History) -> Option<Vec<String>> {
         // The side of a partition that keeps the cluster is not touched, whichever side the scenario names.
         let nodes = if fault.impaired.is_empty() { &fault.nodes } else { &fault.impaired };
-        if nodes.is_empty() {
+        if nodes.is_empty() && fault.pods.is_empty() {
             return None;
         }
         let during = fault.start..fault.end.unwrap_or(f64::INFINITY);
@@ -118,8 +124,9 @@ impl Runner<'_> {
         for pod in history.pods.values().filter(|pod| self.scope.application.contains(&pod.workload)) {
             let existed = pod.state_at(fault.start) != PodState::Gone
                 || pod.states.iter().any(|(at, state)| during.contains(at) && *state == PodState::Ready);
-            if existed && nodes.contains(&pod.node) {
-                touched.insert(format!("{}/{}", pod.workload.namespace, pod.name));
+            let name = format!("{}/{}", pod.workload.namespace, pod.name);
+            if fault.pods.contains(&name) || (existed && nodes.contains(&pod.node)) {
+                touched.insert(name);
             }
         }
         Some(touched.into_iter().collect())
@@ -137,6 +144,8 @@ impl Runner<'_> {
             for violation in &mut data.outcome.violations {
                 let (Some(from), Some(until)) = (violation.at, violation.until) else { continue };
                 let lost = lost_writes(&data.writes, from..=until);
+                let blamed = causes::blame_losses(&lost, &self.faults, &dependencies);
+                violation.fault = blamed.first().map(|(index, _)| *index);
                 violation.causes.extend(causes::explain_losses(&lost, &self.faults, &dependencies));
             }
         }
@@ -149,6 +158,21 @@ impl Runner<'_> {
                     .push(format!("{workload} of your application did not recover; see its Events and logs."));
             }
         }
+    }
+
+    fn record(&self, report: &Report) -> Recording {
+        let failed_data = report.data.iter().filter(|data| !data.outcome.violations.is_empty());
+        let mut failed: Vec<_> =
+            failed_data.map(|data| self.scope.graph.of_texts(data.mentions.iter().map(String::as_str))).collect();
+        let checks = report.application.iter().zip(&self.scope.checks);
+        failed.extend(checks.filter(|(outcome, _)| !outcome.violations.is_empty()).map(|(_, found)| found.clone()));
+        // A repeated fault follows a Pod that a failed check depends on, or else any of the application's.
+        let rank = |impact: &Impact| {
+            let is_suspect = failed.iter().any(|dependencies| dependencies.contains(&impact.workload));
+            self.scope.application.contains(&impact.workload).then_some(u8::from(!is_suspect))
+        };
+        let recording = Recording::new(&self.scenario.document, &report.faults, self.lab.topology(), rank);
+        Recording { failures: report.failures(), ..recording }
     }
 
     /// The verdict does not depend on these, so an error only leaves them out.

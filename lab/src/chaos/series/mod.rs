@@ -1,10 +1,15 @@
 //! Commands that run a test several times, or again.
 
+mod minimize;
+mod replay;
 mod seeds;
+mod shrink;
 mod venue;
 
 pub use self::{
+    replay::EarlierRun,
     seeds::run_seeds,
+    shrink::{Shrink, Shrunk},
     venue::{FreshLab, Venue},
 };
 

@@ -1,5 +1,7 @@
 //! The command line of `trellis-lab chaos`.
 
+mod repeat;
+
 use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
@@ -12,6 +14,8 @@ use trellis_lab::{
         series::{self, FreshLab, Venue},
     },
 };
+
+use self::repeat::{Replay, Shrink};
 
 #[derive(Subcommand, Debug)]
 pub enum Chaos {
@@ -66,6 +70,12 @@ pub enum Chaos {
         #[command(flatten)]
         common: Common,
     },
+    /// Run the faults of a report again, in their order, with their durations and on their nodes
+    #[command(after_help = "Example:\n  trellis-lab chaos replay chaos-report")]
+    Replay(Replay),
+    /// Find the fewest faults of a failed run with which it fails in the same way, and write them as a scenario
+    #[command(after_help = "Example:\n  trellis-lab chaos shrink chaos-report --output smallest.toml")]
+    Shrink(Shrink),
 }
 
 #[derive(Args, Debug)]
@@ -85,7 +95,7 @@ pub struct Common {
 }
 
 /// The options of `--fresh`.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct Fresh {
     /// Create a lab for each run, and remove it afterwards
     #[arg(long)]
@@ -133,12 +143,15 @@ impl Chaos {
         match self {
             Self::KillNodes { .. } => false,
             Self::Run { fresh, .. } => fresh.fresh,
+            Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => source.fresh.fresh,
         }
     }
 
     /// `lab` is `None` only if the command [is fresh](Self::is_fresh).
     pub fn run(&self, lab: Option<&dyn ChaosBackend>) -> Result<ExitCode> {
         let verdict = match self {
+            Self::Replay(replay) => replay.run(lab)?,
+            Self::Shrink(shrink) => return shrink.run(lab),
             Self::Run { scenario, keep, seeds, fresh, common } => {
                 let venue = fresh.venue(lab)?;
                 let mut scenario = Scenario::load(scenario, venue.topology())?;
