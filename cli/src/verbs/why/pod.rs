@@ -57,7 +57,7 @@ async fn findings(lookup: Lookup<'_>, pod: &Value) -> Result<Vec<Finding>, CliEr
     }
     if status["phase"] == "Failed" && status["reason"].is_string() {
         let cause = format!("the Pod was stopped ({}): {}", text(&status["reason"]), text(&status["message"]));
-        let fix = "raise the limit or the request that the message names, then recreate the Pod";
+        let fix = node::eviction_fix(text(&status["message"]), node_name);
         return Ok(vec![Finding::new(Reason::Evicted, cause, fix)]);
     }
     if !node_name.is_empty() && !is_ready(pod) && status["phase"] != "Failed" {
