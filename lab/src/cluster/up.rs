@@ -30,7 +30,18 @@ const API_LIMIT: Duration = Duration::from_secs(60);
 /// The aim is ten seconds for everything; this is where hope ends.
 const READY_LIMIT: Duration = Duration::from_secs(120);
 /// Environment of the lab's caller that daemons get too.
-const PASSED_ON: &[&str] = &["RUST_LOG", "RUST_BACKTRACE", "TRELLIS_PATIENCE"];
+const PASSED_ON: &[&str] = &[
+    "RUST_LOG",
+    "RUST_BACKTRACE",
+    "TRELLIS_PATIENCE",
+    "TRELLIS_EVICTION_HARD",
+    "TRELLIS_EVICTION_SOFT",
+    "TRELLIS_EVICTION_SOFT_GRACE_PERIOD",
+    "TRELLIS_EVICTION_MAX_POD_GRACE_PERIOD",
+    "TRELLIS_EVICTION_MINIMUM_RECLAIM",
+    "TRELLIS_EVICTION_PRESSURE_TRANSITION_PERIOD",
+    "TRELLIS_SYSTEM_RESERVED",
+];
 
 /// Starts the nodes and makes them a cluster.
 pub fn bring_up(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> Result<()> {
