@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use trellis_model::backup;
 use trellis_model::storage::{self, DIRECTORY_ADOPTED, DIRECTORY_CREATED, deletion};
 use trellis_proto::client::Connection;
 
@@ -38,6 +39,8 @@ enum MountError {
     NoDirectory { path: PathBuf, node: String },
     #[error("the volume's data has been deleted")]
     Deleted,
+    #[error("{}", backup::explain_pending(.0))]
+    RestorePending(String),
     #[error("the volume has access mode ReadWriteOncePod and is already in use by another Pod")]
     InUse,
     #[error("the node agent is shutting down")]
@@ -110,6 +113,9 @@ impl Resolver<'_> {
         let spec = volume.spec.clone().unwrap_or_default();
         if spec.volume_mode.as_deref() == Some("Block") {
             return Err(MountError::Block);
+        }
+        if backup::awaits_restore(&volume) {
+            return Err(MountError::RestorePending(key_of(&volume).name));
         }
         let target = match (storage::provisioned_on(&volume), &spec.local, &spec.host_path) {
             (_, None, None) => return Err(MountError::UnsupportedSource),
@@ -193,7 +199,9 @@ impl Resolver<'_> {
             }
             reported.status.get_or_insert_default().reason = Some(state.to_owned());
             volume = match write_status(self.conn, &reported).await {
-                Err(ApiError::Conflict(_)) if attempt < REPORT_ATTEMPTS => api::get(self.conn, &key_of(&volume)).await?,
+                Err(ApiError::Conflict(_)) if attempt < REPORT_ATTEMPTS => {
+                    api::get(self.conn, &key_of(&volume)).await?
+                }
                 other => other?,
             };
         }
