@@ -1,4 +1,4 @@
-//! State written by the release at feature level 1 (see `fixtures/README.md`).
+//! State written by released programs (see `fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
 use std::{fs, net::Ipv4Addr, path::Path};
@@ -8,14 +8,20 @@ use crate::store::Store;
 const POD_UID: &str = "132bb8a5-0e7f-4f93-b03d-a0f079e5be8f";
 const POD_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 
-#[test]
-fn released_state_opens_and_is_complete() {
-    // A copy, because the store renames a file that it cannot parse.
+/// A copy, because the store renames a file that it cannot parse.
+fn fixture(level: u32) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-1/netd")).unwrap() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/level-{level}/netd"));
+    for file in fs::read_dir(source).unwrap() {
         let file = file.unwrap();
         fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
     }
+    dir
+}
+
+#[test]
+fn released_state_opens_and_is_complete() {
+    let dir = fixture(1);
     let store = Store::open(dir.path()).unwrap();
 
     let ipam = store.load_ipam().unwrap().unwrap();
@@ -33,4 +39,26 @@ fn released_state_opens_and_is_complete() {
     assert_eq!(store.load_epoch().unwrap(), 1_798_223_547_923);
     let heard: Vec<_> = store.load_heard().unwrap().iter().map(|h| (h.source.to_string(), h.counter)).collect();
     assert_eq!(heard, [("172.30.0.11:7946".to_owned(), 325), ("172.30.0.12:7946".to_owned(), 316)]);
+}
+
+#[test]
+fn released_state_with_services_opens_and_is_complete() {
+    let uid = "bde74cad-8e8e-4133-8425-89c4e45241f3";
+    let dir = fixture(2);
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!(store.load_ipam().unwrap().unwrap().in_use().collect::<Vec<_>>(), [(uid, POD_IP)]);
+
+    let mut cluster = store.load_cluster().unwrap().unwrap();
+    assert!(cluster.restored().is_empty());
+    assert!(cluster.is_complete());
+    assert_eq!(cluster.nodes.keys().collect::<Vec<_>>(), ["n1", "n2", "n3"]);
+    assert_eq!(cluster.policies().len(), 1);
+    assert!(cluster.shows_pod(uid) && cluster.local.contains_key(uid));
+    assert_eq!(cluster.services.keys().collect::<Vec<_>>(), ["default/kubernetes", "kube-system/kube-dns", "shop/web"]);
+    assert_eq!(cluster.services.service("shop/web").unwrap().cluster_ip, Some(Ipv4Addr::new(10, 96, 80, 168)));
+    let services = serde_json::to_value(&cluster.services).unwrap();
+    assert_eq!(services["slices"]["shop/web"]["shop/web-ghl74"]["endpoints"][0]["address"], POD_IP.to_string());
+
+    assert_eq!(store.load_epoch().unwrap(), 1_798_276_027_897);
+    assert_eq!(store.load_heard().unwrap().iter().map(|heard| heard.counter).sum::<u64>(), 298 + 308);
 }

@@ -1,23 +1,28 @@
-//! State written by the release at feature level 1 (see `fixtures/README.md`).
+//! State written by released programs (see `fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path, process::Command, sync::Arc};
 
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, Pod, Secret};
 use serde_json::Value;
 use tempfile::TempDir;
 use trellis_image::{ImageStore, Options};
+use trellis_proto::client::{Connection, Contexts};
 
 use crate::{
-    api::kept::Kept,
+    api::{kept::Kept, services::ServiceCache, tokens::Tokens},
     pod::{machine::Persisted, persist},
     runtime::spec::env::RefKind,
+    volume::store::Store,
 };
 
+const LEVEL_2_POD: &str = "bde74cad-8e8e-4133-8425-89c4e45241f3";
+const LEVEL_2_VOLUME: &str = "pvc-4184c853-828f-47d8-a30b-43aba4ecea0f";
+
 /// A copy, because opening the image store writes to it.
-fn fixtures() -> TempDir {
+fn fixtures(level: u32) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-1");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/level-{level}"));
     assert!(Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap().success());
     dir
 }
@@ -35,9 +40,12 @@ fn assert_contains(new: &Value, old: &Value) {
 
 #[test]
 fn a_released_pod_checkpoint_opens() {
-    let dir = fixtures();
+    assert_checkpoint_opens(&fixtures(1), "132bb8a5-0e7f-4f93-b03d-a0f079e5be8f");
+    assert_checkpoint_opens(&fixtures(2), LEVEL_2_POD);
+}
+
+fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
     let data = dir.path().join("node-agent");
-    let uid = "132bb8a5-0e7f-4f93-b03d-a0f079e5be8f";
     assert_eq!(persist::known_uids(&data), [uid]);
     let files = persist::PodDir::new(&data, uid);
     let pod: Pod = persist::read_json(&files.object()).unwrap();
@@ -45,26 +53,68 @@ fn a_released_pod_checkpoint_opens() {
     let state: Persisted = persist::read_json(&files.state()).unwrap();
     assert!(state.fits(uid));
     let released: Value = persist::read_json(&files.state()).unwrap();
-    assert_eq!(released["containers"][0]["id"], "web.0.0c09f8c8");
+    assert!(released["containers"][0]["id"].as_str().unwrap().starts_with("web.0."));
     assert_contains(&serde_json::to_value(&state).unwrap(), &released);
 }
 
 #[test]
 fn a_released_config_map_and_encrypted_secret_open() {
-    let dir = fixtures();
-    let cache = Kept::open(&dir.path().join("node-agent"), &dir.path().join("etc"));
-    let settings: ConfigMap = cache.load(&(RefKind::ConfigMap, "shop".into(), "settings".into())).unwrap().unwrap();
-    assert_eq!(settings.data.unwrap()["color"], "blue");
-    let login: Secret = cache.load(&(RefKind::Secret, "shop".into(), "login".into())).unwrap().unwrap();
-    assert_eq!(login.data.unwrap()["password"].0, b"in-the-snapshot");
+    for dir in [1, 2].map(fixtures) {
+        let cache = Kept::open(&dir.path().join("node-agent"), &dir.path().join("etc"));
+        let settings: ConfigMap = cache.load(&(RefKind::ConfigMap, "shop".into(), "settings".into())).unwrap().unwrap();
+        assert_eq!(settings.data.unwrap()["color"], "blue");
+        let login: Secret = cache.load(&(RefKind::Secret, "shop".into(), "login".into())).unwrap().unwrap();
+        assert_eq!(login.data.unwrap()["password"].0, b"in-the-snapshot");
+    }
 }
 
 #[test]
 fn a_released_image_store_opens() {
-    let dir = fixtures();
-    let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
-    let image = store.get("trellis.local/fixture:1").unwrap().unwrap();
-    assert!(image.imported);
-    assert_eq!(image.config.config().as_ref().unwrap().env().as_deref(), Some(&["FROM_IMAGE=yes".to_owned()][..]));
-    assert_eq!(fs::read_to_string(image.layers[0].join("greeting")).unwrap(), "from the image\n");
+    for dir in [1, 2].map(fixtures) {
+        let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
+        let image = store.get("trellis.local/fixture:1").unwrap().unwrap();
+        assert!(image.imported);
+        assert_eq!(image.config.config().as_ref().unwrap().env().as_deref(), Some(&["FROM_IMAGE=yes".to_owned()][..]));
+        assert_eq!(fs::read_to_string(image.layers[0].join("greeting")).unwrap(), "from the image\n");
+    }
+}
+
+/// Leads to a socket that does not exist.
+fn no_control_plane(dir: &TempDir) -> Connection {
+    trellis_proto::tls::install_crypto();
+    let mut context =
+        Contexts::load(&dir.path().join("etc/contexts.json")).unwrap().contexts.remove("fixtures").unwrap();
+    context.endpoints = vec![format!("unix://{}/absent.sock", dir.path().display())];
+    let credentials = trellis_proto::tls::Credentials::from_pem(&context.ca, &context.certificate, &context.key);
+    Connection::new(context.endpoints, trellis_proto::tls::ClientTls::to_member(&credentials.unwrap()).unwrap())
+}
+
+#[tokio::test]
+async fn released_tokens_and_services_are_used_without_a_control_plane() {
+    let dir = fixtures(2);
+    let data = dir.path().join("node-agent");
+    let pod: Pod = persist::read_json(&persist::PodDir::new(&data, LEVEL_2_POD).object()).unwrap();
+    let cache = Arc::new(Kept::open(&data, &dir.path().join("etc")));
+    let tokens = Tokens::cached(no_control_plane(&dir), cache, Arc::new(pod)).await.secret().data.unwrap();
+    assert_eq!(tokens.len(), 1);
+    assert!(tokens.values().all(|token| token.0.starts_with(b"eyJ")));
+
+    let services = ServiceCache::start(no_control_plane(&dir), &data);
+    let (dns, variables) = services.read(|known| (known.dns_address(), known.variables("shop", true).unwrap())).await;
+    assert_eq!(dns.unwrap().to_string(), "10.96.0.10");
+    assert!(variables.contains(&("WEB_PORT".to_owned(), "tcp://10.96.80.168:8080".to_owned())), "{variables:?}");
+}
+
+#[test]
+fn a_released_volume_is_found_with_its_data() {
+    let dir = fixtures(2);
+    let data = dir.path().join("node-agent");
+    let link = fs::read_link(data.join("pods").join(LEVEL_2_POD).join("volumes/data")).unwrap();
+    let annotations = serde_json::json!({"pv.kubernetes.io/provisioned-by": "trellis.dev/local",
+        "volume.kubernetes.io/selected-node": "n3"});
+    let volume = serde_json::json!({"metadata": {"name": LEVEL_2_VOLUME, "annotations": annotations},
+        "spec": {"local": {"path": link}}, "status": {"reason": "DirectoryCreated"}});
+    let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+    let directory = Store::new(&data).locate(&volume).unwrap().open().unwrap();
+    assert_eq!(fs::read_to_string(directory.join("note")).unwrap(), "from the Pod\n");
 }
