@@ -3,6 +3,8 @@
 mod action;
 mod fields;
 mod targets;
+#[cfg(test)]
+mod tests;
 
 use std::{ops::Range, path::PathBuf, time::Duration};
 

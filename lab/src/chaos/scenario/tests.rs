@@ -25,7 +25,11 @@ fn the_shipped_scenarios_are_valid_and_use_every_fault() {
             kinds.extend(scenario.faults.iter().map(|fault| fault.action.kind()));
         }
     }
-    assert_eq!(Vec::from_iter(kinds), ["crash", "delay", "disk-full", "kill", "loss", "partition", "pause", "wipe"]);
+    let expected = "kill pause wipe crash partition loss delay disk-full clock-jump kill-pod kill-container freeze-pod \
+                    partition-pod cpu-pressure memory-pressure io-pressure drain rolling-restart command";
+    for kind in expected.split(' ') {
+        assert!(kinds.contains(kind), "no example has a {kind} fault");
+    }
 }
 
 #[test]

@@ -1,7 +1,259 @@
 //! Each kind of chaos fault takes effect and is undone.
 
-use crate::harness::Scenario;
+use std::{
+    fs,
+    path::Path,
+    process::{Child, Command, Stdio},
+    thread,
+};
 
-pub const SCENARIOS: &[Scenario] = &[];
+use serde_json::{Value, json};
+use trellis_lab::{backend::Backend, cgroup, wait, workload::web};
 
-pub const LONG: &[Scenario] = &[];
+use crate::{
+    cluster::{self, Cluster, LIMIT, Ran, SILENCE},
+    harness::{Outcome, Scenario},
+};
+
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario { name: "chaos_faults_follow_a_command_and_remove_only_new_claims", body: command_target_and_claims }];
+
+pub const LONG: &[Scenario] = &[
+    Scenario { name: "chaos_faults_of_pods_are_proven", body: pods },
+    Scenario { name: "chaos_faults_of_pressure_are_proven", body: pressure },
+    Scenario { name: "chaos_faults_of_maintenance_are_proven", body: maintenance },
+    Scenario { name: "chaos_faults_of_nodes_are_proven_while_they_overlap", body: nodes },
+    Scenario { name: "chaos_faults_stall_an_established_connection", body: established_connection },
+    Scenario { name: "chaos_faults_without_proof_or_support_exit_2", body: unproven },
+    Scenario { name: "chaos_faults_end_after_the_test_is_killed", body: killed_test },
+];
+
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");
+
+/// `chaos run` of a scenario with this text.
+fn command(cluster: &Cluster, scenario: &str) -> Command {
+    let path = cluster.folder().join("faults.toml");
+    fs::write(&path, format!("settle = '0s'\n{scenario}")).unwrap();
+    let mut command = cluster::lab_command(&cluster.name, cluster.folder());
+    command.args(["chaos", "run", "--no-cluster-checks", "--seed", "7"]).arg(path);
+    command.arg("--report").arg(cluster.folder().join("faults-report"));
+    command
+}
+
+fn run(cluster: &Cluster, scenario: &str) -> Ran {
+    cluster::run(&mut command(cluster, scenario), LIMIT * 8)
+}
+
+fn spawn(cluster: &Cluster, scenario: &str) -> Child {
+    command(cluster, scenario).stdout(Stdio::null()).spawn().unwrap()
+}
+
+fn faults(cluster: &Cluster) -> Vec<Value> {
+    let report = fs::read(cluster.folder().join("faults-report/report.json")).unwrap();
+    serde_json::from_slice::<Value>(&report).unwrap()["faults"].as_array().unwrap().clone()
+}
+
+/// Runs a scenario that must pass with both proofs of every fault, and returns the faults.
+#[track_caller]
+fn proven(cluster: &Cluster, scenario: &str) -> Vec<Value> {
+    let ran = run(cluster, scenario);
+    assert_eq!(ran.code, 0, "{}{}", ran.stderr, ran.stdout);
+    assert!(!ran.stderr.contains("cannot remove"), "{}", ran.stderr);
+    let faults = faults(cluster);
+    for fault in &faults {
+        eprintln!("  {}: {} / {}", fault["label"], fault["effect"]["evidence"], fault["undone"]["evidence"]);
+        assert_eq!([&fault["effect"]["status"], &fault["undone"]["status"]], ["proven"; 2], "{fault}");
+    }
+    faults
+}
+
+/// Runs a shipped scenario and returns the sorted kinds of its faults. Its limits are for a quiet machine.
+#[track_caller]
+fn example(cluster: &Cluster, name: &str) -> Vec<String> {
+    fs::copy(Path::new(EXAMPLES).join("web.yaml"), cluster.folder().join("web.yaml")).unwrap();
+    let text = fs::read_to_string(Path::new(EXAMPLES).join(name)).unwrap();
+    let faults = proven(cluster, &format!("{}[expect]\nmax_outage = '1m'", text.split("[expect]").next().unwrap()));
+    assert_eq!(cluster.api.list("Pod", "default", "app=chaos-web").unwrap(), Vec::<Value>::new());
+    let mut kinds: Vec<String> = faults.iter().map(|fault| fault["kind"].as_str().unwrap().to_owned()).collect();
+    kinds.sort();
+    kinds
+}
+
+/// A timed `[[fault]]`. `fields` are separated by semicolons.
+fn timed(kind: &str, at: &str, duration: &str, fields: &str) -> String {
+    format!("[[fault]]\nkind = '{kind}'\nat = '{at}'\nduration = '{duration}'\n{}\n", fields.replace("; ", "\n"))
+}
+
+fn start_pod(cluster: &Cluster, name: &str, node: &str, script: Option<&str>) -> String {
+    let mut container = json!({"name": "main", "image": web::IMAGE});
+    container["resources"] = json!({"limits": {"cpu": "200m", "memory": "48Mi"}});
+    if let Some(script) = script {
+        container["command"] = json!(["sh", "-c", script]);
+    }
+    let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [container]});
+    cluster.api.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})).unwrap();
+    let pod = cluster.wait_pod(name, "to run", |pod| pod["status"]["phase"] == "Running");
+    pod["status"]["podIP"].as_str().unwrap().to_owned()
+}
+
+fn command_target_and_claims(cluster: &mut Cluster) -> Outcome {
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    let older =
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data-kv-0"}, "spec": claim});
+    cluster.api.apply(&older).unwrap();
+    let set = |name: &str, replicas: u32, when_deleted: &str| {
+        let mount = json!({"name": "data", "mountPath": "/data"});
+        json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name}, "spec": {
+            "replicas": replicas, "podManagementPolicy": "Parallel", "selector": {"matchLabels": {"app": name}},
+            "persistentVolumeClaimRetentionPolicy": {"whenDeleted": when_deleted},
+            "template": {"metadata": {"labels": {"app": name}},
+                "spec": {"containers": [{"name": "web", "image": web::IMAGE, "volumeMounts": [mount]}]}},
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}]}})
+    };
+    let manifest = format!("{}\n---\n{}", set("kv", 2, "Delete"), set("db", 1, "Retain"));
+    fs::write(cluster.folder().join("sets.yaml"), manifest).unwrap();
+    let address = "pod = { command = ['trellis', 'get', 'pod', 'kv-1', '-o', 'jsonpath={.status.podIP}'] }";
+    let scenario = [timed("freeze-pod", "0s", "300ms", address), timed("kill-pod", "0s", "0s", "pod = 'db-0'")];
+    let faults = proven(cluster, &format!("manifests = ['sets.yaml']\n{}", scenario.concat()));
+    assert_eq!([&faults[0]["pods"], &faults[1]["pods"]], [&json!(["default/kv-1"]), &json!(["default/db-0"])]);
+
+    let claims = cluster.api.list("PersistentVolumeClaim", "default", "").unwrap();
+    let [claim] = &claims[..] else { panic!("{claims:?}") };
+    assert!(claim["metadata"]["name"] == "data-kv-0" && claim["metadata"]["deletionTimestamp"].is_null(), "{claim}");
+    let volumes = cluster.api.list("PersistentVolume", "", "").unwrap();
+    let is_new =
+        |volume: &Value| ["data-kv-1", "data-db-0"].iter().any(|name| volume["spec"]["claimRef"]["name"] == *name);
+    assert!(!volumes.iter().any(is_new), "{volumes:?}");
+    cluster.api.delete("PersistentVolumeClaim", "default", "data-kv-0", None).unwrap();
+    Outcome::Passed
+}
+
+fn pods(cluster: &mut Cluster) -> Outcome {
+    assert_eq!(example(cluster, "pod-faults.toml"), ["freeze-pod", "kill-container", "kill-pod", "partition-pod"]);
+    assert_eq!(example(cluster, "command.toml"), ["command"]);
+    Outcome::Passed
+}
+
+fn pressure(cluster: &mut Cluster) -> Outcome {
+    assert_eq!(example(cluster, "pressure.toml"), ["cpu-pressure", "io-pressure", "memory-pressure"]);
+    // The worker is subject to the Pod's limit.
+    start_pod(cluster, "small", "n4", None);
+    let faults = proven(cluster, &timed("memory-pressure", "0s", "1s", "pod = 'small'; size = '256Mi'"));
+    assert!(faults[0]["effect"]["evidence"].as_str().unwrap().contains("was killed"), "{}", faults[0]);
+    Outcome::Passed
+}
+
+fn maintenance(cluster: &mut Cluster) -> Outcome {
+    let boots = || ["n1", "n2", "n3", "n4", "n5"].map(|node| cluster.lab.init_of(node).unwrap());
+    let before = boots();
+    assert_eq!(example(cluster, "maintenance.toml"), [&["drain"][..], &["rolling-restart"; 6]].concat());
+    assert!(before.iter().zip(boots()).all(|(before, after)| *before != after));
+    assert!(cluster.api.list("Node", "", "").unwrap().iter().all(|node| node["spec"]["unschedulable"] != true));
+    Outcome::Passed
+}
+
+fn nodes(cluster: &mut Cluster) -> Outcome {
+    let scenario = [
+        timed("loss", "0s", "2s", "node = 'n5'; percent = 0.5"),
+        timed("delay", "0s", "2s", "node = 'n5'; delay = '20ms'"),
+        timed("partition", "0s", "2s", "node = 'n4'; one_way = true"),
+        timed("crash", "0s", "1s", "node = 'n3'; daemon = 'netd'"),
+        timed("partition", "3s", "2s", "groups = [['n4'], ['n5']]"),
+        timed("pause", "4s", "2s", "node = 'n4'"),
+        timed("disk-full", "6s", "1s", "node = 'n5'"),
+        timed("kill", "8s", "1s", "node = 'n4'"),
+        timed("wipe", "8s", "1s", "node = 'n5'"),
+    ];
+    assert_eq!(proven(cluster, &scenario.concat()).len(), scenario.len());
+    cluster.import_web_image();
+
+    let hidden = timed("kill", "0s", "2s", "node = 'n5'") + &timed("partition", "500ms", "500ms", "node = 'n5'");
+    run(cluster, &hidden).ok();
+    assert_eq!(faults(cluster)[1]["effect"]["status"], "masked");
+    Outcome::Passed
+}
+
+/// The Pods share a node, and exchange enough packets for netd to put them on its fast path.
+fn established_connection(cluster: &mut Cluster) -> Outcome {
+    cluster.import_web_image();
+    let server = start_pod(cluster, "sink", "n4", Some("sleep 9999 | nc -l -p 9000 >/dev/null"));
+    start_pod(cluster, "source", "n4", Some(&format!("until nc {server} 9000 </dev/zero; do sleep 1; done")));
+    let segments = || -> u64 {
+        let counters = cluster.trellis(&["exec", "sink", "--", "grep", "^Tcp:", "/proc/net/snmp"]).ok();
+        let rows: Vec<Vec<&str>> = counters.lines().map(|line| line.split(' ').collect()).collect();
+        rows[1][rows[0].iter().position(|name| *name == "InSegs").unwrap()].parse().unwrap()
+    };
+    let flows = || {
+        let before = segments();
+        thread::sleep(SILENCE);
+        segments() > before
+    };
+    wait::until_true("traffic", LIMIT, || segments() > 20_000).unwrap();
+    let mut test = spawn(cluster, &timed("partition-pod", "4s", "8s", "pod = 'source'"));
+    let stalled = wait::until_true("the connection to stall", LIMIT, || !flows());
+    assert_eq!(cluster::wait_for(&mut test, LIMIT), 0);
+    stalled.unwrap();
+    wait::until_true("the connection to resume", LIMIT, flows).unwrap();
+    Outcome::Passed
+}
+
+fn unproven(cluster: &mut Cluster) -> Outcome {
+    let marker = cluster.folder().join("marker");
+    let fault = |inject: &str, undo: &str| {
+        let fields = format!("command = {inject}; undo = {undo}; verify = ['test', '-e', 'marker']");
+        timed("command", "0s", "0s", &fields) + "[expect]\nconverge_within = '15s'"
+    };
+    for (scenario, proof, message) in [
+        (fault("['true']", "['true']"), "effect", "did not take effect"),
+        (fault("['touch', 'marker']", "['true']"), "undone", "was not undone"),
+    ] {
+        let ran = run(cluster, &scenario);
+        assert!(ran.code == 2 && ran.stdout.contains(message), "{ran:?}");
+        assert_eq!(faults(cluster)[0][proof]["status"], "failed");
+    }
+    fs::remove_file(marker).unwrap();
+
+    // The last fault matches nothing, so nothing is injected even if one of the others is wrongly accepted.
+    for (fault, message) in [
+        (timed("clock-jump", "0s", "1s", "node = 'n1'; offset = '1s'"), "share this machine's clock"),
+        (timed("memory-pressure", "0s", "1s", &format!("size = '64Gi'; pods = {:?}", ["a"; 32])), "half of what"),
+        (timed("rolling-restart", "0s", "1s", "workload = 'deployment/missing'"), "default/missing: not found"),
+        (timed("kill", "0s", "1s", "node = { command = ['./missing'] }"), "run `missing`"),
+    ] {
+        let ran = run(cluster, &(fault + &timed("kill-pod", "0s", "1s", "pod = 'missing'")));
+        assert!(ran.code == 2 && ran.stderr.contains("faults.toml:2: ") && ran.stderr.contains(message), "{ran:?}");
+    }
+    Outcome::Passed
+}
+
+fn killed_test(cluster: &mut Cluster) -> Outcome {
+    cluster.import_web_image();
+    let addresses = ["frozen", "isolated"].map(|name| start_pod(cluster, name, "n4", None));
+    let answers = |address: &String| cluster.ask("n4", address, web::PORT).is_ok();
+    let node_cgroups = cluster.lab.cgroups_of("n4").unwrap();
+    let is_loaded = || !cgroup::processes(&cgroup::of_node(&node_cgroups, "chaos-memory")).is_empty();
+    let is_cordoned = || cluster.api.get("Node", "", "n5").unwrap().unwrap()["spec"]["unschedulable"] == true;
+    let marker = cluster.folder().join("marker");
+    let commands = "command = ['touch', 'marker']; undo = ['rm', 'marker']; verify = ['test', '-e', 'marker']";
+    let scenario = [
+        timed("freeze-pod", "0s", "9m", "pod = 'frozen'"),
+        timed("partition-pod", "0s", "9m", "pod = 'isolated'"),
+        timed("memory-pressure", "0s", "9m", "node = 'n4'; size = '16Mi'"),
+        timed("drain", "0s", "9m", "node = 'n5'"),
+        timed("command", "0s", "9m", commands),
+    ];
+    wait::until_true("the Pods' servers", LIMIT, || addresses.iter().all(answers)).unwrap();
+    let mut test = spawn(cluster, &scenario.concat());
+    let injected = wait::until_true("the faults", LIMIT * 2, || marker.exists() && is_cordoned());
+    let in_effect = is_loaded() && !addresses.iter().any(answers);
+    test.kill().unwrap();
+    test.wait().unwrap();
+    assert!(injected.is_ok() && in_effect);
+
+    wait::until_true("the faults to end by themselves", LIMIT, || !is_loaded() && addresses.iter().all(answers))
+        .unwrap();
+    assert!(marker.exists() && is_cordoned());
+    proven(cluster, &timed("freeze-pod", "0s", "0s", "pod = 'frozen'"));
+    assert!(!marker.exists() && !is_cordoned());
+    Outcome::Passed
+}
