@@ -48,7 +48,7 @@ fn set_history(operations: u64) -> History {
         Operation::synthetic(Kind::Write, FIRST_VALUE + number, result, 2 * number, 2 * number + 9)
     };
     let stored = (0..operations).filter(|number| number % 100 != 0).map(|number| (FIRST_VALUE + number).to_string());
-    let final_read = FinalRead::Values(stored.collect());
+    let final_read = FinalRead::complete(stored.collect());
     History { operations: (0..operations).map(write).collect(), final_read, ..History::new(Model::Set) }
 }
 
@@ -60,5 +60,5 @@ fn register_history(operations: u64) -> History {
         Operation::synthetic(kind, FIRST_VALUE + number / 2, result, 2 * number, 2 * number + 9)
     };
     let operations = (0..operations).map(operation).collect();
-    History { operations, final_read: FinalRead::Values(Vec::new()), ..History::new(Model::Register) }
+    History { operations, final_read: FinalRead::complete(Vec::new()), ..History::new(Model::Register) }
 }

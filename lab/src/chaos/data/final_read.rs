@@ -1,10 +1,13 @@
 //! The read after healing.
 //!
 //! A stale replica or a truncated output would show losses that did not happen, and a former primary would hide real
-//! ones. So every node first writes a marker, and a read counts only if it has all markers. The nodes must then find
-//! the same, round after round, for the check's `settle` time.
+//! ones. So in each round every node first writes a marker, and a read counts only if it has a marker. The nodes must
+//! find the same writes lost, round after round, for the check's `settle` time.
 
-use std::time::{Duration, Instant};
+use std::{
+    cmp::Reverse,
+    time::{Duration, Instant},
+};
 
 use futures::future::join_all;
 use tokio::time::sleep;
@@ -22,7 +25,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 const ROUND_DELAY: Duration = Duration::from_millis(500);
 /// Of one node in one round. A Service may send each of them to another Pod.
 const ATTEMPTS: usize = 5;
-/// Multiplies `settle` while some node cannot write or read.
+/// Multiplies `settle` while some node cannot write or read, or some marker is not read back.
 pub(super) const PARTIAL_FACTOR: u32 = 3;
 
 /// Why a round proves nothing, or not for every node.
@@ -34,8 +37,8 @@ pub(super) enum Obstacle {
     Stale { node: String, marker: String, printed: String },
     #[error("read on {node} must print only the value that was written last, but its {lines} lines are not that")]
     NotOneValue { node: String, lines: usize },
-    #[error("the reads disagree: {node} lacks {lost} acknowledged values, and another node {fewest}")]
-    Disagreement { node: String, lost: usize, fewest: usize },
+    #[error("the reads disagree: {node} lacks {lost} acknowledged values, and another node {other}")]
+    Disagreement { node: String, lost: usize, other: usize },
 }
 
 impl Obstacle {
@@ -45,20 +48,19 @@ impl Obstacle {
     }
 }
 
-/// Decides when the result has stopped changing.
+/// Decides when the lost writes have stopped changing.
 #[derive(Default)]
 struct Stability {
     /// The latest result, and when it was first seen.
-    seen: Option<(Difference, Duration)>,
+    seen: Option<(Vec<usize>, Duration)>,
 }
 
 impl Stability {
-    /// `found` is `None` after a round without a result.
-    fn is_reached(&mut self, found: Option<Difference>, now: Duration, required: Duration) -> bool {
-        match (&self.seen, found) {
-            (Some((earlier, since)), Some(found)) if *earlier == found => now - *since >= required,
-            (_, found) => {
-                self.seen = found.map(|found| (found, now));
+    fn is_reached(&mut self, lost: Vec<usize>, now: Duration, required: Duration) -> bool {
+        match &self.seen {
+            Some((earlier, since)) if *earlier == lost => now - *since >= required,
+            _ => {
+                self.seen = Some((lost, now));
                 false
             }
         }
@@ -68,33 +70,37 @@ impl Stability {
 /// What the nodes agree on.
 struct Agreement {
     values: Vec<String>,
-    difference: Difference,
-    /// Why some node took no part.
-    absent: Option<Obstacle>,
+    /// The missing writes from before healing, as indexes of operations.
+    lost: Vec<usize>,
+    /// Why the round was not complete.
+    gap: Option<Obstacle>,
 }
 
 /// Retries until the history has its final read. Meanwhile the history says what is in the way.
 pub(super) async fn run(clients: &Clients) {
     let (start, mut stability) = (Instant::now(), Stability::default());
-    for round in 0.. {
+    for link in clients.links.iter().cycle() {
         let agreed = match clients.check.model {
             Model::Set => read_set(clients).await,
             Model::Register => read_register(clients).await,
         };
         let why = match agreed {
-            Ok(Agreement { values, difference, absent }) => {
-                let required = clients.check.settle * if absent.is_some() { PARTIAL_FACTOR } else { 1 };
-                if stability.is_reached(Some(difference), start.elapsed(), required) {
-                    clients.record.lock().history.final_read = FinalRead::Values(values);
+            Ok(Agreement { values, lost, gap }) => {
+                let required = clients.check.settle * if gap.is_some() { PARTIAL_FACTOR } else { 1 };
+                if stability.is_reached(lost, start.elapsed(), required) {
+                    let history = &mut clients.record.lock().history;
+                    // A marker that is missing may only be late.
+                    let covers = if gap.is_some() { history.faults_until } else { u64::MAX };
+                    history.final_read = FinalRead::Done { values, covers };
                     return;
                 }
-                absent.map_or_else(|| "the reads have not settled".to_owned(), |obstacle| obstacle.to_string())
+                gap.map_or_else(|| "the reads have not settled".to_owned(), |obstacle| obstacle.to_string())
             }
             Err(obstacle) => {
-                stability.is_reached(None, start.elapsed(), Duration::ZERO);
+                stability = Stability::default();
                 // A database that lost everything also lost the preset's table. The user's setup might delete data.
                 if matches!(clients.check.client, DataClient::Preset(_)) {
-                    let _ = clients.set_up(&clients.links[round % clients.links.len()]).await;
+                    let _ = clients.set_up(link).await;
                 }
                 obstacle.to_string()
             }
@@ -111,59 +117,64 @@ pub(super) async fn run(clients: &Clients) {
 /// These reads are operations of the history, so the checker finds a stale one.
 async fn read_register(clients: &Clients) -> Result<Agreement, Obstacle> {
     let read = |link| async move { clients.read_register(link).await.map_err(Obstacle::command("read", link)) };
-    let (mut values, absent) = split(join_all(clients.links.iter().map(read)).await);
+    let (mut values, gap) = any_success(join_all(clients.links.iter().map(read)).await)?;
     values.truncate(1);
-    match absent {
-        Some(obstacle) if values.is_empty() => Err(obstacle),
-        absent => Ok(Agreement { values, difference: Difference::default(), absent }),
-    }
+    Ok(Agreement { values, lost: Vec::new(), gap })
 }
 
 async fn read_set(clients: &Clients) -> Result<Agreement, Obstacle> {
-    let Round { markers, reads, obstacle } = mark_and_read(clients).await;
-    let compare = |values: &[String]| Difference::of(&clients.record.lock().history, values);
-    let mut reads: Vec<_> = reads.into_iter().map(|(link, values)| (link, compare(&values), values)).collect();
-    reads.sort_by_key(|(_, found, _)| (found.lost.len(), found.duplicated.len() + found.invented.len()));
-    let mut reads = reads.into_iter();
-    let Some((_, best, values)) = reads.next() else {
-        return Err(obstacle.unwrap_or(Obstacle::NotOneValue { node: String::new(), lines: 0 }));
+    let Round { markers, reads, obstacle } = mark_and_read(clients).await?;
+    let compare = |read: &Read<'_>| {
+        let history = &clients.record.lock().history;
+        Difference::of(history, &read.values, history.faults_until)
     };
-    for (link, mut found, _) in reads {
+    let mut reads: Vec<_> = reads.into_iter().map(|read| (compare(&read), read)).collect();
+    // Omitting a value is a way for a read to go wrong, but adding one is not.
+    reads.sort_by_key(|(found, read)| {
+        (found.lost.len(), read.incomplete.is_some(), Reverse(found.duplicated.len() + found.invented.len()))
+    });
+    let (best, best_read) = reads.remove(0);
+    let mut gap = obstacle.or(best_read.incomplete);
+    for (mut found, mut read) in reads {
         for _ in 0..ATTEMPTS {
-            if found == best {
+            if found.lost == best.lost {
                 break;
             }
-            found = compare(&read_with(clients, link, &markers).await?);
+            read = read_after(clients, read.link, &markers).await?;
+            found = compare(&read);
         }
-        if found != best {
-            return Err(Obstacle::Disagreement {
-                node: link.node.clone(),
-                lost: found.lost.len(),
-                fewest: best.lost.len(),
-            });
+        if found.lost != best.lost {
+            let (lost, other) = (found.lost.len(), best.lost.len());
+            return Err(Obstacle::Disagreement { node: read.link.node.clone(), lost, other });
         }
+        gap = gap.or(read.incomplete);
     }
-    Ok(Agreement { values, difference: best, absent: obstacle })
+    Ok(Agreement { values: best_read.values, lost: best.lost, gap })
+}
+
+/// A read that has at least one of its round's markers.
+pub(super) struct Read<'a> {
+    link: &'a Link,
+    pub values: Vec<String>,
+    /// Set unless it has all of them.
+    incomplete: Option<Obstacle>,
 }
 
 pub(super) struct Round<'a> {
     markers: Vec<String>,
-    /// The reads that have all markers.
-    pub reads: Vec<(&'a Link, Vec<String>)>,
-    /// The first reason why a node could not write or read. There is one if `reads` is empty.
+    /// At least one.
+    pub reads: Vec<Read<'a>>,
+    /// The first reason why a node could not write or read.
     pub obstacle: Option<Obstacle>,
 }
 
 /// Writes a marker from every node, and then reads on every node.
-pub(super) async fn mark_and_read(clients: &Clients) -> Round<'_> {
-    let (markers, unwritten) = split(join_all(clients.links.iter().map(|link| write_marker(clients, link))).await);
-    if markers.is_empty() {
-        return Round { markers, reads: Vec::new(), obstacle: unwritten };
-    }
-    let results = join_all(clients.links.iter().map(|link| read_with(clients, link, &markers))).await;
-    let results = clients.links.iter().zip(results).map(|(link, result)| result.map(|values| (link, values)));
-    let (reads, unread) = split(results.collect());
-    Round { markers, reads, obstacle: unwritten.or(unread) }
+pub(super) async fn mark_and_read(clients: &Clients) -> Result<Round<'_>, Obstacle> {
+    let writes = clients.links.iter().map(|link| write_marker(clients, link));
+    let (markers, unwritten) = any_success(join_all(writes).await)?;
+    let reads = clients.links.iter().map(|link| read_after(clients, link, &markers));
+    let (reads, unread) = any_success(join_all(reads).await)?;
+    Ok(Round { markers, reads, obstacle: unwritten.or(unread) })
 }
 
 async fn write_marker(clients: &Clients, link: &Link) -> Result<String, Obstacle> {
@@ -177,21 +188,26 @@ async fn write_marker(clients: &Clients, link: &Link) -> Result<String, Obstacle
     }
 }
 
-async fn read_with(clients: &Clients, link: &Link, markers: &[String]) -> Result<Vec<String>, Obstacle> {
+/// Retries for a read with all markers. A store that keeps losing writes never has one, so the last attempt takes less.
+async fn read_after<'a>(clients: &Clients, link: &'a Link, markers: &[String]) -> Result<Read<'a>, Obstacle> {
     let mut attempt = 1;
     loop {
-        let obstacle = match clients.read_all(link).await {
-            Ok(values) => match markers.iter().find(|marker| !values.contains(marker)) {
-                None => return Ok(values),
-                Some(marker) => {
-                    Obstacle::Stale { node: link.node.clone(), marker: marker.clone(), printed: describe(&values) }
+        let is_last = attempt == ATTEMPTS;
+        match clients.read_all(link).await {
+            Ok(values) => {
+                let missing: Vec<&String> = markers.iter().filter(|marker| !values.contains(marker)).collect();
+                let Some(&marker) = missing.first() else { return Ok(Read { link, values, incomplete: None }) };
+                if is_last {
+                    let (node, marker, printed) = (link.node.clone(), marker.clone(), describe(&values));
+                    let stale = Obstacle::Stale { node, marker, printed };
+                    let has_any = missing.len() < markers.len();
+                    return if has_any { Ok(Read { link, values, incomplete: Some(stale) }) } else { Err(stale) };
                 }
-            },
-            Err(Failure::TimedOut) => return Err(Obstacle::command("read", link)(Failure::TimedOut)),
-            Err(failure) => Obstacle::command("read", link)(failure),
-        };
-        if attempt == ATTEMPTS {
-            return Err(obstacle);
+            }
+            Err(failure) if is_last || failure == Failure::TimedOut => {
+                return Err(Obstacle::command("read", link)(failure));
+            }
+            Err(_) => {}
         }
         attempt += 1;
         sleep(RETRY_DELAY).await;
@@ -206,8 +222,8 @@ fn describe(values: &[String]) -> String {
     }
 }
 
-/// The successes, and the first obstacle.
-fn split<T>(results: Vec<Result<T, Obstacle>>) -> (Vec<T>, Option<Obstacle>) {
+/// The successes and the first obstacle, which is the error if nothing succeeded.
+fn any_success<T>(results: Vec<Result<T, Obstacle>>) -> Result<(Vec<T>, Option<Obstacle>), Obstacle> {
     let (mut successes, mut first) = (Vec::new(), None);
     for result in results {
         match result {
@@ -215,7 +231,10 @@ fn split<T>(results: Vec<Result<T, Obstacle>>) -> (Vec<T>, Option<Obstacle>) {
             Err(obstacle) => first = first.or(Some(obstacle)),
         }
     }
-    (successes, first)
+    match first {
+        Some(obstacle) if successes.is_empty() => Err(obstacle),
+        first => Ok((successes, first)),
+    }
 }
 
 #[cfg(test)]
@@ -225,14 +244,9 @@ mod tests {
     #[test]
     fn a_result_counts_once_it_has_not_changed_for_the_required_time() {
         let mut stability = Stability::default();
-        let mut observe = |lost: Option<usize>, second| {
-            let found = lost.map(|count| Difference { lost: (0..count).collect(), ..Difference::default() });
-            stability.is_reached(found, Duration::from_secs(second), Duration::from_secs(2))
+        let mut observe = |(lost, second): (usize, u64)| {
+            stability.is_reached((0..lost).collect(), Duration::from_secs(second), Duration::from_secs(2))
         };
-        let rounds = [(Some(0), 5), (Some(0), 6), (Some(3), 7), (None, 8), (Some(3), 9), (Some(3), 10), (Some(3), 11)];
-        assert_eq!(
-            rounds.map(|(lost, second)| observe(lost, second)),
-            [false, false, false, false, false, false, true]
-        );
+        assert_eq!([(0, 5), (0, 6), (3, 7), (3, 8), (3, 9)].map(&mut observe), [false, false, false, false, true]);
     }
 }

@@ -32,7 +32,11 @@ pub(crate) struct History {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum FinalRead {
-    Values(Vec<String>),
+    Done {
+        values: Vec<String>,
+        /// The read must have the acknowledged writes that were called before this position.
+        covers: u64,
+    },
     /// Why there is none.
     Missing(String),
 }
@@ -82,6 +86,13 @@ pub(super) struct Anomalies {
     pub summary: String,
 }
 
+impl FinalRead {
+    /// A read after all writes.
+    pub fn complete(values: Vec<String>) -> Self {
+        Self::Done { values, covers: u64::MAX }
+    }
+}
+
 impl History {
     pub fn new(model: Model) -> Self {
         Self {
@@ -103,7 +114,7 @@ impl History {
 
     pub fn judge(&self, name: &str) -> DataResult {
         let anomalies = match (self.model, &self.final_read) {
-            (Model::Set, FinalRead::Values(values)) => set::check(self, values),
+            (Model::Set, FinalRead::Done { values, covers }) => set::check(self, values, *covers),
             (Model::Set, FinalRead::Missing(_)) => Anomalies::default(),
             (Model::Register, _) => register::check(&self.operations),
         };
@@ -183,7 +194,7 @@ mod tests {
 
     fn history(model: Model, result: Completion) -> History {
         let operations = vec![Operation::synthetic(Kind::Write, 7, result, 1, 2)];
-        History { operations, final_read: FinalRead::Values(vec!["7".to_owned()]), ..History::new(model) }
+        History { operations, final_read: FinalRead::complete(vec!["7".to_owned()]), ..History::new(model) }
     }
 
     #[test]
@@ -204,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_saved_history_gets_the_same_verdict() {
-        let lossy = History { final_read: FinalRead::Values(Vec::new()), ..history(Model::Set, Completion::Ok) };
+        let lossy = History { final_read: FinalRead::complete(Vec::new()), ..history(Model::Set, Completion::Ok) };
         let saved: History = serde_json::from_str(&serde_json::to_string(&lossy).unwrap()).unwrap();
         let result = saved.judge("d");
         assert_eq!((result.outcome.status, result.lost, result.writes[0].fate), (Status::Failed, 1, Fate::Lost));

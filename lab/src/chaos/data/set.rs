@@ -10,7 +10,7 @@ const EPISODE_GAP: Seconds = 3.0;
 const EXAMPLES: usize = 3;
 
 /// How one read differs from the history.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct Difference {
     /// Ascending indexes of operations.
     pub lost: Vec<usize>,
@@ -20,7 +20,8 @@ pub(super) struct Difference {
 }
 
 impl Difference {
-    pub fn of(history: &History, read: &[String]) -> Self {
+    /// Only writes that were called before the position `covers` can be lost.
+    pub fn of(history: &History, read: &[String], covers: u64) -> Self {
         let mut counts: HashMap<&str, usize> = HashMap::with_capacity(read.len());
         for value in read {
             *counts.entry(value).or_default() += 1;
@@ -28,7 +29,7 @@ impl Difference {
         let mut difference = Self::default();
         for (index, write) in history.writes() {
             match counts.remove(write.value.as_str()) {
-                None if write.result == Completion::Ok => difference.lost.push(index),
+                None if write.result == Completion::Ok && write.called < covers => difference.lost.push(index),
                 None | Some(1) => {}
                 Some(_) => difference.duplicated.push(index),
             }
@@ -40,8 +41,8 @@ impl Difference {
     }
 }
 
-pub(super) fn check(history: &History, read: &[String]) -> Anomalies {
-    let Difference { lost, duplicated, invented } = Difference::of(history, read);
+pub(super) fn check(history: &History, read: &[String], covers: u64) -> Anomalies {
+    let Difference { lost, duplicated, invented } = Difference::of(history, read, covers);
     let by_time = |indexes: &[usize]| {
         let mut writes: Vec<&Operation> = indexes.iter().map(|index| &history.operations[*index]).collect();
         writes.sort_by(|a, b| a.end.total_cmp(&b.end));
@@ -100,7 +101,7 @@ mod tests {
         history.operations.extend([1, 2, 20].map(|value| write(value, Completion::Ok)));
         history.operations.extend([write(3, Completion::Unknown), write(4, Completion::NotStarted)]);
         history.initial.insert("old".to_owned());
-        history.final_read = FinalRead::Values(read.split_whitespace().map(str::to_owned).collect());
+        history.final_read = FinalRead::complete(read.split_whitespace().map(str::to_owned).collect());
         history.judge("orders")
     }
 
@@ -121,6 +122,12 @@ mod tests {
             .outcome
             .assert_fails("2 acknowledged writes are lost: acknowledged from 1.0 s to 2.0 s on n1 (1), n2 (1)");
         result.outcome.assert_fails("1 acknowledged write is lost: acknowledged from 20.0 s");
+    }
+
+    #[test]
+    fn a_write_that_the_read_does_not_cover_is_not_lost() {
+        let operations = [1, 5].map(|at| Operation::synthetic(Kind::Write, at, Completion::Ok, at, at + 1)).to_vec();
+        assert_eq!(Difference::of(&History { operations, ..History::new(Model::Set) }, &[], 4).lost, [0]);
     }
 
     #[test]

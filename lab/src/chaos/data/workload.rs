@@ -27,7 +27,7 @@ pub(super) async fn run(clients: Arc<Clients>, healed: watch::Receiver<bool>) {
         if let Obstacle::Command { failure: Failure::Exited { code, .. }, .. } = &obstacle
             && NOT_RUNNABLE.contains(code)
         {
-            clients.record.lock().stage = Stage::Broken(obstacle.to_string());
+            clients.record.lock().stage = Stage::Broken(format!("{obstacle}; check the command and `image`"));
             return;
         }
         clients.record.lock().stage = Stage::Preparing(obstacle.to_string());
@@ -53,12 +53,12 @@ async fn prepare(clients: &Clients, is_set_up: &mut bool) -> Result<(), Obstacle
     }
     match clients.check.model {
         Model::Set => {
-            let round = mark_and_read(clients).await;
+            let round = mark_and_read(clients).await?;
             if let Some(obstacle) = round.obstacle {
                 return Err(obstacle);
             }
             let mut record = clients.record.lock();
-            let values = round.reads.into_iter().flat_map(|(_, values)| values);
+            let values = round.reads.into_iter().flat_map(|read| read.values);
             record.history.initial = values.filter(|value| !record.is_ours(value)).collect();
         }
         Model::Register => {

@@ -265,12 +265,17 @@ fn bad_reads(cluster: &mut Cluster) -> Outcome {
         check("garbled", "$VALUE x$VALUE", ""),
         // Complete at first, and then never again.
         check("limited", "$VALUE", "| head -n 40"),
+        // Keeps losing a tenth of the writes, also after healing.
+        check("leaky", "$VALUE", "| grep -v 7$"),
     ];
     let ran = scenario(cluster, &(checks.concat() + fault));
     let results = results(cluster, &ran, 1);
     let statuses: Vec<&str> = results.iter().map(|result| result["outcome"]["status"].as_str().unwrap()).collect();
-    assert_eq!(statuses, ["passed", "failed", "failed", "not-run"]);
-    assert!(results.iter().all(|result| count(result, "lost") == 0), "{results:?}");
+    assert_eq!(statuses, ["passed", "failed", "failed", "not-run", "failed"]);
+    assert!(
+        results[..4].iter().all(|result| count(result, "lost") == 0) && count(&results[4], "lost") > 0,
+        "{results:?}"
+    );
     assert!(count(&results[1], "duplicated") > 0 && count(&results[2], "invented") > 0, "{results:?}");
 
     for (data, error) in [
