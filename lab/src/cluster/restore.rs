@@ -1,9 +1,11 @@
 //! `up --restore`: a lab whose cluster comes from a backup.
 //!
 //! `trellis cluster restore` runs on this machine before the lab exists, so it can ask for the passphrase, and a bad
-//! backup leaves nothing behind. The first node then gets the configuration that it wrote.
+//! backup leaves nothing behind. The first node then gets the configuration that it wrote. It runs a second time,
+//! for the volumes, when all nodes are Ready.
 
 use std::{
+    collections::BTreeSet,
     fs,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -14,8 +16,16 @@ use ipnetwork::Ipv4Network;
 use serde_json::Value;
 use trellis_proto::{client::request_id, node_config::Role};
 
-use super::up::{common, succeeded};
-use crate::{Error, Result, backend::Output, layout::NodeLayout, topology::Topology};
+use super::{
+    Api,
+    up::{common, succeeded},
+};
+use crate::{
+    Error, Result,
+    backend::Output,
+    layout::{Layout, NodeLayout},
+    topology::Topology,
+};
 
 /// The first node's configuration, in a private temporary directory that is removed on drop.
 #[derive(Debug)]
@@ -23,6 +33,10 @@ pub struct Staged {
     dir: PathBuf,
     /// The backup's Pod CIDR.
     pub pod_cidr: Option<Ipv4Network>,
+    trellis: PathBuf,
+    backup: PathBuf,
+    /// The nodes of the volumes whose data the backup has.
+    volume_nodes: BTreeSet<String>,
 }
 
 impl Staged {
@@ -31,7 +45,13 @@ impl Staged {
         let first = topology.nodes.first().ok_or_else(|| Error::Topology("no nodes".to_owned()))?;
         let dir = std::env::temp_dir().join(format!("trellis-restore-{}", request_id()));
         fs::DirBuilder::new().mode(0o700).create(&dir).map_err(Error::io(dir.display().to_string()))?;
-        let mut staged = Self { dir, pod_cidr: None };
+        let mut staged = Self {
+            dir,
+            pod_cidr: None,
+            trellis: trellis.to_owned(),
+            backup: backup.to_owned(),
+            volume_nodes: BTreeSet::new(),
+        };
         let mut command = Command::new(trellis);
         command.args(["cluster", "restore", "--no-start", "-o", "json", "--advertise-address"]);
         command.arg(first.address.to_string()).args(common(topology, first));
@@ -45,7 +65,32 @@ impl Staged {
         succeeded("trellis cluster restore", &output)?;
         let described: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         staged.pod_cidr = described["podCIDRs"][0].as_str().and_then(|cidr| cidr.parse().ok());
+        let volumes = described["volumes"].as_array().into_iter().flatten();
+        let included = volumes.filter(|volume| volume["included"] == true);
+        staged.volume_nodes = included.filter_map(|volume| Some(volume["node"].as_str()?.to_owned())).collect();
         Ok(staged)
+    }
+
+    /// Writes the backup's volumes to the nodes, and names the volumes that it does not have.
+    pub(super) fn restore_volumes(&self, api: &Api, layout: &Layout, topology: &Topology) -> Result<()> {
+        if self.volume_nodes.is_empty() {
+            return warn_about_volumes(api);
+        }
+        let workers = topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker));
+        let workers: Vec<&str> = workers.map(|node| node.name.as_str()).collect();
+        let mut command = Command::new(&self.trellis);
+        command.args(["cluster", "restore", "--volumes-only", "--yes", "--node-timeout", "2m"]);
+        for (old, new) in map_nodes(&self.volume_nodes, &workers) {
+            eprintln!("the lab has no worker {old}; its volumes go to {new}");
+            if topology.node(old).is_err() {
+                api.delete("Node", "", old, None)?;
+            }
+            command.arg("--map-node").arg(format!("{old}={new}"));
+        }
+        command.arg("--").arg(&self.backup).env("TRELLIS_CONFIG", layout.contexts()).env_remove("TRELLIS_CONTEXT");
+        let status = command.stdout(Stdio::null()).status().map_err(Error::io(self.trellis.display().to_string()))?;
+        let output = Output { code: status.code().unwrap_or(-1), stdout: String::new(), stderr: String::new() };
+        succeeded("trellis cluster restore --volumes-only", &output)
     }
 
     /// Copies the configuration and the administrator's context to a node whose daemons are not running yet.
@@ -63,6 +108,24 @@ impl Drop for Staged {
     }
 }
 
+fn warn_about_volumes(api: &Api) -> Result<()> {
+    for volume in api.list("PersistentVolume", "", "")? {
+        let text = |value: &Value| value.as_str().unwrap_or("-").escape_debug().to_string();
+        let (name, claim) = (text(&volume["metadata"]["name"]), &volume["spec"]["claimRef"]);
+        let claim = format!("{}/{}", text(&claim["namespace"]), text(&claim["name"]));
+        eprintln!("Warning: the backup leaves out the data of volume {name} (claim {claim})");
+    }
+    Ok(())
+}
+
+/// Assigns the backup's nodes that the lab lacks to its workers, first to those that get no other volumes.
+fn map_nodes<'a>(saved: &'a BTreeSet<String>, workers: &[&'a str]) -> Vec<(&'a str, &'a str)> {
+    let mut candidates = workers.to_vec();
+    candidates.sort_by_key(|worker| saved.contains(*worker));
+    let missing = saved.iter().map(String::as_str).filter(|node| !workers.contains(node));
+    missing.zip(candidates.into_iter().cycle()).collect()
+}
+
 fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -75,4 +138,15 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_keep_their_node_if_the_lab_has_it_and_are_spread_otherwise() {
+        let saved = ["a", "b", "c", "n1"].map(str::to_owned).into();
+        assert_eq!(map_nodes(&saved, &["n1", "n2"]), [("a", "n2"), ("b", "n1"), ("c", "n2")]);
+    }
 }

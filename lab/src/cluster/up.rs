@@ -89,7 +89,11 @@ pub fn bring_up_from(
         // The backup's Nodes are Ready before their agents have started.
         wait_for_agents(&api, topology)?;
     }
-    wait_ready(&api, topology, progress)
+    wait_ready(&api, topology, progress)?;
+    let Some(staged) = backup else { return Ok(()) };
+    // The CLI needs the terminal for its passphrase and its progress bar.
+    progress.finish();
+    staged.restore_volumes(&api, layout, topology)
 }
 
 fn wait_for_agents(api: &Api, topology: &Topology) -> Result<()> {
