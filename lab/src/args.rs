@@ -203,8 +203,6 @@ pub enum Command {
     Relay,
     #[command(name = "delay-line", hide = true)]
     DelayLine { node: String, millis: u64 },
-    #[command(name = "port-faults", hide = true)]
-    PortFaults,
     #[command(name = "api-port", hide = true)]
     ApiPort,
     #[command(name = "expose-forward", hide = true)]

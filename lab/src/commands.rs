@@ -17,7 +17,7 @@ use trellis_lab::{
     cluster::{contexts, restore::Staged, up},
     demo,
     fault::{
-        delay_line, ports,
+        delay_line,
         state::{parse_delay, parse_percent},
     },
     layout::{Layout, Made},
@@ -66,7 +66,6 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Chaos(command) => return command.run(Some(&open(name)?)),
         Command::Relay => relay::main(open(name)?),
         Command::DelayLine { node, millis } => delay_line::main(&open(name)?, node, Duration::from_millis(*millis)),
-        Command::PortFaults => ports::main(),
         Command::ApiPort => api_port::main(open(name)?),
         Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),
         Command::Expose(options) => expose_service(&open(name)?, options),

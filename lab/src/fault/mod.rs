@@ -6,7 +6,7 @@ mod filter;
 pub(crate) mod isolation;
 mod netem;
 mod nft;
-pub mod ports;
+pub(crate) mod ports;
 pub(crate) mod shaper;
 pub mod state;
 pub mod underlay;

@@ -13,6 +13,7 @@ mod network;
 mod node;
 mod operations;
 mod pod;
+mod ports;
 mod pressure;
 mod record;
 
@@ -58,6 +59,9 @@ pub(crate) trait Injector {
         Ok(Progress::Done)
     }
 
+    /// Extends the fault to targets that have appeared. Called regularly while it is in effect.
+    fn maintain(&mut self, _cx: &Context<'_>) {}
+
     /// Looks once for the fault's effect. The runner tries again after [`Observation::NotYet`] and after an error.
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation>;
 
@@ -83,6 +87,8 @@ pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
         Action::FreezePod => Box::new(pod::Freeze::new(targets.pods)),
         Action::PartitionPod => Box::new(pod::Partition::new(targets.pods)),
         Action::Pressure(load) => Box::new(pressure::Pressure::new(fault, *load, &targets)),
+        Action::Ports { effect, scope } => Box::new(ports::PortFault::new(*effect, scope.clone(), targets.pods)),
+        Action::DnsFailure => Box::new(ports::DnsFailure::new(nodes)),
         Action::Drain => Box::new(operations::Drain::new(nodes)),
         Action::RestartNodes => Box::new(operations::RestartNode::new(nodes)),
         Action::RestartWorkload(workload) => Box::new(operations::RestartWorkload::new(workload.clone())),
@@ -154,6 +160,10 @@ impl Context<'_> {
     /// Whether no other fault keeps the node off or frozen.
     pub fn is_running(&self, node: &str) -> bool {
         !self.others.iter().any(|other| other.action.stops_nodes() && other.hits(node))
+    }
+
+    pub fn is_powered_off(&self, node: &str) -> bool {
+        self.others.iter().any(|other| other.action.cuts_power() && other.hits(node))
     }
 
     /// Makes an observation for which the node must be running.

@@ -358,6 +358,10 @@ impl<'a> Runner<'a> {
                     self.advance(batch, index)?;
                 } else if self.clock.now() < at {
                     self.observe(batch, index);
+                    if batch.0[index].phase != Phase::Undone {
+                        let cx = self.context(batch, batch.0[index].record);
+                        batch.0[index].injector.maintain(&cx);
+                    }
                 }
             }
             self.check_interrupt()?;

@@ -2,6 +2,7 @@
 
 mod action;
 mod fields;
+mod ports;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use toml::Spanned;
 use self::targets::Written;
 pub(crate) use self::{
     action::{Action, FaultCommands, Load},
+    ports::{PortName, PortScope, ServiceName},
     targets::refuse_overlaps,
 };
 use super::{
@@ -21,7 +23,10 @@ use super::{
     source::{Source, Time, time_or},
     values::{Argv, PodSelector},
 };
-use crate::{Result, fault::state::parse_percent};
+use crate::{
+    Result,
+    fault::{ports::Effect, shaper::Shape, state::parse_percent},
+};
 
 /// For a fault that the cluster repairs by itself, this is the time until the test looks for convergence.
 const DEFAULT_CRASH_DURATION: Duration = Duration::from_secs(2);
@@ -96,6 +101,9 @@ enum Kind {
     RollingRestart,
     Command,
     ClockJump,
+    Reset,
+    Bandwidth,
+    DnsFailure,
 }
 
 #[derive(Deserialize)]
@@ -123,6 +131,9 @@ pub(super) struct FaultTable {
     undo: Option<Spanned<Argv>>,
     verify: Option<Spanned<Argv>>,
     offset: Option<Spanned<String>>,
+    service: Option<Spanned<String>>,
+    port: Option<Spanned<PortName>>,
+    rate: Option<Spanned<String>>,
 }
 
 fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
@@ -176,6 +187,7 @@ impl Source<'_> {
 
     /// Refuses the fields of other kinds.
     fn refuse_foreign_fields(&self, table: &FaultTable) -> Result<()> {
+        const OF_PORTS: &[Kind] = &[Kind::Delay, Kind::Loss, Kind::Reset, Kind::Bandwidth];
         let specific: &[(&str, _, &[Kind], &str)] = &[
             ("daemon", span(&table.daemon), &[Kind::Crash], "crash"),
             ("groups", span(&table.groups), &[Kind::Partition], "partition"),
@@ -190,6 +202,9 @@ impl Source<'_> {
             ("undo", span(&table.undo), &[Kind::Command], "command"),
             ("verify", span(&table.verify), &[Kind::Command], "command"),
             ("offset", span(&table.offset), &[Kind::ClockJump], "clock-jump"),
+            ("service", span(&table.service), OF_PORTS, "delay, loss, reset or bandwidth"),
+            ("port", span(&table.port), OF_PORTS, "delay, loss, reset or bandwidth"),
+            ("rate", span(&table.rate), &[Kind::Bandwidth], "bandwidth"),
         ];
         for (field, span, kinds, names) in specific {
             if let Some(span) = span.clone().filter(|_| !kinds.contains(&table.kind)) {
@@ -254,15 +269,28 @@ impl Source<'_> {
                 let percent = table.percent.as_ref().ok_or_else(|| missing("percent"))?;
                 let share = parse_percent(&percent.get_ref().to_string()).ok().filter(|share| *share > 0);
                 let why = "percent must be from 0.01 to 100, with at most two decimals";
-                Action::Loss(share.ok_or_else(|| self.error(percent.span(), why))?)
+                let share = share.ok_or_else(|| self.error(percent.span(), why))?;
+                if table.names_ports() {
+                    return self.port_action(spanned, Effect::Shape(Shape::Loss(share)));
+                }
+                Action::Loss(share)
             }
             Kind::Delay => {
                 let delay = table.delay.as_ref().ok_or_else(|| missing("delay"))?;
                 if !(1..=60_000).contains(&delay.get_ref().0.as_millis()) {
                     return Err(self.error(delay.span(), "delay must be from 1ms to 60s"));
                 }
+                if table.names_ports() {
+                    return self.port_action(spanned, Effect::Shape(Shape::Delay(delay.get_ref().0)));
+                }
                 Action::Delay(delay.get_ref().0)
             }
+            Kind::Reset => self.port_action(spanned, Effect::Reset)?,
+            Kind::Bandwidth => {
+                let rate = self.field(table.rate.as_ref().ok_or_else(|| missing("rate"))?, ports::rate)?;
+                self.port_action(spanned, Effect::Shape(Shape::BitsPerSecond(rate)))?
+            }
+            Kind::DnsFailure => Action::DnsFailure,
         })
     }
 }

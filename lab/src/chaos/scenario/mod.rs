@@ -21,7 +21,7 @@ pub(crate) use self::data::tests::parse as parse_data_check;
 pub(crate) use self::data::{Commands, DataCheck, DataClient, EnvValue, Model, Preset, PresetKind};
 pub(crate) use self::{
     check::{Check, Probe, When},
-    fault::{Action, Fault, FaultCommands, Load, Timing},
+    fault::{Action, Fault, FaultCommands, Load, PortName, PortScope, ServiceName, Timing},
     values::{Argv, DurationRange, Http, Target, TargetCommand},
 };
 pub use self::{

@@ -26,24 +26,24 @@ const SERVER_PORT: u16 = 553;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// Queries go unanswered until the table is dropped.
-pub(super) fn block(server: Ipv4Addr) -> Result<OwnedTable> {
+/// Queries go unanswered until this is dropped.
+pub(crate) struct Blocked {
+    _table: OwnedTable,
+}
+
+pub(crate) fn block(server: Ipv4Addr) -> Result<Blocked> {
     // Otherwise silence would prove nothing.
-    wait_for_answer(server)?;
+    let what = format!("an answer of DNS server {server}");
+    wait::until_true(&what, stretched(ANSWER_LIMIT), || answers(server))?;
     let drop_queries = |protocol| Packets::To(Port { protocol, number: SERVER_PORT }).rule().drop_packet();
     let rules = vec![drop_queries(Protocol::Udp), drop_queries(Protocol::Tcp)];
     let chains = vec![Chain { name: "input", hook: Hook::Input, rules }];
     let table = Table { family: Family::Ipv4, name: &unique_name(), chains }.create_owned();
-    let table = table.map_err(Error::io("block the DNS server"))?;
-    if query(server).is_ok() {
-        return Err(Error::Format { what: format!("DNS server {server}"), why: "it still answers".to_owned() });
-    }
-    Ok(table)
+    Ok(Blocked { _table: table.map_err(Error::io("block the DNS server"))? })
 }
 
-pub(super) fn wait_for_answer(server: Ipv4Addr) -> Result<()> {
-    let what = format!("an answer of DNS server {server}");
-    wait::until(&what, stretched(ANSWER_LIMIT), || query(server).map_err(|error| error.to_string()))
+pub(crate) fn answers(server: Ipv4Addr) -> bool {
+    query(server).is_ok()
 }
 
 fn query(server: Ipv4Addr) -> io::Result<()> {

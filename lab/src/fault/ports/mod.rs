@@ -1,27 +1,21 @@
-//! Faults of Pods' ports and of a node's DNS server. `trellis-lab port-faults` applies them on the node.
+//! Faults of Pods' ports and of a node's DNS server, applied by a process on the node.
 //!
-//! It reads one [`Request`] a line, and answers each with a [`Reply`]. Everything that it sets up in the kernel belongs
-//! to the process, so the faults end when its input closes or it dies.
+//! Everything that they set up in the kernel belongs to that process, so they end when it does.
 
-mod dns;
+pub(crate) mod dns;
 mod pod;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, BufRead, Write},
+    fmt,
     net::Ipv4Addr,
 };
 
 use serde::{Deserialize, Serialize};
 
 use self::pod::PodFault;
-use super::{
-    nft::OwnedTable,
-    shaper::{Port, Shape},
-};
+use super::shaper::{Port, Shape};
 use crate::{Error, Result};
-
-pub(crate) const SUBCOMMAND: &str = "port-faults";
 
 /// What happens to the packets of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +26,17 @@ pub(crate) enum Effect {
     Reset,
 }
 
+impl fmt::Display for Effect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Shape(Shape::Delay(delay)) => write!(f, "{delay:?} delay"),
+            Self::Shape(Shape::Loss(share)) => write!(f, "{}% loss", f64::from(share) / 100.0),
+            Self::Shape(Shape::BitsPerSecond(rate)) => write!(f, "{} kbit/s limit", rate / 1000),
+            Self::Reset => f.write_str("resets"),
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PodPorts {
     pub uid: String,
@@ -39,70 +44,32 @@ pub(crate) struct PodPorts {
     pub ports: BTreeSet<Port>,
 }
 
-/// The faults that must be in effect from now on.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Request {
-    Ports { effect: Effect, pods: Vec<PodPorts> },
-    Dns { server: Ipv4Addr, blocked: bool },
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Reply {
-    /// Probes showed that the change took effect.
-    Proven,
-    Failed(String),
-}
-
+/// The faults that this process keeps in effect, by the Pod's UID.
 #[derive(Default)]
-struct Faults {
-    /// By the Pod's UID.
-    pods: BTreeMap<String, PodFault>,
-    dns: Option<OwnedTable>,
-}
+pub(crate) struct PortFaults(BTreeMap<String, PodFault>);
 
-impl Faults {
-    fn apply(&mut self, request: Request) -> Result<()> {
-        match request {
-            Request::Ports { effect, pods } => self.set_pods(effect, pods),
-            Request::Dns { server, blocked: true } => {
-                self.dns = Some(dns::block(server)?);
-                Ok(())
-            }
-            Request::Dns { server, blocked: false } => {
-                self.dns = None;
-                dns::wait_for_answer(server)
-            }
-        }
-    }
-
-    /// One Pod's failure does not keep the others from being handled.
-    fn set_pods(&mut self, effect: Effect, wanted: Vec<PodPorts>) -> Result<()> {
+impl PortFaults {
+    /// Adds and removes faults until exactly `wanted` have one. One Pod's failure does not hold up the others.
+    ///
+    /// `locate` finds a process in the network namespace of the Pod with a UID.
+    pub fn set(&mut self, effect: Effect, wanted: Vec<PodPorts>, locate: fn(&str) -> Option<i32>) -> Result<()> {
         let mut result = Ok(());
-        for (_, fault) in self.pods.extract_if(.., |_, fault| !wanted.contains(fault.target())) {
+        for (_, fault) in self.0.extract_if(.., |_, fault| !wanted.contains(fault.target())) {
             result = result.and(fault.remove());
         }
         for pod in wanted {
-            if !self.pods.contains_key(&pod.uid) {
-                let injected = PodFault::inject(pod, effect);
-                result = result.and(injected.map(|fault| drop(self.pods.insert(fault.target().uid.clone(), fault))));
-            }
+            result = result.and(self.add(pod, effect, locate));
         }
         result
     }
-}
 
-/// The body of `trellis-lab port-faults`.
-pub fn main() -> Result<()> {
-    let mut faults = Faults::default();
-    for line in io::stdin().lock().lines() {
-        let line = line.map_err(Error::io("read a request"))?;
-        let request = serde_json::from_str(&line).map_err(|error| Error::io("decode a request")(error.into()))?;
-        let reply = match faults.apply(request) {
-            Ok(()) => Reply::Proven,
-            Err(error) => Reply::Failed(error.to_string()),
-        };
-        let written = serde_json::to_string(&reply).map_err(io::Error::from);
-        written.and_then(|text| writeln!(io::stdout(), "{text}")).map_err(Error::io("write a reply"))?;
+    fn add(&mut self, pod: PodPorts, effect: Effect, locate: fn(&str) -> Option<i32>) -> Result<()> {
+        if self.0.contains_key(&pod.uid) {
+            return Ok(());
+        }
+        let gone = || Error::Format { what: format!("Pod {}", pod.address), why: "it does not run".to_owned() };
+        let pid = locate(&pod.uid).ok_or_else(gone)?;
+        self.0.insert(pod.uid.clone(), PodFault::inject(pod, pid, effect)?);
+        Ok(())
     }
-    Ok(())
 }

@@ -3,9 +3,8 @@
 
 use std::{
     collections::BTreeSet,
-    fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
-    os::unix::fs::MetadataExt,
+    io,
+    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     time::Duration,
 };
 
@@ -42,10 +41,9 @@ enum Mechanism {
 
 impl PodFault {
     /// Returns when a probe has met the fault.
-    pub fn inject(target: PodPorts, effect: Effect) -> Result<Self> {
-        let (pid, node_side) = find_pod(target.address)?;
+    pub fn inject(target: PodPorts, pid: i32, effect: Effect) -> Result<Self> {
         let mechanism = match effect {
-            Effect::Shape(shape) => shape_ports(pid, node_side, &target.ports, shape)?,
+            Effect::Shape(shape) => shape_ports(pid, &target.ports, shape)?,
             Effect::Reset => reject_ports(pid, target.ports.clone())?,
         };
         let fault = Self { target, pid, mechanism };
@@ -100,12 +98,12 @@ fn own_pid() -> i32 {
     std::process::id().cast_signed()
 }
 
-fn shape_ports(pid: i32, node_side: String, ports: &BTreeSet<Port>, shape: Shape) -> Result<Mechanism> {
+fn shape_ports(pid: i32, ports: &BTreeSet<Port>, shape: Shape) -> Result<Mechanism> {
     let start = |pid, interface: String, direction: fn(Port) -> Packets| {
         let selected: Vec<Packets> = ports.iter().copied().map(direction).collect();
         netns::inside_async(pid, move || async move { Shaper::start(&interface, &selected, shape).await })
     };
-    let requests = start(own_pid(), node_side, Packets::To)?;
+    let requests = start(own_pid(), node_side(pid)?, Packets::To)?;
     let replies = start(pid, POD_INTERFACE.to_owned(), Packets::From)?;
     Ok(Mechanism::Shapers { requests, replies })
 }
@@ -142,36 +140,19 @@ fn has_interface(pid: i32, name: String) -> bool {
     matches!(index, Ok(Some(_)))
 }
 
-/// A process in the network namespace that has `address`, and the name of the node's end of its veth pair.
-fn find_pod(address: Ipv4Addr) -> Result<(i32, String)> {
-    let namespace_of = |pid: i32| fs::metadata(format!("/proc/{pid}/ns/net")).ok().map(|metadata| metadata.ino());
-    let mut seen = BTreeSet::from_iter(namespace_of(own_pid()));
-    let entries = fs::read_dir("/proc").map_err(Error::io("/proc"))?;
-    // The lowest PID comes first, and is the one that holds the Pod's namespaces.
-    let pids: BTreeSet<i32> = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
-    for pid in pids {
-        if !namespace_of(pid).is_some_and(|namespace| seen.insert(namespace)) {
-            continue;
-        }
-        // The process may exit meanwhile.
-        if let Ok(Some(peer)) = netns::inside_async(pid, move || peer_index(address)) {
-            return Ok((pid, netns::inside_async(own_pid(), move || interface_name(peer))?));
-        }
-    }
-    Err(Error::Format { what: format!("Pod {address}"), why: "it does not run on this node".to_owned() })
+/// The name of the node's end of the Pod's veth pair.
+fn node_side(pid: i32) -> Result<String> {
+    let index = netns::inside_async(pid, peer_index)?;
+    netns::inside_async(own_pid(), move || interface_name(index))
 }
 
-async fn peer_index(address: Ipv4Addr) -> Result<Option<u32>> {
-    let net = connect()?;
-    let mut matching = net.address().get().set_address_filter(IpAddr::V4(address)).execute();
-    if matching.try_next().await.map_err(Error::netlink("list addresses"))?.is_none() {
-        return Ok(None);
-    }
-    let attributes = get(&net, POD_INTERFACE).await?.map(|link| link.attributes).unwrap_or_default();
-    Ok(attributes.into_iter().find_map(|attribute| match attribute {
+async fn peer_index() -> Result<u32> {
+    let attributes = get(&connect()?, POD_INTERFACE).await?.map(|link| link.attributes).unwrap_or_default();
+    let index = attributes.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::Link(index) => Some(index),
         _ => None,
-    }))
+    });
+    index.ok_or_else(|| Error::io("find the Pod's interface")(io::ErrorKind::NotFound.into()))
 }
 
 async fn interface_name(index: u32) -> Result<String> {

@@ -1,7 +1,69 @@
-//! Chaos faults of Services, ports and DNS.
+//! Chaos faults of Services, ports and DNS, as the application's clients experience them.
 
-use crate::harness::Scenario;
+use std::{fs, ops::Range};
+
+use serde_json::Value;
+
+use crate::{
+    cluster::{self, Cluster, LIMIT},
+    harness::{Outcome, Scenario},
+};
 
 pub const SCENARIOS: &[Scenario] = &[];
 
-pub const LONG: &[Scenario] = &[];
+pub const LONG: &[Scenario] =
+    &[Scenario { name: "chaos_faults_of_services_and_dns_reach_the_clients", body: services_and_dns }];
+
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos/service-faults.toml");
+
+#[derive(Debug)]
+struct Request {
+    start: f64,
+    latency: f64,
+    error: String,
+}
+
+fn parse(line: &str) -> Request {
+    let fields: Vec<&str> = line.splitn(5, ',').collect();
+    Request { start: fields[2].parse().unwrap(), latency: fields[3].parse().unwrap(), error: fields[4].to_owned() }
+}
+
+/// The middle of the fault, in which it is fully in effect.
+fn window(report: &Value, kind: &str) -> Range<f64> {
+    let fault = report["faults"].as_array().unwrap().iter().find(|fault| fault["kind"] == kind).unwrap();
+    assert_eq!((&fault["effect"]["status"], &fault["undone"]["status"]), (&"proven".into(), &"proven".into()));
+    let end = fault["end"].as_f64().unwrap();
+    end - 2.8..end - 1.0
+}
+
+fn services_and_dns(cluster: &mut Cluster) -> Outcome {
+    let directory = cluster.folder().join("service-faults");
+    let mut command = cluster::lab_command(&cluster.name, cluster.folder());
+    command.args(["chaos", "run", EXAMPLE, "--seed", "1", "--no-cluster-checks", "--report"]).arg(&directory);
+    cluster::run(&mut command, LIMIT * 5).ok();
+    let report: Value = serde_json::from_slice(&fs::read(directory.join("report.json")).unwrap()).unwrap();
+    let csv = fs::read_to_string(directory.join("logs/requests.csv")).unwrap();
+    let requests: Vec<Request> = csv.lines().skip(1).map(parse).collect();
+    let during = |kind: &str| {
+        let window = window(&report, kind);
+        let found: Vec<&Request> = requests.iter().filter(|request| window.contains(&request.start)).collect();
+        assert!(found.len() > 5, "{kind}: {found:?}");
+        found
+    };
+
+    // A request takes two round trips.
+    let delayed = during("delay");
+    assert!(delayed.iter().all(|request| request.latency >= 0.4 && request.error.is_empty()), "{delayed:?}");
+    let throttled = during("bandwidth");
+    assert!(throttled.iter().all(|request| request.latency >= 0.1), "{throttled:?}");
+    let lossy = during("loss");
+    assert!(lossy.iter().any(|request| request.latency >= 0.2), "{lossy:?}");
+    // Only one of the three Pods resets.
+    let reset = during("reset");
+    assert!(reset.iter().any(|request| request.error.contains("refused")), "{reset:?}");
+    assert!(reset.iter().any(|request| request.error.is_empty()), "{reset:?}");
+    let unresolved = during("dns-failure");
+    assert!(unresolved.iter().all(|request| !request.error.is_empty() || request.latency > 1.0), "{unresolved:?}");
+    assert!(requests.last().unwrap().error.is_empty());
+    Outcome::Passed
+}

@@ -26,7 +26,13 @@ use self::containers::Containers;
 pub(super) use self::server::kernel_boot_id;
 pub use self::server::serve;
 use super::host::Capture;
-use crate::{Error, Result, backend::ChaosBackend, chaos::report::printable, wait};
+use crate::{
+    Error, Result,
+    backend::ChaosBackend,
+    chaos::report::printable,
+    fault::ports::{Effect, PodPorts},
+    wait,
+};
 
 /// The flag of `chaos-client` that makes it a helper.
 const FLAG: &str = "--faults";
@@ -54,6 +60,20 @@ pub(crate) enum Request {
     /// Drops all packets from and to a Pod until the helper exits.
     Isolate {
         pod_uid: String,
+    },
+    /// Keeps the fault in effect on exactly these Pods, until the helper exits. Succeeds when probes have met the new
+    /// faults and the kernel no longer has the old ones.
+    SetPortFaults {
+        effect: Effect,
+        pods: Vec<PodPorts>,
+    },
+    /// Drops the queries to the node's DNS server until the helper exits.
+    BlockDns {
+        server: Ipv4Addr,
+    },
+    /// Returns whether the server answered.
+    QueryDns {
+        server: Ipv4Addr,
     },
     /// Runs a worker process until the helper exits.
     StartLoad(load::Spec),

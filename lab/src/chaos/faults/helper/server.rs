@@ -15,7 +15,14 @@ use super::{
     echo,
     load::{self, Worker},
 };
-use crate::{Error, Result, cgroup, fault::isolation, netns};
+use crate::{
+    Error, Result, cgroup,
+    fault::{
+        isolation,
+        ports::{PortFaults, dns},
+    },
+    netns,
+};
 
 /// One file per pending [`Undo`], in case its helper is killed. A reboot ends these faults and empties the directory.
 const PENDING: &str = "/run/trellis-chaos";
@@ -47,6 +54,8 @@ impl Undo {
 struct Server {
     pending: Vec<PathBuf>,
     worker: Option<Worker>,
+    ports: PortFaults,
+    dns: Option<dns::Blocked>,
 }
 
 /// Runs the helper until stdin closes.
@@ -91,6 +100,15 @@ impl Server {
                 netns::inside(pid, isolation::isolate)?;
                 Value::Null
             }
+            Request::SetPortFaults { effect, pods } => {
+                self.ports.set(effect, pods, containers::process_in_pod_network)?;
+                Value::Null
+            }
+            Request::BlockDns { server } => {
+                self.dns = Some(dns::block(server)?);
+                Value::Null
+            }
+            Request::QueryDns { server } => json!(dns::answers(server)),
             Request::StartLoad(spec) => {
                 self.remember(&Undo::EndLoad(spec.clone()))?;
                 self.worker = Some(Worker::start(spec)?);

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::chaos::{objects::Workload, scenario::values::Argv};
+use super::PortScope;
+use crate::{
+    chaos::{objects::Workload, scenario::values::Argv},
+    fault::{ports::Effect, shaper::Shape},
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -28,6 +32,11 @@ pub(crate) enum Action {
     },
     FreezePod,
     PartitionPod,
+    Ports {
+        effect: Effect,
+        scope: PortScope,
+    },
+    DnsFailure,
     Pressure(Load),
     Drain,
     /// Drains and reboots its nodes, one after the other.
@@ -58,6 +67,11 @@ impl Action {
             Self::Pressure(Load::Cpu { .. }) => "cpu-pressure",
             Self::Pressure(Load::Memory { .. }) => "memory-pressure",
             Self::Pressure(Load::Io { .. }) => "io-pressure",
+            Self::Ports { effect: Effect::Shape(Shape::Delay(_)), .. } => "delay",
+            Self::Ports { effect: Effect::Shape(Shape::Loss(_)), .. } => "loss",
+            Self::Ports { effect: Effect::Shape(Shape::BitsPerSecond(_)), .. } => "bandwidth",
+            Self::Ports { effect: Effect::Reset, .. } => "reset",
+            Self::DnsFailure => "dns-failure",
             Self::Drain => "drain",
             Self::RestartNodes | Self::RestartWorkload(_) => "rolling-restart",
             Self::Command(_) => "command",
@@ -86,6 +100,11 @@ impl Action {
 
     /// Whether the two cannot be in effect on one node, or one Pod, at the same time.
     pub fn excludes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Ports { scope, .. }, Self::Ports { scope: other, .. }) => return scope.overlaps(other),
+            (Self::Ports { .. }, _) | (_, Self::Ports { .. }) => return false,
+            _ => {}
+        }
         let cordons = |action: &Self| matches!(action, Self::Drain | Self::RestartNodes);
         self.kind() == other.kind()
             || (cordons(self) && cordons(other))

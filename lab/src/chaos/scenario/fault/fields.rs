@@ -26,6 +26,10 @@ pub(super) enum Invalid {
     Offset,
     #[error("workload must be [NAMESPACE/]KIND/NAME, where KIND is deployment, statefulset or daemonset")]
     Workload,
+    #[error("service must be [NAMESPACE/]NAME")]
+    Service,
+    #[error("rate must be a whole number of kbit, mbit or gbit, from 8kbit to 1gbit")]
+    Rate,
 }
 
 impl Source<'_> {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use toml::Spanned;
 
-use super::{Action, Fault, FaultTable, Timing, is_label};
+use super::{Action, Fault, FaultTable, PortScope, Timing, is_label};
 use crate::{
     Error, Result,
     chaos::scenario::{Target, source::Source},
@@ -28,6 +28,8 @@ impl Scope {
     fn of(action: &Action) -> Self {
         match action {
             Action::KillPod | Action::KillContainer { .. } | Action::FreezePod | Action::PartitionPod => Self::Pods,
+            Action::Ports { scope: PortScope::Pods { .. }, .. } => Self::Pods,
+            Action::Ports { scope: PortScope::Service { .. }, .. } => Self::Elsewhere,
             Action::Pressure(_) => Self::NodesOrPods,
             Action::Command(_) => Self::Optional,
             Action::RestartWorkload(_) => Self::Elsewhere,
@@ -73,7 +75,7 @@ impl Source<'_> {
     pub(super) fn targets(&self, spanned: &Spanned<FaultTable>, action: &Action) -> Result<Written> {
         let (scope, mut fields) = (Scope::of(action), spanned.get_ref().targets());
         let misplaced = |span| self.error(span, format!("a {} fault {}", action.kind(), scope.requirement()));
-        if fields.is_empty() && *action == Action::RestartNodes {
+        if fields.is_empty() && matches!(action, Action::RestartNodes | Action::DnsFailure) {
             let all = self.topology.nodes.iter().map(|node| Target::Node(node.name.clone()));
             return Ok(Written::Nodes(vec![all.collect()]));
         }
@@ -175,6 +177,10 @@ pub(crate) fn refuse_overlaps(faults: &[Fault]) -> Result<()> {
             let shared = named.find(|target| earlier.groups.iter().flatten().any(|other| other == *target));
             let why = match (&earlier.action, &later.action, shared) {
                 (Action::Partition { .. }, Action::Partition { .. }, _) => "two partitions overlap".to_owned(),
+                (a @ Action::Ports { scope: PortScope::Service { service, .. }, .. }, b, _) if a.excludes(b) => {
+                    format!("two faults of a port of Service {service} overlap")
+                }
+                (Action::DnsFailure, Action::DnsFailure, _) => "two DNS failures overlap".to_owned(),
                 (Action::Wipe, Action::Wipe, _) => "two wipes overlap".to_owned(),
                 // Each is bounded by itself, so that it cannot exhaust the machine of a namespace lab.
                 (a @ Action::Pressure(_), b, _) if a.kind() == b.kind() => {
