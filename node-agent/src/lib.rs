@@ -6,6 +6,7 @@
 //! | [`probe`] | startup, readiness, liveness: thresholds (pure) and tries |
 //! | [`runtime`] | the shim's client, the OCI spec, netd's client |
 //! | [`volume`] | emptyDir, hostPath, configMap, secret, projected; subPath |
+//! | [`transfer`] | export, import and move of provisioned volumes; freezing their Pods |
 //! | [`image`] | pull policy, pull secrets, one pull of an image at a time |
 //! | [`api`] | watch, Node and Pod status, lease, Events: all that is said to the control plane |
 //! | [`server`] | port 10250: logs, exec, port-forward, images, for members only |
@@ -26,4 +27,5 @@ pub mod pod;
 pub mod probe;
 pub mod runtime;
 pub mod server;
+pub mod transfer;
 pub mod volume;

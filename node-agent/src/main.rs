@@ -138,6 +138,7 @@ fn main() -> anyhow::Result<()> {
         .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()?;
+    let (run_dir, cgroup_root) = (settings.run_dir.clone(), settings.cgroup_root.clone());
     let done = runtime.block_on(async {
         let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let stop = async move {
@@ -150,6 +151,7 @@ fn main() -> anyhow::Result<()> {
     });
     // Steps under way are not waited for: the next start finds what they did.
     runtime.shutdown_background();
+    trellis_node_agent::transfer::thaw_abandoned(&run_dir, &cgroup_root);
     done
 }
 

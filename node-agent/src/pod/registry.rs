@@ -50,6 +50,8 @@ impl PodView {
 #[derive(Debug, Default)]
 pub struct Registry {
     pods: RwLock<HashMap<String, Arc<PodView>>>,
+    /// Which of them a volume transfer has frozen, or keeps from starting.
+    pub(crate) transfers: crate::transfer::Gate,
 }
 
 impl Registry {

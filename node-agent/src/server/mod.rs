@@ -1,4 +1,4 @@
-//! Port 10250: logs, exec, port-forward and images, for members of the control plane only. They
+//! Port 10250: logs, exec, port-forward, images and volumes, for members of the control plane only. They
 //! have authorised the person who asks; this side makes sure that it is a member who asks.
 mod attach;
 mod exec;
@@ -22,6 +22,7 @@ use trellis_proto::{
         PortForwardData, RemoveImageReply, RemoveImageRequest,
         images_server::{Images, ImagesServer},
         metrics_server::MetricsServer,
+        node_volumes_server::NodeVolumesServer,
         pods_server::{Pods, PodsServer},
         probes_server::ProbesServer,
     },
@@ -48,6 +49,7 @@ type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Listens on the node's address and serves until the process ends.
 pub async fn start(ctx: Arc<Context>, config: &NodeConfig, credentials: &Arc<Credentials>) {
+    crate::transfer::thaw_abandoned(&ctx.run_dir, &ctx.cgroup_root);
     let address = SocketAddr::new(config.advertise_address, ports::AGENT);
     let tls = match server_config(credentials, ClientAuth::Required) {
         Ok(tls) => tls,
@@ -58,6 +60,7 @@ pub async fn start(ctx: Arc<Context>, config: &NodeConfig, credentials: &Arc<Cre
     };
     tokio::spawn(async move {
         images::tidy(&ctx.data_dir).await;
+        let volumes = crate::transfer::Service::new(ctx.clone());
         let mut said = false;
         loop {
             let incoming = match listen(&Listen::Tcp(address), tls.clone()).await {
@@ -78,6 +81,7 @@ pub async fn start(ctx: Arc<Context>, config: &NodeConfig, credentials: &Arc<Cre
                 .add_service(PodsServer::with_interceptor(service.clone(), members_only))
                 .add_service(MetricsServer::with_interceptor(metrics::Service::new(ctx.clone()), members_only))
                 .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
+                .add_service(NodeVolumesServer::with_interceptor(volumes.clone(), members_only))
                 .add_service(ImagesServer::with_interceptor(service, members_only))
                 .serve_with_incoming(incoming)
                 .await;

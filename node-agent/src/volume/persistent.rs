@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use trellis_model::backup;
 use trellis_model::storage::{self, DIRECTORY_ADOPTED, DIRECTORY_CREATED, deletion};
+use trellis_model::volume_move::Move;
 use trellis_proto::client::Connection;
 
 use super::store::{Store, StoreError, io_error, sync_parents};
@@ -41,6 +42,8 @@ enum MountError {
     Deleted,
     #[error("{}", backup::explain_pending(.0))]
     RestorePending(String),
+    #[error("the volume is being moved to node {0}")]
+    Moving(String),
     #[error("the volume has access mode ReadWriteOncePod and is already in use by another Pod")]
     InUse,
     #[error("the node agent is shutting down")]
@@ -113,6 +116,9 @@ impl Resolver<'_> {
         let spec = volume.spec.clone().unwrap_or_default();
         if spec.volume_mode.as_deref() == Some("Block") {
             return Err(MountError::Block);
+        }
+        if let Some(state) = Move::of(&volume) {
+            return Err(MountError::Moving(state.to));
         }
         if backup::awaits_restore(&volume) {
             return Err(MountError::RestorePending(key_of(&volume).name));

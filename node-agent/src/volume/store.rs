@@ -355,6 +355,17 @@ impl Staging {
         Ok(())
     }
 
+    /// Like [`Self::install`] for content that is already synced, while Pods link to the volume but run no container.
+    pub(crate) fn install_under_stopped_pods(self) -> Result<(), StoreError> {
+        let lock = self.target.lock();
+        let target = self.target.clone();
+        let replaced = self.install_locked()?;
+        target.open_locked()?;
+        drop(lock);
+        drop(replaced);
+        Ok(())
+    }
+
     /// Returns the directory that now holds the old content.
     fn install_locked(self) -> Result<Scratch, StoreError> {
         let target = &self.target;

@@ -10,6 +10,7 @@
 mod budget;
 mod detect;
 mod disk;
+mod freezer;
 mod limits;
 mod usage;
 

@@ -44,10 +44,18 @@ pub async fn run(step: Step, c: Container, run: Run, kind: ProbeKind) {
     loop {
         tokio::time::sleep_until(step.ctx.instant(machine.next_deadline()).into()).await;
         let began = step.ctx.now().mono;
+        // A Pod that is frozen for a volume export cannot answer, so such a try counts neither way.
+        let start = std::time::Instant::now();
+        let was_frozen = || step.ctx.registry.transfers.was_frozen_since(step.uid(), start);
         let tried = match try_once::action(&probe, &c) {
+            Ok(_) if was_frozen() => Ok(Ok(None)),
             Ok(action) => container::try_action(&step.shim, &id, &action, &step.pod_ips(), timeout).await,
             Err(why) => Err(why),
         };
+        if was_frozen() {
+            machine.on_unknown((began, step.ctx.now().mono));
+            continue;
+        }
         let tried = match tried {
             Ok(tried) => tried,
             // The node's trouble, or the probe's own: no reason to restart a container.

@@ -68,7 +68,10 @@ pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let (ctx, links) = (&step.ctx, step.dir.volumes());
     let claims =
         Resolver { conn: &ctx.conn, node: &ctx.node_name, data_dir: &ctx.data_dir, links: &links, pod: &step.pod };
-    for warning in claims.link_all().await? {
+    let admitted = ctx.registry.transfers.admit(&step.pod).await;
+    let warnings = claims.link_all().await?;
+    drop(admitted);
+    for warning in warnings {
         ctx.recorder.note(&step.pod, warning);
     }
     let copy = step.clone();

@@ -195,7 +195,10 @@ impl Worker {
         self.ids.insert(id.clone(), (container, attempt));
         self.follow_shim();
         self.step(move |s| {
-            Box::pin(async move { steps::container::start(s, &spec, &image, id, attempt, target).await })
+            Box::pin(async move {
+                let _admitted = s.ctx.registry.transfers.admit(&s.pod).await;
+                steps::container::start(s, &spec, &image, id, attempt, target).await
+            })
         });
     }
 

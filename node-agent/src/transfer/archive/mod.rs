@@ -1,0 +1,110 @@
+//! A directory tree as a stream: a POSIX pax archive with GNU's extensions for sparse files and extended attributes.
+//!
+//! ```text
+//! global header "trellis-volume-1" | entries, parents first | two zero blocks | trailer
+//! ```
+//!
+//! Other programs stop at the zero blocks. The trailer holds a CRC-32 of everything before it, and the digest of the
+//! tree. An archive without the global header is taken as the work of another program, and needs no trailer.
+//!
+//! Both directions resolve one name at a time, relative to an open directory and without following symbolic links.
+
+mod digest;
+mod entry;
+mod pack;
+mod parse;
+#[cfg(test)]
+mod tests;
+mod unpack;
+mod walk;
+
+use std::io;
+
+pub(crate) use pack::{digest_tree, measure, pack, pack_empty};
+pub(crate) use unpack::unpack;
+
+const BLOCK_BYTES: usize = 512;
+/// File contents are read and written in pieces of this size.
+const BUFFER_BYTES: usize = 256 << 10;
+/// The name of the first header, which also states the format version.
+const FORMAT_NAME: &str = "trellis-volume-1";
+const FORMAT_PREFIX: &str = "trellis-volume-";
+
+/// Each level holds a file descriptor.
+const MAX_DEPTH: usize = 256;
+/// Of one entry's names and extended attributes.
+const MAX_METADATA_BYTES: usize = 1 << 20;
+/// Of one sparse file. The holes after the last are sent as zeros, and become holes again when unpacked.
+const MAX_EXTENTS: usize = 1 << 18;
+/// For the paths of files whose other hard links have not been seen yet.
+const MAX_LINK_TABLE_BYTES: usize = 32 << 20;
+
+/// What an archive holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub archive_bytes: u64,
+    pub entries: u64,
+    pub tree_digest: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ArchiveError {
+    #[error("the archive is truncated")]
+    Truncated,
+    #[error("the archive is damaged or is not an uncompressed tar file: {0}")]
+    Damaged(&'static str),
+    #[error("the archive was written by a newer release")]
+    NewerFormat,
+    #[error("archive entry {path:?} is refused: {why}")]
+    Refused { path: String, why: &'static str },
+    #[error("{path:?} exceeds the limit of {limit} {what}")]
+    Limit { path: String, limit: usize, what: &'static str },
+    #[error("{path:?} changed while it was being read")]
+    Changed { path: String },
+    #[error("the written files differ from those that the archive was made from")]
+    Mismatch,
+    #[error("cannot {verb} {path:?}: {source}")]
+    File { verb: &'static str, path: String, source: io::Error },
+    #[error("the transfer was interrupted: {0}")]
+    Stream(io::Error),
+}
+
+/// A path for an error message.
+fn shown(path: &[u8]) -> String {
+    const MAX_BYTES: usize = 300;
+    match path {
+        [] => ".".to_owned(),
+        _ => String::from_utf8_lossy(&path[..path.len().min(MAX_BYTES)]).into_owned(),
+    }
+}
+
+fn file_error<E: Into<io::Error>>(verb: &'static str, path: &[u8]) -> impl FnOnce(E) -> ArchiveError {
+    move |source| ArchiveError::File { verb, path: shown(path), source: source.into() }
+}
+
+fn refused(path: &[u8], why: &'static str) -> ArchiveError {
+    ArchiveError::Refused { path: shown(path), why }
+}
+
+fn over_limit(path: &[u8], limit: usize, what: &'static str) -> ArchiveError {
+    ArchiveError::Limit { path: shown(path), limit, what }
+}
+
+/// The zeros that fill the last block of `bytes`.
+fn padding(bytes: u64) -> usize {
+    (bytes.wrapping_neg() % BLOCK_BYTES as u64) as usize
+}
+
+/// The last block of an archive.
+fn trailer(checksum: u32, tree_digest: u64) -> Vec<u8> {
+    let mut block = format!("crc32={checksum:08x} tree={tree_digest:016x}\n").into_bytes();
+    block.resize(BLOCK_BYTES, 0);
+    block
+}
+
+/// The tree digest in a trailer, if the trailer matches `checksum`.
+fn parse_trailer(block: &[u8], checksum: u32) -> Option<u64> {
+    let (_, rest) = std::str::from_utf8(block).ok()?.split_once("tree=")?;
+    let tree_digest = u64::from_str_radix(rest.get(..16)?, 16).ok()?;
+    (trailer(checksum, tree_digest) == block).then_some(tree_digest)
+}
