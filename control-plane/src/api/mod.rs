@@ -9,6 +9,7 @@ pub mod ops;
 pub(crate) mod rest;
 pub mod reviews;
 pub mod token_request;
+pub(crate) mod volumes;
 
 // Paths of release 0.1.
 pub use grpc::{agents, images, nodes, oversize, pods, resources, status};

@@ -31,6 +31,7 @@ use trellis_proto::api::probes_server::ProbesServer;
 use trellis_proto::api::recovery_server::RecoveryServer;
 use trellis_proto::api::resources_server::ResourcesServer;
 use trellis_proto::api::tunnels_server::TunnelsServer;
+use trellis_proto::api::volumes_server::VolumesServer;
 use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen};
@@ -46,6 +47,7 @@ use crate::api::grpc::login::log_in;
 use crate::api::grpc::metrics::MetricsService;
 use crate::api::grpc::network::NetworkService;
 use crate::api::grpc::settings::SettingsService;
+use crate::api::grpc::volumes::VolumesService;
 use crate::api::images::ImagesService;
 use crate::api::intake::take_in;
 use crate::api::nodes::NodesService;
@@ -56,6 +58,7 @@ use crate::api::resources::ResourcesService;
 use crate::api::rest;
 use crate::api::session::{Limits, caller, forbidden, require_identity};
 use crate::api::unsent::until_sent;
+use crate::api::volumes::{VolumeOps, mover};
 use crate::auth::Caller;
 use crate::config::Settings;
 use crate::raft::{Consensus, PeerServices};
@@ -298,6 +301,9 @@ fn api_routes(
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
     let metrics = MetricsServer::new(MetricsService::new(agents.clone(), limits.clone()));
     let network = NetworkService::new(agents.clone(), limits.clone());
+    let volumes = VolumeOps::new(agents.clone());
+    tasks.spawn(mover::run(volumes.clone(), consensus.leadership(), stop.clone()));
+    let volumes = VolumesServer::new(VolumesService::new(volumes, limits.clone()));
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
@@ -311,6 +317,7 @@ fn api_routes(
         .add_service(InterceptedService::new(ProbesServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(TunnelsServer::new(network), require_identity))
         .add_service(InterceptedService::new(images, require_identity))
+        .add_service(InterceptedService::new(volumes, require_identity))
         .add_service(InterceptedService::new(metrics, require_identity))
         .add_service(InterceptedService::new(health_service, require_identity))
         .add_service(InterceptedService::new(reflection, require_identity)))

@@ -56,6 +56,9 @@ impl Requirements {
         }
         self.rivals.extend(rivals(cache, pod, claim));
         if let Some(volume) = volume_of(cache, claim) {
+            if let Some(state) = trellis_model::volume_move::Move::of(&volume.object) {
+                return Err(format!("is being moved to node {}", state.to));
+            }
             self.bound.push((claim.clone(), volume.clone()));
             return Ok(());
         }

@@ -56,7 +56,7 @@ impl Agents {
         Self { ops, credentials, channels: Arc::default() }
     }
 
-    pub(super) fn ops(&self) -> &Ops {
+    pub(crate) fn ops(&self) -> &Ops {
         &self.ops
     }
 

@@ -20,6 +20,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Pods/",
     "Probes/",
     "Metrics/",
+    "Volumes/",
     "Access/Review",
     "Access/RequestToken",
     "Cluster/Status",

@@ -18,4 +18,5 @@ pub mod resources;
 pub mod response_buffer;
 pub mod settings;
 pub mod status;
+pub(crate) mod volumes;
 mod writes;
