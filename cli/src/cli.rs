@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::verbs::{
     api_resources, apply, attach, auth, autoscale, cluster, cluster_info, completion, config, cordon, cp, create,
     debug, delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net, node,
-    patch, port_forward, replace, rollout, run, scale, set, taint, top, version, wait, why,
+    patch, port_forward, replace, rollout, run, scale, set, taint, top, version, volume, wait, why,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -159,6 +159,9 @@ pub enum Verb {
     /// Import, list and remove images on nodes
     #[command(after_help = image::EXAMPLES)]
     Image(image::Args),
+    /// Export, import, move and abandon volumes
+    #[command(after_help = volume::EXAMPLES)]
+    Volume(volume::Args),
     /// Check permissions, and issue certificates for users
     #[command(after_help = auth::EXAMPLES)]
     Auth(auth::Args),
@@ -240,6 +243,7 @@ impl Cli {
             Verb::Cluster(a) => cluster::run(g, a).await,
             Verb::Node(a) => node::run(a),
             Verb::Image(a) => image::run(g, a).await,
+            Verb::Volume(a) => volume::run(g, a).await,
             Verb::Auth(a) => auth::run(g, a).await,
             Verb::Config(a) => config::run(g, a),
             Verb::Completion(a) => completion::run(&a),
@@ -290,6 +294,8 @@ mod tests {
             ("taint pod a k=v:NoSchedule", 2),
             ("taint node a", 2),
             ("cordon", 2),
+            ("volume move a --cancel --to b", 2),
+            ("volume import a /nonexistent/a.tar", 1),
             ("drain a -l b=c", 2),
             ("create configmap", 2),
             ("create configmap a --from-literal=b", 2),

@@ -1,5 +1,7 @@
 //! `drain`: cordon a node, then move its Pods elsewhere.
 
+mod volumes;
+
 use std::time::Duration;
 
 use serde_json::Value;
@@ -16,6 +18,7 @@ use crate::session::{Deletion, Query, Session, identity};
 
 pub const EXAMPLES: &str = "Examples:
   trellis drain n1
+  trellis drain n1 --move-volumes
   trellis drain n1 --delete-emptydir-data --force --timeout=60s";
 
 /// How often an eviction that a PodDisruptionBudget refuses is tried again.
@@ -39,6 +42,9 @@ pub struct Args {
     /// Leave the Pods of DaemonSets in place instead of refusing to drain
     #[arg(long)]
     ignore_daemonsets: bool,
+    /// Also move the node's provisioned volumes to other nodes, so that their Pods can follow
+    #[arg(long)]
+    move_volumes: bool,
     /// Seconds that Pods get to terminate; -1 uses each Pod's own setting
     #[arg(long, default_value = "-1", allow_negative_numbers = true)]
     grace_period: i64,
@@ -53,6 +59,10 @@ pub struct Args {
     dry_run: DryRun,
 }
 
+fn is_managed(pod: &Value) -> bool {
+    pod["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|owner| owner["controller"] == true)
+}
+
 fn is_daemon(pod: &Value) -> bool {
     let mut owners = pod["metadata"]["ownerReferences"].as_array().into_iter().flatten();
     owners.any(|owner| owner["controller"] == true && owner["kind"] == "DaemonSet")
@@ -63,8 +73,7 @@ fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
     if matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) {
         return None;
     }
-    let owners = pod["metadata"]["ownerReferences"].as_array();
-    let managed = owners.into_iter().flatten().any(|o| o["controller"] == true);
+    let managed = is_managed(pod);
     let volumes = pod["spec"]["volumes"].as_array();
     let local = volumes.into_iter().flatten().any(|v| v["emptyDir"].is_object());
     match (managed, local) {
@@ -79,11 +88,9 @@ fn obstacle(pod: &Value, args: &Args) -> Option<&'static str> {
 
 /// What --force takes along for good.
 fn warning(pods: &[Value]) -> Option<String> {
-    let owned =
-        |p: &Value| p["metadata"]["ownerReferences"].as_array().into_iter().flatten().any(|o| o["controller"] == true);
     let names: Vec<String> = pods
         .iter()
-        .filter(|p| !owned(p))
+        .filter(|p| !is_managed(p))
         .map(|p| {
             let (ns, name) = identity(p);
             format!("{ns}/{name}")
@@ -139,7 +146,23 @@ async fn drain(session: &Session, node: &str, args: &Args, failures: &mut Failur
         eprintln!("Warning: {lost}");
     }
     let deadline = (!args.timeout.is_zero()).then(|| Instant::now() + args.timeout);
-    let leaving = evict_all(session, &pods, args, deadline).await?;
+    let local = match volumes::local_to(session, node, &pods).await {
+        // The warning is a courtesy: the user may not be allowed to list volumes, or the cluster may have no such kind.
+        Err(_) if !args.move_volumes => Vec::new(),
+        listed => listed?,
+    };
+    crate::session::warn(&volumes::warnings(&local, node, args.move_volumes));
+    let moves = volumes::Moves { only_mounted: !args.pod_selector.is_empty(), dry_run: args.dry_run.is_on(), deadline };
+    let mut leaving = Vec::new();
+    if args.move_volumes {
+        moves.check(session, &local).await?;
+        // A move refuses to stop a Pod without a controller, which --force has allowed here.
+        let bare: Vec<Value> = pods.extract_if(.., |pod| !is_managed(pod)).collect();
+        pods.retain(|pod| !moves.stops(&local, &full(pod)));
+        leaving = evict_all(session, &bare, args, deadline).await?;
+        moves.run(session, node, &local).await?;
+    }
+    leaving.extend(evict_all(session, &pods, args, deadline).await?);
     if args.dry_run.is_on() {
         return Ok(());
     }

@@ -41,6 +41,7 @@ pub mod taint;
 pub mod top;
 mod until;
 pub mod version;
+pub mod volume;
 pub mod wait;
 pub mod why;
 mod write;

@@ -8,7 +8,7 @@ mod context;
 mod init;
 mod join;
 mod members;
-mod prompt;
+pub mod prompt;
 mod rebuild;
 mod recover;
 mod replace;

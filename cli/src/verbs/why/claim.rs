@@ -1,10 +1,10 @@
-//! Why a PersistentVolumeClaim is not bound.
+//! Why a PersistentVolumeClaim is not bound, or its data is out of reach.
 
 use serde_json::Value;
 
 use super::lookup::{Found, Lookup, items, some_of, text};
-use super::pod;
 use super::report::{Finding, Reason, Report};
+use super::{pod, volume};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, identity};
@@ -34,7 +34,7 @@ pub async fn examine_for_pod(lookup: Lookup<'_>, claim: &Value) -> Result<Report
         let cause = "the claim was deleted, and remains until no Pod uses it";
         Some(Finding::new(Reason::Terminating, cause, "delete the Pods that mount it"))
     } else if phase == "Bound" {
-        None
+        volume::examine(lookup, claim).await?
     } else if !volume.is_empty() && matches!(lookup.get(Kind::VOLUME, volume).await?, Found::Missing) {
         unbound(
             format!("PersistentVolume {volume:?} does not exist"),

@@ -11,6 +11,7 @@ mod references;
 mod report;
 mod scheduling;
 mod service;
+mod volume;
 mod workload;
 
 use self::lookup::Lookup;

@@ -62,7 +62,11 @@ async fn findings(lookup: Lookup<'_>, pod: &Value) -> Result<Vec<Finding>, CliEr
     }
     if !node_name.is_empty() && !is_ready(pod) && status["phase"] != "Failed" {
         match lookup.get(Kind::NODE, node_name).await? {
-            Found::Object(node) if !node::is_ready(&node) => return Ok(node::examine(&node).into_causes()),
+            Found::Object(node) if !node::is_ready(&node) => {
+                // Deleting the Node does not help a Pod whose data is there.
+                let volumes = references::examine_claims(lookup, &pod["spec"], false).await?;
+                return Ok(if volumes.is_empty() { node::examine(&node).into_causes() } else { volumes });
+            }
             Found::Missing => {
                 let fix = "correct spec.nodeName, or remove it and let the scheduler choose";
                 return Ok(vec![Finding::new(

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::claim;
 use super::lookup::{Found, Lookup, containers, items, some_of, text};
 use super::report::{Finding, Reason};
+use super::{claim, volume};
 use crate::error::CliError;
 use crate::kinds::Kind;
 
@@ -42,12 +42,18 @@ impl<'a> Required<'a> {
     }
 }
 
-/// An unscheduled Pod waits only for its claims.
-pub async fn examine(lookup: Lookup<'_>, spec: &Value, unscheduled: bool) -> Result<Vec<Finding>, CliError> {
+/// What is wrong with the Pod's claims and their volumes.
+pub async fn examine_claims(lookup: Lookup<'_>, spec: &Value, unscheduled: bool) -> Result<Vec<Finding>, CliError> {
     let mut findings = Vec::new();
     for name in items(&spec["volumes"]).filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str()) {
         match lookup.get(Kind::CLAIM, name).await? {
-            Found::Object(object) => findings.extend(claim::examine_for_pod(lookup, &object).await?.into_causes()),
+            Found::Object(object) => {
+                let mut report = claim::examine_for_pod(lookup, &object).await?;
+                if unscheduled && report.findings.is_empty() && object["status"]["phase"] == "Bound" {
+                    report.findings.extend(volume::stranded(lookup, &object).await?);
+                }
+                findings.extend(report.into_causes());
+            }
             Found::Missing => {
                 let cause = format!("PersistentVolumeClaim {name:?} does not exist");
                 findings.push(Finding::new(Reason::MissingObject, cause, "create the claim, or correct claimName"));
@@ -55,6 +61,12 @@ pub async fn examine(lookup: Lookup<'_>, spec: &Value, unscheduled: bool) -> Res
             Found::Hidden => {}
         }
     }
+    Ok(findings)
+}
+
+/// An unscheduled Pod waits only for its claims.
+pub async fn examine(lookup: Lookup<'_>, spec: &Value, unscheduled: bool) -> Result<Vec<Finding>, CliError> {
+    let mut findings = examine_claims(lookup, spec, unscheduled).await?;
     if unscheduled {
         return Ok(findings);
     }

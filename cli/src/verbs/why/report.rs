@@ -31,6 +31,8 @@ pub enum Reason {
     BlockedByPolicy,
     NoLoadBalancer,
     UnboundClaim,
+    VolumeLost,
+    VolumeMoving,
     NodeLost,
     NodeUnhealthy,
     Cordoned,

@@ -1,0 +1,195 @@
+//! `volume export` and `volume import`.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, IsTerminal as _, Read, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use trellis_model::storage::SELECTED_NODE;
+use trellis_proto::api::volumes_client::VolumesClient;
+use trellis_proto::api::{ExportVolumesRequest, ImportVolumeRequest, VolumeSummary};
+
+use super::progress::{Progress, size};
+use super::{bound_volume, call, explain, inspect, volume_of};
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::output;
+use crate::session::Session;
+
+const CHUNK_BYTES: usize = 256 << 10;
+const BIND_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn is_standard_stream(path: &Path) -> bool {
+    path == Path::new("-")
+}
+
+fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
+    move |error| CliError::Local(format!("{}: {error}", path.display()))
+}
+
+pub(super) async fn export(session: &Session, claim: &str, path: &Path) -> Result<(), CliError> {
+    if is_standard_stream(path) && io::stdout().is_terminal() {
+        return Err(CliError::Usage("refusing to write an archive to a terminal".into()));
+    }
+    let volume = bound_volume(session, claim).await?;
+    let mut destination = Destination::open(path).map_err(file_error(path))?;
+    let summary = tokio::select! {
+        summary = download(session, claim, volume, &mut destination) => summary?,
+        _ = tokio::signal::ctrl_c() => return Err(CliError::local("interrupted")),
+    };
+    destination.finish().map_err(file_error(path))?;
+    if is_standard_stream(path) {
+        return Ok(());
+    }
+    output::print(&format!("persistentvolumeclaim/{claim} exported to {} ({})\n", path.display(), describe(&summary)))
+}
+
+async fn download(
+    session: &Session,
+    claim: &str,
+    volume: String,
+    to: &mut Destination,
+) -> Result<VolumeSummary, CliError> {
+    let estimate = match io::stderr().is_terminal() {
+        true => inspect(session, &volume).await.map_or(0, |usage| usage.used_bytes),
+        false => 0,
+    };
+    let progress = Progress::new(claim, estimate);
+    let request = ExportVolumesRequest { volumes: vec![volume] };
+    let mut chunks = call(session, request, |mut client, request| async move { client.export(request).await }).await?;
+    let (mut summary, mut received) = (None, 0);
+    while let Some(chunk) = chunks.message().await? {
+        output::at_the_readers_pace(|| to.file.write_all(&chunk.data)).map_err(file_error(&to.path))?;
+        received += chunk.data.len() as u64;
+        progress.set(received);
+        summary = chunk.end;
+    }
+    summary.filter(|end| end.archive_bytes == received).ok_or_else(|| CliError::local("the export ended early"))
+}
+
+/// A regular file is replaced only by a complete archive.
+struct Destination {
+    file: File,
+    path: PathBuf,
+    temporary: Option<PathBuf>,
+}
+
+impl Destination {
+    fn open(path: &Path) -> io::Result<Self> {
+        let direct = |file| Ok(Self { file, path: path.to_owned(), temporary: None });
+        if is_standard_stream(path) {
+            return direct(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?.into());
+        }
+        if path.metadata().is_ok_and(|found| !found.is_file()) {
+            return direct(OpenOptions::new().write(true).open(path)?);
+        }
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let temporary = path.with_file_name(format!(".trellis-export-{}", trellis_proto::client::request_id()));
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        Ok(Self { file, path, temporary: Some(temporary) })
+    }
+
+    fn finish(self) -> io::Result<()> {
+        let Some(temporary) = &self.temporary else { return Ok(()) };
+        self.file.sync_all()?;
+        std::fs::rename(temporary, &self.path)?;
+        self.path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    }
+}
+
+impl Drop for Destination {
+    fn drop(&mut self) {
+        // It no longer exists after `finish`.
+        let _ = self.temporary.as_ref().map(std::fs::remove_file);
+    }
+}
+
+pub(super) async fn import(
+    session: &Session,
+    claim: &str,
+    path: &Path,
+    replace: bool,
+    node: Option<String>,
+) -> Result<(), CliError> {
+    let (input, total): (Box<dyn Read + Send>, u64) = if is_standard_stream(path) {
+        (Box::new(io::stdin()), 0)
+    } else {
+        let file = File::open(path).map_err(file_error(path))?;
+        let metadata = file.metadata().map_err(file_error(path))?;
+        if metadata.is_dir() {
+            return Err(file_error(path)(io::ErrorKind::IsADirectory.into()));
+        }
+        (Box::new(file), metadata.len())
+    };
+    let (volume, node) = match (volume_of(session, claim).await?, node) {
+        (Some(volume), node) => (volume, node.unwrap_or_default()),
+        (None, Some(node)) => (provision(session, claim, &node).await?, String::new()),
+        (None, None) => {
+            return Err(CliError::Usage(format!("claim {claim} has no volume yet; choose its node with --node")));
+        }
+    };
+    let progress = Progress::new(claim, total);
+    let first = ImportVolumeRequest { volume, replace, node, ..ImportVolumeRequest::default() };
+    let summary = upload(session, first, input, &progress).await?;
+    progress.clear();
+    output::print(&format!("persistentvolumeclaim/{claim} imported ({})\n", describe(&summary)))
+}
+
+/// Has the claim's volume created on `node`.
+async fn provision(session: &Session, claim: &str, node: &str) -> Result<String, CliError> {
+    session.get(Kind::NODE, "", node).await?;
+    let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
+    session.patch(Kind::CLAIM, &session.namespace, claim, &patch, false).await?;
+    let bound = async {
+        loop {
+            if let Some(volume) = volume_of(session, claim).await? {
+                return Ok(volume);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let late = |_| CliError::Timeout(format!("waiting for a volume on node {node}; see `trellis why pvc/{claim}`"));
+    tokio::time::timeout(BIND_TIMEOUT, bound).await.map_err(late)?
+}
+
+/// Imports the archive in `input` as `first` describes.
+pub async fn upload(
+    session: &Session,
+    first: ImportVolumeRequest,
+    input: impl Read + Send + 'static,
+    progress: &Progress,
+) -> Result<VolumeSummary, CliError> {
+    let (sender, messages) = mpsc::channel(4);
+    sender.send(first).await.map_err(CliError::local)?;
+    let progress = progress.clone();
+    let reader = tokio::task::spawn_blocking(move || send_all(input, &sender, &progress));
+    let read = async {
+        let result = reader.await.map_err(CliError::local)?;
+        result.map_err(|error| CliError::Local(format!("cannot read the archive: {error}")))
+    };
+    let mut client = VolumesClient::new(session.conn()?.for_bulk().chan());
+    let reply = async { client.import(ReceiverStream::new(messages)).await.map_err(explain) };
+    let ((), reply) = tokio::try_join!(read, reply)?;
+    Ok(reply.into_inner())
+}
+
+/// Stops without an error when the server does, which then gives the reason.
+fn send_all(mut input: impl Read, sender: &mpsc::Sender<ImportVolumeRequest>, progress: &Progress) -> io::Result<()> {
+    loop {
+        let mut data = Vec::with_capacity(CHUNK_BYTES);
+        let bytes = input.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut data)?;
+        let message = ImportVolumeRequest { data: data.into(), ..ImportVolumeRequest::default() };
+        if bytes == 0 || sender.blocking_send(message).is_err() {
+            return Ok(());
+        }
+        progress.advance(bytes as u64);
+    }
+}
+
+fn describe(summary: &VolumeSummary) -> String {
+    format!("{} entries, {}", summary.entries, size(summary.archive_bytes))
+}

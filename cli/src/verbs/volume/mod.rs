@@ -1,0 +1,170 @@
+//! `volume`: the contents and the location of provisioned volumes.
+
+mod abandon;
+mod contents;
+pub mod progress;
+pub mod relocate;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tonic::{Code, Response, Status};
+use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
+use trellis_proto::api::volumes_client::VolumesClient;
+use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
+use trellis_proto::client::Chan;
+
+pub use self::contents::upload;
+use crate::cli::Global;
+use crate::duration;
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::session::Session;
+use crate::verbs::net::policies::typed;
+
+pub const EXAMPLES: &str = "Examples:
+  trellis volume export data-db-0 db.tar
+  trellis volume import data-db-0 db.tar --replace
+  trellis volume move data-db-0 --to n2
+  trellis volume abandon data-db-2";
+
+/// The server may have to walk a volume with millions of files.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Arguments of `volume`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum Action {
+    /// Save a volume as a tar archive; its Pods are frozen while it is read
+    Export {
+        /// PersistentVolumeClaim name
+        claim: String,
+        /// Archive file, or - for stdout
+        file: PathBuf,
+    },
+    /// Fill a volume from a tar archive
+    Import {
+        /// PersistentVolumeClaim name
+        claim: String,
+        /// Archive file, or - for stdin
+        file: PathBuf,
+        /// Overwrite a volume that holds data or is in use; its containers are killed and restart
+        #[arg(long)]
+        replace: bool,
+        /// Node for a claim that has no volume yet, or whose node is lost
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Move a volume and its Pods to another node; the Pods are stopped while it is copied
+    Move {
+        /// PersistentVolumeClaim name
+        claim: String,
+        /// Target node [default: the scheduler's choice]
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+        /// Also delete Pods that have no controller, and ignore disruption budgets
+        #[arg(long)]
+        force: bool,
+        /// Only check that the move can work
+        #[arg(long)]
+        dry_run: bool,
+        /// Return once the move has started
+        #[arg(long)]
+        no_wait: bool,
+        /// How long to wait; 0 means no limit. The move continues afterwards
+        #[arg(long, value_parser = duration::limit, default_value = "0", allow_hyphen_values = true)]
+        timeout: Duration,
+        /// Cancel the move in progress; the volume stays on its node
+        #[arg(long, conflicts_with_all = ["to", "force", "dry_run", "no_wait"])]
+        cancel: bool,
+    },
+    /// Give up a volume whose node or data is lost, so that its Pods start on an empty one
+    Abandon {
+        /// PersistentVolumeClaim name
+        claim: String,
+        /// Node for the empty volume [default: the scheduler's choice]
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
+    let session = Session::open(global);
+    match args.action {
+        Action::Export { claim, file } => contents::export(&session, claim_name(&claim), &file).await,
+        Action::Import { claim, file, replace, node } => {
+            contents::import(&session, claim_name(&claim), &file, replace, node).await
+        }
+        Action::Move { claim, cancel: true, .. } => relocate::cancel(&session, claim_name(&claim)).await,
+        Action::Move { claim, to, force, dry_run, no_wait, timeout, cancel: false } => {
+            let deadline = (!timeout.is_zero()).then(|| tokio::time::Instant::now() + timeout);
+            let options = relocate::Options { to, force, dry_run, wait: !no_wait, deadline };
+            let volume = bound_volume(&session, claim_name(&claim)).await?;
+            relocate::run(&session, &volume, &options).await
+        }
+        Action::Abandon { claim, to, yes } => abandon::run(&session, claim_name(&claim), to, yes).await,
+    }
+}
+
+/// Accepts the forms that `get` prints and takes.
+fn claim_name(argument: &str) -> &str {
+    let prefixes = ["pvc/", "persistentvolumeclaim/", "persistentvolumeclaims/"];
+    prefixes.iter().find_map(|prefix| argument.strip_prefix(prefix)).unwrap_or(argument)
+}
+
+/// The name of the claim's volume, if it is bound.
+async fn volume_of(session: &Session, claim: &str) -> Result<Option<String>, CliError> {
+    let object = session.get(Kind::CLAIM, &session.namespace, claim).await?;
+    // An unbound claim may name a volume that belongs to another.
+    let name = object["spec"]["volumeName"].as_str().filter(|_| object["status"]["phase"] == "Bound");
+    Ok(name.map(str::to_owned))
+}
+
+async fn bound_volume(session: &Session, claim: &str) -> Result<String, CliError> {
+    let unbound = || CliError::Local(format!("claim {claim} has no volume; see `trellis why pvc/{claim}`"));
+    volume_of(session, claim).await?.ok_or_else(unbound)
+}
+
+async fn get_volume(session: &Session, name: &str) -> Result<PersistentVolume, CliError> {
+    typed(&session.get(Kind::VOLUME, "", name).await?)
+}
+
+/// `persistentvolumeclaim/NAME`, or the volume's own name if it has no claim.
+fn label(volume: &PersistentVolume) -> String {
+    match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.name.as_ref()) {
+        Some(claim) => format!("persistentvolumeclaim/{claim}"),
+        None => format!("persistentvolume/{}", volume.metadata.name.as_deref().unwrap_or_default()),
+    }
+}
+
+/// Asks the volume's node about it.
+pub async fn inspect(session: &Session, volume: &str) -> Result<VolumeUsage, CliError> {
+    let request = InspectVolumeRequest { volume: volume.to_owned() };
+    call(session, request, |mut client, request| async move { client.inspect(request).await }).await
+}
+
+/// Makes a call that is safe to repeat on another member.
+async fn call<R: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+    session: &Session,
+    request: R,
+    method: impl Fn(VolumesClient<Chan>, R) -> F,
+) -> Result<T, CliError> {
+    let connection = session.conn()?.for_bulk();
+    let reply = connection.call_within(CALL_TIMEOUT, |chan| method(VolumesClient::new(chan), request.clone())).await;
+    reply.map(Response::into_inner).map_err(explain)
+}
+
+fn explain(error: Status) -> CliError {
+    match error.code() {
+        Code::Unimplemented => CliError::local("the control plane does not support volume operations; upgrade it"),
+        _ => error.into(),
+    }
+}
