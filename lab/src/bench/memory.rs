@@ -68,6 +68,12 @@ pub(super) fn of_members(lab: &crate::backend::Namespaces) -> Vec<f64> {
     pss_megabytes(&lab.layout().root.to_string_lossy()).of("trellis-control")
 }
 
+/// The PSS of all members and node agents together, in megabytes.
+pub(super) fn of_daemons(lab: &crate::backend::Namespaces) -> f64 {
+    let all = pss_megabytes(&lab.layout().root.to_string_lossy());
+    all.of("trellis-control").into_iter().chain(all.of("trellis-node-ag")).sum()
+}
+
 /// The PSS of a process, in megabytes.
 pub(super) fn pss_of(pid: impl std::fmt::Display) -> Option<f64> {
     let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;

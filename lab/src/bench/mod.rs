@@ -23,6 +23,7 @@ pub mod scale;
 mod services;
 mod starts;
 mod traffic;
+mod volume_move;
 mod writes;
 
 use std::path::{Path, PathBuf};
@@ -84,6 +85,7 @@ const GROUPS: &[Group] = &[
     ("service-throughput", services::throughput),
     ("dns", dns::run),
     ("service-scale", services::scale),
+    ("volume-move", volume_move::run),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
 ];

@@ -12,6 +12,7 @@ mod cluster;
 mod harness;
 mod images;
 mod internet;
+mod postgres;
 mod pty;
 mod scenarios;
 mod web_server;
