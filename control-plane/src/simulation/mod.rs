@@ -14,6 +14,7 @@
 
 mod agents;
 mod chaos;
+mod clients;
 mod fixtures;
 
 use std::any::{Any, TypeId};

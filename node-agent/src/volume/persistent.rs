@@ -282,3 +282,47 @@ fn group_mismatch(directory: &Path, wanted: u32) -> Option<Note> {
     );
     (actual != wanted).then_some(Note { warning: true, reason: "AlreadyMountedVolume", message, container: None })
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn mount(data_dir: &Path, pod: &str, name: &str) -> Mount {
+        let (links, target) = (data_dir.join("pods").join(pod).join("volumes"), data_dir.join("disk"));
+        [&links, &target].iter().for_each(|directory| fs::create_dir_all(directory).unwrap());
+        let link = links.join(name);
+        Mount { link, target, pod_uid: pod.to_owned(), is_exclusive: false, fs_group: None, trusts_root: false }
+    }
+
+    #[test]
+    fn a_once_pod_volume_is_mounted_by_one_pod_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::new(dir.path());
+        let create = |pod, name| Mount { is_exclusive: true, ..mount(dir.path(), pod, name) }.create(&store);
+        create("first", "a").unwrap();
+        create("first", "b").unwrap();
+        assert!(matches!(create("second", "a"), Err(MountError::InUse)));
+        local::remove(&dir.path().join("pods/first/volumes")).unwrap();
+        create("second", "a").unwrap();
+    }
+
+    #[test]
+    fn only_the_first_user_applies_its_fs_group() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, disk) = (Store::new(dir.path()), dir.path().join("disk"));
+        let own_group = rustix::process::getegid().as_raw();
+        let create =
+            |pod, group| Mount { fs_group: Some(group), ..mount(dir.path(), pod, "a") }.create(&store).unwrap();
+        assert!(create("first", own_group).is_none());
+        assert_eq!(fs::metadata(&disk).unwrap().mode() & 0o2770, 0o2770);
+        fs::set_permissions(&disk, Permissions::from_mode(0o700)).unwrap();
+        assert!(create("second", own_group).is_none());
+        assert_eq!(create("third", own_group + 1).unwrap().reason, "AlreadyMountedVolume");
+        let metadata = fs::metadata(&disk).unwrap();
+        assert_eq!((metadata.gid(), metadata.mode() & 0o7777), (own_group, 0o700));
+    }
+}

@@ -499,3 +499,6 @@ pub(super) fn sync(path: &Path) -> Result<(), StoreError> {
 pub(super) fn sync_parents(path: &Path) -> Result<(), StoreError> {
     path.ancestors().skip(1).take(2).try_for_each(sync)
 }
+
+#[cfg(test)]
+mod tests;

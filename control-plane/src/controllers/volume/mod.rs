@@ -1,10 +1,16 @@
 //! The controllers of claims, volumes and storage classes. Binding itself is in [`crate::storage`].
 
+#[cfg(test)]
+mod binding_tests;
 mod claim;
 mod default_class;
 mod ephemeral;
 mod expand;
 mod reclaim;
+#[cfg(test)]
+mod reclaim_tests;
+#[cfg(test)]
+mod safety_tests;
 #[cfg(test)]
 mod tests;
 

@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
-use trellis_model::storage::{DIRECTORY_DELETED, provisioned_on, volume_name};
-use trellis_model::{Resource, Typed};
+use trellis_model::storage::{DIRECTORY_DELETED, SELECTED_NODE, claim_phase, provisioned_on, volume_name};
+use trellis_model::{Resource, Subresource, Typed};
 
+use crate::api::ops::ApiError;
 use crate::reconcile::{ObjectKey, Write};
 use crate::simulation::Sim;
 
-fn spec(class: Option<&str>, mode: &str) -> Value {
+pub(super) fn spec(class: Option<&str>, mode: &str) -> Value {
     json!({"storageClassName": class, "accessModes": [mode], "resources": {"requests": {"storage": "1Gi"}}})
 }
 
-fn claim(name: &str, spec: &Value) -> Value {
+pub(super) fn claim(name: &str, spec: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "default"}, "spec": spec})
 }
 
@@ -23,18 +24,18 @@ fn pod_with(name: &str, volume: &Value) -> Value {
         "spec": {"containers": [{"name": "a", "image": "i"}], "volumes": [volume]}})
 }
 
-fn pod(name: &str, claim: &str) -> Value {
+pub(super) fn pod(name: &str, claim: &str) -> Value {
     pod_with(name, &json!({"name": "v", "persistentVolumeClaim": {"claimName": claim}}))
 }
 
-fn local_volume(name: &str, class: &str, size: &str, node: &str) -> Value {
+pub(super) fn local_volume(name: &str, class: &str, size: &str, node: &str) -> Value {
     let on_node = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
     json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {
         "storageClassName": class, "accessModes": ["ReadWriteOnce"], "capacity": {"storage": size},
         "local": {"path": "/data"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}}}})
 }
 
-fn cluster() -> Sim {
+pub(super) fn cluster() -> Sim {
     let mut sim = Sim::with_nodes(3);
     for node in ["n0", "n1", "n2"] {
         sim.update::<k8s_openapi::api::core::v1::Node>("", node, |node| {
@@ -45,17 +46,92 @@ fn cluster() -> Sim {
     sim
 }
 
-fn node(sim: &Sim, pod: &str) -> Option<String> {
+pub(super) fn node(sim: &Sim, pod: &str) -> Option<String> {
     sim.find::<Pod>("default", pod).unwrap().spec.unwrap().node_name
 }
 
-fn why_pending(sim: &Sim, pod: &str) -> String {
+pub(super) fn why_pending(sim: &Sim, pod: &str) -> String {
     let conditions = sim.find::<Pod>("default", pod).unwrap().status.unwrap().conditions.unwrap();
     conditions.into_iter().find(|c| c.type_ == "PodScheduled").unwrap().message.unwrap()
 }
 
-fn volume_of(sim: &Sim, claim: &str) -> PersistentVolume {
+pub(super) fn volume_of(sim: &Sim, claim: &str) -> PersistentVolume {
     sim.find("", volume_name(&sim.find("default", claim).unwrap()).unwrap()).unwrap()
+}
+
+/// Gives the node the agent of release 9d31ef9.
+pub(super) fn downgrade(sim: &mut Sim, node: &str) {
+    sim.update::<k8s_openapi::api::core::v1::Node>("", node, |node| {
+        let features = node.status.as_mut().unwrap().declared_features.as_mut().unwrap();
+        features.retain(|name| !["VolumePaths", "SizeLimitedVolumes"].contains(&name.as_str()));
+    });
+}
+
+pub(super) fn claim_on(node: &str, name: &str, class: &str) -> Value {
+    let mut manifest = claim(name, &spec(Some(class), "ReadWriteOnce"));
+    manifest["metadata"]["annotations"][SELECTED_NODE] = node.into();
+    manifest
+}
+
+pub(super) fn named_claim(name: &str, volume: &str) -> Value {
+    let mut manifest = claim(name, &spec(Some("local-path"), "ReadWriteOnce"));
+    manifest["spec"]["volumeName"] = volume.into();
+    manifest
+}
+
+/// Creates a claim, and returns the name of its new volume on n0.
+pub(super) fn provisioned(sim: &mut Sim, claim: &str, class: &str) -> String {
+    sim.apply(claim_on("n0", claim, class));
+    sim.run();
+    bound_to(sim, claim).unwrap()
+}
+
+pub(super) fn delete_claim(sim: &mut Sim, name: &str) {
+    sim.run();
+    terminate::<PersistentVolumeClaim>(sim, "default", name);
+    sim.run();
+}
+
+pub(super) fn bound_to(sim: &Sim, claim: &str) -> Option<String> {
+    let claim: PersistentVolumeClaim = sim.find("default", claim).unwrap();
+    volume_name(&claim).filter(|_| claim_phase(&claim) == "Bound").map(str::to_owned)
+}
+
+pub(super) fn reference(sim: &Sim, claim: &str) -> Value {
+    let uid = sim.find::<PersistentVolumeClaim>("default", claim).unwrap().metadata.uid;
+    json!({"namespace": "default", "name": claim, "uid": uid})
+}
+
+pub(super) fn volume(sim: &Sim, name: &str) -> PersistentVolume {
+    sim.find("", name).unwrap()
+}
+
+pub(super) fn volume_key(name: &str) -> ObjectKey {
+    ObjectKey::new(Resource::PersistentVolume, "", name)
+}
+
+/// The manifest that an administrator saves, with its status.
+pub(super) fn saved(volume: &PersistentVolume) -> PersistentVolume {
+    let mut manifest = volume.clone();
+    manifest.metadata.finalizers = None;
+    manifest
+}
+
+/// A JSON merge patch.
+pub(super) fn merge(target: &mut Value, patch: &Value) {
+    match patch.as_object() {
+        Some(fields) => fields.iter().for_each(|(name, value)| merge(&mut target[name], value)),
+        None => *target = patch.clone(),
+    }
+}
+
+/// A user's patch of the spec.
+pub(super) fn patch_volume(sim: &mut Sim, name: &str, patch: &Value) -> Result<(), ApiError> {
+    sim.request::<PersistentVolume>(&volume_key(name), Subresource::Main, |volume| {
+        let mut spec = serde_json::to_value(&volume.spec).unwrap();
+        merge(&mut spec, patch);
+        volume.spec = serde_json::from_value(spec).unwrap();
+    })
 }
 
 fn terminate<T: Typed>(sim: &mut Sim, namespace: &str, name: &str) {

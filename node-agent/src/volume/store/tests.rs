@@ -1,0 +1,163 @@
+#![allow(clippy::unwrap_used)]
+
+use std::io::Write;
+
+use serde_json::json;
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+fn volume(name: &str, path: &Path, limit: Option<&str>) -> PersistentVolume {
+    let annotations = json!({storage::PROVISIONED_BY: storage::LOCAL_PROVISIONER, storage::SELECTED_NODE: "n1",
+        storage::ENFORCE_SIZE: limit.is_some().to_string()});
+    let spec = json!({"local": {"path": path}, "capacity": {"storage": limit.unwrap_or("1Gi")}});
+    serde_json::from_value(json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec})).unwrap()
+}
+
+struct Node {
+    store: Store,
+    dir: tempfile::TempDir,
+}
+
+impl Node {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        Self { store: Store::new(dir.path()), dir }
+    }
+
+    /// `None` where images cannot be mounted.
+    fn with_loop_devices(test: &str) -> Option<Self> {
+        let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists();
+        if !can_mount {
+            eprintln!("SKIPPED: {test}: needs root and loop devices");
+        }
+        can_mount.then(Self::new)
+    }
+
+    fn locate(&self, limit: Option<&str>) -> Location {
+        self.store.locate(&volume("v", &storage::provisioned_path("v"), limit)).unwrap()
+    }
+
+    fn start_pod(&self, location: &Location) -> PathBuf {
+        let link = self.dir.path().join("pods/uid/volumes/data");
+        create_parent(&link).unwrap();
+        symlink(location.path(), &link).unwrap();
+        link
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.store.unmount_all().unwrap();
+    }
+}
+
+/// Writes until the file system is full or the file has 64 MiB.
+fn fill(directory: &Path) -> usize {
+    let path = directory.join("fill");
+    let mut file = File::create(&path).unwrap();
+    let written = (0..64).take_while(|_| file.write_all(&[1; MIB]).is_ok()).count();
+    fs::remove_file(path).unwrap();
+    written
+}
+
+#[test]
+fn a_renamed_volume_has_the_directory_in_its_path_unless_an_old_agent_made_it_another() {
+    let node = Node::new();
+    let mut copy = volume("copy", &storage::provisioned_path("v"), None);
+    assert_eq!(node.store.locate(&copy).unwrap().path(), node.locate(None).path());
+    copy.status.get_or_insert_default().reason = Some(storage::DIRECTORY_CREATED.to_owned());
+    assert_eq!(node.store.locate(&copy).unwrap().path(), node.store.root.join("copy"));
+}
+
+#[test]
+fn no_path_reaches_beyond_one_provisioned_directory() {
+    let node = Node::new();
+    let root = &node.store.root;
+    let outside = node.dir.path().join("other/persistent-volumes/v");
+    let kept = [outside.clone(), root.join("v/sub"), root.join(".images"), root.clone(), root.join("../other")];
+    kept.iter().for_each(|path| fs::create_dir_all(path).unwrap());
+    for path in &kept {
+        let location = node.store.locate(&volume("v", path, None)).unwrap();
+        assert!(matches!(location.remove(), Err(StoreError::Unmanaged(_))), "{path:?}");
+        assert!(matches!(location.stage(), Err(StoreError::Unmanaged(_))), "{path:?}");
+    }
+    symlink(&outside, root.join("link")).unwrap();
+    node.store.at(&root.join("link")).remove().unwrap();
+    assert!(kept.iter().all(|path| path.is_dir()));
+}
+
+#[test]
+fn creating_a_volume_leaves_an_existing_directory_as_it_is() {
+    let node = Node::new();
+    let location = node.locate(None);
+    assert!(matches!(location.open(), Err(StoreError::Missing(_))));
+    location.create().unwrap();
+    let mode = || fs::metadata(location.path()).unwrap().permissions().mode() & 0o7777;
+    assert_eq!(mode(), 0o777);
+    fs::set_permissions(location.path(), Permissions::from_mode(0o700)).unwrap();
+    location.create().unwrap();
+    node.locate(Some("10Mi")).create().unwrap();
+    assert_eq!((mode(), location.image_file()), (0o700, None));
+}
+
+fn check_replacing_and_removing(node: &Node, limit: Option<&str>) {
+    let location = node.locate(limit);
+    location.create().unwrap();
+    fs::write(location.open().unwrap().join("old"), "").unwrap();
+    let staged = || {
+        let staging = location.stage().unwrap();
+        fs::write(staging.path().join("new"), "").unwrap();
+        staging
+    };
+    let content = || entries(&location.open().unwrap()).unwrap().pop().unwrap().file_name().unwrap().to_owned();
+    drop(staged());
+    let link = node.start_pod(&location);
+    assert!(matches!(staged().install(), Err(StoreError::InUse { .. })));
+    assert!(matches!(location.remove(), Err(StoreError::InUse { .. })));
+    assert_eq!(content(), "old");
+    fs::remove_file(link).unwrap();
+    staged().install().unwrap();
+    assert_eq!((content(), entries(&location.open().unwrap()).unwrap().len()), ("new".into(), 1));
+    location.remove().unwrap();
+    location.remove().unwrap();
+    let left = entries(&node.store.root).unwrap();
+    assert!(left.iter().all(|hidden| hidden.is_dir() && entries(hidden).unwrap().is_empty()), "{left:?}");
+    assert!(!location.exists());
+}
+
+#[test]
+fn a_directory_is_replaced_or_removed_whole_and_only_while_unused() {
+    check_replacing_and_removing(&Node::new(), None);
+}
+
+#[test]
+fn an_image_is_replaced_or_removed_whole_and_only_while_unused() {
+    let Some(node) = Node::with_loop_devices("replacing an image") else { return };
+    check_replacing_and_removing(&node, Some("1Ki"));
+}
+
+#[test]
+fn a_size_limited_volume_holds_its_size_and_grows() {
+    let Some(node) = Node::with_loop_devices("growing an image") else { return };
+    let location = node.locate(Some("10Mi"));
+    location.create().unwrap();
+    let data = location.open().unwrap();
+    assert!(entries(&data).unwrap().is_empty());
+    fs::write(data.join("note"), "kept").unwrap();
+    assert!((7..10).contains(&fill(&data)));
+
+    let link = node.start_pod(&location);
+    let larger = node.locate(Some("30M"));
+    if let Growth::NeedsRestart(_) = larger.grow().unwrap() {
+        assert!(fill(&data) < 10);
+    }
+    // As after a reboot.
+    node.store.unmount_all().unwrap();
+    assert!(!link.exists() && location.exists());
+    fs::remove_file(link).unwrap();
+    assert!(matches!(larger.grow().unwrap(), Growth::Done));
+    assert_eq!(fs::read_to_string(larger.open().unwrap().join("note")).unwrap(), "kept");
+    assert!((22..29).contains(&fill(&data)));
+}
