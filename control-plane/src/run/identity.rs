@@ -159,6 +159,16 @@ mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
 
+    /// See `fixtures/README.md`.
+    #[test]
+    fn released_identities_open() {
+        for level in [1, 2] {
+            let path = format!("{}/../fixtures/level-{level}/control-plane/{FILE}", env!("CARGO_MANIFEST_DIR"));
+            let identity = file::read(Path::new(&path), FEATURE_LEVEL).unwrap();
+            assert_eq!(identity, Some(Identity { version: level, id: 2, bootstrap: false }));
+        }
+    }
+
     #[test]
     fn an_id_counts_beside_its_log_alone() {
         let dir = tempfile::tempdir().unwrap();

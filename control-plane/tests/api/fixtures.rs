@@ -1,5 +1,7 @@
 //! Data written by the release at feature level 1 (see `fixtures/README.md`).
 
+mod level_2;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,9 +35,9 @@ fn fixture(path: &str) -> PathBuf {
 }
 
 /// Opening a log writes to it.
-fn copy_of(path: &str) -> TempDir {
+fn copy_of(source: &Path) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let copied = std::process::Command::new("cp").arg("-rT").arg(fixture(path)).arg(dir.path()).status().unwrap();
+    let copied = std::process::Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap();
     assert!(copied.success());
     dir
 }
@@ -102,7 +104,7 @@ fn assert_initial_state(consensus: &Consensus) {
 
 #[tokio::test]
 async fn a_released_log_replays() {
-    let dir = copy_of("raft-before-snapshot");
+    let dir = copy_of(&fixture("raft-before-snapshot"));
     let consensus = start(&dir).await;
     assert_initial_state(&consensus);
     assert!(object(consensus.store(), "", "ConfigMap", "deleted-later").is_some());
@@ -111,7 +113,7 @@ async fn a_released_log_replays() {
 
 #[tokio::test]
 async fn a_released_snapshot_and_the_log_after_it_open() {
-    let dir = copy_of("control-plane/raft");
+    let dir = copy_of(&fixture("control-plane/raft"));
     let consensus = start(&dir).await;
     assert_initial_state(&consensus);
     assert_eq!(consensus.stats().snapshot_index, Some(0x5d));
@@ -123,7 +125,12 @@ async fn a_released_snapshot_and_the_log_after_it_open() {
 /// During an upgrade, the released members read what this release writes.
 #[tokio::test]
 async fn commands_and_snapshots_are_written_byte_for_byte_as_released() {
-    let dir = copy_of("raft-before-snapshot/log");
+    let snapshot = fixture("control-plane/raft/snapshots/000000000000005d-0000000000000001.snap");
+    assert_encoded_as_released(&fixture("raft-before-snapshot/log"), &snapshot).await;
+}
+
+async fn assert_encoded_as_released(log: &Path, snapshot: &Path) {
+    let dir = copy_of(log);
     let mut log = LogStore::open(Arc::new(RealDisk), dir.path(), &Tuning::default()).unwrap();
     let mut commands = 0;
     for entry in log.try_get_log_entries(0..1_000).await.unwrap() {
@@ -134,7 +141,7 @@ async fn commands_and_snapshots_are_written_byte_for_byte_as_released() {
     }
     assert!(commands > 20, "{commands} commands");
 
-    let file = std::fs::read(fixture("control-plane/raft/snapshots/000000000000005d-0000000000000001.snap")).unwrap();
+    let file = std::fs::read(snapshot).unwrap();
     let released = &file[file.windows(8).position(|w| w == b"TRLSTORE").unwrap()..];
     let store = Store::default();
     store.replace(snapshot::read_from(&mut &*released, HistoryLimits::default()).unwrap());
