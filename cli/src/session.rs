@@ -181,6 +181,18 @@ impl Session {
         }
     }
 
+    /// A session without a context, such as with a member's certificate.
+    pub fn with_connection(conn: Connection) -> Session {
+        Session {
+            conn: Ok(conn),
+            namespace: "default".to_owned(),
+            namespace_given: false,
+            consistency: api::Consistency::Linearizable,
+            kinds: Arc::default(),
+            expiring: Arc::default(),
+        }
+    }
+
     /// A session whose calls all fail.
     #[cfg(test)]
     pub fn without_context() -> Session {

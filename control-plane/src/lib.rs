@@ -5,6 +5,7 @@
 pub mod admission;
 pub mod api;
 pub mod auth;
+mod backup;
 pub mod config;
 pub mod controllers;
 pub mod crd;

@@ -29,3 +29,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: n4}
             exp_annotations: {summary: Node n4 is not Ready.}
+
+  - name: a backup is too old only while backups are scheduled
+    interval: 5m
+    input_series:
+      - {series: 'trellis_backup_last_success_timestamp_seconds{instance="a"}', values: 60+0x340}
+      - {series: 'trellis_backup_scheduled{instance="a"}', values: 1+0x329 0+0x10}
+    alert_rule_test:
+      - {eval_time: 25h, alertname: TrellisBackupTooOld, exp_alerts: []}
+      - eval_time: 27h
+        alertname: TrellisBackupTooOld
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: No scheduled backup has succeeded for 26 hours.}
+      - {eval_time: 28h, alertname: TrellisBackupTooOld, exp_alerts: []}

@@ -51,6 +51,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 1% of writes take over 500 ms; check the members' disks and network."
+      - alert: TrellisBackupFailed
+        expr: max(trellis_backup_failed) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last scheduled backup failed; trellis cluster backup-status says why."
+      # For a daily schedule.
+      - alert: TrellisBackupTooOld
+        expr: time() - max(trellis_backup_last_success_timestamp_seconds > 0) > 26 * 3600 and max(trellis_backup_scheduled) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "No scheduled backup has succeeded for 26 hours."
 
   - name: trellis-nodes
     rules:

@@ -3,7 +3,7 @@
 use trellis_proto::monitoring::Metrics;
 use trellis_proto::patience::stretched;
 
-use super::{cluster, counters};
+use super::{backups, cluster, counters};
 use crate::raft::Consensus;
 
 /// Ten heartbeats.
@@ -32,6 +32,7 @@ pub async fn collect(consensus: &Consensus, metrics: &mut Metrics) {
     metrics.gauge("trellis_store_history_bytes", "The size of the old versions kept for watches", store.history_bytes);
     metrics.gauge("trellis_feature_level", "The cluster's feature level", consensus.store().feature_level());
     counters::collect(metrics);
+    backups::collect(consensus.store(), metrics);
     if !leads {
         return;
     }

@@ -1,5 +1,6 @@
 //! A member's health checks and metrics.
 
+mod backups;
 mod cluster;
 pub mod counters;
 mod member;

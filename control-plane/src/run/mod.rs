@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use ipnetwork::IpNetwork;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,7 @@ use trellis_proto::tls::{ClientTls, TlsError};
 use crate::api::cluster::{ClusterConfig, seed};
 use crate::api::grpc::{agents::Agents, metrics};
 use crate::api::ops::{Ops, Sealer};
+use crate::backup::{self, scheduled::Scheduler};
 use crate::config::{ConfigError, Settings};
 use crate::controllers::api_service::ApiServerSource;
 use crate::controllers::root_ca::RootCaSource;
@@ -213,6 +215,7 @@ fn beside(
     tasks.spawn(controlling);
     tasks.spawn(subscriber::run(settings.run_dir.clone(), gossip.clone(), stop.clone()));
     tasks.spawn(presence::run(consensus.clone(), gossip, stop.clone()));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(backup_scheduler(settings, consensus, ops).run()).map(drop));
     let (s, c, o) = (settings.clone(), consensus.clone(), ops.clone());
     let all = stop.clone();
     tasks.spawn(async move {
@@ -226,6 +229,16 @@ fn beside(
         }
     });
     Ok(pulse)
+}
+
+fn backup_scheduler(settings: &Settings, consensus: &Consensus, ops: &Ops) -> Scheduler {
+    let (credentials, gossip_key) = (settings.credentials.clone(), settings.gossip_key.clone());
+    Scheduler {
+        source: backup::Source { ops: ops.clone(), credentials, gossip_key },
+        consensus: consensus.clone(),
+        member: settings.node.node_name.clone(),
+        data_dir: settings.data_dir.clone(),
+    }
 }
 
 /// Waits for the cluster's own facts: seconds on the first leader, moments on a member that joins.

@@ -17,14 +17,15 @@ use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::CertificateAuthority;
 use trellis_proto::recovery::{
-    ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, Request, SNAPSHOT_FILE, Source, VERSION,
+    ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, SNAPSHOT_FILE, Source, VERSION,
 };
 
 use super::startup::LOCKED_OUT_FILE;
 use super::{RunError, identity};
 use crate::api::cluster::make_sole_member;
 use crate::api::names;
-use crate::api::ops::now_millis;
+use crate::api::ops::{Sealer, now_millis};
+use crate::backup::restored;
 use crate::config::Settings;
 use crate::raft::disk::RealDisk;
 use crate::raft::{Member, offline};
@@ -55,13 +56,13 @@ pub(super) async fn run_if_requested(settings: &mut Settings) -> Result<bool, Ru
         if request.exists() {
             missing_is_fine(fs::rename(&request, &accepted)).map_err(FileError::io(&request))?;
         }
-        let request = match file::read::<Request>(&accepted, VERSION) {
+        let request = match file::read::<RequestFile>(&accepted, VERSION) {
             Ok(Some(request)) => request,
             Ok(None) => return Ok(false),
             Err(error) => return refuse(settings, String::new(), error.to_string()),
         };
         if let Err(error) = build(settings, &request).await {
-            return refuse(settings, request.id, format!("{error:#}"));
+            return refuse(settings, request.request.id, format!("{error:#}"));
         }
     }
     install(settings, &built)?;
@@ -76,7 +77,8 @@ fn refuse(settings: &Settings, id: String, why: String) -> Result<bool, RunError
     Ok(false)
 }
 
-async fn build(settings: &Settings, request: &Request) -> anyhow::Result<()> {
+async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
+    let request = &file.request;
     let (data, tuning) = (&settings.data_dir, &settings.tuning);
     let (old, term) = match request.source {
         Source::LocalData => {
@@ -85,6 +87,9 @@ async fn build(settings: &Settings, request: &Request) -> anyhow::Result<()> {
         }
         Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0),
     };
+    if request.source == Source::Backup {
+        restored::prepare(&old, &Sealer::new(settings.kek.clone()), &file.pending_volumes)?;
+    }
     let store = old.renumbered(now_millis() * 1_000);
     drop(old);
     let me = settings.me()?.clone();

@@ -19,6 +19,7 @@ use tonic::transport::server::Connected as _;
 use tonic::{Request, Status};
 use tower::ServiceExt as _;
 use trellis_proto::api::access_server::AccessServer;
+use trellis_proto::api::backups_server::BackupsServer;
 use trellis_proto::api::cluster_server::ClusterServer;
 use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
@@ -293,6 +294,7 @@ fn api_routes(
     tasks.spawn(tell_health(health, consensus.clone(), stop.clone()));
     let resources = ResourcesService::new(ops.clone(), limits.clone(), consensus.leadership(), stop.clone());
     let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
+    let backups = BackupsServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let recovery = RecoveryServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
@@ -310,6 +312,7 @@ fn api_routes(
         .add_service(InterceptedService::new(access, require_identity))
         .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(evictions, require_identity))
+        .add_service(InterceptedService::new(backups, require_identity))
         .add_service(InterceptedService::new(recovery, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(cluster_settings, require_identity))

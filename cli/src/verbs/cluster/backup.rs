@@ -1,20 +1,21 @@
-//! `cluster backup`: streams the store and the cluster's keys from a member into an encrypted file.
+//! `cluster backup`: streams the store, the cluster's keys and the volumes from a member into an encrypted file.
 
-use std::fs::{self, File, OpenOptions};
-use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use tonic::{Code, Status};
-use trellis_proto::api::{BackupRequest, recovery_client::RecoveryClient};
-use trellis_proto::recovery::Manifest;
+use trellis_proto::api::backup_part::Part;
+use trellis_proto::api::backups_client::BackupsClient;
+use trellis_proto::api::recovery_client::RecoveryClient;
+use trellis_proto::api::{BackupHead, BackupRequest, CreateBackupRequest};
+use trellis_proto::backup::{Contents, Cost, Partial, Writer};
 
-use super::archive::{Cost, Writer};
-use super::prompt;
+use super::{left_out, prompt};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::output;
 use crate::session::Session;
+use crate::verbs::volume::progress::Progress;
 
 /// Arguments of `cluster backup`.
 #[derive(clap::Args, Debug)]
@@ -28,37 +29,12 @@ pub struct Args {
     /// Back up one member's local state, which works without quorum but may lack recent writes
     #[arg(long)]
     stale: bool,
-}
-
-/// A file that is deleted unless it gets its final name.
-pub struct Partial {
-    pub file: File,
-    path: PathBuf,
-    target: PathBuf,
-}
-
-impl Partial {
-    /// Creates a private file next to `target`.
-    pub fn create(target: &Path) -> io::Result<Self> {
-        let mut path = target.as_os_str().to_owned();
-        path.push(format!(".{}.partial", std::process::id()));
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok(Self { file, path: path.into(), target: target.to_owned() })
-    }
-
-    pub fn persist(self) -> io::Result<()> {
-        self.file.sync_all()?;
-        fs::rename(&self.path, &self.target)?;
-        let parent = self.target.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
-    }
-}
-
-impl Drop for Partial {
-    fn drop(&mut self) {
-        // After `persist` there is nothing to remove.
-        drop(fs::remove_file(&self.path));
-    }
+    /// Include the data of provisioned volumes; a volume's Pods are frozen while it is read
+    #[arg(long, conflicts_with = "stale")]
+    volumes: bool,
+    /// Leave out, with a warning, volumes whose node is down or whose data is missing
+    #[arg(long, requires = "volumes")]
+    skip_unavailable: bool,
 }
 
 /// Turns an error into one that names the file.
@@ -85,34 +61,86 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     session.conn()?;
     let passphrase = prompt::new_passphrase()?;
     let partial = Partial::create(&args.file).map_err(about(&args.file))?;
-    let manifest = tokio::select! {
-        written = download(&session, args, &passphrase, &partial.file) => written?,
+    let Contents { manifest, volumes, .. } = tokio::select! {
+        written = download(&session, args, &passphrase, partial.file()) => written?,
         _ = tokio::signal::ctrl_c() => return Err(CliError::Local("interrupted; nothing was written".into())),
     };
-    partial.persist().map_err(about(&args.file))?;
+    partial.persist(&args.file).map_err(about(&args.file))?;
+    let included = volumes.iter().flatten().filter(|volume| volume.is_included()).count();
+    let and_volumes = if args.volumes { format!(" and {}", left_out::count(included)) } else { String::new() };
     output::print(&format!(
-        "backed up {} objects of cluster {:?} at revision {} to {}\n",
+        "backed up {} objects{and_volumes} of cluster {:?} at revision {} to {}\n",
         manifest.objects,
         manifest.cluster_name,
         manifest.revision,
         args.file.display()
-    ))
+    ))?;
+    match volumes {
+        Some(volumes) => left_out::warn(&volumes),
+        None if args.stale => left_out::warn_unlisted(),
+        None => left_out::warn_from_cluster(&session).await,
+    }
+    Ok(())
 }
 
-async fn download(session: &Session, args: &Args, passphrase: &[u8], file: &File) -> Result<Manifest, CliError> {
+async fn download(session: &Session, args: &Args, passphrase: &[u8], file: &File) -> Result<Contents, CliError> {
+    let writer = output::at_the_readers_pace(|| Writer::new(file, passphrase, Cost::DEFAULT, args.volumes));
+    let mut writer = writer.map_err(about(&args.file))?;
+    let request =
+        CreateBackupRequest { stale: args.stale, volumes: args.volumes, skip_unavailable: args.skip_unavailable };
+    let conn = session.conn()?.for_bulk();
+    let call = conn.call(|chan| async move { BackupsClient::new(chan).create(request).await }).await;
+    let mut parts = match call {
+        Err(status) if status.code() == Code::Unimplemented && !args.volumes => {
+            return download_from_older_member(session, args, writer).await;
+        }
+        other => other.map_err(explain)?.into_inner(),
+    };
+    let mut progress = None;
+    let received = async {
+        while let Some(message) = parts.message().await.map_err(|status| explain_stream_error(status, args))? {
+            let part =
+                message.part.ok_or_else(|| CliError::local("the member is newer than this trellis; upgrade it"))?;
+            match (&part, &progress) {
+                (Part::Head(head), _) if args.volumes => {
+                    progress = Some(Progress::new("backing up", head.expected_bytes));
+                }
+                (Part::Snapshot(data) | Part::VolumeData(data), Some(progress)) => progress.advance(data.len() as u64),
+                _ => {}
+            }
+            output::at_the_readers_pace(|| writer.append(part)).map_err(about(&args.file))?;
+        }
+        Ok::<(), CliError>(())
+    };
+    let received = received.await;
+    if let Some(progress) = progress {
+        progress.clear();
+    }
+    received?;
+    writer.finish().map_err(about(&args.file))
+}
+
+fn explain_stream_error(status: Status, args: &Args) -> CliError {
+    if status.code() != Code::FailedPrecondition || !args.volumes {
+        return status.into();
+    }
+    let why = output::escaped(status.message());
+    CliError::Local(format!("{why}\nNothing was written. To back up everything else, pass --skip-unavailable."))
+}
+
+async fn download_from_older_member(
+    session: &Session,
+    args: &Args,
+    mut writer: Writer<&File>,
+) -> Result<Contents, CliError> {
     let request = BackupRequest { stale: args.stale };
     let conn = session.conn()?.for_bulk();
     let call = conn.call(|chan| async move { RecoveryClient::new(chan).backup(request).await }).await;
     let mut chunks = call.map_err(explain)?.into_inner();
-    let json = chunks.message().await?.unwrap_or_default().manifest;
-    let manifest =
-        serde_json::from_slice(&json).map_err(|e| Status::internal(format!("the backup's manifest: {e}")))?;
-    // Deriving the key takes long enough for the connection's keepalive to fail.
-    let writer = output::at_the_readers_pace(|| Writer::new(file, passphrase, Cost::DEFAULT, &json));
-    let mut writer = writer.map_err(about(&args.file))?;
+    let manifest = chunks.message().await?.unwrap_or_default().manifest;
+    writer.append(Part::Head(BackupHead { manifest, expected_bytes: 0 })).map_err(about(&args.file))?;
     while let Some(chunk) = chunks.message().await? {
-        output::at_the_readers_pace(|| writer.write(&chunk.data)).map_err(about(&args.file))?;
+        output::at_the_readers_pace(|| writer.append(Part::Snapshot(chunk.data))).map_err(about(&args.file))?;
     }
-    writer.finish().map_err(about(&args.file))?;
-    Ok(manifest)
+    writer.end_after_snapshot().and_then(|()| writer.finish()).map_err(about(&args.file))
 }

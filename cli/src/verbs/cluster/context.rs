@@ -75,12 +75,17 @@ fn endpoints(config: &NodeConfig) -> Vec<String> {
     socket.chain(config.api_endpoints()).collect()
 }
 
+/// A connection to the API with this member's certificate.
+pub fn connect(config: &NodeConfig, credentials: &Arc<Credentials>) -> Result<Connection, CliError> {
+    let tls = ClientTls::to_member(credentials).map_err(CliError::local)?;
+    Ok(Connection::new(endpoints(config), tls))
+}
+
 /// Has a new certificate signed, and makes a context of it.
 pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     let (config, credentials) = member(&args.config_dir)?;
-    let tls = ClientTls::to_member(&credentials).map_err(CliError::local)?;
     let asked = pki::request(&Identity::admin()).map_err(CliError::local)?;
-    let reply = Connection::new(endpoints(&config), tls)
+    let reply = connect(&config, &credentials)?
         .call(|c| {
             let csr = asked.pem.clone();
             async move { ClusterClient::new(c).renew_certificate(RenewCertificateRequest { csr }).await }

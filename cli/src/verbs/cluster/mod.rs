@@ -1,18 +1,20 @@
 //! `cluster`: making, joining and changing the cluster itself.
 
 mod admin;
-mod archive;
 mod backup;
+mod backup_status;
 mod check;
 mod context;
 mod init;
 mod join;
+mod left_out;
 mod members;
 pub mod prompt;
 mod rebuild;
 mod recover;
 mod replace;
 mod restore;
+mod restore_volumes;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -39,8 +41,11 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster remove n3            # then stop its control plane and delete its data
   trellis cluster add n3               # a machine that was unreachable when it joined
   trellis cluster transfer-leader n2
-  trellis cluster backup home.backup
+  trellis cluster backup home.backup --volumes
   sudo trellis cluster restore home.backup
+  trellis cluster restore home.backup --volumes-only    # once the other nodes have joined
+  trellis cluster settings set backup-schedule=@daily
+  trellis cluster backup-status
   sudo trellis cluster recover         # on a surviving member, after the majority is lost for good
   trellis cluster replace n3           # lets another machine join under that name
   trellis cluster admin list
@@ -89,8 +94,10 @@ enum Action {
     Settings(settings::Args),
     /// Recreate a lost or expired administrator context (as root on a member)
     Context(context::Args),
-    /// Write an encrypted backup of all objects and the cluster's keys
+    /// Write an encrypted backup of all objects, the cluster's keys, and optionally the volumes
     Backup(backup::Args),
+    /// Show the schedule and the last results of scheduled backups
+    BackupStatus(backup_status::Args),
     /// Restore a backup, on a new machine or on a member (as root)
     Restore(restore::Args),
     /// Make this member a cluster of its own after the majority is lost (as root on a member)
@@ -161,6 +168,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Action::Settings(a) => settings::run(global, a).await,
         Action::Context(a) => context::run(global, &a).await,
         Action::Backup(a) => backup::run(global, &a).await,
+        Action::BackupStatus(a) => backup_status::run(global, &a).await,
         Action::Restore(a) => restore::run(global, &a).await,
         Action::Recover(a) => recover::run(&a).await,
         Action::Replace { node } => replace::run(global, &node).await,

@@ -5,13 +5,12 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _, stdin};
 use std::os::unix::ffi::OsStringExt as _;
 
 use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex};
+use trellis_proto::backup::PASSPHRASE_BYTES;
 use zeroize::Zeroizing;
 
 use crate::error::CliError;
 
 const VARIABLE: &str = "TRELLIS_BACKUP_PASSPHRASE";
-const MIN_BYTES: usize = 8;
-const MAX_BYTES: usize = 1024;
 
 pub type Passphrase = Zeroizing<Vec<u8>>;
 
@@ -25,8 +24,9 @@ pub fn new_passphrase() -> Result<Passphrase, CliError> {
     let given = from_environment();
     let typed = given.is_none();
     let passphrase = given.map_or_else(|| hidden("New passphrase for the backup: "), Ok)?;
-    if !(MIN_BYTES..=MAX_BYTES).contains(&passphrase.len()) {
-        return Err(CliError::Usage(format!("the passphrase must have {MIN_BYTES} to {MAX_BYTES} bytes")));
+    if !PASSPHRASE_BYTES.contains(&passphrase.len()) {
+        let (min, max) = PASSPHRASE_BYTES.into_inner();
+        return Err(CliError::Usage(format!("the passphrase must have {min} to {max} bytes")));
     }
     if typed && hidden("Repeat the passphrase: ")? != passphrase {
         return Err(CliError::Local("the passphrases differ; nothing was written".into()));

@@ -15,7 +15,7 @@ use trellis_proto::node_config::NodeConfig;
 use trellis_proto::patience::stretched;
 use trellis_proto::pki;
 use trellis_proto::recovery::{
-    ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, Request, SNAPSHOT_FILE, Source, VERSION,
+    ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, Request, RequestFile, SNAPSHOT_FILE, Source, VERSION,
 };
 use trellis_proto::tls::{ClientTls, Credentials};
 use zeroize::Zeroizing;
@@ -55,8 +55,13 @@ pub fn key_hash(key_pem: &str) -> Result<String, CliError> {
     pki::request_with(&Identity::admin(), key_pem).and_then(|csr| pki::request_key(&csr)).map_err(CliError::local)
 }
 
-/// Leaves a request for the control plane, and returns its ID.
-pub fn submit(config_dir: &Path, source: Source, administrator_key: Option<String>) -> Result<String, CliError> {
+/// Leaves a request for the control plane, and returns its ID. `pending_volumes` get their data afterwards.
+pub fn submit(
+    config_dir: &Path,
+    source: Source,
+    administrator_key: Option<String>,
+    pending_volumes: Vec<String>,
+) -> Result<String, CliError> {
     let mut machine_keys = Vec::new();
     for path in ["pki/agent.key", "pki/netd.key"].map(|name| config_dir.join(name)) {
         if path.exists() {
@@ -64,8 +69,9 @@ pub fn submit(config_dir: &Path, source: Source, administrator_key: Option<Strin
         }
     }
     let request = Request { version: VERSION, id: request_id(), source, machine_keys, administrator_key };
-    file::write_public(&config_dir.join(REQUEST_FILE), &request).map_err(CliError::local)?;
-    Ok(request.id)
+    let contents = RequestFile::new(request, pending_volumes);
+    file::write_public(&config_dir.join(REQUEST_FILE), &contents).map_err(CliError::local)?;
+    Ok(contents.request.id)
 }
 
 /// Takes a request back. Returns `false` if the control plane has accepted it already.

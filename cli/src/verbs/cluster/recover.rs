@@ -42,7 +42,7 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     );
     prompt::confirm(args.yes, &consequences)?;
     services::start(dir)?;
-    let id = rebuild::submit(dir, Source::LocalData, None)?;
+    let id = rebuild::submit(dir, Source::LocalData, None, Vec::new())?;
     let rebuilt = rebuild::wait_for_report(dir, &id).await?;
     rebuild::finish(&config, &credentials, &rebuilt, "recovered").await
 }

@@ -1,7 +1,8 @@
 //! `cluster restore`: makes this machine the only member of the cluster in a backup.
 //!
 //! A new machine is set up as by `cluster init`, with the backup's CA and keys. A member of the same cluster keeps its
-//! configuration. In both cases the whole backup is verified before anything is written.
+//! configuration. In both cases the whole backup is verified before anything is written. The volumes follow once the
+//! restored cluster serves; see [`super::restore_volumes`].
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, fchown};
@@ -10,19 +11,21 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
+use trellis_proto::backup::{Contents, Intact, Partial, Reader, Volume};
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::{Manifest, SNAPSHOT_FILE, Source};
 
-use super::archive::{Intact, Reader};
-use super::backup::{Partial, about};
+use super::backup::about;
 use super::context::{self, Place};
-use super::{Machine, api_address, peer_address, ports_free, prompt, rebuild, roles, start, write};
+use super::restore_volumes::{self, Archives, Consent};
+use super::{Machine, api_address, left_out, peer_address, ports_free, prompt, rebuild, roles, start, write};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::machine::owners;
 use crate::output;
+use crate::session::Session;
 
 /// Arguments of `cluster restore`.
 #[derive(clap::Args, Debug)]
@@ -36,9 +39,14 @@ pub struct Args {
     /// Print the description of the backup as JSON
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
-    /// Do not ask for confirmation before replacing a member's data
+    /// Do not ask for confirmation before replacing the data of a member or of volumes
     #[arg(short, long)]
     yes: bool,
+    /// Restore no volumes, and leave the data on the nodes as it is
+    #[arg(long, conflicts_with_all = ["volumes_only", "map_node"])]
+    objects_only: bool,
+    #[command(flatten)]
+    volumes: restore_volumes::Args,
     #[command(flatten)]
     machine: Machine,
     /// Do not run Pods on this machine
@@ -51,6 +59,8 @@ pub struct Args {
 /// A verified backup.
 struct Backup {
     manifest: Manifest,
+    /// `None` if the release that wrote the file did not list them.
+    volumes: Option<Vec<Volume>>,
     ca: CertificateAuthority,
     reader: Reader<File>,
 }
@@ -61,7 +71,7 @@ impl Backup {
             return Err(about(path)("not a regular file"));
         }
         let intact = Intact::check(File::open(path).map_err(about(path))?).map_err(about(path))?;
-        let (manifest, reader) = intact.unlock(&passphrase()?).map_err(about(path))?;
+        let (Contents { manifest, volumes, .. }, reader) = intact.unlock(&passphrase()?).map_err(about(path))?;
         let own = env!("CARGO_PKG_VERSION");
         if minor_release(&manifest.release) > minor_release(own) {
             let why = format!("written by release {:?}, and this is {own}; install a newer release", manifest.release);
@@ -71,7 +81,25 @@ impl Backup {
             Key::from_hex(&manifest.gossip_key)?;
             CertificateAuthority::open(&manifest.ca_certificate, &pki::from_base64(&manifest.ca_key_sealed)?, &kek)
         });
-        Ok(Self { ca: ca.map_err(about(path))?, manifest, reader })
+        Ok(Self { ca: ca.map_err(about(path))?, manifest, volumes, reader })
+    }
+
+    /// The volumes whose data the backup has.
+    fn included(&self) -> Vec<&Volume> {
+        self.volumes.iter().flatten().filter(|volume| volume.is_included()).collect()
+    }
+
+    /// The volumes whose data a restore of the whole cluster writes.
+    fn to_restore(&self, args: &Args) -> Vec<&Volume> {
+        if args.objects_only { Vec::new() } else { self.included() }
+    }
+
+    fn pending(&self, args: &Args) -> Vec<String> {
+        self.to_restore(args).into_iter().map(|volume| volume.id.name.clone()).collect()
+    }
+
+    fn archives<'a>(&'a self, args: &'a Args) -> Archives<'a> {
+        Archives { path: &args.file, reader: &self.reader, volumes: self.included(), taken: self.taken() }
     }
 
     fn taken(&self) -> Timestamp {
@@ -83,11 +111,17 @@ impl Backup {
         let Manifest { cluster_name, release, revision, objects, pod_cidrs, service_cidr, .. } = &self.manifest;
         let taken = self.taken().to_string();
         if as_json {
+            let volumes = self.volumes.as_ref().map(|all| all.iter().map(left_out::to_json).collect::<Vec<_>>());
             return output::json_text(&json!({"clusterName": cluster_name, "taken": taken, "release": release,
-                "revision": revision, "objects": objects, "podCIDRs": pod_cidrs, "serviceCIDR": service_cidr}));
+                "revision": revision, "objects": objects, "podCIDRs": pod_cidrs, "serviceCIDR": service_cidr,
+                "volumes": volumes}));
         }
+        let volumes = match self.included().len() {
+            0 => String::new(),
+            included => format!(", {}", left_out::count(included)),
+        };
         format!(
-            "the backup is intact: cluster {cluster_name:?}, {objects} objects, revision {revision}, taken {taken}\n"
+            "the backup is intact: cluster {cluster_name:?}, {objects} objects{volumes}, revision {revision}, taken {taken}\n"
         )
     }
 
@@ -96,8 +130,8 @@ impl Backup {
         let (path, kek) = (config_dir.join(SNAPSHOT_FILE), config_dir.join("keys/kek"));
         let owner = fs::metadata(&kek).map_err(about(&kek))?;
         let partial = Partial::create(&path).map_err(about(&path))?;
-        self.reader.copy_snapshot(&mut &partial.file).map_err(about(&path))?;
-        fchown(&partial.file, Some(owner.uid()), None).and_then(|()| partial.persist()).map_err(about(&path))
+        self.reader.copy_snapshot(&mut partial.file()).map_err(about(&path))?;
+        fchown(partial.file(), Some(owner.uid()), None).and_then(|()| partial.persist(&path)).map_err(about(&path))
     }
 }
 
@@ -113,24 +147,54 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
 
 async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(), CliError> {
     output::print(&backup.describe(args.output.is_some()))?;
+    args.volumes.check(&backup.included())?;
+    match &backup.volumes {
+        Some(volumes) => left_out::warn(volumes),
+        None => left_out::warn_unlisted(),
+    }
     if args.dry_run {
         return Ok(());
     }
+    if args.volumes.volumes_only {
+        let consent = if args.yes { Consent::Given } else { Consent::Ask };
+        let remaining =
+            restore_volumes::run(&Session::open(global), &backup.archives(args), &args.volumes, consent).await?;
+        return remaining.map_or(Ok(()), |remaining| Err(CliError::Local(remaining)));
+    }
     let dir = &args.machine.config_dir;
-    let (id, wait) = if args.machine.existing()?.is_some() {
+    let is_member = args.machine.existing()?.is_some();
+    let (id, wait) = if is_member {
         prepare_member(args, &mut backup)?;
         start(&args.machine)?;
-        (rebuild::submit(dir, Source::Backup, None)?, !args.machine.no_start)
+        (rebuild::submit(dir, Source::Backup, None, backup.pending(args))?, !args.machine.no_start)
     } else {
         (prepare_new_machine(global, args, &mut backup)?, start(&args.machine)?)
     };
     if !wait {
         eprintln!("The cluster is restored when trellis-control-plane next runs here. Start this machine's daemons.");
+        if !backup.to_restore(args).is_empty() {
+            let command = restore_volumes::command(&args.file);
+            eprintln!("Then run `{command}`. Until then, no Pod starts on the backup's volumes.");
+        }
         return Ok(());
     }
     let (config, credentials) = context::member(dir)?;
     let rebuilt = rebuild::wait_for_report(dir, &id).await?;
-    rebuild::finish(&config, &credentials, &rebuilt, "restored").await
+    rebuild::finish(&config, &credentials, &rebuilt, "restored").await?;
+
+    let session = Session::with_connection(context::connect(&config, &credentials)?);
+    if backup.volumes.is_none() {
+        left_out::warn_from_cluster(&session).await;
+    }
+    if backup.to_restore(args).is_empty() {
+        return Ok(());
+    }
+    // On a new machine nobody was asked, and the backup's nodes may still be running with newer data.
+    let consent = if is_member || args.yes { Consent::Given } else { Consent::Ask };
+    if let Some(remaining) = restore_volumes::run(&session, &backup.archives(args), &args.volumes, consent).await? {
+        eprintln!("Warning: {remaining}");
+    }
+    Ok(())
 }
 
 fn prepare_member(args: &Args, backup: &mut Backup) -> Result<(), CliError> {
@@ -151,13 +215,20 @@ fn prepare_member(args: &Args, backup: &mut Backup) -> Result<(), CliError> {
         )));
     }
     rebuild::check_idle(&m.config_dir)?;
-    let consequences = format!(
+    let mut consequences = format!(
         "Cluster {:?} will be put back to {}: later changes are lost, and Pods created since are stopped. {:?} becomes \
          its only member, and the other members are locked out.",
         config.cluster_name,
         backup.taken(),
         config.node_name
     );
+    let replaced = backup.to_restore(args);
+    if !replaced.is_empty() {
+        consequences += &format!(
+            " The current data of these volumes is replaced by the backup's, unless you pass --objects-only:\n{}",
+            left_out::bullets(replaced.into_iter().map(|volume| left_out::label(&volume.id)))
+        );
+    }
     prompt::confirm(args.yes, &consequences)?;
     backup.unpack(&m.config_dir)
 }
@@ -197,7 +268,7 @@ fn prepare_new_machine(global: &Global, args: &Args, backup: &mut Backup) -> Res
     let admin_key = rebuild::key_hash(&admin.key_pem)?;
     backup.unpack(dir)?;
     let (name, path) = args.place.keep(global, &config, &backup.manifest.ca_certificate, admin)?;
-    let id = rebuild::submit(dir, Source::Backup, Some(admin_key))?;
+    let id = rebuild::submit(dir, Source::Backup, Some(admin_key), backup.pending(args))?;
     config.store(dir).map_err(CliError::local)?;
     owners::settle(dir)?;
     eprintln!("Context {name:?} was written to {} and is now current.", path.display());
@@ -208,10 +279,55 @@ fn prepare_new_machine(global: &Global, args: &Args, backup: &mut Backup) -> Res
 mod tests {
     #![allow(clippy::unwrap_used)]
     use clap::Parser;
-    use trellis_proto::recovery::{REQUEST_FILE, Request};
+    use trellis_proto::api::backup_part::Part;
+    use trellis_proto::api::backup_volume_end::State;
+    use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd};
+    use trellis_proto::backup::{Cost, Writer};
+    use trellis_proto::recovery::{self, REQUEST_FILE, Request, RequestFile};
 
-    use super::super::archive::tests::{PASSPHRASE, backup, manifest};
     use super::*;
+
+    const PASSPHRASE: &[u8] = b"fixture passphrase";
+
+    /// The manifest of a new cluster.
+    fn manifest() -> Manifest {
+        let (ca, kek) = (CertificateAuthority::create("home").unwrap(), Key::generate());
+        Manifest {
+            version: recovery::VERSION,
+            release: env!("CARGO_PKG_VERSION").into(),
+            cluster_name: "home".into(),
+            unix_seconds: 1_800_000_000,
+            revision: 7,
+            objects: 3,
+            pod_cidrs: vec!["10.244.0.0/16".into()],
+            service_cidr: "10.96.0.0/16".into(),
+            certificate_lifetime_seconds: 86_400,
+            ca_certificate: ca.certificate_pem().into(),
+            ca_key_sealed: pki::base64(&ca.seal_key(&kek)),
+            key_encryption_key: kek.to_hex().to_string(),
+            gossip_key: Key::generate().to_hex().to_string(),
+        }
+    }
+
+    /// With the data of the volume `included` on node n2, and without that of `unavailable`.
+    fn backup(manifest: &Manifest, snapshot: &'static [u8]) -> Vec<u8> {
+        let head = BackupHead { manifest: serde_json::to_vec(manifest).unwrap().into(), expected_bytes: 0 };
+        let mut parts = vec![Part::Head(head), Part::Snapshot(snapshot.into())];
+        for (name, state) in [("included", State::Included), ("unavailable", State::Unavailable)] {
+            parts.push(Part::Volume(BackupVolume {
+                name: name.into(),
+                claim: format!("shop/{name}"),
+                node: "n2".into(),
+            }));
+            parts.push(Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: String::new() }));
+        }
+        parts.push(Part::End(BackupEnd {}));
+        let mut file = Vec::new();
+        let mut writer = Writer::new(&mut file, PASSPHRASE, Cost::MIN, true).unwrap();
+        parts.into_iter().for_each(|part| writer.append(part).unwrap());
+        writer.finish().unwrap();
+        file
+    }
 
     #[derive(Parser)]
     struct Line {
@@ -233,8 +349,8 @@ mod tests {
     async fn nothing_is_written_unless_the_backup_fits_this_machine() {
         let (dir, ours) = (tempfile::tempdir().unwrap(), manifest());
         let (dir, etc) = (dir.path(), dir.path().join("etc"));
-        let good = backup(&ours, &[b"first"]);
-        let newer = backup(&Manifest { release: "99.0.0".into(), ..ours.clone() }, &[b"first"]);
+        let good = backup(&ours, b"first");
+        let newer = backup(&Manifest { release: "99.0.0".into(), ..ours.clone() }, b"first");
         for (file, why) in
             [(&good[..good.len() - 1], "damaged"), (&b"{}"[..], "not a Trellis"), (&newer, "newer release")]
         {
@@ -248,10 +364,42 @@ mod tests {
         let request: Request = serde_json::from_slice(&fs::read(etc.join(REQUEST_FILE)).unwrap()).unwrap();
         assert_eq!((request.source, request.machine_keys.len()), (Source::Backup, 2));
 
-        let foreign = restore_in(dir, &backup(&manifest(), &[b"second"]), &["--yes"]).await.unwrap_err();
+        let foreign = restore_in(dir, &backup(&manifest(), b"second"), &["--yes"]).await.unwrap_err();
         assert!(foreign.contains("a different cluster"), "{foreign}");
         assert_eq!(fs::read(etc.join(SNAPSHOT_FILE)).unwrap(), b"first");
-        restore_in(dir, &backup(&ours, &[b"second"]), &["--yes"]).await.unwrap();
+        restore_in(dir, &backup(&ours, b"second"), &["--yes"]).await.unwrap();
         assert_eq!(fs::read(etc.join(SNAPSHOT_FILE)).unwrap(), b"second");
+    }
+
+    #[tokio::test]
+    async fn the_volumes_to_restore_are_announced_to_the_control_plane() {
+        let (dir, file) = (tempfile::tempdir().unwrap(), backup(&manifest(), b"objects"));
+        let pending = || {
+            let request = fs::read(dir.path().join("etc").join(REQUEST_FILE)).unwrap();
+            serde_json::from_slice::<RequestFile>(&request).unwrap().pending_volumes
+        };
+        for (args, why) in [
+            (&["--map-node", "n9=n1"][..], "no volume of node \"n9\""),
+            (&["--volumes-only", "--claim", "shop/unavailable"], "no data of claim \"shop/unavailable\""),
+        ] {
+            assert!(restore_in(dir.path(), &file, args).await.unwrap_err().contains(why), "{why}");
+        }
+        assert!(!dir.path().join("etc").exists());
+        restore_in(dir.path(), &file, &[]).await.unwrap();
+        assert_eq!(pending(), ["included"]);
+        restore_in(dir.path(), &file, &["--yes", "--objects-only"]).await.unwrap();
+        assert!(pending().is_empty());
+    }
+
+    /// See `fixtures/README.md`.
+    #[tokio::test]
+    async fn a_released_backup_restores() {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-2");
+        let dir = tempfile::tempdir().unwrap();
+        restore_in(dir.path(), &fs::read(fixtures.join("cluster.backup")).unwrap(), &[]).await.unwrap();
+        let etc = dir.path().join("etc");
+        assert_eq!(fs::read(etc.join("keys/kek")).unwrap(), fs::read(fixtures.join("etc/keys/kek")).unwrap());
+        assert_eq!(NodeConfig::load(&etc).unwrap().cluster_name, "fixtures");
+        assert!(fs::read(etc.join(SNAPSHOT_FILE)).unwrap().starts_with(b"TRLSTORE"));
     }
 }

@@ -1,6 +1,7 @@
 //! The Cluster service: the control plane about itself.
 
 mod administrators;
+mod backups;
 mod config;
 mod join;
 mod members;

@@ -1,17 +1,17 @@
 //! The Recovery service: backups, replacing a machine, and administrators' certificates.
 
-use std::io::{self, BufWriter, Write};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use trellis_model::Resource;
 use trellis_proto::api::{self, recovery_server::Recovery};
 use trellis_proto::identity::Identity;
 use trellis_proto::pki;
-use trellis_proto::recovery::{self, Manifest};
+use trellis_proto::recovery::Manifest;
 use trellis_proto::server::peer;
 
 use super::administrators::{self, Holder};
@@ -22,20 +22,20 @@ use crate::api::ops::encode::key_of;
 use crate::api::ops::{ApiError, now_millis};
 use crate::api::status::status;
 use crate::auth::Caller;
+use crate::backup::{Chunks, Source};
 use crate::store::snapshot::Capture;
 use crate::store::{Command, Op, Outcome, SysWhen};
 
 /// Each one holds a thread, and keeps old versions of objects in memory.
 pub(super) const BACKUPS_AT_ONCE: usize = 2;
-const CHUNK_BYTES: usize = 256 * 1024;
 /// The first level whose members all refuse revoked certificates.
 const REVOCATION_LEVEL: u32 = 2;
 /// X.509's limit for a common name.
 const MAX_NAME_BYTES: usize = 64;
 
 /// A call by the holder of an administrator's certificate.
-struct AdminCall {
-    name: String,
+pub(super) struct AdminCall {
+    pub name: String,
     key: Arc<str>,
     _permit: Permit,
 }
@@ -46,37 +46,20 @@ impl AdminCall {
     }
 }
 
-/// Sends what is written to the client, and waits while the client does not read.
-struct Chunks(mpsc::Sender<Result<api::BackupChunk, Status>>);
-
-impl Chunks {
-    fn send(&self, chunk: api::BackupChunk) -> io::Result<()> {
-        self.0.blocking_send(Ok(chunk)).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn send_backup(&mut self, manifest: &Manifest, capture: &Capture) -> io::Result<()> {
-        self.send(api::BackupChunk { manifest: serde_json::to_vec(manifest)?.into(), data: Bytes::new() })?;
-        let mut out = BufWriter::with_capacity(CHUNK_BYTES, self);
-        capture.write_to(&mut out)?;
-        out.flush()
-    }
-}
-
-impl Write for Chunks {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let data = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_BYTES)]);
-        let length = data.len();
-        self.send(api::BackupChunk { manifest: Bytes::new(), data }).map(|()| length)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+/// Blocks while the client does not read.
+fn send_backup(
+    sender: &mpsc::Sender<Result<api::BackupChunk, Status>>,
+    manifest: &Manifest,
+    capture: &Capture,
+) -> io::Result<()> {
+    let send = |chunk| sender.blocking_send(Ok(chunk)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
+    send(api::BackupChunk { manifest: serde_json::to_vec(manifest)?.into(), data: Bytes::new() })?;
+    Chunks(|data| send(api::BackupChunk { manifest: Bytes::new(), data })).send(capture)
 }
 
 impl ClusterService {
     /// RBAC cannot grant these calls: they give out the CA's key, or credentials that RBAC does not restrict.
-    fn admin_call<T>(&self, request: &Request<T>, what: &str) -> Result<AdminCall, Status> {
+    pub(super) fn admin_call<T>(&self, request: &Request<T>, what: &str) -> Result<AdminCall, Status> {
         let (caller, permit) = self.limits.call(request)?;
         match (&caller, peer(request).and_then(|peer| peer.key.clone())) {
             (Caller::Peer(Identity::Admin(name)), Some(key)) => {
@@ -86,27 +69,13 @@ impl ClusterService {
         }
     }
 
-    fn manifest(&self, capture: &Capture) -> Result<Manifest, ApiError> {
-        let store = self.ops.store();
-        let (Some(config), Some(ca_key)) = (ClusterConfig::read(store), store.sys_get(names::CA_KEY)) else {
-            return Err(ApiError::Precondition("the cluster is not initialized yet".into()));
-        };
-        // A backup whose keys do not fit together must fail now, not when it is needed.
-        self.authority()?;
-        Ok(Manifest {
-            version: recovery::VERSION,
-            release: env!("CARGO_PKG_VERSION").into(),
-            cluster_name: config.cluster_name,
-            unix_seconds: now_millis() / 1_000,
-            revision: capture.revision(),
-            objects: capture.objects() as u64,
-            pod_cidrs: config.pod_cidrs,
-            service_cidr: config.service_cidr,
-            certificate_lifetime_seconds: ClusterConfig::certificate_lifetime(store).as_secs(),
-            ca_certificate: self.credentials.ca_pem().to_owned(),
-            ca_key_sealed: pki::base64(&ca_key.value),
-            key_encryption_key: self.ops.admission().sealer().key().to_hex().to_string(),
-            gossip_key: self.gossip_key.to_hex().to_string(),
+    pub(super) fn backup_source(&self) -> Source {
+        Source { ops: self.ops.clone(), credentials: self.credentials.clone(), gossip_key: self.gossip_key.clone() }
+    }
+
+    pub(super) fn backup_slot(&self) -> Result<OwnedSemaphorePermit, Status> {
+        Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
+            status(ApiError::TooMany { who: "this member".into(), what: "backups", limit: BACKUPS_AT_ONCE })
         })
     }
 
@@ -163,21 +132,16 @@ impl Recovery for ClusterService {
 
     async fn backup(&self, request: Request<api::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         let call = self.admin_call(&request, "making a backup")?;
-        let slot = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| {
-            status(ApiError::TooMany { who: "this member".into(), what: "backups", limit: BACKUPS_AT_ONCE })
-        })?;
-        if !request.get_ref().stale {
-            self.ops.backend().read_barrier().await.map_err(status)?;
-        }
-        let capture = self.ops.store().capture().without_history();
-        let manifest = self.manifest(&capture).map_err(status)?;
-        tracing::info!(caller = call.name, revision = manifest.revision, "sending a backup");
+        let slot = self.backup_slot()?;
+        let request = api::CreateBackupRequest { stale: request.get_ref().stale, ..Default::default() };
+        let snapshot = self.backup_source().snapshot(request).await.map_err(status)?;
+        tracing::info!(caller = call.name, revision = snapshot.manifest.revision, "sending a backup");
         let (sender, chunks) = mpsc::channel(2);
         tokio::task::spawn_blocking(move || {
-            let (_held, mut chunks) = ((call, slot), Chunks(sender));
-            if let Err(error) = chunks.send_backup(&manifest, &capture) {
+            let _held = (call, slot);
+            if let Err(error) = send_backup(&sender, &snapshot.manifest, &snapshot.capture) {
                 tracing::warn!(%error, "a backup was not completed");
-                drop(chunks.0.blocking_send(Err(Status::internal(format!("cannot write the backup: {error}")))));
+                drop(sender.blocking_send(Err(Status::internal(format!("cannot write the backup: {error}")))));
             }
         });
         Ok(Response::new(ReceiverStream::new(chunks)))

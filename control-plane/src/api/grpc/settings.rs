@@ -4,16 +4,20 @@ use tonic::{Request, Response, Status};
 use trellis_model::settings::NODE_MONITOR_GRACE_PERIOD;
 use trellis_proto::api;
 use trellis_proto::api::cluster_settings_server::ClusterSettings;
+use trellis_proto::identity::Identity;
 
 use super::status::status;
-use crate::api::limits::Limits;
+use crate::api::limits::{Limits, forbidden};
 use crate::api::ops::{ApiError, Backend, now_millis};
+use crate::auth::Caller;
+use crate::backup;
 use crate::raft::Consensus;
 use crate::settings;
 use crate::store::{Command, Op, Outcome};
 
 /// A leader below this level would ignore the settings.
 const FEATURE_LEVEL: u32 = 2;
+const BACKUP_PREFIX: &str = "backup-";
 /// The settings that were added later, each with the first level whose leaders act on it.
 const LATER_SETTINGS: &[(&str, u32)] = &[(NODE_MONITOR_GRACE_PERIOD.name, 3)];
 
@@ -32,6 +36,18 @@ impl SettingsService {
 
     async fn catch_up(&self) -> Result<(), Status> {
         self.consensus.read_barrier().await.map_err(|error| status(error.into()))
+    }
+
+    /// These settings decide where the cluster's keys are written, and under which passphrase.
+    fn check_backup_change(&self, caller: &Caller) -> Result<(), Status> {
+        if !matches!(caller, Caller::Peer(Identity::Admin(_))) {
+            return Err(forbidden(caller, "changing the settings of scheduled backups"));
+        }
+        if self.consensus.store().feature_level() < backup::FEATURE_LEVEL {
+            let why = "backups cannot be scheduled until every control-plane member has been upgraded";
+            return Err(status(ApiError::Precondition(why.to_owned())));
+        }
+        Ok(())
     }
 
     fn reply(&self) -> Response<api::SettingsReply> {
@@ -75,6 +91,9 @@ impl ClusterSettings for SettingsService {
                 let why = format!("{name} needs feature level {level}; upgrade every control-plane member first");
                 return Err(status(ApiError::Precondition(why)));
             }
+        }
+        if changes.iter().any(|change| change.name.starts_with(BACKUP_PREFIX)) {
+            self.check_backup_change(&caller)?;
         }
         // Deleting a key that does not exist would fail the transaction.
         ops.retain(|op| !matches!(op, Op::SysDelete { key, .. } if self.consensus.store().sys_get(key).is_none()));

@@ -1,0 +1,67 @@
+//! `cluster backup-status`: the schedule and the last results of scheduled backups.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use trellis_proto::api::backups_client::BackupsClient;
+use trellis_proto::api::{BackupRun, BackupStatus, GetBackupStatusRequest};
+
+use super::backup::explain;
+use super::left_out::count;
+use crate::cli::Global;
+use crate::error::CliError;
+use crate::output;
+use crate::session::Session;
+
+/// Arguments of `cluster backup-status`.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Output format
+    #[arg(short, long, value_parser = ["json"])]
+    output: Option<String>,
+}
+
+pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
+    let session = Session::open(global);
+    let get = |chan| async move { BackupsClient::new(chan).get_status(GetBackupStatusRequest {}).await };
+    let status = session.conn()?.call(get).await.map_err(explain)?.into_inner();
+    let text = if args.output.is_some() { output::json_text(&to_json(&status)) } else { describe(&status) };
+    output::print(&text)
+}
+
+fn time(unix_seconds: i64) -> String {
+    Timestamp::from_second(unix_seconds).unwrap_or_default().to_string()
+}
+
+fn next_run(status: &BackupStatus) -> Option<String> {
+    (status.next_unix_seconds != 0 && status.running.is_none()).then(|| time(status.next_unix_seconds))
+}
+
+fn describe(status: &BackupStatus) -> String {
+    let schedule = if status.schedule.is_empty() { "off" } else { &status.schedule };
+    let mut lines = vec![("Schedule:", schedule.to_owned())];
+    lines.extend(next_run(status).map(|next| ("Next run:", next)));
+    let runs = [("Running:", &status.running), ("Failed:", &status.failure), ("Last success:", &status.last_success)];
+    for (title, run) in runs {
+        let Some(run) = run else { continue };
+        lines.push((title, format!("{} on member {}", time(run.started_unix_seconds), run.member)));
+        if !run.path.is_empty() {
+            lines.push(("  File:", format!("{} ({} bytes, {})", run.path, run.bytes, count(run.volumes as usize))));
+        }
+        if !run.error.is_empty() {
+            lines.push(("  Error:", run.error.clone()));
+        }
+    }
+    if status.last_success.is_none() {
+        lines.push(("Last success:", "never".to_owned()));
+    }
+    lines.iter().map(|(title, text)| format!("{title:<15}{}\n", output::escaped(text))).collect()
+}
+
+fn to_json(status: &BackupStatus) -> Value {
+    let run = |run: &BackupRun| {
+        json!({"member": run.member, "started": time(run.started_unix_seconds), "path": run.path, "bytes": run.bytes,
+            "volumes": run.volumes, "error": run.error})
+    };
+    json!({"schedule": status.schedule, "nextRun": next_run(status), "running": status.running.as_ref().map(run),
+        "failure": status.failure.as_ref().map(run), "lastSuccess": status.last_success.as_ref().map(run)})
+}

@@ -1,0 +1,120 @@
+//! Names the volumes whose data a backup does not have.
+
+use serde_json::{Value, json};
+use trellis_model::k8s_openapi::api::core::v1::PersistentVolume;
+use trellis_model::storage;
+use trellis_proto::api::backup_volume_end::State;
+use trellis_proto::api::{BackupVolume, BackupVolumeEnd};
+use trellis_proto::backup::Volume;
+
+use crate::error::CliError;
+use crate::kinds::Kind;
+use crate::output;
+use crate::session::{Query, Session};
+
+/// "1 volume" or "2 volumes".
+pub fn count(volumes: usize) -> String {
+    format!("{volumes} volume{}", if volumes == 1 { "" } else { "s" })
+}
+
+/// How messages name a volume.
+pub fn label(id: &BackupVolume) -> String {
+    let node = if id.node.is_empty() { String::new() } else { format!(" on node {}", id.node) };
+    if id.claim.is_empty() { format!("{}{node}", id.name) } else { format!("{} ({}{node})", id.claim, id.name) }
+}
+
+/// Indented lines, safe for a terminal.
+pub fn bullets(lines: impl IntoIterator<Item = String>) -> String {
+    lines.into_iter().map(|line| format!("  {}\n", output::escaped(&line).replace('\n', " "))).collect()
+}
+
+/// `None` if the data is included.
+fn reason(end: &BackupVolumeEnd) -> Option<String> {
+    Some(match end.state() {
+        State::Included => return None,
+        State::NotRequested => "backed up without --volumes".to_owned(),
+        State::Static if end.detail.is_empty() => "static volumes are not backed up".to_owned(),
+        State::Static => format!("static volumes are not backed up; copy {} yourself", end.detail),
+        State::Unused => "no Pod had used it yet".to_owned(),
+        State::Deleted => "it was being deleted".to_owned(),
+        State::Unavailable | State::Unspecified => format!("it could not be read: {}", end.detail),
+    })
+}
+
+fn warning<'a>(volumes: impl IntoIterator<Item = (&'a BackupVolume, &'a BackupVolumeEnd)>) -> Option<String> {
+    let lines = volumes.into_iter().filter_map(|(id, end)| Some(format!("{}: {}", label(id), reason(end)?)));
+    let lines: Vec<String> = lines.collect();
+    if lines.is_empty() {
+        return None;
+    }
+    Some(format!("Warning: the backup leaves out the data of {}:\n{}", count(lines.len()), bullets(lines).trim_end()))
+}
+
+pub fn warn(volumes: &[Volume]) {
+    if let Some(warning) = warning(volumes.iter().map(|volume| (&volume.id, &volume.end))) {
+        eprintln!("{warning}");
+    }
+}
+
+/// For a backup that has no list of volumes.
+pub fn warn_unlisted() {
+    eprintln!("Warning: the backup has objects only, and not the data of any volume.");
+}
+
+/// Like [`warn_unlisted`], with the names of the cluster's volumes.
+pub async fn warn_from_cluster(session: &Session) {
+    let Ok(volumes) = list(session).await else { return warn_unlisted() };
+    let describe = |volume: &PersistentVolume| {
+        let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let claim = reference.and_then(|claim| Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?)));
+        let node = storage::provisioned_on(volume);
+        let state = if node.is_some() { State::NotRequested } else { State::Static };
+        let id = BackupVolume {
+            name: volume.metadata.name.clone().unwrap_or_default(),
+            claim: claim.unwrap_or_default(),
+            node: node.unwrap_or_default().to_owned(),
+        };
+        (id, BackupVolumeEnd { state: state.into(), detail: String::new() })
+    };
+    let described: Vec<_> = volumes.iter().map(describe).collect();
+    if let Some(warning) = warning(described.iter().map(|(id, end)| (id, end))) {
+        eprintln!("{warning}");
+    }
+}
+
+/// The cluster's PersistentVolumes.
+pub async fn list(session: &Session) -> Result<Vec<PersistentVolume>, CliError> {
+    let (volumes, _) = session.list(Kind::VOLUME, &Query::default()).await?;
+    volumes.into_iter().map(|volume| serde_json::from_value(volume).map_err(CliError::local)).collect()
+}
+
+pub fn to_json(volume: &Volume) -> Value {
+    json!({"name": volume.id.name, "claim": volume.id.claim, "node": volume.id.node, "included": volume.is_included(),
+        "bytes": if volume.is_included() { volume.bytes } else { 0 }, "reason": reason(&volume.end)})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_volume_without_data_is_named_with_its_reason() {
+        let id = |name: &str, claim: &str, node: &str| BackupVolume {
+            name: name.into(),
+            claim: claim.into(),
+            node: node.into(),
+        };
+        let end = |state: State, detail: &str| BackupVolumeEnd { state: state.into(), detail: detail.into() };
+        let volumes = [
+            (id("pvc-1", "shop/db", "n1"), end(State::Included, "")),
+            (id("pvc-2", "shop/logs", "n2"), end(State::Unavailable, "no answer")),
+            (id("disk", "", ""), end(State::Static, "/mnt/\x1b[2J")),
+        ];
+        let of = |count| warning(volumes.iter().take(count).map(|(id, end)| (id, end)));
+        assert_eq!(of(1), None);
+        let expected = "Warning: the backup leaves out the data of 2 volumes:
+  shop/logs (pvc-2 on node n2): it could not be read: no answer
+  disk: static volumes are not backed up; copy /mnt/^[[2J yourself";
+        assert_eq!(of(3).as_deref(), Some(expected));
+    }
+}
