@@ -1,16 +1,17 @@
 //! The cluster's API for a caller that is not async: what the lab itself asks of it.
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::{Code, Status};
 use trellis_proto::{
     api::{
-        ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListImagesRequest, ListRequest, ObjectKey,
-        RemoveMemberRequest, ReplaceMachineRequest, SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest,
-        cluster_client::ClusterClient, cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient,
-        recovery_client::RecoveryClient, resources_client::ResourcesClient,
+        ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListImagesRequest, ListRequest,
+        ListSettingsRequest, ObjectKey, PatchRequest, RemoveMemberRequest, ReplaceMachineRequest, SettingChange,
+        StatusReply, StatusRequest, UpdateSettingsRequest, cluster_client::ClusterClient,
+        cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient, recovery_client::RecoveryClient,
+        resources_client::ResourcesClient,
     },
     client::{Chan, Connection, request_id},
     patience::stretched,
@@ -130,6 +131,18 @@ impl Api {
         reply.map(drop).map_err(Error::api(what))
     }
 
+    /// Applies a JSON merge patch.
+    pub(crate) fn patch(&self, kind: &str, namespace: &str, name: &str, patch: &Value) -> Result<()> {
+        let request = PatchRequest {
+            key: Some(key(kind, namespace, name)),
+            merge_patch: patch.to_string().into(),
+            request_id: request_id(),
+            ..PatchRequest::default()
+        };
+        let reply = self.call(LIMIT, request, |c, q| async move { ResourcesClient::new(c).patch(q).await });
+        reply.map(drop).map_err(Error::api(format!("patch {kind} {name}")))
+    }
+
     /// Deletes an object; none of that name is fine.
     pub fn delete(&self, kind: &str, namespace: &str, name: &str, grace_seconds: Option<i64>) -> Result<()> {
         let request = DeleteRequest {
@@ -152,10 +165,24 @@ impl Api {
 
     /// Changes a cluster setting; `None` restores its default.
     pub fn set_setting(&self, name: &str, value: Option<&str>) -> Result<()> {
-        let change = SettingChange { name: name.to_owned(), value: value.map(str::to_owned) };
-        let request = UpdateSettingsRequest { changes: vec![change] };
+        self.set_settings(&BTreeMap::from([(name.to_owned(), value.map(str::to_owned))]))
+    }
+
+    /// Changes several settings in one transaction.
+    pub(crate) fn set_settings(&self, values: &BTreeMap<String, Option<String>>) -> Result<()> {
+        let changes = values.iter().map(|(name, value)| SettingChange { name: name.clone(), value: value.clone() });
+        let request = UpdateSettingsRequest { changes: changes.collect() };
         let reply = self.call(LIMIT, request, |c, q| async move { ClusterSettingsClient::new(c).update(q).await });
-        reply.map(drop).map_err(Error::api(format!("set {name}")))
+        let names: Vec<&str> = values.keys().map(String::as_str).collect();
+        reply.map(drop).map_err(Error::api(format!("set {}", names.join(", "))))
+    }
+
+    /// Every setting that the control plane knows; `None` stands for its default.
+    pub(crate) fn settings(&self) -> Result<BTreeMap<String, Option<String>>> {
+        let request = ListSettingsRequest::default();
+        let reply = self.call(LIMIT, request, |c, q| async move { ClusterSettingsClient::new(c).list(q).await });
+        let settings = reply.map_err(Error::api("list the settings"))?.settings;
+        Ok(settings.into_iter().map(|s| (s.name, (s.value != s.default_value).then_some(s.value))).collect())
     }
 
     /// A token for one join.

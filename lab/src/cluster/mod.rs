@@ -3,6 +3,7 @@
 
 pub mod api;
 pub mod contexts;
+mod labels;
 pub mod restore;
 pub mod up;
 

@@ -75,6 +75,7 @@ pub fn bring_up_from(
     let api = Api::open(&layout.contexts())?;
     wait_for_answer(&api)?;
     progress.done("the API server is ready");
+    super::labels::set_restricted(&api, first)?;
 
     let others: Vec<&Node> = topology.nodes.iter().skip(1).collect();
     in_parallel(&others, |node| {
@@ -195,7 +196,8 @@ fn join(backend: &dyn Backend, api: &Api, node: &Node) -> Result<()> {
     }
     argv.extend(common(topology, node));
     trellis(backend, node, &argv)?;
-    start_daemons(backend, node)
+    start_daemons(backend, node)?;
+    super::labels::set_restricted(api, node)
 }
 
 /// What `init`, `restore` and `join` have in common.
