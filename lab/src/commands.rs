@@ -85,7 +85,11 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Partition { groups, one_way } => partition(&open(name)?, groups, *one_way),
         Command::Loss { node, percent } => open(name)?.lose(node, parse_percent(percent)?),
         Command::Delay { node, by } => open(name)?.delay(node, parse_delay(by)?),
-        Command::Heal => open(name)?.heal(),
+        Command::Heal => {
+            let lab = open(name)?;
+            lab.heal()?;
+            trellis_lab::chaos::restore_timing(&lab)
+        }
         Command::Logs { node, daemon, follow } => logs(&open(name)?, node, daemon, *follow),
         Command::Demo { no_kill } => {
             let lab = open(name)?;

@@ -234,7 +234,7 @@ impl GarbageCollector {
         let seen_deleted = || self.deleted_owners.contains_key(&owner.uid);
         match (owner.resource, &owner.custom_kind) {
             // Events are not in the owner graph.
-            (Some(kind), _) if kind == Resource::Event => false,
+            (Some(Resource::Event), _) => false,
             (Some(kind), _) => !is_new(kind) || created_since(kind) || seen_deleted(),
             (None, Some(kind)) => {
                 (created_since(Resource::CustomResourceDefinition) && cache.count_indexed(&BY_KIND, kind) > 0)

@@ -38,5 +38,6 @@ mod traffic;
 pub use faults::helper::serve as serve_faults;
 pub use recording::Targeting;
 pub use report::{Report, Verdict};
+pub use runner::restore_timing;
 pub use runner::{Options, run};
 pub use timing::Timing;

@@ -88,6 +88,7 @@ struct Runner<'a> {
 /// An error means that no fault was injected, or that the report could not be written.
 pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Result<Report> {
     let _lock = lock(lab)?;
+    let scenario = &options.timing.lengthen(scenario);
     let directory = ReportDirectory::create(&options.report)?;
     let mut runner = Runner::new(lab, scenario, options)?;
     if let Err(error) = runner.set_up() {
@@ -112,6 +113,15 @@ pub fn run(lab: &dyn ChaosBackend, scenario: &Scenario, options: &Options) -> Re
     let written = directory.write(&report, &logs, lab);
     runner.clean_up(options.keep);
     written.map(|()| report)
+}
+
+/// Gives the lab its own timing back after a test that was killed. A test that is running keeps its timing.
+pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
+    match lock(lab) {
+        Ok(_lock) => Timing::Kubernetes.restore(lab),
+        Err(Error::Lacking { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Two tests on one lab would heal each other's faults.
