@@ -40,7 +40,7 @@ use self::{
 };
 pub(crate) use self::{
     clients::Stage,
-    pods::{is_client, remove_all},
+    pods::{CLIENT_LABEL, is_client, remove_all},
 };
 use super::{
     clock::Clock,

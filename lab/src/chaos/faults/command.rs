@@ -10,12 +10,13 @@ use trellis_proto::patience::stretched;
 
 use super::{
     Context, FaultRecord, Injector, Observation, Progress,
-    host::{self, Job},
+    job::Job,
     journal::{Entry, Undo},
 };
 use crate::{
     Error, Result,
     chaos::{
+        host,
         plan::Targets,
         scenario::{Argv, FaultCommands},
     },
@@ -50,7 +51,7 @@ impl CommandFault {
     }
 
     fn start(&self, cx: &Context<'_>, argv: &Argv) -> Result<Job> {
-        let mut command = host::user_command(cx.lab, argv.words(), &self.directory);
+        let mut command = host::command(cx.lab, argv.words(), &self.directory);
         command.envs(&self.env);
         Job::start(command)
     }

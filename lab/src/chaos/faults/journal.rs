@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use trellis_proto::patience::stretched;
 
-use super::host;
-use crate::{Error, Result, backend::ChaosBackend, wait};
+use super::job;
+use crate::{Error, Result, backend::ChaosBackend, chaos::host, wait};
 
 const DIRECTORY: &str = "chaos-undo";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -30,13 +30,13 @@ impl Undo {
         match self {
             // The control plane may be electing a leader.
             Self::Uncordon { node } => wait::until(&format!("the uncordoning of {node}"), limit, || {
-                host::run(host::trellis(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
+                job::run(job::trellis(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
             }),
             Self::Command { argv, .. } if argv.is_empty() => Ok(()),
             Self::Command { argv, directory, env } => {
-                let mut command = host::user_command(lab, argv, directory);
+                let mut command = host::command(lab, argv, directory);
                 command.envs(env);
-                host::run(command, limit).map(drop)
+                job::run(command, limit).map(drop)
             }
         }
     }

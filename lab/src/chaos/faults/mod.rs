@@ -7,7 +7,7 @@
 mod clock;
 mod command;
 pub(crate) mod helper;
-pub(crate) mod host;
+pub(crate) mod job;
 mod journal;
 mod network;
 mod node;

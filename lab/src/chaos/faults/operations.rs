@@ -7,7 +7,7 @@ use trellis_proto::patience::stretched;
 
 use super::{
     Context, FaultRecord, Injector, Observation, Progress,
-    host::{self, Job},
+    job::{self, Job},
     journal::{Entry, Undo},
     node::PowerCut,
     shell,
@@ -15,8 +15,9 @@ use super::{
 use crate::{
     Error, Result,
     chaos::{
+        data::{self, CLIENT_LABEL},
         objects::{self, Objects, PodState, Workload},
-        plan::{CLIENT_LABEL, PodTarget},
+        plan::PodTarget,
     },
     cluster::up::daemons_of,
 };
@@ -29,8 +30,7 @@ fn is_cordoned(all: &Objects, node: &str) -> bool {
 
 /// The UIDs of the Pods that a drain must evict.
 fn evictable(all: &Objects, node: &str) -> Vec<String> {
-    let stays =
-        |pod: &Value| Workload::of(pod).kind == "DaemonSet" || !pod["metadata"]["labels"][CLIENT_LABEL].is_null();
+    let stays = |pod: &Value| Workload::of(pod).kind == "DaemonSet" || data::is_client(pod);
     let pods = all.of("Pod").filter(|pod| objects::node_of(pod) == node && !stays(pod));
     pods.map(|pod| objects::uid(pod).to_owned()).collect()
 }
@@ -71,7 +71,7 @@ impl Injector for Drain {
         }
         let spare_clients = format!("--pod-selector=!{CLIENT_LABEL}");
         let args = ["drain", "--force", "--ignore-daemonsets", "--delete-emptydir-data", &spare_clients];
-        let mut command = host::trellis(cx.lab, &args);
+        let mut command = job::trellis(cx.lab, &args);
         command.args(&self.nodes);
         self.job = Some(Job::start(command)?);
         Ok(())
@@ -121,12 +121,8 @@ impl RestartNode {
         Self { drain: Drain::new(nodes.clone()), power: PowerCut::new(nodes.clone()), nodes }
     }
 
-    fn observe(&mut self, mut observe: impl FnMut(&mut dyn Injector) -> Result<Observation>) -> Result<Observation> {
-        let mut parts: Vec<&mut dyn Injector> = vec![&mut self.power];
-        if !self.drain.nodes.is_empty() {
-            parts.push(&mut self.drain);
-        }
-        Observation::of_each(parts, |part| observe(part))
+    fn parts(&mut self) -> Vec<&mut dyn Injector> {
+        if self.drain.nodes.is_empty() { vec![&mut self.power] } else { vec![&mut self.power, &mut self.drain] }
     }
 }
 
@@ -160,7 +156,7 @@ impl Injector for RestartNode {
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        self.observe(|part| part.prove_effect(cx))
+        Observation::of_each(self.parts(), |part| part.prove_effect(cx))
     }
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
@@ -169,7 +165,7 @@ impl Injector for RestartNode {
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        self.observe(|part| part.prove_undone(cx))
+        Observation::of_each(self.parts(), |part| part.prove_undone(cx))
     }
 }
 
@@ -227,7 +223,7 @@ impl Injector for RestartWorkload {
         let Workload { kind, namespace, name } = &self.workload;
         let args =
             ["rollout", "restart", &format!("{}/{name}", kind.to_lowercase()), &format!("--namespace={namespace}")];
-        host::run(host::trellis(cx.lab, &args), stretched(ROLLOUT_REQUEST_LIMIT)).map(drop)
+        job::run(job::trellis(cx.lab, &args), stretched(ROLLOUT_REQUEST_LIMIT)).map(drop)
     }
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {

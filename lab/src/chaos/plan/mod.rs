@@ -7,6 +7,7 @@ use serde_json::Value;
 use trellis_proto::node_config::Role;
 
 use super::{
+    data,
     objects::{self, Objects, PodState, items, text},
     scenario::{Action, Fault, Target, TargetCommand, Timing},
 };
@@ -14,9 +15,6 @@ use crate::{
     cluster::up::daemons_of,
     topology::{Node, Topology},
 };
-
-/// Marks the Pods that record the test's data. No fault selects them.
-pub(crate) const CLIENT_LABEL: &str = "trellis.dev/chaos-client";
 
 /// One occurrence of a fault.
 #[derive(Clone, Copy, Debug)]
@@ -165,7 +163,7 @@ pub(crate) struct View<'a> {
 
 impl<'a> View<'a> {
     fn pods(&self) -> impl Iterator<Item = &'a Value> {
-        self.objects.of("Pod").filter(|pod| pod["metadata"]["labels"][CLIENT_LABEL].is_null())
+        self.objects.of("Pod").filter(|pod| !data::is_client(pod))
     }
 
     /// Reads the first line of the command's output as a node's name or address, or a Pod's name, DNS name or address.

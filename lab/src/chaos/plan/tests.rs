@@ -22,7 +22,7 @@ fn choose(fault: &str, answer: &str, seed: u64) -> Result<Vec<String>, SelectErr
     let topology = Topology::simple("lab", 3, 2).unwrap();
     let faults = Scenario::parse(&format!("[[fault]]\n{fault}"), Path::new("s.toml"), &topology).unwrap().faults;
     let mut client = pod("default", "client", "n1", "10.0.0.9");
-    client["metadata"]["labels"][CLIENT_LABEL] = json!("");
+    client["metadata"]["labels"][data::CLIENT_LABEL] = json!("");
     let objects = Objects::with([
         pod("default", "a", "n2", "10.0.0.1"),
         pod("default", "b", "n4", "10.0.0.2"),

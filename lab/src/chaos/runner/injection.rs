@@ -12,19 +12,22 @@ use crate::{
     Error, Result,
     chaos::{
         clock::Seconds,
-        faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof, host},
-        impact,
+        faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof, job},
+        host, impact, objects,
         observer::leader_of,
         plan::{self, Answers, Selector, Step, Targets, View},
         report::printable,
         scenario::{Action, Fault, Target},
     },
+    cluster::api::condition,
 };
 
 /// Undisturbed traffic before the first random fault.
 const LEAD_IN: Duration = Duration::from_secs(1);
 /// How long a fault may go on beyond its duration until its effect is seen.
 const EFFECT_LIMIT: Duration = Duration::from_secs(10);
+/// Twice the time for which a node's pressure condition outlasts its cause by default.
+const PRESSURE_LIMIT: Duration = Duration::from_secs(60);
 const TARGET_COMMAND_LIMIT: Duration = Duration::from_secs(10);
 
 /// A fault from its start until its undoing is proven.
@@ -76,6 +79,7 @@ impl<'a> Runner<'a> {
             if !self.unconverged.is_empty() {
                 break;
             }
+            self.wait_out_pressure()?;
         }
         Ok(())
     }
@@ -135,8 +139,8 @@ impl<'a> Runner<'a> {
         let mut answers = Answers::new();
         for target in fault.targets() {
             if let Target::Command(target) = target {
-                let command = host::user_command(self.lab, target.command.words(), &fault.directory);
-                answers.insert(target.clone(), host::run(command, stretched(TARGET_COMMAND_LIMIT))?);
+                let command = host::command(self.lab, target.command.words(), &fault.directory);
+                answers.insert(target.clone(), job::run(command, stretched(TARGET_COMMAND_LIMIT))?);
             }
         }
         Ok(answers)
@@ -370,6 +374,22 @@ impl<'a> Runner<'a> {
                 _ => return Ok(()),
             }
         }
+    }
+
+    /// A node refuses new Pods for a while after a shortage. That is no violation, but it would distort the next fault.
+    fn wait_out_pressure(&self) -> Result<()> {
+        let relieved = || {
+            let observed = self.observed.lock();
+            for node in observed.history.objects.of("Node") {
+                let mut kinds = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
+                if let Some(kind) = kinds.find(|kind| condition(node, kind) == Some("True")) {
+                    self.progress.now(&format!("waiting: node {} has {kind}", objects::name(node)));
+                    return Err(());
+                }
+            }
+            Ok(())
+        };
+        self.poll(stretched(PRESSURE_LIMIT), relieved).map(drop)
     }
 
     /// Waits until the cluster has converged and stayed so for the settle time, or fills in `unconverged`.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{backend::Backend, cgroup, wait, workload::web};
+use trellis_lab::{cgroup, wait, workload::web};
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran, SILENCE},

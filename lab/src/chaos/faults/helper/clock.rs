@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::kernel_boot_id;
-use crate::{Error, Result, chaos::faults::host};
+use crate::{Error, Result, chaos::faults::job};
 
 /// Exists on every node of a namespace lab.
 const LAB_DIRECTORY: &str = "/run/lab";
@@ -39,7 +39,7 @@ pub(super) fn set_base(base: f64, protected_kernel: &str) -> Result<()> {
     require_own_kernel(protected_kernel)?;
     let mut date = Command::new("date");
     date.args(["-u", "-s", &format!("@{:.3}", base + uptime()?)]);
-    host::run(date, SET_LIMIT).map(drop)
+    job::run(date, SET_LIMIT).map(drop)
 }
 
 #[cfg(test)]

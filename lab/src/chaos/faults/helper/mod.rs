@@ -25,7 +25,7 @@ use trellis_proto::patience::stretched;
 use self::containers::Containers;
 pub(super) use self::server::kernel_boot_id;
 pub use self::server::serve;
-use super::host::Capture;
+use super::job::Capture;
 use crate::{
     Error, Result,
     backend::ChaosBackend,

@@ -3,7 +3,7 @@
 use std::{
     io::{self, Read},
     os::unix::process::CommandExt,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
@@ -19,7 +19,7 @@ use super::Progress;
 use crate::{
     Error, Result,
     backend::{ChaosBackend, Output},
-    chaos::{clock::Shared, report::printable},
+    chaos::{clock::Shared, host, report::printable},
     node::enter::exit_code,
 };
 
@@ -29,23 +29,9 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 /// A process that the command left in the background may keep its streams open.
 const DRAIN_LIMIT: Duration = Duration::from_millis(200);
 
-/// A scenario's command, for which `trellis` is the lab's program and addresses the lab. `argv` is not empty.
-pub(crate) fn user_command(lab: &dyn ChaosBackend, argv: &[String], directory: &Path) -> Command {
-    let cli = lab.cli();
-    let inherited = std::env::var_os("PATH").unwrap_or_default();
-    let programs = cli.parent().filter(|parent| parent.is_absolute()).map(PathBuf::from);
-    let path = std::env::join_paths(programs.into_iter().chain(std::env::split_paths(&inherited)));
-    let contexts = lab.lab_layout().contexts();
-    let mut command = Command::new(&argv[0]);
-    command.args(&argv[1..]).current_dir(directory).env("PATH", path.unwrap_or(inherited));
-    command.env("TRELLIS_CONFIG", std::path::absolute(&contexts).unwrap_or(contexts));
-    command.env("TRELLIS_LAB", &lab.topology().name).env_remove("TRELLIS_CONTEXT");
-    command
-}
-
 /// The `trellis` program, addressing the lab.
 pub(super) fn trellis(lab: &dyn ChaosBackend, args: &[&str]) -> Command {
-    let mut command = user_command(lab, &[lab.cli().display().to_string()], Path::new("."));
+    let mut command = host::command(lab, &[lab.cli().display().to_string()], Path::new("."));
     command.args(args);
     command
 }
