@@ -8,6 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::SystemTime;
 
 use trellis_model::storage::MIN_ENFORCED_BYTES;
 use trellis_sandbox::{ext4_image, mounts};
@@ -70,6 +71,19 @@ impl DiskImage {
         }
     }
 
+    /// Whether the mounted file system has stopped after an I/O error, as when the node's disk was full. The mount's
+    /// flags do not show that on every kernel, so this tries a write.
+    pub fn has_failed(&self) -> bool {
+        let touch = || File::open(&self.mount_point)?.set_modified(SystemTime::now());
+        self.is_mounted() && touch().is_err()
+    }
+
+    /// No Pod may be using the volume. Leaves it unmounted.
+    pub fn check(&self) -> Result<(), StoreError> {
+        self.unmount()?;
+        self.run("e2fsck", &["-f", "-p"], FSCK_CORRECTED)
+    }
+
     /// Whether the file system has yet to grow to `bytes`. The image is extended first, so a marker file tells an
     /// unfinished expansion from a finished one.
     pub fn is_smaller_than(&self, bytes: u64) -> Result<bool, StoreError> {
@@ -86,9 +100,8 @@ impl DiskImage {
 
     /// No Pod may be using the volume. Leaves it unmounted.
     pub fn grow_offline(&self, bytes: u64) -> Result<(), StoreError> {
-        self.unmount()?;
+        self.check()?;
         self.extend_file(bytes)?;
-        self.run("e2fsck", &["-f", "-p"], FSCK_CORRECTED)?;
         self.run("resize2fs", &[], 0)?;
         sync(&self.file)?;
         remove_file(&self.growing_marker)

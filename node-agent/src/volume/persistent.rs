@@ -138,8 +138,8 @@ impl Resolver<'_> {
             (None, None, Some(host)) => {
                 self.check_affinity(&volume).await?;
                 let path = std::path::absolute(&host.path).map_err(io_error("resolve", Path::new(&host.path)))?;
-                // A provisioned directory is mounted, or reported as missing; it is never created for a hostPath.
-                if store.containing(&path).is_none() {
+                // A path in a size-limited volume does not exist until that is mounted.
+                if store.containing(&path).and_then(|location| location.image_file()).is_none() {
                     local::host_path(&source.name, host)?;
                 }
                 path
@@ -216,9 +216,11 @@ impl Resolver<'_> {
         }
         let location = store.locate(&volume)?;
         let path = location.path().to_owned();
-        // The claim's conditions report a failure, and the Pod can use the volume at its old size.
-        if let Err(error) = tokio::task::spawn_blocking(move || location.grow()).await? {
-            tracing::warn!(%error, path = %path.display(), "cannot grow a volume before mounting it");
+        // The claim's conditions report a failed expansion, and the Pod can use the volume at its old size.
+        if let Err(error) =
+            tokio::task::spawn_blocking(move || location.repair().and_then(|()| location.grow())).await?
+        {
+            tracing::warn!(%error, path = %path.display(), "cannot repair or grow a volume before mounting it");
         }
         Ok(path)
     }

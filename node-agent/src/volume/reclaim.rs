@@ -23,7 +23,7 @@ use crate::api::{self, ApiError};
 
 /// The first delay after a failure, which doubles up to the last.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_LAST: Duration = Duration::from_secs(16);
+const RETRY_LAST: Duration = Duration::from_secs(5);
 /// While the cluster does not serve PersistentVolumes.
 const UNSERVED_PERIOD: Duration = Duration::from_secs(30);
 

@@ -250,8 +250,7 @@ impl Location {
             return Ok(Growth::Done);
         }
         let Err(refusal) = image.mount().and_then(|()| image.grow_online(bytes)) else { return Ok(Growth::Done) };
-        let is_pinned = PINNED_PATHS.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.path);
-        if is_pinned || self.user()?.is_some() {
+        if !self.can_unmount()? {
             return Ok(Growth::NeedsRestart(refusal));
         }
         image.grow_offline(bytes)?;
@@ -266,6 +265,20 @@ impl Location {
             target.starts_with(&self.path) || resolved.is_some_and(|(target, real)| target.starts_with(real))
         };
         Ok(self.store.links()?.into_iter().find(|(_, target)| leads_here(target)).map(|(pod, _)| pod))
+    }
+
+    /// Checks a size-limited volume whose file system has failed, so that it can be mounted afresh, unless it is in use.
+    pub(super) fn repair(&self) -> Result<(), StoreError> {
+        let _lock = self.lock();
+        match self.image() {
+            Some(image) if image.has_failed() && self.can_unmount()? => image.check(),
+            _ => Ok(()),
+        }
+    }
+
+    fn can_unmount(&self) -> Result<bool, StoreError> {
+        let is_pinned = PINNED_PATHS.lock().unwrap_or_else(PoisonError::into_inner).contains(&self.path);
+        Ok(!is_pinned && self.user()?.is_none())
     }
 
     fn open_locked(&self) -> Result<PathBuf, StoreError> {

@@ -161,3 +161,24 @@ fn a_size_limited_volume_holds_its_size_and_grows() {
     assert_eq!(fs::read_to_string(larger.open().unwrap().join("note")).unwrap(), "kept");
     assert!((22..29).contains(&fill(&data)));
 }
+
+#[test]
+fn a_file_system_that_has_failed_works_again_for_the_next_pod() {
+    let Some(node) = Node::with_loop_devices("repairing an image") else { return };
+    let location = node.locate(Some("10Mi"));
+    location.create().unwrap();
+    let note = location.open().unwrap().join("note");
+    fs::write(&note, "kept").unwrap();
+    sync(&note).unwrap();
+    let image = location.image().unwrap();
+    let device = trellis_sandbox::loop_device::LoopDevice::find(&image.file).unwrap().unwrap();
+    assert!(trellis_sandbox::faults::shut_down_file_system(&image.mount_point, &device).unwrap());
+    drop(device);
+    let link = node.start_pod(&location);
+    location.repair().unwrap();
+    assert!(image.has_failed());
+    fs::remove_file(link).unwrap();
+    location.repair().unwrap();
+    assert!(fill(&location.open().unwrap()) > 0);
+    assert_eq!(fs::read_to_string(note).unwrap(), "kept");
+}
