@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use trellis_lab::{cgroup, wait, workload::web};
+use trellis_lab::{cgroup, cluster::api::condition, wait, workload::web};
 
 use crate::{
     cluster::{self, Cluster, LIMIT, Ran, SILENCE},
@@ -131,6 +131,21 @@ fn command_target_and_claims(cluster: &mut Cluster) -> Outcome {
 fn pods(cluster: &mut Cluster) -> Outcome {
     assert_eq!(example(cluster, "pod-faults.toml"), ["freeze-pod", "kill-container", "kill-pod", "partition-pod"]);
     assert_eq!(example(cluster, "command.toml"), ["command"]);
+
+    // A failed liveness probe ends a frozen container while the fault lasts.
+    let probe = json!({"httpGet": {"port": web::PORT}, "periodSeconds": 1, "timeoutSeconds": 2});
+    let container = json!({"name": "web", "image": web::IMAGE, "livenessProbe": probe});
+    let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container]});
+    cluster.api.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "hung"}, "spec": spec})).unwrap();
+    cluster.wait_pod("hung", "to be Ready", |pod| condition(pod, "Ready") == Some("True"));
+    let mut test = spawn(cluster, &timed("freeze-pod", "0s", "9m", "pod = 'hung'"));
+    let restarted = wait::until_true("a restart", LIMIT, || {
+        let pod = cluster.api.get("Pod", "default", "hung").unwrap().unwrap();
+        pod["status"]["containerStatuses"][0]["restartCount"] == 1
+    });
+    test.kill().unwrap();
+    test.wait().unwrap();
+    restarted.unwrap();
     Outcome::Passed
 }
 

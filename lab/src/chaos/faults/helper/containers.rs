@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    thread,
     time::Duration,
 };
 
@@ -22,6 +23,7 @@ use crate::{
 /// How far below a hierarchy's root the agent's `--cgroup-root` may be.
 const MAX_ROOT_DEPTH: usize = 4;
 const EXIT_LIMIT: Duration = Duration::from_secs(10);
+const KILL_POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// Some containers of one Pod.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,7 +43,11 @@ impl Containers {
 
     /// The Pod's shim is not frozen, so it can still enforce `fence-after`.
     pub(super) fn freeze(&self) -> Result<()> {
-        self.cgroups().iter().try_for_each(|container| cgroup::freeze(container, true))
+        for container in self.cgroups() {
+            cgroup::freeze(&container, true)?;
+            thread::spawn(move || thaw_when_killed(&container));
+        }
+        Ok(())
     }
 
     pub(super) fn thaw(&self) -> Result<()> {
@@ -69,6 +75,22 @@ impl Containers {
             if left.is_empty() { Ok(count) } else { Err(format!("{left:?} still run")) }
         })
     }
+}
+
+/// The freezer of cgroup v1 holds back SIGKILL, unlike that of v2. This lets the agent end a frozen container on both.
+fn thaw_when_killed(container: &[CgroupDir]) {
+    let Some(first) = cgroup::processes(container).into_iter().next() else { return };
+    while let Ok(status) = fs::read_to_string(format!("/proc/{first}/status")) {
+        if has_pending_kill(&status) {
+            return cgroup::thaw_all(container);
+        }
+        thread::sleep(KILL_POLL_PERIOD);
+    }
+}
+
+fn has_pending_kill(status: &str) -> bool {
+    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:")).unwrap_or_default();
+    u64::from_str_radix(pending.trim(), 16).is_ok_and(|mask| mask & (1 << (Signal::SIGKILL as u32 - 1)) != 0)
 }
 
 /// The root of each cgroup hierarchy, as the node sees it.
