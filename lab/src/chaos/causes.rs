@@ -103,7 +103,7 @@ pub(crate) fn explain_losses(
         let recent = lost.iter().any(|write| (0.0..WRITEBACK_SECONDS).contains(&(fault.start - write.at)));
         causes.push(if isolated > 0 {
             format!(
-                "{isolated} of the lost writes were acknowledged on the cut-off side of {label}. {workload} seems to \
+                "{isolated} of the lost writes were acknowledged on the cut-off side of \"{label}\". {workload} seems to \
                  accept writes without a majority, and to discard them when it rejoins."
             )
         } else if let Some(cause) = lost_state_of(impact, fault).filter(|_| lost_all(impact)) {
@@ -178,10 +178,11 @@ fn outage_of(impact: &Impact, fault: &FaultRecord) -> Vec<String> {
 fn partial_outage_of(impact: &Impact, fault: &FaultRecord) -> String {
     let (workload, hit, ready, place) = (&impact.workload, impact.hit.len(), impact.ready, place(fault));
     let detection = match impact.detected_after {
+        None if !fault.removes_nodes() => "for as long as they are Ready".to_owned(),
         Some(seconds) => format!("until the failure is detected, which took {seconds:.1} s"),
         None => "until the failure is detected, which did not happen during the fault".to_owned(),
     };
-    let quorum = if workload.kind == "StatefulSet" && hit * 2 >= ready {
+    let quorum = if workload.kind == "StatefulSet" && hit * 2 >= ready && ready > 2 {
         " If it needs a majority of its members, it had none."
     } else {
         ""

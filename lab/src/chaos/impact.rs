@@ -27,6 +27,9 @@ pub(crate) struct Impact {
     /// What follows `pod:NAMESPACE/` in a target for the first of them.
     #[serde(skip)]
     pub selector: String,
+    /// The labels that all of the workload's Ready Pods have, as `KEY=VALUE`.
+    #[serde(skip)]
+    pub shared_labels: Vec<String>,
     #[serde(skip)]
     pub has_claim: bool,
     /// What keeps the Pods from running on another node.
@@ -68,6 +71,7 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Value) -> bool
             ready: pods.len(),
             hit: hit.iter().map(|pod| objects::uid(pod).to_owned()).collect(),
             selector: stable_selector(pod, &workload),
+            shared_labels: shared_labels(&pods),
             has_claim: has_claim(pod),
             pinned_by: match nodes {
                 [] => None,
@@ -95,6 +99,12 @@ fn stable_selector(pod: &Value, workload: &Workload) -> String {
     let generated = ["pod-template-hash", "controller-revision-hash", "pod-template-generation"];
     let stable = labels.filter(|(key, _)| !generated.contains(&key.as_str()));
     stable.map(|(key, value)| format!("{key}={}", text(value))).collect::<Vec<_>>().join(",")
+}
+
+fn shared_labels(pods: &[&Value]) -> Vec<String> {
+    let labels = pods.first().and_then(|pod| pod["metadata"]["labels"].as_object()).into_iter().flatten();
+    let shared = labels.filter(|(key, value)| pods.iter().all(|pod| pod["metadata"]["labels"][*key] == **value));
+    shared.map(|(key, value)| format!("{key}={}", text(value))).collect()
 }
 
 fn pinned_by(pod: &Value, all: &Objects, lost: &[String]) -> Option<&'static str> {

@@ -80,10 +80,10 @@ impl Recording {
     ) -> Self {
         let tables: Vec<&Table> = document.tables("fault").collect();
         let record = |fault: &FaultRecord| {
-            let ranked = fault.impacts.iter().filter_map(|impact| Some((rank(impact)?, impact)));
-            let identified = ranked.filter(|(_, impact)| is_identified(impact));
-            let followed = identified.min_by_key(|(rank, _)| *rank).map(|(_, impact)| impact);
-            Some(RecordedFault::new(tables.get(fault.entry)?, fault, followed))
+            let mut followed: Vec<&Impact> = fault.impacts.iter().filter(|impact| is_identified(impact)).collect();
+            followed.retain(|impact| rank(impact).is_some());
+            followed.sort_by_key(|impact| rank(impact));
+            Some(RecordedFault::new(tables.get(fault.entry)?, fault, &followed))
         };
         let mut scenario = document.clone();
         for key in ["fault", "seed", "shuffle"] {
@@ -125,7 +125,8 @@ impl Recording {
 }
 
 impl RecordedFault {
-    fn new(written: &Table, fault: &FaultRecord, followed: Option<&Impact>) -> Self {
+    /// `followed` are the workloads whose Pod it could follow, best first.
+    fn new(written: &Table, fault: &FaultRecord, followed: &[&Impact]) -> Self {
         let mut by_role = written.clone();
         by_role.remove("count");
         // A fixed duration stays as it is written.
@@ -133,22 +134,25 @@ impl RecordedFault {
             by_role.insert("duration".to_owned(), duration_value(Duration::from_secs_f64(fault.planned)));
         }
         let mut by_node = by_role.clone();
-        let selector = followed.map(|impact| format!("{}/{}", impact.workload.namespace, impact.selector));
+        let selector = |impact: &Impact| format!("{}/{}", impact.workload.namespace, impact.selector);
         if !fault.groups.concat().is_empty() {
             set_nodes(&mut by_node, &fault.groups);
-            match (written.get("node").map(Value::as_str), selector) {
-                (Some(Some(target)), Some(selector)) if is_random(target) => {
-                    set_node(&mut by_role, format!("pod:{selector}"))
-                }
-                (Some(Some("any")), None) if fault.hit_leader => set_node(&mut by_role, "leader".to_owned()),
-                _ if names_only_roles(written) && fault.kind != "rolling-restart" => {}
-                _ => by_role = by_node.clone(),
+            let target = written.get("node").and_then(Value::as_str).unwrap_or_default();
+            let is_random = |impact: &&Impact| {
+                RANDOM_TARGETS.contains(&target)
+                    || target.strip_prefix("pod:").is_some_and(|pod| is_any_of(pod, impact))
+            };
+            if let Some(impact) = followed.iter().copied().find(is_random) {
+                set_node(&mut by_role, format!("pod:{}", selector(impact)));
+            } else if target == "any" && fault.hit_leader {
+                set_node(&mut by_role, "leader".to_owned());
+            } else if !names_only_roles(written) || fault.kind == "rolling-restart" {
+                by_role = by_node.clone();
             }
-        } else if let (Some(pod), Some(selector)) = (written.get("pod"), selector) {
-            by_node.insert("pod".to_owned(), selector.into());
+        } else if let (Some(target), Some(impact)) = (written.get("pod"), followed.first()) {
+            by_node.insert("pod".to_owned(), selector(impact).into());
             by_node.remove("except");
-            // A command chooses anew.
-            if pod.is_str() {
+            if target.as_str().is_some_and(|pod| is_any_of(pod, impact)) {
                 by_role = by_node.clone();
             }
         }
@@ -161,9 +165,10 @@ fn is_identified(impact: &Impact) -> bool {
     !impact.selector.is_empty() && (!impact.selector.contains('=') || impact.ready == 1)
 }
 
-/// Labels may select several Pods, among which the seed chooses.
-fn is_random(target: &str) -> bool {
-    RANDOM_TARGETS.contains(&target) || (target.starts_with("pod:") && target.contains('='))
+/// Whether a Pod target selects all Pods of the workload, so that the seed chose among them. `role=primary` does not.
+fn is_any_of(target: &str, impact: &Impact) -> bool {
+    let labels = target.strip_prefix(&format!("{}/", impact.workload.namespace)).unwrap_or(target);
+    labels.split(',').all(|label| impact.shared_labels.iter().any(|shared| shared == label))
 }
 
 fn names_only_roles(table: &Table) -> bool {
@@ -222,7 +227,10 @@ mod tests {
     fn record(scenario: &Scenario, occurrences: &[(usize, &[&[&str]], f64)]) -> Recording {
         let mut database = pod("db-0", "n4");
         database["metadata"]["ownerReferences"] = json!([{"kind": "StatefulSet", "name": "db", "controller": true}]);
-        let objects = Objects::with([database, pod("a", "n2"), pod("b", "n3")]);
+        let mut replica = pod("db-1", "n5");
+        replica["metadata"]["ownerReferences"] = database["metadata"]["ownerReferences"].clone();
+        database["metadata"]["labels"]["role"] = json!("primary");
+        let objects = Objects::with([database, replica, pod("a", "n2"), pod("b", "n3")]);
         let fault = |(entry, groups, planned): &(usize, &[&[&str]], f64)| {
             let groups: Vec<Vec<String>> = groups.iter().map(|g| g.iter().map(ToString::to_string).collect()).collect();
             let (impacts, hit_leader) = (impact::assess(&objects, &groups.concat()), groups.concat() == ["n1"]);
@@ -276,6 +284,15 @@ mod tests {
             planned(&recording, &[0, 1, 2, 3, 4], Targeting::ByRole),
             ["pause leader 3s", "kill pod:default/db-0 1.25s", "partition n1|n2,n5 2s", "kill leader 8s", "kill n2 4s"]
         );
+    }
+
+    #[test]
+    fn a_role_is_chosen_anew_and_a_random_pod_is_not() {
+        let fault = |labels: &str| format!("[[fault]]\nkind = 'kill'\nnode = 'pod:{labels}'\nduration = '1s'\n");
+        let scenario = parse(&(fault("role=primary") + &fault("app=web")));
+        let recording = record(&scenario, &[(0, &[&["n4"]], 1.0), (1, &[&["n5"]], 1.0)]);
+        let faults = planned(&recording, &[0, 1], Targeting::ByRole);
+        assert_eq!(faults, ["kill pod:default/role=primary 1s", "kill pod:default/db-1 1s"]);
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl PodLogs {
             let deleted = !present.contains_key(&container);
             ContainerLog { namespace, pod, container: name, node, deleted, file, lines }
         };
-        logs.into_iter().map(finished).collect()
+        logs.into_iter().map(finished).filter(|log| !log.lines.is_empty()).collect()
     }
 }
 
@@ -125,7 +125,8 @@ impl Follower {
                 if is_stale {
                     stream.abort();
                 }
-                !is_stale && !(stream.is_finished() && present.get(container).is_some_and(|now| now.is_running))
+                let broke = stream.is_finished() && present.get(container).is_some_and(|now| now.is_running);
+                !is_stale && !broke
             });
             for (container, instance) in &present {
                 if !streams.contains_key(container)

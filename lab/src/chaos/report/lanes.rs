@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{
     Report,
     data::{DataResult, DataWrite, Fate},
+    escape,
     timeline::{BAR_HEIGHT, Canvas, PADDING},
 };
 use crate::chaos::{clock::Seconds, history::PodRecord, objects::PodState};
@@ -12,7 +13,8 @@ use crate::chaos::{clock::Seconds, history::PodRecord, objects::PodState};
 const ROW_HEIGHT: f64 = BAR_HEIGHT + 2.0;
 /// A node with more Pods at a time shows the application's first.
 const MAX_POD_ROWS: usize = 12;
-const WRITE_ROW_HEIGHT: f64 = 14.0;
+const ALL_WRITES_HEIGHT: f64 = 32.0;
+const NODE_WRITES_HEIGHT: f64 = 14.0;
 /// Writes that are closer together share one mark.
 const MARK_PIXELS: f64 = 3.0;
 const MAX_NAMED_VALUES: usize = 5;
@@ -60,29 +62,35 @@ impl Canvas {
         (from, gone.map_or(self.duration, |(at, _)| *at))
     }
 
-    /// One row for each node's client, with a mark at the time at which each write was acknowledged or failed.
+    /// A lane with all writes, and one for each node's client.
     pub(super) fn writes(&mut self, data: &DataResult, nodes: &[String]) {
-        let nodes: Vec<&String> = nodes.iter().filter(|node| data.writes.iter().any(|w| w.node == **node)).collect();
-        let height = nodes.len().max(2) as f64 * (WRITE_ROW_HEIGHT + 2.0) - 2.0;
         let note = format!("{} of {} lost", data.lost, data.acknowledged);
-        self.lane(&format!("Writes: {}", data.name), &note, height);
-        let length = MARK_PIXELS * self.duration / self.width;
-        for (row, node) in nodes.into_iter().enumerate() {
-            let offset = row as f64 * (WRITE_ROW_HEIGHT + 2.0);
-            // Lost writes are drawn last, so that nothing covers them.
-            for (fate, class) in [(Fate::Unknown, "unknown"), (Fate::Acknowledged, "stored"), (Fate::Lost, "lost")] {
-                let mut marks: BTreeMap<u64, Vec<&DataWrite>> = BTreeMap::new();
-                for write in data.writes.iter().filter(|write| write.node == *node && write.fate == fate) {
-                    marks.entry((write.at / length) as u64).or_default().push(write);
-                }
-                let marks: Vec<(u64, Vec<&DataWrite>)> = marks.into_iter().collect();
-                for run in marks.chunk_by(|a, b| a.0 + 1 == b.0) {
-                    let writes: Vec<&DataWrite> = run.iter().flat_map(|(_, writes)| writes).copied().collect();
-                    let time = (run[0].0 as f64 * length, (run[run.len() - 1].0 + 1) as f64 * length);
-                    self.rect(class, time, offset, WRITE_ROW_HEIGHT, &describe(&writes, fate, node));
-                }
+        self.lane(&format!("Writes: {}", data.name), &note, ALL_WRITES_HEIGHT);
+        self.marks(&data.writes.iter().collect::<Vec<_>>(), "all nodes", ALL_WRITES_HEIGHT);
+        for node in nodes {
+            let writes: Vec<&DataWrite> = data.writes.iter().filter(|write| write.node == *node).collect();
+            if !writes.is_empty() {
+                self.lane("", &format!("from {}", escape(node)), NODE_WRITES_HEIGHT);
+                self.marks(&writes, node, NODE_WRITES_HEIGHT);
             }
-            self.row_label(node, offset);
+        }
+    }
+
+    /// Marks the time at which each write was acknowledged or failed.
+    fn marks(&mut self, writes: &[&DataWrite], place: &str, height: f64) {
+        let length = MARK_PIXELS * self.duration / self.width;
+        // Lost writes are drawn last, so that nothing covers them.
+        for (fate, class) in [(Fate::Unknown, "unknown"), (Fate::Acknowledged, "stored"), (Fate::Lost, "lost")] {
+            let mut marks: BTreeMap<u64, Vec<&DataWrite>> = BTreeMap::new();
+            for write in writes.iter().filter(|write| write.fate == fate) {
+                marks.entry((write.at / length) as u64).or_default().push(write);
+            }
+            let marks: Vec<(u64, Vec<&DataWrite>)> = marks.into_iter().collect();
+            for run in marks.chunk_by(|a, b| a.0 + 1 == b.0) {
+                let writes: Vec<&DataWrite> = run.iter().flat_map(|(_, writes)| writes).copied().collect();
+                let time = (run[0].0 as f64 * length, (run[run.len() - 1].0 + 1) as f64 * length);
+                self.rect(class, time, 0.0, height, &describe(&writes, fate, place));
+            }
         }
     }
 }

@@ -269,7 +269,7 @@ fn the_page_renders_in_chromium() {
         "name": printable(MARKUP),
         "spans": [[10, 20], [10, 14], [10, 14], [12, 18]],
         "captions": ["kill n1", "n1", "n2", "a", printable(MARKUP)],
-        "lanes": [["Faults"], ["Leader"], ["n1"], ["n1", "n2"], ["Latency"], ["Violations"]],
+        "lanes": [["Faults"], ["Trellis' leader"], ["n1"], ["n1", "n2"], ["Latency"], ["Violations"]],
         "red": "rgb(209, 47, 63)",
         "linked": ["violation"],
         "overflows": [false, false],

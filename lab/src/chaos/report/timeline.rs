@@ -33,7 +33,7 @@ pub(crate) fn render(report: &Report) -> String {
     let mut canvas = Canvas { width, duration, top: 0.0, bottom: 0.0, labels: String::new(), shapes: String::new() };
     canvas.axis();
     canvas.faults(report);
-    canvas.lane("Leader", "", BAR_HEIGHT);
+    canvas.lane("Trellis' leader", "", BAR_HEIGHT);
     for leader in &report.leaders {
         let title = format!("{}, term {}", leader.node, leader.term);
         canvas.bar("leader", (leader.from, leader.until), 0.0, &leader.node, &title);
@@ -110,11 +110,6 @@ impl Canvas {
             let y = self.top + offset + 13.0;
             self.shapes += &format!("<text class=\"inside\" x=\"{:.1}\" y=\"{y}\">{}</text>\n", x + 3.0, escape(text));
         }
-    }
-
-    pub fn row_label(&mut self, text: &str, offset: f64) {
-        let y = self.top + offset + 11.0;
-        self.shapes += &format!("<text class=\"row\" x=\"3\" y=\"{y}\">{}</text>\n", escape(text));
     }
 
     fn axis(&mut self) {
