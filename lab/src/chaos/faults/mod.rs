@@ -110,6 +110,8 @@ pub(crate) enum Observation {
     NotYet(String),
     /// Another fault makes the observation impossible for now.
     Masked(String),
+    /// Seen for some targets, and masked for the others.
+    Partly(String),
 }
 
 impl Observation {
@@ -117,23 +119,25 @@ impl Observation {
         if seen { Self::Seen(text) } else { Self::NotYet(text) }
     }
 
-    /// Observes each item. The result is seen if all were, apart from masked ones, and masked if all were masked.
+    /// Observes each item, and stops at the first that does not show the expected state yet.
     pub fn of_each<T>(items: impl IntoIterator<Item = T>, mut observe: impl FnMut(T) -> Result<Self>) -> Result<Self> {
-        let (mut texts, mut any_seen) = (Vec::new(), false);
+        let (mut texts, mut any_seen, mut any_masked) = (Vec::new(), false, false);
         for item in items {
-            match observe(item)? {
-                Self::NotYet(text) => return Ok(Self::NotYet(text)),
-                Self::Masked(text) => texts.push(text),
-                Self::Seen(text) => {
-                    any_seen = true;
-                    texts.push(text);
-                }
+            let observed = observe(item)?;
+            any_seen |= matches!(observed, Self::Seen(_) | Self::Partly(_));
+            any_masked |= matches!(observed, Self::Masked(_) | Self::Partly(_));
+            match observed {
+                Self::NotYet(_) => return Ok(observed),
+                Self::Seen(text) | Self::Masked(text) | Self::Partly(text) => texts.push(text),
             }
         }
-        if texts.is_empty() {
-            return Ok(Self::NotYet("there is nothing to observe".to_owned()));
-        }
-        Ok(if any_seen { Self::Seen(texts.join("; ")) } else { Self::Masked(texts.join("; ")) })
+        let text = texts.join("; ");
+        Ok(match (any_seen, any_masked) {
+            (true, false) => Self::Seen(text),
+            (true, true) => Self::Partly(text),
+            (false, true) => Self::Masked(text),
+            (false, false) => Self::NotYet("there is nothing to observe".to_owned()),
+        })
     }
 }
 
@@ -216,13 +220,14 @@ pub(crate) fn shell(lab: &dyn ChaosBackend, node: &str, script: &str) -> Result<
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::Observation::{self, Masked, NotYet, Seen};
+    use super::Observation::{self, Masked, NotYet, Partly, Seen};
 
     #[test]
     fn every_target_that_can_be_observed_must_show_the_effect() {
         let all = |observations: &[Observation]| Observation::of_each(observations, |one| Ok(one.clone())).unwrap();
         let (seen, masked, missing) = (Seen("a".into()), Masked("b".into()), NotYet("c".into()));
-        assert_eq!(all(&[seen.clone(), masked.clone()]), Seen("a; b".into()));
+        assert_eq!(all(&[seen.clone(), masked.clone()]), Partly("a; b".into()));
+        assert_eq!(all(&[seen.clone(), seen.clone()]), Seen("a; a".into()));
         assert_eq!(all(&[seen, missing.clone()]), missing);
         assert_eq!(all(std::slice::from_ref(&masked)), masked);
         assert!(matches!(all(&[]), NotYet(_)));

@@ -37,6 +37,8 @@ struct Running<'a> {
     /// Its index in the runner's records.
     record: usize,
     phase: Phase,
+    /// Another fault masked part of the proof of its undoing, which therefore waits for the end of the batch.
+    deferred: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -220,7 +222,7 @@ impl<'a> Runner<'a> {
         self.faults.push(record);
         let injected = injector.inject(&self.context(batch, index));
         injected.map_err(|error| self.fail_injection(fault, index, error.to_string()))?;
-        batch.0.push(Running { fault, injector, record: index, phase: Phase::Injecting });
+        batch.0.push(Running { fault, injector, record: index, phase: Phase::Injecting, deferred: false });
         self.advance(batch, batch.0.len() - 1)
     }
 
@@ -318,8 +320,12 @@ impl<'a> Runner<'a> {
             _ => running.injector.prove_effect(&cx),
         };
         let observed = observed.unwrap_or_else(|error| Observation::NotYet(error.to_string()));
-        if let Observation::Seen(evidence) = &observed {
-            *self.proof_of(running) = Proof::Proven(evidence.clone());
+        match &observed {
+            Observation::Partly(_) if running.phase == Phase::Undone => running.deferred = true,
+            Observation::Seen(evidence) | Observation::Partly(evidence) => {
+                *self.proof_of(running) = Proof::Proven(evidence.clone());
+            }
+            Observation::NotYet(_) | Observation::Masked(_) => {}
         }
         observed
     }
@@ -337,6 +343,10 @@ impl<'a> Runner<'a> {
             self.check_interrupt()?;
             match self.observe(batch, index) {
                 Observation::Seen(_) => return Ok(()),
+                Observation::Partly(evidence) => {
+                    *self.proof_of(&batch.0[index]) = Proof::Proven(evidence);
+                    return Ok(());
+                }
                 Observation::Masked(why) => {
                     *self.proof_of(&batch.0[index]) = Proof::Masked(why);
                     return Ok(());
@@ -360,7 +370,7 @@ impl<'a> Runner<'a> {
             for index in 0..batch.0.len() {
                 if batch.0[index].phase == Phase::Injecting {
                     self.advance(batch, index)?;
-                } else if self.clock.now() < at {
+                } else if self.clock.now() < at && !batch.0[index].deferred {
                     self.observe(batch, index);
                     if batch.0[index].phase != Phase::Undone {
                         let cx = self.context(batch, batch.0[index].record);

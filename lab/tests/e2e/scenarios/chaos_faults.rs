@@ -179,7 +179,10 @@ fn nodes(cluster: &mut Cluster) -> Outcome {
         timed("kill", "8s", "1s", "node = 'n4'"),
         timed("wipe", "8s", "1s", "node = 'n5'"),
     ];
-    assert_eq!(proven(cluster, &scenario.concat()).len(), scenario.len());
+    let records = proven(cluster, &scenario.concat());
+    assert_eq!(records.len(), scenario.len());
+    // n4 was frozen when the partition ended, and must be probed all the same.
+    assert!(records[4]["undone"]["evidence"].as_str().unwrap().contains("probes from n4"), "{}", records[4]);
     cluster.import_web_image();
 
     let hidden = timed("kill", "0s", "2s", "node = 'n5'") + &timed("partition", "500ms", "500ms", "node = 'n5'");
