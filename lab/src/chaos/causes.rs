@@ -64,7 +64,7 @@ pub(crate) struct LostWrite<'a> {
     pub node: &'a str,
 }
 
-/// The indexes of the faults that explain lost writes, each with how many, most first.
+/// The indexes of the faults that explain one episode of lost writes, each with how many, most first.
 pub(crate) fn blame_losses(
     lost: &[LostWrite<'_>],
     faults: &[FaultRecord],
@@ -72,13 +72,16 @@ pub(crate) fn blame_losses(
 ) -> Vec<(usize, usize)> {
     let hits = |fault: &FaultRecord| fault.impacts.iter().any(|impact| dependencies.contains(&impact.workload));
     let candidates: Vec<(usize, &FaultRecord)> = faults.iter().enumerate().filter(|(_, fault)| hits(fault)).collect();
+    let isolating: Vec<_> =
+        candidates.iter().filter(|(_, fault)| lost.iter().any(|w| was_isolated(w, fault))).collect();
     let mut counts = vec![0; faults.len()];
     for write in lost {
-        let isolating = candidates.iter().find(|(_, fault)| was_isolated(write, fault));
+        // A deposed primary goes on acknowledging writes after the partition, until it learns of its successor.
+        let isolating = isolating.iter().copied().rfind(|(_, fault)| follows_isolation(write, fault));
         let mut later = candidates.iter().filter(|(_, fault)| write.at <= fault.start + REPORTING_DELAY_SECONDS);
-        let mut open = candidates.iter().filter(|(_, fault)| fault.converged.is_none_or(|at| write.at <= at));
         let destroying = later.find(|(_, fault)| stops_processes(fault));
-        if let Some((index, _)) = isolating.or(destroying).or_else(|| open.next()).or(candidates.last()) {
+        let latest = candidates.iter().rfind(|(_, fault)| fault.start <= write.at + REPORTING_DELAY_SECONDS);
+        if let Some((index, _)) = isolating.or(destroying).or(latest).or(candidates.first()) {
             counts[*index] += 1;
         }
     }
@@ -102,8 +105,12 @@ pub(crate) fn explain_losses(
         let isolated = lost.iter().filter(|write| was_isolated(write, fault)).count();
         let recent = lost.iter().any(|write| (0.0..WRITEBACK_SECONDS).contains(&(fault.start - write.at)));
         causes.push(if isolated > 0 {
+            let afterwards = match count.saturating_sub(isolated) {
+                0 => String::new(),
+                more => format!(", and {more} after it had ended"),
+            };
             format!(
-                "{isolated} of the lost writes were acknowledged on the cut-off side of \"{label}\". {workload} seems to \
+                "{isolated} of the lost writes were acknowledged on the cut-off side of \"{label}\"{afterwards}. {workload} seems to \
                  accept writes without a majority, and to discard them when it rejoins."
             )
         } else if let Some(cause) = lost_state_of(impact, fault).filter(|_| lost_all(impact)) {
@@ -124,10 +131,11 @@ pub(crate) fn explain_losses(
 }
 
 fn was_isolated(write: &LostWrite<'_>, fault: &FaultRecord) -> bool {
-    let until = fault.converged.or(fault.end).unwrap_or(f64::INFINITY);
-    fault.kind == "partition"
-        && (fault.start..=until).contains(&write.at)
-        && fault.impaired.iter().any(|node| node == write.node)
+    follows_isolation(write, fault) && fault.end.is_none_or(|end| write.at <= end)
+}
+
+fn follows_isolation(write: &LostWrite<'_>, fault: &FaultRecord) -> bool {
+    fault.kind == "partition" && fault.start <= write.at && fault.impaired.iter().any(|node| node == write.node)
 }
 
 fn stops_processes(fault: &FaultRecord) -> bool {
@@ -295,6 +303,16 @@ mod tests {
         assert!(cause(with_claim(), "partition", 3.0).contains("on the cut-off side"));
         let (fault, _) = kill(vec![pod("a", "n1")], Vec::new());
         assert!(explain_losses(&[LostWrite { at: 0.5, node: "n1" }], &[fault], &Dependencies::default()).is_empty());
+    }
+
+    #[test]
+    fn writes_that_a_deposed_primary_acknowledges_after_a_partition_are_not_blamed_on_later_faults() {
+        let (fault, dependencies) = kill(vec![pod("a", "n1")], Vec::new());
+        let lasting = |kind, start: Seconds| FaultRecord { kind, start, end: Some(start + 5.0), ..fault.clone() };
+        let faults = [lasting("partition", 1.0), lasting("pause", 7.0), lasting("kill", 50.0)];
+        let lost = [3.0, 6.5, 8.0].map(|at| LostWrite { at, node: "n1" });
+        assert_eq!(blame_losses(&lost, &faults, &dependencies), [(0, 3)]);
+        assert!(explain_losses(&lost, &faults, &dependencies)[0].contains("and 2 after it had ended"));
     }
 
     fn changed(mut object: Value, section: &str, field: &str, value: Value) -> Value {

@@ -37,7 +37,7 @@ pub(crate) struct Recording {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RecordedFault {
     pub label: String,
-    /// It names the nodes.
+    /// It names the nodes, unless the scenario asked for the node of a Pod that another run can find again.
     pub by_node: Table,
     /// It follows the Pod or the role that was on the node, which may be elsewhere in another run.
     pub by_role: Table,
@@ -148,6 +148,11 @@ impl RecordedFault {
                 set_node(&mut by_role, "leader".to_owned());
             } else if !names_only_roles(written) || fault.kind == "rolling-restart" {
                 by_role = by_node.clone();
+            }
+            // The scheduler may place the Pod elsewhere next time, and the scenario meant the Pod.
+            let names_pod = target.starts_with("pod:") || written.get("node").is_some_and(Value::is_table);
+            if names_pod && !followed.is_empty() {
+                by_node = by_role.clone();
             }
         } else if let (Some(target), Some(impact)) = (written.get("pod"), followed.first()) {
             by_node.insert("pod".to_owned(), selector(impact).into());
@@ -293,6 +298,7 @@ mod tests {
         let recording = record(&scenario, &[(0, &[&["n4"]], 1.0), (1, &[&["n5"]], 1.0)]);
         let faults = planned(&recording, &[0, 1], Targeting::ByRole);
         assert_eq!(faults, ["kill pod:default/role=primary 1s", "kill pod:default/db-1 1s"]);
+        assert_eq!(planned(&recording, &[0, 1], Targeting::ByNode), faults);
     }
 
     #[test]
