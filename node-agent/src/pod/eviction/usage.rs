@@ -13,6 +13,7 @@ use trellis_model::storage;
 
 use crate::pod::persist::PodDir;
 use crate::pod::registry::{ContainerView, PodView};
+use crate::volume::store::Store;
 
 /// A longer directory name is replaced by a descriptor: the kernel takes no path above 4 KiB.
 const PATH_BYTES: usize = 3_000;
@@ -97,7 +98,8 @@ pub(super) fn claims(data_dir: &Path, dir: &PodDir, pod: &Pod) -> BTreeMap<Strin
 
 fn measure_volume(data_dir: &Path, link: &Path) -> Option<Tree> {
     let target = fs::read_link(link).ok()?;
-    let path = target.canonicalize().ok()?;
+    let image = Store::new(data_dir).containing(&target).and_then(|location| location.image_file());
+    let path = image.unwrap_or(target).canonicalize().ok()?;
     let metadata = path.metadata().ok()?;
     // A hostPath above the data directory would be charged with what all other Pods have written.
     if metadata.dev() != data_dir.metadata().ok()?.dev() || data_dir.canonicalize().ok()?.starts_with(&path) {
