@@ -117,7 +117,7 @@ fn delete(name: &str) -> Command {
 
 /// No file can grow, as if another process took every freed byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn deletes_work_on_a_full_disk_across_a_restart_and_the_reserve_is_rebuilt() {
+async fn deletes_work_on_a_full_disk_across_restarts_and_the_reserve_is_rebuilt() {
     const OBJECTS: usize = 200;
     let (mut cluster, mut disk) =
         (Cluster::prepare(1, Tuning { segment_bytes: 128 << 10, ..calm() }).await, SimDisk::new(3));
@@ -140,7 +140,8 @@ async fn deletes_work_on_a_full_disk_across_a_restart_and_the_reserve_is_rebuilt
         };
         assert!(updates > 40 && matches!(refused, ProposeError::DiskFull(_)), "round {round}: {updates}, {refused}");
         for i in 0..OBJECTS {
-            if i == OBJECTS / 2 {
+            // More restarts than the reserve has files left.
+            if i % 35 == 34 {
                 cluster.stop(1).await;
                 disk = disk.die();
                 disk.exhaust(true);

@@ -31,7 +31,7 @@ use memory::{Looked, Place};
 use record::{Found, Record};
 pub(super) use reserve::Reserve;
 use spare::Spares;
-use writer::{Done, Job, SharedMemory, Writer, lock};
+use writer::{Done, Job, SharedMemory, Start, Writer, lock};
 
 /// Jobs that may wait for the writer; each is a batch of entries already.
 const JOBS: usize = 256;
@@ -54,13 +54,13 @@ impl LogStore {
     /// Opens the log in `dir`, or begins one. Reads all of it; starts the writer thread, which
     /// ends when the last clone is dropped.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, tuning: &Tuning) -> io::Result<Self> {
-        let found = recover::recover(&*disk, dir)?;
+        let found = recover::recover(&*disk, dir, tuning.segment_bytes)?;
         let memory: SharedMemory = Arc::new(std::sync::Mutex::new(found.memory));
         let sizes = (tuning.segment_bytes, tuning.cache_bytes);
         let reserve = Arc::new(Reserve::open(disk.clone(), dir, tuning.segment_bytes));
         let spares = Spares::new(disk.clone(), dir, tuning.segment_bytes, reserve.clone())?;
-        let (segments, number) = (found.segments, found.next_segment);
-        let writer = Writer::new(disk.clone(), dir.to_path_buf(), memory.clone(), sizes, segments, number, spares)?;
+        let start = Start { segments: found.segments, next_segment: found.next_segment, open_tail: found.open_tail };
+        let writer = Writer::new(disk.clone(), dir.to_path_buf(), memory.clone(), sizes, start, spares)?;
         let (jobs, queue) = mpsc::channel(JOBS);
         let space = Space::new(disk.clone(), dir.to_path_buf(), tuning.segment_bytes, reserve);
         let weak = Arc::downgrade(&space);

@@ -23,6 +23,15 @@ pub(super) struct Recovered {
     /// Number for the next segment.
     pub next_segment: u64,
     pub segments: Vec<u64>,
+    /// The last segment was left open, and the log must continue there.
+    pub open_tail: Option<OpenTail>,
+}
+
+/// The unused part of the last segment. It holds only zeros.
+#[derive(Clone, Copy)]
+pub(super) struct OpenTail {
+    pub offset: u64,
+    pub file_bytes: u64,
 }
 
 /// One segment's content.
@@ -30,6 +39,7 @@ struct Segment {
     number: u64,
     records: Vec<(Record, Place)>,
     first_segment: u64,
+    open_tail: Option<OpenTail>,
 }
 
 fn corrupt(dir: &Path, number: u64, offset: u64, why: &str) -> io::Error {
@@ -38,14 +48,16 @@ fn corrupt(dir: &Path, number: u64, offset: u64, why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> io::Result<Recovered> {
+/// If a new segment would not fit the disk, the last one keeps its space: another process could take what is freed.
+pub(super) fn recover(disk: &dyn Disk, dir: &Path, segment_bytes: u64) -> io::Result<Recovered> {
     disk.create_dir(dir)?;
+    let keep_space = disk.available(dir).is_some_and(|bytes| bytes < segment_bytes);
     let mut numbers: Vec<u64> = disk.list(dir)?.iter().filter_map(|n| record::parse_name(n)).collect();
     numbers.sort_unstable();
     let last = numbers.last().copied();
     let mut segments = Vec::new();
     for number in &numbers {
-        match read_segment(disk, dir, *number, Some(*number) == last) {
+        match read_segment(disk, dir, *number, Some(*number) == last, keep_space) {
             Ok(segment) => segments.extend(segment),
             // A log that was open in this process a moment ago still removes what it has purged. One that is
             // missed is found missing below.
@@ -71,12 +83,13 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> io::Result<Recovered> {
         expected += 1;
     }
     let kept = segments.iter().map(|s| s.number).collect();
+    let open_tail = segments.last().and_then(|s| s.open_tail);
     let memory = replay(dir, segments)?;
-    Ok(Recovered { memory, next_segment: expected, segments: kept })
+    Ok(Recovered { memory, next_segment: expected, segments: kept, open_tail })
 }
 
 /// Reads one segment; `None`: the last one, torn before its head was whole, and removed.
-fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Result<Option<Segment>> {
+fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool, keep_space: bool) -> io::Result<Option<Segment>> {
     let path = dir.join(record::file_name(number));
     let mut bytes = Vec::new();
     disk.reader(&path)?.read_to_end(&mut bytes)?;
@@ -95,7 +108,7 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
     let mut at = MAGIC_LEN as usize;
-    let mut segment = Segment { number, records: Vec::new(), first_segment: 0 };
+    let mut segment = Segment { number, records: Vec::new(), first_segment: 0, open_tail: None };
     let (whole, broken) = loop {
         match record::decode(&bytes[at..], number)? {
             Found::Record(mut found, length) => {
@@ -135,8 +148,14 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool) -> io::Res
             // The process before may have died between a write and its fsync, or at one that failed: then this was read
             // from memory, and after a failure the kernel holds it for written.
             file.write_at(0, &bytes[..at])?;
-            // Cut off, or what lies behind might one day look like a record again.
-            file.set_len(at as u64)?;
+            // Erased or cut off, or what lies behind might one day look like a record again.
+            if keep_space {
+                let garbage = bytes[at..].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+                file.write_at(at as u64, &vec![0; garbage])?;
+                segment.open_tail = Some(OpenTail { offset: at as u64, file_bytes: bytes.len() as u64 });
+            } else {
+                file.set_len(at as u64)?;
+            }
             file.sync(SyncSite::Repair)?;
         }
         (false, true, true) => {}

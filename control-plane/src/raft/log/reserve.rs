@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::record::MAGIC_LEN;
 use crate::raft::disk::{Disk, DiskFile, SyncSite};
 
-/// Together they are as large as a segment. A restart on a full disk may use one up.
+/// Together they are as large as a segment.
 const FILES: usize = 8;
 const MIN_FILE_BYTES: u64 = 4096;
 

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::memory::{Memory, Place};
 use super::record::{self, Head, MAGIC, MAGIC_LEN, Record};
+use super::recover::OpenTail;
 use super::spare::{Segment, Spares};
 use crate::raft::config::{Entry, LogId, TypeConfig, Vote};
 use crate::raft::disk::{Disk, DiskFile, SyncSite, gently, is_full};
@@ -126,19 +127,29 @@ struct Batch {
     purged: bool,
 }
 
+/// The segments that recovery has found.
+pub(super) struct Start {
+    pub segments: Vec<u64>,
+    pub next_segment: u64,
+    pub open_tail: Option<OpenTail>,
+}
+
 impl Writer {
-    /// Starts a fresh segment behind `segments`.
+    /// Starts a fresh segment, or continues the last one if it was left open.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         memory: SharedMemory,
         sizes: (u64, usize),
-        segments: Vec<u64>,
-        number: u64,
+        start: Start,
         mut spares: Spares,
     ) -> io::Result<Self> {
-        let mut segments = VecDeque::from(segments);
-        segments.push_back(number);
+        let mut segments = VecDeque::from(start.segments);
+        let mut number = start.next_segment;
+        match start.open_tail {
+            Some(_) => number -= 1,
+            None => segments.push_back(number),
+        }
         let head = {
             let known = lock(&memory);
             Head {
@@ -149,7 +160,13 @@ impl Writer {
                 purged: known.purged,
             }
         };
-        let (segment, offset) = begin(&*disk, &dir, &head, &mut spares, 0)?;
+        let (segment, offset) = match start.open_tail {
+            Some(tail) => {
+                let file = disk.open(&dir.join(record::file_name(number)))?;
+                (Segment { file, allocated_bytes: tail.file_bytes }, tail.offset)
+            }
+            None => begin(&*disk, &dir, &head, &mut spares, 0)?,
+        };
         Ok(Self {
             disk,
             dir,
@@ -161,7 +178,7 @@ impl Writer {
             head,
             offset,
             allocated: segment.allocated_bytes,
-            synced: false,
+            synced: start.open_tail.is_some(),
             segments,
             buffer: Vec::new(),
             broken: None,
