@@ -204,7 +204,8 @@ fn mentions(check: &DataCheck) -> Vec<String> {
                 EnvValue::Text(text) => Some(text),
                 EnvValue::Secret { .. } => None,
             });
-            commands.write.iter().chain(&commands.read).chain(variables).cloned().collect()
+            let words = commands.write.iter().chain(&commands.read).chain(variables);
+            words.chain([&check.namespace]).cloned().collect()
         }
     }
 }
