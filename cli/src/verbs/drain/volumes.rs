@@ -71,7 +71,7 @@ fn as_local(volume: &PersistentVolume, node: &str, nodes: &[Node], pods: &[Pod])
 
 /// One warning for each volume whose Pods could not start again elsewhere.
 pub fn warnings(volumes: &[LocalVolume], node: &str, moving: bool) -> Vec<String> {
-    let staying = volumes.iter().filter(|volume| !volume.pods.is_empty() && !(moving && volume.provisioned));
+    let staying = volumes.iter().filter(|volume| !(volume.pods.is_empty() || (moving && volume.provisioned)));
     let warning = |LocalVolume { claim, provisioned, pods, .. }: &LocalVolume| {
         let advice = if *provisioned { "use --move-volumes to move it" } else { "a static volume cannot be moved" };
         let pods = pods.join(", ");

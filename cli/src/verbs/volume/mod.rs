@@ -67,7 +67,7 @@ enum Action {
         /// Target node [default: the scheduler's choice]
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
-        /// Also delete Pods that have no controller, and ignore disruption budgets
+        /// Delete Pods that have no controller, ignore disruption budgets, and overwrite retained data on the --to node
         #[arg(long)]
         force: bool,
         /// Only check that the move can work

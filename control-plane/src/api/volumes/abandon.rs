@@ -10,7 +10,7 @@ use trellis_proto::api::{AbandonVolumeReply, AbandonVolumeRequest, WriteVolumeRe
 use super::agent::{Detail, is_unreachable};
 use super::placement::{self, Refusal, Scope};
 use super::snapshot::{full_name, is_ready, may_run, node_of_pod, running_users};
-use super::{Volume, VolumeOps, claim_name, names, node_of, refuse_if_moving};
+use super::{Needs, Volume, VolumeOps, claim_name, names, node_of, refuse_if_moving};
 use crate::api::grpc::status::status;
 use crate::api::ops::WriteOptions;
 
@@ -43,7 +43,7 @@ impl VolumeOps {
         };
         let (snapshot, group) = self.group(&volume, scope).await?;
         group.volumes.iter().try_for_each(refuse_if_moving)?;
-        let target = self.choose_target(&snapshot, &group, wanted, 0).await?;
+        let target = self.choose_target(&snapshot, &group, wanted, Needs::default()).await?;
         placement::check_location(&snapshot, &group, &target)?;
         if !request.dry_run {
             // Written first: the target may hold a stale copy, which must never be used.

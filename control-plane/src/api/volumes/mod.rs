@@ -47,6 +47,14 @@ const SYSTEM: Caller = Caller::System("volume-mover");
 
 type Volume = Item<PersistentVolume>;
 
+/// What a volume needs of its new node's disk.
+#[derive(Debug, Clone, Copy, Default)]
+struct Needs {
+    bytes: u64,
+    /// Whether old data of the volume on that node may be replaced.
+    overwrite: bool,
+}
+
 /// See the module.
 #[derive(Debug, Clone)]
 pub(crate) struct VolumeOps {
@@ -103,8 +111,7 @@ impl VolumeOps {
             loss = Some(self.confirm_loss(&volume).await?);
             let (snapshot, group) = self.group(&volume, placement::Scope::Alone).await?;
             placement::check_location(&snapshot, &group, node)?;
-            // Whatever that node holds is not the volume's data.
-            header.replace = true;
+            header.replace |= volume_move::stale_copies(&volume.object).contains(node);
         }
         let summary = self.write(node, &volume, header, rest).await?;
         self.commit_contents(std::slice::from_ref(&volume), node, loss, abandon::Contents::Imported).await?;
@@ -125,7 +132,8 @@ impl VolumeOps {
         let (snapshot, group) = self.group(&volume, placement::Scope::WithSiblings).await?;
         placement::check_movable(&snapshot, &group, request.force)?;
         let used_bytes = self.size_of(&group).await?;
-        let target = self.choose_target(&snapshot, &group, &request.node, used_bytes).await?;
+        let needs = Needs { bytes: used_bytes, overwrite: request.force && !request.node.is_empty() };
+        let target = self.choose_target(&snapshot, &group, &request.node, needs).await?;
         let running: Vec<_> = group.pods.iter().filter(|pod| snapshot::may_run(&pod.object)).collect();
         for pod in running.iter().filter(|_| !request.force) {
             let dry_run = WriteOptions { dry_run: true, ..WriteOptions::default() };
@@ -226,29 +234,43 @@ impl VolumeOps {
         Ok(total)
     }
 
-    /// `wanted`, or the scheduler's choice if that is empty, provided that the Pods and `bytes` of data fit there.
+    /// `wanted`, or the scheduler's choice if that is empty, provided that the Pods and the data fit there.
     async fn choose_target(
         &self,
         snapshot: &Snapshot,
         group: &Group,
         wanted: &str,
-        bytes: u64,
+        needs: Needs,
     ) -> Result<String, Status> {
         let mut candidates = placement::candidates(snapshot, group, wanted)?;
         let mut refusal = Status::from(Refusal::NoTarget);
         for _ in 0..MAX_TARGETS_TRIED.min(candidates.len()) {
             let node = placement::choose(snapshot, group, &candidates, wanted)?;
-            refusal = match self.measure(&node, &group.volumes[0], agent::Detail::Existence).await {
-                Ok(usage) if usage.available_bytes >= bytes.saturating_add(SPARE_BYTES) => return Ok(node),
-                Ok(usage) => {
-                    let (needed_mib, free_mib) = (bytes.saturating_add(SPARE_BYTES) >> 20, usage.available_bytes >> 20);
-                    Refusal::NoSpace { node: node.clone(), needed_mib, free_mib }.into()
-                }
-                Err(unreachable) => unreachable,
-            };
+            match self.check_disk(group, &node, needs).await {
+                Ok(()) => return Ok(node),
+                Err(error) => refusal = error,
+            }
             candidates.retain(|candidate| *candidate != node);
         }
         Err(refusal)
+    }
+
+    /// Data that is not listed as a stale copy was retained on purpose, or is newer than a restored backup.
+    async fn check_disk(&self, group: &Group, node: &str, needs: Needs) -> Result<(), Status> {
+        let needed_bytes = needs.bytes.saturating_add(SPARE_BYTES);
+        for volume in &group.volumes {
+            let usage = self.measure(node, volume, agent::Detail::Size).await?;
+            let has_files = usage.entries > 1;
+            if has_files && !needs.overwrite && !volume_move::stale_copies(&volume.object).contains(node) {
+                let directory = storage::data_path(&volume.object).unwrap_or_default();
+                return Err(Refusal::RetainedData { node: node.to_owned(), directory }.into());
+            }
+            if usage.available_bytes < needed_bytes {
+                let (needed_mib, free_mib) = (needed_bytes >> 20, usage.available_bytes >> 20);
+                return Err(Refusal::NoSpace { node: node.to_owned(), needed_mib, free_mib }.into());
+            }
+        }
+        Ok(())
     }
 
     async fn group(&self, volume: &Volume, scope: placement::Scope) -> Result<(Snapshot, Group), Status> {

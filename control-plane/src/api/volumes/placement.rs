@@ -1,6 +1,7 @@
 //! Decides which volumes move together and where they can go. The scheduler itself judges whether their Pods fit.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -56,6 +57,12 @@ pub(super) enum Refusal {
     NoTarget,
     #[error("node {node} has too little space: {needed_mib} MiB are needed, and {free_mib} MiB are free")]
     NoSpace { node: String, needed_mib: u64, free_mib: u64 },
+    #[error(
+        "node {node} holds older data of the volume in {}; save and remove that directory, or overwrite it with \
+         `trellis volume move --to {node} --force`",
+        directory.display()
+    )]
+    RetainedData { node: String, directory: PathBuf },
     #[error("the data of claim {claim} is missing on node {node}; import a copy, or run `trellis volume abandon`")]
     DataMissing { claim: String, node: String },
     #[error("node {node} is up and has the data of claim {claim}; use `trellis volume move`, or delete the claim")]

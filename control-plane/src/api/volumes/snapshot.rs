@@ -110,7 +110,8 @@ pub(super) fn running_users(store: &Store, volumes: &[Volume]) -> Vec<Item<Pod>>
 
 /// Only finalizers keep a Pod whose grace period is 0.
 pub(super) fn may_run(pod: &Pod) -> bool {
-    node_of_pod(pod).is_some() && !is_finished(pod) && pod.metadata.deletion_grace_period_seconds != Some(0)
+    let is_active = !is_finished(pod) || trellis_model::workload::awaits_stop(pod);
+    node_of_pod(pod).is_some() && is_active && pod.metadata.deletion_grace_period_seconds != Some(0)
 }
 
 pub(super) fn node_of_pod(pod: &Pod) -> Option<&str> {

@@ -219,7 +219,7 @@ fn drain(cluster: &mut Cluster) -> Outcome {
     assert_ne!(target, A);
     app.wait_on(target);
     assert_eq!(app.sh("cat /data/a /wal/b"), "one\ntwo\n");
-    assert!(app.sh("head -c 250000000 /dev/zero 2>&1 > /data/big; true").contains("No space left"));
+    assert!(app.sh("dd if=/dev/zero of=/data/big bs=1M count=250 2>&1; true").contains("No space left"));
     wait_for_cleanup(cluster, &claim, A);
     app.remove();
     cluster.trellis(&["delete", "storageclass", "limited"]).ok();
@@ -257,6 +257,12 @@ fn cancel_and_abandon(cluster: &mut Cluster) -> Outcome {
     app.wait_on(A);
     assert_eq!(app.sh("ls /data"), "n\n");
     wait_for_cleanup(cluster, &claim, B);
+
+    // Data that no stale-copy entry covers, as after an abandon with the policy Retain, is not replaced silently.
+    assert!(succeeds_on(cluster, B, &format!("mkdir {0} && echo old > {0}/retained", directory(cluster, &claim))));
+    refused(cluster, &["volume", "move", &claim, "--to", B], "holds older data of the volume");
+    cluster.trellis(&["volume", "move", &claim, "--to", B, "--force", "--dry-run"]).ok();
+    assert!(succeeds_on(cluster, B, &format!("rm -r {}", directory(cluster, &claim))));
 
     assert!(succeeds_on(cluster, A, &format!("rm -r {}", directory(cluster, &claim))));
     output(cluster, &["why", &why], "data directory is missing on node n4");
