@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use trellis_model::AnyObject;
 
 use super::Sim;
+use crate::reconcile::Write;
 
 impl Sim {
     /// Takes `steps` random steps and calls `each` after every one, to check an invariant or to change the cluster.
@@ -50,7 +52,14 @@ impl Sim {
         self.run();
         self.restart_leader();
         while self.plan() {
+            // Each leader says once why a claim waits.
+            self.pending.retain(|transaction| !transaction.writes.iter().all(is_claim_event));
             assert!(self.pending.is_empty(), "a new leader writes to a converged cluster: {:?}", self.pending);
         }
     }
+}
+
+fn is_claim_event(write: &Write) -> bool {
+    let Write::Record(AnyObject::Event(event)) = write else { return false };
+    event.involved_object.kind.as_deref() == Some("PersistentVolumeClaim")
 }

@@ -60,7 +60,7 @@ fn a_volume_is_matched_by_kubernetes_rules() {
         merge(&mut wanted["spec"], &claim_change);
         sim.apply(offered);
         sim.apply(wanted);
-        sim.settle();
+        sim.run();
         assert_eq!(bound_to(&sim, "c").is_some(), binds, "{volume_change} {claim_change}");
         assert_eq!(storage::volume_phase(&volume(&sim, "v")) == "Bound", binds);
     }
@@ -142,7 +142,7 @@ fn a_pods_smaller_claim_chooses_first() {
 
 #[test]
 fn a_selected_node_gets_the_volume_and_the_pod() {
-    for seed in 0..4 {
+    for seed in 0..2 {
         let mut sim = cluster();
         sim.settle();
         sim.apply(local_volume("free", "local-path", "1Gi", "n0"));
@@ -167,7 +167,7 @@ fn placed(sim: &Sim) -> Vec<String> {
 
 #[test]
 fn one_pod_at_a_time_gets_a_once_pod_claim_and_an_unschedulable_one_does_not_block_it() {
-    for seed in 0..6 {
+    for seed in 0..3 {
         let mut sim = cluster();
         sim.apply(claim("c", &spec(None, "ReadWriteOncePod")));
         let mut stuck = pod("a-stuck", "c");

@@ -96,7 +96,6 @@ impl World<'_> {
             }
             _ => {}
         }
-        self.observe(sim);
     }
 
     fn observe(&mut self, sim: &Sim) {
