@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trellis_model::storage::deletion::{self, Step};
-use trellis_model::storage::{self, DIRECTORY_DELETED};
+use trellis_model::storage::{self, DIRECTORY_DELETED, expansion};
 use trellis_proto::api::resources_client::ResourcesClient;
 use trellis_proto::api::{ListRequest, ObjectKey};
 use trellis_proto::client::Connection;
@@ -93,7 +93,7 @@ impl Reclaimer {
             Err(ApiError::NotFound(_)) => return Ok(()),
             other => other?,
         };
-        if storage::provisioned_on(&volume) != Some(&self.node) {
+        if storage::provisioned_on(&volume) != Some(&self.node) || !needs_work(&volume) {
             return Ok(());
         }
         if expand::is_due(&volume) {
@@ -155,6 +155,27 @@ fn key(name: &str) -> ObjectKey {
 }
 
 fn needs_work(volume: &PersistentVolume) -> bool {
-    expand::is_due(volume)
-        || (storage::awaits_deletion(volume) && storage::directory_state(volume) != DIRECTORY_DELETED)
+    // A leader of release 9d31ef9 turns `Failed` back into `Released`, but leaves the note that says why the data stays.
+    let is_refused = deletion::note(volume).is_some() && expansion::report(volume).is_none();
+    let is_released = storage::awaits_deletion(volume) && storage::directory_state(volume) != DIRECTORY_DELETED;
+    expand::is_due(volume) || (is_released && !is_refused)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    #[test]
+    fn a_refusal_to_delete_outlasts_an_old_leader() {
+        let needs_work = |message: &str| {
+            let volume = json!({"status": {"phase": "Released", "message": message},
+                "spec": {"persistentVolumeReclaimPolicy": "Delete", "capacity": {"storage": "1Gi"}}});
+            super::needs_work(&serde_json::from_value(volume).unwrap())
+        };
+        assert!(needs_work(""));
+        assert!(needs_work("volume v holds the data of claim a/b (c); the expansion to 1Gi is complete"));
+        assert!(!needs_work("volume v holds the data of claim a/b (c); the data is retained"));
+        assert!(!needs_work("the data is retained"));
+    }
 }
