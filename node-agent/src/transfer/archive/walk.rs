@@ -147,10 +147,12 @@ impl Node<'_> {
         let path = path_in(self.parent, self.name.to_bytes());
         let failed = || file_error("read the extended attributes of", self.path);
         let mut all = BTreeMap::new();
-        match rustix::fs::llistxattr(&path, &mut [0_u8; 0][..]) {
-            Ok(0) | Err(Errno::NOTSUP) => return Ok(all),
-            other => other.map_err(failed())?,
-        };
+        // No name fits in one byte. Most files have no attributes, and need no buffers.
+        match rustix::fs::llistxattr(&path, &mut [0_u8; 1][..]) {
+            Ok(_) | Err(Errno::NOTSUP) => return Ok(all),
+            Err(Errno::RANGE) => {}
+            Err(error) => return Err(failed()(error)),
+        }
         let (mut names, mut value) = (vec![0_u8; XATTR_BYTES], vec![0_u8; XATTR_BYTES]);
         let listed = rustix::fs::llistxattr(&path, &mut names[..]).map_err(failed())?;
         let mut total = 0;
