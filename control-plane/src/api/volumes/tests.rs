@@ -104,7 +104,7 @@ fn a_move_that_cannot_work_is_refused() {
     }
     type Edit = fn(&mut Snapshot);
     let edits: [(Edit, &str); 7] = [
-        (|s| drop(s.pinned.insert("db".into())), "pinned to node n1"),
+        (|s| s.pinned = ["db".into()].into(), "pinned to node n1"),
         (|s| drop(s.nodes.remove(1)), "does not exist"),
         (|s| s.nodes[1].object.status.as_mut().unwrap().conditions = None, "not Ready"),
         (|s| s.nodes[1].object.status.as_mut().unwrap().declared_features = None, "must be upgraded"),
