@@ -67,6 +67,23 @@ fn watch_from(from_revision: u64) -> api::WatchRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_an_administrator_makes_or_schedules_backups() {
+    let bed = Bed::start().await;
+    let attempt = async |client: Connection| {
+        let request = api::CreateBackupRequest { volumes: true, ..Default::default() };
+        let made = api::backups_client::BackupsClient::new(client.chan()).create(request).await;
+        let changes = vec![api::SettingChange { name: "backup-directory".into(), value: Some("/mnt/x".into()) }];
+        let mut settings = api::cluster_settings_client::ClusterSettingsClient::new(client.chan());
+        let scheduled = settings.update(api::UpdateSettingsRequest { changes }).await;
+        [made.err(), scheduled.err()].map(|refusal| refusal.map(|status| status.code()))
+    };
+    for other in [Identity::Member("n1".into()), Identity::Agent("n1".into()), Identity::Netd("n1".into())] {
+        assert_eq!(attempt(bed.client(&other)).await, [Some(Code::PermissionDenied); 2], "{other}");
+    }
+    assert_eq!(attempt(bed.admin()).await, [None, None]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_brings_objects_back_and_never_reuses_a_revision() {
     let mut bed = Bed::start().await;
     for other in [Identity::Member("n1".into()), Identity::Agent("n1".into()), Identity::Netd("n1".into())] {
