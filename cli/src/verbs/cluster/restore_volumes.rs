@@ -126,6 +126,21 @@ pub async fn run(
     args: &Args,
     consent: Consent,
 ) -> Result<Option<String>, CliError> {
+    // Waiting for the control plane has already replaced the signal's default action.
+    tokio::select! {
+        remaining = restore_all(session, archives, args, consent) => remaining,
+        _ = tokio::signal::ctrl_c() => {
+            Err(CliError::Local(format!("interrupted; to continue, run `{}`", command(archives.path))))
+        }
+    }
+}
+
+async fn restore_all(
+    session: &Session,
+    archives: &Archives<'_>,
+    args: &Args,
+    consent: Consent,
+) -> Result<Option<String>, CliError> {
     let restore = Restore { session, archives, consent };
     let saved: Vec<&BackupVolume> = archives.volumes.iter().map(|volume| &volume.id).collect();
     let (mut targets, unmatched) = select(&saved, &left_out::list(session).await?, args);
