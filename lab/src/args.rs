@@ -162,7 +162,7 @@ pub enum Command {
     Bench {
         /// Run only the groups whose name contains this (repeatable): api-writes, pod-creates, pod-start,
         /// pod-start-beside-podman, pod-network, vxlan-throughput, unary-writes, service-throughput, service-scale, dns, memory,
-        /// leader-failover, node-failover, data-checker
+        /// leader-failover, node-failover, data-checker, volume-move
         #[arg(long)]
         only: Vec<String>,
         /// File for the results in JSON
