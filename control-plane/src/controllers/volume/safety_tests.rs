@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use rand::seq::IndexedRandom as _;
@@ -292,6 +293,9 @@ fn random_edits_never_delete_a_directory_that_a_claim_can_reach() {
         for round in 0.. {
             assert!(round < 500, "the agents never finish: {:#?}", sim.list::<PersistentVolume>());
             sim.run();
+            // Outlasts the backoff after a conflict.
+            sim.pass(Duration::from_secs(1));
+            sim.run();
             world.step += 1;
             world.observe(&sim);
             if NODES.map(|node| world.agent(&mut sim, node)) == [false; 2] {
@@ -299,7 +303,10 @@ fn random_edits_never_delete_a_directory_that_a_claim_can_reach() {
             }
         }
         sim.converge();
-        assert!(!sim.list::<PersistentVolume>().iter().any(storage::awaits_deletion));
+        let mut stuck = sim.list::<PersistentVolume>();
+        // A copy without the annotations is a static volume, which stays `Released` whatever its policy.
+        stuck.retain(|volume| storage::provisioned_on(volume).is_some() && storage::awaits_deletion(volume));
+        assert!(stuck.is_empty(), "{stuck:#?}");
     }
     println!("{counts:?}");
     let Counts { deletions, refused_edits, stale_writes, shared_directories } = counts;
