@@ -101,8 +101,12 @@ impl NodeReporter {
         let mut last_write = tokio::time::Instant::now();
         let mut lost = 0;
         let mut pressure = self.pressure.subscribe();
+        // A report that failed may have registered the Node again, which then has no status.
+        let mut failed = false;
         loop {
-            match self.report(written.as_ref(), last_write.elapsed() >= REPORT_EVERY).await {
+            let reported = self.report(written.as_ref(), failed || last_write.elapsed() >= REPORT_EVERY).await;
+            failed = reported.is_err();
+            match reported {
                 Ok(Some(status)) => {
                     written = Some(status);
                     lost = 0;
