@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::{
     clock::Seconds,
     dependencies,
+    faults::FaultRecord,
     history::{History, PodRecord},
     objects::{self, Objects, PodState, Workload, items, text},
 };
@@ -46,13 +47,19 @@ pub(crate) struct Impact {
     pub obstacle: Option<String>,
 }
 
+/// Fills in the workloads that a fault which starts now acts on.
+pub(crate) fn assess_fault(all: &Objects, fault: &mut FaultRecord) {
+    fault.impacts = if fault.removes_nodes() { assess(all, &fault.impaired) } else { assess_pods(all, &fault.pods) };
+    fault.residents = assess(all, &fault.nodes);
+}
+
 /// The impacts of a fault on `nodes` that starts now.
 pub(crate) fn assess(all: &Objects, nodes: &[String]) -> Vec<Impact> {
     assess_where(all, nodes, |pod| nodes.iter().any(|node| node == objects::node_of(pod)))
 }
 
 /// The impacts of a fault on `pods`, which are `NAMESPACE/NAME`.
-pub(crate) fn assess_pods(all: &Objects, pods: &[String]) -> Vec<Impact> {
+fn assess_pods(all: &Objects, pods: &[String]) -> Vec<Impact> {
     assess_where(all, &[], |pod| pods.contains(&format!("{}/{}", objects::namespace(pod), objects::name(pod))))
 }
 

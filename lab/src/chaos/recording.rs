@@ -80,7 +80,8 @@ impl Recording {
     ) -> Self {
         let tables: Vec<&Table> = document.tables("fault").collect();
         let record = |fault: &FaultRecord| {
-            let mut followed: Vec<&Impact> = fault.impacts.iter().filter(|impact| is_identified(impact)).collect();
+            let candidates = if fault.nodes.is_empty() { &fault.impacts } else { &fault.residents };
+            let mut followed: Vec<&Impact> = candidates.iter().filter(|impact| is_identified(impact)).collect();
             followed.retain(|impact| rank(impact).is_some());
             followed.sort_by_key(|impact| rank(impact));
             Some(RecordedFault::new(tables.get(fault.entry)?, fault, &followed))
@@ -138,20 +139,23 @@ impl RecordedFault {
         if !fault.groups.concat().is_empty() {
             set_nodes(&mut by_node, &fault.groups);
             let target = written.get("node").and_then(Value::as_str).unwrap_or_default();
-            let is_random = |impact: &&Impact| {
-                RANDOM_TARGETS.contains(&target)
-                    || target.strip_prefix("pod:").is_some_and(|pod| is_any_of(pod, impact))
+            let pod_target = target.strip_prefix("pod:");
+            let chosen = match pod_target {
+                Some(pod) => fault.residents.iter().find(|impact| is_any_of(pod, impact)),
+                None => followed.first().copied().filter(|_| RANDOM_TARGETS.contains(&target)),
             };
-            if let Some(impact) = followed.iter().copied().find(is_random) {
+            let is_generated = pod_target.is_some_and(|pod| !pod.contains('=') && !is_stable_name(pod, fault));
+            if let Some(impact) = chosen.filter(|impact| is_identified(impact)) {
                 set_node(&mut by_role, format!("pod:{}", selector(impact)));
             } else if target == "any" && fault.hit_leader {
                 set_node(&mut by_role, "leader".to_owned());
-            } else if !names_only_roles(written) || fault.kind == "rolling-restart" {
+            } else if is_generated || !names_only_roles(written) || fault.kind == "rolling-restart" {
                 by_role = by_node.clone();
             }
-            // The scheduler may place the Pod elsewhere next time, and the scenario meant the Pod.
-            let names_pod = target.starts_with("pod:") || written.get("node").is_some_and(Value::is_table);
-            if names_pod && !followed.is_empty() {
+            // The scheduler may place the Pod elsewhere next time, and the scenario meant the Pod. Among replicas
+            // that cannot be told apart, the target would draw another node.
+            let names_pod = pod_target.is_some() || written.get("node").is_some_and(Value::is_table);
+            if names_pod && chosen.is_none_or(is_identified) {
                 by_node = by_role.clone();
             }
         } else if let (Some(target), Some(impact)) = (written.get("pod"), followed.first()) {
@@ -172,8 +176,23 @@ fn is_identified(impact: &Impact) -> bool {
 
 /// Whether a Pod target selects all Pods of the workload, so that the seed chose among them. `role=primary` does not.
 fn is_any_of(target: &str, impact: &Impact) -> bool {
-    let labels = target.strip_prefix(&format!("{}/", impact.workload.namespace)).unwrap_or(target);
+    let namespace = &impact.workload.namespace;
+    let qualified = target.strip_prefix(&format!("{namespace}/"));
+    let Some(labels) = qualified.or((namespace == "default").then_some(target)) else { return false };
     labels.split(',').all(|label| impact.shared_labels.iter().any(|shared| shared == label))
+}
+
+/// Whether a target's `[NAMESPACE/]NAME` is that of a Pod which has the same name in another run.
+fn is_stable_name(target: &str, fault: &FaultRecord) -> bool {
+    let (namespace, name) = target.split_once('/').unwrap_or(("default", target));
+    let set = name.rsplit_once('-').map(|(set, _)| set);
+    let mut workloads = fault.residents.iter().map(|impact| &impact.workload);
+    workloads.any(|workload| match workload.kind.as_str() {
+        _ if workload.namespace != namespace => false,
+        "StatefulSet" => set == Some(workload.name.as_str()),
+        "Pod" => workload.name == name,
+        _ => false,
+    })
 }
 
 fn names_only_roles(table: &Table) -> bool {
@@ -235,11 +254,19 @@ mod tests {
         let mut replica = pod("db-1", "n5");
         replica["metadata"]["ownerReferences"] = database["metadata"]["ownerReferences"].clone();
         database["metadata"]["labels"]["role"] = json!("primary");
-        let objects = Objects::with([database, replica, pod("a", "n2"), pod("b", "n3")]);
+        let web = [("a", "n2"), ("b", "n3"), ("c", "n4")].map(|(name, node)| {
+            let mut pod = pod(name, node);
+            pod["metadata"]["labels"]["tier"] = json!("front");
+            pod
+        });
+        let objects = Objects::with([database, replica].into_iter().chain(web));
         let fault = |(entry, groups, planned): &(usize, &[&[&str]], f64)| {
             let groups: Vec<Vec<String>> = groups.iter().map(|g| g.iter().map(ToString::to_string).collect()).collect();
-            let (impacts, hit_leader) = (impact::assess(&objects, &groups.concat()), groups.concat() == ["n1"]);
-            FaultRecord { entry: *entry, groups, planned: *planned, impacts, hit_leader, ..FaultRecord::default() }
+            let (kind, nodes) = (scenario.faults[*entry].action.kind(), groups.concat());
+            let (entry, planned, hit_leader) = (*entry, *planned, nodes == ["n1"]);
+            let mut fault = FaultRecord { kind, entry, nodes, groups, planned, hit_leader, ..FaultRecord::default() };
+            impact::assess_fault(&objects, &mut fault);
+            fault
         };
         let faults: Vec<FaultRecord> = occurrences.iter().map(fault).collect();
         let recording = Recording::new(&scenario.document, &faults, &topology(), |_| Some(0));
@@ -299,6 +326,17 @@ mod tests {
         let faults = planned(&recording, &[0, 1], Targeting::ByRole);
         assert_eq!(faults, ["kill pod:default/role=primary 1s", "kill pod:default/db-1 1s"]);
         assert_eq!(planned(&recording, &[0, 1], Targeting::ByNode), faults);
+    }
+
+    #[test]
+    fn every_node_fault_follows_a_pod_that_can_be_found_again_and_no_other() {
+        for kind in ["kill", "drain", "disk-full"] {
+            let fault = |pod: &str| format!("[[fault]]\nkind = '{kind}'\nnode = 'pod:{pod}'\nduration = '1s'\n");
+            let scenario = parse(&["db-0", "tier=front", "c"].map(fault).concat());
+            let recording = record(&scenario, &[(0, &[&["n4"]], 1.0), (1, &[&["n4"]], 1.0), (2, &[&["n4"]], 1.0)]);
+            let expected = ["pod:default/db-0", "n4", "n4"].map(|target| format!("{kind} {target} 1s"));
+            assert_eq!(planned(&recording, &[0, 1, 2], Targeting::ByNode), expected);
+        }
     }
 
     #[test]

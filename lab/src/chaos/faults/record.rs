@@ -33,6 +33,9 @@ pub(crate) struct FaultRecord {
     pub effect: Proof,
     pub undone: Proof,
     pub impacts: Vec<Impact>,
+    /// The workloads on its nodes, whether or not it removes them. A repeated fault may follow one.
+    #[serde(skip)]
+    pub residents: Vec<Impact>,
 }
 
 impl FaultRecord {

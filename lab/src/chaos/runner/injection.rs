@@ -209,11 +209,7 @@ impl<'a> Runner<'a> {
         let cx = self.context(batch, index);
         injector.prepare(&cx).map_err(|error| failure(fault, error.to_string()))?;
         injector.describe(&cx, &named, &mut record);
-        if record.removes_nodes() {
-            record.impacts = impact::assess(&self.observed.lock().history.objects, &record.impaired);
-        } else {
-            record.impacts = impact::assess_pods(&self.observed.lock().history.objects, &record.pods);
-        }
+        impact::assess_fault(&self.observed.lock().history.objects, &mut record);
         record.lost_quorum = self.loses_quorum(batch, &record);
         let label = printable(&record.label);
         self.progress.done(&format!("[{}/{total}] {label} for {:.1} s", index + 1, record.planned));
