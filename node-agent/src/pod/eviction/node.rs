@@ -68,9 +68,11 @@ impl Accounts {
         self.memory_limit(reserved, threshold).min(leaves_headroom).max(1)
     }
 
-    /// The signal: what Pods can still take before the first limit stops them.
+    /// The signal: what Pods can still take before the first limit stops them. A percentage threshold refers to its
+    /// capacity, which must follow the same limits, or an idle node with a small slice would be under pressure.
     fn observation(&self, limit: Option<u64>) -> Observation {
         let mut observation = self.node();
+        observation.capacity = self.pods_share(0);
         let below_limit = limit.map(|limit| limit.saturating_sub(self.pods_used));
         for available in self.above_pods.iter().map(Budget::available).chain(below_limit) {
             observation.available = observation.available.min(available);
@@ -110,7 +112,7 @@ impl Sampler {
             let accounts = self.accounts(resource, machine);
             let capacity = accounts.node().capacity;
             let reserved = config.reserved(signal, capacity, self.is_member);
-            let threshold = config.hard_threshold(signal, capacity);
+            let threshold = config.hard_threshold(signal, accounts.pods_share(0));
             let wanted = if signal == Signal::Memory {
                 let allocatable_bytes = accounts.pods_share(reserved).saturating_sub(threshold);
                 sample.memory = NodeMemory { capacity_bytes: capacity, allocatable_bytes };
@@ -206,7 +208,14 @@ mod tests {
         assert_eq!(observed(accounts(600, 300, None)).available, 100);
         let sliced = Accounts { above_pods: vec![Budget::new("slice".into(), 400, 300)], ..accounts(50, 300, None) };
         assert_eq!(sliced.pods_share(200), 400, "a slice holds no daemon, so nothing is reserved in it");
-        assert_eq!(observed(sliced), Observation { available: 100, capacity: 1000 });
+        assert_eq!(observed(sliced), Observation { available: 100, capacity: 400 });
+    }
+
+    #[test]
+    fn an_idle_node_with_a_small_slice_is_not_under_pressure() {
+        let idle = Accounts { above_pods: vec![Budget::new("slice".into(), 80, 0)], ..accounts(50, 0, None) };
+        let observed = idle.observation(Some(800));
+        assert!(observed.available >= EvictionConfig::default().hard_threshold(Signal::Pids, observed.capacity));
     }
 
     #[test]
