@@ -12,9 +12,9 @@ use sha2::{Digest as _, Sha256};
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const COMPLETE: &str = ".backup";
 const INCOMPLETE: &str = ".incomplete.backup";
-/// A backup leaves 6% or 6 GiB free, whichever is less. Agents evict Pods at 5% or 5 GiB.
-const RESERVED_PERCENT: u64 = 6;
-const MAX_RESERVED_BYTES: u64 = 6 << 30;
+/// A backup leaves 11% or 11 GiB free, whichever is less. By default, agents evict Pods at 10% or 10 GiB.
+const RESERVED_PERCENT: u64 = 11;
+const MAX_RESERVED_BYTES: u64 = 11 << 30;
 /// Raft's own reserve is far below this.
 const MIN_RESERVED_BYTES: u64 = 128 << 20;
 /// Raft's fsync may have to wait for all unwritten data of the filesystem.
