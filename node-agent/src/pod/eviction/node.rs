@@ -192,6 +192,7 @@ fn machine_pids() -> Option<Observation> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::config::tests::config;
     use super::*;
 
     /// A node of 1,000 on a far larger machine.
@@ -215,7 +216,7 @@ mod tests {
     fn an_idle_node_with_a_small_slice_is_not_under_pressure() {
         let idle = Accounts { above_pods: vec![Budget::new("slice".into(), 80, 0)], ..accounts(50, 0, None) };
         let observed = idle.observation(Some(800));
-        assert!(observed.available >= EvictionConfig::default().hard_threshold(Signal::Pids, observed.capacity));
+        assert!(observed.available >= config("").hard_threshold(Signal::Pids, observed.capacity));
     }
 
     #[test]
