@@ -76,7 +76,10 @@ impl Volumes for VolumesService {
     async fn export(&self, request: Request<ExportVolumesRequest>) -> Result<Response<Self::ExportStream>, Status> {
         let (caller, permit) = self.caller(&request)?;
         let names = request.into_inner().volumes;
-        // A longer list is refused by the operation.
+        // The operation refuses an empty or longer list, but only to a caller who may export.
+        if names.is_empty() {
+            self.authorize(&caller, "get", "", CONTENT).await?;
+        }
         for name in names.iter().take(MAX_VOLUMES_PER_EXPORT) {
             self.authorize(&caller, "get", name, CONTENT).await?;
         }
