@@ -108,7 +108,8 @@ mod tests {
             sent_bytes += queue.pop(now).map_or(0, |packet| packet.len());
         }
         assert_eq!(sent_bytes, 100_000);
-        assert_eq!(queue.into_packets().count(), 20);
+        // One packet is being sent, and 200 ms of them wait.
+        assert_eq!(queue.into_packets().count(), 21);
     }
 
     #[test]
