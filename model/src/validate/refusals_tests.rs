@@ -388,7 +388,9 @@ fn finalizers_and_tokens() {
     refused(
         map,
         &[
-            (json!(["example.com/a", "orphan", "foregroundDeletion"]), ""),
+            (json!(["example.com/a", "orphan"]), ""),
+            (json!(["example.com/a", "foregroundDeletion"]), ""),
+            (json!(["orphan", "foregroundDeletion"]), "metadata.finalizers: Invalid value"),
             (
                 json!(["orphan", "mine"]),
                 "metadata.finalizers[1]: Invalid value: \"mine\": name is neither a standard finalizer name nor is it fully qualified",
