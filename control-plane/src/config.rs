@@ -11,9 +11,8 @@ use trellis_proto::file::FileError;
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::{Key, PkiError};
 use trellis_proto::tls::{Credentials, TlsError};
-
-use crate::api::cluster::Bootstrap;
-use crate::raft::Tuning;
+use trellis_store::raft::Tuning;
+use trellis_transport::cluster::Bootstrap;
 
 /// How often a missing file is looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

@@ -1,28 +1,12 @@
-//! The control plane of Trellis: a Raft-replicated store, the API above it, and, on the
-//! leader, scheduler and controllers.
+//! A member of Trellis' control plane: its configuration and start-up. The parts are in the crates `trellis-store`,
+//! `trellis-apiserver`, `trellis-controllers` and `trellis-transport`, and are re-exported here at their released paths.
 #![forbid(unsafe_code)]
 
-pub mod admission;
 pub mod api;
-pub mod auth;
-mod backup;
 pub mod config;
-pub mod controllers;
-pub mod crd;
-pub mod disruption;
-pub mod leader;
-pub mod monitoring;
-pub mod nodes;
-pub mod raft;
-pub mod reconcile;
 pub mod run;
-pub mod scheduler;
-pub mod settings;
-#[cfg(test)]
-mod simulation;
-pub mod storage;
-pub mod store;
 
-/// The stack size of threads that decode objects; only the pages in use take memory. A CRD's schema is recursive,
-/// and at the deepest nesting that the JSON parser accepts it overflows the default of 2 MiB.
-pub const THREAD_STACK_BYTES: usize = 32 << 20;
+pub use trellis_apiserver::{admission, auth, crd, disruption, settings};
+pub use trellis_controllers::{controllers, leader, nodes, reconcile, scheduler, storage};
+pub use trellis_store::{self as store, THREAD_STACK_BYTES, raft};
+pub use trellis_transport::monitoring;

@@ -40,7 +40,7 @@ mod model {
     pub mod selector;
 }
 
-#[path = "../../control-plane/src/api/rest"]
+#[path = "../../control-plane/transport/src/rest"]
 mod rest {
     pub mod protobuf;
     #[path = "streams/spdy/frame.rs"]

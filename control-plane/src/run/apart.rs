@@ -29,23 +29,25 @@ where
     let (mut running, ended) = oneshot::channel::<()>();
     let (give, given) = oneshot::channel::<tokio::runtime::Runtime>();
     let (ask, mut asked) = mpsc::channel::<oneshot::Sender<()>>(1);
-    std::thread::Builder::new().name(name.to_owned()).stack_size(crate::THREAD_STACK_BYTES).spawn(move || {
-        let Ok(runtime) = given.blocking_recv() else { return };
-        runtime.spawn(async move {
-            while let Some(answer) = asked.recv().await {
-                // Who asked may have given up.
-                let _ = answer.send(());
-            }
-        });
-        runtime.block_on(async {
-            tokio::select! { () = work => {}, () = running.closed() => {} }
-        });
-    })?;
+    std::thread::Builder::new().name(name.to_owned()).stack_size(trellis_store::THREAD_STACK_BYTES).spawn(
+        move || {
+            let Ok(runtime) = given.blocking_recv() else { return };
+            runtime.spawn(async move {
+                while let Some(answer) = asked.recv().await {
+                    // Who asked may have given up.
+                    let _ = answer.send(());
+                }
+            });
+            runtime.block_on(async {
+                tokio::select! { () = work => {}, () = running.closed() => {} }
+            });
+        },
+    )?;
     // Made once the thread is there to take it: a runtime must not be dropped within another.
     drop(
         give.send(
             tokio::runtime::Builder::new_current_thread()
-                .thread_stack_size(crate::THREAD_STACK_BYTES)
+                .thread_stack_size(trellis_store::THREAD_STACK_BYTES)
                 .enable_time()
                 .build()?,
         ),

@@ -11,12 +11,12 @@ use trellis_proto::client::Connection;
 use trellis_proto::file;
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::{ClientTls, TlsError};
+use trellis_store::raft::LogStore;
+use trellis_store::raft::disk::RealDisk;
+use trellis_store::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Store};
 
 use super::RunError;
 use crate::config::Settings;
-use crate::raft::LogStore;
-use crate::raft::disk::RealDisk;
-use crate::store::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, Store};
 
 pub(super) const FILE: &str = "member.json";
 /// Between two rounds of asking the other members.
@@ -175,7 +175,7 @@ mod tests {
         let known = Identity { version: FIRST_FEATURE_LEVEL, id: 1, bootstrap: true };
         std::fs::write(dir.path().join("1-1.spare"), "").unwrap();
         assert_eq!(beside_log(Some(known), dir.path()), None, "the folder was emptied, and left in its place");
-        LogStore::open(std::sync::Arc::new(RealDisk), dir.path(), &crate::raft::Tuning::default()).unwrap();
+        LogStore::open(std::sync::Arc::new(RealDisk), dir.path(), &trellis_store::raft::Tuning::default()).unwrap();
         assert_eq!(beside_log(Some(known), dir.path()), Some(known));
         assert_eq!(beside_log(Some(known), &dir.path().join("log")), None);
         assert_eq!(beside_log(None, dir.path()), None);

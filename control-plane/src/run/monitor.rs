@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use trellis_proto::monitoring::{Metrics, Monitored};
 use trellis_proto::tls::Credentials;
+use trellis_store::raft::Consensus;
+use trellis_transport::monitoring;
 
 use super::Running;
 use super::apart::Pulse;
-use crate::monitoring;
-use crate::raft::Consensus;
 
 struct Monitor {
     consensus: Consensus,

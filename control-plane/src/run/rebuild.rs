@@ -13,24 +13,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use trellis_apiserver::names;
+use trellis_apiserver::ops::{Sealer, now_millis};
 use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::CertificateAuthority;
 use trellis_proto::recovery::{
     ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, SNAPSHOT_FILE, Source, VERSION,
 };
+use trellis_store::raft::disk::RealDisk;
+use trellis_store::raft::{Member, offline};
+use trellis_store::snapshot::read_from;
+use trellis_store::{ApplyError, Store};
+use trellis_transport::backup::restored;
+use trellis_transport::cluster::make_sole_member;
 
 use super::startup::LOCKED_OUT_FILE;
 use super::{RunError, identity};
-use crate::api::cluster::make_sole_member;
-use crate::api::names;
-use crate::api::ops::{Sealer, now_millis};
-use crate::backup::restored;
 use crate::config::Settings;
-use crate::raft::disk::RealDisk;
-use crate::raft::{Member, offline};
-use crate::store::snapshot::read_from;
-use crate::store::{ApplyError, Store};
 
 /// How the directories with a member's previous data are named, followed by the time.
 pub(super) const BEFORE_RECOVERY: &str = "before-recovery";

@@ -18,6 +18,8 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
 use tonic::{Request, Status};
 use tower::ServiceExt as _;
+use trellis_apiserver::auth::Caller;
+use trellis_apiserver::ops::Ops;
 use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::backups_server::BackupsServer;
 use trellis_proto::api::cluster_server::ClusterServer;
@@ -37,32 +39,30 @@ use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen};
 use trellis_proto::tls::{ClientAuth, server_config};
+use trellis_store::raft::{Consensus, PeerServices};
+use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced};
+use trellis_transport::grpc::access::AccessService;
+use trellis_transport::grpc::agents::Agents;
+use trellis_transport::grpc::discovery::DiscoveryService;
+use trellis_transport::grpc::evictions::EvictionsService;
+use trellis_transport::grpc::images::ImagesService;
+use trellis_transport::grpc::login::log_in;
+use trellis_transport::grpc::metrics::MetricsService;
+use trellis_transport::grpc::network::NetworkService;
+use trellis_transport::grpc::nodes::NodesService;
+use trellis_transport::grpc::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES, name_the_limit};
+use trellis_transport::grpc::pods::PodsService;
+use trellis_transport::grpc::request_limiter::take_in;
+use trellis_transport::grpc::resources::ResourcesService;
+use trellis_transport::grpc::response_buffer::until_sent;
+use trellis_transport::grpc::settings::SettingsService;
+use trellis_transport::grpc::volumes::VolumesService;
+use trellis_transport::limits::{Limits, caller, forbidden, require_identity};
+use trellis_transport::rest;
+use trellis_transport::volumes::{VolumeOps, mover};
 
 use super::{RunError, http_server};
-use crate::api::agents::Agents;
-use crate::api::cluster::{ClusterService, close_on_revocation, refuse_replaced};
-use crate::api::grpc::access::AccessService;
-use crate::api::grpc::discovery::DiscoveryService;
-use crate::api::grpc::evictions::EvictionsService;
-use crate::api::grpc::login::log_in;
-use crate::api::grpc::metrics::MetricsService;
-use crate::api::grpc::network::NetworkService;
-use crate::api::grpc::settings::SettingsService;
-use crate::api::grpc::volumes::VolumesService;
-use crate::api::images::ImagesService;
-use crate::api::intake::take_in;
-use crate::api::nodes::NodesService;
-use crate::api::ops::Ops;
-use crate::api::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES, name_the_limit};
-use crate::api::pods::PodsService;
-use crate::api::resources::ResourcesService;
-use crate::api::rest;
-use crate::api::session::{Limits, caller, forbidden, require_identity};
-use crate::api::unsent::until_sent;
-use crate::api::volumes::{VolumeOps, mover};
-use crate::auth::Caller;
 use crate::config::Settings;
-use crate::raft::{Consensus, PeerServices};
 
 /// A peer that lost power sends no FIN: it is asked twice a second …
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -125,7 +125,7 @@ impl Handler {
             _ => name_the_limit(self.grpc(request).await.unwrap_or_else(Status::into_http)),
         };
         if self.0.rest.is_some() {
-            crate::monitoring::counters::api_request(&response, grpc);
+            trellis_apiserver::counters::api_request(&response, grpc);
         }
         response
     }

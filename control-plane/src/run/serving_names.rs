@@ -4,13 +4,13 @@ use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use ipnetwork::Ipv4Network;
+use trellis_apiserver::ops::Ops;
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::write_private;
 use trellis_proto::pki;
+use trellis_transport::cluster::{ClusterConfig, authority};
 use zeroize::Zeroizing;
 
-use crate::api::cluster::{ClusterConfig, authority};
-use crate::api::ops::Ops;
 use crate::config::Settings;
 
 const SERVICE_NAMES: [&str; 4] =

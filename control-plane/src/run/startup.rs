@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use trellis_proto::file::FileError;
+use trellis_store::Store;
+use trellis_store::raft::disk::is_full;
+use trellis_store::raft::{self, Consensus, Options, PeerServices, StartError};
 
 use super::identity::{self, Identity};
 use super::{RunError, rebuild};
 use crate::config::Settings;
-use crate::raft::disk::is_full;
-use crate::raft::{self, Consensus, Options, PeerServices, StartError};
-use crate::store::Store;
 
 /// In the data directory of a member that has learned that it is locked out.
 pub(super) const LOCKED_OUT_FILE: &str = "locked-out";

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use tonic::Code;
+use trellis_apiserver::ops::Ops;
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::patience::stretched;
 use trellis_proto::renewal::{self, Files};
+use trellis_store::raft::Consensus;
+use trellis_transport::cluster::{ClusterConfig, authority};
 
 use super::identity::{others, request};
 use super::serving_names;
-use crate::api::cluster::{ClusterConfig, authority};
-use crate::api::ops::Ops;
 use crate::config::Settings;
-use crate::raft::Consensus;
 
 /// How often node.json is compared with the membership.
 const LOOK_AT_MEMBERS: Duration = Duration::from_secs(2);

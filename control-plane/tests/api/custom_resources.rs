@@ -150,8 +150,8 @@ async fn invalid_definitions_webhooks_and_aggregation_are_refused() {
 #[test]
 fn the_deepest_schema_that_fits_in_a_request_does_not_overflow_the_stack() {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.thread_stack_size(trellis_control_plane::THREAD_STACK_BYTES).enable_all().build().unwrap();
-    let thread = std::thread::Builder::new().stack_size(trellis_control_plane::THREAD_STACK_BYTES);
+    let runtime = builder.thread_stack_size(trellis_store::THREAD_STACK_BYTES).enable_all().build().unwrap();
+    let thread = std::thread::Builder::new().stack_size(trellis_store::THREAD_STACK_BYTES);
     thread.spawn(move || runtime.block_on(install_deep_schema())).unwrap().join().unwrap();
 }
 

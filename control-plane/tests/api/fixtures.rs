@@ -9,16 +9,16 @@ use std::sync::Arc;
 use openraft::{EntryPayload, RaftLogReader as _};
 use serde_json::Value;
 use tempfile::TempDir;
-use trellis_control_plane::api::cluster::{ClusterConfig, MemberRecord, Registration};
-use trellis_control_plane::api::names;
-use trellis_control_plane::api::ops::Sealer;
-use trellis_control_plane::nodes::NodeRegistry;
-use trellis_control_plane::raft::disk::RealDisk;
-use trellis_control_plane::raft::{self, Consensus, Dialer, LogStore, Options, Tuning};
-use trellis_control_plane::store::{Command, HistoryLimits, Key, Store, WatchFilter, snapshot};
+use trellis_apiserver::names;
+use trellis_apiserver::ops::Sealer;
+use trellis_controllers::nodes::NodeRegistry;
 use trellis_proto::client::Contexts;
 use trellis_proto::node_config::{NodeConfig, Role};
 use trellis_proto::pki::{self, CertificateAuthority};
+use trellis_store::raft::disk::RealDisk;
+use trellis_store::raft::{self, Consensus, Dialer, LogStore, Options, Tuning};
+use trellis_store::{Command, HistoryLimits, Key, Store, WatchFilter, snapshot};
+use trellis_transport::cluster::{ClusterConfig, MemberRecord, Registration};
 
 /// The other members of the fixture's cluster do not exist.
 #[derive(Debug)]

@@ -198,15 +198,13 @@ async fn members_join_lose_their_log_come_back_and_leave() {
     // What was refused left no trace: it is a member still, by name too.
     let told = add_by_hand(&bed, "n1", "").await.unwrap();
     assert!(told.unchanged && told.leader_id == 1, "{told:?}");
-    assert!(
-        bed.running.as_ref().unwrap().ops.store().sys_get(&trellis_control_plane::api::names::member("n1")).is_some()
-    );
+    assert!(bed.running.as_ref().unwrap().ops.store().sys_get(&trellis_apiserver::names::member("n1")).is_some());
     second.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_is_at_the_latest_feature_level_and_refuses_older_members() {
-    use trellis_control_plane::store::FEATURE_LEVEL;
+    use trellis_store::FEATURE_LEVEL;
     let bed = Bed::start().await;
     let status = bed.admin().cluster().status(api::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.feature_level, status.members[0].feature_level), (FEATURE_LEVEL, Some(FEATURE_LEVEL)));

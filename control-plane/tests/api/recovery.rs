@@ -8,8 +8,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use trellis_control_plane::config::Settings;
-use trellis_control_plane::raft::disk::RealDisk;
-use trellis_control_plane::raft::{Tuning, offline};
 use trellis_control_plane::run::start;
 use trellis_proto::api::{self, recovery_client::RecoveryClient};
 use trellis_proto::client::{Chan, Connection};
@@ -18,6 +16,8 @@ use trellis_proto::identity::Identity;
 use trellis_proto::pki::{self, KeyAnd};
 use trellis_proto::recovery::{Manifest, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, Request, SNAPSHOT_FILE, Source};
 use trellis_proto::tls::Credentials;
+use trellis_store::raft::disk::RealDisk;
+use trellis_store::raft::{Tuning, offline};
 
 use crate::bed::*;
 use crate::rest_client::Rest;

@@ -68,7 +68,7 @@ async fn a_secret_is_nowhere_on_the_disk() {
     .await;
     check(&snapshots);
     let held = |kind: &str, name: &str| {
-        let key = trellis_control_plane::store::Key::new("", kind, "default", name);
+        let key = trellis_store::Key::new("", kind, "default", name);
         String::from_utf8_lossy(&running.ops.store().get(&key).unwrap().object.json).into_owned()
     };
     assert!(held("ConfigMap", "c").contains("canary-of-the-config"));

@@ -8,7 +8,7 @@ use hyper::client::conn::http2::SendRequest;
 use prost::Message;
 use serde_json::{Value, json};
 use tonic::Code;
-use trellis_control_plane::auth::token::{API_AUDIENCE, Claims};
+use trellis_apiserver::auth::token::{API_AUDIENCE, Claims};
 use trellis_model::Resource;
 use trellis_proto::api;
 

@@ -1,0 +1,119 @@
+//! Admission: from an object that a client or controller wants to write to what the store takes.
+//!
+//! ```text
+//! set defaults → plugins mutate → validate → plugins validate → encode → plugins extend the transaction
+//! ```
+//!
+//! Plugins read the local replica, which may lag. The operations repeat a rejected request behind a read barrier, and a
+//! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
+
+mod custom_resources;
+mod default_tolerations;
+mod ephemeral_containers;
+mod ingress_class;
+mod limit_range;
+mod node_names;
+mod owner_references;
+mod pipeline;
+mod pod_security;
+mod priority;
+mod resize;
+mod resource_quota;
+mod service_account;
+mod service_allocation;
+mod storage_class;
+
+pub use pipeline::set_propagation;
+pub use pipeline::{Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
+use trellis_model::{AnyObject, Subresource};
+use trellis_store::{Derived, Op, Store};
+
+use crate::ops::ApiError;
+
+/// In the order in which they run.
+const PLUGINS: &[&dyn Plugin] = &[
+    &service_account::ServiceAccounts,
+    &service_allocation::ServiceAllocation,
+    &storage_class::StorageClasses,
+    &ingress_class::IngressClasses,
+    &priority::Priorities,
+    &limit_range::LimitRanges,
+    &resize::Resize,
+    &pod_security::PodSecurity,
+    &ephemeral_containers::EphemeralContainers,
+    &node_names::NodeNames,
+    &custom_resources::CustomResources,
+    &resource_quota::ResourceQuotas,
+];
+
+/// The write that a plugin is asked about.
+#[derive(Debug, Clone, Copy)]
+pub struct Request<'a> {
+    /// The local replica.
+    pub store: &'a Store,
+    /// The stored object; `None` for a create.
+    pub old: Option<&'a AnyObject>,
+    /// The part of the object that is written.
+    pub subresource: Subresource,
+    /// A Node whose agent cannot project ServiceAccount tokens.
+    pub node_without_tokens: &'a Derived<Option<String>>,
+}
+
+/// One admission rule. It is called for every kind and returns early for those it does not concern.
+///
+/// `mutate` and `validate` see every create and the updates of clients. `extend` sees every transaction.
+pub trait Plugin: Sync {
+    /// Changes a defaulted object that has not been validated yet.
+    ///
+    /// # Errors
+    /// The reason for rejecting the request.
+    fn mutate(&self, _request: &Request<'_>, _object: &mut AnyObject) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Checks a valid object, and may add warnings for the client.
+    ///
+    /// # Errors
+    /// The reason for rejecting the request.
+    fn validate(
+        &self,
+        _request: &Request<'_>,
+        _object: &AnyObject,
+        _warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Appends operations that must commit together with `ops`. Existing ones keep their positions.
+    ///
+    /// # Errors
+    /// The reason for rejecting the whole transaction.
+    fn extend(&self, _admission: &Admission, _store: &Store, _ops: &mut Vec<Op>) -> Result<(), ApiError> {
+        Ok(())
+    }
+}
+
+/// A stored object of a kind that is not encrypted, if it exists.
+///
+/// # Errors
+/// [`ApiError::Internal`] if it cannot be decoded.
+pub fn stored<T: trellis_model::Typed>(store: &Store, namespace: &str, name: &str) -> Result<Option<T>, ApiError> {
+    let found = store.get(&crate::ops::encode::key_of(T::RESOURCE, namespace, name));
+    found.map(|found| parse(&found.object.json)).transpose()
+}
+
+/// All stored objects of a kind in a Namespace, or of a cluster-scoped kind, with their revisions.
+///
+/// # Errors
+/// [`ApiError::Internal`] if one cannot be decoded.
+pub fn stored_in<T: trellis_model::Typed>(store: &Store, namespace: &str) -> Result<Vec<(u64, T)>, ApiError> {
+    let kind = (T::RESOURCE.group(), T::RESOURCE.name());
+    let page = store.list(kind, Some(namespace).filter(|name| !name.is_empty()), None, 0, None);
+    let items = page.map_err(|e| ApiError::Internal(e.to_string()))?.items;
+    items.iter().map(|found| Ok((found.revision, parse(&found.object.json)?))).collect()
+}
+
+/// Decodes the JSON of a stored object.
+fn parse<T: trellis_model::Typed>(json: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(json).map_err(|e| ApiError::Internal(format!("cannot decode a stored {}: {e}", T::RESOURCE)))
+}

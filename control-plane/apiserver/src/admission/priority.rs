@@ -1,0 +1,64 @@
+//! Resolves a Pod's `priorityClassName`, or the global default, to its priority and preemption policy.
+
+use trellis_model::k8s_openapi::api::scheduling::v1::PriorityClass;
+use trellis_model::{AnyObject, Resource};
+
+use super::{Plugin, Request, stored, stored_in};
+use crate::ops::ApiError;
+
+pub(super) struct Priorities;
+
+fn global_default(request: &Request<'_>) -> Result<Option<PriorityClass>, ApiError> {
+    let classes = stored_in::<PriorityClass>(request.store, "")?.into_iter().map(|(_, class)| class);
+    Ok(classes.filter(|class| class.global_default == Some(true)).min_by_key(|class| class.value))
+}
+
+impl Plugin for Priorities {
+    fn mutate(&self, request: &Request<'_>, object: &mut AnyObject) -> Result<(), ApiError> {
+        let AnyObject::Pod(pod) = object else { return Ok(()) };
+        let Some(spec) = pod.spec.as_mut() else { return Ok(()) };
+        if let Some(AnyObject::Pod(old)) = request.old {
+            // These fields are immutable, so an update that leaves them out keeps them.
+            let Some(old) = &old.spec else { return Ok(()) };
+            spec.priority = spec.priority.or(old.priority);
+            spec.preemption_policy = spec.preemption_policy.take().or_else(|| old.preemption_policy.clone());
+            spec.priority_class_name = spec.priority_class_name.take().or_else(|| old.priority_class_name.clone());
+            return Ok(());
+        }
+        let class = match spec.priority_class_name.as_deref().filter(|name| !name.is_empty()) {
+            Some(name) => stored::<PriorityClass>(request.store, "", name)?,
+            None if spec.priority.is_none() => global_default(request)?,
+            None => None,
+        };
+        if let Some(class) = class {
+            spec.priority = Some(class.value);
+            // A Pod may decline the preemption that its class allows, but not the reverse.
+            let declined = spec.preemption_policy.take().filter(|policy| policy == "Never");
+            spec.preemption_policy = declined.or(class.preemption_policy);
+            spec.priority_class_name = class.metadata.name;
+        }
+        Ok(())
+    }
+
+    fn validate(&self, request: &Request<'_>, object: &AnyObject, warnings: &mut Vec<String>) -> Result<(), ApiError> {
+        match object {
+            // Kubernetes rejects such a Pod. Release 0.1 accepted it, and its workloads must keep getting Pods.
+            AnyObject::Pod(pod) if request.old.is_none() => {
+                let name = pod.spec.as_ref().and_then(|spec| spec.priority_class_name.as_deref()).unwrap_or_default();
+                if !name.is_empty() && stored::<PriorityClass>(request.store, "", name)?.is_none() {
+                    warnings.push(format!("spec.priorityClassName: no PriorityClass with name {name} was found"));
+                }
+            }
+            AnyObject::PriorityClass(class) if class.global_default == Some(true) => {
+                if let Some(other) =
+                    global_default(request)?.and_then(|other| other.metadata.name).filter(|name| name != object.name())
+                {
+                    let why = format!("PriorityClass {other} is already marked as default. Only one default can exist");
+                    return Err(ApiError::forbidden(Resource::PriorityClass, object.name(), why));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

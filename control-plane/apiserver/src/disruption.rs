@@ -1,0 +1,109 @@
+//! What a PodDisruptionBudget allows. An eviction evaluates it on the store, and a controller on the cache for its status.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_model::selector::LabelSelector;
+use trellis_model::{AnyObject, Resource, conditions, node_loss};
+
+use crate::queries::controller_of;
+
+/// The objects of the budget's Namespace that its numbers depend on.
+pub trait Lookup {
+    /// A workload.
+    fn workload(&self, kind: Resource, name: &str) -> Option<AnyObject>;
+    /// Whether a node is dead or deleted, so that the status of its Pods is stale.
+    fn is_node_lost(&self, node: &str) -> bool;
+}
+
+/// The numbers of a budget.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Assessment {
+    /// How many Pods there should be.
+    pub expected: i32,
+    /// How many must stay healthy.
+    pub desired: i32,
+    /// How many are healthy.
+    pub healthy: i32,
+}
+
+impl Assessment {
+    /// How many healthy Pods may be evicted.
+    pub fn allowed(self) -> i32 {
+        if self.expected > 0 { (self.healthy - self.desired).max(0) } else { 0 }
+    }
+}
+
+/// The budget's selector; `None` selects no Pod.
+pub fn selector(budget: &PodDisruptionBudget) -> Option<LabelSelector> {
+    LabelSelector::from_k8s(budget.spec.as_ref()?.selector.as_ref()?).ok()
+}
+
+/// Whether the Pod is Ready, not terminating, and on a live node.
+pub fn is_healthy(pod: &Pod, lookup: &dyn Lookup) -> bool {
+    let ready = conditions::find(pod.status.as_ref().and_then(|status| status.conditions.as_ref()), "Ready");
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+    pod.metadata.deletion_timestamp.is_none()
+        && ready.is_some_and(|c| c.status == "True")
+        && !node_loss::is_lost(pod)
+        && node.is_some_and(|node| !lookup.is_node_lost(node))
+}
+
+/// Evaluates a budget on the Pods of its Namespace.
+///
+/// # Errors
+/// Why the number of Pods to expect is unknown. No Pod may be evicted then.
+pub fn assess<'a>(
+    budget: &PodDisruptionBudget,
+    pods: impl Iterator<Item = &'a Pod>,
+    lookup: &dyn Lookup,
+) -> Result<Assessment, String> {
+    let (Some(spec), Some(selector)) = (&budget.spec, selector(budget)) else { return Ok(Assessment::default()) };
+    let pods: Vec<&Pod> = pods.filter(|pod| selector.matches(&pod.metadata.labels)).collect();
+    let count = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
+    let (expected, desired) = match (&spec.min_available, &spec.max_unavailable) {
+        (Some(IntOrString::Int(least)), _) => (count(pods.len()), *least),
+        (Some(share), _) => replicas(&pods, lookup).map(|all| (all, scaled(share, all)))?,
+        (None, Some(most)) => replicas(&pods, lookup).map(|all| (all, (all - scaled(most, all)).max(0)))?,
+        (None, None) => (count(pods.len()), 0),
+    };
+    Ok(Assessment { expected, desired, healthy: count(pods.iter().filter(|pod| is_healthy(pod, lookup)).count()) })
+}
+
+/// A number, or a percentage of `total` rounded up.
+fn scaled(value: &IntOrString, total: i32) -> i32 {
+    match value {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(percent) => {
+            let hundredths = percent.trim_end_matches('%').parse::<i64>().unwrap_or(0) * i64::from(total);
+            i32::try_from((hundredths + 99) / 100).unwrap_or(i32::MAX)
+        }
+    }
+}
+
+/// The sum of `spec.replicas` of the Pods' workloads. A Deployment stands for all its ReplicaSets.
+fn replicas(pods: &[&Pod], lookup: &dyn Lookup) -> Result<i32, String> {
+    let owners: BTreeMap<&str, _> =
+        pods.iter().filter_map(|pod| controller_of(&pod.metadata)).map(|o| (o.uid.as_str(), o)).collect();
+    let mut workloads = BTreeMap::new();
+    for owner in owners.into_values() {
+        let found = Resource::from_api_version_kind(&owner.api_version, &owner.kind)
+            .ok()
+            .and_then(|kind| lookup.workload(kind, &owner.name));
+        let unknown = || format!("{} {:?} does not exist or has no number of replicas", owner.kind, owner.name);
+        let found = found.ok_or_else(unknown)?;
+        let parent = controller_of(found.meta()).filter(|parent| parent.kind == "Deployment");
+        let workload = parent.and_then(|parent| lookup.workload(Resource::Deployment, &parent.name)).unwrap_or(found);
+        let replicas = match &workload {
+            AnyObject::Deployment(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
+            AnyObject::ReplicaSet(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
+            AnyObject::ReplicationController(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
+            AnyObject::StatefulSet(o) => o.spec.as_ref().and_then(|spec| spec.replicas),
+            _ => None,
+        };
+        workloads.insert(workload.uid().to_owned(), replicas.ok_or_else(unknown)?);
+    }
+    Ok(workloads.into_values().fold(0, i32::saturating_add))
+}

@@ -1,0 +1,103 @@
+//! Decoding what a client sent: size limit, types, and warnings for unknown or unsupported fields.
+
+use serde_json::Value;
+pub use trellis_model::Subresource as Part;
+use trellis_model::{AnyObject, FieldError, ObjectError, Resource, Subresource, warnings};
+use trellis_store::{LimitExceeded, MAX_OBJECT_BYTES};
+
+use super::{ApiError, Target};
+// Paths of release 0.1.
+pub use crate::admission::{Admission, Change, FOREGROUND, ORPHAN, Prepared, has_finalizers};
+
+/// The subresource that an Update or Patch names.
+///
+/// # Errors
+/// [`ApiError::BadRequest`] if the kind has no such subresource to write to.
+pub fn subresource(kind: Resource, name: &str) -> Result<Subresource, ApiError> {
+    let writable = kind.info().subresources.iter().copied().filter(|s| *s != Subresource::Scale);
+    let missing = || ApiError::BadRequest(format!("{} have no subresource {name:?}", kind.qualified_plural()));
+    writable.chain([Subresource::Main]).find(|s| s.name() == name).ok_or_else(missing)
+}
+
+/// Reads an object that a client sent as JSON text, see [`read`].
+///
+/// # Errors
+/// Those of [`parse_json`] and [`read`].
+pub fn read_text(target: &Target, json: &[u8]) -> Result<(AnyObject, Vec<String>), ApiError> {
+    read(target.kind, &parse_json(target, json)?)
+}
+
+/// Reads an object that a client sent: its types, and warnings for what is unknown or not
+/// acted on.
+///
+/// # Errors
+/// [`ApiError::BadRequest`] when it is no such object, [`ApiError::Invalid`] naming the field
+/// of a wrong type.
+pub fn read(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
+    let (object, unknown) = typed(kind, value)?;
+    let warnings = warned(kind, unknown, value);
+    Ok((object, warnings))
+}
+
+/// Types what a merge patch made of an object. Only what the patch itself says is warned about:
+/// the rest of the object was, when it was written.
+///
+/// # Errors
+/// Those of [`read`].
+pub fn read_patched(kind: Resource, value: &Value, patch: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
+    let (object, unknown) = typed(kind, value)?;
+    let warnings = warned(kind, unknown, patch);
+    Ok((object, warnings))
+}
+
+fn warned(kind: Resource, unknown: Vec<String>, said: &Value) -> Vec<String> {
+    let unknown = unknown.into_iter().map(|field| format!("unknown field {field:?}"));
+    unknown.chain(warnings::for_manifest(kind, said)).collect()
+}
+
+/// The typed object, and its unknown fields.
+pub(super) fn typed(kind: Resource, value: &Value) -> Result<(AnyObject, Vec<String>), ApiError> {
+    if !kind.describes(value) {
+        return Err(ApiError::BadRequest(match AnyObject::kind_of_value(value) {
+            Ok(told) => format!("the object is a {told}, but the request is about a {kind}"),
+            Err(ObjectError::Unknown(told)) if kind.is_custom() => format!(
+                "the object is a {:?} of {:?}, but the request is about a {kind} of {}",
+                told.kind,
+                told.api_version,
+                kind.api_version()
+            ),
+            Err(error) => error.to_string(),
+        }));
+    }
+    let name = value["metadata"]["name"].as_str().unwrap_or_default();
+    let (object, unknown) = AnyObject::from_value(kind, value).map_err(|e| match e {
+        ObjectError::Field { .. } => {
+            let wrong = AnyObject::type_errors(kind, value);
+            let causes = wrong.iter().map(|(field, message)| FieldError::type_invalid(field, message)).collect();
+            ApiError::Invalid { kind, name: name.to_owned(), causes }
+        }
+        other => ApiError::BadRequest(other.to_string()),
+    })?;
+    Ok((object, unknown))
+}
+
+/// Reads JSON text and converts it to the stored API version; what the store could not take anyway is refused before it is read.
+///
+/// # Errors
+/// [`ApiError::BadRequest`] saying where it breaks, [`ApiError::TooLarge`] naming the limit.
+pub fn parse_json(what: impl std::fmt::Display, json: &[u8]) -> Result<Value, ApiError> {
+    fits(&what, json)?;
+    let mut value: Value =
+        serde_json::from_slice(json).map_err(|e| ApiError::BadRequest(format!("{what} is not JSON: {e}")))?;
+    AnyObject::convert(&mut value);
+    Ok(value)
+}
+
+pub(super) fn fits(what: impl std::fmt::Display, json: &[u8]) -> Result<(), ApiError> {
+    if json.len() <= MAX_OBJECT_BYTES {
+        return Ok(());
+    }
+    let what = format!("the size of {what} in bytes");
+    let (limit, actual) = (MAX_OBJECT_BYTES as u64, json.len() as u64);
+    Err(ApiError::TooLarge(LimitExceeded { what, limit, actual }))
+}

@@ -1,0 +1,252 @@
+//! Create: generated names, and Namespaces that must be there and stay.
+
+use rand::RngExt as _;
+use sha2::{Digest as _, Sha256};
+use trellis_model::{AnyObject, Resource};
+use trellis_store::{Key, Op, Stored, Versioned, When};
+
+use super::encode::{decode, key_of};
+use super::{Answer, ApiError, Call, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, admit, now};
+use crate::admission::Rejection;
+use crate::auth::{Caller, Rule, Verb};
+
+/// Letters of generated suffixes: no vowels, so no words (Kubernetes' `rand.SafeEncodeString`).
+const SUFFIX_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+/// Length of generated suffixes, as in Kubernetes.
+const SUFFIX_LEN: usize = 5;
+/// Longest `generateName` that is kept: the whole must fit a DNS label.
+const MAX_PREFIX: usize = 63 - SUFFIX_LEN;
+
+/// Attempts of a create whose preconditions fail. Creates in one Namespace can contend for its quota.
+const CREATE_ATTEMPTS: usize = 64;
+
+/// The outcome of one attempt.
+enum Attempt {
+    Created(Answer),
+    /// The generated name is taken.
+    NameTaken,
+    /// The Namespace, or something that a plugin read, has changed.
+    Stale,
+}
+
+impl Ops {
+    /// Makes an object. `target.name` and `target.namespace` may be empty when the object says
+    /// them, or a name is to be generated.
+    ///
+    /// # Errors
+    /// [`ApiError::AlreadyExists`], [`ApiError::Invalid`] with every problem,
+    /// [`ApiError::Forbidden`], [`ApiError::NotFound`] for the Namespace.
+    pub async fn create(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        json: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Answer, ApiError> {
+        let (object, warnings) = admit::read_text(target, json)?;
+        refuse_revision(&object)?;
+        let mut answer = self.create_object(caller, target, object, options).await?;
+        answer.warnings.splice(..0, warnings);
+        Ok(answer)
+    }
+
+    /// Makes an object that is typed already.
+    ///
+    /// # Errors
+    /// Those of [`Ops::create`].
+    pub async fn create_object(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        mut object: AnyObject,
+        options: &WriteOptions,
+    ) -> Result<Answer, ApiError> {
+        object.meta_mut().managed_fields = None;
+        self.create_with_owners(caller, target, object, options).await
+    }
+
+    /// Like [`Ops::create_object`], but stores the object's `managedFields`.
+    pub(super) async fn create_with_owners(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        mut object: AnyObject,
+        options: &WriteOptions,
+    ) -> Result<Answer, ApiError> {
+        let target = &place(&mut object, target)?;
+        let rule = self.rule(caller, Verb::Create, target)?;
+        let call = Call { caller, target, options };
+        self.require_served(target.kind).await?;
+        let (mut names_taken, mut fresh) = (0, false);
+        for _ in 0..CREATE_ATTEMPTS {
+            // The request id changes only with the name, so a client that retries finds the object it created.
+            let request_id = call.request_id(names_taken)?;
+            if target.name.is_empty() {
+                generate_name(&mut object, request_id.as_deref())?;
+            }
+            match self.try_create(&call, &rule, object.clone(), request_id).await {
+                Ok(Attempt::Created(answer)) => return Ok(answer),
+                Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
+                Ok(Attempt::NameTaken) => {
+                    let prefix = object.meta().generate_name.as_deref().unwrap_or_default();
+                    let message = format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
+                    return Err(ApiError::conflict(target.kind, "", message));
+                }
+                Err(rejection) if fresh || !rejection.depends_on_store => return Err(rejection.error),
+                Ok(Attempt::Stale) | Err(_) => {
+                    self.backend().read_barrier().await?;
+                    fresh = true;
+                }
+            }
+        }
+        let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
+        Err(ApiError::conflict(target.kind, object.name(), why))
+    }
+
+    async fn try_create(
+        &self,
+        call: &Call<'_>,
+        rule: &Rule,
+        object: AnyObject,
+        request_id: Option<String>,
+    ) -> Result<Attempt, Rejection> {
+        let kind = call.target.kind;
+        let key = key_of(kind, object.namespace(), object.name());
+        let name_taken =
+            || if call.target.name.is_empty() { Ok(Attempt::NameTaken) } else { Err(self.taken(kind, &key).into()) };
+        // A retried create is answered before anything can reject it, such as its own allocations.
+        if let Some(revisions) = request_id.as_ref().and_then(|id| self.store().remembered(id)) {
+            return Ok(Attempt::Created(self.replayed(kind, &key, &revisions)?));
+        }
+        // Read before plugins read the Namespace, so that the precondition covers what they saw.
+        let namespace = self.namespace_check(kind, &key.namespace).await;
+        let mut prepared = self.admission().admit_create(object, now())?;
+        self.allows_change(call.caller, call.target, rule, None, &prepared.object).map_err(Rejection::by_plugin)?;
+        // The answer needs no index.
+        let index = std::mem::take(&mut prepared.stored.index);
+        let put = Op::Put { key: key.clone(), when: When::Absent, object: Stored { index, ..prepared.stored.clone() } };
+        let mut ops = std::iter::once(put).chain(namespace?).collect();
+        let extended = self.admission().extend(&mut ops).map_err(Rejection::by_plugin);
+        if (call.options.dry_run || extended.is_err()) && self.store().get(&key).is_some() {
+            return name_taken();
+        }
+        extended?;
+        let revision = if call.options.dry_run {
+            0
+        } else {
+            match self.propose(request_id, ops).await? {
+                Committed::Done { revisions, replayed: true } => {
+                    return Ok(Attempt::Created(self.replayed(kind, &key, &revisions)?));
+                }
+                Committed::Done { revisions, .. } => revisions.first().copied().unwrap_or_default(),
+                Committed::Failed { op: 0, .. } => return name_taken(),
+                Committed::Failed { .. } => return Ok(Attempt::Stale),
+            }
+        };
+        Ok(Attempt::Created(Self::answer_prepared(prepared, revision, Effect::Created)))
+    }
+
+    /// The refusal of a name that another object has, perhaps not for long.
+    fn taken(&self, kind: Resource, key: &Key) -> ApiError {
+        let other = self.store().get(key).and_then(|other| decode(&other, self.sealer()).ok());
+        let terminating = other.is_some_and(|other| other.meta().deletion_timestamp.is_some());
+        ApiError::AlreadyExists { plural: kind.qualified_plural(), name: key.name.clone(), terminating }
+    }
+
+    /// The answer to a create that was done before: the object as it is now.
+    fn replayed(&self, kind: Resource, key: &Key, revisions: &[u64]) -> Result<Answer, ApiError> {
+        match self.store().get(key) {
+            Some(object) if revisions.first() == Some(&object.create_revision) => self.answer(&object, Effect::Created),
+            Some(_) => Err(ApiError::already_exists(kind, &key.name)),
+            None => Err(ApiError::not_found(kind, &key.name)),
+        }
+    }
+
+    /// The condition that a new object's Namespace is there and stays as it is: once it
+    /// terminates, its revision has changed, so nothing is made in it behind its controller's
+    /// back.
+    ///
+    /// # Errors
+    /// [`ApiError::NotFound`] and [`ApiError::Forbidden`] for the Namespace.
+    pub async fn namespace_check(&self, kind: Resource, namespace: &str) -> Result<Option<Op>, ApiError> {
+        if !kind.namespaced() {
+            return Ok(None);
+        }
+        let key = key_of(Resource::Namespace, "", namespace);
+        let terminating = |found: &Versioned| found.object.index.field("status.phase") == Some("Terminating");
+        let mut found = self.store().get(&key);
+        if found.as_deref().is_none_or(terminating) {
+            // It may only be newer than this replica: made, or made anew.
+            self.backend().read_barrier().await?;
+            found = self.store().get(&key);
+        }
+        let found = found.ok_or_else(|| ApiError::not_found(Resource::Namespace, namespace))?;
+        if terminating(&found) {
+            let why = format!(
+                "unable to create new content in namespace {namespace} because it is being \
+                 terminated"
+            );
+            return Err(ApiError::forbidden(kind, "", why));
+        }
+        Ok(Some(Op::Check { key, when: When::Revision(found.revision) }))
+    }
+}
+
+/// Refuses a new object that names a revision.
+pub(super) fn refuse_revision(object: &AnyObject) -> Result<(), ApiError> {
+    if object.meta().resource_version.as_ref().is_some_and(|v| !v.is_empty()) {
+        return Err(ApiError::BadRequest("resourceVersion should not be set on objects to be created".into()));
+    }
+    Ok(())
+}
+
+/// Brings the identity in the request and in the object together; the object's Namespace is
+/// `default` when neither says one.
+pub(super) fn place(object: &mut AnyObject, target: &Target) -> Result<Target, ApiError> {
+    let kind = target.kind;
+    let meta = object.meta_mut();
+    let name = agree("name", &target.name, meta.name.as_deref())?;
+    if name.is_empty() && meta.generate_name.as_deref().unwrap_or_default().is_empty() {
+        return Err(ApiError::BadRequest(format!(
+            "the {kind} has no name: metadata.name or metadata.generateName is required"
+        )));
+    }
+    let namespace = if kind.namespaced() {
+        let said = agree("namespace", &target.namespace, meta.namespace.as_deref())?;
+        if said.is_empty() { "default".to_owned() } else { said }
+    } else {
+        String::new()
+    };
+    meta.namespace = kind.namespaced().then(|| namespace.clone());
+    meta.name = (!name.is_empty()).then(|| name.clone());
+    Ok(Target { kind, namespace, name })
+}
+
+pub(super) fn agree(what: &str, asked: &str, said: Option<&str>) -> Result<String, ApiError> {
+    let said = said.unwrap_or_default();
+    if !asked.is_empty() && !said.is_empty() && asked != said {
+        return Err(ApiError::BadRequest(format!(
+            "the {what} of the provided object ({said:?}) does not match the {what} sent on the \
+             request ({asked:?})"
+        )));
+    }
+    Ok(if asked.is_empty() { said } else { asked }.to_owned())
+}
+
+/// Appends a suffix: random, or drawn from the request id, so that a retried create names the
+/// same object.
+fn generate_name(object: &mut AnyObject, request_id: Option<&str>) -> Result<(), ApiError> {
+    let bytes: [u8; SUFFIX_LEN] = match request_id {
+        Some(id) => {
+            let digest = Sha256::digest(id.as_bytes());
+            std::array::from_fn(|i| digest[i])
+        }
+        None => rand::rng().random(),
+    };
+    let prefix = object.meta().generate_name.clone().unwrap_or_default();
+    let prefix: String = prefix.chars().take(MAX_PREFIX).collect();
+    let letter = |b: &u8| char::from(SUFFIX_ALPHABET[usize::from(*b) % SUFFIX_ALPHABET.len()]);
+    let suffix: String = bytes.iter().map(letter).collect();
+    object.meta_mut().name = Some(format!("{prefix}{suffix}"));
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! Finding the kinds that are served, and presenting custom resources in the version of a request.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use trellis_model::resource::is_custom_group;
+use trellis_model::{AnyObject, Resource};
+use trellis_store::Versioned;
+
+use super::{Answer, ApiError, Ops, Sealer};
+use crate::crd::{Catalog, Definition};
+
+impl Ops {
+    /// The served kinds: the built-in ones, then each version of each custom kind, its preferred version first.
+    pub fn served(&self) -> Vec<Resource> {
+        let level = self.store().feature_level().max(1);
+        let built_in = Resource::ALL.into_iter().filter(|kind| kind.info().feature_level <= level);
+        let definitions = self.admission().catalog().all(self.store());
+        built_in.chain(definitions.iter().flat_map(|definition| definition.resources())).collect()
+    }
+
+    /// The built-in or custom kind with this plural name.
+    ///
+    /// # Errors
+    /// [`ApiError::Unavailable`] if this member has no such kind and cannot confirm that it is up to date.
+    pub async fn resolve(&self, group: &str, version: &str, plural: &str) -> Result<Option<Resource>, ApiError> {
+        let named = |kind: &Resource| kind.plural() == plural && kind.group() == group && kind.version() == version;
+        match Resource::ALL.into_iter().find(named) {
+            None if is_custom_group(group) && !plural.contains('.') && !version.is_empty() => {
+                self.custom(version, |catalog| catalog.get(self.store(), &format!("{plural}.{group}"))).await
+            }
+            built_in => Ok(built_in),
+        }
+    }
+
+    /// The kind of a gRPC key, whose group may be `GROUP/VERSION` for a custom kind.
+    ///
+    /// # Errors
+    /// [`ApiError::BadRequest`] if it is not served, and those of [`Ops::resolve`].
+    pub async fn resolve_kind(&self, group: &str, kind: &str) -> Result<Resource, ApiError> {
+        let (bare, version) = group.split_once('/').unwrap_or((group, ""));
+        if is_custom_group(bare)
+            && let Some(found) = self.custom(version, |catalog| catalog.of_kind(self.store(), bare, kind)).await?
+        {
+            return Ok(found);
+        }
+        let built_in = Resource::from_group_kind(group, kind).or_else(|_| Resource::from_api_version_kind(group, kind));
+        built_in.map_err(|error| ApiError::BadRequest(error.to_string()))
+    }
+
+    async fn custom(
+        &self,
+        version: &str,
+        find: impl Fn(&Catalog) -> Option<Arc<Definition>>,
+    ) -> Result<Option<Resource>, ApiError> {
+        let find = || find(self.admission().catalog())?.version(version);
+        if let Some(found) = find() {
+            return Ok(Some(found));
+        }
+        // Another member may have just established it.
+        self.backend().read_barrier().await?;
+        Ok(find())
+    }
+
+    /// Whether a custom kind's definition was deleted or changed its names, versions or columns since it was resolved.
+    pub(super) fn is_withdrawn(&self, kind: Resource) -> bool {
+        kind.is_custom() && {
+            // Brings the schema up to date.
+            drop(self.admission().catalog().get(self.store(), &kind.qualified_plural()));
+            kind.custom_schema().is_none()
+        }
+    }
+}
+
+/// A stored object at `revision`. A custom resource is converted to the version of `kind`, pruned and defaulted.
+pub(super) fn json_as(kind: Resource, sealer: &Sealer, object: &Versioned, revision: u64) -> Result<Bytes, ApiError> {
+    let json = sealer.json_at(object, revision)?;
+    if !kind.is_custom() {
+        return Ok(json);
+    }
+    let version = json.strip_prefix(b"{\"apiVersion\":\"").and_then(|rest| rest.split(|byte| *byte == b'"').next());
+    let admitted_by_current_schema = version == Some(kind.api_version().as_bytes())
+        && kind.custom_schema().is_some_and(|schema| schema.revision() < object.create_revision);
+    if admitted_by_current_schema { Ok(json) } else { converted(kind, &json) }
+}
+
+/// The answer to a write, with a custom resource converted like [`json_as`].
+pub(super) fn answer_as(kind: Resource, mut answer: Answer) -> Result<Answer, ApiError> {
+    if kind.is_custom() {
+        answer.json = converted(kind, &answer.json)?;
+    }
+    Ok(answer)
+}
+
+fn converted(kind: Resource, json: &[u8]) -> Result<Bytes, ApiError> {
+    let object =
+        AnyObject::decode(kind, json).map_err(|e| ApiError::Internal(format!("cannot decode a {kind}: {e}")))?;
+    Ok(object.encode().into())
+}

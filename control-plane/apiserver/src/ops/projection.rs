@@ -1,0 +1,178 @@
+//! The network projection of Pods: all of a Pod that a netd may know, and needs.
+
+use std::borrow::Cow;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use trellis_store::{Versioned, splice_revision};
+
+use super::ApiError;
+
+// Read borrowing from the Pod's JSON and written back as it stood: nothing is parsed twice.
+#[derive(Serialize, Deserialize)]
+struct PodView<'a> {
+    #[serde(rename = "apiVersion", borrow)]
+    api_version: Cow<'a, str>,
+    #[serde(borrow)]
+    kind: Cow<'a, str>,
+    #[serde(borrow)]
+    metadata: MetadataView<'a>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    spec: Option<SpecView<'a>>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    status: Option<StatusView<'a>>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MetadataView<'a> {
+    #[serde(borrow)]
+    name: Cow<'a, str>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    namespace: Option<Cow<'a, str>>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    uid: Option<Cow<'a, str>>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    labels: Option<&'a RawValue>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    deletion_timestamp: Option<Cow<'a, str>>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SpecView<'a> {
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    node_name: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host_network: Option<bool>,
+    #[serde(borrow)]
+    containers: Vec<ContainerView<'a>>,
+    // Sidecars have ports as well.
+    #[serde(borrow, default, skip_serializing_if = "Vec::is_empty")]
+    init_containers: Vec<ContainerView<'a>>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ContainerView<'a> {
+    #[serde(borrow)]
+    name: Cow<'a, str>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    restart_policy: Option<Cow<'a, str>>,
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    ports: Option<&'a RawValue>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StatusView<'a> {
+    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    phase: Option<Cow<'a, str>>,
+    #[serde(rename = "podIP", borrow, skip_serializing_if = "Option::is_none")]
+    pod_ip: Option<Cow<'a, str>>,
+    #[serde(rename = "podIPs", borrow, skip_serializing_if = "Option::is_none")]
+    pod_ips: Option<&'a RawValue>,
+}
+
+/// Projections kept, about 4 MB in all. Every netd's watch needs the old and the new version of each change, and in a
+/// burst the watches are several batches of 512 changes apart.
+const RECENT: usize = 8_192;
+
+/// The network projections of the latest Pods that were asked for.
+#[derive(Debug, Default)]
+pub(super) struct Projections {
+    recent: Mutex<Recent>,
+}
+
+#[derive(Debug, Default)]
+struct Recent {
+    by_revision: HashMap<u64, Bytes>,
+    order: VecDeque<u64>,
+}
+
+impl Projections {
+    /// The network projection of a stored Pod, at `revision`.
+    ///
+    /// # Errors
+    /// [`ApiError::Internal`] when what is stored is no Pod.
+    pub(super) fn network(&self, pod: &Versioned, revision: u64) -> Result<Bytes, ApiError> {
+        // The view begins as the object itself does.
+        Ok(splice_revision(&self.of(pod)?, pod.object.splice_at, revision))
+    }
+
+    /// Whether two versions of a Pod differ in what a netd may see.
+    ///
+    /// # Errors
+    /// Those of [`Projections::network`].
+    pub(super) fn differ(&self, old: &Versioned, new: &Versioned) -> Result<bool, ApiError> {
+        Ok(self.of(old)? != self.of(new)?)
+    }
+
+    /// No two versions of objects have the same revision.
+    fn of(&self, pod: &Versioned) -> Result<Bytes, ApiError> {
+        if let Some(known) = self.recent().by_revision.get(&pod.revision) {
+            return Ok(known.clone());
+        }
+        let broken = |e: serde_json::Error| ApiError::Internal(format!("{}: {e}", pod.key));
+        let view: PodView<'_> = serde_json::from_slice(&pod.object.json).map_err(broken)?;
+        // The copy has no spare capacity.
+        let json = Bytes::copy_from_slice(&serde_json::to_vec(&view).map_err(broken)?);
+        let mut recent = self.recent();
+        if recent.by_revision.insert(pod.revision, json.clone()).is_none() {
+            recent.order.push_back(pod.revision);
+        }
+        if recent.order.len() > RECENT
+            && let Some(oldest) = recent.order.pop_front()
+        {
+            recent.by_revision.remove(&oldest);
+        }
+        Ok(json)
+    }
+
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use serde_json::{Value, json};
+    use trellis_store::{Index, Key, Stored};
+
+    use super::*;
+
+    #[test]
+    fn nothing_but_the_network_shows() {
+        let text = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"annotations":{"a":"secret"},"labels":{"app":"we\"b"},"name":"p","namespace":"d","uid":"u"},"spec":{"containers":[{"command":["secret"],"image":"i","name":"c","ports":[{"containerPort":80,"name":"http"}]}],"initContainers":[{"args":["secret"],"image":"i","name":"side","ports":[{"containerPort":90,"name":"metrics"}],"restartPolicy":"Always"}],"nodeName":"n1","volumes":[{"name":"secret"}]},"status":{"phase":"Running","podIP":"10.0.0.1","podIPs":[{"ip":"10.0.0.1"}],"hostIP":"secret"}}"#;
+        let splice_at = u32::try_from(text.find("\"annotations\"").unwrap()).unwrap();
+        let stored = Stored { json: text.into(), splice_at, index: Index::default(), sealed: false };
+        let key = Key::new("", "Pod", "d", "p");
+        let pod = Versioned { key, revision: 5, create_revision: 5, object: stored };
+        let projections = Projections::default();
+        let got: Value = serde_json::from_slice(&projections.network(&pod, 5).unwrap()).unwrap();
+        let expected = json!({"apiVersion":"v1","kind":"Pod",
+            "metadata":{"resourceVersion":"5","name":"p","namespace":"d","uid":"u","labels":{"app":"we\"b"}},
+            "spec":{"nodeName":"n1","containers":[{"name":"c","ports":[{"containerPort":80,"name":"http"}]}],
+                    "initContainers":[{"name":"side","restartPolicy":"Always","ports":[{"containerPort":90,"name":"metrics"}]}]},
+            "status":{"phase":"Running","podIP":"10.0.0.1","podIPs":[{"ip":"10.0.0.1"}]}});
+        assert_eq!(got, expected);
+        let next = |revision: u64, from: &str, to: &str| {
+            let json = text.replace(from, to).into();
+            Versioned { revision, object: Stored { json, ..pod.object.clone() }, ..pod.clone() }
+        };
+        assert!(!projections.differ(&pod, &next(6, "\"hostIP\":\"secret\"", "\"hostIP\":\"other\"")).unwrap());
+        assert!(projections.differ(&pod, &next(7, "Running", "Failed")).unwrap());
+        for revision in 8..8 + RECENT as u64 {
+            projections.network(&next(revision, "", ""), 5).unwrap();
+        }
+        let recent = projections.recent();
+        assert_eq!((recent.by_revision.len(), recent.order.len()), (RECENT, RECENT));
+        let pod: k8s_openapi::api::core::v1::Pod = serde_json::from_value(got).unwrap();
+        let seen = trellis_model::policy::PodView::from_pod(&pod);
+        let port = |name| seen.port_named(name, trellis_model::policy::Protocol::Tcp);
+        assert_eq!((port("http"), port("metrics")), (Some(80), Some(90)), "a policy finds both by name");
+    }
+}

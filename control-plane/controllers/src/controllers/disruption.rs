@@ -1,0 +1,135 @@
+//! Keeps the status of each PodDisruptionBudget. Evictions do not rely on it: they evaluate the budget themselves.
+
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController};
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use trellis_apiserver::disruption::{Lookup, assess};
+use trellis_model::{AnyObject, Resource, Typed};
+
+use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Watch};
+
+/// See the module.
+#[derive(Debug)]
+pub struct DisruptionController;
+
+fn budgets_beside<T: Typed>(item: &Item<T>, cache: &Cache) -> Vec<ObjectKey> {
+    cache.in_namespace::<PodDisruptionBudget>(item.namespace()).map(|budget| budget.key()).collect()
+}
+
+struct InCache<'a>(&'a Cache, &'a str);
+
+impl InCache<'_> {
+    fn get<T: Typed>(&self, name: &str) -> Option<AnyObject> {
+        Some(self.0.get::<T>(self.1, name)?.object.clone().into())
+    }
+}
+
+impl Lookup for InCache<'_> {
+    fn workload(&self, kind: Resource, name: &str) -> Option<AnyObject> {
+        match kind {
+            Resource::Deployment => self.get::<Deployment>(name),
+            Resource::ReplicaSet => self.get::<ReplicaSet>(name),
+            Resource::ReplicationController => self.get::<ReplicationController>(name),
+            Resource::StatefulSet => self.get::<StatefulSet>(name),
+            _ => None,
+        }
+    }
+
+    fn is_node_lost(&self, node: &str) -> bool {
+        self.0.is_node_lost(node)
+    }
+}
+
+impl Controller for DisruptionController {
+    fn name(&self) -> &'static str {
+        "disruption-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::primary::<PodDisruptionBudget>(),
+            Watch::mapped(budgets_beside::<Pod>),
+            Watch::mapped(budgets_beside::<Deployment>),
+            Watch::mapped(budgets_beside::<ReplicaSet>),
+            Watch::mapped(budgets_beside::<ReplicationController>),
+            Watch::mapped(budgets_beside::<StatefulSet>),
+            Watch::observed::<Node>(),
+        ]
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        if change.flips_node_lost() {
+            let cache = cx.cache;
+            cache.all::<PodDisruptionBudget>().for_each(|budget| cx.enqueue(budget.key()));
+        }
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let Some(budget) = cx.cache.by_key::<PodDisruptionBudget>(key) else { return Plan::default() };
+        let pods = cx.cache.in_namespace::<Pod>(&key.namespace).map(|pod| &pod.object);
+        let assessed = assess(&budget.object, pods, &InCache(cx.cache, &key.namespace));
+        let numbers = assessed.clone().unwrap_or_default();
+        let (status, reason) = match (&assessed, numbers.allowed()) {
+            (Err(_), _) => ("False", "SyncFailed"),
+            (_, 0) => ("False", "InsufficientPods"),
+            _ => ("True", "SufficientPods"),
+        };
+        let old = budget.object.status.clone().unwrap_or_default();
+        let unchanged = old.conditions.iter().flatten().find(|condition| condition.status == status);
+        let condition = Condition {
+            type_: "DisruptionAllowed".to_owned(),
+            status: status.to_owned(),
+            reason: reason.to_owned(),
+            message: assessed.err().unwrap_or_default(),
+            last_transition_time: unchanged.map_or_else(|| cx.now.time(), |old| old.last_transition_time.clone()),
+            observed_generation: budget.object.metadata.generation,
+        };
+        // `disruptedPods` is written together with the Pod's deletion, which the cache therefore shows already.
+        let new = PodDisruptionBudgetStatus {
+            conditions: Some(vec![condition]),
+            current_healthy: numbers.healthy,
+            desired_healthy: numbers.desired,
+            disrupted_pods: None,
+            disruptions_allowed: numbers.allowed(),
+            expected_pods: numbers.expected,
+            observed_generation: budget.object.metadata.generation,
+        };
+        Plan::new(
+            (new != old).then(|| budget.update(PodDisruptionBudget { status: Some(new), ..budget.object.clone() })),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::simulation::{Sim, deployment};
+
+    #[test]
+    fn the_status_converges_whenever_the_leader_is_lost() {
+        for seed in 0..6 {
+            let mut sim = Sim::with_nodes(3);
+            sim.create(deployment("web", 5, "1m"));
+            let (rule, desired) = [
+                (json!({"minAvailable": 2}), 2),
+                (json!({"minAvailable": "50%"}), 3),
+                (json!({"maxUnavailable": 1}), 4),
+            ][seed % 3]
+                .clone();
+            let mut budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "b", "namespace": "default"}, "spec": rule});
+            budget["spec"]["selector"] = json!({});
+            sim.apply(budget);
+            sim.chaos(seed as u64, 150, |_| {});
+            sim.converge();
+            let status = sim.find::<PodDisruptionBudget>("default", "b").unwrap().status.unwrap();
+            assert_eq!(
+                (status.expected_pods, status.desired_healthy, status.disruptions_allowed),
+                (5, desired, 5 - desired)
+            );
+        }
+    }
+}

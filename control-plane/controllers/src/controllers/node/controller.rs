@@ -1,0 +1,331 @@
+//! The node controller's state: node health, Pod CIDRs, and since when taints and conditions hold.
+//!
+//! Each Node has two reconcile keys: its own, and one for its Pods.
+
+use std::any::Any;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Taint};
+use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
+use trellis_model::taints::NO_EXECUTE;
+use trellis_model::{Resource, node_loss};
+use trellis_store::Store;
+
+use super::cidr::{CidrAllocator, NEXT, PodRange};
+use super::flapping::Flapping;
+use super::{COMPONENT, Input, Timing, evict, lost_pods, prior_health, reach, ready_status};
+use crate::nodes::reach::Reports;
+use crate::nodes::{HealthMonitor, NodeHealth, NodeInput};
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::writer::count_of;
+use crate::reconcile::{Change, Context, Controller, EventRecord, Item, ObjectKey, Plan, Priority, Watch, Write};
+
+/// The input for allocating Pod CIDRs.
+#[derive(Debug, Clone)]
+pub struct PodRanges {
+    ranges: Vec<PodRange>,
+    allocated: u64,
+}
+
+impl PodRanges {
+    /// `ranges`, with the number of CIDRs that have been allocated from them.
+    pub fn read(store: &Store, ranges: Vec<PodRange>) -> Self {
+        Self { ranges, allocated: store.sys_get(NEXT).map_or(0, |v| count_of(&v.value)) }
+    }
+}
+
+/// Writes Nodes' conditions, taints and Pod CIDRs, and evicts Pods.
+#[derive(Debug, Default)]
+pub struct NodeController {
+    monitor: HealthMonitor,
+    assessment_due: bool,
+    cidrs: CidrAllocator,
+    /// `None` before the first [`PodRanges`].
+    ranges: Option<Vec<PodRange>>,
+    /// When this leader first saw each NoExecute taint, by node, then key and value.
+    taints_seen: HashMap<Arc<str>, BTreeMap<(String, String), Instant>>,
+    not_ready_since: HashMap<Arc<str>, Instant>,
+    most_not_ready: bool,
+    reach: Reports,
+    settings: Settings,
+    flapping: Flapping,
+    /// When this leader first saw each lost Pod marked, by UID.
+    marked_at: HashMap<String, Instant>,
+}
+
+impl Controller for NodeController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::primary::<Node>(),
+            Watch::observed::<Pod>(),
+            Watch::observed::<ReplicaSet>(),
+            Watch::observed::<Deployment>(),
+            Watch::observed::<ReplicationController>().optional(),
+        ]
+    }
+
+    fn priority(&self) -> Priority {
+        Priority::Critical
+    }
+
+    fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        if change.is::<Node>() {
+            let (old, new) = (change.before::<Node>(), change.after::<Node>());
+            match new {
+                Some(node) => self.node_changed(&change.key.name, node, old.is_none_or(|o| o.uid() != node.uid()), cx),
+                None => self.node_deleted(&change.key.name, cx),
+            }
+        } else if change.is::<Pod>() {
+            self.pod_changed(change, cx);
+        }
+    }
+
+    fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
+        if let Some(NodeInput { signals, reach }) = input.downcast_ref::<NodeInput>() {
+            self.monitor.set_signals(signals.clone());
+            self.assessment_due = true;
+            self.set_reach(reach, cx);
+        } else if let Some(settings) = input.downcast_ref::<Settings>().filter(|new| **new != self.settings) {
+            let grace_period = settings.get(&NODE_MONITOR_GRACE_PERIOD);
+            if grace_period != self.settings.get(&NODE_MONITOR_GRACE_PERIOD) {
+                self.monitor.set_grace_period(grace_period);
+                cx.request_input::<NodeInput>(cx.now.mono);
+            }
+            self.settings = settings.clone();
+            enqueue_all(cx);
+        } else if let Some(PodRanges { ranges, allocated }) = input.downcast_ref::<PodRanges>()
+            && self.ranges.as_ref() != Some(ranges)
+        {
+            if self.ranges.replace(ranges.clone()).is_none() {
+                self.cidrs.resume(*allocated, cx.now.mono);
+            }
+            self.cidrs.set_ranges(ranges.clone());
+            enqueue_all(cx);
+        }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Option<Instant> {
+        // Never on a timer alone: an assessment needs the current leases.
+        if std::mem::take(&mut self.assessment_due) {
+            self.assess(cx);
+            if let Some(at) = self.monitor.next_deadline(cx.now.mono) {
+                cx.request_input::<NodeInput>(at);
+            }
+        }
+        let most = self.not_ready_since.len() * 2 > cx.cache.count::<Node>();
+        if std::mem::replace(&mut self.most_not_ready, most) != most {
+            if !most {
+                // The others are probably recovering too: restart their grace period.
+                self.not_ready_since.values_mut().for_each(|since| *since = cx.now.mono);
+            }
+            enqueue_all(cx);
+        }
+        None
+    }
+
+    fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let Some(node) = cx.cache.by_key::<Node>(key) else { return Plan::default() };
+        if key.kind == Resource::Node { self.plan_node(&key.name, node, cx) } else { self.plan_evictions(node, cx) }
+    }
+}
+
+impl NodeController {
+    fn health(&self, node: &str) -> NodeHealth {
+        self.monitor.track(node).map_or(NodeHealth::Healthy, |record| record.health)
+    }
+
+    /// Whether Pods stay on a lost or NotReady node because most nodes are. On live machines they keep running, as
+    /// when every netd fails after an update, and no other node would take them.
+    fn eviction_suspended(&self, health: NodeHealth) -> bool {
+        self.monitor.suspended() || (self.most_not_ready && health != NodeHealth::Dead)
+    }
+
+    fn request_assessment(&mut self, cx: &mut Context<'_>) {
+        self.assessment_due = true;
+        cx.request_input::<NodeInput>(cx.now.mono);
+    }
+
+    fn node_changed(&mut self, name: &Arc<str>, node: &Item<Node>, created: bool, cx: &mut Context<'_>) {
+        let now = cx.now.mono;
+        if created {
+            self.monitor.add(name, prior_health(&node.object), now);
+            self.request_assessment(cx);
+        }
+        let spec = node.object.spec.as_ref();
+        let cidrs = spec.and_then(|s| s.pod_cidrs.as_deref()).unwrap_or_default();
+        if let Some(other) = self.cidrs.set(name, cidrs) {
+            tracing::error!(node = %name, %other, ?cidrs, "two nodes have overlapping pod CIDRs: delete one of them");
+        }
+        let before = self.taints_seen.remove(name).unwrap_or_default();
+        let taints = spec.and_then(|s| s.taints.as_ref()).into_iter().flatten().filter(|t| t.effect == NO_EXECUTE);
+        let seen: BTreeMap<_, _> =
+            taints.map(|t| (taint_id(t), before.get(&taint_id(t)).copied().unwrap_or(now))).collect();
+        if !seen.is_empty() {
+            self.taints_seen.insert(name.clone(), seen);
+        }
+        if ready_status(&node.object) == Some("True") {
+            self.not_ready_since.remove(name);
+        } else {
+            self.not_ready_since.entry(name.clone()).or_insert(now);
+        }
+        cx.enqueue(eviction_key(name));
+    }
+
+    fn pod_changed(&mut self, change: &Change, cx: &mut Context<'_>) {
+        let marked = change.after::<Pod>().filter(|pod| node_loss::is_lost(&pod.object)).map(|pod| pod.uid());
+        if let Some(old) = change.before::<Pod>().filter(|old| Some(old.uid()) != marked) {
+            self.marked_at.remove(old.uid());
+        }
+        if let Some(uid) = marked {
+            self.marked_at.entry(uid.to_owned()).or_insert(cx.now.mono);
+        }
+        if let Some(node) = change.after::<Pod>().and_then(|pod| node_of(pod))
+            && (marked.is_some() || self.taints_seen.contains_key(node) || self.health(node) >= NodeHealth::Silent)
+        {
+            cx.enqueue(eviction_key(node));
+        }
+    }
+
+    fn node_deleted(&mut self, name: &str, cx: &mut Context<'_>) {
+        self.flapping.remove(name);
+        self.monitor.remove(name);
+        self.request_assessment(cx);
+        self.cidrs.release(name, cx.now.mono);
+        self.taints_seen.remove(name);
+        self.not_ready_since.remove(name);
+        // Nodes without a CIDR can have this one's after its quarantine.
+        cx.cache.all::<Node>().filter(|node| !has_cidrs(&node.object)).for_each(|node| cx.enqueue(node.key()));
+    }
+
+    fn set_reach(&mut self, reach: &Reports, cx: &mut Context<'_>) {
+        if *reach == self.reach {
+            return;
+        }
+        // One node's report also affects the nodes that cannot reach it.
+        for (name, report) in self.reach.iter().chain(reach) {
+            if !report.unrouted.is_empty() || reach.get(name) != self.reach.get(name) {
+                cx.enqueue(node_key(name));
+            }
+        }
+        self.reach = reach.clone();
+    }
+
+    fn assess(&mut self, cx: &mut Context<'_>) {
+        let was_suspended = self.monitor.suspended();
+        for name in self.monitor.assess(cx.now.mono) {
+            tracing::info!(node = %name, health = ?self.health(&name), "node health changed");
+            if self.health(&name) == NodeHealth::Dead {
+                trellis_apiserver::counters::node_failed();
+            }
+            match self.health(&name) {
+                // When most nodes seem dead, the fault is not theirs.
+                NodeHealth::Dead if !self.monitor.suspended() => {
+                    self.flapping.failed(&name, &self.settings, cx.now.mono)
+                }
+                NodeHealth::Healthy => self.flapping.returned(&name, cx.now.mono),
+                _ => {}
+            }
+            cx.request_input::<Settings>(cx.now.mono);
+            cx.enqueue(node_key(&name));
+            cx.enqueue(eviction_key(&name));
+        }
+        if was_suspended != self.monitor.suspended() {
+            if !was_suspended {
+                tracing::warn!("more than half of the nodes are unreachable; pausing evictions");
+            }
+            enqueue_all(cx);
+        }
+    }
+
+    fn plan_node(&mut self, name: &Arc<str>, node: &Item<Node>, cx: &mut Context<'_>) -> Plan {
+        let (cache, now) = (cx.cache, cx.now);
+        // A terminating Node gets no CIDR, but its taints and conditions are kept current.
+        let needs_cidr = !has_cidrs(&node.object) && !node.deleting();
+        let cidrs = if needs_cidr { self.cidrs.allocate(name, now.mono) } else { Vec::new() };
+        let health = self.health(name);
+        let reach = reach::find(name, &self.reach, || {
+            let created = |n: &Node| n.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |t| t.0.as_second());
+            cache.all::<Node>().map(|n| (n.name().to_owned(), created(&n.object))).collect()
+        });
+        let input = Input {
+            node,
+            health,
+            not_ready_for: self.not_ready_since.get(name).map(|since| now.mono.saturating_duration_since(*since)),
+            suspended: self.eviction_suspended(health),
+            pod_cidrs: &cidrs,
+            reach: &reach,
+        };
+        let timing = Timing {
+            not_ready_grace: self.settings.get(&NODE_NOT_READY_GRACE),
+            held_until: self.flapping.held_until(name, &self.settings, now.mono),
+        };
+        let mut plan = super::plan_with(&input, timing, now);
+        if let Some(above) = self.cidrs.given(name).filter(|_| needs_cidr) {
+            // Enough for all waiting Nodes, so that their transactions do not compete for the counter.
+            let waiting = cache.all::<Node>().filter(|n| !has_cidrs(&n.object)).count();
+            let to = above + waiting.max(1) as u64;
+            plan.writes.push(Write::Raise { key: node.key(), counter: NEXT.to_owned(), above, to });
+        }
+        if needs_cidr && cidrs.is_empty() && self.ranges.as_ref().is_some_and(|ranges| !ranges.is_empty()) {
+            let advice = match self.cidrs.next_free() {
+                Some(at) => {
+                    plan.requeue(at);
+                    "the CIDR of a deleted Node is reused after a minute"
+                }
+                None => "delete the Nodes that no longer exist",
+            };
+            let message = format!("No pod CIDR is free for node {name}: {advice}");
+            tracing::warn!(node = %name, "{message}");
+            let meta = &node.object.metadata;
+            cx.record(EventRecord::new(Resource::Node, meta, COMPONENT, "CIDRNotAvailable", message).warning());
+        }
+        plan
+    }
+
+    fn plan_evictions(&self, node: &Item<Node>, cx: &Context<'_>) -> Plan {
+        let pods: Vec<_> = cx.cache.pods_on(node.name()).cloned().collect();
+        let seen = self.taints_seen.get(node.name());
+        let first_seen = |taint: &Taint| seen.and_then(|s| s.get(&taint_id(taint)).copied()).unwrap_or(cx.now.mono);
+        let health = self.health(node.name());
+        let suspended = self.eviction_suspended(health);
+        let planner = lost_pods::Planner {
+            input: &evict::Input { node, health, suspended, pods: &pods, first_seen: &first_seen },
+            cache: cx.cache,
+            settings: &self.settings,
+            held_until: self.flapping.held_until(node.name(), &self.settings, cx.now.mono),
+            marked_at: &|pod| self.marked_at.get(pod.uid()).copied(),
+            now: cx.now,
+        };
+        planner.plan().splittable()
+    }
+}
+
+fn node_key(node: &str) -> ObjectKey {
+    ObjectKey::new(Resource::Node, "", node)
+}
+
+fn eviction_key(node: &str) -> ObjectKey {
+    ObjectKey::new(Resource::Pod, "", node)
+}
+
+fn enqueue_all(cx: &mut Context<'_>) {
+    for node in cx.cache.all::<Node>() {
+        cx.enqueue(node.key());
+        cx.enqueue(eviction_key(node.name()));
+    }
+}
+
+fn taint_id(taint: &Taint) -> (String, String) {
+    (taint.key.clone(), taint.value.clone().unwrap_or_default())
+}
+
+fn has_cidrs(node: &Node) -> bool {
+    node.spec.as_ref().and_then(|s| s.pod_cidrs.as_ref()).is_some_and(|c| !c.is_empty())
+}

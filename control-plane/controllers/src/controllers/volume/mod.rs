@@ -1,0 +1,28 @@
+//! The controllers of claims, volumes and storage classes. Binding itself is in [`crate::storage`].
+
+#[cfg(test)]
+mod binding_tests;
+mod claim;
+mod default_class;
+mod ephemeral;
+mod expand;
+mod reclaim;
+#[cfg(test)]
+mod reclaim_tests;
+#[cfg(test)]
+mod safety_tests;
+#[cfg(test)]
+mod tests;
+
+pub use claim::ClaimController;
+pub use default_class::{DefaultClassController, DefaultClassRecord};
+pub use ephemeral::EphemeralVolumeController;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+pub use reclaim::VolumeController;
+
+const COMPONENT: &str = "persistentvolume-controller";
+
+fn remove_finalizer(meta: &mut ObjectMeta, finalizer: &str) {
+    meta.finalizers.iter_mut().for_each(|all| all.retain(|name| name != finalizer));
+    meta.finalizers.take_if(|all| all.is_empty());
+}

@@ -1,0 +1,11 @@
+//! What the leader runs: the controllers, the scheduler and the node health monitor.
+#![forbid(unsafe_code)]
+
+pub mod controllers;
+pub mod leader;
+pub mod nodes;
+pub mod reconcile;
+pub mod scheduler;
+#[cfg(test)]
+mod simulation;
+pub mod storage;

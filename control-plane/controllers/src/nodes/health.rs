@@ -1,0 +1,296 @@
+//! Node health, from gossip and lease together. Immediate eviction needs both to report the node dead.
+//!
+//! | gossip          | lease   | health                                              |
+//! |-----------------|---------|-----------------------------------------------------|
+//! | alive, unknown  | alive   | `Healthy`                                           |
+//! | dead            | alive   | `Cut`: NetworkUnavailable, nothing evicted          |
+//! | alive, unknown  | expired | `Silent`: NotReady, evict after 40 s                |
+//! | dead            | expired | `Dead`: Unknown, evict and replace now              |
+//!
+//! Two refinements. `Dead` is sticky while the lease stays expired and gossip does not say
+//! *alive*: netd forgets the dead after a while, and forgetting is no news. And when gossip
+//! says dead of more than half of the nodes whose leases are alive, it is our netd that is cut
+//! off, so its opinion counts as unknown.
+//!
+//! A node that went while no netd was there to see it (all lost power, and it did not return) is in
+//! nobody's view. `Silent` for 40 s, and absent for 5 s where all that live are known, it is `Dead` too.
+//!
+//! With a grace period (the setting `node-monitor-grace-period`) gossip is ignored, as Kubernetes has none: a node is
+//! `Healthy` until its agent has been silent for that long, and then `Dead`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use trellis_proto::patience::stretched;
+
+use super::gossip::{GossipView, Liveness};
+use super::leases::{lease_ttl, overdue_after};
+
+/// An agent that fails over to another member may miss its lease by one connection timeout
+/// (0.5 + 0.5 s); only a silence longer than that makes a node NotReady that gossip sees alive.
+pub const SILENT_HOLD: Duration = Duration::from_millis(800);
+
+/// When the network between halves of a cluster heals, agents are heard again one after another:
+/// each first notices its dead connection (1 s), then tries the members in turn (1 s each). Until
+/// all had the time for it, the last of them must not be taken for the only ones lost.
+pub const RETURN_HOLD: Duration = Duration::from_secs(5);
+
+/// A silent node that gossip does not know is held for dead after this: as long as one that it sees alive may be silent
+/// before its Pods are evicted.
+pub const ABSENT_HOLD: Duration = Duration::from_secs(40);
+
+/// … and after gossip has lacked it for this long: a netd that has just begun knows itself alone, and meets the others
+/// one after another.
+pub const MEETING_HOLD: Duration = Duration::from_secs(5);
+
+/// What the control plane holds of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeHealth {
+    /// Leases come, gossip does not object.
+    Healthy,
+    /// Leases come, gossip says dead: its pod network is cut.
+    Cut,
+    /// Leases stopped, gossip does not say dead.
+    Silent,
+    /// Leases stopped and gossip says dead.
+    Dead,
+}
+
+/// The table, without memory.
+pub fn judge(gossip: Liveness, lease_alive: bool) -> NodeHealth {
+    match (gossip, lease_alive) {
+        (Liveness::Dead, true) => NodeHealth::Cut,
+        (_, true) => NodeHealth::Healthy,
+        (Liveness::Dead, false) => NodeHealth::Dead,
+        (_, false) => NodeHealth::Silent,
+    }
+}
+
+/// A node as the monitor follows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HealthRecord {
+    /// The health.
+    pub health: NodeHealth,
+    /// Since when this leader holds it.
+    pub since: Instant,
+    /// Since when gossip, believed and complete, lacks the node; `None`: it does not.
+    pub absent_since: Option<Instant>,
+}
+
+impl HealthRecord {
+    /// When a silent node is dead, if gossip lacks it until then.
+    fn dead_if_absent(&self) -> Instant {
+        let silent = self.since + stretched(ABSENT_HOLD);
+        self.absent_since.map_or(silent, |since| silent.max(since + stretched(MEETING_HOLD)))
+    }
+}
+
+/// Everything the assessment is made from.
+#[derive(Debug, Clone, Default)]
+pub struct Signals {
+    /// When each lease was renewed.
+    pub renewed: BTreeMap<Arc<str>, Instant>,
+    /// What gossip says; `None` without a view.
+    pub gossip: Option<Arc<GossipView>>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// `None`: lost before this leader's time, and not heard since.
+    renewed: BTreeMap<Arc<str>, Option<Instant>>,
+    /// Who renewed in this leader's time; the others were only granted a lease when it began.
+    heard: BTreeSet<Arc<str>>,
+    gossip: Option<Arc<GossipView>>,
+}
+
+/// Follows the health of every node.
+#[derive(Debug, Default)]
+pub struct HealthMonitor {
+    tracks: BTreeMap<Arc<str>, HealthRecord>,
+    signals: Known,
+    lost: usize,
+    /// After more than half were lost: until then they may return before anybody is evicted.
+    held_until: Option<Instant>,
+    /// More than half are lost or have missed a renewal.
+    most_overdue: bool,
+    gossip_trusted: bool,
+    /// The view has every node that renewed its lease lately: one that it lacks is not only new to our netd.
+    gossip_complete: bool,
+    /// Zero: gossip decides.
+    grace_period: Duration,
+}
+
+impl HealthMonitor {
+    /// Takes effect with the next assessment.
+    pub(crate) fn set_grace_period(&mut self, grace_period: Duration) {
+        self.grace_period = grace_period;
+    }
+
+    /// By how much the grace period lengthens each lease.
+    fn lease_extension(&self) -> Duration {
+        self.grace_period.saturating_sub(lease_ttl())
+    }
+
+    /// A node exists; `prior` is what an earlier leader wrote into its object. Who was well gets
+    /// a whole lease from now on; who was lost stays so until its agent is heard.
+    pub fn add(&mut self, node: &Arc<str>, prior: NodeHealth, now: Instant) {
+        self.tracks.entry(node.clone()).or_insert(HealthRecord { health: prior, since: now, absent_since: None });
+        if matches!(prior, NodeHealth::Healthy | NodeHealth::Cut) {
+            self.signals.renewed.entry(node.clone()).or_insert(Some(now));
+        } else {
+            self.signals.renewed.entry(node.clone()).or_insert(None);
+        }
+    }
+
+    /// A node exists no more.
+    pub fn remove(&mut self, node: &str) {
+        self.tracks.remove(node);
+        self.signals.renewed.remove(node);
+        self.signals.heard.remove(node);
+    }
+
+    /// What is held of `node`.
+    pub fn track(&self, node: &str) -> Option<HealthRecord> {
+        self.tracks.get(node).copied()
+    }
+
+    /// More than half of the nodes are lost (or overdue), or were a moment ago: nothing is
+    /// evicted, since it is more likely us.
+    pub fn suspended(&self) -> bool {
+        self.most_overdue || self.held_until.is_some()
+    }
+
+    /// New signals. Nodes without a lease in them keep the renewal known before.
+    pub fn set_signals(&mut self, signals: Signals) {
+        for (node, at) in signals.renewed {
+            if let Some(known) = self.signals.renewed.get_mut(&node) {
+                // None is less than any time.
+                *known = (*known).max(Some(at));
+                self.signals.heard.insert(node);
+            }
+        }
+        self.signals.gossip = signals.gossip;
+    }
+
+    /// Judges every node again and answers those whose health changed. O(nodes).
+    pub fn assess(&mut self, now: Instant) -> Vec<Arc<str>> {
+        self.gossip_trusted = self.trust_gossip(now);
+        self.gossip_complete = self.knows_the_living(now);
+        let mut changed = Vec::new();
+        let (mut lost, mut expired) = (0, 0);
+        let names: Vec<Arc<str>> = self.tracks.keys().cloned().collect();
+        for node in names {
+            let age = self.age(&node, now);
+            let gossip = match self.grace_period {
+                Duration::ZERO => self.gossip_says(&node),
+                _ if age < lease_ttl() => Liveness::Alive,
+                _ => Liveness::Dead,
+            };
+            let Some(track) = self.tracks.get_mut(&node) else { continue };
+            track.absent_since = (gossip == Liveness::Absent).then(|| track.absent_since.unwrap_or(now));
+            let next = step(*track, gossip, age, now);
+            // Who is not heard yet may be turning from the dead leader to another member, which
+            // takes more than one renewal. If many are lost, their leases end together.
+            let overdue = age >= overdue_after() && self.signals.heard.contains(&node);
+            let down = matches!(next, NodeHealth::Dead | NodeHealth::Silent);
+            expired += usize::from(down);
+            lost += usize::from(down || overdue);
+            if next != track.health {
+                *track = HealthRecord { health: next, since: now, ..*track };
+                changed.push(node);
+            }
+        }
+        self.lost = lost;
+        // Agents also miss renewals when the member that they talk to dies. That pauses eviction only until they are
+        // heard again: the hold would delay the failover of that member's own node.
+        self.most_overdue = lost * 2 > self.tracks.len();
+        self.held_until = match self.held_until {
+            _ if expired * 2 > self.tracks.len() => Some(now + stretched(RETURN_HOLD)),
+            Some(until) if lost > 0 && now < until => Some(until),
+            _ => None,
+        };
+        changed
+    }
+
+    /// When the passing of time alone may change a health or the suspension. O(nodes).
+    pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let anybody_lost = self.lost > 0;
+        let steps = self.tracks.iter().filter_map(|(node, track)| {
+            let renewed = (*self.signals.renewed.get(node)?)? + self.lease_extension();
+            let age = now.saturating_duration_since(renewed);
+            let marks: &[Duration] = match track.health {
+                NodeHealth::Dead | NodeHealth::Silent => &[],
+                _ if anybody_lost => {
+                    &[overdue_after(), lease_ttl(), lease_ttl().saturating_add(stretched(SILENT_HOLD))]
+                }
+                _ => &[lease_ttl(), lease_ttl().saturating_add(stretched(SILENT_HOLD))],
+            };
+            marks.iter().find(|m| **m > age).map(|m| renewed + *m)
+        });
+        let silent = self.tracks.values().filter(|track| track.health == NodeHealth::Silent);
+        let absent = silent.map(HealthRecord::dead_if_absent).filter(|at| *at > now);
+        steps.chain(absent).chain(self.held_until.filter(|until| *until > now)).min()
+    }
+
+    fn age(&self, node: &str, now: Instant) -> Duration {
+        match self.signals.renewed.get(node) {
+            Some(Some(at)) => now.saturating_duration_since(*at + self.lease_extension()),
+            Some(None) => Duration::MAX,
+            None => Duration::ZERO,
+        }
+    }
+
+    fn gossip_says(&self, node: &str) -> Liveness {
+        match &self.signals.gossip {
+            Some(view) if self.gossip_trusted => match view.liveness(node) {
+                Liveness::Absent if !self.gossip_complete => Liveness::Unknown,
+                said => said,
+            },
+            _ => Liveness::Unknown,
+        }
+    }
+
+    fn knows_the_living(&self, now: Instant) -> bool {
+        let Some(view) = &self.signals.gossip else { return false };
+        let mut living = self.tracks.keys().filter(|node| self.age(node, now) < overdue_after());
+        living.all(|node| view.liveness(node) == Liveness::Alive)
+    }
+
+    fn trust_gossip(&self, now: Instant) -> bool {
+        let Some(view) = &self.signals.gossip else { return false };
+        let mut living = 0;
+        let mut contradicted = 0;
+        for node in self.tracks.keys() {
+            if self.age(node, now) < lease_ttl() {
+                living += 1;
+                // A node killed a moment ago still has its lease: only one that renewed lately
+                // contradicts gossip.
+                let renewed_lately = self.age(node, now) < overdue_after();
+                contradicted += usize::from(renewed_lately && view.liveness(node) == Liveness::Dead);
+            }
+        }
+        contradicted * 2 <= living || contradicted < 2
+    }
+}
+
+fn step(track: HealthRecord, gossip: Liveness, age: Duration, now: Instant) -> NodeHealth {
+    let alive = age < lease_ttl();
+    let before = track.health;
+    match judge(gossip, alive) {
+        // netd forgot the dead: nothing new was learnt.
+        NodeHealth::Silent if before == NodeHealth::Dead && gossip != Liveness::Alive => NodeHealth::Dead,
+        NodeHealth::Silent
+            if before == NodeHealth::Silent && gossip == Liveness::Absent && now >= track.dead_if_absent() =>
+        {
+            NodeHealth::Dead
+        }
+        NodeHealth::Silent if before != NodeHealth::Silent && age < lease_ttl() + stretched(SILENT_HOLD) => before,
+        // An agent that died with its lease fresh may still be renewed by a packet in flight.
+        other => other,
+    }
+}
+
+#[cfg(test)]
+#[path = "health_tests.rs"]
+mod tests;

@@ -1,0 +1,63 @@
+//! Namespaces, Nodes and Pods, which the cache always holds decoded, and the queries on them that the controllers
+//! and the scheduler share.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+pub use trellis_apiserver::queries::{is_dead, ready_status};
+use trellis_model::resources::is_finished;
+
+use super::cache::Schema;
+use super::{Cache, Change, Index, Item};
+
+const PODS_BY_NODE: Index<Pod> = Index::new("node", |pod| node_of(pod).map(str::to_owned).into_iter().collect());
+
+/// Finished Pods are left out: there may be many, and nothing adopts them.
+const ORPHAN_PODS: Index<Pod> = Index::new("orphans", |pod| {
+    let orphan = pod.controller().is_none() && !pod.deleting() && !is_finished(&pod.object);
+    orphan.then(|| pod.namespace().to_owned()).into_iter().collect()
+});
+
+pub(super) fn schemas() -> [Schema; 4] {
+    [Schema::of::<Namespace>(), Schema::of::<Node>(), Schema::indexed(&PODS_BY_NODE), Schema::indexed(&ORPHAN_PODS)]
+}
+
+impl Cache {
+    /// The Pods bound to a node.
+    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &Arc<Item<Pod>>> + use<'_> {
+        self.indexed(&PODS_BY_NODE, node)
+    }
+
+    /// The names of the nodes that Pods are bound to, whether those Nodes exist or not.
+    pub fn nodes_with_pods(&self) -> impl Iterator<Item = &str> {
+        self.index_values(&PODS_BY_NODE)
+    }
+
+    /// The active Pods of a namespace that have no controller.
+    pub fn orphan_pods(&self, namespace: &str) -> impl Iterator<Item = &Arc<Item<Pod>>> + use<'_> {
+        self.indexed(&ORPHAN_PODS, namespace)
+    }
+
+    /// Whether a node is dead or deleted, so that the status of its Pods is stale.
+    pub fn is_node_lost(&self, node: &str) -> bool {
+        self.get::<Node>("", node).is_none_or(|node| is_dead(&node.object))
+    }
+
+    /// The Namespace, if it exists and is not terminating.
+    pub fn active_namespace(&self, name: &str) -> Option<&Arc<Item<Namespace>>> {
+        self.get::<Namespace>("", name).filter(|namespace| !namespace.deleting())
+    }
+}
+
+impl Change {
+    /// Whether this is a change of a Node that flips [`Cache::is_node_lost`].
+    pub fn flips_node_lost(&self) -> bool {
+        let lost = |node: Option<&Arc<Item<Node>>>| node.is_none_or(|node| is_dead(&node.object));
+        lost(self.before()) != lost(self.after())
+    }
+}
+
+/// The node that a Pod is bound to.
+pub fn node_of(pod: &Item<Pod>) -> Option<&str> {
+    pod.object.spec.as_ref()?.node_name.as_deref().filter(|n| !n.is_empty())
+}

@@ -1,0 +1,400 @@
+//! All controllers as one state machine without I/O: changes and inputs go in, transactions come out, and their
+//! results go in again.
+
+use std::any::{Any, TypeId};
+use std::collections::{BTreeSet, HashMap};
+use std::time::Instant;
+
+use rand::{SeedableRng as _, rngs::StdRng};
+use trellis_model::Resource;
+use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
+
+use super::cache::{CacheError, MetadataCache};
+use super::controller::{Request, Shared};
+use super::queue::Queue;
+use super::recorder::Recorder;
+use super::watch::Route;
+use super::{
+    Cache, Change, Context, Controller, EventRecord, Now, ObjectKey, Plan, Priority, TRANSACTION_BYTES, Watch, Write,
+    WriteError, Written,
+};
+
+/// Queued keys with a transaction in flight: enough to fill one fsync, few enough that a leader that is losing its
+/// quorum does not pile them up.
+const MAX_IN_FLIGHT: usize = 64;
+/// A transaction of at most this many writes is retried whole after a conflict.
+pub(crate) const FEW_WRITES: usize = 16;
+/// Reconciles per [`Engine::poll`]. A new leader has one for each object, and commits share the thread.
+const RECONCILES_PER_POLL: usize = 256;
+
+/// Writes to commit atomically.
+#[derive(Debug)]
+pub struct Transaction {
+    /// Identifies it in [`Engine::on_done`].
+    pub id: u64,
+    /// The writes.
+    pub writes: Vec<Write>,
+}
+
+enum Origin {
+    Queue(Request),
+    Submitted(Request),
+    Recorder,
+}
+
+struct InFlight {
+    origin: Origin,
+    events: Vec<EventRecord>,
+    writes: usize,
+}
+
+/// A controller and its declarations.
+struct Registration {
+    controller: Box<dyn Controller>,
+    index: usize,
+    priority: Priority,
+    watches: Vec<Watch>,
+    feature_level: u32,
+    needs_metadata: bool,
+    started: bool,
+}
+
+impl Registration {
+    fn context<'a>(&self, cache: &'a Cache, shared: &'a mut Shared, now: &'a Now) -> Context<'a> {
+        Context { cache, now, shared, controller: self.index, priority: self.priority }
+    }
+
+    fn dispatch(&mut self, change: &Change, cx: &mut Context<'_>) {
+        let mut watched = false;
+        for watch in self.watches.iter().filter(|w| w.resource.is_none_or(|r| r == change.key.kind)) {
+            watched = true;
+            match &watch.route {
+                Route::None => {}
+                Route::Primary => cx.enqueue(change.key.clone()),
+                Route::Owner => self.owner_keys(change).for_each(|key| cx.enqueue(key)),
+                Route::Mapped(map) => map(change, cx.cache).into_iter().for_each(|key| cx.enqueue(key)),
+            }
+        }
+        if watched {
+            self.controller.observe(change, cx);
+        }
+    }
+
+    fn owner_keys(&self, change: &Change) -> impl Iterator<Item = ObjectKey> {
+        let owners = change.old_meta.iter().chain(&change.new_meta).flat_map(|meta| &meta.owners);
+        owners.filter_map(|owner| {
+            let (kind, name) = (owner.resource?, owner.controller_name.clone()?);
+            let primary = self.watches.iter().any(|w| w.resource == Some(kind) && matches!(w.route, Route::Primary));
+            let namespace = if kind.namespaced() { change.key.namespace.clone() } else { "".into() };
+            primary.then_some(ObjectKey { kind, namespace, name })
+        })
+    }
+}
+
+/// See the module.
+///
+/// A new engine is filled with [`Engine::load`] and then [`Engine::start`]ed. Kinds that are cached as metadata may
+/// follow later, with [`Engine::complete`].
+pub struct Engine {
+    cache: Cache,
+    controllers: Vec<Registration>,
+    shared: Shared,
+    /// `None` before [`Engine::start`].
+    feature_level: Option<u32>,
+    has_metadata: bool,
+    in_flight: HashMap<u64, InFlight>,
+    next_id: u64,
+    queued_in_flight: usize,
+    events_in_flight: bool,
+    fenced: bool,
+    /// The earliest time that a [`Controller::poll`] asked for, and whether it was due at once.
+    wake_at: Option<Instant>,
+    wake_now: bool,
+    /// Write limits of keys whose last transaction was too large or met a conflict.
+    write_limits: HashMap<Request, usize>,
+}
+
+impl Engine {
+    /// An engine for one leader's `term`. `seed` determines generated names.
+    pub fn new(controllers: Vec<Box<dyn Controller>>, term: u64, seed: u64) -> Self {
+        let mut cache = Cache::default();
+        let register = |(index, controller): (usize, Box<dyn Controller>)| {
+            let mut watches = controller.watches();
+            let needs_metadata = watches.iter().any(|watch| watch.schema.is_none());
+            watches.iter_mut().filter_map(|watch| watch.schema.take()).for_each(|schema| cache.register(schema));
+            let levels = watches
+                .iter()
+                .filter(|watch| watch.required)
+                .filter_map(|watch| watch.resource)
+                .map(|kind| kind.info().feature_level);
+            let feature_level = levels.max().unwrap_or(FIRST_FEATURE_LEVEL);
+            let priority = controller.priority();
+            Registration { controller, index, priority, watches, feature_level, needs_metadata, started: false }
+        };
+        let controllers = controllers.into_iter().enumerate().map(register).collect();
+        let shared = Shared {
+            queue: Queue::default(),
+            recorder: Recorder::new(format!("{term:x}{:08x}", seed as u32)),
+            rng: StdRng::seed_from_u64(seed),
+            input_deadlines: HashMap::new(),
+            submitted: Vec::new(),
+        };
+        Self {
+            cache,
+            controllers,
+            shared,
+            feature_level: None,
+            has_metadata: false,
+            in_flight: HashMap::new(),
+            next_id: 0,
+            queued_in_flight: 0,
+            events_in_flight: false,
+            fenced: false,
+            wake_at: None,
+            wake_now: false,
+            write_limits: HashMap::new(),
+        }
+    }
+
+    /// The cache.
+    pub fn cache(&self) -> &Cache {
+        &self.cache
+    }
+
+    #[cfg(test)]
+    pub(crate) fn into_cache(self) -> Cache {
+        self.cache
+    }
+
+    /// The controller of this type, for tests and metrics.
+    pub fn controller<C: Controller>(&self) -> Option<&C> {
+        self.controllers.iter().find_map(|entry| (&*entry.controller as &dyn Any).downcast_ref())
+    }
+
+    /// The number of keys that are due.
+    pub fn queued(&self) -> usize {
+        self.shared.queue.len()
+    }
+
+    /// Whether a transaction was refused because the term is over, so that no other will succeed.
+    pub fn fenced(&self) -> bool {
+        self.fenced
+    }
+
+    /// Adds one object of the initial list.
+    pub fn load(&mut self, object: &trellis_store::Versioned) -> Result<(), CacheError> {
+        let Some(key) = ObjectKey::from_store(&object.key) else { return Ok(()) };
+        self.cache.put(key, Some(object)).map(drop)
+    }
+
+    /// Starts the controllers that can run at this feature level. Call it once the typed kinds are loaded, and whenever
+    /// the level may have risen. Returns whether it changed.
+    pub fn start(&mut self, feature_level: u32, now: &Now) -> bool {
+        let changed = self.feature_level.replace(feature_level) != Some(feature_level);
+        if changed {
+            self.start_controllers(now);
+        }
+        changed
+    }
+
+    /// Adds all remaining objects, as of the cache's revision, and starts the controllers that need them.
+    pub fn complete(&mut self, metadata: MetadataCache, now: &Now) {
+        self.cache.metadata = metadata;
+        self.has_metadata = true;
+        self.start_controllers(now);
+    }
+
+    fn start_controllers(&mut self, now: &Now) {
+        for entry in &mut self.controllers {
+            let synced = self.has_metadata || !entry.needs_metadata;
+            if entry.started || !synced || Some(entry.feature_level) > self.feature_level {
+                continue;
+            }
+            entry.started = true;
+            tracing::debug!(controller = entry.controller.name(), "starting controller");
+            let mut cx = entry.context(&self.cache, &mut self.shared, now);
+            let kinds: BTreeSet<Resource> = entry.watches.iter().filter_map(|watch| watch.resource).collect();
+            for change in kinds.into_iter().flat_map(|kind| self.cache.replay(kind)) {
+                entry.dispatch(&change, &mut cx);
+            }
+            entry.controller.start(&mut cx);
+        }
+    }
+
+    fn each_started(&mut self, now: &Now, call: &mut dyn FnMut(&mut Registration, &mut Context<'_>)) {
+        for entry in self.controllers.iter_mut().filter(|entry| entry.started) {
+            let mut cx = entry.context(&self.cache, &mut self.shared, now);
+            call(entry, &mut cx);
+        }
+    }
+
+    /// Applies one watch event.
+    pub fn on_event(&mut self, event: &Event, now: &Now) -> Result<(), CacheError> {
+        if let Some(change) = self.cache.apply(event)? {
+            self.each_started(now, &mut |entry, cx| entry.dispatch(&change, cx));
+        }
+        Ok(())
+    }
+
+    /// Notes that all events up to `revision` have been applied.
+    pub fn on_revision(&mut self, revision: u64) {
+        self.cache.set_revision(revision);
+        self.shared.queue.reached(revision);
+    }
+
+    /// Delivers an input to the running controllers.
+    pub fn on_input(&mut self, input: &dyn Any, now: &Now) {
+        self.shared.input_deadlines.remove(&(*input).type_id());
+        self.each_started(now, &mut |entry, cx| entry.controller.input(input, cx));
+    }
+
+    /// When a controller wants a fresh input of this type.
+    pub fn input_deadline(&self, input: TypeId) -> Option<Instant> {
+        self.shared.input_deadlines.get(&input).copied()
+    }
+
+    /// Whether the last [`Engine::poll`] left work that is due.
+    pub fn is_behind(&self) -> bool {
+        self.wake_now || (self.queued_in_flight < MAX_IN_FLIGHT && !self.shared.queue.is_empty())
+    }
+
+    /// When the next [`Engine::poll`] is due if nothing else happens.
+    pub fn next_deadline(&self, now: &Now) -> Option<Instant> {
+        let queue = self.shared.queue.next_deadline(now.mono).filter(|_| self.queued_in_flight < MAX_IN_FLIGHT);
+        queue.into_iter().chain(self.wake_at).min()
+    }
+
+    /// Reconciles a bounded number of due keys and returns the transactions to commit.
+    pub fn poll(&mut self, now: &Now) -> Vec<Transaction> {
+        let mut wake_at = None;
+        self.each_started(now, &mut |entry, cx| wake_at = entry.controller.poll(cx).into_iter().chain(wake_at).min());
+        (self.wake_at, self.wake_now) = (wake_at, wake_at.is_some_and(|at| at <= now.mono));
+        let mut out = Vec::new();
+        for _ in 0..RECONCILES_PER_POLL {
+            if self.queued_in_flight >= MAX_IN_FLIGHT {
+                break;
+            }
+            let Some(request) = self.shared.queue.pop(now.mono) else { break };
+            out.extend(self.reconcile(request, now));
+        }
+        for (request, plan) in std::mem::take(&mut self.shared.submitted) {
+            out.push(self.begin(Origin::Submitted(request), plan.writes, plan.events));
+        }
+        out.extend(self.flush_events(now));
+        out
+    }
+
+    fn reconcile(&mut self, request: Request, now: &Now) -> Option<Transaction> {
+        let entry = &mut self.controllers[request.controller];
+        let mut cx = entry.context(&self.cache, &mut self.shared, now);
+        let mut plan = entry.controller.reconcile(&request.key, &mut cx);
+        if let Some(at) = plan.requeue_at {
+            self.shared.queue.add_at(request.clone(), at);
+        }
+        if plan.splittable {
+            plan.truncate(self.write_limits.get(&request).copied().unwrap_or(MAX_TRANSACTION_OPS), TRANSACTION_BYTES);
+        }
+        if plan.writes.iter().all(|write| matches!(write, Write::Check { .. })) || !self.guard_creations(&mut plan) {
+            self.write_limits.remove(&request);
+            self.shared.queue.done(&request, None, self.cache.revision());
+            return None;
+        }
+        self.queued_in_flight += 1;
+        Some(self.begin(Origin::Queue(request), plan.writes, plan.events))
+    }
+
+    /// Makes creations conditional on their Namespace's revision, so that none lands after it starts terminating.
+    /// Returns false if one already has.
+    fn guard_creations(&self, plan: &mut Plan) -> bool {
+        let created = plan.writes.iter().filter_map(|write| match write {
+            Write::Create(object) if object.kind().namespaced() => Some(object.namespace()),
+            _ => None,
+        });
+        let namespaces: BTreeSet<&str> = created.collect();
+        let checks: Option<Vec<Write>> =
+            namespaces.into_iter().map(|name| Some(self.cache.active_namespace(name)?.check())).collect();
+        checks.map(|checks| plan.writes.extend(checks)).is_some()
+    }
+
+    fn flush_events(&mut self, now: &Now) -> Option<Transaction> {
+        if self.events_in_flight || self.shared.recorder.is_empty() {
+            return None;
+        }
+        let writes = self.shared.recorder.batch(now, |name| self.cache.active_namespace(name).is_some());
+        self.events_in_flight = !writes.is_empty();
+        self.events_in_flight.then(|| self.begin(Origin::Recorder, writes, Vec::new()))
+    }
+
+    fn begin(&mut self, origin: Origin, writes: Vec<Write>, events: Vec<EventRecord>) -> Transaction {
+        self.next_id += 1;
+        self.in_flight.insert(self.next_id, InFlight { origin, events, writes: writes.len() });
+        Transaction { id: self.next_id, writes }
+    }
+
+    /// Takes the result of a transaction.
+    pub fn on_done(&mut self, id: u64, result: Written, now: &Now) {
+        let Some(InFlight { origin, events, writes }) = self.in_flight.remove(&id) else { return };
+        self.fenced |= matches!(result, Written::Fenced);
+        if matches!(result, Written::Done(_)) {
+            self.shared.recorder.record(events);
+        }
+        let request = match origin {
+            Origin::Queue(request) => {
+                self.queued_in_flight -= 1;
+                self.requeue(&request, writes, &result, now);
+                request
+            }
+            Origin::Submitted(request) => request,
+            Origin::Recorder => {
+                self.events_in_flight = false;
+                if let Written::Conflict(..) | Written::Failed(_) = result {
+                    tracing::debug!(?result, "events were not recorded");
+                }
+                return;
+            }
+        };
+        let entry = &mut self.controllers[request.controller];
+        let mut cx = entry.context(&self.cache, &mut self.shared, now);
+        entry.controller.completed(&request.key, &result, &mut cx);
+    }
+
+    fn requeue(&mut self, request: &Request, writes: usize, result: &Written, now: &Now) {
+        let (controller, key) = (self.controllers[request.controller].controller.name(), &request.key);
+        let queue = &mut self.shared.queue;
+        match result {
+            Written::Done(revision) => {
+                if let Some(limit) = self.write_limits.remove(request).filter(|n| n * 2 < MAX_TRANSACTION_OPS) {
+                    self.write_limits.insert(request.clone(), limit * 2);
+                }
+                // Continues a plan that was split; otherwise the next one is empty.
+                queue.add(request.clone());
+                queue.done(request, Some(*revision), self.cache.revision());
+            }
+            Written::Conflict(write, why) => {
+                tracing::debug!(controller, %key, write, %why, "conflict; retrying");
+                if writes > FEW_WRITES {
+                    // A retry of all writes would probably conflict again; those before this one would have passed.
+                    self.write_limits.insert(request.clone(), (*write).max(1));
+                }
+                queue.failed(request, now.mono);
+            }
+            Written::Fenced => queue.failed(request, now.mono),
+            Written::Failed(error @ WriteError::NotCommitted { .. }) => {
+                // Every key sees this during an outage, which the Raft layer reports once.
+                tracing::debug!(controller, %key, %error, "transaction failed");
+                queue.unwritten(request, now.mono);
+            }
+            Written::Failed(error) => {
+                tracing::warn!(controller, %key, %error, "transaction failed");
+                let limit = match error {
+                    WriteError::TooLarge { writes, .. } => Some((writes / 2).max(1)),
+                    // A quota may have room for some of the objects.
+                    WriteError::Refused { .. } => Some(1),
+                    _ => None,
+                };
+                self.write_limits.extend(limit.map(|limit| (request.clone(), limit)));
+                queue.failed(request, now.mono);
+            }
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! What a reconcile returns: the writes of one transaction, its Events, and when to requeue.
+
+use std::time::Instant;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use trellis_model::{AnyObject, Resource};
+use trellis_store::{MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES};
+
+use super::ObjectKey;
+
+/// One write of a transaction.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Write {
+    /// A new object; refused when the name is taken. Admission completes it.
+    Create(AnyObject),
+    /// An Event, in place of whatever has its name: written once or counted up.
+    Record(AnyObject),
+    /// A whole object in place of the one at `revision`.
+    Update {
+        /// The new version.
+        object: AnyObject,
+        /// The version it was made from.
+        revision: u64,
+    },
+    /// Removes the object with this uid.
+    Delete {
+        /// Which.
+        key: ObjectKey,
+        /// Its uid, so that a newer object of the name is spared.
+        uid: String,
+        /// Only at this revision.
+        revision: Option<u64>,
+    },
+    /// Marks an object with finalizers as terminating, and removes one without.
+    Terminate {
+        /// Which.
+        key: ObjectKey,
+        /// The version it is made from.
+        revision: u64,
+        /// It stays until its dependents are gone.
+        foreground: bool,
+    },
+    /// Changes nothing; the transaction fails unless the object is at this revision.
+    Check {
+        /// Which.
+        key: ObjectKey,
+        /// At which revision.
+        revision: u64,
+    },
+    /// Raises a counter of the system keyspace to `to`, unless it is above `above` already.
+    Raise {
+        /// The object that it is raised for.
+        key: ObjectKey,
+        /// The counter's key.
+        counter: String,
+        /// What it must be above.
+        above: u64,
+        /// What it becomes.
+        to: u64,
+    },
+    /// Edits metadata of an object that is not decoded here.
+    EditMeta {
+        /// Which.
+        key: ObjectKey,
+        /// The version it is made from.
+        revision: u64,
+        /// What changes.
+        edit: MetaEdit,
+    },
+    /// Writes an object again as it is, so that beside it stands what this version keeps there.
+    Reindex {
+        /// Which.
+        key: ObjectKey,
+        /// Its version.
+        revision: u64,
+    },
+}
+
+/// An edit of metadata alone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MetaEdit {
+    /// Uids of owners whose references go.
+    pub drop_owners: Vec<String>,
+    /// A finalizer that goes; with the last one of a deleted object the object goes too.
+    pub drop_finalizer: Option<String>,
+}
+
+/// Bytes of objects that one transaction of controllers holds: half of what the store takes, since
+/// the keys that objects are found by come beside them.
+pub const TRANSACTION_BYTES: usize = MAX_TRANSACTION_BYTES / 2;
+
+impl Write {
+    /// Bytes of JSON that it puts into a transaction, as far as it is known here: edits of objects
+    /// that are not decoded count for nothing.
+    pub fn size(&self) -> usize {
+        match self {
+            Write::Create(o) | Write::Record(o) | Write::Update { object: o, .. } => o.encode().len(),
+            Write::Delete { .. }
+            | Write::Terminate { .. }
+            | Write::Check { .. }
+            | Write::Raise { .. }
+            | Write::EditMeta { .. }
+            | Write::Reindex { .. } => 0,
+        }
+    }
+
+    /// Whether it must stay in every part of a plan that is split.
+    pub fn is_check(&self) -> bool {
+        matches!(self, Write::Check { .. } | Write::Raise { .. })
+    }
+
+    /// The object concerned.
+    pub fn key(&self) -> ObjectKey {
+        match self {
+            Write::Create(o) | Write::Record(o) | Write::Update { object: o, .. } => ObjectKey::of(o.kind(), o.meta()),
+            Write::Delete { key, .. }
+            | Write::Terminate { key, .. }
+            | Write::Check { key, .. }
+            | Write::Raise { key, .. }
+            | Write::EditMeta { key, .. }
+            | Write::Reindex { key, .. } => key.clone(),
+        }
+    }
+}
+
+/// An Event to record.
+#[derive(Debug, Clone, PartialEq)]
+pub struct EventRecord {
+    /// What it is about.
+    pub about: ObjectReference,
+    /// Warning or Normal.
+    pub warning: bool,
+    /// CamelCase reason.
+    pub reason: &'static str,
+    /// The human-readable message.
+    pub message: String,
+    /// The component that says it, `deployment-controller`.
+    pub component: &'static str,
+}
+
+impl EventRecord {
+    /// A Normal event about the object with this metadata.
+    pub fn new(
+        kind: Resource,
+        meta: &ObjectMeta,
+        component: &'static str,
+        reason: &'static str,
+        message: String,
+    ) -> Self {
+        let about = ObjectReference {
+            api_version: Some(kind.api_version().to_owned()),
+            kind: Some(kind.name().to_owned()),
+            namespace: meta.namespace.clone(),
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+            ..ObjectReference::default()
+        };
+        Self { about, warning: false, reason, message, component }
+    }
+
+    /// The object that it is about.
+    fn key(&self) -> Option<ObjectKey> {
+        let text = |t: &Option<String>| t.clone().unwrap_or_default();
+        let kind = Resource::ALL.iter().copied().find(|k| Some(k.name()) == self.about.kind.as_deref())?;
+        Some(ObjectKey::new(kind, text(&self.about.namespace), text(&self.about.name)))
+    }
+
+    /// The same as a warning.
+    pub fn warning(mut self) -> Self {
+        self.warning = true;
+        self
+    }
+}
+
+/// The result of a reconcile. It is committed atomically unless it is [`Plan::splittable`].
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Plan {
+    /// The transaction; empty if there is nothing to do.
+    pub writes: Vec<Write>,
+    /// Recorded once the transaction is committed.
+    pub events: Vec<EventRecord>,
+    /// When to reconcile the key again even if nothing changes.
+    pub requeue_at: Option<Instant>,
+    /// Each write is valid without the later ones, so the engine may commit a prefix and reconcile again.
+    pub splittable: bool,
+}
+
+impl Plan {
+    /// An atomic plan.
+    pub fn new(writes: impl IntoIterator<Item = Write>) -> Self {
+        Self { writes: writes.into_iter().collect(), ..Self::default() }
+    }
+
+    /// Allows the engine to commit only a prefix of the writes, with all checks.
+    #[must_use]
+    pub fn splittable(self) -> Self {
+        Self { splittable: true, ..self }
+    }
+
+    /// Keeps the writes that fit into `count` and `bytes` (at least one) and all checks. Drops the Events that are about,
+    /// or name, an object whose write is dropped.
+    pub fn truncate(&mut self, count: usize, bytes: usize) {
+        // So few always fit, whatever they are.
+        if self.writes.len() <= count.min(bytes / MAX_OBJECT_BYTES) {
+            return;
+        }
+        let (mut kept, mut used) = (0, 0);
+        let mut out = std::collections::BTreeSet::new();
+        self.writes.retain(|write| {
+            if write.is_check() {
+                return true;
+            }
+            used += if out.is_empty() { write.size() } else { 0 };
+            let fits = out.is_empty() && (kept == 0 || (kept < count && used <= bytes));
+            if fits {
+                kept += 1;
+            } else {
+                out.insert(write.key());
+            }
+            fits
+        });
+        if !out.is_empty() {
+            let names: std::collections::BTreeSet<&str> = out.iter().map(|key| &*key.name).collect();
+            self.events.retain(|event| {
+                event.key().is_none_or(|key| !out.contains(&key))
+                    && !event.message.split([' ', ',']).any(|word| names.contains(word))
+            });
+        }
+    }
+
+    /// Requeues the key at `at`, unless an earlier time is set.
+    pub fn requeue(&mut self, at: Instant) {
+        self.requeue_at = Some(self.requeue_at.map_or(at, |t| t.min(at)));
+    }
+}

@@ -1,0 +1,78 @@
+//! What the scheduler's decisions write.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use trellis_model::Typed as _;
+use trellis_model::{AnyObject, Resource, conditions};
+
+use super::pod::PodInfo;
+use crate::reconcile::{EventRecord, Item, Now, Plan, Write, pod_deletion};
+
+const COMPONENT: &str = "default-scheduler";
+const SCHEDULED: &str = "PodScheduled";
+
+/// The binding: spec.nodeName and PodScheduled=True, only from the version that was scheduled.
+pub fn bind(pod: &PodInfo, node: &str, now: &Now) -> (Write, EventRecord) {
+    let mut bound = pod.item.object.clone();
+    bound.spec.get_or_insert_default().node_name = Some(node.to_owned());
+    bound.status.get_or_insert_default().nominated_node_name = None;
+    set(&mut bound, "True", None, None, now);
+    let message = format!("Successfully assigned {}/{} to {node}", pod.key.0, pod.key.1);
+    let event = EventRecord::new(Resource::Pod, bound.meta(), COMPONENT, "Scheduled", message);
+    (Write::Update { object: AnyObject::Pod(Box::new(bound)), revision: pod.item.revision }, event)
+}
+
+/// Why it is pending, as condition and Event; no write when the condition says so already.
+pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Write, EventRecord)> {
+    let mut told = item.object.clone();
+    let list = told.status.as_ref().and_then(|s| s.conditions.as_ref());
+    let same =
+        conditions::find(list, SCHEDULED).is_some_and(|c| c.status == "False" && c.message.as_deref() == Some(message));
+    if same {
+        return None;
+    }
+    set(&mut told, "False", Some("Unschedulable"), Some(message), now);
+    let event =
+        EventRecord::new(Resource::Pod, told.meta(), COMPONENT, "FailedScheduling", message.to_owned()).warning();
+    Some((Write::Update { object: AnyObject::Pod(Box::new(told)), revision: item.revision }, event))
+}
+
+/// Nominates the node for the Pod and deletes the victims, each with its grace period.
+pub fn preempt(pod: &PodInfo, node: &str, victims: &[Arc<PodInfo>], now: &Now) -> Plan {
+    let mut nominated = pod.item.object.clone();
+    nominated.status.get_or_insert_default().nominated_node_name = Some(node.to_owned());
+    let mut plan = Plan::new((nominated != pod.item.object || !victims.is_empty()).then(|| pod.item.update(nominated)));
+    let message = format!("Preempted by pod {}/{} on node {node}", pod.key.0, pod.key.1);
+    for victim in victims {
+        let mut victim = Item::clone(&victim.item);
+        let disrupted = PodCondition {
+            type_: "DisruptionTarget".to_owned(),
+            status: "True".to_owned(),
+            reason: Some("PreemptionByScheduler".to_owned()),
+            message: Some(message.clone()),
+            ..PodCondition::default()
+        };
+        conditions::set(&mut victim.object.status.get_or_insert_default().conditions, disrupted, now.time());
+        plan.writes.extend(pod_deletion::delete(&victim, now));
+        plan.events.push(EventRecord::new(
+            Resource::Pod,
+            victim.object.meta(),
+            COMPONENT,
+            "Preempted",
+            message.clone(),
+        ));
+    }
+    plan
+}
+
+fn set(pod: &mut Pod, status: &str, reason: Option<&str>, message: Option<&str>, now: &Now) {
+    let new = PodCondition {
+        type_: SCHEDULED.to_owned(),
+        status: status.to_owned(),
+        reason: reason.map(str::to_owned),
+        message: message.map(str::to_owned),
+        ..PodCondition::default()
+    };
+    conditions::set(&mut pod.status.get_or_insert_default().conditions, new, now.time());
+}

@@ -1,0 +1,291 @@
+//! The handle that readers and the applier share.
+//!
+//! One `RwLock` around the state: apply holds it for one batch of entries (microseconds an
+//! entry), readers only to copy `Arc`s out. Nothing is cloned but pointers.
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use tokio::sync::watch;
+
+use super::history::HistoryLimits;
+use super::page::{self, ListQuery, Page, RevisionError};
+use super::requests::{Requests, Revisions};
+use super::state::State;
+use super::watch::Bells;
+use super::{
+    Command, CommandDecodeError, Compacted, FEATURE_LEVEL, GroupKind, Key, Op, Outcome, SysValue, Versioned,
+    WatchFilter, Watcher,
+};
+
+/// The store of one member; cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Store {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    state: RwLock<State>,
+    bells: Bells,
+    feature_level: watch::Sender<u32>,
+}
+
+/// Why this release cannot apply a command or a snapshot. Skipping it would make the replica diverge.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// A newer release wrote the command, or it is corrupt.
+    #[error(transparent)]
+    Decode(#[from] CommandDecodeError),
+    /// The cluster has moved to a level that this release does not implement.
+    #[error("the cluster is at feature level {0}, but this member only supports level {FEATURE_LEVEL}")]
+    FeatureLevel(u32),
+}
+
+impl ApplyError {
+    /// Refuses a feature level above [`FEATURE_LEVEL`].
+    pub fn check_feature_level(level: u32) -> Result<(), Self> {
+        if level > FEATURE_LEVEL { Err(Self::FeatureLevel(level)) } else { Ok(()) }
+    }
+}
+
+/// Sizes, for metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StoreStats {
+    /// The present revision.
+    pub revision: u64,
+    /// Live objects.
+    pub objects: usize,
+    /// What they take, roughly.
+    pub object_bytes: usize,
+    /// Events in the history.
+    pub events: usize,
+    /// What only the history keeps alive, roughly.
+    pub history_bytes: usize,
+    /// Remembered request ids.
+    pub requests: usize,
+    /// Entries of the system keyspace.
+    pub system: usize,
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Self::new(HistoryLimits::default())
+    }
+}
+
+impl Store {
+    /// An empty store.
+    pub fn new(limits: HistoryLimits) -> Self {
+        let state = State::new(limits);
+        let feature_level = watch::Sender::new(state.feature_level());
+        Self { inner: Arc::new(Inner { state: RwLock::new(state), bells: Bells::default(), feature_level }) }
+    }
+
+    pub(super) fn bells(&self) -> &Bells {
+        &self.inner.bells
+    }
+
+    /// Runs `f` on a consistent state. Keep it short: it holds up apply.
+    pub(crate) fn read<T>(&self, f: impl FnOnce(&State) -> T) -> T {
+        // A panic inside apply would leave a half-applied state; the raft layer stops the
+        // member on it, so readers need not.
+        f(&self.inner.state.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Decodes a command and checks that this release can apply it.
+    pub fn decode(bytes: &[u8]) -> Result<Command, ApplyError> {
+        let command = Command::decode(bytes)?;
+        for op in &command.ops {
+            if let Op::SetFeatureLevel(level) = op {
+                ApplyError::check_feature_level(*level)?;
+            }
+        }
+        Ok(command)
+    }
+
+    /// Applies encoded commands to a store that is not replicated. The outcomes end with [`Outcome::Refused`] at the
+    /// first command that cannot be applied.
+    pub fn apply<'a>(&self, batch: impl IntoIterator<Item = (u64, &'a [u8])>) -> Vec<Outcome> {
+        let mut refused = None;
+        let decoded = batch.into_iter().map_while(|(term, bytes)| {
+            let command = Self::decode(bytes).map_err(|error| refused = Some(Outcome::Refused(error.to_string())));
+            Some((term, command.ok()?))
+        });
+        let mut outcomes = self.apply_commands(decoded.collect());
+        outcomes.extend(refused);
+        outcomes
+    }
+
+    /// Applies commands in order, each with the term of its log entry.
+    pub fn apply_commands(&self, commands: Vec<(u64, Command)>) -> Vec<Outcome> {
+        let mut state = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
+        let before = state.revision();
+        let outcomes = commands.into_iter().map(|(term, command)| state.apply(term, command)).collect();
+        let feature_level = state.feature_level();
+        let mut kinds: Vec<String> = Vec::new();
+        for kind in state.history().after(before).filter_map(|e| e.key()).map(|k| &k.kind) {
+            // A handful at most, and nearly always the last one again.
+            if !kinds.iter().rev().any(|known| known == kind) {
+                kinds.push(kind.clone());
+            }
+        }
+        // A change that is out of the history again is told by none of its events: all look for themselves.
+        let lost = state.history().floor() > before;
+        drop(state);
+        self.publish_feature_level(feature_level);
+        self.inner.bells.ring((!lost).then(|| kinds.iter().map(String::as_str)));
+        outcomes
+    }
+
+    /// Replaces everything by a restored state. Watchers go on where they are, when the new
+    /// history reaches back to there.
+    pub fn replace(&self, state: State) {
+        let feature_level = state.feature_level();
+        let old = {
+            let mut guard = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut *guard, state)
+        };
+        // Freed outside the lock: it may be hundreds of megabytes.
+        drop(old);
+        self.publish_feature_level(feature_level);
+        self.inner.bells.ring(None::<std::iter::Empty<&str>>);
+    }
+
+    fn publish_feature_level(&self, level: u32) {
+        self.inner.feature_level.send_if_modified(|published| std::mem::replace(published, level) != level);
+    }
+
+    /// How much history this store keeps.
+    pub fn history_limits(&self) -> HistoryLimits {
+        self.read(|s| s.history().limits())
+    }
+
+    /// One object.
+    pub fn get(&self, key: &Key) -> Option<Arc<Versioned>> {
+        self.read(|s| s.objects().get(key).cloned())
+    }
+
+    /// One object and the revision it was looked at.
+    pub fn get_at(&self, key: &Key) -> (Option<Arc<Versioned>>, u64) {
+        self.read(|s| (s.objects().get(key).cloned(), s.revision()))
+    }
+
+    /// A page of a kind's objects in key order. `limit` 0: all. Later pages: `after` the last
+    /// key, `at_revision` the first page's.
+    pub fn list(
+        &self,
+        kind: impl Into<GroupKind>,
+        namespace: Option<&str>,
+        after: Option<&Key>,
+        limit: usize,
+        at_revision: Option<u64>,
+    ) -> Result<Page, RevisionError> {
+        let query = ListQuery { kind: kind.into(), namespace, after, limit, at_revision };
+        self.read(|s| page::list(s, &query))
+    }
+
+    /// All of a kind's objects, present ones, whose field of
+    /// [`INDEXED_FIELDS`](super::INDEXED_FIELDS) has a value other than "", in key order. Costs
+    /// O(answers); `None`: not an indexed field.
+    pub fn list_by_field(
+        &self,
+        kind: impl Into<GroupKind>,
+        namespace: Option<&str>,
+        field: &str,
+        value: &str,
+    ) -> Option<Page> {
+        let kind = kind.into();
+        let (mut items, revision) =
+            self.read(|s| s.objects().by_field(&kind, field, value).map(|found| (found, s.revision())))?;
+        items.retain(|o| namespace.is_none_or(|ns| o.key.namespace == ns));
+        Some(Page { items, revision, more: false })
+    }
+
+    /// The groups and kinds that have objects, if the group is a domain. That includes all custom kinds.
+    pub fn domain_kinds(&self) -> Vec<(String, String)> {
+        self.read(|s| s.objects().domain_kinds().cloned().collect())
+    }
+
+    /// All objects of several kinds at one revision, which is answered.
+    pub fn list_kinds<K: Into<GroupKind> + Clone>(&self, kinds: &[K]) -> (Vec<Vec<Arc<Versioned>>>, u64) {
+        let kinds: Vec<GroupKind> = kinds.iter().cloned().map(Into::into).collect();
+        self.read(|s| (kinds.iter().map(|kind| s.objects().of_kind(kind)).collect(), s.revision()))
+    }
+
+    /// Objects of a kind whose field has a value. Fields of [`INDEXED_FIELDS`](super::INDEXED_FIELDS)
+    /// are looked up, others are searched for.
+    pub fn by_field(&self, kind: impl Into<GroupKind>, field: &str, value: &str) -> Vec<Arc<Versioned>> {
+        let kind = kind.into();
+        if let Some(found) = self.read(|s| s.objects().by_field(&kind, field, value)) {
+            return found;
+        }
+        let mut all = self.read(|s| s.objects().of_kind(&kind));
+        all.retain(|o| o.object.index.field(field).unwrap_or("") == value);
+        all
+    }
+
+    /// Objects of any kind with this uid among their owners.
+    pub fn by_owner(&self, uid: &str) -> Vec<Arc<Versioned>> {
+        self.read(|s| s.objects().by_owner(uid))
+    }
+
+    /// The present revision: always the end of a transaction.
+    pub fn revision(&self) -> u64 {
+        self.read(State::revision)
+    }
+
+    /// The feature level agreed on.
+    pub fn feature_level(&self) -> u32 {
+        self.read(State::feature_level)
+    }
+
+    /// Follows [`Store::feature_level`], which only rises.
+    pub fn watch_feature_level(&self) -> watch::Receiver<u32> {
+        self.inner.feature_level.subscribe()
+    }
+
+    /// Newest time of any applied command, Unix milliseconds.
+    pub fn logged_millis(&self) -> u64 {
+        self.read(State::logged_millis)
+    }
+
+    /// Changes after `from_revision` that match the filter.
+    pub fn watch(&self, filter: WatchFilter, from_revision: u64) -> Result<Watcher, Compacted> {
+        Watcher::start(self.clone(), filter, from_revision)
+    }
+
+    /// The revisions that a request id was answered with, while it is remembered here.
+    pub fn remembered(&self, request_id: &str) -> Option<Revisions> {
+        let key = Requests::key(request_id);
+        self.read(|s| s.requests.get(key).cloned())
+    }
+
+    /// An entry of the system keyspace.
+    pub fn sys_get(&self, key: &str) -> Option<SysValue> {
+        self.read(|s| s.system.get(key).cloned())
+    }
+
+    /// Entries of the system keyspace whose keys begin with `prefix`, in key order.
+    pub fn sys_list(&self, prefix: &str) -> Vec<(String, SysValue)> {
+        self.read(|s| {
+            s.system
+                .range::<str, _>((std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded))
+                .take_while(|(k, _)| k.starts_with(prefix))
+                .map(|(k, v)| (k.clone(), v.clone()))
+                .collect()
+        })
+    }
+
+    /// Sizes, for metrics.
+    pub fn stats(&self) -> StoreStats {
+        self.read(|s| StoreStats {
+            revision: s.revision(),
+            objects: s.objects().len(),
+            object_bytes: s.objects().bytes(),
+            events: s.history().len(),
+            history_bytes: s.history().bytes(),
+            requests: s.requests.len(),
+            system: s.system.len(),
+        })
+    }
+}

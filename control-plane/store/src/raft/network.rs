@@ -1,0 +1,455 @@
+//! The client side of Raft's messages: one [`Link`] per peer and purpose.
+//!
+//! Appends are one long stream a follower: the next request is sent while the one before is
+//! still being fsynced there. Heartbeats and snapshots have connections of their own, so that
+//! neither waits behind a large append. HTTP/2 keepalives (the dialer's) end a stream whose
+//! peer lost power.
+
+mod acks;
+mod requests;
+mod transfer;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::future::Future;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use acks::{Acks, Reads};
+use futures::{Stream, StreamExt};
+use openraft::OptionalSend;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::error::{NetworkError, RPCError, Unreachable};
+use openraft::network::{
+    Backoff, NetBackoff, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
+};
+use openraft::raft::{
+    AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use tokio::sync::{Notify, watch};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+use trellis_proto::client;
+use trellis_proto::peer::RaftMessage;
+use trellis_proto::peer::raft_client::RaftClient;
+
+use super::config::TypeConfig;
+use super::notices::{self, Wanted};
+use super::types::Member;
+use super::wire;
+
+/// An unreachable member is tried again this often: it costs a connect, and one that returns
+/// is brought up to date at once.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Makes channels to members; must not block, connects lazily, and sets HTTP/2 keepalive.
+pub trait Dialer: Send + Sync + fmt::Debug + 'static {
+    /// A channel to "ip:port".
+    fn channel(&self, peer_address: &str) -> Result<Channel, String>;
+
+    /// One for a snapshot: on a slow line the answer to a keepalive waits behind what is sent.
+    fn bulk_channel(&self, peer_address: &str) -> Result<Channel, String> {
+        self.channel(peer_address)
+    }
+}
+
+/// Dials members with mutual TLS.
+#[derive(Debug, Clone)]
+pub struct TlsDialer(pub trellis_proto::tls::ClientTls);
+
+impl Dialer for TlsDialer {
+    fn channel(&self, peer_address: &str) -> Result<Channel, String> {
+        client::channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
+    }
+
+    fn bulk_channel(&self, peer_address: &str) -> Result<Channel, String> {
+        client::bulk_channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
+    }
+}
+
+/// What a connection is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Purpose {
+    Append,
+    Heartbeat,
+    Snapshot,
+    Leader,
+}
+
+/// The connections of this member, made once per address and purpose.
+#[derive(Debug, Clone)]
+pub(super) struct Peers {
+    dialer: Arc<dyn Dialer>,
+    channels: Arc<Mutex<HashMap<(String, Purpose), Channel>>>,
+    /// What followers' callers wait for.
+    pub(super) wanted: Wanted,
+    /// The reads that wait for followers' replies.
+    pub(super) reads: Reads,
+    /// See [`Tuning::withhold_replies`](super::Tuning::withhold_replies).
+    pub(super) withhold_replies: bool,
+    /// A member has stopped answering or has refused a message; [`version`](super::version) asks it why.
+    pub(super) failed: Arc<Notify>,
+    /// A follower found this member's snapshot damaged; [`upkeep`](super::upkeep) has a new one written.
+    pub(super) damaged: Arc<Notify>,
+    /// The snapshots on their way.
+    pub(super) sending: transfer::Sending,
+    /// The log has waited long enough for followers that lack entries before this one: what they were sent counts as lost.
+    pub(super) let_go: Arc<watch::Sender<u64>>,
+}
+
+impl Peers {
+    /// More than any cluster has; when reached, all are made anew.
+    const LIMIT: usize = 128;
+
+    pub(super) fn new(dialer: Arc<dyn Dialer>) -> Self {
+        Self {
+            dialer,
+            channels: Arc::default(),
+            wanted: Wanted::default(),
+            reads: Reads::default(),
+            withhold_replies: true,
+            failed: Arc::default(),
+            damaged: Arc::default(),
+            sending: Default::default(),
+            let_go: Arc::new(watch::Sender::new(0)),
+        }
+    }
+
+    /// A channel that is not shared; its connection closes when it is dropped.
+    pub(super) fn dial(&self, address: &str) -> Result<Channel, String> {
+        self.dialer.channel(address)
+    }
+
+    pub(super) fn channel(&self, address: &str, purpose: Purpose) -> Result<Channel, Status> {
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (address.to_string(), purpose);
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let made = match purpose {
+            Purpose::Snapshot => self.dialer.bulk_channel(address),
+            _ => self.dialer.channel(address),
+        };
+        let channel = made.map_err(|e| Status::unavailable(format!("member at {address}: {e}")))?;
+        if channels.len() >= Self::LIMIT {
+            channels.clear();
+        }
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+}
+
+/// Makes [`Link`]s.
+#[derive(Debug, Clone)]
+pub(super) struct Network {
+    pub(super) peers: Peers,
+}
+
+impl Network {
+    fn link(&self, node: &Member, purpose: Purpose) -> Link {
+        Link { peers: self.peers.clone(), address: node.peer_address.clone(), purpose, failing: false }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Link;
+
+    async fn new_client(&mut self, _target: u64, node: &Member) -> Link {
+        self.link(node, Purpose::Append)
+    }
+
+    async fn new_heartbeat_client(&mut self, _target: u64, node: &Member) -> Link {
+        self.link(node, Purpose::Heartbeat)
+    }
+
+    async fn new_snapshot_client(&mut self, _target: u64, node: &Member) -> Link {
+        self.link(node, Purpose::Snapshot)
+    }
+}
+
+/// The way to one member for one purpose.
+pub(super) struct Link {
+    peers: Peers,
+    address: String,
+    purpose: Purpose,
+    /// The last append stream could not be opened.
+    failing: bool,
+}
+
+fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
+    match status.code() {
+        // Backs off; the others are tried again at once.
+        Code::Unavailable | Code::Unknown | Code::DataLoss => RPCError::Unreachable(Unreachable::from_string(status)),
+        _ => RPCError::Network(NetworkError::from_string(status)),
+    }
+}
+
+impl Link {
+    fn client(&self) -> Result<RaftClient<Channel>, Status> {
+        let channel = self.peers.channel(&self.address, self.purpose)?;
+        Ok(RaftClient::new(channel)
+            .max_decoding_message_size(wire::MAX_MESSAGE)
+            .max_encoding_message_size(wire::MAX_MESSAGE))
+    }
+
+    /// openraft's own back-off waits inside the stream of requests, which nobody polls while the
+    /// connection is refused: without a pause here a member whose process is down would be dialled
+    /// without end. Told once, not ten times a second.
+    async fn pause_after(&mut self, status: &Status) {
+        if !std::mem::replace(&mut self.failing, true) {
+            tracing::warn!(member = self.address, error = status.message(), "cannot replicate to a member");
+            self.peers.failed.notify_one();
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+
+    /// Asks what may be asked twice, and does so after a failure. A channel keeps a dial whose caller gave up, and
+    /// hands its failure to the next caller, however much later: whoever had asked a dead member for its vote would
+    /// lose a round of the next election, when that member is back.
+    async fn ask<T, F>(&self, option: &RPCOption, call: impl Fn() -> F) -> Result<T, RPCError<TypeConfig>>
+    where
+        T: serde::de::DeserializeOwned,
+        F: Future<Output = Result<Response<RaftMessage>, Status>>,
+    {
+        let twice = async {
+            let reply = match call().await {
+                Ok(reply) => reply,
+                Err(_) => call().await?,
+            };
+            wire::decode(&reply.into_inner().payload)
+        };
+        self.within(option.soft_ttl(), twice).await.map_err(|status| {
+            self.peers.failed.notify_one();
+            rpc_error(&status)
+        })
+    }
+
+    /// Runs a call for at most `limit`.
+    async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let late = |_| Status::unavailable(format!("member at {} did not answer within {limit:?}", self.address));
+        tokio::time::timeout(limit, call).await.map_err(late)?
+    }
+}
+
+impl NetBackoff<TypeConfig> for Link {
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY)))
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Link {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+    >
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(async move {
+            let sent = Arc::new(AtomicU64::new(0));
+            let counter = sent.clone();
+            let acks = Acks::new(self.peers.reads.clone(), self.peers.withhold_replies);
+            let (input, lease) = requests::lend(acks.clone().track(input));
+            let sending = acks.clone();
+            let requests = notices::joined(input, &self.peers.wanted, notices::HOLD).filter_map(move |request| {
+                counter.fetch_add(1, Ordering::Relaxed);
+                sending.sent();
+                // Cannot fail, see `wire::encode`; dropping it would stall, not corrupt.
+                std::future::ready(wire::append(&request).ok())
+            });
+            let call = async { self.client()?.append(Request::new(requests)).await };
+            let opened = self.within(option.soft_ttl(), call).await;
+            let replies = match opened {
+                Ok(replies) => replies,
+                Err(status) => {
+                    drop(lease);
+                    self.pause_after(&status).await;
+                    return Err(rpc_error(&status));
+                }
+            };
+            if std::mem::take(&mut self.failing) {
+                tracing::info!(member = self.address, "replication to a member resumed");
+            }
+            let let_go = self.peers.let_go.subscribe();
+            let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, acks, lease, let_go));
+            Ok(results)
+        })
+    }
+}
+
+/// Decodes replies. A stream that ends before every request is answered is an error: openraft
+/// would take it for success without progress, and never purge what that follower lacks.
+/// Whoever drops them takes the requests back. So does being let go, for a follower that has not got so far.
+fn results<L: Send>(
+    replies: Streaming<RaftMessage>,
+    sent: Arc<AtomicU64>,
+    acks: Acks,
+    lease: L,
+    let_go: watch::Receiver<u64>,
+) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+    let begin = Replies { replies, acks, let_go, received: 0, next: 0 };
+    futures::stream::unfold(Some(begin), move |state| {
+        let _held = &lease;
+        let sent = sent.clone();
+        async move {
+            let mut state = state?;
+            state.acks.resume();
+            loop {
+                let reply = match state.message().await {
+                    Ok(Some(reply)) => wire::decode::<StreamAppendResult<TypeConfig>>(&reply.payload),
+                    Ok(None) if state.received >= sent.load(Ordering::Relaxed) => return None,
+                    Ok(None) => Err(Status::unavailable("the follower ended the stream")),
+                    Err(status) => Err(status),
+                };
+                match reply {
+                    Ok(Ok(matched)) => {
+                        state.received += 1;
+                        state.next = matched.map_or(state.next, |id| id.index + 1);
+                        if state.acks.admits(matched) {
+                            return Some((Ok(Ok(matched)), Some(state)));
+                        }
+                    }
+                    // After a refusal the follower ends the stream, whatever else was sent.
+                    Ok(refusal) => return Some((Ok(refusal), None)),
+                    Err(status) => return Some((Err(rpc_error(&status)), None)),
+                }
+            }
+        }
+    })
+}
+
+/// What a follower answers, and how far it is.
+struct Replies {
+    replies: Streaming<RaftMessage>,
+    acks: Acks,
+    let_go: watch::Receiver<u64>,
+    received: u64,
+    /// The entry after the last one that it has.
+    next: u64,
+}
+
+impl Replies {
+    async fn message(&mut self) -> Result<Option<RaftMessage>, Status> {
+        loop {
+            tokio::select! {
+                answered = self.replies.message() => return answered,
+                Ok(()) = self.let_go.changed() => {
+                    if self.next < *self.let_go.borrow_and_update() {
+                        return Err(Status::unavailable("it is too slow to catch up from the log"));
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl NetVote<TypeConfig> for Link {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask(&option, || async { self.client()?.vote(wire::message(&rpc)?).await }).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask(&option, || async { self.client()?.pre_vote(wire::message(&rpc)?).await }).await
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Link {
+    async fn transfer_leader(
+        &mut self,
+        rpc: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask(&option, || async { self.client()?.transfer_leader(wire::message(&rpc)?).await }).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use std::time::Instant;
+
+    use tonic::transport::Endpoint;
+
+    use super::*;
+
+    /// Dials without TLS.
+    #[derive(Debug)]
+    pub(super) struct Plain;
+
+    impl Dialer for Plain {
+        fn channel(&self, peer_address: &str) -> Result<Channel, String> {
+            Ok(Endpoint::from_shared(format!("http://{peer_address}")).unwrap().connect_lazy())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_member_that_refuses_connections_is_not_dialled_without_end() {
+        // A port that nobody listens on any more.
+        let peer_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let network = Network { peers: Peers::new(Arc::new(Plain)) };
+        let mut link = network.link(&Member { peer_address, ..Member::default() }, Purpose::Append);
+        let begun = Instant::now();
+        for _ in 0..3 {
+            let requests = futures::stream::pending::<AppendEntriesRequest<TypeConfig>>();
+            let option = RPCOption::new(Duration::from_millis(100));
+            assert!(link.stream_append(requests, option).await.is_err());
+        }
+        assert!(begun.elapsed() >= RETRY * 3, "{:?}", begun.elapsed());
+    }
+
+    /// Each dial fails with its number, once `ends` lets it.
+    #[derive(Clone, Debug)]
+    struct Numbered {
+        begun: watch::Sender<u32>,
+        ends: tokio_util::sync::CancellationToken,
+    }
+
+    impl Dialer for Numbered {
+        fn channel(&self, _: &str) -> Result<Channel, String> {
+            let Self { begun, ends } = self.clone();
+            let dial = tower::service_fn(move |_| {
+                begun.send_modify(|dials| *dials += 1);
+                let (number, ends) = (*begun.borrow(), ends.clone());
+                async move {
+                    ends.cancelled().await;
+                    Err::<hyper_util::rt::TokioIo<tokio::net::TcpStream>, _>(std::io::Error::other(format!(
+                        "dial {number}"
+                    )))
+                }
+            });
+            Ok(Endpoint::from_static("http://member").connect_with_connector_lazy(dial))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_dial_that_was_given_up_does_not_answer_for_the_next_election() {
+        let dialer = Numbered { begun: watch::Sender::new(0), ends: Default::default() };
+        let network = Network { peers: Peers::new(Arc::new(dialer.clone())) };
+        let ask = || async {
+            let request = VoteRequest::new(openraft::Vote::new(1, 1), None);
+            let mut link = network.link(&Member::default(), Purpose::Append);
+            link.pre_vote(request, RPCOption::new(Duration::from_secs(30))).await
+        };
+        let mut begun = dialer.begun.subscribe();
+        tokio::select! {
+            answer = ask() => panic!("{answer:?}"),
+            _ = begun.changed() => {}
+        }
+        dialer.ends.cancel();
+        let error = ask().await.unwrap_err().to_string();
+        assert!(error.contains("dial 2"), "{error}");
+    }
+}

@@ -1,0 +1,175 @@
+//! Feature level negotiation.
+//!
+//! Each member advertises the highest level that it supports over `Raft.Version`; one that does not implement the call
+//! supports level 1. The leader raises the store's level to the lowest level of all members, learners included, and
+//! only from a round in which all of them answered. Raising the level and changing the membership exclude each other,
+//! so no member is added between the check and the write.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
+use tonic::Code;
+use trellis_proto::patience::stretched;
+use trellis_proto::peer::raft_client::RaftClient;
+use trellis_proto::peer::{VersionReply, VersionRequest};
+
+use super::consensus::{Consensus, Inner};
+use super::space::PeerProblem;
+use super::types::{Member, MemberError};
+use crate::{Command, FIRST_FEATURE_LEVEL, Op};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Between two rounds while an upgrade is in progress or a member does not answer.
+const POLL_UNSETTLED: Duration = Duration::from_millis(500);
+/// Between two rounds otherwise; they only keep `cluster status` current.
+const POLL_SETTLED: Duration = Duration::from_secs(10);
+
+/// The level that each member advertised most recently, by member id.
+#[derive(Debug, Default)]
+pub(super) struct Advertised(Mutex<BTreeMap<u64, u32>>);
+
+impl Advertised {
+    fn get(&self, id: u64) -> Option<u32> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied()
+    }
+
+    fn set(&self, id: u64, level: u32) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, level);
+    }
+
+    fn retain(&self, members: &[Member]) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| members.iter().any(|m| m.id == *id));
+    }
+}
+
+/// The highest level that every member supports; `None` if a member's level is unknown or there are no members.
+fn common_level(levels: &[Option<u32>]) -> Option<u32> {
+    // `None` sorts first.
+    levels.iter().copied().min().flatten()
+}
+
+/// Asks a member for its level; `None` if it does not answer.
+pub(super) async fn probe(inner: &Inner, member: &Member) -> Option<u32> {
+    if member.id == inner.id {
+        return Some(inner.tuning.feature_level);
+    }
+    Some(ask(inner, member).await?.feature_level.max(FIRST_FEATURE_LEVEL))
+}
+
+/// Calls `Raft.Version` on another member, and notices if that one has [locked this one out](super::lockout).
+pub(super) async fn ask(inner: &Inner, member: &Member) -> Option<VersionReply> {
+    let reply = call_version(inner, member).await;
+    let problem = match &reply {
+        Some(reply) => reply.disk_full.then_some(PeerProblem::DiskFull),
+        None => Some(PeerProblem::Unreachable),
+    };
+    inner.space.record_peer(member.id, problem);
+    reply
+}
+
+async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
+    // Not a shared channel: followers would otherwise keep idle connections to each other alive.
+    let mut client = RaftClient::new(inner.peers.dial(&member.peer_address).ok()?);
+    match tokio::time::timeout(stretched(PROBE_TIMEOUT), client.version(VersionRequest {})).await.ok()? {
+        Ok(reply) if reply.get_ref().first_member_id > inner.id => {
+            inner.locked_out.cancel();
+            None
+        }
+        Ok(reply) => Some(reply.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => Some(VersionReply::default()),
+        Err(status) => {
+            tracing::debug!(%member, error = status.message(), "cannot get a member's feature level");
+            None
+        }
+    }
+}
+
+/// Refuses a member whose level is below the cluster's.
+pub(super) fn check(inner: &Inner, member: &Member, supported: u32) -> Result<(), MemberError> {
+    let required = inner.store.feature_level();
+    if supported < required {
+        return Err(MemberError::FeatureLevelTooLow { name: member.name.clone(), supported, required });
+    }
+    Ok(())
+}
+
+fn members(inner: &Inner) -> Vec<Member> {
+    inner.members().into_iter().map(|status| status.member).collect()
+}
+
+impl Consensus {
+    /// The feature level that a member advertised most recently; `None` if it has not answered this member yet.
+    pub fn member_feature_level(&self, id: u64) -> Option<u32> {
+        if id == self.inner.id { Some(self.inner.tuning.feature_level) } else { self.inner.advertised.get(id) }
+    }
+
+    /// Tracks the members' feature levels and, while this member leads, raises the cluster's. Runs until Raft stops.
+    pub async fn negotiate_feature_level(&self) {
+        let mut leadership = self.leadership();
+        let mut membership = self.inner.raft.server_metrics();
+        loop {
+            leadership.mark_unchanged();
+            let settled = self.negotiate_once().await;
+            let pause = if settled { POLL_SETTLED } else { POLL_UNSETTLED };
+            let running = tokio::select! {
+                changed = leadership.changed() => changed.is_ok(),
+                changed = membership.changed() => changed.is_ok(),
+                () = self.inner.peers.failed.notified(), if settled => true,
+                () = tokio::time::sleep(pause) => true,
+            };
+            if !running {
+                return;
+            }
+        }
+    }
+
+    /// One round. Returns whether all members answered with the cluster's level.
+    async fn negotiate_once(&self) -> bool {
+        let inner = &self.inner;
+        let members = members(inner);
+        let levels = join_all(members.iter().map(|member| probe(inner, member))).await;
+        inner.advertised.retain(&members);
+        for (member, level) in members.iter().zip(&levels) {
+            if let Some(level) = level {
+                inner.advertised.set(member.id, *level);
+            }
+        }
+        let Some(level) = common_level(&levels) else { return false };
+        if level > inner.store.feature_level() && inner.must_lead().is_ok() {
+            self.raise(&members, level).await;
+        }
+        let cluster = inner.store.feature_level();
+        levels.iter().all(|level| *level == Some(cluster))
+    }
+
+    async fn raise(&self, probed: &[Member], level: u32) {
+        let inner = &self.inner;
+        let _membership_is_stable = inner.changing.lock().await;
+        // The fence refuses the write if another leader could have changed the membership after this check.
+        let leadership = inner.leadership.borrow().clone();
+        if !leadership.is_leader || members(inner) != probed {
+            return;
+        }
+        let command = Command::new(0, vec![Op::SetFeatureLevel(level)]).fenced(leadership.term);
+        match self.propose(command).await {
+            Ok(outcome) if outcome.done().is_some() => tracing::info!(level, "raised the cluster's feature level"),
+            Ok(outcome) => tracing::info!(level, ?outcome, "the feature level was not raised; will retry"),
+            Err(error) => tracing::info!(level, %error, "the feature level was not raised; will retry"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::common_level;
+
+    #[test]
+    fn the_common_level_is_the_lowest_and_needs_every_answer() {
+        assert_eq!(common_level(&[Some(3), Some(2), Some(3)]), Some(2));
+        assert_eq!(common_level(&[Some(2), None, Some(2)]), None);
+        assert_eq!(common_level(&[]), None);
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests of the Raft layer on real sockets and on real and simulated disks.
+#![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
+
+mod cluster;
+mod crash;
+mod disk;
+mod suite;
+mod support;

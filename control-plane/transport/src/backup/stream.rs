@@ -1,0 +1,268 @@
+//! Produces the parts of a backup, for a client or for a scheduled backup.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use tokio::sync::mpsc;
+use tonic::Status;
+use trellis_apiserver::names;
+use trellis_apiserver::ops::encode::key_of;
+use trellis_apiserver::ops::{ApiError, Ops, now_millis};
+use trellis_model::{Resource, storage};
+use trellis_proto::api::backup_part::Part;
+use trellis_proto::api::backup_volume_end::State;
+use trellis_proto::api::{BackupEnd, BackupHead, BackupVolume, BackupVolumeEnd, CreateBackupRequest, VolumeUsage};
+use trellis_proto::pki::{self, Key};
+use trellis_proto::recovery::{self, Manifest};
+use trellis_proto::tls::Credentials;
+use trellis_store::Versioned;
+use trellis_store::snapshot::Capture;
+
+use super::FEATURE_LEVEL;
+use super::inventory::{self, Inventory};
+use crate::cluster::{ClusterConfig, authority};
+use crate::grpc::agents::Agents;
+use crate::grpc::status::status;
+use crate::volumes::VolumeOps;
+
+const CHUNK_BYTES: usize = 256 * 1024;
+const CONCURRENT_INSPECTIONS: usize = 8;
+
+/// What a member makes backups from.
+#[derive(Clone)]
+pub struct Source {
+    pub ops: Ops,
+    pub credentials: Arc<Credentials>,
+    pub gossip_key: Key,
+}
+
+/// The objects of a backup, at one revision.
+pub(crate) struct Snapshot {
+    pub manifest: Manifest,
+    pub capture: Capture,
+    volumes: Vec<Arc<Versioned>>,
+}
+
+/// Passes what is written to a function, in pieces that fit a gRPC message.
+pub struct Chunks<F>(pub F);
+
+impl<F: FnMut(Bytes) -> io::Result<()>> Chunks<F> {
+    pub(crate) fn send(self, capture: &Capture) -> io::Result<()> {
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, self);
+        capture.write_to(&mut out)?;
+        out.flush()
+    }
+}
+
+impl<F: FnMut(Bytes) -> io::Result<()>> Write for Chunks<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = bytes.len().min(CHUNK_BYTES);
+        (self.0)(Bytes::copy_from_slice(&bytes[..length]))?;
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Why a group of volumes was not sent completely.
+enum GroupError {
+    /// The volumes before the one at `index` are complete. That one has begun, if `begun`.
+    Read {
+        index: usize,
+        begun: bool,
+        cause: Status,
+    },
+    Send(Status),
+}
+
+impl Source {
+    /// Captures the objects. This is the only step that another member could do instead if it fails.
+    pub(crate) async fn snapshot(&self, request: CreateBackupRequest) -> Result<Snapshot, ApiError> {
+        if request.stale && request.volumes {
+            return Err(ApiError::BadRequest("a stale backup cannot include volumes".into()));
+        }
+        if !request.stale {
+            self.ops.backend().read_barrier().await?;
+        }
+        let store = self.ops.store();
+        if request.volumes && store.feature_level() < FEATURE_LEVEL {
+            return Err(ApiError::Precondition(format!(
+                "backing up volumes needs feature level {FEATURE_LEVEL}; upgrade all control-plane members first"
+            )));
+        }
+        let capture = store.capture().without_history();
+        let kind = (Resource::PersistentVolume.group(), Resource::PersistentVolume.name());
+        let volumes = store.list(kind, None, None, 0, Some(capture.revision()));
+        let volumes = volumes.map_err(|error| ApiError::Internal(format!("cannot list the volumes: {error}")))?;
+        Ok(Snapshot { manifest: self.manifest(&capture)?, capture, volumes: volumes.items })
+    }
+
+    fn manifest(&self, capture: &Capture) -> Result<Manifest, ApiError> {
+        let store = self.ops.store();
+        let (Some(config), Some(ca_key)) = (ClusterConfig::read(store), store.sys_get(names::CA_KEY)) else {
+            return Err(ApiError::Precondition("the cluster is not initialized yet".into()));
+        };
+        // A backup whose keys do not fit together must fail now, not when it is needed.
+        authority(&self.ops, &self.credentials)?;
+        Ok(Manifest {
+            version: recovery::VERSION,
+            release: env!("CARGO_PKG_VERSION").into(),
+            cluster_name: config.cluster_name,
+            unix_seconds: now_millis() / 1_000,
+            revision: capture.revision(),
+            objects: capture.objects() as u64,
+            pod_cidrs: config.pod_cidrs,
+            service_cidr: config.service_cidr,
+            certificate_lifetime_seconds: ClusterConfig::certificate_lifetime(store).as_secs(),
+            ca_certificate: self.credentials.ca_pem().to_owned(),
+            ca_key_sealed: pki::base64(&ca_key.value),
+            key_encryption_key: self.ops.admission().sealer().key().to_hex().to_string(),
+            gossip_key: self.gossip_key.to_hex().to_string(),
+        })
+    }
+
+    /// Sends the whole backup at the receiver's pace. After an error the end marker is missing.
+    pub(crate) async fn send(
+        &self,
+        snapshot: Snapshot,
+        request: CreateBackupRequest,
+        out: mpsc::Sender<Part>,
+    ) -> Result<(), Status> {
+        let Snapshot { manifest, capture, volumes } = snapshot;
+        let volume_ops = VolumeOps::new(Agents::new(self.ops.clone(), self.credentials.clone()));
+        let inventory = self.inventory(&volume_ops, volumes, request.volumes).await?;
+        let unavailable = inventory.unavailable();
+        if !unavailable.is_empty() && !request.skip_unavailable {
+            return Err(status(ApiError::Precondition(inventory::explain_unavailable(&unavailable))));
+        }
+
+        let manifest = serde_json::to_vec(&manifest).map_err(internal)?.into();
+        let expected_bytes = inventory.expected_bytes + self.ops.store().stats().object_bytes as u64;
+        send(&out, Part::Head(BackupHead { manifest, expected_bytes })).await?;
+        let sender = out.clone();
+        let send_chunk = move |data| sender.blocking_send(Part::Snapshot(data)).map_err(io::Error::other);
+        let encoded = tokio::task::spawn_blocking(move || Chunks(send_chunk).send(&capture)).await;
+        encoded.map_err(internal)?.map_err(internal)?;
+
+        for (id, end) in &inventory.left_out {
+            send(&out, Part::Volume(id.clone())).await?;
+            send(&out, Part::VolumeEnd(end.clone())).await?;
+        }
+        for group in inventory.groups() {
+            self.send_group(&volume_ops, group, request, &out).await?;
+        }
+        send(&out, Part::End(BackupEnd {})).await
+    }
+
+    async fn inventory(
+        &self,
+        volume_ops: &VolumeOps,
+        stored: Vec<Arc<Versioned>>,
+        with_volumes: bool,
+    ) -> Result<Inventory, Status> {
+        let decode = move || {
+            let volumes = stored.iter().map(|volume| serde_json::from_slice(&volume.object.json));
+            volumes.collect::<Result<Vec<PersistentVolume>, _>>()
+        };
+        let volumes = tokio::task::spawn_blocking(decode).await.map_err(internal)?.map_err(internal)?;
+        let mut inventory = Inventory::default();
+        let mut inspections = Vec::new();
+        for volume in volumes {
+            match inventory::exclusion(&volume, with_volumes) {
+                Some(end) => inventory.left_out.push((inventory::identify(&volume), end)),
+                None => inspections.push(self.inspect(volume_ops, volume)),
+            }
+        }
+        let mut inspected = futures::stream::iter(inspections).buffered(CONCURRENT_INSPECTIONS);
+        while let Some((volume, usage)) = inspected.next().await {
+            inventory.add(&volume, usage);
+        }
+        Ok(inventory)
+    }
+
+    async fn inspect(
+        &self,
+        volume_ops: &VolumeOps,
+        volume: PersistentVolume,
+    ) -> (PersistentVolume, Result<VolumeUsage, BackupVolumeEnd>) {
+        let name = volume.metadata.name.clone().unwrap_or_default();
+        let usage = match volume_ops.inspect(&name).await {
+            _ if self.was_deleted(&name) => Err(inventory::end(State::Deleted, "")),
+            usage => usage.map_err(|cause| inventory::end(State::Unavailable, cause.message())),
+        };
+        (volume, usage)
+    }
+
+    /// A claim may be deleted while the backup runs, which is no failure.
+    fn was_deleted(&self, name: &str) -> bool {
+        let Some(stored) = self.ops.store().get(&key_of(Resource::PersistentVolume, "", name)) else { return true };
+        serde_json::from_slice(&stored.object.json).is_ok_and(|volume| storage::awaits_deletion(&volume))
+    }
+
+    async fn send_group(
+        &self,
+        volume_ops: &VolumeOps,
+        group: &[BackupVolume],
+        request: CreateBackupRequest,
+        out: &mpsc::Sender<Part>,
+    ) -> Result<(), Status> {
+        let (index, mut begun, cause) = match export(volume_ops, group, out).await {
+            Ok(()) => return Ok(()),
+            Err(GroupError::Send(error)) => return Err(error),
+            Err(GroupError::Read { index, begun, cause }) => (index, begun, cause),
+        };
+        // Reading the rest under another freeze would not show the same instant.
+        for id in &group[index..] {
+            let end = if self.was_deleted(&id.name) {
+                inventory::end(State::Deleted, "")
+            } else {
+                inventory::end(State::Unavailable, cause.message())
+            };
+            if end.state() == State::Unavailable && !request.skip_unavailable {
+                return Err(status(ApiError::Precondition(inventory::explain_unavailable(&[(id, &end)]))));
+            }
+            if !std::mem::take(&mut begun) {
+                send(out, Part::Volume(id.clone())).await?;
+            }
+            send(out, Part::VolumeEnd(end)).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn export(volume_ops: &VolumeOps, group: &[BackupVolume], out: &mpsc::Sender<Part>) -> Result<(), GroupError> {
+    let names: Vec<String> = group.iter().map(|id| id.name.clone()).collect();
+    let opened = volume_ops.export(&names).await;
+    let mut chunks = opened.map_err(|cause| GroupError::Read { index: 0, begun: false, cause })?;
+    for (index, id) in group.iter().enumerate() {
+        let failed = |cause| GroupError::Read { index, begun: true, cause };
+        send(out, Part::Volume(id.clone())).await.map_err(GroupError::Send)?;
+        loop {
+            let chunk = chunks.next().await.unwrap_or_else(|| Err(internal("the node ended its stream early")));
+            let chunk = chunk.map_err(failed)?;
+            if chunk.end.is_some() {
+                break;
+            }
+            send(out, Part::VolumeData(chunk.data)).await.map_err(GroupError::Send)?;
+        }
+        // The node can still report that the freeze did not last.
+        if index + 1 == group.len() {
+            chunks.next().await.transpose().map_err(failed)?;
+        }
+        send(out, Part::VolumeEnd(inventory::end(State::Included, ""))).await.map_err(GroupError::Send)?;
+    }
+    Ok(())
+}
+
+async fn send(out: &mpsc::Sender<Part>, part: Part) -> Result<(), Status> {
+    out.send(part).await.map_err(|_| Status::cancelled("the backup's receiver has stopped"))
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    status(ApiError::Internal(error.to_string()))
+}

@@ -1,0 +1,46 @@
+//! The Evictions service.
+
+use tonic::{Request, Response, Status};
+use trellis_apiserver::ops::delete::DeleteArgs;
+use trellis_apiserver::ops::{Ops, WriteOptions};
+use trellis_proto::api;
+use trellis_proto::api::evictions_server::Evictions;
+
+use super::login::authorized;
+use super::resources::{object, target};
+use super::response_buffer::answer;
+use super::status::status;
+use crate::limits::Limits;
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct EvictionsService {
+    ops: Ops,
+    limits: Limits,
+}
+
+impl EvictionsService {
+    /// A service on these operations that counts its calls in `limits`.
+    pub fn new(ops: Ops, limits: Limits) -> Self {
+        Self { ops, limits }
+    }
+}
+
+#[tonic::async_trait]
+impl Evictions for EvictionsService {
+    async fn evict(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteReply>, Status> {
+        let call = self.limits.call(&request)?;
+        let r = request.into_inner();
+        let (target, options) =
+            (target(&self.ops, r.key).await?, WriteOptions { request_id: r.request_id, dry_run: r.dry_run });
+        let args = DeleteArgs {
+            grace_seconds: r.grace_period_seconds,
+            uid: r.uid,
+            revision: r.revision,
+            ..DeleteArgs::default()
+        };
+        let caller = authorized(&self.ops, &call.0, "create", &target, "eviction").await?;
+        let done = self.ops.evict(&caller, &target, &args, &options).await.map_err(status)?;
+        answer(&self.limits, call, api::DeleteReply { object: Some(object(done.answer)), removed: done.removed })
+    }
+}

@@ -1,0 +1,22 @@
+//! The gRPC transport. A handler decodes the request, calls an operation and maps the error.
+
+pub mod access;
+pub mod agents;
+mod answers;
+pub mod discovery;
+pub mod evictions;
+pub mod images;
+pub mod login;
+pub mod metrics;
+pub mod network;
+pub mod nodes;
+pub mod oversize;
+pub mod pods;
+pub(crate) mod proxy;
+pub mod request_limiter;
+pub mod resources;
+pub mod response_buffer;
+pub mod settings;
+pub mod status;
+pub mod volumes;
+mod writes;

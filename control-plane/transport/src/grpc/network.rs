@@ -1,0 +1,69 @@
+//! The Tunnels and Probes services.
+
+use serde_json::json;
+use tonic::{Request, Response, Status};
+use trellis_apiserver::auth::Caller;
+use trellis_apiserver::auth::rules::{NodeRole, speaks_for};
+use trellis_apiserver::ops::{ApiError, Part, Target, WriteOptions};
+use trellis_model::Resource;
+use trellis_model::tunnel::{MAX_NODE_ANNOTATION_BYTES, NODE_ANNOTATION, NodeTunnel};
+use trellis_proto::api::probes_client::ProbesClient;
+use trellis_proto::api::probes_server::Probes;
+use trellis_proto::api::tunnels_server::Tunnels;
+use trellis_proto::{api, client};
+
+use super::agents::{Agents, explain};
+use super::login::{authorized, refuse_nodes};
+use super::status::status;
+use crate::limits::{Limits, forbidden};
+
+/// Both services.
+#[derive(Debug, Clone)]
+pub struct NetworkService {
+    agents: Agents,
+    limits: Limits,
+}
+
+impl NetworkService {
+    /// Reaching agents through `agents`.
+    pub fn new(agents: Agents, limits: Limits) -> Self {
+        Self { agents, limits }
+    }
+}
+
+#[tonic::async_trait]
+impl Tunnels for NetworkService {
+    async fn publish(
+        &self,
+        request: Request<api::PublishTunnelRequest>,
+    ) -> Result<Response<api::PublishTunnelReply>, Status> {
+        let (caller, _permit) = self.limits.call(&request)?;
+        let api::PublishTunnelRequest { node, json } = request.into_inner();
+        if !speaks_for(&caller, NodeRole::Netd, &node) {
+            return Err(forbidden(&caller, "publishing another node's tunnel"));
+        }
+        if json.len() > MAX_NODE_ANNOTATION_BYTES || serde_json::from_str::<NodeTunnel>(&json).is_err() {
+            let why = format!("the tunnel must be a JSON description of at most {MAX_NODE_ANNOTATION_BYTES} bytes");
+            return Err(status(ApiError::BadRequest(why)));
+        }
+        let patch = json!({"metadata": {"annotations": {NODE_ANNOTATION: json}}}).to_string();
+        let (system, target) = (Caller::System("tunnels"), Target::new(Resource::Node, "", node));
+        let options = WriteOptions::default();
+        self.agents.ops().patch(&system, &target, Part::Main, patch.as_bytes(), &options).await.map_err(status)?;
+        Ok(Response::new(api::PublishTunnelReply {}))
+    }
+}
+
+#[tonic::async_trait]
+impl Probes for NetworkService {
+    async fn probe(&self, request: Request<api::ProbeRequest>) -> Result<Response<api::ProbeReply>, Status> {
+        let (caller, _permit) = self.limits.call(&request)?;
+        refuse_nodes(&caller, "probing")?;
+        let request = request.into_inner();
+        let pod = Target::new(Resource::Pod, &request.namespace, &request.pod);
+        authorized(self.agents.ops(), &caller, "create", &pod, "exec").await?;
+        let agent = self.agents.of_pod(&request.namespace, &request.pod, client::bulk_channel).await?;
+        let reply = ProbesClient::new(agent.channel).probe(request).await.map_err(|e| explain(&agent.node, e))?;
+        Ok(Response::new(reply.into_inner()))
+    }
+}

@@ -1,0 +1,155 @@
+//! The Pods service: streams that end at the node agent. This member looks the Pod up, dials
+//! its node's agent, and passes messages through; flow control reaches from end to end, since
+//! nothing is read before it can be written on.
+
+use std::pin::Pin;
+
+use futures::{Stream, StreamExt as _};
+use tonic::{Request, Response, Status, Streaming};
+use trellis_apiserver::auth::Caller;
+use trellis_apiserver::ops::{ApiError, Target};
+use trellis_model::Resource;
+use trellis_proto::api;
+use trellis_proto::api::pods_client::PodsClient;
+use trellis_proto::api::pods_server::Pods;
+use trellis_proto::client;
+
+use super::agents::{Agents, container, explain};
+use super::login::{authorized, refuse_nodes};
+use super::proxy;
+use super::status::status;
+use crate::limits::Limits;
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct PodsService {
+    agents: Agents,
+    limits: Limits,
+}
+
+type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+impl PodsService {
+    /// Reaching agents through `agents`.
+    pub fn new(agents: Agents, limits: Limits) -> Self {
+        Self { agents, limits }
+    }
+
+    async fn authorize(&self, caller: &Caller, subresource: &str, namespace: &str, pod: &str) -> Result<(), Status> {
+        let verb = if subresource == "log" { "get" } else { "create" };
+        authorized(self.agents.ops(), caller, verb, &Target::new(Resource::Pod, namespace, pod), subresource)
+            .await
+            .map(drop)
+    }
+
+    async fn process_stream(
+        &self,
+        request: Request<Streaming<api::ExecInput>>,
+        process: Process,
+    ) -> Result<Response<Boxed<api::ExecOutput>>, Status> {
+        let verb = match process {
+            Process::Exec => "exec",
+            Process::Attach => "attach",
+        };
+        let (caller, permit) = self.limits.watch(&request)?;
+        refuse_nodes(&caller, verb)?;
+        let mut input = request.into_inner();
+        let first = input.message().await?.and_then(|m| m.input);
+        let Some(api::exec_input::Input::Start(mut start)) = first else {
+            return Err(missing(&format!("the start of the {verb}")));
+        };
+        self.authorize(&caller, verb, &start.namespace, &start.pod).await?;
+        // What runs ends with the connection: it is to bear a node that is busy.
+        let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
+        start.container = container(&agent.pod, &start.container)?;
+        let api::ExecStart { namespace, pod, container, .. } = &start;
+        tracing::info!(%caller, %namespace, %pod, %container, node = %agent.node, "{verb}");
+        let first = api::ExecInput { input: Some(api::exec_input::Input::Start(start)) };
+        let (channel, guard) = proxy::breakable(agent.channel);
+        let (mut client, messages) = (PodsClient::new(channel), proxy::messages(first, input));
+        let answer = match process {
+            Process::Exec => client.exec(messages).await,
+            Process::Attach => client.attach(messages).await,
+        };
+        if answer.as_ref().is_err_and(|e| e.code() == tonic::Code::Unimplemented) {
+            return Err(Status::unimplemented(format!(
+                "node {} does not support {verb}; upgrade its agent",
+                agent.node
+            )));
+        }
+        let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
+        Ok(Response::new(pass(agent.node, from, (permit, guard))))
+    }
+}
+
+/// Which process a stream connects to: a new one, or the container's own.
+#[derive(Clone, Copy)]
+enum Process {
+    Exec,
+    Attach,
+}
+
+/// Passes the agent's answers on, holding the caller's place and what else lasts as long as they.
+fn pass<T: Send + 'static>(node: String, from: Streaming<T>, held: impl Send + 'static) -> Boxed<T> {
+    Box::pin(from.map(move |message| {
+        let _held = &held;
+        message.map_err(|e| explain(&node, e))
+    }))
+}
+
+fn missing(what: &str) -> Status {
+    status(ApiError::BadRequest(format!("the first message must be {what}")))
+}
+
+#[tonic::async_trait]
+impl Pods for PodsService {
+    type LogsStream = Boxed<api::LogChunk>;
+
+    async fn logs(&self, request: Request<api::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+        let (caller, permit) = self.limits.watch(&request)?;
+        refuse_nodes(&caller, "reading logs")?;
+        let mut r = request.into_inner();
+        self.authorize(&caller, "log", &r.namespace, &r.pod).await?;
+        let agent = self.agents.of_pod(&r.namespace, &r.pod, client::channel).await?;
+        r.container = container(&agent.pod, &r.container)?;
+        let answer = PodsClient::new(agent.channel).logs(r).await;
+        let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
+        Ok(Response::new(pass(agent.node, from, permit)))
+    }
+
+    type ExecStream = Boxed<api::ExecOutput>;
+
+    async fn exec(&self, request: Request<Streaming<api::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
+        self.process_stream(request, Process::Exec).await
+    }
+
+    type AttachStream = Boxed<api::ExecOutput>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<api::ExecInput>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        self.process_stream(request, Process::Attach).await
+    }
+
+    type PortForwardStream = Boxed<api::PortForwardData>;
+
+    async fn port_forward(
+        &self,
+        request: Request<Streaming<api::PortForwardData>>,
+    ) -> Result<Response<Self::PortForwardStream>, Status> {
+        let (caller, permit) = self.limits.watch(&request)?;
+        refuse_nodes(&caller, "port-forward")?;
+        let mut input = request.into_inner();
+        let first = input.message().await?.ok_or_else(|| missing("the start of the forward"))?;
+        let Some(start) = &first.start else {
+            return Err(missing("the start of the forward"));
+        };
+        self.authorize(&caller, "portforward", &start.namespace, &start.pod).await?;
+        let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
+        let (channel, guard) = proxy::breakable(agent.channel);
+        let answer = PodsClient::new(channel).port_forward(proxy::messages(first, input)).await;
+        let from = answer.map_err(|e| explain(&agent.node, e))?.into_inner();
+        Ok(Response::new(pass(agent.node, from, (permit, guard))))
+    }
+}

@@ -1,0 +1,110 @@
+//! The ClusterSettings service.
+
+use tonic::{Request, Response, Status};
+use trellis_apiserver::auth::Caller;
+use trellis_apiserver::ops::{ApiError, Backend, now_millis};
+use trellis_apiserver::settings;
+use trellis_model::settings::NODE_MONITOR_GRACE_PERIOD;
+use trellis_proto::api;
+use trellis_proto::api::cluster_settings_server::ClusterSettings;
+use trellis_proto::identity::Identity;
+use trellis_store::raft::Consensus;
+use trellis_store::{Command, Op, Outcome};
+
+use super::status::status;
+use crate::backup;
+use crate::limits::{Limits, forbidden};
+
+/// A leader below this level would ignore the settings.
+const FEATURE_LEVEL: u32 = 2;
+const BACKUP_PREFIX: &str = "backup-";
+/// The settings that were added later, each with the first level whose leaders act on it.
+const LATER_SETTINGS: &[(&str, u32)] = &[(NODE_MONITOR_GRACE_PERIOD.name, 3)];
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct SettingsService {
+    consensus: Consensus,
+    limits: Limits,
+}
+
+impl SettingsService {
+    /// On this member.
+    pub fn new(consensus: Consensus, limits: Limits) -> Self {
+        Self { consensus, limits }
+    }
+
+    async fn catch_up(&self) -> Result<(), Status> {
+        self.consensus.read_barrier().await.map_err(|error| status(error.into()))
+    }
+
+    /// These settings decide where the cluster's keys are written, and under which passphrase.
+    fn check_backup_change(&self, caller: &Caller) -> Result<(), Status> {
+        if !matches!(caller, Caller::Peer(Identity::Admin(_))) {
+            return Err(forbidden(caller, "changing the settings of scheduled backups"));
+        }
+        if self.consensus.store().feature_level() < backup::FEATURE_LEVEL {
+            let why = "backups cannot be scheduled until every control-plane member has been upgraded";
+            return Err(status(ApiError::Precondition(why.to_owned())));
+        }
+        Ok(())
+    }
+
+    fn reply(&self) -> Response<api::SettingsReply> {
+        let values = settings::read(self.consensus.store());
+        let settings = trellis_model::settings::ALL.iter().map(|setting| api::ClusterSetting {
+            name: setting.name().to_owned(),
+            value: values.text(setting.name()).unwrap_or(setting.default()).to_owned(),
+            default_value: setting.default().to_owned(),
+            description: setting.help().to_owned(),
+        });
+        Response::new(api::SettingsReply { settings: settings.collect() })
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterSettings for SettingsService {
+    async fn list(&self, request: Request<api::ListSettingsRequest>) -> Result<Response<api::SettingsReply>, Status> {
+        let (_, _permit) = self.limits.call(&request)?;
+        if !request.get_ref().stale {
+            self.catch_up().await?;
+        }
+        Ok(self.reply())
+    }
+
+    async fn update(
+        &self,
+        request: Request<api::UpdateSettingsRequest>,
+    ) -> Result<Response<api::SettingsReply>, Status> {
+        let (caller, _permit) = self.limits.trusted(&request, "changing cluster settings")?;
+        let changes = request.into_inner().changes;
+        let mut ops =
+            settings::update(changes.iter().map(|c| (c.name.as_str(), c.value.as_deref()))).map_err(status)?;
+        self.catch_up().await?;
+        if self.consensus.store().feature_level() < FEATURE_LEVEL {
+            let why = "cluster settings cannot be changed until every control-plane member has been upgraded";
+            return Err(status(ApiError::Precondition(why.to_owned())));
+        }
+        for (name, level) in LATER_SETTINGS {
+            let is_set = changes.iter().any(|change| change.name == *name && change.value.is_some());
+            if is_set && self.consensus.store().feature_level() < *level {
+                let why = format!("{name} needs feature level {level}; upgrade every control-plane member first");
+                return Err(status(ApiError::Precondition(why)));
+            }
+        }
+        if changes.iter().any(|change| change.name.starts_with(BACKUP_PREFIX)) {
+            self.check_backup_change(&caller)?;
+        }
+        // Deleting a key that does not exist would fail the transaction.
+        ops.retain(|op| !matches!(op, Op::SysDelete { key, .. } if self.consensus.store().sys_get(key).is_none()));
+        if !ops.is_empty() {
+            let proposed = Backend::propose(&self.consensus, Command::new(now_millis(), ops)).await;
+            match proposed.map_err(status)? {
+                Outcome::Done { .. } => tracing::info!(%caller, ?changes, "changed cluster settings"),
+                other => return Err(status(ApiError::Internal(format!("cannot store the settings: {other:?}")))),
+            }
+            self.catch_up().await?;
+        }
+        Ok(self.reply())
+    }
+}

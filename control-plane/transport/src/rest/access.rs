@@ -1,0 +1,64 @@
+//! Authentication and authorization of REST requests.
+
+use http::Method;
+use http::request::Parts;
+use trellis_apiserver::auth::{Access, Caller, ResourceAccess};
+use trellis_apiserver::ops::ApiError;
+use trellis_model::selector::FieldSelector;
+use trellis_proto::server::PeerInfo;
+
+use super::route::Verb;
+use super::{Query, Result, Route, State};
+use crate::cluster::refuse_replaced;
+
+/// Also removes the credentials from `head`, so that a proxy cannot pass them on to a Pod.
+pub(super) async fn authenticate(state: &State, head: &mut Parts) -> Result<Caller> {
+    refuse_replaced(&state.ops, head.extensions.get::<PeerInfo>()).await?;
+    let caller = state.ops.authenticate(&head.headers, &head.extensions).await?;
+    let is_credential =
+        |name: &&http::HeaderName| *name == http::header::AUTHORIZATION || name.as_str().starts_with("impersonate-");
+    for name in head.headers.keys().filter(is_credential).cloned().collect::<Vec<_>>() {
+        head.headers.remove(name);
+    }
+    Ok(caller.ok_or_else(|| ApiError::Unauthenticated("Unauthorized".into()))?)
+}
+
+/// Checks the request before its body is read. Returns the caller for the handler to use.
+pub(super) async fn authorize(
+    state: &State,
+    caller: &Caller,
+    head: &Parts,
+    query: &Query,
+    route: Option<&(Verb, Route)>,
+) -> Result<Caller> {
+    let Some((verb, route)) = route else {
+        let method = if head.method == Method::HEAD { &Method::GET } else { &head.method };
+        let verb = &method.as_str().to_ascii_lowercase();
+        return Ok(state.ops.authorize(caller, &Access::Path { verb, path: head.uri.path() }).await?);
+    };
+    let selects = matches!(verb, Verb::List | Verb::Watch) && route.name.is_empty();
+    let selector = selects.then(|| FieldSelector::parse(query.text("fieldSelector")).ok()).flatten();
+    let name = selector.as_ref().and_then(|s| s.required_value("metadata.name")).unwrap_or(&route.name);
+    let is_namespace = route.group.is_empty() && route.resource == "namespaces";
+    let verb = match verb {
+        // A WebSocket handshake is a GET, but these change a container like their POST.
+        _ if matches!(&*route.subresource, "exec" | "attach" | "portforward") => "create",
+        Verb::Get => "get",
+        Verb::List => "list",
+        Verb::Watch => "watch",
+        Verb::Create => "create",
+        Verb::Update => "update",
+        Verb::Patch => "patch",
+        Verb::Delete => "delete",
+        Verb::DeleteCollection => "deletecollection",
+    };
+    let access = ResourceAccess {
+        verb,
+        group: &route.group,
+        resource: &route.resource,
+        subresource: &route.subresource,
+        namespace: if is_namespace { &route.name } else { &route.namespace },
+        name,
+    };
+    Ok(state.ops.authorize(caller, &Access::Resource(access)).await?)
+}

@@ -1,0 +1,209 @@
+//! Failures as `Status` objects. Clients act on the code, the reason and the causes.
+
+use axum::response::IntoResponse;
+use http::{HeaderValue, StatusCode, header};
+use serde_json::{Value, json};
+use tonic::Code;
+use trellis_apiserver::ops::{ApiError, fitting};
+use trellis_model::FieldError;
+
+use super::{Response, response};
+
+/// Messages can quote the request, so they are truncated.
+const MAX_MESSAGE_BYTES: usize = 32 * 1024;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// A failed request.
+#[derive(Debug)]
+pub(crate) struct Error {
+    code: StatusCode,
+    reason: &'static str,
+    message: String,
+    details: Box<Value>,
+}
+
+impl Error {
+    pub fn new(code: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
+        Self { code, reason, message: truncated(message.into()), details: Box::default() }
+    }
+
+    pub fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "BadRequest", message)
+    }
+
+    /// Nothing is served at the path.
+    pub fn no_route() -> Self {
+        Self::new(StatusCode::NOT_FOUND, "NotFound", "the server could not find the requested resource")
+    }
+
+    pub fn method_not_allowed() -> Self {
+        let message = "the server does not allow this method on the requested resource";
+        Self::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message)
+    }
+
+    pub fn unsupported_media_type(given: &str, accepted: &str) -> Self {
+        let message = format!("the Content-Type {given:?} is not supported; accepted media types: {accepted}");
+        Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType", message)
+    }
+
+    /// An invalid field of `ListOptions`, `DeleteOptions` or the like.
+    pub fn invalid_options(kind: &str, cause: FieldError) -> Self {
+        let message = format!("{kind}.meta.k8s.io \"\" is invalid: {cause}");
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
+            .with_details(json!({"group": "meta.k8s.io", "kind": kind, "causes": causes(&[cause])}))
+    }
+
+    #[must_use]
+    pub fn with_details(self, details: Value) -> Self {
+        Self { details: Box::new(details), ..self }
+    }
+
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// The `Status` object.
+    pub fn status(&self) -> Value {
+        let mut status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
+            "message": self.message, "reason": self.reason, "code": self.code.as_u16()});
+        if !self.details.is_null() {
+            status["details"] = (*self.details).clone();
+        }
+        status
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        if self.code == StatusCode::INTERNAL_SERVER_ERROR {
+            tracing::error!(error = self.message, "a request failed with an internal error");
+        }
+        let mut response = response::value(self.code, &self.status());
+        if let Some(seconds) = self.details["retryAfterSeconds"].as_u64() {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        response
+    }
+}
+
+fn truncated(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
+    text
+}
+
+fn causes(errors: &[FieldError]) -> Vec<Value> {
+    let cause = |c: &FieldError| json!({"reason": c.reason, "message": truncated(c.message.clone()), "field": truncated(c.field.clone())});
+    errors.iter().take(fitting(errors)).map(cause).collect()
+}
+
+/// The details that name an object. Kubernetes puts the resource's plural into `kind`.
+pub(super) fn object_details(qualified_plural: &str, name: &str) -> Value {
+    match qualified_plural.split_once('.') {
+        Some((plural, group)) => json!({"name": name, "group": group, "kind": plural}),
+        None => json!({"name": name, "kind": qualified_plural}),
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Self {
+        let new = |code, reason| Self::new(code, reason, error.to_string());
+        match &error {
+            ApiError::NotFound { plural, name } => {
+                new(StatusCode::NOT_FOUND, "NotFound").with_details(object_details(plural, name))
+            }
+            ApiError::AlreadyExists { plural, name, .. } => {
+                new(StatusCode::CONFLICT, "AlreadyExists").with_details(object_details(plural, name))
+            }
+            ApiError::Conflict { plural, name, .. } => {
+                new(StatusCode::CONFLICT, "Conflict").with_details(object_details(plural, name))
+            }
+            ApiError::ApplyConflict { causes, .. } => {
+                let cause = |(field, message): &(String, String)| json!({"reason": "FieldManagerConflict", "message": message, "field": field});
+                new(StatusCode::CONFLICT, "Conflict")
+                    .with_details(json!({"causes": causes.iter().map(cause).collect::<Value>()}))
+            }
+            ApiError::Unprocessable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid"),
+            ApiError::UnsupportedMediaType(_) => new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType"),
+            ApiError::Invalid { kind, name, causes: errors } => {
+                let mut details = json!({"name": name, "kind": kind.name(), "causes": causes(errors)});
+                if !kind.group().is_empty() {
+                    details["group"] = kind.group().into();
+                }
+                new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid").with_details(details)
+            }
+            // Controllers look for this cause to stop retrying.
+            ApiError::Forbidden { why, .. } if why.ends_with("because it is being terminated") => {
+                let cause = json!({"reason": "NamespaceTerminating", "message": why, "field": "metadata.namespace"});
+                new(StatusCode::FORBIDDEN, "Forbidden").with_details(json!({"causes": [cause]}))
+            }
+            ApiError::Forbidden { .. } => new(StatusCode::FORBIDDEN, "Forbidden"),
+            ApiError::Unauthenticated(_) => new(StatusCode::UNAUTHORIZED, "Unauthorized"),
+            ApiError::BadRequest(_) => new(StatusCode::BAD_REQUEST, "BadRequest"),
+            ApiError::Precondition(_) => new(StatusCode::CONFLICT, "Conflict"),
+            ApiError::Expired(_) => new(StatusCode::GONE, "Expired"),
+            ApiError::TooLarge(_) => new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
+            ApiError::TooMany { .. } => {
+                new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests").with_details(json!({"retryAfterSeconds": 1}))
+            }
+            ApiError::DisruptionBudget(why) => new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests")
+                .with_details(json!({"causes": [{"reason": "DisruptionBudget", "message": why}]})),
+            ApiError::Unreachable(_) | ApiError::Unavailable { .. } => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable")
+            }
+            ApiError::Timeout(_) => new(StatusCode::GATEWAY_TIMEOUT, "Timeout"),
+            ApiError::Internal(_) => new(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"),
+        }
+    }
+}
+
+/// For the limits, and for calls to node agents.
+impl From<tonic::Status> for Error {
+    fn from(status: tonic::Status) -> Self {
+        let reason = trellis_proto::status::details(&status).map(|details| details.reason).unwrap_or_default();
+        let new = |code, reason| Self::new(code, reason, status.message());
+        match (status.code(), reason.as_str()) {
+            (Code::Unavailable, _) | (_, "ServiceUnavailable") => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable")
+            }
+            (_, "RequestEntityTooLarge") => new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
+            (Code::ResourceExhausted, _) => {
+                new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests").with_details(json!({"retryAfterSeconds": 1}))
+            }
+            (Code::NotFound, _) => new(StatusCode::NOT_FOUND, "NotFound"),
+            (Code::AlreadyExists, _) => new(StatusCode::CONFLICT, "AlreadyExists"),
+            (Code::Aborted, _) => new(StatusCode::CONFLICT, "Conflict"),
+            (Code::InvalidArgument | Code::FailedPrecondition, _) => new(StatusCode::BAD_REQUEST, "BadRequest"),
+            (Code::PermissionDenied, _) => new(StatusCode::FORBIDDEN, "Forbidden"),
+            (Code::Unauthenticated, _) => new(StatusCode::UNAUTHORIZED, "Unauthorized"),
+            (Code::OutOfRange, _) => new(StatusCode::GONE, "Expired"),
+            (Code::DeadlineExceeded, _) => new(StatusCode::GATEWAY_TIMEOUT, "Timeout"),
+            _ => new(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trellis_model::Resource;
+
+    use super::*;
+
+    #[test]
+    fn a_missing_object_is_named_in_the_details() {
+        let status = Error::from(ApiError::not_found(Resource::Deployment, "web")).status();
+        assert_eq!((&status["code"], &status["reason"]), (&json!(404), &json!("NotFound")));
+        assert_eq!(status["details"], json!({"name": "web", "group": "apps", "kind": "deployments"}));
+    }
+
+    #[test]
+    fn only_a_limit_asks_the_client_to_retry() {
+        let retry_after = |error: ApiError| {
+            let response = Error::from(error).into_response();
+            assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+            response.headers().get(header::RETRY_AFTER).cloned()
+        };
+        assert_eq!(retry_after(ApiError::TooMany { who: "a".into(), what: "calls", limit: 1 }), Some(1.into()));
+        assert_eq!(retry_after(ApiError::DisruptionBudget("no".into())), None);
+    }
+}

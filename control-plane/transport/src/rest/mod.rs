@@ -1,0 +1,53 @@
+//! The Kubernetes REST API, over the same operations, authorization and limits as gRPC.
+//!
+//! [`router`] authenticates a request, parses its path into a [`Route`], authorizes it and picks the handler. Handlers
+//! decode options, call [`Ops`] and render the result through a [`view::View`]. Every failure is an [`Error`], which is
+//! sent as a `Status` object.
+
+mod access;
+mod autoscaling_v1;
+mod body;
+mod delete;
+mod discovery;
+mod error;
+mod events;
+mod health;
+mod list_options;
+mod metrics;
+pub(crate) mod openapi;
+mod protobuf;
+mod read;
+mod registry;
+mod request;
+pub(crate) mod response;
+mod reviews;
+mod route;
+mod router;
+mod streams;
+mod subresources;
+mod view;
+mod watch;
+mod write;
+
+pub(crate) use axum::response::Response;
+pub(crate) use error::{Error, Result};
+pub(crate) use request::{Query, Request};
+pub(crate) use route::Route;
+pub use router::router;
+use tokio_util::sync::CancellationToken;
+use trellis_apiserver::ops::Ops;
+use trellis_store::raft::Consensus;
+
+use super::limits::Limits;
+use crate::grpc::agents::Agents;
+
+/// What all handlers share.
+#[derive(Clone)]
+pub struct State {
+    pub ops: Ops,
+    pub limits: Limits,
+    pub agents: Agents,
+    pub consensus: Consensus,
+    /// Cancelled when the member stops. Long-running requests must end then.
+    pub stop: CancellationToken,
+}

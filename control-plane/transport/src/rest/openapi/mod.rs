@@ -1,0 +1,132 @@
+//! OpenAPI v3, from which kubectl takes merge keys, field validation support and the text of `explain`.
+//!
+//! A document is built for each request and then dropped, so an idle control plane holds none. Clients cache those of
+//! built-in groups by the hash in their URLs.
+
+mod paths;
+mod schemas;
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use axum::body::Body;
+use http::{HeaderValue, StatusCode, header};
+use serde_json::{Map, Value, json};
+use tokio::sync::Semaphore;
+use trellis_apiserver::ops::ApiError;
+use trellis_model::Resource;
+
+use super::{Error, Request, Response, Result, State, registry, response};
+
+/// Building a document takes several megabytes, so few are built at once.
+static BUILDS: Semaphore = Semaphore::const_new(2);
+
+/// Serves the path below `/openapi`.
+pub(super) async fn serve(state: &State, request: &Request, path: &[&str]) -> Result<Response> {
+    let group_version = match path {
+        // kubectl fetches v2 to validate a `kind: List`, and skips the validation of kinds that it lacks.
+        ["v2"] => return Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::empty())),
+        ["v3", group_version @ ..] => group_version.join("/"),
+        _ => return Err(Error::no_route()),
+    };
+    let mut groups: BTreeMap<String, Vec<Resource>> = BTreeMap::new();
+    for kind in registry::served(state) {
+        groups.entry(prefix(kind)).or_default().push(kind);
+    }
+    if group_version.is_empty() {
+        return Ok(response::value(StatusCode::OK, &index(&groups)));
+    }
+    let kinds = groups.remove(&group_version).ok_or_else(Error::no_route)?;
+    let cacheable = hash(&kinds).is_some_and(|hash| hash == request.query.text("hash"));
+    let mut response = response::json(StatusCode::OK, build(move || document(&kinds).to_string()).await?);
+    if cacheable {
+        let forever = HeaderValue::from_static("private, max-age=31536000, immutable");
+        response.headers_mut().insert(header::CACHE_CONTROL, forever);
+    }
+    Ok(response)
+}
+
+/// The name of a kind's schema, and as JSON the schemas that describe the kind.
+pub(crate) async fn schemas_of(kind: Resource) -> std::result::Result<(String, String), ApiError> {
+    build(move || {
+        let mut schemas = schemas::Schemas::new();
+        (schemas.add_kind(kind).name, Value::from(schemas.finish()).to_string())
+    })
+    .await
+}
+
+/// Runs `f`, which builds schemas, on a thread for blocking work.
+async fn build<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> std::result::Result<T, ApiError> {
+    let permit = BUILDS.acquire().await;
+    let built = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        f()
+    });
+    built.await.map_err(|error| ApiError::Internal(format!("cannot build the OpenAPI document: {error}")))
+}
+
+/// `api/v1` or `apis/apps/v1`.
+fn prefix(kind: Resource) -> String {
+    format!("{}/{}", if kind.group().is_empty() { "api" } else { "apis" }, kind.api_version())
+}
+
+/// Identifies the document of built-in kinds. Those of custom resources change at any time and are not cached.
+fn hash(kinds: &[Resource]) -> Option<String> {
+    let mut hasher = DefaultHasher::new();
+    (env!("CARGO_PKG_VERSION"), kinds).hash(&mut hasher);
+    kinds.iter().all(|kind| !kind.is_custom()).then(|| format!("{:016X}", hasher.finish()))
+}
+
+fn index(groups: &BTreeMap<String, Vec<Resource>>) -> Value {
+    let paths = groups.iter().map(|(prefix, kinds)| {
+        let query = hash(kinds).map(|hash| format!("?hash={hash}")).unwrap_or_default();
+        (prefix.clone(), json!({"serverRelativeURL": format!("/openapi/v3/{prefix}{query}")}))
+    });
+    json!({"paths": paths.collect::<Map<_, _>>()})
+}
+
+/// The document of one group version.
+fn document(kinds: &[Resource]) -> Value {
+    let (mut paths, mut schemas) = (Map::new(), schemas::Schemas::new());
+    for &kind in kinds {
+        paths::add(kind, &mut schemas, &mut paths);
+    }
+    let info = json!({"title": "Trellis", "version": env!("CARGO_PKG_VERSION")});
+    let mut document = json!({"openapi": "3.0.0", "info": info});
+    document["paths"] = paths.into();
+    document["components"]["schemas"] = schemas.finish().into();
+    document
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, missing_docs)]
+    use super::*;
+
+    fn references<'v>(value: &'v Value, found: &mut Vec<&'v str>) {
+        found.extend(value["$ref"].as_str());
+        let children =
+            value.as_object().into_iter().flat_map(Map::values).chain(value.as_array().into_iter().flatten());
+        children.for_each(|child| references(child, found));
+    }
+
+    #[test]
+    fn every_kind_has_a_schema_and_every_reference_resolves() {
+        let document = document(&Resource::ALL);
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        for kind in Resource::ALL {
+            let id = json!([{"group": kind.group(), "version": kind.version(), "kind": kind.name()}]);
+            let schema = schemas.values().find(|schema| schema["x-kubernetes-group-version-kind"] == id).unwrap();
+            assert!(schema["description"].is_string(), "add {kind} to BUILTIN in schemas.rs");
+        }
+        let mut all = Vec::new();
+        references(&document, &mut all);
+        assert!(all.len() > 1000);
+        for reference in all {
+            assert!(document.pointer(&reference[1..]).is_some(), "{reference}");
+        }
+        let ports = &schemas["io.k8s.api.core.v1.ServiceSpec"]["properties"]["ports"];
+        assert_eq!(ports["x-kubernetes-patch-merge-key"], "port");
+        assert_eq!(ports["x-kubernetes-list-map-keys"], json!(["port", "protocol"]));
+    }
+}

@@ -1,0 +1,38 @@
+//! The review APIs, and the `token` subresource of ServiceAccounts.
+
+use http::StatusCode;
+use trellis_apiserver::reviews::{self, Review};
+use trellis_apiserver::token_request;
+
+use super::route::Verb;
+use super::{Error, Request, Response, Result, Route, State, response};
+
+fn check_route(route: &Route, verb: Verb, namespaced: bool) -> Result<()> {
+    if route.version != "v1" || !route.rest.is_empty() || namespaced == route.namespace.is_empty() {
+        return Err(Error::no_route());
+    }
+    if verb == Verb::Create { Ok(()) } else { Err(Error::method_not_allowed()) }
+}
+
+pub(super) async fn review(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
+    let is_routed = |review: &Review| {
+        let (group, _, plural) = review.names();
+        group == route.group && plural == route.resource && route.name.is_empty()
+    };
+    let review = Review::ALL.into_iter().find(is_routed).ok_or_else(Error::no_route)?;
+    check_route(route, verb, review.namespaced())?;
+    let json = request.json().await?;
+    let answer = reviews::create(&state.ops, &request.caller, review, &route.namespace, &json).await?;
+    Ok(response::value(StatusCode::CREATED, &answer))
+}
+
+pub(super) async fn token(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
+    check_route(route, verb, true)?;
+    let dry_run = request.write_options()?.dry_run;
+    let json = request.json().await?;
+    let mut answer = token_request::create(&state.ops, &request.caller, &route.namespace, &route.name, &json).await?;
+    if dry_run {
+        answer["status"]["token"] = "".into();
+    }
+    Ok(response::value(StatusCode::CREATED, &answer))
+}

@@ -1,0 +1,148 @@
+//! From a request to its handler.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract;
+use axum::routing::get;
+use http::{Method, StatusCode};
+use http_body::Body as _;
+use http_body_util::BodyExt as _;
+use trellis_apiserver::ops::Target;
+use trellis_apiserver::reviews::{AUTHENTICATION, AUTHORIZATION};
+use trellis_model::Subresource;
+use trellis_proto::patience::stretched;
+
+use super::route::Verb;
+use super::view::View;
+use super::{Error, Query, Request, Response, Result, Route, State};
+use super::{access, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch, write};
+
+/// For every request but watches and streams, including the time to read its body.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The whole REST API. Requests need the connection's `PeerInfo` in their extensions.
+pub fn router(state: State) -> axum::Router {
+    // Only these need no credential.
+    axum::Router::new()
+        .route("/livez", get(health::live))
+        .route("/healthz", get(health::ready))
+        .route("/readyz", get(health::ready))
+        .route("/version", get(discovery::version))
+        .route("/version/", get(discovery::version))
+        .fallback(authenticated)
+        .with_state(Arc::new(state))
+}
+
+async fn authenticated(
+    extract::State(state): extract::State<Arc<State>>,
+    request: extract::Request,
+) -> Result<Response> {
+    let (mut head, body) = request.into_parts();
+    let caller = access::authenticate(&state, &mut head).await?;
+    let query = Query::parse(head.uri.query().unwrap_or_default());
+    let route = match Route::parse(head.uri.path())? {
+        Some(route) => Some((route.verb(&head.method, &query)?, route)),
+        None => None,
+    };
+    let long_running = route.as_ref().is_some_and(|(verb, route)| *verb == Verb::Watch || route.is_stream());
+    let permit = state.limits.request(caller.clone(), long_running)?;
+    let caller = access::authorize(&state, &caller, &head, &query, route.as_ref()).await?;
+    let request = Request::new(caller.clone(), head, query, body, permit, state.limits.room(caller.clone()));
+    let permit = Arc::clone(&request.permit);
+
+    let handling = async {
+        match route {
+            Some((verb, route)) => resource(&state, request, &route, verb).await,
+            None => dispatch(&state, request).await,
+        }
+    };
+    let response = if long_running {
+        handling.await?
+    } else {
+        let message = "the request did not complete in time; a write may still take effect";
+        let timed_out = |_| Error::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", message);
+        tokio::time::timeout(stretched(TIMEOUT), handling).await.map_err(timed_out)??
+    };
+
+    // The request counts against the limits until its response has been sent.
+    // A proxied body is not buffered: its size hint is the Pod's Content-Length.
+    let buffered = if long_running { 0 } else { response.body().size_hint().lower() };
+    let buffered = usize::try_from(buffered).unwrap_or(usize::MAX);
+    let held = (permit, state.limits.unread(caller, buffered)?);
+    Ok(response.map(|body| {
+        Body::new(body.map_err(move |error| {
+            let _held = &held;
+            error
+        }))
+    }))
+}
+
+/// Paths that name no resource.
+async fn dispatch(state: &State, request: Request) -> Result<Response> {
+    if !matches!(request.head.method, Method::GET | Method::HEAD) {
+        return Err(Error::method_not_allowed());
+    }
+    let segments: Vec<&str> = request.head.uri.path().trim_matches('/').split('/').collect();
+    match segments.as_slice() {
+        [""] => Ok(discovery::paths(state)),
+        ["openapi", path @ ..] => openapi::serve(state, &request, path).await,
+        ["api"] => Ok(discovery::core_versions(state, &request)),
+        ["apis"] => Ok(discovery::groups(state, &request)),
+        ["apis", group] => discovery::group(state, group),
+        ["api", version] => discovery::resources(state, "", version),
+        ["apis", group, version] if !group.is_empty() => discovery::resources(state, group, version),
+        _ => Err(Error::no_route()),
+    }
+}
+
+async fn resource(state: &State, request: Request, route: &Route, verb: Verb) -> Result<Response> {
+    match (&*route.group, &*route.resource, &*route.subresource) {
+        (super::events::GROUP, "events", "") => {
+            stored(state, super::events::to_core(request, verb).await?, route, verb).await
+        }
+        ("autoscaling", "horizontalpodautoscalers", "") if route.version == "v1" => {
+            stored(state, super::autoscaling_v1::to_v2(state, request, route, verb).await?, route, verb).await
+        }
+        (metrics::GROUP, _, _) => metrics::serve(state, request, route, verb).await,
+        ("", "bindings", "") | ("", "pods", "binding") => subresources::bind(state, request, route, verb).await,
+        ("", "pods", "eviction") => subresources::evict(state, request, route, verb).await,
+        ("", "namespaces", "finalize") => subresources::finalize(state, request, route, verb).await,
+        ("", "serviceaccounts", "token") => reviews::token(state, request, route, verb).await,
+        (AUTHENTICATION | AUTHORIZATION, _, _) => reviews::review(state, request, route, verb).await,
+        ("", "pods", _) | ("", "services", "proxy") if route.is_stream() => {
+            super::streams::serve(state, request, route).await
+        }
+        _ => stored(state, request, route, verb).await,
+    }
+}
+
+/// The kinds of the registry.
+async fn stored(state: &State, request: Request, route: &Route, verb: Verb) -> Result<Response> {
+    let kind = registry::resolve(state, route).await?;
+    let mut parts = kind.info().subresources.iter().copied().chain([Subresource::Main]);
+    let part = parts.find(|part| part.name() == route.subresource).ok_or_else(Error::no_route)?;
+    let named = !route.name.is_empty();
+    let all_namespaces = kind.namespaced() && route.namespace.is_empty();
+    if !route.rest.is_empty() || (all_namespaces && named) || (!kind.namespaced() && !route.namespace.is_empty()) {
+        return Err(Error::no_route());
+    }
+    let target = Target::new(kind, &*route.namespace, &*route.name);
+    let view = View::negotiate(&request, kind, route)?;
+    let mut reply = match verb {
+        Verb::Get => read::get(state, &request, &target, part, &view).await,
+        Verb::List => read::list(state, &request, &target, view).await,
+        Verb::Watch => watch::watch(state, &request, &target, view).await,
+        Verb::Create if !named && !all_namespaces => write::create(state, request, &target, &view).await,
+        Verb::Update if named => write::update(state, request, &target, part, &view).await,
+        Verb::Patch if named => write::patch(state, request, &target, part, &view).await,
+        Verb::Delete if part == Subresource::Main => delete::delete(state, request, &target, &view).await,
+        Verb::DeleteCollection if !all_namespaces && delete::supports_collection(kind) => {
+            delete::delete_collection(state, request, &target, view).await
+        }
+        _ => Err(Error::method_not_allowed()),
+    }?;
+    super::response::warn(&mut reply, kind.deprecation_warning().map(str::to_owned).as_slice());
+    Ok(reply)
+}

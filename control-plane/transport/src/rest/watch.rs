@@ -1,0 +1,169 @@
+//! Watches: one JSON event per line.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{FutureExt as _, stream};
+use http::StatusCode;
+use rand::RngExt as _;
+use serde_json::json;
+use tokio::time::Instant;
+use trellis_apiserver::ops::{ApiError, Target, WatchArgs, WatchItem, WatchKind, WatchStream};
+use trellis_proto::identity::Identity;
+use trellis_proto::server::PeerInfo;
+
+use super::list_options::{self, Start, catch_up};
+use super::view::View;
+use super::{Error, Request, Response, Result, State, response};
+use crate::cluster::refuse_replaced;
+
+/// Without `timeoutSeconds`, a watch ends after a random time in this range, and the client is authorized anew.
+const DEFAULT_TIMEOUT_SECONDS: std::ops::Range<u64> = 1_800..3_600;
+const MAX_TIMEOUT_SECONDS: u64 = 24 * 3_600;
+const MIN_BOOKMARK_INTERVAL: Duration = Duration::from_secs(2);
+/// Events that are ready are sent together, up to about this size.
+const CHUNK_BYTES: usize = 64 * 1024;
+
+pub(super) async fn watch(state: &State, request: &Request, target: &Target, view: View) -> Result<Response> {
+    let query = &request.query;
+    let start = list_options::for_watch(query)?;
+    let timeout = match query.number::<u64>("timeoutSeconds")? {
+        None | Some(0) => rand::rng().random_range(DEFAULT_TIMEOUT_SECONDS),
+        Some(seconds) => seconds.min(MAX_TIMEOUT_SECONDS),
+    };
+    let from_revision = match start {
+        Start::Existing { at_least, .. } => catch_up(state, Some(at_least)).await.map(|()| 0)?,
+        Start::Now => catch_up(state, None).await.map(|()| state.ops.store().revision())?,
+        Start::After(revision) => revision,
+    };
+    let args = WatchArgs {
+        label_selector: query.text("labelSelector").to_owned(),
+        field_selector: query.text("fieldSelector").to_owned(),
+        from_revision,
+        ..WatchArgs::default()
+    };
+    let changes = match state.ops.watch(&request.caller, target, &args).await {
+        Ok(changes) => changes,
+        // Clients expect this one as an event.
+        Err(expired @ ApiError::Expired(_)) => return Ok(response::json(StatusCode::OK, error_event(&expired.into()))),
+        Err(other) => return Err(other.into()),
+    };
+    let peer = request.head.extensions.get::<PeerInfo>();
+    let watch = Watch {
+        state: state.clone(),
+        agent: peer.filter(|peer| matches!(peer.identity, Some(Identity::Agent(_)))).cloned(),
+        changes,
+        view,
+        deadline: Instant::now() + Duration::from_secs(timeout),
+        bookmarks: query.flag("allowWatchBookmarks").then(|| Bookmarks {
+            initial: matches!(start, Start::Existing { mark_end: true, .. }),
+            sent: from_revision,
+            seen: from_revision,
+            due: Instant::now() + MIN_BOOKMARK_INTERVAL,
+        }),
+    };
+    Ok(response::json_stream(stream::unfold(Some(watch), |watch| async move {
+        let mut watch = watch?;
+        let mut out = Vec::new();
+        let open = watch.fill(&mut out).await.unwrap_or_else(|error| {
+            out.extend_from_slice(error_event(&error).as_bytes());
+            false
+        });
+        (!out.is_empty()).then(|| (Bytes::from(out), open.then_some(watch)))
+    })))
+}
+
+fn error_event(error: &Error) -> String {
+    format!("{}\n", json!({"type": "ERROR", "object": error.status()}))
+}
+
+fn write_event(out: &mut Vec<u8>, kind: &str, object: &[u8]) {
+    let pieces: [&[u8]; 5] = [b"{\"type\":\"", kind.as_bytes(), b"\",\"object\":", object, b"}\n"];
+    for piece in pieces {
+        out.extend_from_slice(piece);
+    }
+}
+
+struct Bookmarks {
+    /// The next one marks the end of the initial events.
+    initial: bool,
+    /// The newest revision that the client has received.
+    sent: u64,
+    /// The revision up to which there is nothing more to send.
+    seen: u64,
+    due: Instant,
+}
+
+struct Watch {
+    state: State,
+    /// Set for a node agent, whose watch ends when another machine replaces it.
+    agent: Option<PeerInfo>,
+    changes: WatchStream,
+    view: View,
+    deadline: Instant,
+    bookmarks: Option<Bookmarks>,
+}
+
+impl Watch {
+    /// Waits for at least one event. Returns whether the watch continues.
+    async fn fill(&mut self, out: &mut Vec<u8>) -> Result<bool> {
+        while out.len() < CHUNK_BYTES {
+            let item = if out.is_empty() {
+                tokio::select! {
+                    biased;
+                    () = self.state.stop.cancelled() => None,
+                    () = tokio::time::sleep_until(self.deadline) => None,
+                    item = self.changes.next() => Some(item),
+                }
+            } else {
+                let Some(item) = self.changes.next().now_or_never() else { break };
+                Some(item)
+            };
+            let Some(item) = item else {
+                self.write_bookmark(out, true);
+                return Ok(false);
+            };
+            refuse_replaced(&self.state.ops, self.agent.as_ref()).await?;
+            self.write(out, item?)?;
+        }
+        Ok(true)
+    }
+
+    fn write(&mut self, out: &mut Vec<u8>, item: WatchItem) -> Result<()> {
+        match item {
+            WatchItem::Change(kind, object) => {
+                let kind = match kind {
+                    WatchKind::Added => "ADDED",
+                    WatchKind::Modified => "MODIFIED",
+                    WatchKind::Deleted => "DELETED",
+                };
+                write_event(out, kind, &self.view.object(object.json, object.revision)?);
+                if let Some(bookmarks) = &mut self.bookmarks {
+                    bookmarks.sent = bookmarks.sent.max(object.revision);
+                }
+            }
+            WatchItem::Bookmark(revision) => {
+                if let Some(bookmarks) = &mut self.bookmarks {
+                    bookmarks.seen = revision;
+                    let initial = std::mem::take(&mut bookmarks.initial);
+                    if initial {
+                        bookmarks.sent = revision;
+                        write_event(out, "BOOKMARK", self.view.bookmark(revision, true).to_string().as_bytes());
+                    }
+                }
+                self.write_bookmark(out, false);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a bookmark if it tells the client something new, and one is due or the watch is ending.
+    fn write_bookmark(&mut self, out: &mut Vec<u8>, ending: bool) {
+        let Some(bookmarks) = &mut self.bookmarks else { return };
+        if bookmarks.seen > bookmarks.sent && (ending || Instant::now() >= bookmarks.due) {
+            bookmarks.sent = bookmarks.seen;
+            bookmarks.due = Instant::now() + MIN_BOOKMARK_INTERVAL;
+            write_event(out, "BOOKMARK", self.view.bookmark(bookmarks.seen, false).to_string().as_bytes());
+        }
+    }
+}
