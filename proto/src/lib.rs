@@ -23,6 +23,10 @@ pub mod peer {
 /// The encoded descriptors of all services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// The metadata key with which netd names its node, to watch only the Pods that its NetworkPolicies depend on. A member
+/// that applies this filter repeats the key in its response.
+pub const POLICY_PEERS_METADATA: &str = "trellis-policy-peers";
+
 pub mod backup;
 pub mod client;
 pub mod file;
