@@ -217,6 +217,25 @@ async fn exec_carries_its_channels_and_ends_with_its_client() {
 }
 
 #[tokio::test]
+async fn older_websocket_protocols_are_served() {
+    let (_bed, rest, _breaks) = start().await;
+    for protocol in ["channel.k8s.io", ""] {
+        let mut socket = WebSocket::connect(&rest, protocol, "/attach?stderr=true").await;
+        socket.expect(2, b"").await;
+        socket.expect(3, b"it is not running").await;
+    }
+
+    let port = echo_server("hello").await;
+    let mut socket = WebSocket::connect(&rest, "", &format!("/portforward?ports={port}")).await;
+    socket.expect(0, &port.to_le_bytes()).await;
+
+    let WebSocket(mut log) = WebSocket::connect(&rest, "binary.k8s.io", "/log").await;
+    let mut frames = [0; 17];
+    tokio::time::timeout(DEADLINE, log.read_exact(&mut frames)).await.unwrap().unwrap();
+    assert_eq!(&frames, b"\x82\x00\x82\x0dc None false\n");
+}
+
+#[tokio::test]
 async fn ports_named_in_the_url_are_forwarded() {
     let (_bed, rest, _) = start().await;
     let port = echo_server("").await;
@@ -267,7 +286,7 @@ async fn logs_take_options_and_bad_requests_name_their_cause() {
     assert_eq!(rest.get(&format!("{POD}/log?tailLines=2&follow=true")).await.body, "c Some(2) true\n");
     assert_eq!(rest.get(&format!("{POD}/log?limitBytes=3")).await.body, "c N");
 
-    let (websocket, old) = (offering(&rest, V4), offering(&rest, "channel.k8s.io"));
+    let (websocket, old) = (offering(&rest, V4), offering(&rest, "v9.channel.k8s.io"));
     let node_agent = offering(&Rest::as_identity(&bed, &Identity::Agent("w1".into())), V4);
     for (client, path, code, message) in [
         (&rest, "x/log", 404, "pods \"px\" not found"),

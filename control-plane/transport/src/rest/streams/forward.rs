@@ -18,7 +18,8 @@ use crate::limits::Permit;
 use crate::rest::{Error, Request, Response, Result, Route, State};
 
 const SPDY_PROTOCOL: &str = "portforward.k8s.io";
-const WEBSOCKET_PROTOCOLS: [&str; 3] = ["SPDY/3.1+portforward.k8s.io", "v5.channel.k8s.io", "v4.channel.k8s.io"];
+const WEBSOCKET_PROTOCOLS: [&str; 5] =
+    ["SPDY/3.1+portforward.k8s.io", "v5.channel.k8s.io", "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 /// Each port takes two of the 255 WebSocket channels.
 const MAX_PORTS: usize = 127;
 /// Error streams whose data stream has not been opened yet.

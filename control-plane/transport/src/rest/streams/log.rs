@@ -4,7 +4,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use http::HeaderValue;
-use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::header::{CONTENT_TYPE, UPGRADE, X_CONTENT_TYPE_OPTIONS};
 use jiff::Timestamp;
 use tonic::{Status, Streaming};
 use trellis_proto::api::pods_client::PodsClient;
@@ -12,13 +12,15 @@ use trellis_proto::api::{LogChunk, LogsRequest};
 use trellis_proto::client;
 
 use super::agent;
+use super::upgrade::{Link, Upgrade};
 use crate::grpc::agents::container;
 use crate::rest::{Error, Query, Request, Response, Result, Route, State};
 
 /// The agent selects lines by age, so for `sinceTime` it is asked for this much more, in case the clocks differ.
 const CLOCK_SKEW_SECONDS: i64 = 300;
+const WEBSOCKET_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
 
-pub(super) async fn serve(state: &State, request: Request, route: &Route) -> Result<Response> {
+pub(super) async fn serve(state: &State, mut request: Request, route: &Route) -> Result<Response> {
     let query = &request.query;
     let mut call = LogsRequest {
         namespace: route.namespace.clone(),
@@ -42,7 +44,12 @@ pub(super) async fn serve(state: &State, request: Request, route: &Route) -> Res
     let response = PodsClient::new(agent.channel).logs(call).await;
     let chunks = response.map_err(|status| agent::error(&agent.node, status))?.into_inner();
 
-    let log = (Log { chunks, since, left }, request.permit.clone());
+    let log = Log { chunks, since, left };
+    if request.head.headers.get(UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+        let upgrade = Upgrade::negotiate(&mut request, &WEBSOCKET_PROTOCOLS, "").await?;
+        return Ok(upgrade.accept(state, &request, |link| log.over_websocket(link)));
+    }
+    let log = (log, request.permit.clone());
     let body = futures::stream::try_unfold(log, |(mut log, permit)| async move {
         Ok::<_, Status>(log.read().await?.map(|data| (data, (log, permit))))
     });
@@ -67,6 +74,23 @@ struct Log {
 }
 
 impl Log {
+    async fn over_websocket(mut self, Link { mut incoming, outgoing }: Link) {
+        let send = async {
+            // An empty message tells the client that it is connected.
+            let mut next = Some(Bytes::new());
+            while let Some(data) = next
+                && outgoing.send(data).await.is_ok()
+            {
+                next = self.read().await.unwrap_or_default();
+            }
+        };
+        let client_leaves = async { while incoming.recv().await.is_some() {} };
+        tokio::select! {
+            () = send => {}
+            () = client_leaves => {}
+        }
+    }
+
     async fn read(&mut self) -> std::result::Result<Option<Bytes>, Status> {
         while self.left > 0
             && let Some(LogChunk { mut data }) = self.chunks.message().await?

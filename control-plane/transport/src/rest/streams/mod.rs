@@ -5,6 +5,7 @@
 
 mod agent;
 mod channel;
+mod encoding;
 mod forward;
 mod log;
 mod process;

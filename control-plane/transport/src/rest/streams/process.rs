@@ -1,4 +1,4 @@
-//! `pods/exec` and `pods/attach`: the channel protocol, versions 4 and 5.
+//! `pods/exec` and `pods/attach`: the channel protocol.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,6 +20,8 @@ use crate::rest::{Error, Request, Response, Result, Route, State};
 
 const V4: &str = "v4.channel.k8s.io";
 const V5: &str = "v5.channel.k8s.io";
+const WEBSOCKET_PROTOCOLS: [&str; 6] =
+    [V5, V4, "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io", ""];
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
@@ -45,11 +47,12 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route, pr
     if process == Process::Exec && command.is_empty() {
         return Err(Error::bad_request("you must specify at least 1 command"));
     }
-    let upgrade = Upgrade::negotiate(&mut request, &[V5, V4], V4).await?;
+    let upgrade = Upgrade::negotiate(&mut request, &WEBSOCKET_PROTOCOLS, V4).await?;
     let (namespace, pod) = (route.namespace.clone(), route.name.clone());
     tracing::info!(caller = %request.caller, %namespace, %pod, %container, node = %agent.node, "{}", route.subresource);
     let start = ExecStart { namespace, pod, container, command, stdin, tty, ..ExecStart::default() };
-    let session = Session { agent, process, start, stdout, stderr };
+    let json_status = upgrade.protocol().starts_with('v');
+    let session = Session { agent, process, start, stdout, stderr, json_status };
     Ok(if upgrade.is_spdy() {
         upgrade.accept(state, &request, |link| spdy::serve(link, |streams| session.over_spdy(streams)))
     } else {
@@ -63,6 +66,8 @@ struct Session {
     start: ExecStart,
     stdout: bool,
     stderr: bool,
+    /// Before version 4, only a failure is reported, and as text.
+    json_status: bool,
 }
 
 /// The streams that the client asked for.
@@ -124,14 +129,18 @@ impl Session {
     }
 
     async fn run(self, mut stdio: Stdio) {
-        let process = self.process;
+        let (process, json_status) = (self.process, self.json_status);
         let status = match self.exit_code(&mut stdio).await {
             // As in Kubernetes, the container's exit code is not the result of attaching to it.
             Ok(code) if code == 0 || process == Process::Attach => json!({"metadata": {}, "status": "Success"}),
             Ok(code) => failed_with(code),
             Err(error) => error.status(),
         };
-        stdio.status.write(status.to_string().as_bytes()).await;
+        if json_status {
+            stdio.status.write(status.to_string().as_bytes()).await;
+        } else if let Some(message) = status["message"].as_str() {
+            stdio.status.write(message.as_bytes()).await;
+        }
         for writer in [stdio.stdout, stdio.stderr, Some(stdio.status)].into_iter().flatten() {
             writer.finish().await;
         }

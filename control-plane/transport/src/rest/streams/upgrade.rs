@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 use tokio_util::codec::{BytesCodec, Framed};
 
+use super::encoding::Encoding;
 use super::spdy::frame;
 use crate::rest::{Error, Request, Response, Result, State};
 
@@ -42,21 +43,27 @@ pub(super) enum Upgrade {
 }
 
 impl Upgrade {
-    /// Chooses the first of the `websocket` subprotocols that the client offers, or the `spdy` one.
+    /// Chooses the first of the `websocket` subprotocols that the client offers, or the `spdy` one. The empty name
+    /// stands for a WebSocket client that offers none.
     pub async fn negotiate(request: &mut Request, websocket: &[&'static str], spdy: &'static str) -> Result<Self> {
         let head = &mut request.head;
         let offers = |name: HeaderName, wanted: &str| {
+            if wanted.is_empty() {
+                return head.headers.get(name).is_none_or(HeaderValue::is_empty);
+            }
             let values = head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
             values.flat_map(|value| value.split(',')).any(|value| value.trim().eq_ignore_ascii_case(wanted))
         };
         let unsupported = |supported: &str| Error::bad_request(format!("the stream protocol must be {supported}"));
         if offers(UPGRADE, "websocket") {
             let protocol = websocket.iter().copied().find(|protocol| offers(SEC_WEBSOCKET_PROTOCOL, protocol));
-            let protocol = protocol.ok_or_else(|| unsupported(&websocket.join(" or ")))?;
+            let protocol = protocol.ok_or_else(|| unsupported(websocket.join(" or ").trim_end_matches(" or ")))?;
             let upgrade = WebSocketUpgrade::from_request_parts(head, &()).await;
             let upgrade = upgrade.map_err(|rejection| Error::bad_request(rejection.body_text()))?;
             let upgrade = upgrade.max_message_size(MAX_MESSAGE_BYTES).max_frame_size(MAX_MESSAGE_BYTES);
-            let upgrade = upgrade.read_buffer_size(frame::MAX_DATA_BYTES).protocols([protocol]);
+            let upgrade = upgrade
+                .read_buffer_size(frame::MAX_DATA_BYTES)
+                .protocols(Some(protocol).filter(|name| !name.is_empty()));
             return Ok(Self::WebSocket(Box::new(upgrade), protocol));
         }
         let (is_spdy, has_protocol) = (offers(UPGRADE, SPDY), offers(SPDY_PROTOCOL, spdy));
@@ -64,6 +71,13 @@ impl Upgrade {
             Some(upgrade) if is_spdy && has_protocol => Ok(Self::Spdy(upgrade, spdy)),
             Some(_) if is_spdy => Err(unsupported(spdy)),
             _ => Err(Error::bad_request("Upgrade request required: use WebSocket or SPDY/3.1 over HTTP/1.1")),
+        }
+    }
+
+    /// The negotiated protocol's name.
+    pub fn protocol(&self) -> &'static str {
+        match self {
+            Self::WebSocket(_, protocol) | Self::Spdy(_, protocol) => protocol,
         }
     }
 
@@ -83,8 +97,8 @@ impl Upgrade {
     {
         let (stop, permit) = (state.stop.clone(), request.permit.clone());
         match self {
-            Self::WebSocket(upgrade, _) => upgrade.on_upgrade(move |socket| async move {
-                stop.run_until_cancelled(over_websocket(socket, session)).await;
+            Self::WebSocket(upgrade, protocol) => upgrade.on_upgrade(move |socket| async move {
+                stop.run_until_cancelled(over_websocket(socket, Encoding::of(protocol), session)).await;
                 drop(permit);
             }),
             Self::Spdy(upgrade, protocol) => {
@@ -104,10 +118,14 @@ impl Upgrade {
     }
 }
 
-async fn over_websocket<F: Future<Output = ()>>(socket: WebSocket, session: impl FnOnce(Link) -> F) {
+async fn over_websocket<F: Future<Output = ()>>(
+    socket: WebSocket,
+    encoding: Encoding,
+    session: impl FnOnce(Link) -> F,
+) {
     let (sink, messages) = socket.split();
     let messages = tokio_stream::StreamExt::map_while(messages, |message| match message {
-        Ok(message @ (Message::Binary(_) | Message::Text(_))) => Some(message.into_data()),
+        Ok(message @ (Message::Binary(_) | Message::Text(_))) => encoding.decode(message.into_data()),
         // After a close frame, the next read sends the answer and ends the stream.
         Ok(Message::Ping(_) | Message::Pong(_) | Message::Close(_)) => Some(Bytes::new()),
         Err(error) => {
@@ -116,7 +134,7 @@ async fn over_websocket<F: Future<Output = ()>>(socket: WebSocket, session: impl
         }
     });
     let close = Message::Close(Some(CloseFrame { code: close_code::NORMAL, reason: "".into() }));
-    let framing = Framing { data: Message::Binary, ping: Message::Ping(Bytes::new()), close: Some(close) };
+    let framing = Framing { data: encoding.encoder(), ping: Message::Ping(Bytes::new()), close: Some(close) };
     drive(messages, sink, framing, session).await;
 }
 

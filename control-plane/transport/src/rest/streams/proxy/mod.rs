@@ -1,6 +1,7 @@
 //! `pods/proxy` and `services/proxy`: an HTTP request to a Pod. Members need no route to Pods, because the connection
 //! is made by the node agent, like a forwarded port.
 
+mod links;
 mod target;
 mod tls;
 
@@ -72,7 +73,7 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route) ->
     if let Some(location) = head.headers.get(header::LOCATION).and_then(|to| relocated(to, &target.authority, prefix)) {
         response.headers_mut().insert(header::LOCATION, location);
     }
-    Ok(response)
+    Ok(links::rewrite(response, links::Origin { authority: target.authority, prefix: prefix.to_owned() }).await)
 }
 
 fn unreachable(error: impl Display) -> Error {
