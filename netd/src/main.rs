@@ -234,6 +234,7 @@ async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &Key, running:
     let announcer = Announcer::new(key.as_bytes(), running.advertise, events.clone());
     let pod_network = tokio::spawn(serve::pod_network(pod_network, events.clone(), announcer.clone()));
     tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
+    tokio::spawn(services::serve_loopback_ports(outputs.loopback_ports.clone()));
     let membership = tokio::spawn(serve::membership(membership, view.clone()));
 
     let member = member(

@@ -191,6 +191,8 @@ pub struct Outputs {
     pub tunnel: watch::Receiver<Option<trellis_model::tunnel::NodeTunnel>>,
     /// What each `healthCheckNodePort` answers.
     pub health_checks: watch::Receiver<crate::services::HealthChecks>,
+    /// The host ports to relay from loopback addresses.
+    pub loopback_ports: watch::Receiver<crate::services::LoopbackPorts>,
     /// What the DNS server answers from.
     pub zone: crate::dns::SharedZone,
 }

@@ -157,6 +157,7 @@ impl Engine {
             unrouted: engine.routes.watch_unrouted(),
             tunnel: engine.tunnel.watch_unpublished(),
             health_checks: engine.services.watch_health_checks(),
+            loopback_ports: engine.services.watch_loopback_ports(),
             zone: engine.zone.clone(),
         };
         Ok((engine, outputs))

@@ -10,6 +10,7 @@
 pub mod catalog;
 mod frontends;
 mod health;
+mod loopback;
 mod planner;
 mod ruleset;
 mod sync;
@@ -18,6 +19,7 @@ mod tests;
 
 pub use catalog::{Catalog, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRecord, SliceRecord};
 pub use health::{HealthCheck, HealthChecks, serve_health_checks};
+pub use loopback::{LoopbackPort, LoopbackPorts, serve_loopback_ports};
 pub use ruleset::TABLE;
 pub(crate) use sync::Proxy;
 

@@ -10,7 +10,7 @@ use trellis_gossip::Liveness;
 use super::frontends::{self, Claim, Frontend, Topology};
 use super::planner::{Owner, Planner};
 use super::ruleset::{self, AFFINITY, AFFINITY_TIMEOUTS};
-use super::{HealthChecks, UDP};
+use super::{HealthChecks, LoopbackPorts, UDP, loopback};
 use crate::cluster::{HostPort, PodRecord};
 use crate::engine::{Host, Inputs};
 use crate::ipam::Ipam;
@@ -53,6 +53,7 @@ pub(crate) struct Proxy {
     /// Owners that were refused a reserved port; kept to log each once.
     refused: BTreeSet<Owner>,
     health_checks: watch::Sender<HealthChecks>,
+    loopback_ports: watch::Sender<LoopbackPorts>,
     first_sync: Option<Instant>,
     /// The last error, and when to try again.
     failure: Option<(String, Instant)>,
@@ -72,6 +73,7 @@ impl Proxy {
             host_ports: BTreeMap::new(),
             refused: BTreeSet::new(),
             health_checks: watch::Sender::default(),
+            loopback_ports: watch::Sender::default(),
             first_sync: None,
             failure: None,
         })
@@ -79,6 +81,10 @@ impl Proxy {
 
     pub(crate) fn watch_health_checks(&self) -> watch::Receiver<HealthChecks> {
         self.health_checks.subscribe()
+    }
+
+    pub(crate) fn watch_loopback_ports(&self) -> watch::Receiver<LoopbackPorts> {
+        self.loopback_ports.subscribe()
     }
 
     /// Takes the node's addresses from a kernel pass.
@@ -189,6 +195,7 @@ impl Proxy {
         for (address, ports) in &current {
             self.claim(Owner::Pod(*address), frontends::of_pod(*address, ports, topology), topology);
         }
+        self.loopback_ports.send_replace(loopback::plan(&current));
         self.host_ports = current;
     }
 
