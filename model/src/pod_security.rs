@@ -168,7 +168,7 @@ fn host_access(spec: &PodSpec, found: &mut Violations) {
     let with_host = containers().filter(names_host);
     found.add("probe or lifecycle host", with_host.map(|c| format!("container {:?} must not set host", c.name)));
     let sysctls = spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
-    let unsafe_ones = sysctls.filter(|sysctl| !SAFE_SYSCTLS.iter().any(|safe| dotted_sysctl(&sysctl.name) == *safe));
+    let unsafe_ones = sysctls.filter(|sysctl| !is_safe_sysctl(&sysctl.name));
     found.add("forbidden sysctls", unsafe_ones.map(|sysctl| sysctl.name.clone()));
 }
 
@@ -245,6 +245,11 @@ fn restricted(spec: &PodSpec, all: &[Subject], found: &mut Violations) {
     found.each("seccompProfile", containers, rule, |c| {
         c.seccomp_profile.is_none() && pod.context.seccomp_profile.is_none()
     });
+}
+
+/// Whether a sysctl affects only the Pod that sets it.
+pub fn is_safe_sysctl(name: &str) -> bool {
+    SAFE_SYSCTLS.contains(&dotted_sysctl(name).as_str())
 }
 
 #[cfg(test)]

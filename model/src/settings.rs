@@ -30,6 +30,7 @@ pub const ALL: &[&dyn Definition] = &[
     &NODE_FLAP_BACKOFF_MAX,
     &FENCE_MARGIN,
     &POD_NETWORK,
+    &ALLOW_UNSAFE_SYSCTLS,
     &BACKUP_SCHEDULE,
     &BACKUP_VOLUMES,
     &BACKUP_RETENTION,
@@ -107,6 +108,14 @@ pub const POD_NETWORK: Setting<Mode> = Setting {
     default: "auto",
     help: "Pod traffic between nodes: auto (direct where possible, else VXLAN), vxlan or wireguard",
     parse: |text| text.parse().map_err(|why: UnknownMode| why.to_string()),
+};
+
+/// Whether Pods may set every namespaced sysctl. The default is for upgraded clusters: a new one sets it to false.
+pub const ALLOW_UNSAFE_SYSCTLS: Setting<bool> = Setting {
+    name: "allow-unsafe-sysctls",
+    default: "true",
+    help: "Whether Pods may set unsafe sysctls that their node's --allowed-unsafe-sysctls does not list",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 
 /// When the leader writes a backup; `None` if it never does.

@@ -143,6 +143,7 @@ const PROBE: &[&str] = &[
     "periodSeconds",
     "successThreshold",
     "tcpSocket.**",
+    "terminationGracePeriodSeconds",
     "timeoutSeconds",
 ];
 
@@ -339,7 +340,6 @@ mod tests {
                 "spec.template.spec.hostUsers",
                 "spec.template.spec.volumes[0].nfs",
                 "spec.template.spec.volumes[3].emptyDir.medium",
-                "spec.template.spec.containers[0].livenessProbe.terminationGracePeriodSeconds",
                 "spec.template.spec.containers[0].volumeDevices",
                 "spec.template.spec.containers[0].volumeMounts[1].mountPropagation",
                 "spec.template.spec.containers[0].restartPolicy",

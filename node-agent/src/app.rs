@@ -12,6 +12,7 @@ use crate::{
     image,
     monitoring::Monitor,
     pod::{
+        admission::Admission,
         eviction::{self, EvictionConfig, Pressure},
         manager,
         registry::Registry,
@@ -61,6 +62,8 @@ pub struct Settings {
     pub insecure_registries: Vec<String>,
     /// The cluster's DNS servers.
     pub cluster_dns: Vec<String>,
+    /// The unsafe sysctls that Pods may set: names, or prefixes that end in `*`.
+    pub allowed_unsafe_sysctls: Vec<String>,
     /// When unused images go.
     pub image_limits: Limits,
     /// What one layer may unpack to.
@@ -192,6 +195,7 @@ fn context(settings: &Settings, config: &NodeConfig, credentials: &Arc<Credentia
         run_dir: settings.run_dir.clone(),
         shim_program: ShimProgram::at(settings.shim.clone()),
         cgroup_root: settings.cgroup_root.clone(),
+        admission: Admission::new(&settings.allowed_unsafe_sysctls),
         cluster_dns: settings.cluster_dns.clone(),
         last_dns_address: LastDnsAddress::default(),
         warmth: Warmth::start(),

@@ -45,6 +45,9 @@ struct Arguments {
     /// A nameserver for the Pods' resolv.conf instead of the built-in cluster DNS; may be given several times.
     #[arg(long = "cluster-dns", value_name = "IP")]
     cluster_dns: Vec<String>,
+    /// Unsafe sysctls that Pods may set on this node: names, or prefixes that end in *, separated by commas.
+    #[arg(long, env = "TRELLIS_ALLOWED_UNSAFE_SYSCTLS", value_name = "NAMES", value_delimiter = ',')]
+    allowed_unsafe_sysctls: Vec<String>,
     /// From this share of the file system on, unused images are removed (percent).
     #[arg(long, value_name = "PERCENT", default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     image_gc_high: u8,
@@ -121,6 +124,7 @@ fn main() -> anyhow::Result<()> {
         shim,
         cgroup_root: arguments.cgroup_root,
         insecure_registries: arguments.insecure_registries,
+        allowed_unsafe_sysctls: arguments.allowed_unsafe_sysctls,
         cluster_dns: arguments.cluster_dns,
         image_limits: Limits {
             high_percent: arguments.image_gc_high,

@@ -172,6 +172,7 @@ fn seed_ops(ops: &Ops, from: &Bootstrap, node: &NodeConfig) -> Result<Vec<Op>, A
     let next = node.members.iter().map(|m| m.id).max().unwrap_or(0) + 1;
     all.push(put(names::NEXT_MEMBER_ID.into(), next.to_string().into()));
     all.push(put(names::registration(&node.node_name), Bytes::from_static(b"{}")));
+    all.extend(crate::settings::update([(trellis_model::settings::ALLOW_UNSAFE_SYSCTLS.name, Some("false"))])?);
     for name in NAMESPACES {
         let mut namespace = Namespace::default();
         namespace.metadata.name = Some(name.to_owned());

@@ -212,6 +212,13 @@ pub enum Event {
         /// Why, for people.
         message: String,
     },
+    /// The node does not admit the Pod.
+    Rejected {
+        /// The Pod's `status.reason`.
+        reason: &'static str,
+        /// Its `status.message`.
+        message: String,
+    },
     /// The node is short of a resource that it uses.
     EvictedForPressure {
         /// Why, for people.

@@ -1,5 +1,5 @@
 //! What the machine needs to know of a Pod's spec, and nothing else of it.
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use std::time::Duration;
 use trellis_model::Quantity;
 
@@ -54,6 +54,10 @@ pub struct ContainerPlan {
     pub readiness_probe: bool,
     /// Has a liveness probe.
     pub liveness_probe: bool,
+    /// The grace period after the startup probe has failed, if that has its own.
+    pub startup_grace: Option<Duration>,
+    /// The same for the liveness probe.
+    pub liveness_grace: Option<Duration>,
     /// Has a postStart hook.
     pub post_start: bool,
     /// Has a preStop hook.
@@ -135,6 +139,7 @@ fn container(c: &Container, role: Role) -> ContainerPlan {
     // Probes of ordinary init containers are refused by validation; ignoring them keeps the
     // machine's rule simple: only what runs beside the others is probed.
     let probed = role != Role::Init;
+    let grace = |probe: &Option<Probe>| probe.as_ref()?.termination_grace_period_seconds.map(seconds);
     ContainerPlan {
         name: c.name.clone(),
         role,
@@ -143,6 +148,8 @@ fn container(c: &Container, role: Role) -> ContainerPlan {
         startup_probe: probed && c.startup_probe.is_some(),
         readiness_probe: probed && c.readiness_probe.is_some(),
         liveness_probe: probed && c.liveness_probe.is_some(),
+        startup_grace: grace(&c.startup_probe),
+        liveness_grace: grace(&c.liveness_probe),
         post_start: c.lifecycle.as_ref().is_some_and(|l| l.post_start.is_some()),
         pre_stop: c.lifecycle.as_ref().is_some_and(|l| l.pre_stop.is_some()),
     }

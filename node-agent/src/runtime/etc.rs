@@ -67,11 +67,11 @@ pub fn hosts(pod: &Pod, pod_ips: &[String], node_hosts: Option<&str>) -> String 
     let spec = pod.spec.as_ref();
     let mut out = match node_hosts {
         Some(text) => {
-            format!("# The node's hosts file, copied by Trellis when the Pod started.\n{}\n", text.trim_end())
+            format!("# Kubernetes-managed hosts file (host network).\n{}\n", text.trim_end())
         }
         None => {
             let mut own = String::from(
-                "# Written by Trellis when the Pod started.\n127.0.0.1\tlocalhost\n\
+                "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n\
                  ::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\n\
                  fe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
             );

@@ -305,7 +305,8 @@ impl Machine {
                 let text = format!("Container {container} failed {word} probe{then}");
                 tracing::debug!(container, message, "probe failed for good");
                 c.unhealthy = true;
-                stop(c, now.mono + grace, now, out);
+                let own_grace = if kind == ProbeKind::Startup { c.plan.startup_grace } else { c.plan.liveness_grace };
+                stop(c, now.mono + own_grace.unwrap_or(grace), now, out);
                 out.push(note("Killing", text, Some(container.to_owned())));
             }
         }

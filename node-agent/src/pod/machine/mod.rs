@@ -71,6 +71,8 @@ pub struct Machine {
     pub(crate) deadline_exceeded: bool,
     /// Why it was evicted.
     pub(crate) evicted: Option<String>,
+    /// The reason in place of `Evicted`, if the Pod was never admitted.
+    pub(crate) rejected: Option<String>,
     /// The eviction was for the node's sake, which makes the Pod a `DisruptionTarget`.
     pub(crate) disrupted: bool,
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
@@ -120,6 +122,7 @@ impl Machine {
             start_time: now.wall,
             deadline_exceeded: false,
             evicted: None,
+            rejected: None,
             disrupted: false,
             conditions: BTreeMap::new(),
             unmet_gates: None,
@@ -199,6 +202,11 @@ impl Machine {
                 }
             }
             Event::Evicted { message } => self.evict(message, EVICTION_GRACE, false, now, out),
+            Event::Rejected { reason, message } => {
+                out.push(warn(reason, message.clone(), None));
+                (self.evicted, self.rejected) = (Some(message), Some(reason.to_owned()));
+                self.end(Then::Keep, Duration::ZERO, now);
+            }
             Event::EvictedForPressure { message, grace } => self.evict(message, grace, true, now, out),
             Event::Tick => {}
             event => self.record_container(event, now, out),
@@ -243,6 +251,11 @@ impl Machine {
             }
         }
         self.plan = plan;
+    }
+
+    /// Whether the Pod has ended and none of its containers runs any more.
+    pub(crate) fn has_stopped(&self) -> bool {
+        matches!(self.phase(), Phase::Succeeded | Phase::Failed) && !self.containers.iter().any(Record::alive)
     }
 
     fn find(&mut self, name: &str) -> Option<&mut Record> {

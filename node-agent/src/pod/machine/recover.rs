@@ -26,6 +26,8 @@ pub struct Persisted {
     /// Why it was evicted.
     #[serde(default)]
     evicted: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rejected: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     disrupted: bool,
     initialized: bool,
@@ -177,6 +179,7 @@ impl Machine {
             start_time: self.start_time,
             deadline_exceeded: self.deadline_exceeded,
             evicted: self.evicted.clone(),
+            rejected: self.rejected.clone(),
             disrupted: self.disrupted,
             initialized: self.initialized,
             finished,
@@ -238,6 +241,7 @@ impl Machine {
         m.active_since(saved.start_time, now);
         m.deadline_exceeded = saved.deadline_exceeded;
         m.evicted.clone_from(&saved.evicted);
+        m.rejected.clone_from(&saved.rejected);
         m.disrupted = saved.disrupted;
         m.initialized = saved.initialized;
         m.released.clone_from(&saved.released);

@@ -27,6 +27,8 @@ pub(super) fn plan(restart: RestartPolicy, containers: &[(&str, Role)]) -> PodPl
                 startup_probe: false,
                 readiness_probe: false,
                 liveness_probe: false,
+                startup_grace: None,
+                liveness_grace: None,
                 post_start: false,
                 pre_stop: false,
             })
@@ -638,6 +640,29 @@ fn eviction_for_pressure_marks_a_disruption_and_hurries_a_deletion() {
     m.on_event(pressure(), at(5.0));
     assert!(m.is_removing() && m.evicted.is_none());
     assert_eq!(m.next_deadline(), Some(at(12.0).mono));
+}
+
+#[test]
+fn a_rejected_pod_fails_without_starting() {
+    let mut m = Machine::new(plan(RestartPolicy::Always, &[("a", Role::Main)]), at(0.0));
+    m.on_event(Event::Rejected { reason: "NodePorts", message: "taken".into() }, at(0.0));
+    assert!(m.has_stopped());
+    let again = Machine::recover(m.plan.clone(), &m.snapshot().unwrap().clone(), None, at(1.0));
+    let status = crate::pod::status::build(&again, &Default::default(), "10.0.0.1");
+    assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("NodePorts")));
+}
+
+#[test]
+fn a_failed_probe_stops_its_container_with_its_own_grace_period() {
+    let mut plan = plan(RestartPolicy::Always, &[("a", Role::Main)]);
+    plan.containers[0].liveness_probe = true;
+    plan.containers[0].liveness_grace = Some(Duration::from_secs(4));
+    let (mut m, _) = up(plan);
+    m.on_event(ready("a"), at(0.0));
+    m.on_event(started("a", 0, 0.0), at(0.0));
+    let (container, message) = ("a".to_owned(), String::new());
+    let failed = Event::Probe { container, attempt: 0, kind: ProbeKind::Liveness, healthy: false, message };
+    assert!(acts(m.on_event(failed, at(5.0))).contains(&ask("a", 0, 4)));
 }
 
 #[test]

@@ -10,6 +10,7 @@ pub mod sandbox;
 pub mod volumes;
 
 use super::{
+    admission::Admission,
     event::{Event, Note, Now},
     eviction::Pressure,
     persist::PodDir,
@@ -64,6 +65,8 @@ pub struct Context {
     pub node_name: String,
     /// The node's address.
     pub host_ip: String,
+    /// Which new Pods may run here.
+    pub admission: Admission,
     /// The machine.
     pub machine: Machine,
     /// Its memory, and what it is short of.

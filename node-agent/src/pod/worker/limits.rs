@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus, ResourceRequirements};
 use tokio::task::AbortHandle;
 use trellis_model::conditions;
 use trellis_model::disk_io::{self, DiskLimits};
@@ -88,16 +88,23 @@ impl Worker {
         self.report();
     }
 
-    /// Adds the resources that are in force after a resize, or why it has failed.
+    /// Adds the containers' allocated resources and those in force, and the state of a resize.
     pub(super) fn describe_limits(&self, status: &mut PodStatus) {
-        let spec = self.limits.applied.as_ref().and_then(|pod| pod.spec.as_ref());
-        for container in
-            spec.into_iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()))
-        {
-            let mut all = status.container_statuses.iter_mut().chain(&mut status.init_container_statuses).flatten();
-            if let Some(found) = all.find(|status| status.name == container.name) {
-                found.resources.clone_from(&container.resources);
-            }
+        let is_resized = self.limits.target.resized.is_some() && !self.limits.target.running.is_empty();
+        let in_force = if is_resized { self.limits.applied.as_deref() } else { Some(&*self.pod) };
+        let previous = self.pod.status.as_ref();
+        for reported in status.container_statuses.iter_mut().chain(&mut status.init_container_statuses).flatten() {
+            let wanted = resources_of(&self.pod, &reported.name);
+            reported.resources = match in_force {
+                Some(pod) => Some(resources_of(pod, &reported.name)),
+                None => previous.and_then(|status| reported_resources(status, &reported.name)),
+            };
+            reported.allocated_resources = wanted.requests;
+        }
+        // Clients take the generation to mean that its resources are in force, unless a condition says otherwise.
+        let is_pending = in_force.is_none_or(|pod| pod.metadata.generation != self.pod.metadata.generation);
+        if is_pending && self.limits.error.is_none() && !self.machine.is_ending() {
+            status.observed_generation = previous.and_then(|status| status.observed_generation);
         }
         match self.limits.error.as_ref().filter(|_| self.limits.target.resized.is_some()) {
             Some(error) => {
@@ -113,6 +120,16 @@ impl Worker {
             None => status.conditions.iter_mut().for_each(|all| all.retain(|c| c.type_ != IN_PROGRESS)),
         }
     }
+}
+
+fn resources_of(pod: &Pod, container: &str) -> ResourceRequirements {
+    let mut all = pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    all.find(|c| c.name == container).and_then(|c| c.resources.clone()).unwrap_or_default()
+}
+
+fn reported_resources(status: &PodStatus, container: &str) -> Option<ResourceRequirements> {
+    let mut all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    all.find(|reported| reported.name == container)?.resources.clone()
 }
 
 fn write(root: &str, pod: &Pod, target: &Target) -> Result<(), SandboxError> {

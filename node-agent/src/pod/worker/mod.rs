@@ -121,6 +121,7 @@ impl Worker {
             let worker = Self::recover(ctx.clone(), pod, tx, rx).await;
             worker.run().await;
             ctx.registry.remove(&uid);
+            ctx.admission.release(&uid);
             let (kept, over_uid) = (Arc::clone(ctx.refs.kept()), uid.clone());
             // Err: the agent is ending.
             drop(tokio::task::spawn_blocking(move || kept.unpin(&over_uid)).await);
@@ -136,14 +137,22 @@ impl Worker {
 
     async fn run(mut self) {
         self.machine.fenceable = trellis_model::node_loss::fence_after(&self.pod.metadata).is_some();
+        if !self.is_new {
+            self.ctx.admission.restore(&self.pod);
+        }
+        let first_seen = self.pod.clone();
         let first = match self.deletion() {
             // Before anything is begun: a Pod that is to go must not start first.
             _ if self.gone => Event::Gone,
             Some(grace) => Event::Delete { grace },
             None => self.admit().await,
         };
+        let latest = std::mem::replace(&mut self.pod, first_seen);
         self.save_object();
         self.feed(first);
+        if !Arc::ptr_eq(&latest, &self.pod) {
+            self.on_pod(latest);
+        }
         let fencing = steps::fence::keep_renewing(self.snapshot());
         self.tasks.spawn(fencing);
         while !self.finished {
@@ -172,11 +181,34 @@ impl Worker {
 
     /// The first event of a Pod that is not deleted.
     async fn admit(&mut self) -> Event {
-        if !self.is_new || self.ctx.pressure.rejection(&self.pod).is_none() {
+        if !self.is_new {
             return Event::Tick;
         }
-        tokio::time::sleep(REJECTION_DELAY).await;
-        self.ctx.pressure.rejection(&self.pod).map_or(Event::Tick, |message| Event::Evicted { message })
+        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let mut decision = std::pin::pin!(async {
+            if rejection(&ctx, &pod).await.is_none() {
+                return Event::Tick;
+            }
+            tokio::time::sleep(REJECTION_DELAY).await;
+            rejection(&ctx, &pod).await.unwrap_or(Event::Tick)
+        });
+        // The manager, and with it every other Pod, would wait for a full mailbox.
+        loop {
+            tokio::select! {
+                biased;
+                event = &mut decision => return event,
+                Some(message) = self.rx.recv() => match message {
+                    Message::Gone => return Event::Gone,
+                    Message::Pod(pod) => {
+                        self.pod = pod;
+                        if let Some(grace) = self.deletion() {
+                            return Event::Delete { grace };
+                        }
+                    }
+                    _ => {}
+                },
+            }
+        }
     }
 
     fn on_message(&mut self, message: Message) {
@@ -295,6 +327,9 @@ impl Worker {
 
     fn report(&mut self) {
         self.publish();
+        if self.machine.has_stopped() {
+            self.ctx.admission.release(&self.machine.plan.uid);
+        }
         if self.silent || self.finished {
             return;
         }
@@ -327,6 +362,15 @@ impl Worker {
             attached: self.machine.sandbox_ready() && !self.machine.is_kept(),
         });
     }
+}
+
+/// The event that ends a new Pod that may not run here.
+async fn rejection(ctx: &Context, pod: &Pod) -> Option<Event> {
+    if let Some(message) = ctx.pressure.rejection(pod) {
+        return Some(Event::Evicted { message });
+    }
+    let rejection = ctx.admission.admit(&ctx.conn, pod).await.err()?;
+    Some(Event::Rejected { reason: rejection.reason(), message: format!("Pod was rejected: {rejection}") })
 }
 
 fn deletion(pod: &Pod) -> Option<Duration> {

@@ -1,0 +1,230 @@
+//! Decides whether this node may run a new Pod. The scheduler cannot, for a Pod that names its node.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::node::v1::RuntimeClass;
+use trellis_model::pod_security::is_safe_sysctl;
+use trellis_model::settings::ALLOW_UNSAFE_SYSCTLS;
+use trellis_model::validate::dotted_sysctl;
+use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
+use trellis_proto::api::{ListSettingsRequest, ObjectKey};
+use trellis_proto::client::Connection;
+
+use crate::api::{self, ApiError};
+
+/// The RuntimeClass handlers that ask for no more isolation than the built-in runtime gives.
+const HANDLERS: [&str; 4] = ["trellis", "runc", "crun", "youki"];
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Why a Pod may not run here.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Rejection {
+    #[error("host port {port} is used by Pod {holder}")]
+    PortInUse { port: i32, holder: String },
+    #[error("spec.os.name is {0:?}, and this node runs Linux")]
+    OperatingSystem(String),
+    #[error("sysctl {0} is unsafe, and is not in the --allowed-unsafe-sysctls of this node's agent")]
+    Sysctl(String),
+    #[error("RuntimeClass {class} has the handler {handler:?}; this node has only {}", HANDLERS.join(", "))]
+    Handler { class: String, handler: String },
+}
+
+impl Rejection {
+    /// The Pod's `status.reason`, as the kubelet names it.
+    pub(crate) fn reason(&self) -> &'static str {
+        match self {
+            Self::PortInUse { .. } => "NodePorts",
+            Self::OperatingSystem(_) => "PodOSNotSupported",
+            Self::Sysctl(_) => "SysctlForbidden",
+            Self::Handler { .. } => "UnexpectedAdmissionError",
+        }
+    }
+}
+
+/// The node's rules, and the host ports of the Pods that it has admitted.
+#[derive(Debug, Default)]
+pub struct Admission {
+    /// Names, or prefixes that end in `*`.
+    allowed_sysctls: Vec<String>,
+    holders: Mutex<HashMap<String, Holder>>,
+}
+
+#[derive(Debug)]
+struct Holder {
+    name: String,
+    ports: Vec<HostPort>,
+}
+
+#[derive(Debug)]
+struct HostPort {
+    number: i32,
+    protocol: String,
+    /// `None` stands for all of the node's addresses.
+    address: Option<IpAddr>,
+}
+
+impl Admission {
+    pub(crate) fn new(allowed_sysctls: &[String]) -> Self {
+        Self { allowed_sysctls: allowed_sysctls.iter().map(|name| dotted_sysctl(name)).collect(), ..Self::default() }
+    }
+
+    /// Admits a Pod and reserves its host ports. Waits for the control plane if the decision depends on it.
+    pub(crate) async fn admit(&self, conn: &Connection, pod: &Pod) -> Result<(), Rejection> {
+        let Some(spec) = &pod.spec else { return Ok(()) };
+        if let Some(os) = spec.os.as_ref().filter(|os| os.name != "linux") {
+            return Err(Rejection::OperatingSystem(os.name.clone()));
+        }
+        if let Some(name) = self.unsafe_sysctl(spec)
+            && !cluster_allows_unsafe_sysctls(conn).await
+        {
+            return Err(Rejection::Sysctl(name));
+        }
+        if let Some(class) = spec.runtime_class_name.clone().filter(|class| !class.is_empty())
+            && let Some(handler) = handler_of(conn, &class).await
+            && !HANDLERS.contains(&handler.as_str())
+        {
+            return Err(Rejection::Handler { class, handler });
+        }
+        self.reserve_ports(pod)
+    }
+
+    /// Records the ports of a Pod that an earlier agent admitted.
+    pub(crate) fn restore(&self, pod: &Pod) {
+        self.holders().extend(holder(pod));
+    }
+
+    /// Frees the ports of a Pod that has stopped for good.
+    pub(crate) fn release(&self, uid: &str) {
+        self.holders().remove(uid);
+    }
+
+    fn unsafe_sysctl(&self, spec: &PodSpec) -> Option<String> {
+        let is_allowed = |name: &String| {
+            let matches =
+                |pattern: &String| pattern.strip_suffix('*').map_or(pattern == name, |head| name.starts_with(head));
+            is_safe_sysctl(name) || self.allowed_sysctls.iter().any(matches)
+        };
+        let sysctls = spec.security_context.as_ref()?.sysctls.as_ref()?;
+        sysctls.iter().map(|sysctl| dotted_sysctl(&sysctl.name)).find(|name| !is_allowed(name))
+    }
+
+    fn reserve_ports(&self, pod: &Pod) -> Result<(), Rejection> {
+        let Some((uid, new)) = holder(pod) else { return Ok(()) };
+        let mut holders = self.holders();
+        for other in holders.values() {
+            if let Some(port) = new.ports.iter().find(|port| other.ports.iter().any(|held| held.overlaps(port))) {
+                return Err(Rejection::PortInUse { port: port.number, holder: other.name.clone() });
+            }
+        }
+        holders.insert(uid, new);
+        Ok(())
+    }
+
+    fn holders(&self) -> MutexGuard<'_, HashMap<String, Holder>> {
+        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl HostPort {
+    fn overlaps(&self, other: &Self) -> bool {
+        let same_address = self.address.zip(other.address).is_none_or(|(a, b)| a == b);
+        self.number == other.number && self.protocol == other.protocol && same_address
+    }
+}
+
+/// The UID and host ports of a Pod that has any.
+fn holder(pod: &Pod) -> Option<(String, Holder)> {
+    let spec = pod.spec.as_ref()?;
+    let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+    let mut ports = Vec::new();
+    for port in spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten()) {
+        let Some(number) = port.host_port.filter(|number| *number > 0) else { continue };
+        let address = port.host_ip.as_deref().and_then(|text| text.parse::<IpAddr>().ok());
+        let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
+        ports.push(HostPort { number, protocol, address: address.filter(|address| !address.is_unspecified()) });
+    }
+    let meta = &pod.metadata;
+    let name = format!("{}/{}", meta.namespace.as_deref()?, meta.name.as_deref()?);
+    (!ports.is_empty()).then_some((meta.uid.clone()?, Holder { name, ports }))
+}
+
+/// A control plane that lacks the setting allows them.
+async fn cluster_allows_unsafe_sysctls(conn: &Connection) -> bool {
+    loop {
+        let list =
+            |channel| async move { ClusterSettingsClient::new(channel).list(ListSettingsRequest::default()).await };
+        match conn.call(list).await {
+            Ok(reply) => {
+                let mut settings = reply.into_inner().settings.into_iter();
+                return !settings.any(|setting| setting.name == ALLOW_UNSAFE_SYSCTLS.name && setting.value == "false");
+            }
+            Err(status) if status.code() == tonic::Code::Unimplemented => return true,
+            Err(status) => tracing::warn!(error = status.message(), "cannot read the cluster settings; will retry"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// `None` if there is no such class: the Pod is then older than the control plane's support for the kind, or the class
+/// was deleted after it admitted the Pod.
+async fn handler_of(conn: &Connection, class: &str) -> Option<String> {
+    let key = ObjectKey { group: "node.k8s.io".into(), ..api::key("RuntimeClass", "", class) };
+    loop {
+        match api::get::<RuntimeClass>(conn, &key).await {
+            Ok(class) => return Some(class.handler),
+            Err(ApiError::NotFound(_)) => return None,
+            Err(ApiError::Call { status, .. }) if status.code() == tonic::Code::InvalidArgument => return None,
+            Err(error) => tracing::warn!(%error, "cannot read a Pod's RuntimeClass; will retry"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(name: &str, port: Value) -> Pod {
+        let spec = json!({"containers": [{"name": "c", "ports": [port]}]});
+        let pod = json!({"metadata": {"namespace": "default", "name": name, "uid": name}, "spec": spec});
+        serde_json::from_value(pod).unwrap()
+    }
+
+    #[test]
+    fn a_host_port_has_one_holder() {
+        let admission = Admission::default();
+        let on =
+            |ip: &str, protocol: &str| json!({"containerPort": 1, "hostPort": 80, "hostIP": ip, "protocol": protocol});
+        admission.restore(&pod("a", on("127.0.0.1", "TCP")));
+        assert_eq!(admission.reserve_ports(&pod("udp", on("", "UDP"))), Ok(()));
+        assert_eq!(admission.reserve_ports(&pod("b", on("10.0.0.1", "TCP"))), Ok(()));
+        admission.release("b");
+        let everywhere = pod("c", on("0.0.0.0", "TCP"));
+        let in_use = Rejection::PortInUse { port: 80, holder: "default/a".into() };
+        assert_eq!(admission.reserve_ports(&everywhere), Err(in_use));
+        admission.release("a");
+        assert_eq!(admission.reserve_ports(&everywhere), Ok(()));
+    }
+
+    #[test]
+    fn unsafe_sysctls_need_the_nodes_permission() {
+        let admission = Admission::new(&["kernel.msg*".into(), "net/core/somaxconn".into()]);
+        for (name, allowed) in [
+            ("net.ipv4.tcp_syncookies", true),
+            ("kernel.msgmax", true),
+            ("net.core.somaxconn", true),
+            ("net.core.somaxconn2", false),
+            ("kernel/sem", false),
+        ] {
+            let spec = json!({"containers": [], "securityContext": {"sysctls": [{"name": name, "value": "1"}]}});
+            assert_eq!(admission.unsafe_sysctl(&serde_json::from_value(spec).unwrap()).is_none(), allowed, "{name}");
+        }
+    }
+}
