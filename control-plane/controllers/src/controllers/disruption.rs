@@ -1,5 +1,8 @@
 //! Keeps the status of each PodDisruptionBudget. Evictions do not rely on it: they evaluate the budget themselves.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
@@ -8,6 +11,9 @@ use trellis_apiserver::disruption::{Lookup, assess};
 use trellis_model::{AnyObject, Resource, Typed};
 
 use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Watch};
+
+/// How long an entry of `status.disruptedPods` stays if its Pod is not deleted.
+const DISRUPTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// See the module.
 #[derive(Debug)]
@@ -85,19 +91,32 @@ impl Controller for DisruptionController {
             last_transition_time: unchanged.map_or_else(|| cx.now.time(), |old| old.last_transition_time.clone()),
             observed_generation: budget.object.metadata.generation,
         };
-        // `disruptedPods` is written together with the Pod's deletion, which the cache therefore shows already.
+        // An eviction writes its entry together with the Pod's deletion. Only another client's entry can be pending.
+        let mut disrupted = old.disrupted_pods.clone().unwrap_or_default();
+        disrupted.retain(|name, since| {
+            let is_running = cx.cache.get::<Pod>(&key.namespace, name).is_some_and(|pod| !pod.deleting());
+            let is_recreated = |pod: &Arc<Item<Pod>>| pod.object.metadata.creation_timestamp.as_ref() > Some(since);
+            is_running
+                && !cx.cache.get(&key.namespace, name).is_some_and(is_recreated)
+                && cx.now.since(since) < DISRUPTION_TIMEOUT
+        });
+        let expiry = disrupted.values().map(|since| DISRUPTION_TIMEOUT.saturating_sub(cx.now.since(since))).min();
         let new = PodDisruptionBudgetStatus {
             conditions: Some(vec![condition]),
             current_healthy: numbers.healthy,
             desired_healthy: numbers.desired,
-            disrupted_pods: None,
+            disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
             disruptions_allowed: numbers.allowed(),
             expected_pods: numbers.expected,
             observed_generation: budget.object.metadata.generation,
         };
-        Plan::new(
+        let mut plan = Plan::new(
             (new != old).then(|| budget.update(PodDisruptionBudget { status: Some(new), ..budget.object.clone() })),
-        )
+        );
+        if let Some(left) = expiry {
+            plan.requeue(cx.now.mono + left);
+        }
+        plan
     }
 }
 
@@ -130,6 +149,27 @@ mod tests {
                 (status.expected_pods, status.desired_healthy, status.disruptions_allowed),
                 (5, desired, 5 - desired)
             );
+        }
+    }
+
+    #[test]
+    fn a_pending_disruption_stays_until_it_times_out() {
+        let mut sim = Sim::with_nodes(1);
+        sim.create(deployment("web", 1, "1m"));
+        let (metadata, spec) = (json!({"name": "b", "namespace": "default"}), json!({"selector": {}}));
+        sim.apply(
+            json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec}),
+        );
+        sim.run();
+        let entries = [sim.pods()[0].metadata.name.clone().unwrap(), "gone".into()].map(|name| (name, sim.now.time()));
+        sim.update::<PodDisruptionBudget>("default", "b", |budget| {
+            budget.status.as_mut().unwrap().disrupted_pods = Some(entries.into());
+        });
+        for (wait, left) in [(Duration::ZERO, Some(1)), (DISRUPTION_TIMEOUT, None)] {
+            sim.pass(wait);
+            sim.run();
+            let status = sim.find::<PodDisruptionBudget>("default", "b").unwrap().status.unwrap();
+            assert_eq!(status.disrupted_pods.map(|pods| pods.len()), left);
         }
     }
 }

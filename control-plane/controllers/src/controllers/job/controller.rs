@@ -42,7 +42,7 @@ impl Controller for JobController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<Job>(), Watch::owned::<Pod>(), Watch::mapped(abandoned)]
+        vec![Watch::primary::<Job>(), Watch::owned::<Pod>(), Watch::mapped(abandoned), Watch::mapped(adopters)]
     }
 
     fn priority(&self) -> Priority {
@@ -119,7 +119,20 @@ fn abandoned(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
     is_abandoned(pod, cache).then(|| pod.key()).into_iter().collect()
 }
 
-/// Gives up active Pods that no longer match the selector. With a manual selector, adopts those that do.
+/// The Jobs that might adopt this Pod.
+fn adopters(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+    if pod.controller().is_some() || !pods::active(pod) || pod.object.metadata.labels.is_none() {
+        return Vec::new();
+    }
+    let selects = |job: &Item<Job>| {
+        let selector = job.object.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        let selector = selector.and_then(|selector| LabelSelector::from_k8s(selector).ok());
+        selector.is_some_and(|selector| selector.matches(&pod.object.metadata.labels))
+    };
+    cache.in_namespace::<Job>(pod.namespace()).filter(|job| selects(job)).map(|job| job.key()).collect()
+}
+
+/// Gives up active Pods that no longer match the selector. Adopts orphans that do.
 fn claim(job: &Item<Job>, owned: &[Arc<Item<Pod>>], cache: &Cache) -> Vec<Write> {
     let running = !job.deleting() && batch::finished(&job.object).is_none();
     let Some(spec) = job.object.spec.as_ref().filter(|spec| running && super::is_built_in(spec)) else { return vec![] };
@@ -131,7 +144,7 @@ fn claim(job: &Item<Job>, owned: &[Arc<Item<Pod>>], cache: &Cache) -> Vec<Write>
         let edit = MetaEdit { drop_owners: vec![job.uid().to_owned()], drop_finalizer };
         Write::EditMeta { key: pod.key(), revision: pod.revision, edit }
     });
-    let orphans = cache.orphan_pods(job.namespace()).take_while(|_| spec.manual_selector == Some(true));
+    let orphans = cache.orphan_pods(job.namespace());
     let adopted = orphans.filter(|pod| pods::active(pod) && matches(pod)).map(|pod| {
         let mut object = pod.object.clone();
         members::track(&mut object.metadata, job);

@@ -268,3 +268,13 @@ fn counts_are_exact_whenever_the_leader_is_lost() {
         assert_eq!(sim.pods().len(), 6);
     }
 }
+
+#[test]
+fn an_orphan_that_matches_is_adopted_and_not_replaced() {
+    let mut sim = started(json!({"parallelism": 2}));
+    let orphan = key(&active(&sim)[0]);
+    sim.update::<Pod>("default", &orphan.name, |pod| pod.metadata.owner_references = None);
+    sim.run();
+    assert_eq!(sim.pods().len(), 2);
+    assert!(sim.pods().iter().all(|pod| pod.metadata.owner_references.is_some() && pod.metadata.finalizers.is_some()));
+}
