@@ -8,11 +8,11 @@
 #![allow(rustdoc::broken_intra_doc_links)]
 
 /// As the standard library's, but a reader of stderr that has gone ends nothing: what is under way, other
-/// connections among it, goes on.
+/// connections among it, goes on. Messages quote servers and files, so control characters are escaped.
 macro_rules! eprintln {
-    ($($text:tt)*) => {{
-        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)*)));
-    }};
+    ($($text:tt)*) => {
+        $crate::output::print_message(&$crate::output::escaped(&format!($($text)*)))
+    };
 }
 
 mod cli;
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
         Err(e) => {
             let text = e.to_string();
             if !text.is_empty() {
-                eprintln!("{}", output::coloured_error(&text));
+                output::print_message(&output::coloured_error(&text));
             }
             ExitCode::from(e.exit_code())
         }

@@ -186,13 +186,19 @@ fn hide_managed_fields(item: &mut Value) {
     }
 }
 
-/// An error's first word in red on a terminal, plain elsewhere; for stderr.
+/// Writes a line to stderr as it is, and ignores a failure.
+pub fn print_message(line: &str) {
+    drop(std::io::stderr().write_all(format!("{line}\n").as_bytes()));
+}
+
+/// An error with its control characters escaped, and its first word in red on a terminal; for stderr.
 pub fn coloured_error(text: &str) -> String {
     use std::io::IsTerminal;
+    let text = escaped(text);
     let colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     match text.split_once(':') {
         Some((head, rest)) if colour && !head.contains('\n') => format!("\x1b[31m{head}:\x1b[0m{rest}"),
-        _ => text.to_owned(),
+        _ => text,
     }
 }
 
@@ -230,5 +236,10 @@ mod tests {
         let json = shown(Some(Format::Json)).unwrap_or_default();
         assert_eq!(yaml::parse(&json), Ok(objects.to_vec()), "no List: nobody knows where it ends");
         assert_eq!((shown(None), shown(Some(Format::Wide))), (None, None));
+    }
+
+    #[test]
+    fn an_error_shows_control_characters_as_text() {
+        assert!(coloured_error("error: spec.\x1b[2Jkey\nnext").ends_with(" spec.^[[2Jkey\nnext"));
     }
 }

@@ -192,7 +192,7 @@ impl Failures {
     }
 
     fn add(&mut self, e: &CliError) {
-        eprintln!("{}", crate::output::coloured_error(&e.to_string()));
+        crate::output::print_message(&crate::output::coloured_error(&e.to_string()));
         let code = e.exit_code();
         self.code = Some(self.code.filter(|c| *c != code).map_or(code, |_| MIXED));
         self.count += 1;

@@ -168,7 +168,7 @@ pub fn allowed_ports(rules: &Rules, matches: impl Fn(&Peers) -> bool) -> Ports {
 
 /// An object as its Rust type.
 pub fn typed<T: DeserializeOwned>(object: &Value) -> Result<T, CliError> {
-    T::deserialize(object).map_err(|why| {
+    trellis_model::strict::decode(object).map(|(typed, _)| typed).map_err(|why| {
         let kind = object["kind"].as_str().unwrap_or("object");
         CliError::Local(format!("{kind} {:?} is invalid: {why}", identity(object).1))
     })

@@ -177,3 +177,21 @@ spec: {template: {metadata: {labels: {app: db}}, spec: {containers: [{name: c}]}
     assert_eq!(diff_with("team: a"), Vec::<String>::new());
     assert_eq!(diff_with("tier: b"), ["default/web[Deployment] data/db[StatefulSet] TCP 5432"]);
 }
+
+#[test]
+fn manifests_are_read_as_apply_reads_them() {
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: db, annotations: {note: null}}, spec: {containers: []}}";
+    let policy =
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}, spec: {ingress: [{form: []}]}}";
+    let misspelt = policy.replace("NetworkPolicy", "NetworkPolicie");
+    let texts = [pod, policy, &misspelt].map(|text| format!("---\n{text}"));
+    let world = world(&objects(&texts.each_ref().map(String::as_str)).unwrap());
+    assert_eq!(world.members.len(), 1);
+    assert_eq!(
+        world.warnings,
+        [
+            r#"NetworkPolicy "db" has the unknown field "spec.ingress[0].form""#,
+            r#"skipping "db": networking.k8s.io/v1 has no kind "NetworkPolicie""#,
+        ]
+    );
+}

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 use serde_json::{Value, json};
+use trellis_model::AnyObject;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::policy::{Peer, PodView};
 
@@ -64,6 +65,8 @@ pub struct Objects {
     all: BTreeMap<Id, Value>,
     /// Workloads whose template replaces their running Pods.
     replaced: BTreeSet<Id>,
+    /// What `apply` would not accept in the manifests.
+    warnings: BTreeSet<String>,
 }
 
 fn kinds() -> impl Iterator<Item = Kind> {
@@ -106,7 +109,10 @@ impl Objects {
                 self.add(item, namespace)
             });
         }
-        let Some(kind) = kinds().find(|kind| kind.name() == name) else { return Ok(()) };
+        let Some(kind) = kinds().find(|kind| kind.name() == name) else {
+            self.warnings.extend(unknown_kind(&object));
+            return Ok(());
+        };
         let version = object["apiVersion"].as_str().unwrap_or_default();
         let group = version.split_once('/').map_or("", |(group, _)| group);
         if group != kind.group() && group != "extensions" {
@@ -122,6 +128,12 @@ impl Objects {
         if !kind.namespaced() || identity(&object).0.is_empty() {
             object["metadata"]["namespace"] = if kind.namespaced() { namespace } else { "" }.into();
         }
+        if let Ok(resource) = AnyObject::kind_of_value(&object) {
+            let subject = format!("{name} {:?}", identity(&object).1);
+            let decoded = AnyObject::from_value(resource, &object);
+            let (_, unknown) = decoded.map_err(|why| format!("{subject} is invalid: {why}"))?;
+            self.warnings.extend(unknown.iter().map(|field| format!("{subject} has the unknown field {field:?}")));
+        }
         self.all.insert(Id::of(&object), object);
         Ok(())
     }
@@ -129,6 +141,7 @@ impl Objects {
     /// These objects once `changes` are applied and rolled out.
     pub fn with(&self, changes: Self) -> Self {
         let mut next = self.clone();
+        next.warnings = changes.warnings;
         for (id, mut object) in changes.all {
             let old = self.all.get(&id);
             // Only a stored object has a UID. Manifests under --base are replaced as a whole.
@@ -160,7 +173,7 @@ impl Objects {
 
     /// `pod_cidr` supplies addresses for the Pods that have none.
     pub fn world(&self, pod_cidr: Ipv4Network) -> Result<World, CliError> {
-        let mut world = World::default();
+        let mut world = World { warnings: self.warnings.iter().cloned().collect(), ..World::default() };
         let mut pods: Vec<(Id, PodView)> = Vec::new();
         for (id, object) in &self.all {
             match id.kind.as_str() {
@@ -187,6 +200,14 @@ impl Objects {
         world.add_members(pods, pod_cidr)?;
         Ok(world)
     }
+}
+
+/// A warning for a document whose kind its built-in API version does not have. It may be a misspelt policy.
+fn unknown_kind(object: &Value) -> Option<String> {
+    let (version, name) = (object["apiVersion"].as_str()?, object["kind"].as_str().unwrap_or_default());
+    let is_built_in = builtin::all().iter().any(|kind| kind.api_version() == version);
+    let is_known = builtin::all().iter().any(|kind| kind.name() == name);
+    (is_built_in && !is_known).then(|| format!("skipping {:?}: {version} has no kind {name:?}", identity(object).1))
 }
 
 /// Like `apply`, keeps the owners and labels that did not come from the last applied manifest.
