@@ -11,10 +11,11 @@ BIN     := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLIS_CONFIG,TRELLIS_LAB_DIR)
 # For downloads of Debian packages as root.
 FETCH   := $(if $(ROOT),sudo --preserve-env=http_proxy --preserve-env=https_proxy --preserve-env=no_proxy --preserve-env=TMPDIR)
+CONFORMANCE_SETTINGS := E2E_TEST,E2E_IMAGES,E2E_REGISTRY_IMAGE,E2E_PROCS,E2E_SKIP,E2E_TIMEOUT
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity test-conformance test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -70,6 +71,12 @@ test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word s
 	@scripts/need build
 	@$(CARGO) build --bins
 	@scripts/with-kube-apiserver scripts/parity/run $(TARGET)/debug $(SCENARIO)
+
+test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/conformance.md)
+	@scripts/need build
+	@scripts/need lab
+	@$(CARGO) build --profile $(PROFILE) --bins
+	@$(if $(ROOT),$(ROOT) --preserve-env=$(CONFORMANCE_SETTINGS)) scripts/conformance $(BIN) $(TARGET)/conformance "$$FOCUS"
 
 bench: ## Run the benchmarks, with etcd and podman for comparison; writes target/bench/latest.json
 	@scripts/need build
