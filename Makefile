@@ -15,7 +15,7 @@ CONFORMANCE_SETTINGS := E2E_TEST,E2E_IMAGES,E2E_REGISTRY_IMAGE,E2E_PROCS,E2E_SKI
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity test-conformance test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity tables test-conformance test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -66,6 +66,9 @@ test-upgrade: ## Test rolling upgrades from the previous release
 	@scripts/need build
 	@scripts/need test
 	@scripts/test upgrade $(SCENARIO)
+
+tables: ## Regenerate the merge and protobuf tables for the registered kinds
+	@scripts/with-kube-apiserver scripts/tables/generate
 
 test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
 	@scripts/need build

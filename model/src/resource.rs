@@ -21,7 +21,9 @@ use crate::field::FieldError;
 pub use crate::kinds::{AnyObject, Resource};
 pub use custom::{CustomInfo, CustomKind, CustomKinds, CustomObject, CustomSchema, ScalePaths, is_custom_group};
 pub use info::{Column, ListMerge, NameRule, ResourceInfo, Scope, Subresource};
-pub use lookup::{UnknownKind, unsupported_group};
+pub use lookup::UnknownKind;
+#[allow(deprecated)]
+pub use lookup::unsupported_group;
 pub use object::ObjectError;
 
 /// The Rust type of a served kind. The registry implements it.

@@ -6,7 +6,7 @@ mod source;
 
 use serde_json::{Value, json};
 pub use source::{Input, Source, read_file};
-use trellis_model::resource::{is_custom_group, unsupported_group};
+use trellis_model::resource::is_custom_group;
 
 use crate::error::CliError;
 use crate::kinds::{Kind, Kinds, builtin};
@@ -191,9 +191,8 @@ fn kind_of(kinds: &Kinds, object: &Value) -> Result<Kind, String> {
             (_, "") => "kind not set".to_owned(),
             _ => {
                 let group = version.split('/').next().unwrap_or_default();
-                let hint = match (unsupported_group(group), kinds.named(&kind)) {
-                    (Some(why), _) => why.to_owned(),
-                    (_, Ok(meant)) => format!("did you mean kind: {meant} with apiVersion: {}?", meant.api_version()),
+                let hint = match kinds.named(&kind) {
+                    Ok(meant) => format!("did you mean kind: {meant} with apiVersion: {}?", meant.api_version()),
                     _ if is_custom_group(group) => {
                         "see `trellis api-resources`; a CustomResourceDefinition must be applied before its resources"
                             .to_owned()

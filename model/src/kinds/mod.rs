@@ -1,15 +1,21 @@
 //! The served kinds: one strategy file each, under its API group.
 
+mod admissionregistration;
 pub(crate) mod apiextensions;
+mod apiregistration;
 mod apps;
 mod autoscaling;
 mod batch;
+mod certificates;
 mod coordination;
 mod core;
 mod discovery;
+mod flowcontrol;
 mod networking;
+mod node;
 mod policy;
 mod rbac;
+mod resource;
 pub(crate) mod scheduling;
 mod storage;
 
@@ -17,28 +23,52 @@ mod storage;
 mod api {
     pub use k8s_openapi::api::*;
     pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
+    pub use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
+
+    pub mod admissionregistration {
+        pub mod v1 {
+            pub use k8s_openapi::api::admissionregistration::v1::*;
+
+            pub use crate::admission::{MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding};
+        }
+    }
 }
 
-// In the order in which objects are best created.
+// In the order in which objects are best created. `make tables` reads this list.
 crate::resource::registry::registry! {
     core::v1::Namespace,
     core::v1::Node,
     apiextensions::v1::CustomResourceDefinition,
     scheduling::v1::PriorityClass,
+    node::v1::RuntimeClass,
+    flowcontrol::v1::PriorityLevelConfiguration,
+    flowcontrol::v1::FlowSchema,
+    resource::v1::DeviceClass,
+    resource::v1::ResourceSlice,
+    resource::v1::ResourceClaimTemplate,
+    resource::v1::ResourceClaim,
     core::v1::ResourceQuota,
     core::v1::LimitRange,
+    storage::v1::CSIDriver,
+    storage::v1::CSINode,
     storage::v1::StorageClass,
+    storage::v1::VolumeAttributesClass,
+    storage::v1::CSIStorageCapacity,
     core::v1::PersistentVolume,
     core::v1::PersistentVolumeClaim,
+    storage::v1::VolumeAttachment,
     core::v1::ServiceAccount,
     rbac::v1::ClusterRole,
     rbac::v1::ClusterRoleBinding,
     rbac::v1::Role,
     rbac::v1::RoleBinding,
+    certificates::v1::CertificateSigningRequest,
     core::v1::ConfigMap,
     core::v1::Secret,
     networking::v1::NetworkPolicy,
     policy::v1::PodDisruptionBudget,
+    networking::v1::ServiceCIDR,
+    networking::v1::IPAddress,
     core::v1::Service,
     core::v1::Endpoints,
     discovery::v1::EndpointSlice,
@@ -57,4 +87,11 @@ crate::resource::registry::registry! {
     autoscaling::v2::HorizontalPodAutoscaler,
     coordination::v1::Lease,
     core::v1::Event,
+    apiregistration::v1::APIService,
+    admissionregistration::v1::MutatingAdmissionPolicy,
+    admissionregistration::v1::MutatingAdmissionPolicyBinding,
+    admissionregistration::v1::ValidatingAdmissionPolicy,
+    admissionregistration::v1::ValidatingAdmissionPolicyBinding,
+    admissionregistration::v1::MutatingWebhookConfiguration,
+    admissionregistration::v1::ValidatingWebhookConfiguration,
 }

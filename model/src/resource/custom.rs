@@ -229,10 +229,7 @@ impl CustomKinds {
 pub fn is_custom_group(group: &str) -> bool {
     const WITHOUT_STORAGE: [&str; 4] =
         ["authentication.k8s.io", "authorization.k8s.io", "events.k8s.io", "metrics.k8s.io"];
-    group.contains('.')
-        && !WITHOUT_STORAGE.contains(&group)
-        && super::unsupported_group(group).is_none()
-        && Resource::ALL.iter().all(|kind| kind.group() != group)
+    group.contains('.') && !WITHOUT_STORAGE.contains(&group) && Resource::ALL.iter().all(|kind| kind.group() != group)
 }
 
 impl Resource {

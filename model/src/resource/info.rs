@@ -23,6 +23,8 @@ pub enum NameRule {
     Dns1035Label,
     /// Anything that can be one segment of a URL path, such as `system:basic-user`.
     PathSegment,
+    /// An IP address in canonical form.
+    IpAddress,
 }
 
 impl NameRule {
@@ -33,6 +35,10 @@ impl NameRule {
             Self::Label => names::check_dns1123_label(name),
             Self::Dns1035Label => names::check_dns1035_label(name),
             Self::PathSegment => names::check_path_segment(name),
+            Self::IpAddress => match name.parse::<std::net::IpAddr>() {
+                Ok(address) if address.to_canonical().to_string() == name => Vec::new(),
+                _ => vec!["must be an IP address in canonical form, such as 10.9.8.7 or 2001:db8::ffff".to_owned()],
+            },
         }
     }
 }
@@ -51,6 +57,8 @@ pub enum Subresource {
     EphemeralContainers,
     /// The resources of a Pod's containers.
     Resize,
+    /// The `status.conditions` of a CertificateSigningRequest.
+    Approval,
 }
 
 impl Subresource {
@@ -62,6 +70,7 @@ impl Subresource {
             Self::Scale => "scale",
             Self::EphemeralContainers => "ephemeralcontainers",
             Self::Resize => "resize",
+            Self::Approval => "approval",
         }
     }
 }

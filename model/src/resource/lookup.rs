@@ -16,21 +16,15 @@ pub struct UnknownKind {
     pub kind: String,
 }
 
-/// Why an API group of Kubernetes is missing, if that is deliberate.
-pub fn unsupported_group(group: &str) -> Option<&'static str> {
-    match group {
-        "admissionregistration.k8s.io" => Some("Trellis does not support admission webhooks or admission policies"),
-        "apiregistration.k8s.io" => Some("Trellis does not support API aggregation"),
-        _ => None,
-    }
+/// Always `None`: the groups that this explained are now served.
+#[deprecated(note = "every group that it named is served")]
+pub fn unsupported_group(_group: &str) -> Option<&'static str> {
+    None
 }
 
-/// Why the group is missing, the same kind in the version that is served, or else all kinds.
+/// The same kind in the version that is served, or else all kinds.
 fn alternatives(api_version: &str, kind: &str) -> String {
     let group = api_version.split('/').next().unwrap_or_default();
-    if let Some(why) = unsupported_group(group) {
-        return why.to_owned();
-    }
     if super::is_custom_group(group) && !group.ends_with(".k8s.io") {
         return "no established CustomResourceDefinition serves it".to_owned();
     }

@@ -134,6 +134,13 @@ impl<T: Strategy> DynStrategy for T {
 /// Takes paths below the module `api`, which must be in scope.
 macro_rules! registry {
     ($($group:ident::$version:ident::$name:ident,)*) => {
+        /// Calls a macro with the list of built-in kinds, each as `group::version::Kind,`.
+        #[doc(hidden)]
+        #[macro_export]
+        macro_rules! with_builtin_kinds {
+            ($callback:ident) => { $callback! { $($group::$version::$name,)* } };
+        }
+
         /// A kind that the API serves.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[non_exhaustive]

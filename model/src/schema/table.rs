@@ -1,4 +1,4 @@
-//! Merge rules of the built-in types, read from the table that `scripts/generate-merge-table` writes.
+//! Merge rules of the built-in types, read from the table that `make tables` writes.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

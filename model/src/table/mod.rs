@@ -13,6 +13,8 @@ use crate::selector::LabelSelector;
 
 /// The cell for an absent value.
 pub const NONE: &str = "<none>";
+/// The cell for an option that is not set.
+pub(crate) const UNSET: &str = "<unset>";
 
 /// The NAME cell.
 pub fn name(meta: &ObjectMeta) -> String {

@@ -2,6 +2,7 @@
 //! Rules and messages follow Kubernetes 1.35, and all problems of a defaulted object are reported at once.
 
 pub(crate) mod claim;
+pub(crate) mod common;
 pub(crate) mod config;
 mod container;
 mod dns;
@@ -16,6 +17,7 @@ pub(crate) mod resize;
 mod scheduling;
 mod security;
 pub(crate) mod volume;
+pub(crate) mod webhook;
 pub(crate) mod workload;
 
 use std::collections::BTreeMap;

@@ -122,7 +122,7 @@ fn pod_names(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
     check("schedulerName", &s.scheduler_name, names::check_qualified_name);
 }
 
-fn toleration(t: &Toleration, path: &Path, out: &mut Vec<FieldError>) {
+pub(crate) fn toleration(t: &Toleration, path: &Path, out: &mut Vec<FieldError>) {
     let get = |o: &Option<String>| o.clone().unwrap_or_default();
     let (key, operator, effect) = (get(&t.key), get(&t.operator), get(&t.effect));
     if !key.is_empty() {

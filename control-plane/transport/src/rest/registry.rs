@@ -1,8 +1,6 @@
 //! Which kinds are served, and under which paths.
 
-use http::StatusCode;
 use trellis_model::Resource;
-use trellis_model::resource::unsupported_group;
 
 use super::{Error, Result, Route, State};
 
@@ -16,9 +14,8 @@ pub(super) async fn resolve(state: &State, route: &Route) -> Result<Resource> {
     {
         return Ok(Resource::HorizontalPodAutoscaler);
     }
-    let unsupported = || unsupported_group(&route.group).map(|why| Error::new(StatusCode::NOT_FOUND, "NotFound", why));
     let kind = state.ops.resolve(&route.group, &route.version, &route.resource).await?;
-    kind.ok_or_else(|| unsupported().unwrap_or_else(Error::no_route))
+    kind.ok_or_else(Error::no_route)
 }
 
 /// The kinds that discovery lists.

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceConversion, CustomResourceDefinition, CustomResourceDefinitionNames, CustomResourceDefinitionStatus,
 };
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource, is_custom_group};
-use crate::validate::{IMMUTABLE, complain, one_of};
+use crate::validate::common::required_one_of;
+use crate::validate::{IMMUTABLE, complain, one_of, webhook};
 use crate::{conditions, names, table};
 
 /// Holds a deleted definition until its custom resources are gone.
@@ -38,7 +40,11 @@ impl Strategy for CustomResourceDefinition {
         if list_kind.as_ref().is_none_or(String::is_empty) {
             *list_kind = Some(format!("{kind}List"));
         }
-        self.spec.conversion.get_or_insert_with(|| CustomResourceConversion { strategy: "None".into(), webhook: None });
+        let none = || CustomResourceConversion { strategy: "None".into(), webhook: None };
+        let webhook = self.spec.conversion.get_or_insert_with(none).webhook.as_mut();
+        if let Some(service) = webhook.and_then(|webhook| webhook.client_config.as_mut()?.service.as_mut()) {
+            service.port.get_or_insert(443);
+        }
         self.spec.preserve_unknown_fields.take_if(|preserve| !*preserve);
     }
 
@@ -83,12 +89,7 @@ impl Strategy for CustomResourceDefinition {
         }
         validate_versions(self, out);
         if let Some(conversion) = &spec.conversion {
-            if conversion.strategy == "Webhook" || conversion.webhook.is_some() {
-                let why = "Trellis does not support conversion webhooks; use the strategy None";
-                out.push(FieldError::forbidden(&path.child("conversion"), why));
-            } else {
-                one_of(out, &path.child("conversion.strategy"), Some(&conversion.strategy), &["None"]);
-            }
+            validate_conversion(conversion, &path.child("conversion"), out);
         }
         if spec.preserve_unknown_fields == Some(true) {
             let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
@@ -114,6 +115,31 @@ impl Strategy for CustomResourceDefinition {
         let created = self.metadata.creation_timestamp.as_ref().map(|time| time.0.to_string());
         vec![table::name(&self.metadata), created.unwrap_or_default()]
     }
+}
+
+fn validate_conversion(conversion: &CustomResourceConversion, path: &Path, out: &mut Vec<FieldError>) {
+    required_one_of(out, &path.child("strategy"), &conversion.strategy, &["None", "Webhook"]);
+    let path = path.child("webhook");
+    let hook = conversion.webhook.clone().unwrap_or_default();
+    if conversion.strategy != "Webhook" {
+        if hook != Default::default() {
+            out.push(FieldError::forbidden(&path, "should not be set when strategy is not set to Webhook"));
+        }
+        return;
+    }
+    if let Some(config) = hook.client_config {
+        let service = config.service.map(|service| ServiceReference {
+            name: service.name,
+            namespace: service.namespace,
+            path: service.path,
+            port: service.port,
+        });
+        let config = WebhookClientConfig { ca_bundle: config.ca_bundle, service, url: config.url };
+        webhook::client_config(&config, &path.child("clientConfig"), out);
+    } else {
+        out.push(FieldError::required(&path.child("clientConfig"), "required when strategy is set to Webhook"));
+    }
+    webhook::review_versions(&hook.conversion_review_versions, &path.child("conversionReviewVersions"), out);
 }
 
 fn record_storage_version(crd: &mut CustomResourceDefinition) {

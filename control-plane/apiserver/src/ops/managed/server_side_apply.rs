@@ -95,10 +95,15 @@ fn writable(kind: Resource, part: Part, mut config: Value) -> Value {
         }
         return config;
     }
-    keep(Some(&mut config), &["metadata", if part == Part::Status { "status" } else { "spec" }]);
+    keep(
+        Some(&mut config),
+        &["metadata", if matches!(part, Part::Status | Part::Approval) { "status" } else { "spec" }],
+    );
     keep(config.get_mut("metadata"), &["name", "namespace", "uid", "resourceVersion"]);
     if part == Part::EphemeralContainers {
         keep(config.get_mut("spec"), &["ephemeralContainers"]);
+    } else if part == Part::Approval {
+        keep(config.get_mut("status"), &["conditions"]);
     } else if part == Part::Resize {
         keep(config.get_mut("spec"), &["containers", "initContainers"]);
         let lists =

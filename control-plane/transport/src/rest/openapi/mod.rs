@@ -117,7 +117,7 @@ mod tests {
         for kind in Resource::ALL {
             let id = json!([{"group": kind.group(), "version": kind.version(), "kind": kind.name()}]);
             let schema = schemas.values().find(|schema| schema["x-kubernetes-group-version-kind"] == id).unwrap();
-            assert!(schema["description"].is_string(), "add {kind} to BUILTIN in schemas.rs");
+            assert!(schema["description"].is_string(), "{kind}");
         }
         let mut all = Vec::new();
         references(&document, &mut all);

@@ -1,65 +1,45 @@
 //! The schemas of kinds. Built-in ones come from `k8s-openapi`, with Kubernetes' extensions added from the merge table.
 
+use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use trellis_model::Resource;
-use trellis_model::k8s_openapi;
-use trellis_model::k8s_openapi::api::{
-    apps, autoscaling, batch, coordination, core, discovery, networking, policy, rbac, scheduling, storage,
-};
-use trellis_model::k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
 use trellis_model::schema::{Rules, Type};
 
 const DEFINITIONS: &str = "/components/schemas";
 pub(super) const KIND_EXTENSION: &str = "x-kubernetes-group-version-kind";
 
-/// A built-in type's `apiVersion`, its `kind`, and a function that defines it and returns a reference to it.
-type Builtin = (&'static str, &'static str, fn(&mut SchemaGenerator) -> schemars::Schema);
+/// The types that have the schemas of the built-in kinds, by group and version.
+mod api {
+    pub use k8s_openapi::api::*;
+    pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
+    pub use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 
-const fn builtin<T: k8s_openapi::Resource + JsonSchema>() -> Builtin {
-    (T::API_VERSION, T::KIND, SchemaGenerator::subschema_for::<T>)
+    pub mod admissionregistration {
+        pub mod v1 {
+            pub use k8s_openapi::api::admissionregistration::v1::*;
+            pub use k8s_openapi::api::admissionregistration::v1beta1::{
+                MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding,
+            };
+        }
+    }
 }
 
-const BUILTIN: &[Builtin] = &[
-    builtin::<apiextensions::v1::CustomResourceDefinition>(),
-    builtin::<apps::v1::ControllerRevision>(),
-    builtin::<apps::v1::DaemonSet>(),
-    builtin::<apps::v1::Deployment>(),
-    builtin::<apps::v1::ReplicaSet>(),
-    builtin::<apps::v1::StatefulSet>(),
-    builtin::<autoscaling::v2::HorizontalPodAutoscaler>(),
-    builtin::<batch::v1::CronJob>(),
-    builtin::<batch::v1::Job>(),
-    builtin::<coordination::v1::Lease>(),
-    builtin::<core::v1::ConfigMap>(),
-    builtin::<core::v1::Endpoints>(),
-    builtin::<core::v1::Event>(),
-    builtin::<core::v1::LimitRange>(),
-    builtin::<core::v1::Namespace>(),
-    builtin::<core::v1::Node>(),
-    builtin::<core::v1::PersistentVolume>(),
-    builtin::<core::v1::PersistentVolumeClaim>(),
-    builtin::<core::v1::Pod>(),
-    builtin::<core::v1::PodTemplate>(),
-    builtin::<core::v1::ReplicationController>(),
-    builtin::<core::v1::ResourceQuota>(),
-    builtin::<core::v1::Secret>(),
-    builtin::<core::v1::Service>(),
-    builtin::<core::v1::ServiceAccount>(),
-    builtin::<discovery::v1::EndpointSlice>(),
-    builtin::<networking::v1::Ingress>(),
-    builtin::<networking::v1::IngressClass>(),
-    builtin::<networking::v1::NetworkPolicy>(),
-    builtin::<policy::v1::PodDisruptionBudget>(),
-    builtin::<rbac::v1::ClusterRole>(),
-    builtin::<rbac::v1::ClusterRoleBinding>(),
-    builtin::<rbac::v1::Role>(),
-    builtin::<rbac::v1::RoleBinding>(),
-    builtin::<scheduling::v1::PriorityClass>(),
-    builtin::<storage::v1::StorageClass>(),
-];
+/// Defines a type and returns a reference to it.
+type Define = fn(&mut SchemaGenerator) -> schemars::Schema;
+
+macro_rules! definitions {
+    ($($group:ident::$version:ident::$name:ident,)*) => {
+        fn builtin(kind: Resource) -> Option<Define> {
+            match kind {
+                $(Resource::$name => Some(SchemaGenerator::subschema_for::<api::$group::$version::$name>),)*
+                _ => None,
+            }
+        }
+    };
+}
+trellis_model::with_builtin_kinds!(definitions);
 
 /// A schema that describes a whole request or response body.
 pub(super) struct Named {
@@ -92,10 +72,8 @@ impl Schemas {
 
     pub fn add_kind(&mut self, kind: Resource) -> Named {
         let id = json!({"group": kind.group(), "version": kind.version(), "kind": kind.name()});
-        if let Some(builtin) =
-            BUILTIN.iter().find(|(version, name, _)| *version == kind.api_version() && *name == kind.name())
-        {
-            return self.add_builtin(builtin, id);
+        if let Some(define) = builtin(kind) {
+            return self.add_builtin(define, id);
         }
         let mut schema = kind.custom_schema().map_or_else(|| json!({"type": "object"}), |c| c.openapi().clone());
         let metadata = self.generator.subschema_for::<ObjectMeta>();
@@ -117,10 +95,10 @@ impl Schemas {
 
     pub fn add_scale(&mut self) -> Named {
         let id = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
-        self.add_builtin(&builtin::<autoscaling::v1::Scale>(), id)
+        self.add_builtin(SchemaGenerator::subschema_for::<api::autoscaling::v1::Scale>, id)
     }
 
-    fn add_builtin(&mut self, (.., define): &Builtin, id: Value) -> Named {
+    fn add_builtin(&mut self, define: Define, id: Value) -> Named {
         let reference = Value::from(define(&mut self.generator));
         let name = reference["$ref"].as_str().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
         self.named(name.to_owned(), id)
@@ -136,7 +114,8 @@ impl Schemas {
         let mut schemas = self.generator.take_definitions(false);
         for (name, schema) in &mut schemas {
             let short = name.rmatch_indices('.').nth(2).map_or(name.as_str(), |(dot, _)| &name[dot + 1..]);
-            annotate(schema, Type::named(short));
+            // The merge table has the mutating admission policies under the version that is served.
+            annotate(schema, Type::named(&short.replace(".v1beta1.", ".v1.")));
         }
         schemas.append(&mut self.own);
         for (name, id) in self.ids {

@@ -1,6 +1,6 @@
 //! Field numbers, JSON names and types of Kubernetes' messages, read from `table.txt`.
 //!
-//! `scripts/protobuf-table` generates that file. It has two kinds of line:
+//! `make tables` generates that file. It has two kinds of line:
 //!
 //! ```text
 //! kind API_VERSION KIND MESSAGE

@@ -80,7 +80,7 @@ fn the_table_is_complete() {
 fn every_field_of_every_served_kind_has_the_name_and_type_of_the_model() {
     for kind in Resource::ALL {
         let message = TABLE.message_of(kind.api_version(), kind.name());
-        let message = message.unwrap_or_else(|| panic!("add {kind} to scripts/protobuf-table"));
+        let message = message.unwrap_or_else(|| panic!("{kind} is missing; run `make tables`"));
         let value = decode(kind.api_version(), kind.name(), &full(message, &[])).unwrap();
         let (object, unknown) = AnyObject::from_value(kind, &value).unwrap();
         assert_eq!(unknown, Vec::<String>::new(), "{kind}");

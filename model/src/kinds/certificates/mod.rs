@@ -1,0 +1,3 @@
+//! The `certificates.k8s.io` API group.
+
+mod certificate_signing_request;

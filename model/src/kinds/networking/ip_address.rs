@@ -1,0 +1,59 @@
+//! IPAddress.
+
+use jiff::Timestamp;
+use k8s_openapi::api::networking::v1::IPAddress;
+
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy};
+use crate::validate::common::{immutable, required_name};
+use crate::validate::complain;
+use crate::{names, table};
+
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("PARENTREF")];
+
+impl Strategy for IPAddress {
+    const INFO: ResourceInfo = ResourceInfo {
+        short_names: &["ip"],
+        name_rule: NameRule::IpAddress,
+        ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS)
+    };
+
+    fn set_defaults(&mut self) {}
+
+    fn prepare_create(&mut self) {}
+
+    fn copy_status(&mut self, _: &Self) {}
+
+    fn spec_changed(&self, _: &Self) -> bool {
+        false
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let path = Path::new("spec.parentRef");
+        let Some(parent) = self.spec.as_ref().map(|spec| &spec.parent_ref) else {
+            return out.push(FieldError::required(&path, ""));
+        };
+        if let Some(group) = parent.group.as_deref().filter(|group| !group.is_empty()) {
+            complain(out, &path.child("group"), group, names::check_dns1123_subdomain(group));
+        }
+        required_name(out, &path.child("resource"), &parent.resource, names::check_path_segment);
+        required_name(out, &path.child("name"), &parent.name, names::check_path_segment);
+        if let Some(namespace) = &parent.namespace {
+            complain(out, &path.child("namespace"), namespace, names::check_path_segment(namespace));
+        }
+    }
+
+    fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
+        let [new, old] = [self, old].map(|address| address.spec.as_ref().map(|spec| &spec.parent_ref));
+        immutable(out, &Path::new("spec.parentRef"), &new, &old);
+    }
+
+    fn row(&self, _: Timestamp) -> Vec<String> {
+        let parent = self.spec.clone().unwrap_or_default().parent_ref;
+        let resource = format!("{}.{}", parent.resource, table::text(&parent.group)).to_ascii_lowercase();
+        let namespace = table::text(&parent.namespace);
+        let mut parts = vec![resource.trim_end_matches('.'), &namespace, &parent.name];
+        parts.retain(|part| !part.is_empty());
+        vec![table::name(&self.metadata), table::or_none(parts.join("/"))]
+    }
+}

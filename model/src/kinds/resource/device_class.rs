@@ -1,0 +1,48 @@
+//! DeviceClass.
+
+use jiff::Timestamp;
+use k8s_openapi::api::resource::v1::DeviceClass;
+use serde_json::Value;
+
+use crate::field::{FieldError, Path};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy};
+use crate::validate::common::at_most;
+use crate::{names, table};
+
+const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
+
+impl Strategy for DeviceClass {
+    const INFO: ResourceInfo = ResourceInfo { has_generation: true, ..ResourceInfo::new(Scope::Cluster, 3, COLUMNS) };
+
+    fn set_defaults(&mut self) {}
+
+    fn prepare_create(&mut self) {}
+
+    fn copy_status(&mut self, _: &Self) {}
+
+    fn spec_changed(&self, old: &Self) -> bool {
+        self.spec != old.spec
+    }
+
+    fn validate(&self, out: &mut Vec<FieldError>) {
+        let path = Path::new("spec");
+        super::selectors(&self.spec.selectors, &path, out);
+        at_most(out, &path.child("config"), self.spec.config.iter().flatten().count(), super::MAX_ITEMS);
+        if let Some(name) = self.spec.extended_resource_name.as_deref()
+            && (!name.contains('/') || name.contains("kubernetes.io/") || !names::check_qualified_name(name).is_empty())
+        {
+            let why = "must be a valid extended resource name";
+            out.push(FieldError::invalid(&path.child("extendedResourceName"), name, why));
+        }
+    }
+
+    fn validate_update(&self, _: &Self, _: &mut Vec<FieldError>) {}
+
+    fn warnings(_: &Value, out: &mut Vec<String>) {
+        out.push(super::NO_EFFECT.to_owned());
+    }
+
+    fn row(&self, now: Timestamp) -> Vec<String> {
+        vec![table::name(&self.metadata), table::age_of(&self.metadata, now)]
+    }
+}
