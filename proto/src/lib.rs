@@ -41,6 +41,7 @@ pub mod server;
 pub mod service;
 pub mod status;
 pub mod tls;
+pub mod version;
 
 /// Ports of the cluster.
 pub mod ports {
@@ -48,7 +49,7 @@ pub mod ports {
     pub const API: u16 = 6443;
     /// Raft peers, every control-plane member.
     pub const PEER: u16 = 2380;
-    /// The node agent, members only.
+    /// The node agent: gRPC for members, and the kubelet's read-only paths for holders of a token.
     pub const AGENT: u16 = 10250;
     /// Gossip, UDP.
     pub const GOSSIP: u16 = 7946;

@@ -17,10 +17,12 @@ use crate::identity::Identity;
 
 mod access;
 mod seal;
+mod signing_request;
 
 pub use access::{USERS, UserSubject, server_names, token_key};
 use seal::ENVELOPE_VERSION;
 pub use seal::{Key, base64, from_base64, hex, open, seal};
+pub use signing_request::{SigningRequest, check_certificates};
 
 /// Ten years: the CA is replaced by making it anew, not by renewal.
 pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -178,10 +180,10 @@ pub fn request_subject(csr_pem: &str) -> Result<(String, String), PkiError> {
 /// SHA-256 of the public key that a request is for, hex: the same for all requests of one key.
 ///
 /// # Errors
-/// [`PkiError::Crypto`] when the request is malformed or not signed by its own key.
+/// Those of [`SigningRequest::parse`].
 pub fn request_key(csr_pem: &str) -> Result<String, PkiError> {
-    let csr = CertificateSigningRequestParams::from_pem(csr_pem).map_err(crypto("the certificate request"))?;
-    Ok(hex(&Sha256::digest(csr.public_key.subject_public_key_info())))
+    let key = SigningRequest::parse(csr_pem.as_bytes())?.public_key()?;
+    Ok(hex(&Sha256::digest(key.subject_public_key_info())))
 }
 
 /// The same of the public key in a certificate (DER); `None` when that is none.

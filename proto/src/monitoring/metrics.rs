@@ -78,7 +78,8 @@ impl Metrics {
     }
 
     /// The version, and the standard process metrics as far as `/proc` shows them.
-    pub(super) fn of_process() -> Self {
+    #[must_use]
+    pub fn of_process() -> Self {
         let mut metrics = Self::default();
         metrics.gauges("trellis_build_info", "The daemon's version", "version", [(env!("CARGO_PKG_VERSION"), 1_u8)]);
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();

@@ -36,6 +36,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const BIND_RETRY: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The media type of what [`scrape`] returns.
+pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// What a daemon reports about itself. A check's error is one line for the response body.
@@ -127,7 +129,7 @@ async fn respond(daemon: &impl Monitored, method: &Method, path: &str) -> Respon
         "/livez" => check(daemon.live()).await,
         "/readyz" | "/healthz" => check(daemon.ready()).await,
         "/metrics" => match scrape(daemon).await {
-            Ok(text) => return response(StatusCode::OK, prometheus_text::CONTENT_TYPE, text),
+            Ok(text) => return response(StatusCode::OK, CONTENT_TYPE, text),
             Err(error) => Err(format!("cannot encode the metrics: {error}")),
         },
         _ => return response(StatusCode::NOT_FOUND, TEXT, "not found; try /metrics, /livez or /readyz\n".into()),
@@ -143,7 +145,11 @@ async fn check(check: impl Future<Output = Result<(), String>>) -> Result<(), St
     timeout(limit, check).await.unwrap_or_else(|_| Err(format!("the check timed out after {} s", limit.as_secs())))
 }
 
-async fn scrape(daemon: &impl Monitored) -> Result<String, std::fmt::Error> {
+/// The daemon's metrics and those of its process, in the Prometheus text format.
+///
+/// # Errors
+/// A metric cannot be encoded.
+pub async fn scrape(daemon: &impl Monitored) -> Result<String, std::fmt::Error> {
     let mut metrics = Metrics::of_process();
     // A daemon that is stuck still reports what it has collected by then.
     let collecting = timeout(stretched(CHECK_TIMEOUT), daemon.collect(&mut metrics));

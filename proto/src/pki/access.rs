@@ -9,7 +9,10 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use zeroize::Zeroizing;
 
-use super::{CA_KEY_CONTEXT, CertificateAuthority, Key, KeyAnd, PkiError, crypto, malformed, open, params, validity};
+use super::{
+    CA_KEY_CONTEXT, CertificateAuthority, Key, KeyAnd, PkiError, SigningRequest, crypto, malformed, open, params,
+    validity,
+};
 use crate::identity::Identity;
 
 /// Subject organization of users. Releases that predate RBAC refuse it.
@@ -99,14 +102,14 @@ impl CertificateAuthority {
     /// Signs a client certificate for `user` and the key of the request.
     ///
     /// # Errors
-    /// Those of [`UserSubject::validate`]; [`PkiError::Crypto`] for a malformed request.
+    /// Those of [`UserSubject::validate`] and [`SigningRequest::parse`].
     pub fn sign_user(&self, csr_pem: &str, user: &UserSubject, lifetime: Duration) -> Result<String, PkiError> {
         user.validate()?;
         // An administrator's profile, which has no server names, under another subject.
         let mut params = params(&Identity::admin(), SystemTime::now() + lifetime)?;
         params.distinguished_name = user.distinguished_name();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let signed = params.signed_by(&parse_request(csr_pem)?.public_key, &self.issuer);
+        let signed = params.signed_by(&SigningRequest::parse(csr_pem.as_bytes())?.public_key()?, &self.issuer);
         Ok(signed.map_err(crypto(format!("the certificate of {}", user.name)))?.pem())
     }
 
@@ -156,8 +159,8 @@ pub fn server_names(certificate_pem: &str) -> Result<Vec<String>, PkiError> {
     Ok(extension.iter().flat_map(|extension| &extension.value.general_names).filter_map(text).collect())
 }
 
-/// The key that signs ServiceAccount tokens. It is derived from the CA's key, so every member of an upgraded or
-/// restored cluster has it, and nothing else needs to be stored.
+/// The key of HS256 ServiceAccount tokens, which are issued below feature level 3. It is derived from the CA's key, so
+/// every member of an upgraded or restored cluster has it.
 ///
 /// # Errors
 /// Those of [`open`].
