@@ -12,6 +12,7 @@ mod detect;
 mod disk;
 mod freezer;
 mod limits;
+mod stats;
 mod usage;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 pub use budget::{Budget, Resource};
 pub use detect::{CgroupRoot, Cgroups, Hierarchy, Version};
 pub use limits::Limits;
+pub use stats::{CpuStats, DiskStats, MemoryStats};
 
 use crate::SandboxError;
 

@@ -5,13 +5,13 @@ use std::fs;
 use super::{Cgroup, Version};
 
 /// The value in a line `key value`.
-fn stat(text: &str, key: &str) -> Option<u64> {
+pub(super) fn stat(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
 impl Cgroup {
     /// A file of a controller, which is on v1 if any v1 hierarchy has it.
-    fn read_accounting(&self, controller: &str, v1_file: &str, v2_file: &str) -> Option<(Version, String)> {
+    pub(super) fn read_accounting(&self, controller: &str, v1_file: &str, v2_file: &str) -> Option<(Version, String)> {
         let v1 = self.hierarchies.iter().find(|h| h.version == Version::V1 && h.has(controller));
         let hierarchy = v1.or_else(|| self.hierarchies.iter().find(|h| h.version == Version::V2))?;
         let file = if v1.is_some() { v1_file } else { v2_file };
