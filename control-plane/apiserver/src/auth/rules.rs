@@ -118,6 +118,7 @@ fn agent(node: &str, verb: Verb, kind: Resource) -> Option<Rule> {
         (Resource::PersistentVolumeClaim | Resource::PersistentVolume, Verb::Get) => Some(Rule::ReferencedOn(node)),
         (Resource::PersistentVolume, Verb::List | Verb::Watch | Verb::UpdateStatus) => Some(Rule::BoundTo(node)),
         (Resource::Event, Verb::Create) => Some(Rule::Any),
+        (Resource::RuntimeClass, Verb::Get) => Some(Rule::Any),
         (Resource::Service, Verb::Get | Verb::List | Verb::Watch) => Some(Rule::Any),
         _ => None,
     }
