@@ -43,6 +43,7 @@ fn an_agent_may_do_what_its_node_needs() {
             Resource::Node => "nnnnnn.",
             Resource::ConfigMap | Resource::Secret => "r.r....",
             Resource::Event => "...a...",
+            Resource::RuntimeClass => "a......",
             Resource::PersistentVolumeClaim => "r......",
             Resource::PersistentVolume => "rbb..b.",
             Resource::Service => "aaa....",
