@@ -19,6 +19,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), fds.encode_to_vec())?;
     tonic_prost_build::configure().bytes(".").compile_fds(fds)?;
+    // Others serve these, so they stay out of the descriptors for reflection.
+    let csi = protox::compile(["proto/csi/node.proto", "proto/csi/registration.proto"], ["proto"])?;
+    tonic_prost_build::configure().btree_map(".").compile_fds(csi)?;
     println!("cargo:rerun-if-changed=proto");
     Ok(())
 }

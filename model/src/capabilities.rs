@@ -37,6 +37,10 @@ pub enum Capability {
     VolumePaths,
     /// Mounts volumes of a class with `enforceSize`.
     SizeLimitedVolumes,
+    /// Mounts volumes through CSI drivers.
+    CsiVolumes,
+    /// Propagates a container's mounts to the node.
+    BidirectionalMounts,
 }
 
 impl Capability {
@@ -54,6 +58,8 @@ impl Capability {
         Self::SizeLimitedVolumes,
         Self::VolumeTransfer,
         Self::NodeMonitorGracePeriod,
+        Self::CsiVolumes,
+        Self::BidirectionalMounts,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -69,6 +75,8 @@ impl Capability {
             Self::ServiceAccountTokens => "ServiceAccountTokens",
             Self::VolumePaths => "VolumePaths",
             Self::SizeLimitedVolumes => "SizeLimitedVolumes",
+            Self::CsiVolumes => "CSIVolumes",
+            Self::BidirectionalMounts => "BidirectionalMounts",
             Self::VolumeTransfer => "VolumeTransfer",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
@@ -84,6 +92,10 @@ impl Capability {
             }
             Self::EphemeralContainers => spec.ephemeral_containers.as_ref().is_some_and(|list| !list.is_empty()),
             Self::ImageVolumes => spec.volumes.iter().flatten().any(|v| v.image.is_some()),
+            Self::CsiVolumes => spec.volumes.iter().flatten().any(|v| v.csi.is_some()),
+            Self::BidirectionalMounts => containers
+                .flat_map(|c| c.volume_mounts.iter().flatten())
+                .any(|mount| mount.mount_propagation.as_deref() == Some("Bidirectional")),
             Self::ReadinessGates => spec.readiness_gates.as_ref().is_some_and(|list| !list.is_empty()),
             Self::ServiceAccountTokens => crate::service_account::tokens_of(spec).next().is_some(),
             // In the node's network the container listens on the port itself.
@@ -140,6 +152,7 @@ impl Capabilities {
         let is_renamed = storage::provisioned_on(volume).is_some() && !storage::has_own_directory(volume);
         Self::matching(|capability| match capability {
             Capability::VolumePaths => is_renamed,
+            Capability::CsiVolumes => storage::csi::source(volume).is_some(),
             Capability::SizeLimitedVolumes => storage::is_size_limited(volume),
             _ => false,
         })

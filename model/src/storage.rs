@@ -1,5 +1,6 @@
 //! What the control plane, the agent and the CLI must agree on about persistent volumes.
 
+pub mod csi;
 pub mod deletion;
 pub mod expansion;
 

@@ -22,6 +22,7 @@ const POD_SPEC: &[&str] = &[
     "initContainers.**",
     "ephemeralContainers.**",
     "volumes.[].name",
+    "volumes.[].csi.**",
     "volumes.[].emptyDir.medium",
     "volumes.[].emptyDir.sizeLimit",
     "volumes.[].ephemeral.**",
@@ -280,22 +281,11 @@ fn pod_spec(spec: Option<&Value>, path: &str, out: &mut Vec<String>) {
         for (i, c) in items.into_iter().flatten().enumerate() {
             let at = format!("{path}.{list}[{i}]");
             CONTAINER_TREE.unacted(c, &at, out);
-            mounts(c, &at, out);
             // Only a sidecar's own policy is followed; the others follow the Pod's.
             let policy = c.get("restartPolicy").and_then(Value::as_str).filter(|p| !p.is_empty());
             if policy.is_some_and(|p| (list, p) != ("initContainers", "Always")) {
                 out.push(format!("{at}.restartPolicy"));
             }
-        }
-    }
-}
-
-/// What a container mounts does not reach the node.
-fn mounts(container: &Value, path: &str, out: &mut Vec<String>) {
-    let items = container.get("volumeMounts").and_then(Value::as_array);
-    for (i, m) in items.into_iter().flatten().enumerate() {
-        if m.get("mountPropagation").is_some_and(|p| p == "Bidirectional") {
-            out.push(format!("{path}.volumeMounts[{i}].mountPropagation"));
         }
     }
 }
@@ -341,7 +331,6 @@ mod tests {
                 "spec.template.spec.volumes[0].nfs",
                 "spec.template.spec.volumes[3].emptyDir.medium",
                 "spec.template.spec.containers[0].volumeDevices",
-                "spec.template.spec.containers[0].volumeMounts[1].mountPropagation",
                 "spec.template.spec.containers[0].restartPolicy",
                 "spec.template.spec.initContainers[1].restartPolicy",
             ]

@@ -29,6 +29,7 @@ pub const POLICY_PEERS_METADATA: &str = "trellis-policy-peers";
 
 pub mod backup;
 pub mod client;
+pub mod csi;
 pub mod file;
 pub mod identity;
 pub mod monitoring;

@@ -18,6 +18,9 @@ pub(crate) fn claim_spec(spec: &PersistentVolumeClaimSpec, path: &Path, out: &mu
     }
     size(spec.resources.as_ref().and_then(|r| r.requests.as_ref()), &path.child("resources"), out);
     class_and_mode(spec.storage_class_name.as_deref(), spec.volume_mode.as_deref(), path, out);
+    if let Some(class) = spec.volume_attributes_class_name.as_deref().filter(|class| !class.is_empty()) {
+        complain(out, &path.child("volumeAttributesClassName"), class, names::check_dns1123_subdomain(class));
+    }
 }
 
 pub(crate) fn access_modes(modes: Option<&[String]>, path: &Path, out: &mut Vec<FieldError>) {

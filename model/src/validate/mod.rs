@@ -5,6 +5,7 @@ pub(crate) mod claim;
 pub(crate) mod common;
 pub(crate) mod config;
 mod container;
+pub(crate) mod csi;
 mod dns;
 pub(crate) mod endpoints;
 mod env;

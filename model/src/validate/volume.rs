@@ -58,6 +58,9 @@ fn source(v: &Volume, path: &Path, out: &mut Vec<FieldError>) {
     if let Some(h) = &v.host_path {
         host_path(h, &path.child("hostPath"), out);
     }
+    if let Some(source) = &v.csi {
+        super::csi::inline_source(source, &path.child("csi"), out);
+    }
     if let Some(image) = &v.image {
         let p = path.child("image").child("pullPolicy");
         one_of(out, &p, image.pull_policy.as_deref(), &["Always", "IfNotPresent", "Never"]);

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
-use crate::storage::{deletion, expansion};
+use crate::storage::{csi, deletion, expansion};
 use crate::validate::{IMMUTABLE, claim, one_of, shown, volume};
 use crate::warnings::{items, unsupported};
 use crate::{defaults, storage, table};
@@ -59,6 +59,7 @@ impl Strategy for PersistentVolume {
     fn prepare_create(&mut self) {
         self.status = Some(PersistentVolumeStatus { phase: Some("Pending".to_owned()), ..Default::default() });
         defaults::add_finalizer(&mut self.metadata, storage::VOLUME_PROTECTION);
+        csi::assign(self, None);
         // An agent of release 9d31ef9 would otherwise create an empty directory with the volume's name.
         if storage::provisioned_on(self).is_some() && !storage::has_own_directory(self) {
             self.status.get_or_insert_default().reason = Some(storage::DIRECTORY_ADOPTED.to_owned());
@@ -67,7 +68,8 @@ impl Strategy for PersistentVolume {
 
     /// The phase is the controller's verdict on one claim and policy, and agents delete data on it. An edit voids it.
     fn prepare_update(&mut self, old: &Self) {
-        if storage::provisioned_on(old).is_none() {
+        csi::assign(self, csi::Assignment::of(old).as_ref());
+        if storage::provisioned_on(old).is_none() && !csi::is_reclaimed_externally(old) {
             return;
         }
         let starts_deletion = storage::awaits_deletion(self) && !storage::awaits_deletion(old);
@@ -105,6 +107,9 @@ impl Strategy for PersistentVolume {
         if let Some(source) = &spec.host_path {
             volume::host_path(source, &path.child("hostPath"), out);
         }
+        if let Some(source) = &spec.csi {
+            crate::validate::csi::persistent_source(source, &path.child("csi"), out);
+        }
         if let Some(source) = &spec.local {
             if !source.path.starts_with('/') || source.path.split('/').any(|part| part == "..") {
                 let why = "must be an absolute path without '..'";
@@ -119,7 +124,7 @@ impl Strategy for PersistentVolume {
 
     fn validate_update(&self, old: &Self, out: &mut Vec<FieldError>) {
         let (before, after) = (shown(&old.spec), shown(&self.spec));
-        if sources(&before) != sources(&after) {
+        if immutable_sources(&before, old) != immutable_sources(&after, old) {
             let why = "spec.persistentvolumesource is immutable after creation";
             out.push(FieldError::forbidden(&Path::new("spec.persistentvolumesource"), why));
         }
@@ -151,8 +156,8 @@ impl Strategy for PersistentVolume {
 
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
         let spec = &manifest["spec"];
-        for source in sources(spec).keys().filter(|source| !["hostPath", "local"].contains(&source.as_str())) {
-            out.push(format!("spec.{source}: no Pod can mount this volume; Trellis supports local and hostPath"));
+        for source in sources(spec).keys().filter(|source| !["csi", "hostPath", "local"].contains(&source.as_str())) {
+            out.push(format!("spec.{source}: no Pod can mount this volume; Trellis supports csi, local and hostPath"));
         }
         if spec["persistentVolumeReclaimPolicy"] == "Recycle" {
             out.push("spec.persistentVolumeReclaimPolicy: Recycle is not supported; the data is retained".to_owned());
@@ -160,7 +165,10 @@ impl Strategy for PersistentVolume {
         if spec["hostPath"].is_object() && spec["nodeAffinity"].is_null() {
             out.push("spec.hostPath: without nodeAffinity, Pods on different nodes see different data".to_owned());
         }
-        if items(&spec["mountOptions"]).next().is_some() {
+        if spec["volumeMode"] == "Block" {
+            out.push("spec.volumeMode: block volumes are not supported; no Pod can use this volume".to_owned());
+        }
+        if spec["csi"].is_null() && items(&spec["mountOptions"]).next().is_some() {
             out.push(unsupported("spec.mountOptions"));
         }
     }
@@ -198,6 +206,17 @@ fn sources(spec: &Value) -> Map<String, Value> {
     let fields = spec.as_object().into_iter().flatten();
     let sources = fields.filter(|(name, value)| value.is_object() && !NOT_SOURCES.contains(&name.as_str()));
     sources.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// A CSI volume can get the Secret for its expansion later.
+fn immutable_sources(spec: &Value, old: &PersistentVolume) -> Map<String, Value> {
+    let mut sources = sources(spec);
+    if csi::source(old).is_some_and(|source| source.controller_expand_secret_ref.is_none())
+        && let Some(Value::Object(source)) = sources.get_mut("csi")
+    {
+        source.remove("controllerExpandSecretRef");
+    }
+    sources
 }
 
 fn node_affinity(spec: &PersistentVolumeSpec, path: &Path, out: &mut Vec<FieldError>) {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
-use crate::{Quantity, defaults, semantically_equal, storage, table, validate, warnings};
+use crate::{Quantity, defaults, semantically_equal, storage, table, validate};
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -68,8 +68,19 @@ impl Strategy for PersistentVolumeClaim {
         if was == is || phase(old) == "Bound" {
             after.resources.clone_from(&before.resources);
         }
+        let has_attributes = old.status.as_ref().is_some_and(|s| s.current_volume_attributes_class_name.is_some());
+        let drops_attributes = after.volume_attributes_class_name.as_deref().is_none_or(str::is_empty)
+            && after.volume_attributes_class_name != before.volume_attributes_class_name;
+        if has_attributes && drops_attributes {
+            let why = "cannot be removed while status.currentVolumeAttributesClassName is set";
+            out.push(FieldError::forbidden(&Path::new("spec.volumeAttributesClassName"), why));
+        }
+        if phase(old) == "Bound" {
+            after.volume_attributes_class_name.clone_from(&before.volume_attributes_class_name);
+        }
         if !semantically_equal(&before, &after) {
-            let why = "spec is immutable after creation except resources.requests for bound claims";
+            let why = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
+                       bound claims";
             out.push(FieldError::forbidden(&Path::new("spec"), why));
         } else if is < was && status_capacity(old).is_none_or(|capacity| is <= capacity) {
             // A request can be lowered only to retry an expansion that has not happened.
@@ -84,14 +95,8 @@ impl Strategy for PersistentVolumeClaim {
 
     fn warnings(manifest: &Value, out: &mut Vec<String>) {
         let spec = &manifest["spec"];
-        for field in ["dataSource", "dataSourceRef"].into_iter().filter(|field| spec[field].is_object()) {
-            out.push(format!("spec.{field}: cloning and restoring are not supported; no volume will be provisioned"));
-        }
         if spec["volumeMode"] == "Block" {
             out.push("spec.volumeMode: block volumes are not supported; no Pod can use this claim".to_owned());
-        }
-        if spec["volumeAttributesClassName"].is_string() {
-            out.push(warnings::unsupported("spec.volumeAttributesClassName"));
         }
     }
 

@@ -78,6 +78,7 @@ impl Strategy for StorageClass {
                     out.push("volumeBindingMode: a local volume is provisioned only when a Pod uses it".to_owned());
                 }
             }
+            Some(name) if storage::csi::is_external_provisioner(name) => {}
             Some(name) => out.push(format!(
                 "provisioner: {name:?} is not available, so claims of this class bind only to existing volumes; the \
                  built-in provisioner is {}",
