@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, openat2, renameat, unlinkat};
 use rustix::io::Errno;
 
 use crate::SandboxError;
@@ -77,9 +77,9 @@ const LEVELS: u32 = 32;
 /// Here what lies too deep is moved to the top first. For whatever containers write to.
 ///
 /// # Errors
-/// `ENOENT` when there is none, and what else the kernel says.
+/// `ENOENT` when there is none, `EXDEV` at a mount below it, which is never entered, and what else the kernel says.
 pub fn remove_tree(dir: &Path) -> io::Result<()> {
-    let top = open_folder(CWD, dir)?;
+    let top = open_folder(CWD, dir, ResolveFlags::empty())?;
     let mut moved = 0;
     loop {
         let before = moved;
@@ -91,9 +91,9 @@ pub fn remove_tree(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn open_folder(at: impl AsFd, name: impl rustix::path::Arg) -> Result<OwnedFd, Errno> {
+fn open_folder(at: impl AsFd, name: impl rustix::path::Arg, resolve: ResolveFlags) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    openat(at, name, flags, Mode::empty())
+    openat2(at, name, flags, Mode::empty(), resolve)
 }
 
 fn empty(folder: &OwnedFd, top: &OwnedFd, levels: u32, moved: &mut u64) -> Result<(), Errno> {
@@ -105,7 +105,7 @@ fn empty(folder: &OwnedFd, top: &OwnedFd, levels: u32, moved: &mut u64) -> Resul
         }
         let removed = match unlinkat(folder, name, AtFlags::empty()) {
             Err(Errno::ISDIR) if levels == 0 => move_up(folder, name, top, moved),
-            Err(Errno::ISDIR) => open_folder(folder, name)
+            Err(Errno::ISDIR) => open_folder(folder, name, ResolveFlags::NO_XDEV)
                 .and_then(|inner| empty(&inner, top, levels - 1, moved))
                 .and_then(|()| unlinkat(folder, name, AtFlags::REMOVEDIR)),
             other => other,
@@ -145,11 +145,11 @@ mod tests {
         fs::create_dir_all(top.join("2/full")).unwrap();
         fs::write(top.join("1"), "").unwrap();
         fs::write(&precious, "").unwrap();
-        let mut at = open_folder(CWD, &top).unwrap();
+        let mut at = open_folder(CWD, &top, ResolveFlags::empty()).unwrap();
         // More than a process may have open by default.
         for _ in 0..3_000 {
             rustix::fs::mkdirat(&at, "d", Mode::RWXU).unwrap();
-            at = open_folder(&at, "d").unwrap();
+            at = open_folder(&at, "d", ResolveFlags::empty()).unwrap();
         }
         rustix::fs::symlinkat(&precious, &at, "link").unwrap();
         remove_tree(&top).unwrap();
