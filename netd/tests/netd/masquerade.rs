@@ -1,14 +1,11 @@
 //! What Pods send out of the cluster, and what stays within.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod services;
-mod support;
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
-use support::{
+
+use crate::support::{
     AS_SEEN_OUTSIDE, NODES, Netns, OUTSIDE, TestNode, cannot_masquerade, eventually, node_object, round_trip,
 };
 use trellis_netd::cluster::Kind;

@@ -1,8 +1,6 @@
 //! A filter that was kept confines exactly as the one that libcontainer compiles.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
-use common::{Pod, pod, pod_with, until};
+use crate::common::{Pod, pod, pod_with, until};
 use serde_json::{Value, json};
 
 /// What the kernel says of a process' rights, and what it lets it do.

@@ -1,7 +1,4 @@
 //! Engines that end and begin again: what they find, keep, and leave alone.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::{
     collections::BTreeSet,
@@ -16,8 +13,9 @@ use std::{
 };
 
 use serde_json::json;
-use support::{
-    Netns, OUTSIDE, TestNode, cannot_masquerade, cannot_run, eventually, node_object, pod_object, policy_object,
+
+use crate::support::{
+    self, Netns, OUTSIDE, TestNode, cannot_masquerade, cannot_run, eventually, node_object, pod_object, policy_object,
     round_trip,
 };
 use trellis_netd::cluster::{Incoming, Kind};

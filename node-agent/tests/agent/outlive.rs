@@ -1,8 +1,6 @@
 //! Agents and shims that are killed, and what outlives them.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
-use common::{Node, USR1_IMAGE, container, control_plane::key, gone, kill, running};
+use crate::common::{Node, USR1_IMAGE, container, control_plane::key, gone, kill, running};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

@@ -1,12 +1,10 @@
 //! An exec of what cannot be executed ends as in a shell; a working directory that is missing is made.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
 use std::fs;
 use std::io::Read;
 use std::os::fd::AsFd;
 
-use common::{Pod, WITHIN, pod, until};
+use crate::common::{Pod, WITHIN, pod, until};
 use trellis_shim_protocol::{ErrorCode, Exec, KILL_TREE};
 
 fn exec(pod: &Pod, argv: &[&str]) -> (i32, String) {

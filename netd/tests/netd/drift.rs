@@ -1,12 +1,10 @@
 //! What somebody else changes in the kernel is put right again; and a node of another subnet.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::{fs, net::Ipv4Addr, process::Command, time::Duration};
 
 use serde_json::json;
-use support::{TestNode, cannot_run, eventually, node_object, policy_object};
+
+use crate::support::{TestNode, cannot_run, eventually, node_object, policy_object};
 use trellis_netd::{
     cluster::Kind,
     kernel::rtnl::{Neighbour, Route, Target},

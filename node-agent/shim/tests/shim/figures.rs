@@ -1,11 +1,9 @@
 //! Figures, printed and not asserted: how long a sandbox and a container take, what a shim weighs.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
 use std::fs;
 use std::time::Instant;
 
-use common::{Pod, pod, until};
+use crate::common::{Pod, pod, until};
 
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);

@@ -1,6 +1,4 @@
 //! A container's sub path stays in its volume, whoever exchanges links meanwhile.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use common::{Pod, WITHIN, pod};
+use crate::common::{Pod, WITHIN, pod};
 use rustix::fs::{CWD, RenameFlags};
 use trellis_shim_protocol::SubPath;
 

@@ -1,13 +1,11 @@
 //! A real shim, real namespaces, real containers of busybox. Root only; says what it skips.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
 use std::fs;
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use common::{Pod, WITHIN, pod, pod_with, until};
+use crate::common::{Pod, WITHIN, pod, pod_with, until};
 use trellis_shim_protocol::{ErrorCode, Exec, Exit, Happening, LogConfig, Phase};
 
 fn wait(pod: &Pod, id: &str) -> Exit {

@@ -1,8 +1,6 @@
 //! The agent on a node of its own, with real shims and containers.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
-use common::{IMAGE, Node, container, control_plane::key, gone, kill, running};
+use crate::common::{IMAGE, Node, container, control_plane::key, gone, kill, running};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};

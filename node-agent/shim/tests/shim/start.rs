@@ -1,11 +1,9 @@
 //! How a container's program comes to run, and what is said where it does not.
-#![allow(clippy::unwrap_used, missing_docs)]
-mod common;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use common::{Pod, WITHIN, pod};
+use crate::common::{Pod, WITHIN, pod};
 use serde_json::{Value, json};
 use trellis_shim_protocol::{CreateContainer, defaults};
 

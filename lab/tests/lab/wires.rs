@@ -1,5 +1,4 @@
 //! Bad wires between bare nodes of this machine: cut one way, lossy, late. Needs root.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},

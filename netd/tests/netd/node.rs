@@ -1,12 +1,10 @@
 //! Whole nodes in namespaces of their own: engines, Pods, packets.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::time::Duration;
 
 use serde_json::json;
-use support::{TestNode, cannot_run, eventually, node_object, pod_object, policy_object, round_trip};
+
+use crate::support::{self, TestNode, cannot_run, eventually, node_object, pod_object, policy_object, round_trip};
 use trellis_netd::cluster::Kind;
 use trellis_netd::engine::{EngineError, Event};
 use trellis_netd::kernel::nft::Nft;

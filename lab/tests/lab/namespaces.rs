@@ -1,5 +1,4 @@
 //! The namespaces backend on this machine: bare nodes, no cluster on them. Needs root.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::{
     collections::BTreeMap,

@@ -1,8 +1,6 @@
 //! Pulling from a registry on loopback: one that works and wants a token, ones that send on to others, ones that
 //! do not know HEAD, ones that hold layers back, and ones that never stop talking.
-#![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "registry/transport.rs"]
 mod transport;
 
 use std::{

@@ -1,9 +1,6 @@
 //! Established connections skip routing and filtering, and nothing passes that way that may not.
 //!
 //! The proof is the kernel's own counter: what takes the short path is no datagram forwarded by IP.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
@@ -11,7 +8,8 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use support::{Netns, TestNode, cannot_run, eventually, node_object, policy_object, round_trip};
+
+use crate::support::{Netns, TestNode, cannot_run, eventually, node_object, policy_object, round_trip};
 use trellis_netd::cluster::Kind;
 use trellis_netd::kernel::{short, sysctl};
 

@@ -1,7 +1,4 @@
 //! The real binary on two nodes without a control plane: sockets, descriptors, gossip over UDP.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -12,7 +9,8 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use support::{NODES, Netns, cannot_run, eventually, namespace_object, node_object, pod_object};
+
+use crate::support::{NODES, Netns, cannot_run, eventually, namespace_object, node_object, pod_object};
 use tonic::transport::{Channel, Endpoint};
 use trellis_netd::cluster::{Cluster, Kind};
 use trellis_netd::store::Store;

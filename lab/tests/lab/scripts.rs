@@ -1,5 +1,4 @@
 //! What the scripts behind `make` say to someone who has just got the sources.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 

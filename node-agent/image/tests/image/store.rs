@@ -1,7 +1,5 @@
 //! Archives of both formats go in, the same images come out, and a crash leaves nothing behind.
-#![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "store/layouts.rs"]
 mod layouts;
 
 use std::{

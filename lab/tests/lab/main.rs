@@ -1,0 +1,6 @@
+//! The lab's machines and links without a cluster, and the test scripts.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod namespaces;
+mod scripts;
+mod wires;

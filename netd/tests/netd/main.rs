@@ -1,0 +1,11 @@
+//! netd with real packets between network namespaces.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod drift;
+mod masquerade;
+mod node;
+mod process;
+mod restarts;
+mod services;
+mod short_path;
+mod support;

@@ -1,0 +1,6 @@
+//! The real agent and shim, with a fake control plane and a fake netd.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod common;
+mod outlive;
+mod pods;
