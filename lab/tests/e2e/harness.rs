@@ -1,4 +1,4 @@
-//! Runs scenarios in order, prints as libtest does, and takes the lab down at the end.
+//! Selects scenarios, runs them on labs, and prints as libtest does.
 
 use std::{
     panic::{self, AssertUnwindSafe},
@@ -9,6 +9,7 @@ use std::{
 use crate::{
     cluster::Cluster,
     scenarios::{self, upgrade::Release},
+    workers,
 };
 
 /// How a scenario ended that did not fail.
@@ -28,6 +29,10 @@ pub struct Scenario {
 
 pub fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
+    if args.iter().any(|a| a == workers::FLAG) {
+        workers::serve();
+        return ExitCode::SUCCESS;
+    }
     let upgrade = args.iter().any(|a| a == "--upgrade");
     let all =
         if upgrade { scenarios::UPGRADE.iter().map(|(_, scenario)| scenario).collect() } else { scenarios::all() };
@@ -55,6 +60,8 @@ pub fn main() -> ExitCode {
     let passed = if upgrade {
         let upgrades = scenarios::UPGRADE.iter().filter(|(_, scenario)| is_chosen(&scenario));
         upgrades.map(|(release, scenario)| run_upgrade(*release, scenario)).sum()
+    } else if let Some(jobs) = workers::jobs_for(chosen.len()) {
+        workers::run(&chosen, jobs)
     } else {
         run_on(Cluster::up(), &chosen)
     };
@@ -72,41 +79,52 @@ fn run_upgrade(release: Release, scenario: &Scenario) -> usize {
 
 /// Runs scenarios on one lab and takes it down. Returns how many passed or were skipped.
 fn run_on(lab: Result<Cluster, String>, chosen: &[&Scenario]) -> usize {
-    let mut cluster = match lab {
-        Ok(cluster) => cluster,
-        Err(why) if why.starts_with("SKIPPED") => {
-            for scenario in chosen {
-                eprintln!("SKIPPED: e2e {}: {}", scenario.name, why.trim_start_matches("SKIPPED: "));
-                println!("test {} ... ok", scenario.name);
-            }
-            return chosen.len();
+    let mut lab = Lab::new(lab);
+    chosen.iter().filter(|scenario| lab.run(scenario)).count()
+}
+
+/// A lab that runs one scenario after another.
+pub enum Lab {
+    Up(Box<Cluster>),
+    /// Why this machine cannot have one.
+    Unsupported(String),
+    Failed,
+}
+
+impl Lab {
+    pub fn new(started: Result<Cluster, String>) -> Self {
+        let why = match started {
+            Ok(cluster) => return Self::Up(Box::new(cluster)),
+            Err(why) => why,
+        };
+        if let Some(why) = why.strip_prefix("SKIPPED: ") {
+            return Self::Unsupported(why.to_owned());
         }
-        Err(why) => {
-            eprintln!("the lab did not come up: {why}");
-            println!("test {} ... FAILED", chosen[0].name);
-            return 0;
-        }
-    };
-    let mut passed = 0;
-    for scenario in chosen {
+        eprintln!("the lab did not come up: {why}");
+        Self::Failed
+    }
+
+    /// Prints the result, and returns whether the scenario passed or was skipped.
+    pub fn run(&mut self, scenario: &Scenario) -> bool {
         let started = Instant::now();
-        match panic::catch_unwind(AssertUnwindSafe(|| (scenario.body)(&mut cluster))) {
-            Ok(outcome) => {
-                if let Outcome::Skipped(why) = outcome {
-                    eprintln!("SKIPPED: e2e {}: {why}", scenario.name);
-                }
-                println!("test {} ... ok", scenario.name);
-                passed += 1;
-            }
-            Err(_) => {
-                println!("test {} ... FAILED", scenario.name);
+        let outcome = match self {
+            Self::Up(cluster) => panic::catch_unwind(AssertUnwindSafe(|| (scenario.body)(cluster))).ok(),
+            Self::Unsupported(why) => Some(Outcome::Skipped(why.clone())),
+            Self::Failed => None,
+        };
+        if let Some(Outcome::Skipped(why)) = &outcome {
+            eprintln!("SKIPPED: e2e {}: {why}", scenario.name);
+        }
+        println!("test {} ... {}", scenario.name, if outcome.is_some() { "ok" } else { "FAILED" });
+        if let Self::Up(cluster) = self {
+            if outcome.is_none() {
                 cluster.tell_what_is();
             }
+            cluster.tidy();
+            eprintln!("  {} took {:.1} s", scenario.name, started.elapsed().as_secs_f64());
         }
-        eprintln!("  {} took {:.1} s", scenario.name, started.elapsed().as_secs_f64());
-        cluster.tidy();
+        outcome.is_some()
     }
-    passed
 }
 
 /// The words that names are looked for. Flags are libtest's and mean nothing here, nor do their values.

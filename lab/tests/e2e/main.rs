@@ -1,6 +1,6 @@
 //! End-to-end scenarios on a real lab: the real programs, a real kernel, real faults.
 //!
-//! One lab serves all scenarios, one after the other, so this is a program of its own rather than
+//! Scenarios share labs, so this is a program of its own rather than
 //! libtest's: it prints the same lines. `cargo test -p trellis-lab --test e2e -- NAME…` runs the
 //! scenarios whose name contains one of the words. Needs root.
 //! Without words it leaves out the long scenarios; `--long` runs only those.
@@ -9,6 +9,7 @@
 
 mod clients;
 mod cluster;
+mod groups;
 mod harness;
 mod images;
 mod internet;
@@ -16,6 +17,7 @@ mod postgres;
 mod pty;
 mod scenarios;
 mod web_server;
+mod workers;
 
 fn main() -> std::process::ExitCode {
     harness::main()

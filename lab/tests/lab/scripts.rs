@@ -83,12 +83,63 @@ fn every_kind_of_failure_fails_the_summary() {
                    test result: FAILED. 1 passed; 1 failed; 0 ignored\n";
     for (log, cause) in [
         (format!("{failing}exit: 101\n"), "a"),
-        (format!("{passing}exit: 101\n"), "cargo test itself, see above"),
+        (format!("{passing}exit: 101\n"), "a test program, see above"),
         (format!("step: 1 rustfmt and clippy\n{passing}exit: 0\n"), "rustfmt and clippy"),
-        (passing.to_owned(), "the log ends before cargo test did"),
+        (passing.to_owned(), "the log ends before the tests did"),
     ] {
         let (succeeded, output) = summarize(&log, None);
         let expected = format!("FAILED:  {cause}\n1 passed, 1 failed, 0 skipped\n");
         assert!(!succeeded && output.ends_with(&expected), "{output}");
+    }
+}
+
+/// Runs `scripts/test-programs` on shell scripts with these names, in one directory; returns its log.
+fn run_programs(jobs: &str, scripts: &[(&str, &str)]) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let mut list = String::new();
+    for (name, script) in scripts {
+        let program = dir.path().join(format!("{name}-0123abcd"));
+        fs::write(&program, script).unwrap();
+        list.push_str(&format!("{}\t{}\n", dir.path().display(), program.display()));
+    }
+    fs::write(dir.path().join("list"), list).unwrap();
+    let ran = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/test-programs"))
+        .envs([("TRELLIS_TEST_JOBS", jobs), ("TRELLIS_TEST_RUNNER", "timeout 60 sh")])
+        .stdin(fs::File::open(dir.path().join("list")).unwrap())
+        .output()
+        .unwrap();
+    format!("{}exit: {}\n", String::from_utf8(ran.stdout).unwrap(), ran.status.code().unwrap())
+}
+
+#[test]
+fn concurrent_programs_keep_their_own_skips() {
+    // None ends before all have printed their first lines.
+    let script = |name: &str| {
+        format!(
+            "echo successes:; echo '---- {name} stdout ----'; touch {name}
+            until [ -e a ] && [ -e b ] && [ -e c ]; do sleep 0.05; done
+            echo 'SKIPPED: reason {name}'; echo 'test result: ok. 3 passed; 0 failed; 0 ignored'"
+        )
+    };
+    let log = run_programs("3", &[("api", &script("a")), ("other", &script("b")), ("simulation", &script("c"))]);
+    let (succeeded, output) = summarize(&log, None);
+    assert!(succeeded && output.ends_with("\n6 passed, 0 failed, 3 skipped\n"), "{log}{output}");
+    for name in ["a", "b", "c"] {
+        assert!(output.contains(&format!("skipped: {name}: reason {name}\n")), "{output}");
+    }
+}
+
+#[test]
+fn a_program_that_fails_or_crashes_is_counted_once_and_stops_no_other() {
+    let programs = [
+        ("api", "echo 'test a ... FAILED'; echo 'test result: FAILED. 1 passed; 1 failed; 0 ignored'; exit 101"),
+        ("simulation", "printf 'test b ... '; exit 255"),
+        ("other", "echo 'test result: ok. 2 passed; 0 failed; 0 ignored'"),
+    ];
+    for jobs in ["1", "2"] {
+        let log = run_programs(jobs, &programs);
+        let (succeeded, output) = summarize(&log, None);
+        assert!(log.ends_with("exit: 1\n") && output.contains("simulation exited with code 255"), "{log}{output}");
+        assert!(!succeeded && output.ends_with("\n3 passed, 2 failed, 0 skipped\n"), "{output}");
     }
 }

@@ -93,10 +93,6 @@ pub fn is_long(name: &str) -> bool {
 const LONG: &[&str] = &[
     "logs_since_and_follow_over_rotation",
     "an_autoscaler_follows_real_load",
-    "pods_and_network_work_without_a_control_plane",
-    "a_node_reboots_without_a_control_plane_and_its_pods_run",
-    "a_node_that_stood_still_declares_nobody_dead",
-    "a_node_cut_off_one_way_does_not_flap",
     "a_removed_member_is_told_so_and_its_wiped_machine_joins_anew",
     "certificates_that_live_for_seconds_are_renewed",
 ];

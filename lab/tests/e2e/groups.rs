@@ -1,0 +1,117 @@
+//! Which scenarios may run while others do. A lab runs one scenario at a time, so they share only the machine.
+
+use crate::scenarios;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Group {
+    /// Needs the default timeouts, and waits for whatever it expects. Every scenario that is not listed below.
+    Faults,
+    /// Waits for no failure to be detected, so its lab can have longer timeouts and the machine can be saturated.
+    NoFaults,
+    /// Asserts that something does not happen at the default timeouts, or is long. No other lab runs meanwhile.
+    Quiet,
+}
+
+impl Group {
+    /// In running order. The first leaves CPU time for the VM test that `scripts/test` starts with it.
+    pub const ALL: [Self; 3] = [Self::Faults, Self::NoFaults, Self::Quiet];
+
+    pub fn of(scenario: &str) -> Self {
+        if QUIET.contains(&scenario) || scenarios::is_long(scenario) {
+            Self::Quiet
+        } else if NO_FAULTS.contains(&scenario) {
+            Self::NoFaults
+        } else {
+            Self::Faults
+        }
+    }
+
+    /// How many labs run at once.
+    pub fn labs(self, jobs: usize) -> usize {
+        match self {
+            Self::Faults => jobs.div_ceil(2),
+            Self::NoFaults => jobs,
+            Self::Quiet => 1,
+        }
+    }
+
+    /// The least `TRELLIS_PATIENCE`.
+    pub fn timeout_scale(self) -> u32 {
+        if self == Self::NoFaults { 3 } else { 1 }
+    }
+}
+
+/// Panics if a renamed scenario has silently left its group.
+pub fn check_names() {
+    let all = scenarios::all();
+    for name in QUIET.iter().chain(NO_FAULTS) {
+        assert!(all.iter().any(|scenario| scenario.name == *name), "groups.rs lists {name}, which is not a scenario");
+    }
+}
+
+const QUIET: &[&str] = &[
+    "a_new_pods_first_syn_is_admitted_by_policy",
+    "the_guestbook_survives_a_rolling_update_and_a_dead_node",
+    "daemons_die_and_containers_run_on",
+    "chaos_passes_three_replicas",
+    "lossy_wires_are_no_death",
+    "a_node_that_stood_still_declares_nobody_dead",
+    "a_node_cut_off_one_way_does_not_flap",
+    "down_leaves_nothing",
+];
+
+const NO_FAULTS: &[&str] = &[
+    "a_deployment_spreads_and_answers_across_nodes",
+    "the_command_lines_codes_and_streams_are_as_documented",
+    "logs_exec_and_port_forward_work_through_any_member",
+    "an_exec_ends_with_its_caller",
+    "logs_know_previous_tail_and_follow",
+    "a_terminal_reaches_into_a_pod",
+    "a_pod_is_tried_patched_and_given_files_by_hand",
+    "kubectl_verbs_write_manifests_and_services",
+    "kubectl_verbs_attach_to_containers",
+    "real_client_kubectl_reaches_into_pods",
+    "real_client_helm_installs_upgrades_and_rolls_back",
+    "real_client_k9s_lists_pods_and_shows_logs",
+    "real_client_traefik_routes_an_ingress",
+    "a_terminal_reaches_a_node_of_the_lab",
+    "colour_is_for_terminals_alone",
+    "what_does_not_run_says_why",
+    "containers_that_share_processes_see_each_other_and_no_way_out",
+    "a_pod_on_the_nodes_network_has_its_address",
+    "rollouts_scale_and_conditions_are_as_in_kubernetes",
+    "config_maps_secrets_and_volumes_reach_containers",
+    "batch_jobs_complete_or_fail_by_policy",
+    "batch_cron_jobs_run_on_schedule",
+    "a_gated_pod_with_an_image_volume_is_debugged",
+    "a_claim_keeps_its_data_until_it_is_deleted",
+    "a_restricted_namespace_refuses_a_privileged_pod",
+    "a_pod_that_fits_nowhere_says_why",
+    "cordon_and_drain_move_pods_away",
+    "anti_affine_replicas_with_a_budget_survive_a_drain",
+    "a_running_pod_is_resized_and_its_disk_io_limited",
+    "taints_keep_away_whom_nothing_excuses",
+    "recreate_never_mixes_and_owners_take_along",
+    "a_finalizer_holds_a_finished_pod",
+    "who_takes_too_much_memory_is_told_so",
+    "an_image_can_be_on_one_node_only",
+    "a_policy_admits_whom_it_names_and_nobody_else",
+    "a_policy_holds_from_a_new_pods_first_packet",
+    "a_service_answers_on_every_kind_of_address",
+    "can_reach_agrees_with_packets_under_each_random_policy",
+    "can_reach_explains_a_service_and_blocked_dns",
+    "access_of_a_user_follows_its_bindings",
+    "daemons_keys_open_only_their_own_doors",
+    "every_port_is_documented_and_closed_to_strangers",
+    "secrets_lie_on_no_disk_in_the_clear",
+    "real_images_are_pulled_from_a_real_registry",
+    "private_images_need_the_right_credentials",
+    "an_index_gives_each_node_its_own_platform",
+    "what_a_lying_registry_serves_is_refused",
+    "a_slow_pull_of_zstd_layers_tells_its_progress",
+    "node_agents_and_no_pods_pull_through_the_relay",
+    "egress_reaches_the_network_but_not_the_hosts_loopback",
+    "the_examples_do_what_their_comments_say",
+    "a_retained_volume_keeps_its_data_when_rebound_or_renamed",
+    "volume_transfer_exports_imports_and_moves",
+];
