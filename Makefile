@@ -2,11 +2,11 @@
 
 CARGO   ?= cargo
 NAME    ?= lab
-PROFILE ?= dev
+PROFILE ?= $(if $(filter chaos,$@),optimized,dev)
 # Exported, because cargo's own configuration may name another directory.
 export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 TARGET  := $(CARGO_TARGET_DIR)
-BIN     := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
+BIN      = $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 # Builds run as the user; only the steps that create namespaces run as root. trellis-lab calls sudo itself.
 ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLIS_CONFIG,TRELLIS_LAB_DIR)
 # For downloads of Debian packages as root.
@@ -88,7 +88,7 @@ bench: ## Run the benchmarks, with etcd and podman for comparison; writes target
 	@mkdir -p target/bench
 	@$(TARGET)/release/trellis-lab bench
 
-chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1); writes target/chaos
+chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1, PROFILE=optimized); writes target/chaos
 	@scripts/need build
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) --bins
