@@ -80,7 +80,7 @@ async fn follow_kinds(connection: &Connection, kinds: &[Kind], mut node: Option<
         } else if !is_required(kinds) && is_refusal(&failure) {
             // The member is healthy, and the other watch shares the connection to it.
             tokio::time::sleep(REFUSED_DELAY).await;
-        } else {
+        } else if !trellis_proto::status::throttled(&failure) {
             connection.leave(member);
         }
         tracing::debug!(error = %failure.message(), "watch ended; trying again");

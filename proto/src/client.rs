@@ -24,7 +24,7 @@ use crate::{
         nodes_client::NodesClient, pods_client::PodsClient, resources_client::ResourcesClient,
     },
     patience::stretched,
-    status::{details, refused_by_tls, retryable},
+    status::{details, refused_by_tls, retryable, throttled},
     tls::ClientTls,
 };
 
@@ -47,6 +47,9 @@ const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// Between two tries, doubling up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(320);
+/// After a member has shed a call, with jitter, doubling up to [`THROTTLE_PAUSE_MAX`].
+const THROTTLE_PAUSE_MIN: Duration = Duration::from_millis(200);
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A stream to the leader that was opened for many writes is closed when there were none for so long.
 const LINE_IDLE: Duration = Duration::from_secs(2);
 /// Objects are at most 1.5 MB and a list page holds up to 500.
@@ -217,7 +220,8 @@ impl Connection {
         ClusterClient::new(self.chan())
     }
 
-    /// Runs `attempt`, again on another member where that is harmless, for at most 10 s.
+    /// Runs `attempt`, again on another member where that is harmless, for at most 10 s. A call that is
+    /// [`throttled`] goes to the same member again, after a longer pause.
     pub async fn call<T, F, Fut>(&self, attempt: F) -> Result<T, Status>
     where
         F: FnMut(Chan) -> Fut,
@@ -236,11 +240,22 @@ impl Connection {
         let mut pause = RETRY_PAUSE_MIN;
         let mut last: Option<Status> = None;
         let mut refusals = 0;
+        let mut throttle_pause = THROTTLE_PAUSE_MIN;
         loop {
             let generation = self.shared.lock().generation;
             let left = deadline.saturating_duration_since(Instant::now());
             let status = match tokio::time::timeout(left, attempt(self.chan())).await {
                 Ok(Ok(value)) => return Ok(value),
+                Ok(Err(status)) if throttled(&status) => {
+                    let pause = throttle_pause.mul_f64(rand::random_range(0.5..1.0));
+                    if Instant::now() + pause >= deadline {
+                        return Err(status);
+                    }
+                    last = Some(status);
+                    tokio::time::sleep(pause).await;
+                    throttle_pause = (throttle_pause * 2).min(THROTTLE_PAUSE_MAX);
+                    continue;
+                }
                 Ok(Err(status)) if retryable(&status) => {
                     // A member that answers believes us; one that is down says nothing either way.
                     if details(&status).is_some() {
@@ -255,6 +270,9 @@ impl Connection {
                 }
                 Ok(Err(status)) => return Err(status),
                 Err(_) => {
+                    if let Some(status) = last.take_if(|last| throttled(last)) {
+                        return Err(status);
+                    }
                     // Whoever calls again shall not wait for the same silent member, nor leader.
                     self.shared.move_on(generation);
                     self.shared.leave_leader();

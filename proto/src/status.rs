@@ -34,6 +34,15 @@ pub fn retryable(status: &Status) -> bool {
     }
 }
 
+/// The reason of a call that a member refused because of load.
+pub const TOO_MANY_REQUESTS: &str = "TooManyRequests";
+
+/// Whether the member is healthy but busy, so that the call should be sent to it again after a pause.
+#[must_use]
+pub fn throttled(status: &Status) -> bool {
+    status.code() == Code::ResourceExhausted && details(status).is_some_and(|d| d.reason == TOO_MANY_REQUESTS)
+}
+
 /// Is it TLS that said no, on the way to a member? A member's own refusal carries details.
 #[must_use]
 pub fn refused_by_tls(status: &Status) -> bool {

@@ -273,3 +273,28 @@ async fn one_address_holds_few_connections_without_a_certificate() {
         assert!(tokio::time::Instant::now() < deadline, "no place becomes free");
     }
 }
+
+#[tokio::test]
+async fn a_throttled_call_backs_off_and_stays_with_its_member() {
+    use tonic::Code::ResourceExhausted;
+    use trellis_proto::status::{TOO_MANY_REQUESTS, throttled, with_details};
+
+    let ca = CertificateAuthority::create("c").unwrap();
+    let endpoints = ["unix:///unused/1", "unix:///unused/2"].map(str::to_owned).to_vec();
+    let connection = Connection::new(endpoints, ClientTls::to_member(&agent(&ca)).unwrap());
+    let refused = async |reason: &str, refusals: u32, limit: Duration| {
+        let mut tries = 0;
+        let attempt = |_| {
+            tries += 1;
+            let refusal = with_details(ResourceExhausted, "busy", reason, Vec::new());
+            std::future::ready(if tries > refusals { Ok(()) } else { Err(refusal) })
+        };
+        (connection.call_within(limit, attempt).await, tries)
+    };
+    let (member, minute) = (connection.in_use(), Duration::from_secs(60));
+    assert!(matches!(refused(TOO_MANY_REQUESTS, 2, minute).await, (Ok(()), 3)));
+    assert!(matches!(refused("RequestEntityTooLarge", 2, minute).await, (Err(_), 1)));
+    let (result, tries) = refused(TOO_MANY_REQUESTS, 1000, Duration::from_millis(600)).await;
+    assert!(throttled(&result.unwrap_err()) && tries <= 3, "{tries} tries");
+    assert_eq!(connection.in_use(), member);
+}

@@ -7,6 +7,7 @@ use serde_json::Value;
 use tonic::Status;
 use trellis_proto::api::{RowEvent, WatchRequest};
 use trellis_proto::client::Chan;
+use trellis_proto::status::{retryable, throttled};
 
 use super::{Change, Query, Row, Session, client, decode_row, discovery, key, rows_or, without_cells};
 use crate::error::CliError;
@@ -21,7 +22,7 @@ const WATCH_RETRY: Duration = Duration::from_secs(30);
 
 /// Whether a watch that broke so, or could not be opened, is taken up again after that much silence.
 fn resumes(broken: &Status, silent: Duration) -> bool {
-    silent <= WATCH_RETRY && trellis_proto::status::retryable(broken)
+    silent <= WATCH_RETRY && (retryable(broken) || throttled(broken))
 }
 
 async fn open_watch(
@@ -114,7 +115,9 @@ impl Session {
             if !resumes(&broken, silent_since.elapsed()) {
                 return Err(broken.into());
             }
-            self.conn()?.next_endpoint();
+            if !throttled(&broken) {
+                self.conn()?.next_endpoint();
+            }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

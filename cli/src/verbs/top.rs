@@ -126,7 +126,12 @@ async fn sample(session: &Session, request: SampleRequest) -> Result<Vec<NodeSam
     if request.nodes.is_empty() {
         return Ok(Vec::new());
     }
-    let samples = match session.conn()?.metrics().sample(request).await {
+    let conn = session.conn()?;
+    let call = conn.call(|_| {
+        let (mut client, request) = (conn.metrics(), request.clone());
+        async move { client.sample(request).await }
+    });
+    let samples = match call.await {
         Err(status) if status.code() == Code::Unimplemented => {
             return Err(CliError::Local("this control plane does not serve metrics; upgrade it".into()));
         }

@@ -151,6 +151,7 @@ fn ended(conn: &Connection, member: u64, status: &tonic::Status) -> End {
         Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented => {
             End::Refused(status.message().to_owned())
         }
+        _ if trellis_proto::status::throttled(status) => End::Broken(status.message().to_owned()),
         _ => {
             conn.leave(member);
             End::Broken(status.message().to_owned())
