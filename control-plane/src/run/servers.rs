@@ -46,15 +46,13 @@ use trellis_transport::grpc::agents::Agents;
 use trellis_transport::grpc::discovery::DiscoveryService;
 use trellis_transport::grpc::evictions::EvictionsService;
 use trellis_transport::grpc::images::ImagesService;
-use trellis_transport::grpc::login::log_in;
 use trellis_transport::grpc::metrics::MetricsService;
 use trellis_transport::grpc::network::NetworkService;
 use trellis_transport::grpc::nodes::NodesService;
 use trellis_transport::grpc::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES, name_the_limit};
 use trellis_transport::grpc::pods::PodsService;
-use trellis_transport::grpc::request_limiter::take_in;
+use trellis_transport::grpc::request_limiter;
 use trellis_transport::grpc::resources::ResourcesService;
-use trellis_transport::grpc::response_buffer::until_sent;
 use trellis_transport::grpc::settings::SettingsService;
 use trellis_transport::grpc::volumes::VolumesService;
 use trellis_transport::limits::{Limits, caller, forbidden, require_identity};
@@ -137,9 +135,7 @@ impl Handler {
         if !request.uri().path().starts_with("/trellis.peer.v1.Raft/") {
             refuse_replaced(ops, request.extensions().get()).await?;
         }
-        let (request, _place) = take_in(limits, log_in(ops, request).await?).await?;
-        let Ok(response) = grpc.clone().oneshot(request).await;
-        Ok(until_sent(response))
+        request_limiter::serve(limits, ops, grpc, request).await
     }
 }
 

@@ -9,6 +9,7 @@ mod join;
 mod log;
 mod members;
 mod objects;
+mod overload;
 mod patches;
 mod recovery;
 mod rest;

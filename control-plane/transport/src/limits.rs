@@ -1,4 +1,8 @@
-//! Who calls, and how much each caller may have under way at once.
+//! Who calls, how much each caller may have under way at once, and whose turn it is.
+
+mod class;
+mod queue;
+mod scheduler;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,8 +14,11 @@ use trellis_apiserver::ops::ApiError;
 use trellis_proto::identity::Identity;
 use trellis_proto::server::peer;
 
+pub(crate) use self::class::{Class, Client, source};
+pub(crate) use self::scheduler::{Access, Scheduler, Ticket};
 use super::grpc::oversize::MAX_REQUEST_BYTES;
 use super::grpc::status::status;
+use crate::monitoring::queues::{self, Shed};
 
 /// Calls of one client at once, writes in streams among them: four times what a busy benchmark uses, and small enough that
 /// a client gone wild cannot starve the others of memory.
@@ -63,6 +70,7 @@ type Counts = Mutex<HashMap<Arc<Counted>, Weak<Count>>>;
 #[derive(Debug, Clone, Default)]
 pub struct Limits {
     counts: Arc<Counts>,
+    scheduler: Scheduler,
 }
 
 /// What one client has under way of one thing.
@@ -89,6 +97,7 @@ impl Count {
         let limit = what.limit(caller.as_ref());
         let sum = |taken: usize| taken.checked_add(places).filter(|sum| *sum <= limit);
         if self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_err() {
+            queues::shed(Class::of(caller.as_ref()), Shed::Limit);
             let who = caller.as_ref().map_or_else(|| "without a certificate,".into(), Caller::to_string);
             return Err(ApiError::TooMany { who, what: what.name(), limit });
         }
@@ -110,6 +119,10 @@ impl Drop for Permit {
 }
 
 impl Limits {
+    pub(crate) fn scheduler(&self) -> &Scheduler {
+        &self.scheduler
+    }
+
     fn count(&self, caller: Option<Caller>, what: What) -> Arc<Count> {
         let key = Arc::new((caller, what));
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);

@@ -2,9 +2,9 @@
 //!
 //! Callers without a certificate are anybody who reaches the port. They may join, and do nothing else; what they send is
 //! read when they have one of a few places, and for a few seconds. Of callers with one, a worker that was broken into
-//! among them, each has so many bytes under way.
+//! among them, each has so many bytes under way. Calls then take turns with those of other clients.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -14,18 +14,23 @@ use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full};
 use tonic::Status;
 use tonic::body::Body;
+use tonic::service::Routes;
+use tower::ServiceExt as _;
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::ApiError;
+use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
 use trellis_proto::server::PeerInfo;
 
+use super::login::log_in;
 use super::oversize::{MAX_CLUSTER_REQUEST_BYTES, MAX_REQUEST_BYTES};
+use super::response_buffer::until_sent;
 use super::status::status;
-use crate::limits::{Limits, Permit, Room, identity};
+use crate::limits::{Access, Class, Client, Limits, Permit, Room, identity, source};
 
 /// The one call that goes without a certificate.
 const JOIN: &str = "/trellis.api.v1.Cluster/Join";
+const WATCH: &str = "/trellis.api.v1.Resources/Watch";
 /// gRPC's flag and length before a message.
 const HEAD_BYTES: usize = 5;
 /// How long the 2 KiB of a join may take.
@@ -34,14 +39,70 @@ const READ_TIME: Duration = Duration::from_secs(5);
 /// What a call holds until it is answered.
 pub type Held = Arc<Mutex<Option<Permit>>>;
 
+/// Authenticates a call, and runs it within its client's limits and fair share.
+///
+/// # Errors
+/// UNAUTHENTICATED, PERMISSION_DENIED, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED.
+pub async fn serve(
+    limits: &Limits,
+    ops: &Ops,
+    routes: &Routes,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Status> {
+    let address = source(request.extensions()).to_owned();
+    let admitted = async { take_in(limits, log_in(ops, request).await?).await };
+    let (request, _held) = match admitted.await {
+        Ok(admitted) => admitted,
+        Err(refusal) => {
+            if refusal.code() == tonic::Code::Unauthenticated {
+                limits.scheduler().delay_refusal(&address).await?;
+            }
+            return Err(refusal);
+        }
+    };
+    let Some(access) = access_of(request.uri().path()) else {
+        let Ok(response) = routes.clone().oneshot(request).await;
+        return Ok(until_sent(response));
+    };
+    let client = caller_of(&request).map_or_else(|| Client::unauthenticated(&address), |caller| Client::of(&caller));
+    // A node's watches carry what every other client waits for.
+    let is_node_watch = client.class == Class::Nodes && request.uri().path() == WATCH;
+    let mut ticket = limits.scheduler().ticket(&client);
+    let Ok(response) = ticket.run(access, pin!(routes.clone().oneshot(request))).await?;
+    let response = until_sent(response);
+    if access == Access::Write || is_node_watch {
+        return Ok(response);
+    }
+    Ok(response.map(|body| Body::new(ticket.stream(body))))
+}
+
+/// `None` for a call that never waits for a turn.
+fn access_of(path: &str) -> Option<Access> {
+    if path.starts_with("/grpc.reflection.") {
+        return Some(Access::Read);
+    }
+    match path.strip_prefix("/trellis.api.v1.")?.split_once('/')? {
+        // Leases must never be late, and the messages of a stream of writes take turns one by one.
+        ("Nodes", _) | ("Resources", "Write") => None,
+        // These only relay, and a client could not send its input again.
+        ("Pods", _) | ("Images" | "Volumes", "Import") => None,
+        ("Resources", "Get" | "List" | "Watch") | ("Discovery" | "Metrics", _) => Some(Access::Read),
+        _ => Some(Access::Write),
+    }
+}
+
+fn caller_of(request: &http::Request<Body>) -> Option<Caller> {
+    let holder = || request.extensions().get::<PeerInfo>()?.identity.clone().map(Caller::Peer);
+    request.extensions().get::<Caller>().cloned().or_else(holder)
+}
+
 /// A request, and what it holds: without a certificate a place, and then its message is there as a whole; else room for
 /// its bytes, as they come. Members pass as they are: they send what others gave them.
 ///
 /// # Errors
 /// UNAUTHENTICATED for another call than Join, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED.
 pub async fn take_in(limits: &Limits, request: http::Request<Body>) -> Result<(http::Request<Body>, Held), Status> {
-    let holder = || request.extensions().get::<PeerInfo>()?.identity.clone().map(Caller::Peer);
-    match request.extensions().get::<Caller>().cloned().or_else(holder) {
+    match caller_of(&request) {
         Some(Caller::Peer(Identity::Member(_))) => Ok((request, Held::default())),
         Some(caller) => {
             let (room, held) = (limits.room(caller), Held::default());
@@ -224,6 +285,14 @@ mod tests {
         read("n1").await.expect_err("read, and not answered");
         drop(held);
         read("n1").await.unwrap();
+    }
+
+    #[test]
+    fn leases_never_queue_and_only_reads_are_shed_halfway() {
+        let of = |method: &str| access_of(&format!("/trellis.api.v1.{method}"));
+        assert_eq!([of("Nodes/RenewLease"), access_of("/trellis.peer.v1.Raft/Append")], [None; 2]);
+        assert_eq!([of("Resources/List"), of("Discovery/ListRows")], [Some(Access::Read); 2]);
+        assert_eq!([of("Resources/Patch"), of("Cluster/Join"), of("Future/Method")], [Some(Access::Write); 3]);
     }
 
     #[test]

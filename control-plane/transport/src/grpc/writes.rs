@@ -1,6 +1,7 @@
 //! Writes, however they come: each as a call of its own, or many in one call. A message in a call
 //! that is open costs a fraction of a call, so who has many writes under way sends them so.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -24,7 +25,7 @@ use super::oversize::named;
 use super::resources::{object, reply, target};
 use super::status::status;
 use crate::cluster::refuse_replaced;
-use crate::limits::{Calls, Limits, Permit};
+use crate::limits::{Access, Calls, Client, Limits, Permit, Scheduler};
 
 /// Writes of one stream at once: an eighth of what a client may have under way; more wait in the
 /// connection, whose flow control holds the client up.
@@ -113,6 +114,8 @@ impl Writes {
 struct Sender {
     writes: Writes,
     calls: Calls,
+    scheduler: Scheduler,
+    client: Client,
     caller: Caller,
     peer: Option<PeerInfo>,
     _place: Permit,
@@ -126,7 +129,8 @@ impl Sender {
     }
 
     async fn answer(&self, request: api::WriteRequest, places: Result<[Permit; 2], Status>) -> api::WriteReply {
-        let done = self.write(request.write, places).await;
+        let mut ticket = self.scheduler.ticket(&self.client);
+        let done = ticket.run(Access::Write, pin!(self.write(request.write, places))).await.flatten();
         let result = Some(done.unwrap_or_else(|s| Outcome::Refused(refusal(&s))));
         api::WriteReply { id: request.id, result, leads: None }
     }
@@ -158,7 +162,9 @@ pub(super) fn answers(
     leadership: watch::Receiver<Leadership>,
     stop: CancellationToken,
 ) -> impl Stream<Item = Result<api::WriteReply, Status>> + Send {
-    let sender = Arc::new(Sender { writes, calls: limits.of(caller.clone()), caller, peer, _place: place });
+    let (scheduler, client) = (limits.scheduler().clone(), Client::of(&caller));
+    let sender =
+        Arc::new(Sender { writes, calls: limits.of(caller.clone()), scheduler, client, caller, peer, _place: place });
     let answer = move |request: Result<api::WriteRequest, Status>| {
         // Each counts as the call that it would have been, from now on: it is there.
         let places = sender.calls.another(request.as_ref().map_or(0, Message::encoded_len));

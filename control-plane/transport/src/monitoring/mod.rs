@@ -3,6 +3,7 @@
 mod backups;
 mod cluster;
 mod member;
+pub(crate) mod queues;
 
 use std::time::Duration;
 

@@ -16,6 +16,7 @@ mod list_options;
 mod metrics;
 pub(crate) mod openapi;
 mod protobuf;
+mod queuing;
 mod read;
 mod registry;
 mod request;

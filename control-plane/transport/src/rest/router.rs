@@ -1,11 +1,13 @@
 //! From a request to its handler.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract;
 use axum::routing::get;
+use http::request::Parts;
 use http::{Method, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
@@ -14,10 +16,13 @@ use trellis_apiserver::reviews::{AUTHENTICATION, AUTHORIZATION};
 use trellis_model::Subresource;
 use trellis_proto::patience::stretched;
 
+use super::body::Unread;
+use super::queuing::{self, Queued};
 use super::route::Verb;
 use super::view::View;
 use super::{Error, Query, Request, Response, Result, Route, State};
 use super::{access, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch, write};
+use trellis_apiserver::auth::Caller;
 
 /// For every request but watches and streams, including the time to read its body.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,15 +45,32 @@ async fn authenticated(
     request: extract::Request,
 ) -> Result<Response> {
     let (mut head, body) = request.into_parts();
-    let caller = access::authenticate(&state, &mut head).await?;
+    let body = Unread(body);
+    let caller = match access::authenticate(&state, &mut head).await {
+        Ok(caller) => caller,
+        Err(error) => return Err(queuing::refuse(&state, &head, error).await),
+    };
     let query = Query::parse(head.uri.query().unwrap_or_default());
     let route = match Route::parse(head.uri.path())? {
         Some(route) => Some((route.verb(&head.method, &query)?, route)),
         None => None,
     };
+    let queued = Queued::new(&state, &caller, &head.method, route.as_ref());
+    queued.run(pin!(serve(state, caller, head, query, route, body))).await
+}
+
+async fn serve(
+    state: Arc<State>,
+    caller: Caller,
+    head: Parts,
+    query: Query,
+    route: Option<(Verb, Route)>,
+    mut body: Unread,
+) -> Result<Response> {
     let long_running = route.as_ref().is_some_and(|(verb, route)| *verb == Verb::Watch || route.is_stream());
     let permit = state.limits.request(caller.clone(), long_running)?;
     let caller = access::authorize(&state, &caller, &head, &query, route.as_ref()).await?;
+    let body = std::mem::take(&mut body.0);
     let request = Request::new(caller.clone(), head, query, body, permit, state.limits.room(caller.clone()));
     let permit = Arc::clone(&request.permit);
 
