@@ -1,6 +1,5 @@
 //! The REST API compared with kube-apiserver and etcd: the same client, three members each, taking turns.
 
-pub(super) mod client;
 pub(super) mod kubernetes;
 
 use std::time::{Duration, Instant};
@@ -13,6 +12,7 @@ use super::{
     Bench, load, memory, pods,
     report::{Aim, Figure},
 };
+pub(super) use crate::http::rest as client;
 use crate::{Error, Result, cluster::contexts, wait};
 use client::Client;
 use kubernetes::Kubernetes;

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Full};
+use http_body_util::Full;
 use hyper::{body::Bytes, header};
-use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::dns::Resolver;
-use crate::chaos::scenario::{Http, Request};
-
-/// The rest of a longer response is not read.
-const MAX_BODY_BYTES: usize = 1 << 20;
+use crate::{
+    chaos::scenario::{Http, Request},
+    http as client,
+};
 
 /// The error says why the probe failed.
 pub(crate) async fn send(request: &Request, resolver: &Resolver, limit: Duration) -> Result<(), String> {
@@ -32,36 +31,22 @@ pub(crate) async fn send(request: &Request, resolver: &Resolver, limit: Duration
 
 async fn exchange(connection: TcpStream, authority: &str, http: &Http) -> Result<(), String> {
     let text = |error: hyper::Error| error.to_string();
-    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await.map_err(text)?;
-    // It ends when the sender and the response are dropped.
-    tokio::spawn(driver);
     let request = build(authority, http).map_err(|error| error.to_string())?;
-    let mut response = sender.send_request(request).await.map_err(text)?;
+    let response = client::send(connection, request).await.map_err(text)?;
     let status = response.status().as_u16();
     if !http.status.map_or((200..400).contains(&status), |expected| expected == status) {
         return Err(format!("HTTP status {status}"));
     }
-    let mut body = Vec::new();
-    while body.len() < MAX_BODY_BYTES
-        && let Some(frame) = response.body_mut().frame().await
-    {
-        body.extend_from_slice(&frame.map_err(text)?.into_data().unwrap_or_default());
-    }
+    let body = client::text(response).await.map_err(text)?;
     match &http.contains {
-        Some(expected) if !String::from_utf8_lossy(&body).contains(expected) => {
-            Err(format!("the response does not contain {expected:?}"))
-        }
+        Some(expected) if !body.contains(expected) => Err(format!("the response does not contain {expected:?}")),
         _ => Ok(()),
     }
 }
 
 fn build(authority: &str, http: &Http) -> Result<hyper::Request<Full<Bytes>>, hyper::http::Error> {
-    let mut request = hyper::Request::builder()
-        .method(http.method.as_deref().unwrap_or("GET"))
-        .uri(http.path.as_str())
-        .header(header::HOST, authority)
-        .header(header::USER_AGENT, "trellis-lab-chaos")
-        .header(header::CONNECTION, "close");
+    let method = http.method.as_deref().unwrap_or("GET");
+    let mut request = client::build(method, authority, &http.path).header(header::USER_AGENT, "trellis-lab-chaos");
     if let Some(body) = &http.body {
         let is_json = body.trim_start().starts_with(['{', '[']);
         let content_type = if is_json { "application/json" } else { "application/x-www-form-urlencoded" };

@@ -1,4 +1,4 @@
-//! The REST client for both servers: HTTP/2 with JSON, over mutual TLS.
+//! The Kubernetes REST API of Trellis or kube-apiserver: HTTP/2 over TLS.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use trellis_proto::{client::ClusterContext, identity::MEMBER_SERVER_NAME};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+use super::Failure;
 
 /// Connections to all members of one cluster.
 #[derive(Clone)]
@@ -26,12 +26,32 @@ pub struct Client(Arc<[SendRequest<Full<Bytes>>]>);
 impl Client {
     /// Opens `count` connections, to each endpoint in turn.
     pub async fn connect(context: &ClusterContext, count: usize) -> Result<Self, String> {
-        let tls = connector(context).map_err(|error| error.to_string())?;
+        let tls = connector(&context.ca, Some(context)).map_err(|error| error.to_string())?;
         let mut connections = Vec::new();
         for endpoint in context.endpoints.iter().cycle().take(count) {
             connections.push(connect(&tls, endpoint).await.map_err(|error| format!("{endpoint}: {error}"))?);
         }
         Ok(Self(connections.into()))
+    }
+
+    /// One connection, for requests that carry a token.
+    pub async fn connect_without_certificate(ca: &str, endpoint: &str) -> Result<Self, Failure> {
+        Ok(Self([connect(&connector(ca, None)?, endpoint).await?].into()))
+    }
+
+    /// The start of a request for [`Client::request`].
+    pub fn build(method: Method, path: &str) -> hyper::http::request::Builder {
+        let request = Request::builder().method(method).uri(format!("https://{MEMBER_SERVER_NAME}{path}"));
+        request.header("user-agent", "trellis-bench")
+    }
+
+    /// Sends a request on the connection of the `n`th client.
+    pub async fn request(
+        &self,
+        n: usize,
+        request: Request<Full<Bytes>>,
+    ) -> hyper::Result<hyper::Response<hyper::body::Incoming>> {
+        self.0[n % self.0.len()].clone().send_request(request).await
     }
 
     /// Sends a request on the connection of the `n`th client, and reads the whole response. Only 2xx is a success.
@@ -68,19 +88,23 @@ impl Client {
         body: String,
     ) -> Result<hyper::Response<hyper::body::Incoming>, Failure> {
         let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = Request::builder().method(method).uri(format!("https://{MEMBER_SERVER_NAME}{path}"));
-        let request = request.header("content-type", content_type).header("user-agent", "trellis-bench");
-        Ok(self.0[n % self.0.len()].clone().send_request(request.body(Full::from(body))?).await?)
+        let request = Self::build(method, path).header("content-type", content_type);
+        Ok(self.request(n, request.body(Full::from(body))?).await?)
     }
 }
 
-fn connector(context: &ClusterContext) -> Result<TlsConnector, Failure> {
+fn connector(ca: &str, login: Option<&ClusterContext>) -> Result<TlsConnector, Failure> {
     trellis_proto::tls::install_crypto();
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(context.ca.as_bytes())?)?;
-    let chain = vec![CertificateDer::from_pem_slice(context.certificate.as_bytes())?];
-    let key = PrivateKeyDer::from_pem_slice(context.key.as_bytes())?;
-    let mut config = rustls::ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?;
+    roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
+    let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
+    let mut config = match login {
+        Some(context) => {
+            let chain = vec![CertificateDer::from_pem_slice(context.certificate.as_bytes())?];
+            builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(context.key.as_bytes())?)?
+        }
+        None => builder.with_no_client_auth(),
+    };
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }
