@@ -21,6 +21,7 @@ pub mod error;
 pub mod fault;
 #[cfg(test)]
 mod fixture_tests;
+pub mod flood;
 pub mod http;
 pub mod layout;
 mod netlink;

@@ -8,10 +8,10 @@ use tonic::{Code, Status};
 use trellis_proto::{
     api::{
         ApplyRequest, CreateTokenRequest, DeleteRequest, GetRequest, ListImagesRequest, ListRequest,
-        ListSettingsRequest, ObjectKey, PatchRequest, RemoveMemberRequest, ReplaceMachineRequest, SettingChange,
-        StatusReply, StatusRequest, UpdateSettingsRequest, cluster_client::ClusterClient,
-        cluster_settings_client::ClusterSettingsClient, images_client::ImagesClient, recovery_client::RecoveryClient,
-        resources_client::ResourcesClient,
+        ListSettingsRequest, ObjectKey, PatchRequest, RemoveMemberRequest, ReplaceMachineRequest,
+        ServiceAccountTokenRequest, SettingChange, StatusReply, StatusRequest, UpdateSettingsRequest,
+        access_client::AccessClient, cluster_client::ClusterClient, cluster_settings_client::ClusterSettingsClient,
+        images_client::ImagesClient, recovery_client::RecoveryClient, resources_client::ResourcesClient,
     },
     client::{Chan, Connection, request_id},
     patience::stretched,
@@ -43,6 +43,7 @@ pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
         "Job" | "CronJob" => "batch",
         "HorizontalPodAutoscaler" => "autoscaling",
         "NetworkPolicy" | "Ingress" => "networking.k8s.io",
+        "ClusterRole" | "ClusterRoleBinding" => "rbac.authorization.k8s.io",
         "EndpointSlice" => "discovery.k8s.io",
         _ => "",
     };
@@ -115,7 +116,7 @@ impl Api {
         let kind = manifest["kind"].as_str().unwrap_or_default();
         let name = manifest["metadata"]["name"].as_str().unwrap_or_default();
         let namespace = match kind {
-            "Namespace" | "Node" => "",
+            "Namespace" | "Node" | "ClusterRole" | "ClusterRoleBinding" => "",
             _ => manifest["metadata"]["namespace"].as_str().unwrap_or("default"),
         };
         let what = format!("apply {kind} {name}");
@@ -190,6 +191,17 @@ impl Api {
         let request = CreateTokenRequest { ttl_seconds: TOKEN_TTL.as_secs(), control_plane };
         let reply = self.call(LIMIT, request, |c, q| async move { ClusterClient::new(c).create_token(q).await });
         reply.map(|r| r.token).map_err(Error::api("create a join token"))
+    }
+
+    /// A bearer token for a ServiceAccount.
+    pub(crate) fn service_account_token(&self, namespace: &str, name: &str, lifetime: Duration) -> Result<String> {
+        let json = serde_json::json!({"spec": {"expirationSeconds": lifetime.as_secs()}}).to_string().into();
+        let request = ServiceAccountTokenRequest { namespace: namespace.to_owned(), name: name.to_owned(), json };
+        let what = format!("create a token for ServiceAccount {name}");
+        let reply = self.call(LIMIT, request, |c, q| async move { AccessClient::new(c).request_token(q).await });
+        let issued = parse(&what, &reply.map_err(Error::api(what.clone()))?.json)?;
+        let token = issued["status"]["token"].as_str().map(str::to_owned);
+        token.ok_or(Error::Format { what, why: "the response has no token".to_owned() })
     }
 
     /// Removes a member of the control plane.

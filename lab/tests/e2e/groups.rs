@@ -57,6 +57,7 @@ const QUIET: &[&str] = &[
     "lossy_wires_are_no_death",
     "a_node_that_stood_still_declares_nobody_dead",
     "a_node_cut_off_one_way_does_not_flap",
+    "a_saturated_api_changes_no_health_and_a_dead_node_is_detected",
     "down_leaves_nothing",
 ];
 

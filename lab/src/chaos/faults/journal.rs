@@ -13,7 +13,7 @@ use serde_json::json;
 use trellis_proto::patience::stretched;
 
 use super::job;
-use crate::{Error, Result, backend::ChaosBackend, chaos::host, wait};
+use crate::{Error, Result, backend::ChaosBackend, chaos::host, cluster::Api, flood::Account, wait};
 
 const DIRECTORY: &str = "chaos-undo";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -21,6 +21,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Undo {
     Uncordon { node: String },
+    DeleteFloodAccount,
     Command { argv: Vec<String>, directory: PathBuf, env: BTreeMap<String, String> },
 }
 
@@ -32,6 +33,12 @@ impl Undo {
             Self::Uncordon { node } => wait::until(&format!("the uncordoning of {node}"), limit, || {
                 job::run(job::trellis(lab, &["uncordon", node]), limit).map(drop).map_err(|error| error.to_string())
             }),
+            Self::DeleteFloodAccount => {
+                let api = Api::open(&lab.lab_layout().contexts())?;
+                wait::until("the deletion of the overload fault's objects", limit, || {
+                    Account::delete(&api).map_err(|error| error.to_string())
+                })
+            }
             Self::Command { argv, .. } if argv.is_empty() => Ok(()),
             Self::Command { argv, directory, env } => {
                 let mut command = host::command(lab, argv, directory);

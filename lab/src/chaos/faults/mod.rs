@@ -12,6 +12,7 @@ mod journal;
 mod network;
 mod node;
 mod operations;
+mod overload;
 mod pod;
 mod ports;
 mod pressure;
@@ -89,6 +90,7 @@ pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
         Action::Pressure(load) => Box::new(pressure::Pressure::new(fault, *load, &targets)),
         Action::Ports { effect, scope } => Box::new(ports::PortFault::new(*effect, scope.clone(), targets.pods)),
         Action::DnsFailure => Box::new(ports::DnsFailure::new(nodes)),
+        Action::Overload => Box::new(overload::Overload::new(nodes)),
         Action::Drain => Box::new(operations::Drain::new(nodes)),
         Action::RestartNodes => Box::new(operations::RestartNode::new(nodes)),
         Action::RestartWorkload(workload) => Box::new(operations::RestartWorkload::new(workload.clone())),

@@ -104,6 +104,7 @@ enum Kind {
     Reset,
     Bandwidth,
     DnsFailure,
+    Overload,
 }
 
 #[derive(Deserialize)]
@@ -291,6 +292,7 @@ impl Source<'_> {
                 self.port_action(spanned, Effect::Shape(Shape::BitsPerSecond(rate)))?
             }
             Kind::DnsFailure => Action::DnsFailure,
+            Kind::Overload => Action::Overload,
         })
     }
 }

@@ -26,7 +26,7 @@ fn the_shipped_scenarios_are_valid_and_use_every_fault() {
         }
     }
     let expected = "kill pause wipe crash partition loss delay disk-full clock-jump kill-pod kill-container freeze-pod \
-                    partition-pod cpu-pressure memory-pressure io-pressure drain rolling-restart command";
+                    partition-pod cpu-pressure memory-pressure io-pressure drain rolling-restart command overload";
     for kind in expected.split(' ') {
         assert!(kinds.contains(kind), "no example has a {kind} fault");
     }

@@ -21,6 +21,7 @@ pub const SCENARIOS: &[Scenario] =
 pub const LONG: &[Scenario] = &[
     Scenario { name: "chaos_faults_of_pods_are_proven", body: pods },
     Scenario { name: "chaos_faults_of_pressure_are_proven", body: pressure },
+    Scenario { name: "chaos_faults_of_overload_are_proven", body: overload },
     Scenario { name: "chaos_faults_of_maintenance_are_proven", body: maintenance },
     Scenario { name: "chaos_faults_of_nodes_are_proven_while_they_overlap", body: nodes },
     Scenario { name: "chaos_faults_stall_an_established_connection", body: established_connection },
@@ -94,6 +95,13 @@ fn start_pod(cluster: &Cluster, name: &str, node: &str, script: Option<&str>) ->
     cluster.api.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})).unwrap();
     let pod = cluster.wait_pod(name, "to run", |pod| pod["status"]["phase"] == "Running");
     pod["status"]["podIP"].as_str().unwrap().to_owned()
+}
+
+fn overload(cluster: &mut Cluster) -> Outcome {
+    assert_eq!(example(cluster, "overload.toml"), ["kill", "overload"]);
+    let left = cluster.trellis(&["get", "serviceaccounts,configmaps,clusterroles,clusterrolebindings", "-A"]).ok();
+    assert!(left.contains("cluster-admin") && !left.contains("overload"), "{left}");
+    Outcome::Passed
 }
 
 fn command_target_and_claims(cluster: &mut Cluster) -> Outcome {

@@ -32,6 +32,7 @@ mod node_timing;
 mod nodes;
 mod objects;
 mod outside;
+mod overload;
 mod policy;
 mod ports;
 mod pressure;
@@ -72,6 +73,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (chaos_network::SCENARIOS, chaos_network::LONG),
     (chaos_data::SCENARIOS, chaos_data::LONG),
     (node_timing::SCENARIOS, node_timing::LONG),
+    (overload::SCENARIOS, &[]),
 ];
 
 /// It removes the lab.

@@ -37,6 +37,8 @@ pub(crate) enum Action {
         scope: PortScope,
     },
     DnsFailure,
+    /// Floods its members' API.
+    Overload,
     Pressure(Load),
     Drain,
     /// Drains and reboots its nodes, one after the other.
@@ -72,6 +74,7 @@ impl Action {
             Self::Ports { effect: Effect::Shape(Shape::BitsPerSecond(_)), .. } => "bandwidth",
             Self::Ports { effect: Effect::Reset, .. } => "reset",
             Self::DnsFailure => "dns-failure",
+            Self::Overload => "overload",
             Self::Drain => "drain",
             Self::RestartNodes | Self::RestartWorkload(_) => "rolling-restart",
             Self::Command(_) => "command",

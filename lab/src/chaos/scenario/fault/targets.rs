@@ -79,6 +79,10 @@ impl Source<'_> {
             let all = self.topology.nodes.iter().map(|node| Target::Node(node.name.clone()));
             return Ok(Written::Nodes(vec![all.collect()]));
         }
+        if fields.is_empty() && *action == Action::Overload {
+            let members = self.topology.control_planes().map(|node| Target::Node(node.name.clone()));
+            return Ok(Written::Nodes(vec![members.collect()]));
+        }
         if fields.is_empty() && matches!(scope, Scope::Optional | Scope::Elsewhere) {
             return Ok(Written::Nodes(Vec::new()));
         }
@@ -122,12 +126,22 @@ impl Source<'_> {
                 Err("a one-way partition has at most two groups".to_owned())
             }
             Action::Wipe => self.validate_wipe(&targets),
+            Action::Overload if !targets.iter().all(|target| self.is_member(target)) => {
+                Err("an overload needs control-plane members: leader, follower or their names".to_owned())
+            }
             Action::Crash { daemon } => {
                 let named = self.topology.nodes.iter().filter(|n| targets.contains(&&Target::Node(n.name.clone())));
                 let mut lacking = named.filter(|node| daemons_of(node).iter().all(|spec| spec.name != *daemon));
                 lacking.next().map_or(Ok(()), |node| Err(format!("node {} runs no {daemon}", node.name)))
             }
             _ => Ok(()),
+        }
+    }
+
+    fn is_member(&self, target: &Target) -> bool {
+        match target {
+            Target::Node(name) => self.topology.node(name).is_ok_and(|node| node.is_control_plane()),
+            other => matches!(other, Target::Leader | Target::Follower),
         }
     }
 
@@ -181,6 +195,7 @@ pub(crate) fn refuse_overlaps(faults: &[Fault]) -> Result<()> {
                     format!("two faults of a port of Service {service} overlap")
                 }
                 (Action::DnsFailure, Action::DnsFailure, _) => "two DNS failures overlap".to_owned(),
+                (Action::Overload, Action::Overload, _) => "two overloads overlap".to_owned(),
                 (Action::Wipe, Action::Wipe, _) => "two wipes overlap".to_owned(),
                 // Each is bounded by itself, so that it cannot exhaust the machine of a namespace lab.
                 (a @ Action::Pressure(_), b, _) if a.kind() == b.kind() => {

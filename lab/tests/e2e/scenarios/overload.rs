@@ -1,0 +1,130 @@
+//! API load never looks like a failure, and hides none.
+
+use std::{
+    collections::BTreeMap,
+    net::Ipv4Addr,
+    thread,
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use trellis_lab::{
+    backend::Backend,
+    cluster::{api::condition, contexts},
+    flood::{Account, Flood},
+    wait,
+    workload::web,
+};
+use trellis_proto::{patience, ports};
+
+use crate::{
+    cluster::{Cluster, LIMIT},
+    harness::{Outcome, Scenario},
+};
+
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario { name: "a_saturated_api_changes_no_health_and_a_dead_node_is_detected", body: saturated }];
+
+const PODS: u32 = 300;
+/// The flood lasts two of these, with the kill between them.
+const HALF: Duration = Duration::from_secs(15);
+const VICTIM: &str = "n5";
+
+/// Each Node's Ready condition. Its transition time reveals a change that has been reverted.
+fn health(cluster: &Cluster) -> BTreeMap<String, Value> {
+    let of = |node: &Value| {
+        let mut conditions = node["status"]["conditions"].as_array().unwrap().iter();
+        let ready = conditions.find(|condition| condition["type"] == "Ready").unwrap();
+        (node["metadata"]["name"].as_str().unwrap().to_owned(), json!([ready["status"], ready["lastTransitionTime"]]))
+    };
+    cluster.api.list("Node", "", "").unwrap().iter().map(of).collect()
+}
+
+fn metric(cluster: &Cluster, member: &str, series: &str) -> u64 {
+    let address = (Ipv4Addr::LOCALHOST, ports::CONTROL_PLANE_METRICS).into();
+    let metrics = cluster.lab.http_get(member, address, "/metrics", LIMIT).unwrap().body;
+    let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("{member} has no {series}")).parse().unwrap()
+}
+
+/// What load must not change on a member: its term, and how many requests of others it has shed.
+fn member_state(cluster: &Cluster, member: &str) -> [u64; 3] {
+    let shed = |class| format!("trellis_api_shed_requests_total{{class=\"{class}\",reason=\"overload\"}}");
+    ["trellis_raft_term", &shed("nodes"), &shed("administrators")].map(|series| metric(cluster, member, series))
+}
+
+/// Pods that cost little once they run.
+fn sleepers(name: &str, replicas: u32) -> Value {
+    let mut deployment = web::deployment(name, replicas);
+    deployment["spec"]["template"]["spec"]["containers"] =
+        json!([{"name": "sleep", "image": web::IMAGE, "command": ["sleep", "3600"]}]);
+    deployment
+}
+
+/// Lets the flood run until `end`, and checks that every member still both serves and sheds it.
+fn saturate_until(flood: &Flood, end: Instant) {
+    let now = Instant::now();
+    thread::sleep(end.saturating_duration_since(now) * 2 / 3);
+    let before = flood.tallies();
+    thread::sleep(end.saturating_duration_since(Instant::now()));
+    let saturated = wait::until("every member to serve and to shed", LIMIT, || {
+        let after = flood.tallies();
+        let grew = after.iter().all(|(name, now)| now.served > before[name].served && now.shed > before[name].shed);
+        if grew { Ok(()) } else { Err(format!("{after:?}")) }
+    });
+    saturated.unwrap_or_else(|error| panic!("{error}"));
+}
+
+fn saturated(cluster: &mut Cluster) -> Outcome {
+    if patience::factor() > 1 {
+        eprintln!("  TRELLIS_PATIENCE is set, so this does not test the default timeouts");
+    }
+    cluster.wait_all_nodes_ready();
+    cluster.import_web_image();
+    let mut fenced = sleepers("fenced", 1);
+    fenced["spec"]["template"]["metadata"]["annotations"] = json!({"trellis.dev/fence-after": "4s"});
+    fenced["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "n4"});
+    cluster.api.apply(&fenced).unwrap();
+    let fenced = cluster.wait_ready("default", "app=fenced", 1).remove(0);
+    cluster.trellis(&["exec", &fenced.name, "--", "touch", "/tmp/original"]).ok();
+
+    let members = || cluster.lab.topology().control_planes().map(|member| member.name.clone());
+    let states = || members().map(|member| member_state(cluster, &member)).collect::<Vec<_>>();
+    let (states_before, mut health_before) = (states(), health(cluster));
+    let context = contexts::read(&cluster.lab.layout().contexts()).unwrap();
+    let endpoints = members().map(|member| (member.clone(), cluster.lab.api_endpoint(&member))).collect();
+    let flood = Flood::start(&context, &Account::create(&cluster.api).unwrap(), endpoints).unwrap();
+    let started = Instant::now();
+    cluster.api.apply(&sleepers("many", PODS)).unwrap();
+    saturate_until(&flood, started + HALF);
+    assert_eq!(health(cluster), health_before, "load changed a Node's health");
+
+    cluster.lab.kill(VICTIM).unwrap();
+    let killed = Instant::now();
+    let is_dead = || condition(&cluster.api.get("Node", "", VICTIM).unwrap().unwrap(), "Ready") == Some("Unknown");
+    wait::until_true("the dead node's detection", LIMIT, is_dead).unwrap_or_else(|error| panic!("{error}"));
+    eprintln!("  {VICTIM} was seen Unknown {:.1} s after its power cut", killed.elapsed().as_secs_f64());
+    saturate_until(&flood, killed + HALF);
+    for (member, tally) in flood.tallies() {
+        eprintln!("  {member} {tally}");
+    }
+    drop(flood);
+
+    let all_run = wait::until("all Pods to run on the other nodes", LIMIT * 2, || {
+        thread::sleep(Duration::from_millis(500));
+        let deployment = cluster.api.get("Deployment", "default", "many").unwrap().unwrap();
+        if deployment["status"]["readyReplicas"] == PODS { Ok(()) } else { Err(deployment["status"].to_string()) }
+    });
+    all_run.unwrap_or_else(|error| panic!("{error}"));
+    eprintln!("  {PODS} Pods ran {:.1} s after the flood began", started.elapsed().as_secs_f64());
+
+    let mut health_after = health(cluster);
+    assert_ne!(health_after.remove(VICTIM), health_before.remove(VICTIM));
+    assert_eq!(health_after, health_before, "load changed a Node's health");
+    assert_eq!(states(), states_before, "each member's term, and its shed requests of nodes and administrators");
+    // A restarted container would have a new root file system.
+    cluster.trellis(&["exec", &fenced.name, "--", "ls", "/tmp/original"]).ok();
+    assert_eq!(cluster.ready_pods("default", "app=fenced"), [fenced]);
+    Account::delete(&cluster.api).unwrap();
+    Outcome::Passed
+}
