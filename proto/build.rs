@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/access.proto",
         "proto/api.proto",
         "proto/backups.proto",
+        "proto/heartbeats.proto",
         "proto/metrics.proto",
         "proto/netd.proto",
         "proto/network.proto",

@@ -10,7 +10,7 @@ use std::{
     future::Future,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, Weak},
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -30,13 +30,16 @@ use crate::{
 
 mod channel;
 mod context;
+mod daemon;
+mod dial;
 mod expiry;
 mod refusal;
 mod route;
 mod writes;
-use channel::{BULK_KEEPALIVE_TIMEOUT, KEEPALIVE_TIMEOUT, watched_channel};
-pub use channel::{MAX_HEADERS_BYTES, bulk_channel, channel};
+use channel::{Dial, Keepalive, watched_channel};
+pub use channel::{MAX_HEADERS_BYTES, bulk_channel, channel, peer_channel};
 pub use context::{Context as ClusterContext, ContextError, Contexts};
+use dial::{Closer, HandshakeBackoff};
 pub use expiry::Expiring;
 use refusal::Refusal;
 use route::Route;
@@ -64,11 +67,34 @@ struct State {
     /// Of that channel; made by the first write.
     writer: Option<Writer>,
     route: Route<Writer>,
+    /// Of every channel that is still in use, with its endpoint.
+    closers: Vec<(String, Weak<Closer>)>,
 }
 
 impl State {
     fn new(endpoints: Vec<String>, current: usize) -> Self {
-        Self { endpoints, current, generation: 0, channel: None, writer: None, route: Route::default() }
+        Self {
+            endpoints,
+            current,
+            generation: 0,
+            channel: None,
+            writer: None,
+            route: Route::default(),
+            closers: Vec::new(),
+        }
+    }
+
+    /// For a new channel to `endpoint`.
+    fn closer(&mut self, endpoint: &str) -> Arc<Closer> {
+        let closer = Arc::new(Closer::default());
+        self.closers.retain(|(_, known)| known.strong_count() > 0);
+        self.closers.push((endpoint.to_owned(), Arc::downgrade(&closer)));
+        closer
+    }
+
+    fn close(&self, matches: impl Fn(&str) -> bool) {
+        let matching = self.closers.iter().filter(|(endpoint, _)| matches(endpoint));
+        matching.filter_map(|(_, closer)| closer.upgrade()).for_each(|closer| closer.close());
     }
 
     /// What uses the channel still goes on.
@@ -81,7 +107,8 @@ impl State {
 
 struct Shared {
     tls: ClientTls,
-    keepalive_timeout: Duration,
+    keepalive: Keepalive,
+    handshakes: HandshakeBackoff,
     state: Mutex<State>,
 }
 
@@ -111,8 +138,12 @@ impl Connection {
     /// Endpoints are `https://IP:PORT` or `unix:///PATH`; nothing is dialled before the first call.
     #[must_use]
     pub fn new(endpoints: Vec<String>, tls: ClientTls) -> Self {
-        let state = Mutex::new(State::new(endpoints, 0));
-        Self { shared: Arc::new(Shared { tls, keepalive_timeout: KEEPALIVE_TIMEOUT, state }) }
+        Self::with(State::new(endpoints, 0), tls, Keepalive::CLIENT)
+    }
+
+    fn with(state: State, tls: ClientTls, keepalive: Keepalive) -> Self {
+        let handshakes = HandshakeBackoff::default();
+        Self { shared: Arc::new(Shared { tls, keepalive, handshakes, state: Mutex::new(state) }) }
     }
 
     /// A connection of its own to the member that is in use, for what is sent in bulk: it bears a slow line, and
@@ -120,9 +151,7 @@ impl Connection {
     #[must_use]
     pub fn for_bulk(&self) -> Self {
         let now = self.shared.lock();
-        let state = Mutex::new(State::new(now.endpoints.clone(), now.current));
-        let tls = self.shared.tls.clone();
-        Self { shared: Arc::new(Shared { tls, keepalive_timeout: BULK_KEEPALIVE_TIMEOUT, state }) }
+        Self::with(State::new(now.endpoints.clone(), now.current), self.shared.tls.clone(), Keepalive::BULK)
     }
 
     /// Takes over a new list of members; the connection in use is kept if it is still in it.
@@ -332,7 +361,9 @@ impl Shared {
             Status::failed_precondition("no endpoint of the control plane is known: name one in the context")
         })?;
         let refusal = Refusal::default();
-        let channel = watched_channel(&endpoint, &self.tls, &refusal, self.keepalive_timeout)?;
+        let (handshakes, closer) = (self.handshakes.clone(), state.closer(&endpoint));
+        let dial = Dial { keepalive: self.keepalive, refusal: refusal.clone(), handshakes, closer };
+        let channel = watched_channel(&endpoint, &self.tls, dial)?;
         state.channel = Some((channel.clone(), refusal.clone()));
         Ok((state.generation, channel, refusal))
     }

@@ -31,6 +31,7 @@ pub mod backup;
 pub mod client;
 pub mod csi;
 pub mod file;
+pub mod heartbeat;
 pub mod identity;
 pub mod monitoring;
 pub mod node_config;
@@ -41,6 +42,7 @@ pub mod renewal;
 pub mod server;
 pub mod service;
 pub mod status;
+pub mod thread;
 pub mod tls;
 pub mod version;
 

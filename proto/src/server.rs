@@ -5,6 +5,8 @@
 //! delays nobody. So are connections without a certificate, which also end after a while: they are
 //! for redeeming a token, and anybody can have them. A [`Login`] lifts both limits. A refused connection is logged with its address.
 
+mod split;
+
 use std::{
     io,
     net::{IpAddr, SocketAddr},
@@ -23,7 +25,10 @@ use tokio::{
     net::{TcpListener, UnixListener},
     sync::mpsc,
 };
-use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
+use tokio_rustls::{
+    LazyConfigAcceptor,
+    server::{StartHandshake, TlsStream},
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
@@ -31,6 +36,8 @@ use crate::identity::Identity;
 use crate::patience::stretched;
 use crate::pki;
 use crate::quota::{Full, Lease, Quota};
+use split::{Detached, Split};
+pub use split::{SplitIncoming, listen_split};
 
 /// A handshake takes two round trips; five seconds leave room for a slow machine.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,8 +73,9 @@ pub fn peer<T>(request: &tonic::Request<T>) -> Option<&PeerInfo> {
 }
 
 /// Both kinds of byte stream.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
+    fn detach(self: Box<Self>) -> io::Result<Detached>;
+}
 
 /// An accepted, verified connection.
 pub struct Connection {
@@ -190,8 +198,13 @@ pub type Incoming = ReceiverStream<io::Result<Connection>>;
 
 /// Listens and yields verified connections until the receiver is dropped.
 pub async fn listen(at: &Listen, tls: Arc<ServerConfig>) -> io::Result<Incoming> {
+    start(at, tls, None).await
+}
+
+async fn start(at: &Listen, tls: Arc<ServerConfig>, split: Option<Split>) -> io::Result<Incoming> {
     let (tx, rx) = mpsc::channel(ACCEPT_QUEUE);
     let acceptor = Acceptor {
+        split: split.map(Arc::new),
         tls,
         handshakes: Quota::new(HANDSHAKES_AT_ONCE, HANDSHAKES_A_SOURCE),
         anonymous: Quota::new(ANONYMOUS_AT_ONCE, ANONYMOUS_A_SOURCE),
@@ -253,11 +266,39 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
+#[derive(Clone)]
 struct Acceptor {
     tls: Arc<ServerConfig>,
     handshakes: Arc<Quota>,
     anonymous: Arc<Quota>,
     tx: mpsc::Sender<io::Result<Connection>>,
+    split: Option<Arc<Split>>,
+}
+
+/// A connection whose ClientHello has been read.
+type Hello = StartHandshake<Box<dyn Stream>>;
+
+/// Where a connection comes from, and when its handshake must be over.
+struct Arrival {
+    address: String,
+    source: Option<IpAddr>,
+    deadline: tokio::time::Instant,
+}
+
+impl Arrival {
+    /// Runs one step of the handshake. A failure returns the stream, if there still is one.
+    async fn step<T>(&self, step: impl Future<Output = Result<T, (io::Error, Option<Box<dyn Stream>>)>>) -> Option<T> {
+        let address = &self.address;
+        match tokio::time::timeout_at(self.deadline, step).await {
+            Ok(Ok(done)) => return Some(done),
+            Ok(Err((error, stream))) => {
+                tracing::warn!(%address, %error, "refused a connection: TLS handshake failed");
+                linger(stream?).await;
+            }
+            Err(_) => tracing::warn!(%address, "refused a connection: no TLS handshake within 5 s"),
+        }
+        None
+    }
 }
 
 impl Acceptor {
@@ -267,65 +308,72 @@ impl Acceptor {
             Ok(slot) => slot,
             Err(full) => return tell(&full, &address, "too many TLS handshakes under way"),
         };
-        let anonymous = Arc::clone(&self.anonymous);
-        let tls = self.tls.clone();
-        let tx = self.tx.clone();
+        let arrival = Arrival { address, source, deadline: tokio::time::Instant::now() + stretched(HANDSHAKE_TIMEOUT) };
+        let mut acceptor = self.clone();
         tokio::spawn(async move {
             let _slot = slot;
-            let accepted = tokio::time::timeout(stretched(HANDSHAKE_TIMEOUT), accept(stream, tls)).await;
-            let (stream, offered_http1) = match accepted {
-                Ok(Ok(accepted)) => accepted,
-                Ok(Err((error, stream))) => {
-                    tracing::warn!(%address, %error, "refused a connection: TLS handshake failed");
-                    if let Some(stream) = stream {
-                        linger(stream).await;
-                    }
-                    return;
-                }
-                Err(_) => {
-                    tracing::warn!(%address, "refused a connection: no TLS handshake within 5 s");
-                    return;
-                }
-            };
-            let certificate = stream.get_ref().1.peer_certificates().and_then(|c| c.first()).map(|c| c.to_vec());
-            let identity = match certificate.as_deref().map(Identity::from_der).transpose() {
-                Ok(identity) => identity,
-                // A user has no role; the services read the subject from the certificate.
-                Err(_) if certificate.as_deref().and_then(pki::UserSubject::from_der).is_some() => None,
-                Err(error) => {
-                    tracing::warn!(%address, %error, "refused a connection: unknown role");
-                    return;
-                }
-            };
-            let lease = match certificate.is_none().then(|| anonymous.take(source, Instant::now())).transpose() {
-                Ok(slot) => slot.map(|slot| Lease::new(slot, stretched(ANONYMOUS_TIME))),
-                Err(full) => return tell(&full, &address, "too many connections without a certificate"),
-            };
-            let key = certificate.as_deref().and_then(pki::certificate_key).map(Into::into);
-            let peer = PeerInfo { identity, address, certificate: certificate.map(Into::into), key };
-            let connection =
-                Connection { stream: Box::new(stream), peer, login: Login::new(lease), offered_http1, closing: None };
-            // The receiver is gone only when the server stops.
-            drop(tx.send(Ok(connection)).await);
+            let Some(hello) = arrival.step(read_hello(stream)).await else { return };
+            match acceptor.split.take() {
+                Some(split) if offers(&hello, crate::heartbeat::ALPN) => acceptor.tx = split.heartbeats.clone(),
+                Some(split) => return acceptor.pass_to_api(&split, hello, arrival),
+                None => {}
+            }
+            acceptor.finish(hello, arrival).await;
         });
+    }
+
+    fn pass_to_api(self, split: &Split, hello: Hello, arrival: Arrival) {
+        let slot = match split.api_handshakes.take(arrival.source, Instant::now()) {
+            Ok(slot) => slot,
+            Err(full) => return tell(&full, &arrival.address, "too many TLS handshakes under way"),
+        };
+        let (accepted, socket) = (hello.accepted, hello.io.detach());
+        split.api.spawn(async move {
+            let _slot = slot;
+            match socket.and_then(Detached::attach) {
+                Ok(stream) => self.finish(Hello::from_parts(accepted, stream), arrival).await,
+                Err(error) => tracing::warn!(address = arrival.address, %error, "accepting a connection failed"),
+            }
+        });
+    }
+
+    async fn finish(self, hello: Hello, arrival: Arrival) {
+        // The negotiated protocol does not tell this.
+        let offered_http1 = hello.client_hello().alpn().is_none() || offers(&hello, b"http/1.1");
+        let handshake = hello.into_stream(self.tls).into_fallible();
+        let handshake = async { handshake.await.map_err(|(error, stream)| (error, Some(stream))) };
+        let Some(stream) = arrival.step(handshake).await else { return };
+        let Arrival { address, source, .. } = arrival;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|c| c.first()).map(|c| c.to_vec());
+        let identity = match certificate.as_deref().map(Identity::from_der).transpose() {
+            Ok(identity) => identity,
+            // A user has no role; the services read the subject from the certificate.
+            Err(_) if certificate.as_deref().and_then(pki::UserSubject::from_der).is_some() => None,
+            Err(error) => {
+                tracing::warn!(%address, %error, "refused a connection: unknown role");
+                return;
+            }
+        };
+        let lease = match certificate.is_none().then(|| self.anonymous.take(source, Instant::now())).transpose() {
+            Ok(slot) => slot.map(|slot| Lease::new(slot, stretched(ANONYMOUS_TIME))),
+            Err(full) => return tell(&full, &address, "too many connections without a certificate"),
+        };
+        let key = certificate.as_deref().and_then(pki::certificate_key).map(Into::into);
+        let peer = PeerInfo { identity, address, certificate: certificate.map(Into::into), key };
+        let connection =
+            Connection { stream: Box::new(stream), peer, login: Login::new(lease), offered_http1, closing: None };
+        // The receiver is gone only when the server stops.
+        drop(self.tx.send(Ok(connection)).await);
     }
 }
 
-/// The TLS handshake. Also returns [`Connection::offered_http1`], which the negotiated protocol does not tell.
-async fn accept(
-    stream: Box<dyn Stream>,
-    tls: Arc<ServerConfig>,
-) -> Result<(TlsStream<Box<dyn Stream>>, bool), (io::Error, Option<Box<dyn Stream>>)> {
+async fn read_hello(stream: Box<dyn Stream>) -> Result<Hello, (io::Error, Option<Box<dyn Stream>>)> {
     let mut acceptor = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
-    let start = match (&mut acceptor).await {
-        Ok(start) => start,
-        Err(error) => return Err((error, acceptor.take_io())),
-    };
-    let offered_http1 = start.client_hello().alpn().is_none_or(|mut offered| offered.any(|name| name == b"http/1.1"));
-    match start.into_stream(tls).into_fallible().await {
-        Ok(stream) => Ok((stream, offered_http1)),
-        Err((error, stream)) => Err((error, Some(stream))),
-    }
+    (&mut acceptor).await.map_err(|error| (error, acceptor.take_io()))
+}
+
+fn offers(hello: &Hello, protocol: &[u8]) -> bool {
+    hello.client_hello().alpn().is_some_and(|mut offered| offered.any(|name| name == protocol))
 }
 
 /// Lets a refused client read why. In TLS 1.3 it writes before it hears the verdict; were the socket closed by then,

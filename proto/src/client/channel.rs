@@ -3,6 +3,7 @@
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tonic::{
@@ -10,16 +11,95 @@ use tonic::{
     transport::{Channel, Endpoint, Uri},
 };
 
+use super::dial::{Closable, Closer, HandshakeBackoff};
 use super::refusal::{Refusal, Watched};
 use crate::{patience::stretched, tls::ClientTls};
 
-/// A peer that lost power sends no FIN: ask it twice a second …
-const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// … and give it this long to answer.
-pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same where much is sent at a time: a question, or its answer, waits behind what was sent before it, and a
-/// slow line takes seconds for that.
-pub(super) const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How a connection notices that its peer is gone.
+///
+/// A machine that lost power, or a partition, shows as data that the peer's kernel does not acknowledge. That needs no
+/// CPU time from the peer's process, so its limit can be short. HTTP/2 pings also find a frozen process, but cannot
+/// tell it from a busy one, and a reconnection makes that one busier.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Keepalive {
+    ping_interval: Duration,
+    ping_timeout: Duration,
+    /// `TCP_USER_TIMEOUT`.
+    ack_timeout: Duration,
+    /// When the kernel probes an idle connection.
+    tcp_probe_after: Option<Duration>,
+}
+
+impl Keepalive {
+    /// For clients that have no other way to learn of a failure.
+    pub(super) const CLIENT: Self = Self {
+        ping_interval: Duration::from_millis(500),
+        ping_timeout: Duration::from_secs(2),
+        ack_timeout: Duration::from_millis(800),
+        tcp_probe_after: None,
+    };
+    /// A ping, or its answer, waits behind what was sent before it, and a slow line takes seconds for that.
+    pub(super) const BULK: Self =
+        Self { ping_timeout: Duration::from_secs(20), ack_timeout: Duration::from_secs(20), ..Self::CLIENT };
+    /// For connections whose requests have timeouts of their own.
+    pub(super) const PEER: Self = Self {
+        ping_interval: Duration::from_secs(15),
+        ping_timeout: Duration::from_secs(10),
+        ack_timeout: Duration::from_secs(1),
+        tcp_probe_after: None,
+    };
+    /// For watches, which may send nothing for a long time.
+    pub(super) const DAEMON: Self = Self {
+        ping_interval: Duration::from_secs(10),
+        ack_timeout: Duration::from_secs(3),
+        tcp_probe_after: Some(Duration::from_secs(3)),
+        ..Self::PEER
+    };
+
+    fn configure(&self, stream: &TcpStream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let millis = u32::try_from(stretched(self.ack_timeout).as_millis()).unwrap_or(u32::MAX);
+        sockopt::set_tcp_user_timeout(stream, millis)?;
+        if let Some(idle) = self.tcp_probe_after {
+            sockopt::set_tcp_keepidle(stream, stretched(idle))?;
+            sockopt::set_tcp_keepintvl(stream, stretched(Duration::from_secs(1)))?;
+            sockopt::set_socket_keepalive(stream, true)?;
+        }
+        Ok(())
+    }
+}
+
+/// How a channel connects.
+#[derive(Clone)]
+pub(super) struct Dial {
+    pub keepalive: Keepalive,
+    pub refusal: Refusal,
+    pub handshakes: HandshakeBackoff,
+    pub closer: Arc<Closer>,
+}
+
+impl Dial {
+    pub(super) fn new(keepalive: Keepalive) -> Self {
+        Self { keepalive, refusal: Refusal::default(), handshakes: HandshakeBackoff::default(), closer: Arc::default() }
+    }
+
+    async fn socket(&self, target: &Target) -> io::Result<Box<dyn Stream>> {
+        self.closer.check()?;
+        let closer = self.closer.clone();
+        match target {
+            Target::Unix(path) => Ok(Box::new(Closable { stream: UnixStream::connect(path).await?, closer })),
+            Target::Tcp(address) => {
+                let limit = stretched(CONNECT_TIMEOUT);
+                let late =
+                    |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", limit.as_secs()));
+                let stream = tokio::time::timeout(limit, TcpStream::connect(address)).await.map_err(late)??;
+                self.keepalive.configure(&stream)?;
+                Ok(Box::new(Closable { stream, closer }))
+            }
+        }
+    }
+}
+
 /// A refusal with all its reasons travels in headers. Servers send no more than 64 KiB.
 pub const MAX_HEADERS_BYTES: u32 = 60 * 1024;
 /// A member on a live network answers a connect in milliseconds.
@@ -28,50 +108,37 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Makes a channel over TCP (`https://ip:port`) or a unix socket (`unix:///path`), always with
 /// mutual TLS, connecting at first use.
 pub fn channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
-    watched_channel(endpoint, tls, &Refusal::default(), KEEPALIVE_TIMEOUT)
+    watched_channel(endpoint, tls, Dial::new(Keepalive::CLIENT))
+}
+
+/// The same between members. It pings rarely, so its calls need timeouts of their own.
+pub fn peer_channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
+    watched_channel(endpoint, tls, Dial::new(Keepalive::PEER))
 }
 
 /// The same for what is sent in bulk: a peer that is gone is noticed after 20 s only.
 pub fn bulk_channel(endpoint: &str, tls: &ClientTls) -> Result<Channel, Status> {
-    watched_channel(endpoint, tls, &Refusal::default(), BULK_KEEPALIVE_TIMEOUT)
+    watched_channel(endpoint, tls, Dial::new(Keepalive::BULK))
 }
 
-pub(super) fn watched_channel(
-    endpoint: &str,
-    tls: &ClientTls,
-    refusal: &Refusal,
-    keepalive_timeout: Duration,
-) -> Result<Channel, Status> {
+pub(super) fn watched_channel(endpoint: &str, tls: &ClientTls, dial: Dial) -> Result<Channel, Status> {
     let target = Target::parse(endpoint)?;
     let connector = TlsConnector::from(Arc::clone(&tls.config));
     let name = tls.server_name.clone();
-    let refusal = refusal.clone();
+    let keepalive = dial.keepalive;
     let service = tower::service_fn(move |_: Uri| {
-        let (target, connector, name, refusal) = (target.clone(), connector.clone(), name.clone(), refusal.clone());
-        async move {
-            let connected = async {
-                let stream: Box<dyn Stream> = match &target {
-                    Target::Tcp(address) => {
-                        let stream = TcpStream::connect(address).await?;
-                        stream.set_nodelay(true)?;
-                        Box::new(stream)
-                    }
-                    Target::Unix(path) => Box::new(UnixStream::connect(path).await?),
-                };
-                connector.connect(name, stream).await
-            };
-            match tokio::time::timeout(stretched(CONNECT_TIMEOUT), connected).await {
-                Ok(result) => result.map(|s| TokioIo::new(Watched::new(s, refusal))).map_err(|e| named(&target, e)),
-                Err(_) => Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    format!("{target}: no answer within {} s", stretched(CONNECT_TIMEOUT).as_secs()),
-                )),
-            }
-        }
+        let (target, connector, name, dial) = (target.clone(), connector.clone(), name.clone(), dial.clone());
+        // A task, because a channel polls its dial only while a caller waits. The next caller finds it finished.
+        let dialing = tokio::spawn(async move {
+            let connected = async { dial.handshakes.run(connector.connect(name, dial.socket(&target).await?)).await };
+            let stream = connected.await.map_err(|error| named(&target, error))?;
+            Ok::<_, io::Error>(TokioIo::new(Watched::new(stream, dial.refusal)))
+        });
+        async move { dialing.await.map_err(io::Error::other)? }
     });
     Ok(Endpoint::from_static("http://control-plane.trellis")
-        .http2_keep_alive_interval(stretched(KEEPALIVE_INTERVAL))
-        .keep_alive_timeout(stretched(keepalive_timeout))
+        .http2_keep_alive_interval(stretched(keepalive.ping_interval))
+        .keep_alive_timeout(stretched(keepalive.ping_timeout))
         .keep_alive_while_idle(true)
         .http2_max_header_list_size(MAX_HEADERS_BYTES)
         .initial_stream_window_size(1 << 20)
