@@ -68,7 +68,7 @@ pub fn member(name: &str) -> String {
 
 /// A member that a recovery or restore left out.
 pub fn locked_out(name: &str) -> String {
-    format!("locked-out/{name}")
+    format!("{}{name}", trellis_store::raft::LOCKED_OUT_PREFIX)
 }
 
 /// A node whose machine may be replaced.

@@ -45,9 +45,9 @@ pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfi
 pub struct Tuning {
     /// How often a leader shows itself.
     pub heartbeat: Duration,
-    /// A follower stands for election after a random time between these two.
+    /// The first follower starts an election when the leader has been silent for the sum of these two.
     pub election_min: Duration,
-    /// See `election_min`; openraft adds this to the leader's lease.
+    /// See `election_min`. The difference between the two separates the followers' turns.
     pub election_max: Duration,
     /// A snapshot is due after this many applied entries …
     pub snapshot_entries: u64,
@@ -77,7 +77,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            heartbeat: stretched(Duration::from_millis(100)),
+            heartbeat: stretched(Duration::from_millis(150)),
             election_min: stretched(Duration::from_millis(300)),
             election_max: stretched(Duration::from_millis(500)),
             // Replaying 20,000 entries takes well under a second.
@@ -108,11 +108,17 @@ fn millis(d: Duration) -> u64 {
 
 impl Tuning {
     pub(super) fn raft_config(&self, cluster_name: &str) -> Result<Arc<Config>, ConfigError> {
+        // It ends a heartbeat before the first follower's turn, so the others no longer refuse their votes by then.
+        let leader_lease = millis(self.election_max + self.election_min / 2);
         let config = Config {
             cluster_name: cluster_name.to_string(),
-            heartbeat_interval: millis(self.heartbeat),
-            election_timeout_min: millis(self.election_min),
-            election_timeout_max: millis(self.election_max),
+            // `election` has the timers. To openraft, these three are only the timeouts of heartbeats and of votes, and
+            // the leader's lease; it requires that they ascend.
+            enable_heartbeat: false,
+            enable_elect: false,
+            heartbeat_interval: leader_lease.saturating_sub(2),
+            election_timeout_min: leader_lease.saturating_sub(1),
+            election_timeout_max: leader_lease,
             enable_pre_vote: Some(self.pre_vote),
             // A restarted leader must stand for election again. Entries go to followers while
             // they are still on their way to the leader's own disk: restored in its old term,
@@ -133,6 +139,8 @@ impl Tuning {
             backoff: "100ms".to_string(),
             api_channel_size: Some(4096),
             notification_channel_size: Some(4096),
+            // When it is full, openraft's main loop waits for apply. Writes time out long before that.
+            state_machine_channel_size: Some(1 << 20),
             ..Config::default()
         };
         config.validate().map(Arc::new)

@@ -14,15 +14,19 @@ use trellis_proto::peer::leader_client::LeaderClient;
 use trellis_proto::peer::{AddMember, ChangeMembersRequest, RenewLeaseRequest, change_members_request::Change};
 
 use super::config::{Tuning, TypeConfig};
+use super::election::Election;
 use super::leader::cut_off_text;
+use super::lockout::Lockout;
+use super::log::LogStore;
 use super::machine::{Applied, Machine};
 use super::network::Peers;
-use super::proposer::Proposal;
+use super::proposer::{self, Proposal};
 use super::reads::{self, at_leader, at_leader_within, leader_channel};
 use super::space::Space;
+use super::threads::Runtimes;
 use super::types::{
     LeaderError, LeaderHooks, Leadership, LeaseGrant, Member, MemberError, MemberStatus, NetworkReport, Overview,
-    ProposeError, RaftStats,
+    ProposeError, QueueDepths, RaftStats,
 };
 use super::version::Advertised;
 use super::{membership, overview, wire};
@@ -30,11 +34,14 @@ use crate::{Command, Outcome, Store};
 
 pub(super) type RaftHandle = openraft::Raft<TypeConfig, Machine>;
 
+/// Keeps other processes out of the data directory.
+type DirectoryLock = Box<dyn Send + Sync>;
+
 /// One member of the cluster; cheap to clone. Every method works on any member.
 #[derive(Debug, Clone)]
 pub struct Consensus {
     pub(super) inner: Arc<Inner>,
-    proposals: mpsc::Sender<Proposal>,
+    proposals: proposer::Queue,
     barriers: mpsc::Sender<reads::Waiter>,
 }
 
@@ -55,8 +62,13 @@ pub(super) struct Inner {
     pub(super) stopped: CancellationToken,
     /// When a leader was last heard.
     pub(super) heard: std::sync::Mutex<Instant>,
-    /// Keeps others out of the folder until raft has stopped.
-    lock: std::sync::Mutex<Option<Box<dyn Send + Sync>>>,
+    /// Held until Raft has stopped.
+    pub(super) files: std::sync::Mutex<Option<(LogStore, DirectoryLock)>>,
+    pub(super) lockout: watch::Receiver<Lockout>,
+    pub(super) election: Election,
+    pub(super) runtimes: Runtimes,
+    /// Ends the threads.
+    pub(super) shut_down: CancellationToken,
 }
 
 impl fmt::Debug for Inner {
@@ -66,35 +78,6 @@ impl fmt::Debug for Inner {
 }
 
 impl Inner {
-    /// A running member's parts.
-    pub(super) fn new(
-        id: u64,
-        store: Store,
-        raft: RaftHandle,
-        (peers, hooks, tuning): (Peers, Arc<dyn LeaderHooks>, Tuning),
-        (leadership, applied): (watch::Receiver<Leadership>, watch::Receiver<Applied>),
-        lock: Box<dyn Send + Sync>,
-        space: Arc<Space>,
-    ) -> Self {
-        Self {
-            id,
-            store,
-            raft,
-            peers,
-            hooks,
-            tuning,
-            leadership,
-            applied,
-            changing: Mutex::new(()),
-            advertised: Advertised::default(),
-            space,
-            locked_out: CancellationToken::new(),
-            stopped: CancellationToken::new(),
-            heard: std::sync::Mutex::new(Instant::now()),
-            lock: std::sync::Mutex::new(Some(lock)),
-        }
-    }
-
     /// Waits until this member has applied everything before `next_index`.
     ///
     /// # Errors
@@ -119,11 +102,7 @@ impl Inner {
 }
 
 impl Consensus {
-    pub(super) fn new(
-        inner: Arc<Inner>,
-        proposals: mpsc::Sender<Proposal>,
-        barriers: mpsc::Sender<reads::Waiter>,
-    ) -> Self {
+    pub(super) fn new(inner: Arc<Inner>, proposals: proposer::Queue, barriers: mpsc::Sender<reads::Waiter>) -> Self {
         Self { inner, proposals, barriers }
     }
 
@@ -172,7 +151,7 @@ impl Consensus {
             unknown: false,
         };
         let stopped = || ProposeError::Stopped("it is shutting down".into());
-        self.proposals.send(proposal).await.map_err(|_| stopped())?;
+        let _pending = self.proposals.push(proposal).await.ok_or_else(stopped)?;
         answered.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -274,6 +253,20 @@ impl Consensus {
         }
     }
 
+    /// What is waiting inside Raft.
+    pub fn queue_depths(&self) -> QueueDepths {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let applied = metrics.last_applied.map_or(0, |id| id.index);
+        let committed = metrics.cluster_committed.map_or(applied, |id| id.index);
+        QueueDepths {
+            proposals: self.proposals.pending() as u64,
+            reads: (self.barriers.max_capacity() - self.barriers.capacity()) as u64,
+            uncommitted: metrics.last_log_index.unwrap_or(0).saturating_sub(committed),
+            unapplied: committed.saturating_sub(applied),
+        }
+    }
+
     /// The term of the last entry in this member's log; 0 if it is empty.
     pub fn last_log_term(&self) -> u64 {
         let metrics = self.inner.raft.data_metrics();
@@ -342,8 +335,13 @@ impl Consensus {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.inner.stopped.cancel();
-        let lock = self.inner.lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        drop(lock);
+        let files = self.inner.files.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        if let Some((log, _lock)) = files
+            && let Err(error) = log.finish_purge().await
+        {
+            tracing::warn!(%error, "the last purge of the Raft log failed");
+        }
+        self.inner.shut_down.cancel();
     }
 }
 

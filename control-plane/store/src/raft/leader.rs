@@ -43,15 +43,18 @@ pub(super) struct Written {
 
 impl Inner {
     /// Writes a batch through this member's own raft, which must lead.
-    pub(super) async fn write_as_leader(&self, commands: Vec<Bytes>) -> Result<Written, Status> {
+    pub(super) async fn write_as_leader(self: &Arc<Self>, commands: Vec<Bytes>) -> Result<Written, Status> {
         if !self.is_short_of_space() {
             return self.append(commands).await;
         }
-        let refusal = |command: &Bytes| match Command::decode(command) {
-            Ok(command) => self.refusal(&command),
+        let (inner, checked) = (self.clone(), commands.clone());
+        let refusal = move |command: &Bytes| match Command::decode(command) {
+            Ok(command) => inner.refusal(&command),
             Err(error) => Some(error.to_string()),
         };
-        let refusals: Vec<Option<String>> = commands.iter().map(refusal).collect();
+        // It reads the store.
+        let refusals = self.runtimes.apply.spawn(async move { checked.iter().map(refusal).collect::<Vec<_>>() });
+        let refusals = refusals.await.map_err(|e| Status::unavailable(format!("this member has stopped: {e}")))?;
         let accepted = commands.into_iter().zip(&refusals).filter(|(_, refusal)| refusal.is_none());
         let accepted: Vec<Bytes> = accepted.map(|(command, _)| command).collect();
         let mut written = Written { answers: Vec::new(), next_index: 0 };

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use super::config::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use super::lockout::Lockout;
 use super::snapshots::{SnapshotFile, Snapshots, read_state};
 use crate::snapshot::Capture;
 use crate::{ApplyError, Outcome, Store};
@@ -32,14 +34,23 @@ pub struct Applied {
     pub term: u64,
 }
 
+/// The store and how far it is. It moves to the apply thread for each step that takes the store's lock.
+#[derive(Debug, Clone)]
+struct Replica {
+    store: Store,
+    last_applied: Option<LogId>,
+    membership: Arc<StoredMembership>,
+    applied: watch::Sender<Applied>,
+    lockout: watch::Sender<Lockout>,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct Machine {
-    store: Store,
+    replica: Replica,
+    /// `None`: the store is used on the caller's thread.
+    apply_thread: Option<Handle>,
     snapshots: Arc<Snapshots>,
-    last_applied: Option<LogId>,
-    membership: StoredMembership,
-    applied: watch::Sender<Applied>,
     /// When the next snapshot may be tried, after one that failed.
     retry_at: Arc<Mutex<Option<Instant>>>,
     retry: Duration,
@@ -48,20 +59,39 @@ pub struct Machine {
 impl Machine {
     /// A state machine that has applied nothing. After a snapshot that cannot be written it writes none for `retry`.
     pub fn new(store: Store, snapshots: Arc<Snapshots>, retry: Duration) -> Self {
-        Self {
+        let replica = Replica {
+            lockout: watch::Sender::new(Lockout::read(&store)),
             store,
-            snapshots,
             last_applied: None,
-            membership: StoredMembership::default(),
-            applied: watch::channel(Applied::default()).0,
-            retry_at: Arc::default(),
-            retry,
-        }
+            membership: Arc::default(),
+            applied: watch::Sender::default(),
+        };
+        Self { replica, apply_thread: None, snapshots, retry_at: Arc::default(), retry }
+    }
+
+    pub(super) fn applying_on(self, runtime: Handle) -> Self {
+        Self { apply_thread: Some(runtime), ..self }
     }
 
     /// Follows how far it has applied.
     pub fn applied(&self) -> watch::Receiver<Applied> {
-        self.applied.subscribe()
+        self.replica.applied.subscribe()
+    }
+
+    pub(super) fn lockout(&self) -> watch::Receiver<Lockout> {
+        self.replica.lockout.subscribe()
+    }
+
+    async fn with_replica<T>(&mut self, step: impl FnOnce(&mut Replica) -> T + Send + 'static) -> io::Result<T>
+    where
+        T: Send + 'static,
+    {
+        let Some(runtime) = &self.apply_thread else { return Ok(step(&mut self.replica)) };
+        let mut replica = self.replica.clone();
+        let done = runtime.spawn(async move { (step(&mut replica), replica) });
+        let (result, replica) = done.await.map_err(io::Error::other)?;
+        self.replica = replica;
+        Ok(result)
     }
 
     /// A snapshot that lies in another folder is copied into this member's own first.
@@ -79,8 +109,11 @@ impl Machine {
         };
         tokio::task::spawn_blocking(copy).await.map_err(io::Error::other)?
     }
+}
 
+impl Replica {
     fn tell_applied(&self) {
+        self.lockout.send_replace(Lockout::read(&self.store));
         let applied = self.last_applied.map_or_else(Applied::default, |id| Applied {
             next_index: id.index + 1,
             term: id.committed_leader_id().term,
@@ -113,7 +146,7 @@ impl Machine {
                 EntryPayload::Normal(_) => outcomes.next(),
                 EntryPayload::Blank => None,
                 EntryPayload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    self.membership = Arc::new(StoredMembership::new(Some(entry.log_id), membership));
                     None
                 }
             };
@@ -203,7 +236,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.last_applied, self.membership.clone()))
+        Ok((self.replica.last_applied, (*self.replica.membership).clone()))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
@@ -223,7 +256,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     }
                 }
             }
-            self.apply_batch(batch)?;
+            self.with_replica(|replica| replica.apply_batch(batch)).await??;
             if let Some(e) = failed {
                 return Err(e);
             }
@@ -240,9 +273,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
+        // It fails only when the member is stopping; `build_snapshot` then returns an error.
+        let capture = self.with_replica(|replica| replica.store.capture()).await.ok();
+        let Replica { last_applied, membership, .. } = &self.replica;
         Builder {
-            meta: SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() },
-            capture: Some(self.store.capture()),
+            meta: SnapshotMeta { last_log_id: *last_applied, last_membership: (**membership).clone() },
+            capture,
             snapshots: self.snapshots.clone(),
             retry_at: self.retry_at.clone(),
             retry: self.retry,
@@ -250,7 +286,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let limits = self.store.history_limits();
+        let limits = self.with_replica(|replica| replica.store.history_limits()).await?;
         let snapshot = self.own(snapshot).await?;
         let path = snapshot.path.clone();
         let read = move || read_state(snapshot, limits);
@@ -265,11 +301,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let adopt = move || snapshots.adopt(&described, snapshots.draft_at(&path)?);
             tokio::task::spawn_blocking(adopt).await.map_err(io::Error::other)??;
         }
-        self.store.replace(state);
-        self.last_applied = meta.last_log_id;
-        self.membership = meta.last_membership.clone();
-        self.tell_applied();
-        Ok(())
+        let meta = meta.clone();
+        self.with_replica(move |replica| {
+            replica.store.replace(state);
+            replica.last_applied = meta.last_log_id;
+            replica.membership = Arc::new(meta.last_membership);
+            replica.tell_applied();
+        })
+        .await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {

@@ -9,7 +9,8 @@
 //! [`server`] what members say to each other, [`notices`] when commit notices are delayed,
 //! [`membership`] who they are, [`version`] which feature level they support,
 //! [`upkeep`] that log and disk stay bounded, [`space`] a full disk, [`offline`] and [`lockout`] rebuilding a
-//! cluster; [`Consensus`] is all that others hold.
+//! cluster, [`threads`] what runs where, [`election`] the timers, [`leases`] nodes' heartbeats; [`Consensus`] is all
+//! that others hold.
 //!
 //! A member with an empty folder waits to be added; only [`Consensus::bootstrap`] makes a
 //! cluster. Elections are preceded by a pre-vote, so that a member returning from a partition
@@ -18,8 +19,10 @@
 mod config;
 mod consensus;
 pub mod disk;
+mod election;
 mod essential;
 mod leader;
+mod leases;
 mod lockout;
 mod log;
 mod machine;
@@ -35,6 +38,7 @@ pub mod simdisk;
 mod snapshots;
 mod space;
 mod start;
+mod threads;
 mod types;
 mod upkeep;
 mod version;
@@ -42,7 +46,8 @@ mod wire;
 
 pub use config::{Payload, Tuning, TypeConfig};
 pub use consensus::Consensus;
-pub use lockout::FIRST_MEMBER_ID;
+pub use leases::LeasesService;
+pub use lockout::{FIRST_MEMBER_ID, LOCKED_OUT_PREFIX};
 pub use log::LogStore;
 pub use machine::yield_to_calls;
 pub use machine::{Applied, Machine};
@@ -52,6 +57,6 @@ pub use server::{LeaderService, PeerServices, RaftService};
 pub use snapshots::{Draft, SnapshotFile, Snapshots, check_snapshot};
 pub use start::{Options, StartError, start};
 pub use types::{
-    LeaderError, LeaderHooks, Leadership, LeaseGrant, Member, MemberError, MemberStatus, NetworkReport, Overview,
-    ProposeError, RaftStats,
+    LeaderError, LeaderHooks, Leadership, LeaseGrant, LeaseGrants, Member, MemberError, MemberStatus, NetworkReport,
+    NodeHeartbeat, Overview, ProposeError, QueueDepths, RaftStats,
 };

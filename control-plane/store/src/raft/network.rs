@@ -2,10 +2,10 @@
 //!
 //! Appends are one long stream a follower: the next request is sent while the one before is
 //! still being fsynced there. Heartbeats and snapshots have connections of their own, so that
-//! neither waits behind a large append. HTTP/2 keepalives (the dialer's) end a stream whose
-//! peer lost power.
+//! neither waits behind a large append. The dialer's timeouts end a stream whose peer lost power.
 
 mod acks;
+mod heartbeats;
 mod requests;
 mod transfer;
 
@@ -27,6 +27,7 @@ use openraft::network::{
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -42,6 +43,8 @@ use super::wire;
 /// An unreachable member is tried again this often: it costs a connect, and one that returns
 /// is brought up to date at once.
 const RETRY: Duration = Duration::from_millis(100);
+/// The time for opening an append stream doubles with each failure, so that a slow member still gets one.
+const MAX_DOUBLINGS: u32 = 3;
 
 /// Makes channels to members; must not block, connects lazily, and sets HTTP/2 keepalive.
 pub trait Dialer: Send + Sync + fmt::Debug + 'static {
@@ -60,7 +63,7 @@ pub struct TlsDialer(pub trellis_proto::tls::ClientTls);
 
 impl Dialer for TlsDialer {
     fn channel(&self, peer_address: &str) -> Result<Channel, String> {
-        client::channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
+        client::peer_channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
     }
 
     fn bulk_channel(&self, peer_address: &str) -> Result<Channel, String> {
@@ -81,6 +84,8 @@ pub(super) enum Purpose {
 #[derive(Debug, Clone)]
 pub(super) struct Peers {
     dialer: Arc<dyn Dialer>,
+    /// Runs the connections, whichever thread first asks for one.
+    runtime: Handle,
     channels: Arc<Mutex<HashMap<(String, Purpose), Channel>>>,
     /// What followers' callers wait for.
     pub(super) wanted: Wanted,
@@ -105,6 +110,7 @@ impl Peers {
     pub(super) fn new(dialer: Arc<dyn Dialer>) -> Self {
         Self {
             dialer,
+            runtime: Handle::current(),
             channels: Arc::default(),
             wanted: Wanted::default(),
             reads: Reads::default(),
@@ -116,17 +122,13 @@ impl Peers {
         }
     }
 
-    /// A channel that is not shared; its connection closes when it is dropped.
-    pub(super) fn dial(&self, address: &str) -> Result<Channel, String> {
-        self.dialer.channel(address)
-    }
-
     pub(super) fn channel(&self, address: &str, purpose: Purpose) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (address.to_string(), purpose);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
+        let _runtime = self.runtime.enter();
         let made = match purpose {
             Purpose::Snapshot => self.dialer.bulk_channel(address),
             _ => self.dialer.channel(address),
@@ -148,7 +150,7 @@ pub(super) struct Network {
 
 impl Network {
     fn link(&self, node: &Member, purpose: Purpose) -> Link {
-        Link { peers: self.peers.clone(), address: node.peer_address.clone(), purpose, failing: false }
+        Link { peers: self.peers.clone(), address: node.peer_address.clone(), purpose, failures: 0, idle: None }
     }
 }
 
@@ -173,8 +175,9 @@ pub(super) struct Link {
     peers: Peers,
     address: String,
     purpose: Purpose,
-    /// The last append stream could not be opened.
-    failing: bool,
+    /// How often in a row an append stream could not be opened.
+    failures: u32,
+    idle: Option<heartbeats::Idle>,
 }
 
 fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
@@ -197,7 +200,8 @@ impl Link {
     /// connection is refused: without a pause here a member whose process is down would be dialled
     /// without end. Told once, not ten times a second.
     async fn pause_after(&mut self, status: &Status) {
-        if !std::mem::replace(&mut self.failing, true) {
+        self.failures = self.failures.saturating_add(1);
+        if self.failures == 1 {
             tracing::warn!(member = self.address, error = status.message(), "cannot replicate to a member");
             self.peers.failed.notify_one();
         }
@@ -219,10 +223,13 @@ impl Link {
             };
             wire::decode(&reply.into_inner().payload)
         };
-        self.within(option.soft_ttl(), twice).await.map_err(|status| {
-            self.peers.failed.notify_one();
-            rpc_error(&status)
-        })
+        // Just before openraft gives up.
+        self.within(option.hard_ttl() * 15 / 16, twice).await.map_err(|status| self.failed(&status))
+    }
+
+    fn failed(&self, status: &Status) -> RPCError<TypeConfig> {
+        self.peers.failed.notify_one();
+        rpc_error(status)
     }
 
     /// Runs a call for at most `limit`.
@@ -241,7 +248,7 @@ impl NetBackoff<TypeConfig> for Link {
 impl NetStreamAppend<TypeConfig> for Link {
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         option: RPCOption,
     ) -> BoxFuture<
         's,
@@ -251,6 +258,15 @@ impl NetStreamAppend<TypeConfig> for Link {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
+            if self.purpose == Purpose::Heartbeat {
+                // openraft passes one request, and enforces the timeout.
+                let result = match input.next().await {
+                    Some(request) => Some(Ok(self.heartbeat(&request).await.map_err(|status| self.failed(&status))?)),
+                    None => None,
+                };
+                let results: BoxStream<'s, _> = Box::pin(futures::stream::iter(result));
+                return Ok(results);
+            }
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
             let acks = Acks::new(self.peers.reads.clone(), self.peers.withhold_replies);
@@ -263,7 +279,7 @@ impl NetStreamAppend<TypeConfig> for Link {
                 std::future::ready(wire::append(&request).ok())
             });
             let call = async { self.client()?.append(Request::new(requests)).await };
-            let opened = self.within(option.soft_ttl(), call).await;
+            let opened = self.within(option.soft_ttl() * (1 << self.failures.min(MAX_DOUBLINGS)), call).await;
             let replies = match opened {
                 Ok(replies) => replies,
                 Err(status) => {
@@ -272,7 +288,7 @@ impl NetStreamAppend<TypeConfig> for Link {
                     return Err(rpc_error(&status));
                 }
             };
-            if std::mem::take(&mut self.failing) {
+            if std::mem::take(&mut self.failures) > 0 {
                 tracing::info!(member = self.address, "replication to a member resumed");
             }
             let let_go = self.peers.let_go.subscribe();

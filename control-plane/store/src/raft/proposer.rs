@@ -6,10 +6,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
@@ -24,7 +25,7 @@ use super::{reads, wire};
 use crate::Outcome;
 
 /// Proposals waiting for a batch; more wait in their callers.
-pub(super) const QUEUE: usize = 4096;
+const QUEUE: usize = 4096;
 /// Most commands in a batch …
 const BATCH_COMMANDS: usize = 256;
 /// … and bytes, beyond the first.
@@ -56,6 +57,86 @@ impl Proposal {
         drop(self.answer.send(result));
     }
 }
+
+/// The callers' end of the proposer's queue.
+#[derive(Debug, Clone)]
+pub(super) struct Queue {
+    proposals: mpsc::Sender<Proposal>,
+    shared: Arc<Shared>,
+}
+
+/// The proposer's end.
+pub(super) struct Proposed {
+    proposals: mpsc::Receiver<Proposal>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// Callers are on other threads. While a batch fills, they wake the proposer only when so many are queued.
+    wake_at: AtomicUsize,
+    filled: Notify,
+    pending: AtomicUsize,
+}
+
+/// Counts a proposal as pending until it is dropped.
+pub(super) struct Pending<'a>(&'a Shared);
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.0.pending.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+pub(super) fn queue() -> (Queue, Proposed) {
+    let (send, receive) = mpsc::channel(QUEUE);
+    let shared = Arc::new(Shared::default());
+    (Queue { proposals: send, shared: shared.clone() }, Proposed { proposals: receive, shared })
+}
+
+impl Queue {
+    /// `None`: the proposer has stopped.
+    pub(super) async fn push(&self, proposal: Proposal) -> Option<Pending<'_>> {
+        self.shared.pending.fetch_add(1, Ordering::Relaxed);
+        let pending = Pending(&self.shared);
+        let is_large = proposal.command.len() >= BATCH_BYTES / 16;
+        self.proposals.send(proposal).await.ok()?;
+        if is_large || QUEUE - self.proposals.capacity() >= self.shared.wake_at.load(Ordering::SeqCst) {
+            self.shared.filled.notify_one();
+        }
+        Some(pending)
+    }
+
+    pub(super) fn pending(&self) -> usize {
+        self.shared.pending.load(Ordering::Relaxed)
+    }
+}
+
+impl Proposed {
+    /// Returns the first proposal, or `None` when `count` are queued. Above 1, the caller needs a timer as well.
+    async fn wait_for(&mut self, count: usize) -> Result<Option<Proposal>, Closed> {
+        if count <= 1 {
+            self.shared.wake_at.store(usize::MAX, Ordering::SeqCst);
+            return self.proposals.recv().await.map(Some).ok_or(Closed);
+        }
+        self.shared.wake_at.store(count, Ordering::SeqCst);
+        if self.proposals.len() < count {
+            self.shared.filled.notified().await;
+        }
+        Ok(None)
+    }
+
+    fn drain_into(&mut self, waiting: &mut VecDeque<Proposal>) {
+        while waiting.len() < 2 * BATCH_COMMANDS
+            && let Ok(next) = self.proposals.try_recv()
+        {
+            waiting.push_back(next);
+        }
+    }
+}
+
+/// All callers are gone.
+struct Closed;
 
 /// How many callers write at the same time, as the last batches tell, and how much a batch must therefore
 /// hold to start: each costs the same hop, log append, fsync and replication, whatever it holds.
@@ -107,26 +188,8 @@ fn take(waiting: &mut VecDeque<Proposal>) -> Vec<Proposal> {
     waiting.drain(..count).collect()
 }
 
-/// Lets the tasks that are ready run first, as long as they bring more: whoever was answered
-/// together asks again together.
-async fn gather(queue: &mut mpsc::Receiver<Proposal>, waiting: &mut VecDeque<Proposal>) {
-    while waiting.len() < BATCH_COMMANDS {
-        tokio::task::yield_now().await;
-        let before = waiting.len();
-        while waiting.len() < BATCH_COMMANDS
-            && let Ok(next) = queue.try_recv()
-        {
-            waiting.push_back(next);
-        }
-        if waiting.len() == before {
-            return;
-        }
-    }
-}
-
-pub(super) async fn run(inner: Arc<Inner>, mut queue: mpsc::Receiver<Proposal>) {
+pub(super) async fn run(inner: Arc<Inner>, mut queue: Proposed) {
     let mut waiting: VecDeque<Proposal> = VecDeque::new();
-    let mut came = Vec::new();
     let mut under_way = JoinSet::new();
     let mut commands = 0;
     let mut company = Company::default();
@@ -152,22 +215,22 @@ pub(super) async fn run(inner: Arc<Inner>, mut queue: mpsc::Receiver<Proposal>) 
         }
         due = false;
         held = hold(held, waiting.len(), under_way.len(), Instant::now());
-        let room = (2 * BATCH_COMMANDS).saturating_sub(waiting.len());
+        let has_room = waiting.len() < 2 * BATCH_COMMANDS && under_way.len() < BATCHES;
+        // The first command starts the timer.
+        let missing = if waiting.is_empty() { 1 } else { company.least(under_way.len()).saturating_sub(waiting.len()) };
         tokio::select! {
-            count = queue.recv_many(&mut came, room), if room > 0 => {
-                if count == 0 {
-                    return;
-                }
-                waiting.extend(came.drain(..));
-                if waiting.len() >= company.least(under_way.len()) {
-                    gather(&mut queue, &mut waiting).await;
-                }
+            first = queue.wait_for(missing), if has_room => {
+                let Ok(first) = first else { return };
+                waiting.extend(first);
+                queue.drain_into(&mut waiting);
             }
             Some(done) = under_way.join_next() => {
+                queue.drain_into(&mut waiting);
                 company.ended(commands + waiting.len());
                 commands = if under_way.is_empty() { 0 } else { commands - done.unwrap_or(0) };
             }
             () = until(held) => {
+                queue.drain_into(&mut waiting);
                 due = true;
                 company.are(commands + waiting.len());
             }
@@ -192,7 +255,7 @@ async fn until(held: Option<(Instant, bool)>) {
     }
 }
 
-async fn deliver(inner: &Inner, mut batch: Vec<Proposal>) {
+async fn deliver(inner: &Arc<Inner>, mut batch: Vec<Proposal>) {
     let started = Instant::now();
     let mut leadership = inner.leadership.clone();
     let mut reason = "no leader is known".to_string();
@@ -247,7 +310,7 @@ async fn superseded(leadership: &mut tokio::sync::watch::Receiver<Leadership>, t
     }
 }
 
-async fn send(inner: &Inner, leadership: &Leadership, commands: Vec<Bytes>) -> Result<Written, Status> {
+async fn send(inner: &Arc<Inner>, leadership: &Leadership, commands: Vec<Bytes>) -> Result<Written, Status> {
     if leadership.leader_id == Some(inner.id) {
         return inner.write_as_leader(commands).await;
     }

@@ -13,6 +13,7 @@ use openraft::{RaftMetrics, Snapshot};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_proto::peer::leader_server::{Leader, LeaderServer};
+use trellis_proto::peer::leases_server::LeasesServer;
 use trellis_proto::peer::raft_server::{Raft, RaftServer};
 use trellis_proto::peer::{
     ChangeMembersReply, ChangeMembersRequest, MembersRequest, ProposeReply, ProposeRequest, RaftMessage,
@@ -22,6 +23,7 @@ use trellis_proto::peer::{
 
 use super::config::{LogId, SnapshotMeta, TypeConfig, Vote};
 use super::consensus::{Inner, RaftHandle};
+use super::leases::LeasesService;
 use super::membership;
 use super::snapshots::{Draft, Snapshots};
 use super::types::MemberError;
@@ -39,6 +41,8 @@ pub struct PeerServices {
     pub raft: RaftServer<RaftService>,
     /// What any member asks of the leader.
     pub leader: LeaderServer<LeaderService>,
+    /// The nodes' heartbeats that followers forward.
+    pub leases: LeasesServer<LeasesService>,
 }
 
 impl PeerServices {
@@ -48,6 +52,7 @@ impl PeerServices {
             raft: RaftServer::new(service)
                 .max_decoding_message_size(wire::MAX_MESSAGE)
                 .max_encoding_message_size(wire::MAX_MESSAGE),
+            leases: LeasesServer::new(LeasesService(inner.clone())).max_decoding_message_size(wire::MAX_MESSAGE),
             leader: LeaderServer::new(LeaderService { inner })
                 .max_decoding_message_size(wire::MAX_MESSAGE)
                 .max_encoding_message_size(wire::MAX_MESSAGE),
@@ -104,7 +109,7 @@ impl Raft for RaftService {
         let requests = request.into_inner().map_while_ok().take_while(move |request| {
             let accepted = inner.refuse_former_member(&request.vote).is_ok();
             if accepted {
-                inner.hear();
+                inner.on_append(request.vote.leader_id.term);
             }
             std::future::ready(accepted)
         });
@@ -120,7 +125,7 @@ impl Raft for RaftService {
             return wire::message(&refusal).map(Response::new);
         }
         let reply = self.raft.vote(request).await.map_err(stopped)?;
-        wire::message(&reply).map(Response::new)
+        self.answer_candidate(&reply)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -130,7 +135,7 @@ impl Raft for RaftService {
             return wire::message(&refusal).map(Response::new);
         }
         let reply = self.raft.pre_vote(request).await.map_err(stopped)?;
-        wire::message(&reply).map(Response::new)
+        self.answer_candidate(&reply)
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -180,6 +185,13 @@ fn refused(e: std::io::Error) -> Status {
 }
 
 impl RaftService {
+    fn answer_candidate(&self, reply: &VoteResponse<TypeConfig>) -> Result<Response<RaftMessage>, Status> {
+        if reply.vote_granted {
+            self.inner.election.on_vote_granted();
+        }
+        wire::message(reply).map(Response::new)
+    }
+
     /// No vote while blank.
     fn refuse_blank(&self) -> Option<VoteResponse<TypeConfig>> {
         if !self.blank.load(Ordering::Relaxed) {

@@ -6,17 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Tuning;
 use super::consensus::{Consensus, Inner, RaftHandle};
 use super::disk::Disk;
+use super::election::{self, Election};
 use super::log::LogStore;
 use super::machine::Machine;
 use super::network::{Dialer, Network, Peers};
 use super::server::{self, PeerServices};
 use super::snapshots::Snapshots;
+use super::threads::{Runtimes, Threads};
 use super::types::{LeaderHooks, Leadership};
 use super::{leader, membership, proposer, reads, space, upkeep};
 use crate::Store;
@@ -100,11 +103,33 @@ async fn open(options: &Options) -> Result<Opened, StartError> {
 
 /// Starts a member from what its folder holds. With an empty folder it waits to be added to a
 /// cluster, or for [`Consensus::bootstrap`]. The services are to be served on its peer address.
+///
+/// The member has threads of its own. They end with [`Consensus::shutdown`], or with the caller's runtime.
 pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerServices), StartError> {
+    let failed = |error: &dyn std::fmt::Display| StartError::Raft(format!("cannot run its threads: {error}"));
+    let threads = Threads::start().await.map_err(|error| failed(&error))?;
+    let runtimes = threads.runtimes();
+    let starting = runtimes.raft.spawn(start_on_raft_thread(options, store, runtimes.clone()));
+    let (consensus, services) = starting.await.map_err(|error| failed(&error))??;
+    let shut_down = consensus.inner.shut_down.clone();
+    tokio::spawn(async move {
+        shut_down.cancelled().await;
+        drop(threads);
+    });
+    Ok((consensus, services))
+}
+
+async fn start_on_raft_thread(
+    options: Options,
+    store: Store,
+    runtimes: Runtimes,
+) -> Result<(Consensus, PeerServices), StartError> {
     let Opened { lock, log, snapshots } = open(&options).await?;
+    let log = log.purging_in_background();
     let blank = Arc::new(AtomicBool::new(log.is_blank()));
     let machine = Machine::new(store.clone(), snapshots.clone(), options.tuning.snapshot_retry);
-    let applied = machine.applied();
+    let machine = machine.applying_on(runtimes.apply.clone());
+    let (applied, lockout) = (machine.applied(), machine.lockout());
     let mut peers = Peers::new(options.dialer);
     peers.withhold_replies = options.tuning.withhold_replies;
     let network = Network { peers: peers.clone() };
@@ -113,17 +138,29 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     let raft = RaftHandle::new(options.id, config, network, log.clone(), machine).await.map_err(|e| refused(&e))?;
     let (tell_leadership, leadership) = watch::channel(Leadership::default());
     let following = leader::follow(raft.clone(), options.id, applied.clone(), tell_leadership);
-    let inner = Arc::new(Inner::new(
-        options.id,
-        store.clone(),
-        raft.clone(),
-        (peers, options.hooks, options.tuning.clone()),
-        (leadership, applied),
-        lock,
-        log.space().clone(),
-    ));
+    let inner = Arc::new(Inner {
+        id: options.id,
+        store: store.clone(),
+        raft: raft.clone(),
+        peers,
+        hooks: options.hooks,
+        tuning: options.tuning.clone(),
+        leadership,
+        applied,
+        changing: Mutex::new(()),
+        advertised: Default::default(),
+        space: log.space().clone(),
+        locked_out: CancellationToken::new(),
+        stopped: CancellationToken::new(),
+        heard: Instant::now().into(),
+        files: Some((log.clone(), lock)).into(),
+        lockout,
+        election: Election::new(&options.tuning),
+        runtimes,
+        shut_down: CancellationToken::new(),
+    });
     let stop = inner.stopped.clone();
-    let (proposals, proposed) = mpsc::channel(proposer::QUEUE);
+    let (proposals, proposed) = proposer::queue();
     let (barriers, asked) = mpsc::channel(reads::QUEUE);
     run(&stop, Box::pin(proposer::run(inner.clone(), proposed)));
     run(&stop, Box::pin(reads::run(inner.clone(), asked)));
@@ -135,7 +172,7 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     run(&stop, Box::pin(space::step_down_when_full(inner.clone())));
     run(&stop, Box::pin(space::monitor_quorum(inner.clone())));
     let upkeep = upkeep::run(raft.clone(), log, store, options.tuning, inner.peers.clone());
-    run(&stop, Box::pin(upkeep));
+    inner.runtimes.apply.spawn(stop.clone().run_until_cancelled_owned(upkeep));
     tokio::spawn(async move {
         following.await;
         // Raft ended by itself: its disk failed. Nothing here can go on.
@@ -145,6 +182,8 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
         // Nobody else to wait for.
         raft.trigger().elect(false).await.map_err(|e| refused(&e))?;
     }
+    run(&inner.stopped, Box::pin(election::run(inner.clone())));
+    run(&inner.stopped, Box::pin(election::send_heartbeats(inner.clone())));
     let services = PeerServices::new(raft, snapshots, inner.clone(), blank);
     Ok((Consensus::new(inner, proposals, barriers), services))
 }

@@ -1,6 +1,7 @@
 //! What the rest of the control plane sees of Raft: members, leadership, errors.
 
 use std::fmt;
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
@@ -109,13 +110,68 @@ pub struct NetworkReport {
     pub unrouted: Vec<(String, String)>,
 }
 
-/// What only the leader's memory knows; called on the leader alone. The controllers implement it.
+/// A node's heartbeat.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeHeartbeat {
+    /// The node's name.
+    pub node: String,
+    /// Random per start of its agent.
+    pub instance: String,
+    /// When a member received it.
+    pub received: Instant,
+    /// A new report of its netd.
+    pub network: Option<NetworkReport>,
+}
+
+/// The leader's answer to a batch of heartbeats.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LeaseGrants {
+    /// How long the leases last.
+    pub ttl_millis: u64,
+    /// The smallest revision that all live netds have applied; 0 if unknown.
+    pub min_applied_revision: u64,
+    /// Nodes that should send a heartbeat now.
+    pub probes: Vec<String>,
+    /// Leases are long enough to need probes, so members should ask even without a heartbeat to forward.
+    pub poll: bool,
+}
+
+/// What is waiting inside Raft on this member.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueDepths {
+    /// Writes that have no answer yet.
+    pub proposals: u64,
+    /// Linearizable reads that wait for the next round.
+    pub reads: u64,
+    /// Entries in the log that are not committed.
+    pub uncommitted: u64,
+    /// Committed entries that are not applied.
+    pub unapplied: u64,
+}
+
+/// What only the leader's memory knows. The controllers implement it. It is called on the Raft thread, and must not block.
 pub trait LeaderHooks: Send + Sync + 'static {
     /// A node's agent lives.
     fn renew_lease(&self, node: &str, instance: &str) -> LeaseGrant;
     /// A node's netd says how far it has come and whom no route leads to; answers the least
     /// revision that all live netds have.
     fn report_network(&self, node: &str, report: NetworkReport) -> u64;
+
+    /// Both of the above, for many nodes.
+    fn renew_leases(&self, batch: &[NodeHeartbeat]) -> LeaseGrants {
+        let mut grants = LeaseGrants::default();
+        for NodeHeartbeat { node, instance, network, .. } in batch {
+            grants.ttl_millis = self.renew_lease(node, instance).ttl_millis;
+            if let Some(report) = network {
+                grants.min_applied_revision = self.report_network(node, report.clone());
+            }
+        }
+        grants
+    }
+
+    /// Called on a follower: the leader on the named node has been silent since that time. `None`: a leader is heard again.
+    fn leader_silent(&self, _since: Option<(&str, Instant)>) {}
 }
 
 /// Why a proposal has no outcome.

@@ -17,6 +17,7 @@ use trellis_proto::peer::raft_client::RaftClient;
 use trellis_proto::peer::{VersionReply, VersionRequest};
 
 use super::consensus::{Consensus, Inner};
+use super::network::Purpose;
 use super::space::PeerProblem;
 use super::types::{Member, MemberError};
 use crate::{Command, FIRST_FEATURE_LEVEL, Op};
@@ -71,9 +72,16 @@ pub(super) async fn ask(inner: &Inner, member: &Member) -> Option<VersionReply> 
 }
 
 async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
-    // Not a shared channel: followers would otherwise keep idle connections to each other alive.
-    let mut client = RaftClient::new(inner.peers.dial(&member.peer_address).ok()?);
-    match tokio::time::timeout(stretched(PROBE_TIMEOUT), client.version(VersionRequest {})).await.ok()? {
+    // The channel that votes use, so that an election needs no TLS handshake.
+    let client = RaftClient::new(inner.peers.channel(&member.peer_address, Purpose::Append).ok()?);
+    let twice = async {
+        // The channel may report the failure of an earlier dial, or of a connection to the member's previous process.
+        match client.clone().version(VersionRequest {}).await {
+            Ok(reply) => Ok(reply),
+            Err(_) => client.clone().version(VersionRequest {}).await,
+        }
+    };
+    match tokio::time::timeout(stretched(PROBE_TIMEOUT), twice).await.ok()? {
         Ok(reply) if reply.get_ref().first_member_id > inner.id => {
             inner.locked_out.cancel();
             None
@@ -89,7 +97,7 @@ async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
 
 /// Refuses a member whose level is below the cluster's.
 pub(super) fn check(inner: &Inner, member: &Member, supported: u32) -> Result<(), MemberError> {
-    let required = inner.store.feature_level();
+    let required = *inner.store.watch_feature_level().borrow();
     if supported < required {
         return Err(MemberError::FeatureLevelTooLow { name: member.name.clone(), supported, required });
     }

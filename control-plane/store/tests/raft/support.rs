@@ -221,6 +221,7 @@ impl Cluster {
                 .layer(count)
                 .add_service(services.raft)
                 .add_service(services.leader)
+                .add_service(services.leases)
                 .serve_with_incoming(incoming)
                 .await
         });

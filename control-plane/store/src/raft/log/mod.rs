@@ -40,6 +40,8 @@ const READ_BYTES: usize = 1024 * 1024;
 /// Entries read at a time for applying.
 const APPLY_ENTRIES: u64 = 256;
 
+type PendingWrite = oneshot::Receiver<io::Result<()>>;
+
 /// The log of one member. Clones share it; openraft holds one, each of its readers another.
 #[derive(Debug, Clone)]
 pub struct LogStore {
@@ -48,6 +50,8 @@ pub struct LogStore {
     memory: SharedMemory,
     jobs: mpsc::Sender<(Job, Option<LogId>)>,
     space: Arc<Space>,
+    /// See [`LogStore::purging_in_background`]; holds the result of the last purge.
+    background_purge: Option<Arc<tokio::sync::Mutex<Option<PendingWrite>>>>,
 }
 
 impl LogStore {
@@ -65,7 +69,21 @@ impl LogStore {
         let space = Space::new(disk.clone(), dir.to_path_buf(), tuning.segment_bytes, reserve);
         let weak = Arc::downgrade(&space);
         std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run(queue, &weak))?;
-        Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs, space })
+        Ok(Self { disk, dir: dir.to_path_buf(), memory, jobs, space, background_purge: None })
+    }
+
+    /// Makes a purge return before it is on disk, since openraft's main loop, and so the heartbeats, would wait for it.
+    /// A snapshot covers the entries already.
+    pub(super) fn purging_in_background(self) -> Self {
+        Self { background_purge: Some(Arc::default()), ..self }
+    }
+
+    /// The writer deletes the segments that the entries in memory no longer need. No further entry may be removed from
+    /// there until it has done so, or it would delete more than the purge record says.
+    pub(super) async fn finish_purge(&self) -> io::Result<()> {
+        let Some(last) = &self.background_purge else { return Ok(()) };
+        let Some(result) = last.lock().await.take() else { return Ok(()) };
+        result.await.map_err(|_| io::Error::other("the log's writer has stopped"))?
     }
 
     pub(super) fn space(&self) -> &Arc<Space> {
@@ -257,6 +275,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        self.finish_purge().await?;
         let keep = last_log_id.map(|id| id.index);
         lock(&self.memory).truncate(keep);
         // Waited for: what follows may be a snapshot, whose place the entries cut off here must not take after a crash.
@@ -264,7 +283,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        self.finish_purge().await?;
         lock(&self.memory).purge(log_id);
-        self.durable(|done| Job::Purge { upto: log_id, done }).await
+        let job = |done| Job::Purge { upto: log_id, done };
+        let Some(last) = &self.background_purge else { return self.durable(job).await };
+        let (tell, told) = oneshot::channel();
+        *last.lock().await = Some(told);
+        self.send(job(Done::Caller(tell))).await
     }
 }

@@ -1,0 +1,233 @@
+//! When a leader sends heartbeats and a follower starts an election. openraft's own timers are off, because:
+//!
+//! - they count time in which this member was not running, so a stall of the whole machine causes an election;
+//! - they are random, so two followers sometimes split the vote. Here the followers take turns by member ID;
+//! - its heartbeat interval is also its RPC timeout, which a busy member cannot meet.
+//!
+//! Timing affects only availability. Votes are still granted, and leader leases respected, by openraft.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::config::Tuning;
+use super::consensus::Inner;
+
+/// The timer is advanced this often per heartbeat interval.
+const TICKS_PER_HEARTBEAT: u32 = 3;
+/// Terms without a steady leader that do not lengthen the timeout.
+const FREE_TERMS: u64 = 2;
+const MAX_DOUBLINGS: u64 = 2;
+
+/// This member's place among the voters that could succeed the leader.
+#[derive(Debug, Clone, Copy)]
+struct Turn {
+    rank: u32,
+    candidates: u32,
+}
+
+#[derive(Debug)]
+struct Timer {
+    tick: Duration,
+    timeout: Duration,
+    spread: Duration,
+    last_tick: Instant,
+    /// How long this member has listened without hearing a leader or voting.
+    silence: Duration,
+    /// When a leader was last heard, and since when it has been heard without a gap.
+    heard: Option<(Instant, Instant)>,
+    /// The last term that had a steady leader; `None` before the first tick.
+    steady_term: Option<u64>,
+}
+
+impl Timer {
+    fn new(tuning: &Tuning, now: Instant) -> Self {
+        Self {
+            tick: tuning.heartbeat / TICKS_PER_HEARTBEAT,
+            timeout: tuning.election_min + tuning.election_max,
+            spread: tuning.election_max.saturating_sub(tuning.election_min),
+            last_tick: now,
+            silence: Duration::ZERO,
+            heard: None,
+            steady_term: None,
+        }
+    }
+
+    /// A leader of `term` was heard, or this member is that leader.
+    fn on_leader(&mut self, term: u64, now: Instant) {
+        self.restart(now);
+        let since = self.heard.filter(|(last, _)| now - *last < self.timeout).map_or(now, |(_, since)| since);
+        self.heard = Some((now, since));
+        if now - since >= self.timeout {
+            self.steady_term = Some(term);
+        }
+    }
+
+    fn restart(&mut self, now: Instant) {
+        self.last_tick = now;
+        self.silence = Duration::ZERO;
+    }
+
+    /// Whether to start an election now.
+    fn on_tick(&mut self, term: u64, turn: Turn, now: Instant) -> bool {
+        // A late tick counts as two at most: messages may have been waiting meanwhile.
+        self.silence += now.saturating_duration_since(self.last_tick).min(self.tick * 2);
+        self.last_tick = now;
+        // Elections that keep failing are too slow for their timeout.
+        let failed_terms = term.saturating_sub(*self.steady_term.get_or_insert(term));
+        let backoff = 1 << failed_terms.saturating_sub(FREE_TERMS).min(MAX_DOUBLINGS);
+        let stagger = if turn.candidates > 2 { self.spread / 2 } else { self.spread };
+        let due = self.silence >= (self.timeout + stagger * turn.rank) * backoff;
+        if due {
+            self.restart(now);
+        }
+        due
+    }
+}
+
+/// The election timer of a member.
+#[derive(Debug)]
+pub(super) struct Election(Mutex<Timer>);
+
+impl Election {
+    pub(super) fn new(tuning: &Tuning) -> Self {
+        Self(Mutex::new(Timer::new(tuning, Instant::now())))
+    }
+
+    fn timer(&self) -> MutexGuard<'_, Timer> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives a candidate that got this member's vote or pre-vote the time to win.
+    pub(super) fn on_vote_granted(&self) {
+        self.timer().restart(Instant::now());
+    }
+}
+
+impl Inner {
+    /// A message from a leader of `term` has arrived.
+    pub(super) fn on_append(&self, term: u64) {
+        self.hear();
+        if term >= self.leadership.borrow().term {
+            self.election.timer().on_leader(term, Instant::now());
+        }
+    }
+}
+
+fn turn(id: u64, voters: &[u64], last_leader: Option<u64>) -> Turn {
+    let others = voters.iter().filter(|voter| Some(**voter) != last_leader);
+    // The former leader itself goes last.
+    let before = others.clone().filter(|voter| **voter < id || last_leader == Some(id));
+    Turn { rank: before.count() as u32, candidates: others.count() as u32 }
+}
+
+/// Runs until Raft stops.
+pub(super) async fn send_heartbeats(inner: Arc<Inner>) {
+    loop {
+        tokio::time::sleep(inner.tuning.heartbeat).await;
+        let leads = inner.leadership.borrow().leader_id == Some(inner.id);
+        if leads && inner.raft.trigger().heartbeat().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Runs until Raft stops.
+pub(super) async fn run(inner: Arc<Inner>) {
+    let metrics = inner.raft.server_metrics();
+    let mut last_leader = None;
+    // The hooks have been told that the last leader fell silent.
+    let mut reported = false;
+    loop {
+        tokio::time::sleep(inner.tuning.heartbeat / TICKS_PER_HEARTBEAT).await;
+        let now = Instant::now();
+        let (state, term, leader, membership) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.state, metrics.vote.leader_id.term, metrics.current_leader, metrics.membership_config.clone())
+        };
+        last_leader = leader.or(last_leader);
+        if state == ServerState::Leader {
+            inner.election.timer().on_leader(term, now);
+            continue;
+        }
+        let voters: Vec<u64> = membership.voter_ids().collect();
+        let alone = voters == [inner.id];
+        let (due, heard) = {
+            let mut timer = inner.election.timer();
+            (timer.on_tick(term, turn(inner.id, &voters, last_leader), now), timer.heard.map(|(last, _)| last))
+        };
+        // Before any election, so that the hooks know it when this member's term begins.
+        let silent_since = heard.filter(|last| now - *last > inner.tuning.election_max);
+        if silent_since.is_some() != reported {
+            reported = silent_since.is_some();
+            let name = last_leader.filter(|id| *id != inner.id).and_then(|id| membership.get_node(&id));
+            inner.hooks.leader_silent(name.map(|member| member.name.as_str()).zip(silent_since));
+        }
+        // openraft ignores it on a member that is no voter.
+        if due && inner.raft.trigger().elect(inner.tuning.pre_vote && !alone).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: Turn = Turn { rank: 0, candidates: 2 };
+
+    fn ms(n: u64) -> Duration {
+        Duration::from_millis(n)
+    }
+
+    fn timer(now: Instant) -> Timer {
+        let tuning = Tuning { heartbeat: ms(150), election_min: ms(300), election_max: ms(500), ..Tuning::default() };
+        let mut timer = Timer::new(&tuning, now);
+        timer.steady_term = Some(1);
+        timer
+    }
+
+    /// How long after its last tick the timer starts an election.
+    fn until_election(timer: &mut Timer, term: u64, turn: Turn) -> Duration {
+        let start = timer.last_tick;
+        while !timer.on_tick(term, turn, timer.last_tick + ms(50)) {}
+        timer.last_tick - start
+    }
+
+    #[test]
+    fn the_followers_of_any_leader_take_turns() {
+        for (voters, expected) in [(&[1, 2, 3][..], &[800, 1_000][..]), (&[1, 4, 5, 7, 9], &[800, 900, 1_000, 1_100])] {
+            for leader in voters {
+                let followers = voters.iter().filter(|id| *id != leader);
+                let waits = followers.map(|id| {
+                    until_election(&mut timer(Instant::now()), 1, turn(*id, voters, Some(*leader))).as_millis()
+                });
+                assert_eq!(waits.collect::<Vec<_>>(), expected, "leader {leader}");
+                assert_eq!(turn(*leader, voters, Some(*leader)).rank as usize, voters.len() - 1);
+            }
+        }
+    }
+
+    #[test]
+    fn a_stall_of_the_follower_is_not_silence_of_the_leader() {
+        let start = Instant::now();
+        let mut timer = timer(start);
+        assert!(!timer.on_tick(1, FIRST, start + ms(60_000)));
+        assert_eq!(until_election(&mut timer, 1, FIRST), ms(700));
+    }
+
+    #[test]
+    fn failed_terms_lengthen_the_timeout_until_a_leader_is_steady() {
+        let mut timer = timer(Instant::now());
+        let waits = [1, 1, 2, 3, 4, 5, 6].map(|term| until_election(&mut timer, term, FIRST).as_millis());
+        assert_eq!(waits, [800, 800, 800, 800, 1_600, 3_200, 3_200], "a failed pre-vote keeps the term");
+        timer.on_leader(7, timer.last_tick);
+        assert_eq!(until_election(&mut timer, 7, FIRST), ms(3_200), "heard only once");
+        for _ in 0..7 {
+            timer.on_leader(7, timer.last_tick + ms(150));
+        }
+        assert_eq!(until_election(&mut timer, 7, FIRST), ms(800));
+    }
+}
