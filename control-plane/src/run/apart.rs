@@ -4,12 +4,17 @@
 use std::io;
 
 use tokio::sync::{mpsc, oneshot};
+use trellis_proto::thread::Lag;
 
 /// Asks whether the thread still turns.
 #[derive(Debug, Clone)]
-pub(super) struct Pulse(mpsc::Sender<oneshot::Sender<()>>);
+pub(super) struct Pulse(mpsc::Sender<oneshot::Sender<()>>, Lag);
 
 impl Pulse {
+    pub(super) fn lag(&self) -> Lag {
+        self.1.clone()
+    }
+
     /// Returns when the work next lets go of its thread; `false` when it has ended.
     pub(super) async fn beats(&self) -> bool {
         let (answer, answered) = oneshot::channel();
@@ -22,7 +27,7 @@ impl Pulse {
 ///
 /// # Errors
 /// The system gives no thread.
-pub(super) fn start<F>(name: &str, work: F) -> io::Result<(impl Future<Output = ()> + use<F>, Pulse)>
+pub(super) fn start<F>(name: &'static str, work: F) -> io::Result<(impl Future<Output = ()> + use<F>, Pulse)>
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -44,15 +49,13 @@ where
         },
     )?;
     // Made once the thread is there to take it: a runtime must not be dropped within another.
-    drop(
-        give.send(
-            tokio::runtime::Builder::new_current_thread()
-                .thread_stack_size(trellis_store::THREAD_STACK_BYTES)
-                .enable_time()
-                .build()?,
-        ),
-    );
-    Ok((async { drop(ended.await) }, Pulse(ask)))
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .thread_stack_size(trellis_store::THREAD_STACK_BYTES)
+        .enable_time()
+        .build()?;
+    let lag = Lag::measure(name, runtime.handle());
+    drop(give.send(runtime));
+    Ok((async { drop(ended.await) }, Pulse(ask, lag)))
 }
 
 #[cfg(test)]

@@ -4,11 +4,15 @@
 //! files → id → Raft (2380) → [bootstrap] → feature level → API (6443, unix socket) → READY
 //!       → beside it: controllers, gossip, renewal, node.json, and asking to be a member
 //! ```
+//!
+//! The API has the caller's runtime. Raft, applying the log, the nodes' heartbeats and the controllers each have a thread.
 
 mod apart;
+mod heartbeats;
 mod http_server;
 mod identity;
 mod monitor;
+mod peers;
 mod rebuild;
 mod servers;
 mod serving_names;
@@ -28,7 +32,7 @@ use trellis_controllers::controllers::api_service::ApiServerSource;
 use trellis_controllers::controllers::root_ca::RootCaSource;
 use trellis_controllers::controllers::{self, PodRange};
 use trellis_controllers::leader::{self, Controllers};
-use trellis_controllers::nodes::{NodeRegistry, SharedGossip, presence, subscriber};
+use trellis_controllers::nodes::{NodeRegistry, SharedGossip, presence};
 use trellis_controllers::reconcile::AdmittedWriter;
 use trellis_proto::file::FileError;
 use trellis_proto::service::{ALIVE, Watchdog, notify};
@@ -86,8 +90,8 @@ pub enum RunError {
     /// Reflection's descriptors.
     #[error("gRPC reflection: {0}")]
     Reflection(String),
-    /// The controllers' thread.
-    #[error("no thread can be started for the controllers: {0}; raise this process's limit of tasks")]
+    /// A thread.
+    #[error("cannot start a thread: {0}; raise this process's limit of tasks")]
     Thread(#[source] std::io::Error),
     /// Told to stop before it ran.
     #[error("stopped before it was ready")]
@@ -104,6 +108,7 @@ pub struct Running {
     tasks: JoinSet<()>,
     servers: CancellationToken,
     controllers: apart::Pulse,
+    heartbeats: heartbeats::Heartbeats,
     settings: Settings,
 }
 
@@ -135,7 +140,7 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
         parsed.map(|a| SocketAddr::new(settings.listen, a.port()))
     };
     let peer_at = port(&me.peer_address)?;
-    servers::serve_peers(&settings, peer_at, peers, &ops, &servers, &mut tasks).await?;
+    peers::serve(&settings, peer_at, peers, &consensus, &ops, &servers, &mut tasks).await?;
     // Seeded, it has no bootstrap.json any more: an empty log is then a lost one.
     if identity.bootstrap && settings.bootstrap.is_some() && !consensus.is_initialized().await {
         let member = Member {
@@ -150,10 +155,12 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
     }
     negotiate_feature_level(&settings, identity, &consensus, &servers, &mut tasks).await;
     let api_at = port(&me.api_address)?;
-    servers::serve_api(&settings, api_at, &consensus, &ops, &servers, &mut tasks).await?;
+    let heartbeats = heartbeats::Heartbeats::start(&consensus, &ops, &servers).await?;
+    heartbeats.observe_nodes(&settings, &consensus, &registry, &gossip);
+    servers::serve_api(&settings, api_at, &consensus, &ops, &heartbeats, &servers, &mut tasks).await?;
     let controllers = beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
     tracing::info!(id = identity.id, api = %api_at, peers = %peer_at, "serving");
-    Ok(Running { consensus, ops, tasks, servers, controllers, settings })
+    Ok(Running { consensus, ops, tasks, servers, controllers, heartbeats, settings })
 }
 
 /// Starts the negotiation. A cluster's only member also waits for its result, so that a new cluster serves every kind
@@ -215,7 +222,6 @@ fn beside(
     };
     let (controlling, pulse) = apart::start("controllers", controlling).map_err(RunError::Thread)?;
     tasks.spawn(controlling);
-    tasks.spawn(subscriber::run(settings.run_dir.clone(), gossip.clone(), stop.clone()));
     tasks.spawn(presence::run(consensus.clone(), gossip, stop.clone()));
     tasks.spawn(stop.clone().run_until_cancelled_owned(backup_scheduler(settings, consensus, ops).run()).map(drop));
     let (s, c, o) = (settings.clone(), consensus.clone(), ops.clone());
@@ -337,6 +343,7 @@ impl Running {
         if tokio::time::timeout(END_WITHIN, ending).await.is_err() {
             self.tasks.shutdown().await;
         }
+        self.heartbeats.stop().await;
         self.consensus.shutdown().await;
     }
 }

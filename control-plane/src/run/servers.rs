@@ -11,14 +11,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
-use tonic::{Request, Status};
 use tower::ServiceExt as _;
-use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::Ops;
 use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::backups_server::BackupsServer;
@@ -37,9 +36,9 @@ use trellis_proto::api::tunnels_server::TunnelsServer;
 use trellis_proto::api::volumes_server::VolumesServer;
 use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
-use trellis_proto::server::{Incoming, Listen, listen};
+use trellis_proto::server::{Incoming, Listen, listen_split};
 use trellis_proto::tls::{ClientAuth, server_config};
-use trellis_store::raft::{Consensus, PeerServices};
+use trellis_store::raft::Consensus;
 use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced};
 use trellis_transport::grpc::access::AccessService;
 use trellis_transport::grpc::agents::Agents;
@@ -55,18 +54,20 @@ use trellis_transport::grpc::request_limiter;
 use trellis_transport::grpc::resources::ResourcesService;
 use trellis_transport::grpc::settings::SettingsService;
 use trellis_transport::grpc::volumes::VolumesService;
-use trellis_transport::limits::{Limits, caller, forbidden, require_identity};
+use trellis_transport::limits::{Limits, require_identity};
 use trellis_transport::rest;
 use trellis_transport::volumes::{VolumeOps, mover};
 
+use super::heartbeats::Heartbeats;
 use super::{RunError, http_server};
 use crate::config::Settings;
 
-/// A peer that lost power sends no FIN: it is asked twice a second …
-const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// … and has this long to answer. Not longer: what a node that is cut off one way has sent arrives late, and a lease
-/// that is heard late makes it Ready once more.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pings only free the resources of a client that is gone. A short timeout would close the connections of a busy node,
+/// or of a busy member, whose reconnections then add to the load.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a person runs, such as an exec session, ends with the connection.
+const KEEPALIVE_INTERVAL_OF_PEOPLE: Duration = Duration::from_secs(1);
 /// People, who keep no lease, call from where a line may falter for seconds, and what they run ends with it.
 pub(super) const KEEPALIVE_TIMEOUT_OF_PEOPLE: Duration = Duration::from_secs(20);
 /// How often a member asks itself whether it has lost the others.
@@ -76,10 +77,8 @@ pub(super) const STREAMS: u32 = 4_096;
 /// Flow-control windows: a stream of Pods must not wait for the peer every 64 KiB.
 pub(super) const STREAM_WINDOW: u32 = 1 << 20;
 pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// Members send each other a batch of entries in one frame, and so with one system call.
-const FRAME_OF_MEMBERS: u32 = 256 << 10;
 
-fn server(keepalive_timeout: Duration) -> Server {
+pub(super) fn server(keepalive_timeout: Duration) -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(stretched(KEEPALIVE_INTERVAL)))
         .http2_keepalive_timeout(Some(stretched(keepalive_timeout)))
@@ -88,12 +87,19 @@ fn server(keepalive_timeout: Duration) -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW)
 }
 
-async fn open(at: &Listen, tls: Arc<ServerConfig>) -> Result<Incoming, RunError> {
-    let name = || match at {
+pub(super) fn listen_error(at: &Listen, source: std::io::Error) -> RunError {
+    let at = match at {
         Listen::Tcp(address) => address.to_string(),
         Listen::Unix(path) => path.display().to_string(),
     };
-    listen(at, tls).await.map_err(|source| RunError::Listen { at: name(), source })
+    RunError::Listen { at, source }
+}
+
+/// Returns the connections that are not for heartbeats.
+async fn open(at: &Listen, tls: Arc<ServerConfig>, heartbeats: &Heartbeats) -> Result<Incoming, RunError> {
+    let incoming = listen_split(at, tls, heartbeats.runtime()).await.map_err(|error| listen_error(at, error))?;
+    heartbeats.serve(incoming.heartbeats);
+    Ok(incoming.api)
 }
 
 /// Answers the requests of one port.
@@ -131,10 +137,7 @@ impl Handler {
     /// Serves everybody but machines that were replaced.
     async fn grpc(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let Services { grpc, ops, limits, .. } = &*self.0;
-        // Raft checks member IDs instead: a member that catches up may not know yet that its leader was readmitted.
-        if !request.uri().path().starts_with("/trellis.peer.v1.Raft/") {
-            refuse_replaced(ops, request.extensions().get()).await?;
-        }
+        refuse_replaced(ops, request.extensions().get()).await?;
         request_limiter::serve(limits, ops, grpc, request).await
     }
 }
@@ -178,7 +181,8 @@ fn parted(mut incoming: Incoming, ops: Ops) -> [Incoming; 3] {
 /// On the API's ports.
 fn serve_all(handler: &Handler, incoming: Incoming, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
     let [people, machines, others] = parted(incoming, handler.0.ops.clone());
-    serve(handler.clone(), people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE), stop, tasks);
+    let interval = Some(stretched(KEEPALIVE_INTERVAL_OF_PEOPLE));
+    serve(handler.clone(), people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE).http2_keepalive_interval(interval), stop, tasks);
     serve(handler.clone(), machines, server(KEEPALIVE_TIMEOUT), stop, tasks);
     tasks.spawn(http_server::serve(handler.clone(), others, stop.clone()));
 }
@@ -197,37 +201,13 @@ fn serve(handler: Handler, incoming: Incoming, server: Server, stop: &Cancellati
     });
 }
 
-/// Only members speak Raft: another role's certificate opens the connection, and no more.
-fn members_only(request: Request<()>) -> Result<Request<()>, Status> {
-    match caller(&request)? {
-        Caller::Peer(Identity::Member(_)) => Ok(request),
-        other => Err(forbidden(&other, "calling the peer service")),
-    }
-}
-
-/// Port 2380.
-pub(super) async fn serve_peers(
-    settings: &Settings,
-    at: SocketAddr,
-    peers: PeerServices,
-    ops: &Ops,
-    stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
-) -> Result<(), RunError> {
-    let incoming = open(&Listen::Tcp(at), server_config(&settings.credentials, ClientAuth::Required)?).await?;
-    let routes = Routes::new(InterceptedService::new(peers.raft, members_only))
-        .add_service(InterceptedService::new(peers.leader, members_only));
-    let server = server(KEEPALIVE_TIMEOUT).max_frame_size(FRAME_OF_MEMBERS);
-    serve(Handler::new(routes, None, ops, Limits::default()), incoming, server, stop, tasks);
-    Ok(())
-}
-
 /// Port 6443, and the unix socket, where there is one.
 pub(super) async fn serve_api(
     settings: &Settings,
     at: SocketAddr,
     consensus: &Consensus,
     ops: &Ops,
+    heartbeats: &Heartbeats,
     stop: &CancellationToken,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), RunError> {
@@ -243,9 +223,9 @@ pub(super) async fn serve_api(
     let handler = Handler::new(routes, Some(rest), ops, limits);
     let mut tls = server_config(&settings.credentials, ClientAuth::Optional)?;
     Arc::make_mut(&mut tls).alpn_protocols.push(b"http/1.1".to_vec());
-    serve_all(&handler, open(&Listen::Tcp(at), tls.clone()).await?, stop, tasks);
+    serve_all(&handler, open(&Listen::Tcp(at), tls.clone(), heartbeats).await?, stop, tasks);
     if let Some(path) = &settings.node.api_unix_socket {
-        serve_all(&handler, open(&Listen::Unix(path.clone()), tls).await?, stop, tasks);
+        serve_all(&handler, open(&Listen::Unix(path.clone()), tls, heartbeats).await?, stop, tasks);
     }
     Ok(())
 }

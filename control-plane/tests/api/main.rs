@@ -5,6 +5,7 @@ mod access;
 mod bed;
 mod custom_resources;
 mod fixtures;
+mod heartbeats;
 mod join;
 mod log;
 mod members;

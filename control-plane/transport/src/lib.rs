@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod cluster;
 pub mod grpc;
+pub mod heartbeats;
 pub mod limits;
 pub mod monitoring;
 pub mod rest;

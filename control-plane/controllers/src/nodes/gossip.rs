@@ -65,12 +65,13 @@ impl Subscription {
 #[derive(Debug, Clone)]
 pub struct SharedGossip {
     state: Arc<watch::Sender<Subscription>>,
+    suspects: watch::Sender<Arc<[Arc<str>]>>,
 }
 
 impl Default for SharedGossip {
     fn default() -> Self {
         let nothing = Subscription { lost_at: Some(Instant::now()), ..Subscription::default() };
-        Self { state: Arc::new(watch::Sender::new(nothing)) }
+        Self { state: Arc::new(watch::Sender::new(nothing)), suspects: watch::Sender::default() }
     }
 }
 
@@ -91,8 +92,18 @@ impl SharedGossip {
         self.state.send_replace(Subscription { view, lost_at: None, seen_netd: true });
     }
 
+    /// The nodes that the last view suspects or declares dead.
+    pub(super) fn suspects(&self) -> Arc<[Arc<str>]> {
+        self.suspects.borrow().clone()
+    }
+
+    pub(super) fn set_suspects(&self, suspects: Arc<[Arc<str>]>) {
+        self.suspects.send_replace(suspects);
+    }
+
     /// The stream ended.
     pub fn lost(&self, now: Instant) {
+        self.set_suspects(Arc::default());
         self.state.send_if_modified(|s| {
             let news = s.view.take().is_some();
             s.lost_at.get_or_insert(now);

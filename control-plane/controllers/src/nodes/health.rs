@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use trellis_proto::patience::stretched;
 
 use super::gossip::{GossipView, Liveness};
-use super::leases::{lease_ttl, overdue_after};
+use super::leases::{Observation, lease_ttl, overdue_after};
 
 /// An agent that fails over to another member may miss its lease by one connection timeout
 /// (0.5 + 0.5 s); only a silence longer than that makes a node NotReady that gossip sees alive.
@@ -89,7 +89,7 @@ impl HealthRecord {
 /// Everything the assessment is made from.
 #[derive(Debug, Clone, Default)]
 pub struct Signals {
-    /// When each lease was renewed.
+    /// From when each lease lasts the base TTL.
     pub renewed: BTreeMap<Arc<str>, Instant>,
     /// What gossip says; `None` without a view.
     pub gossip: Option<Arc<GossipView>>,
@@ -101,6 +101,8 @@ struct Known {
     renewed: BTreeMap<Arc<str>, Option<Instant>>,
     /// Who renewed in this leader's time; the others were only granted a lease when it began.
     heard: BTreeSet<Arc<str>>,
+    /// When the leases were read; they do not age beyond it.
+    observed_at: Option<Instant>,
     gossip: Option<Arc<GossipView>>,
 }
 
@@ -161,12 +163,22 @@ impl HealthMonitor {
         self.most_overdue || self.held_until.is_some()
     }
 
+    /// Comes with each [`HealthMonitor::set_signals`] of a running leader.
+    pub(crate) fn set_observation(&mut self, observation: &Observation) {
+        self.signals.observed_at = observation.at;
+        for (node, at) in &observation.granted {
+            // A node that was lost before this term stays lost.
+            if let Some(Some(known)) = self.signals.renewed.get_mut(node) {
+                *known = *at;
+            }
+        }
+    }
+
     /// New signals. Nodes without a lease in them keep the renewal known before.
     pub fn set_signals(&mut self, signals: Signals) {
         for (node, at) in signals.renewed {
             if let Some(known) = self.signals.renewed.get_mut(&node) {
-                // None is less than any time.
-                *known = (*known).max(Some(at));
+                *known = Some(at);
                 self.signals.heard.insert(node);
             }
         }
@@ -218,7 +230,7 @@ impl HealthMonitor {
         let anybody_lost = self.lost > 0;
         let steps = self.tracks.iter().filter_map(|(node, track)| {
             let renewed = (*self.signals.renewed.get(node)?)? + self.lease_extension();
-            let age = now.saturating_duration_since(renewed);
+            let age = self.age(node, now);
             let marks: &[Duration] = match track.health {
                 NodeHealth::Dead | NodeHealth::Silent => &[],
                 _ if anybody_lost => {
@@ -234,6 +246,7 @@ impl HealthMonitor {
     }
 
     fn age(&self, node: &str, now: Instant) -> Duration {
+        let now = self.signals.observed_at.map_or(now, |at| at.min(now));
         match self.signals.renewed.get(node) {
             Some(Some(at)) => now.saturating_duration_since(*at + self.lease_extension()),
             Some(None) => Duration::MAX,

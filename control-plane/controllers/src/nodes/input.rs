@@ -7,6 +7,7 @@ use futures::stream::{self, BoxStream};
 use k8s_openapi::api::core::v1::Node;
 
 use super::health::Signals;
+use super::leases::Observation;
 use super::reach::Reports;
 use super::{NodeRegistry, SharedGossip};
 use crate::reconcile::{Cache, InputSource};
@@ -18,6 +19,8 @@ pub struct NodeInput {
     pub signals: Signals,
     /// The peers that each netd has no route to.
     pub reach: Reports,
+    /// When the leases were read, and those that were only granted.
+    pub observation: Observation,
 }
 
 /// Provides [`NodeInput`], and starts and ends the lease table with the term.
@@ -32,8 +35,9 @@ impl InputSource for NodeInputSource {
     fn read(&self, cache: &Cache) -> Box<dyn Any + Send> {
         let names: Vec<Arc<str>> = cache.all::<Node>().map(|node| Arc::from(node.name())).collect();
         self.registry.adopt(names.iter());
-        let signals = Signals { gossip: self.gossip.current().view, renewed: self.registry.renewals() };
-        Box::new(NodeInput { signals, reach: self.registry.reach() })
+        let (observation, renewed) = self.registry.observe();
+        let signals = Signals { gossip: self.gossip.current().view, renewed };
+        Box::new(NodeInput { signals, reach: self.registry.reach(), observation })
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {

@@ -2,19 +2,24 @@
 //!
 //! A plain struct without clock: `now` is a parameter, all times are durations of the leader's
 //! own monotonic clock. Nothing here is replicated; a new leader begins a new table, in which
-//! every node that exists gets one whole lease before it can be found missing.
+//! every node that exists gets one whole lease before it can be found missing. The exception is the former leader's
+//! node, whose lease runs from when that leader fell silent.
+//!
+//! Time in which the leader was not listening does not count. In a large cluster leases are longer, except that a node
+//! which gossip suspects is probed, and must answer within the base TTL.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use trellis_proto::patience::stretched;
 
+use super::expiry::{Listening, TICK, Ttl};
 use super::reach::{Reach, Reports};
 
 /// How often agents renew. Three fit into a lease, so that two may be lost.
 pub const RENEW_EVERY: Duration = Duration::from_millis(400);
-/// How long a lease lasts. With gossip's verdict beside it a dead node is known within 2 s.
+/// How long a lease lasts in a small cluster. With gossip's verdict beside it a dead node is known within 2 s.
 pub const LEASE_TTL: Duration = Duration::from_millis(1_200);
 /// A lease this old has missed a renewal. Nodes that died together are at most one renewal
 /// apart, so when the first one's lease ends the others' are at least this old.
@@ -38,6 +43,22 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 const HELD_UP_AFTER: Duration = Duration::from_secs(60);
 /// Most nodes named in one such line.
 const MAX_NAMED: usize = 10;
+
+/// What is left at least of the former leader's lease when a term begins: its agent, if alive, sends a heartbeat in this time.
+const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
+/// Nodes probed at once. Any others get their whole lease, by whose end a mass failure has paused evictions.
+pub(super) const MAX_PROBES: usize = 16;
+/// The floor is computed again once a tick, or after reports from this fraction of the nodes.
+const FLOOR_FRACTION: usize = 16;
+
+/// The part of the table's state that [`LeaseTable::renewals`] leaves out.
+#[derive(Debug, Clone, Default)]
+pub struct Observation {
+    /// When the table was read. Nothing is known about the time after it.
+    pub(super) at: Option<Instant>,
+    /// When the lease began of each node that has not been heard in this term.
+    pub(super) granted: BTreeMap<Arc<str>, Instant>,
+}
 
 /// What a renewal is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,22 +119,89 @@ pub struct LeaseTable {
     leases: BTreeMap<Arc<str>, Lease>,
     /// When it was last looked who holds the others up, and how far the furthest netd was then.
     looked: Option<(Instant, u64)>,
+    ttl: Ttl,
+    listening: Listening,
+    /// Since when each probed node must answer within the base TTL.
+    probes: BTreeMap<Arc<str>, Instant>,
+    /// The former leader's node, and when that leader was last heard.
+    silent_leader: Option<(String, Instant)>,
+    floor: Option<CachedFloor>,
+    #[cfg(test)]
+    pub(super) floor_scans: usize,
+}
+
+#[derive(Debug)]
+struct CachedFloor {
+    revision: u64,
+    at: Instant,
+    reports_since: usize,
 }
 
 impl LeaseTable {
     /// Starts the table of a new term: nothing of an earlier one is kept.
     pub fn begin(&mut self, term: u64) {
-        self.term = Some(term);
-        self.adopted = false;
-        self.leases.clear();
-        self.looked = None;
+        *self = Self { term: Some(term), silent_leader: self.silent_leader.take(), ..Self::default() };
     }
 
     /// Leadership ended.
     pub fn end(&mut self) {
-        self.term = None;
-        self.adopted = false;
-        self.leases.clear();
+        *self = Self::default();
+    }
+
+    /// Before a term: the leader on this node has been silent since that time.
+    pub(super) fn set_silent_leader(&mut self, leader: Option<(&str, Instant)>) {
+        self.silent_leader = leader.map(|(node, since)| (node.to_owned(), since));
+    }
+
+    /// How long a lease lasts now.
+    pub fn ttl(&self) -> Duration {
+        self.ttl.get()
+    }
+
+    pub(super) fn is_stretched(&self) -> bool {
+        !self.ttl.extension().is_zero()
+    }
+
+    /// The leader is listening, and gossip suspects these nodes or declares them dead. Returns whether a probe began.
+    pub(super) fn tick(&mut self, suspects: &[Arc<str>], now: Instant) -> bool {
+        self.skip_missed_time(now);
+        self.listening.tick(now);
+        if !self.is_stretched() {
+            self.probes.clear();
+            return false;
+        }
+        let (leases, ttl) = (&self.leases, self.ttl.get());
+        let alive = |node: &Arc<str>| leases.get(node).filter(|l| now.saturating_duration_since(l.renewed_at) < ttl);
+        // An unanswered probe outlasts the suspicion; otherwise its lease would come back to life.
+        self.probes
+            .retain(|node, since| alive(node).is_some_and(|l| l.renewed_at <= *since || suspects.contains(node)));
+        let before = self.probes.len();
+        for node in suspects.iter().filter(|node| alive(node).is_some()) {
+            if self.probes.len() < MAX_PROBES {
+                self.probes.entry(node.clone()).or_insert(now);
+            }
+        }
+        self.probes.len() > before
+    }
+
+    /// Moves every lease forward by the time in which no heartbeat could be received. O(nodes) only after a stall.
+    fn skip_missed_time(&mut self, now: Instant) {
+        let missed = self.listening.missed(now);
+        if missed.is_zero() {
+            return;
+        }
+        for at in self.leases.values_mut().map(|l| &mut l.renewed_at).chain(self.probes.values_mut()) {
+            *at = now.min(*at + missed);
+        }
+    }
+
+    /// The probed nodes whose next heartbeat is due.
+    pub(super) fn probes(&self, now: Instant) -> Vec<String> {
+        let is_due = |lease: &Lease, since: Instant| {
+            lease.renewed_at < since || now.saturating_duration_since(lease.renewed_at) >= stretched(RENEW_EVERY) / 2
+        };
+        let due = self.probes.iter().filter(|(node, since)| self.leases.get(*node).is_some_and(|l| is_due(l, **since)));
+        due.map(|(node, _)| node.to_string()).collect()
     }
 
     /// The term it serves, if any.
@@ -127,45 +215,62 @@ impl LeaseTable {
         if self.term.is_none() {
             return;
         }
+        self.skip_missed_time(now);
+        self.ttl.adjust(nodes.clone().count(), now);
+        self.floor = None;
         self.adopted = true;
+        let silent_leader = self.silent_leader.take();
         for node in nodes.clone() {
             if !self.leases.contains_key(node) && self.leases.len() < MAX_LEASES {
                 self.leases.insert(node.clone(), Lease::granted(now));
             }
         }
-        let exists: std::collections::BTreeSet<&Arc<str>> = nodes.collect();
+        if let Some((node, since)) = silent_leader
+            && let Some(lease) = self.leases.get_mut(node.as_str()).filter(|lease| !lease.heard)
+        {
+            let longest = lease_ttl().saturating_sub(stretched(FORMER_LEADER_GRACE));
+            lease.renewed_at = now - now.saturating_duration_since(since).min(longest);
+        }
+        let exists: BTreeSet<&Arc<str>> = nodes.collect();
         self.leases
             .retain(|name, l| exists.contains(name) || now.saturating_duration_since(l.renewed_at) < FORGET_AFTER);
     }
 
-    /// An agent renews. O(log nodes).
+    /// A heartbeat that a member received at `now`. O(log nodes).
     pub fn renew(&mut self, node: &str, instance: &str, now: Instant) -> Result<Grant, LeaseError> {
         let term = self.term.ok_or(LeaseError::NotLeader)?;
+        let ttl = self.ttl();
+        let probed = self.probes.get(node).copied();
         if let Some(lease) = self.leases.get_mut(node) {
-            let silent_for = now.saturating_duration_since(lease.renewed_at);
-            let recovered = !lease.heard || silent_for >= overdue_after();
-            if silent_for >= lease_ttl() {
+            let start = start_of_base_ttl(lease, self.ttl.extension(), probed);
+            let recovered = !lease.heard || now.saturating_duration_since(start) >= overdue_after();
+            if now.saturating_duration_since(lease.renewed_at) >= ttl {
                 lease.alive_since = now;
+                self.floor = None;
             }
-            lease.renewed_at = now;
+            // Two members may forward heartbeats of one node out of order.
+            lease.renewed_at = lease.renewed_at.max(now);
             lease.heard = true;
             if lease.instance != instance {
                 lease.instance = instance.to_owned();
             }
-            return Ok(Grant { ttl: lease_ttl(), term, recovered });
+            return Ok(Grant { ttl, term, recovered });
         }
         self.insert(node, Lease { heard: true, instance: instance.to_owned(), ..Lease::granted(now) })?;
-        Ok(Grant { ttl: lease_ttl(), term, recovered: true })
+        Ok(Grant { ttl, term, recovered: true })
     }
 
     /// A netd says up to which revision it has acted. Answers the smallest such revision of all
     /// nodes whose lease is alive; a live node that has not said anything counts as 0.
-    /// O(nodes).
+    /// O(log nodes), amortized.
     pub fn report(&mut self, node: &str, applied_revision: u64, now: Instant) -> Result<u64, LeaseError> {
         self.term.ok_or(LeaseError::NotLeader)?;
         match self.leases.get_mut(node) {
             // A netd that restored an older state after a restart really knows less again.
-            Some(lease) => lease.applied_revision = Some(applied_revision),
+            Some(lease) => {
+                lease.applied_revision = Some(applied_revision);
+                self.floor.take_if(|floor| applied_revision < floor.revision);
+            }
             None => self.insert(node, Lease { applied_revision: Some(applied_revision), ..Lease::granted(now) })?,
         }
         let behind = self.holding_up(now);
@@ -174,7 +279,24 @@ impl LeaseTable {
                 "netd on these nodes is over a minute behind, although their agents are running; this delays the reuse \
                  of Pod addresses on all nodes. Check that trellis-netd is running there");
         }
-        Ok(self.floor(now))
+        if let Some(floor) = &mut self.floor {
+            floor.reports_since += 1;
+        }
+        Ok(self.recent_floor(now))
+    }
+
+    /// [`LeaseTable::floor`] as of at most a tick ago. Whatever could lower it drops the cached value.
+    pub(super) fn recent_floor(&mut self, now: Instant) -> u64 {
+        let reports = self.leases.len() / FLOOR_FRACTION;
+        let is_recent = |floor: &&CachedFloor| now < floor.at + TICK && floor.reports_since <= reports;
+        if let Some(floor) = self.floor.as_ref().filter(is_recent) {
+            return floor.revision;
+        }
+        #[cfg(test)]
+        {
+            self.floor_scans += 1;
+        }
+        self.floor.insert(CachedFloor { revision: self.floor(now), at: now, reports_since: 0 }).revision
     }
 
     /// Live nodes whose netd is not yet where the furthest one was a minute ago; looks once a
@@ -186,7 +308,7 @@ impl LeaseTable {
         let furthest = self.leases.values().filter_map(|l| l.applied_revision).max().unwrap_or(0);
         let Some((at, wanted)) = self.looked.replace((now, furthest)) else { return Vec::new() };
         let behind = self.leases.iter().filter(|(_, l)| {
-            let alive = now.saturating_duration_since(l.renewed_at) < lease_ttl() && l.alive_since <= at;
+            let alive = now.saturating_duration_since(l.renewed_at) < self.ttl() && l.alive_since <= at;
             alive && l.applied_revision.unwrap_or(0) < wanted
         });
         behind.map(|(node, _)| node.clone()).take(MAX_NAMED).collect()
@@ -214,13 +336,25 @@ impl LeaseTable {
         if !self.adopted {
             return 0;
         }
-        let alive = self.leases.values().filter(|l| now.saturating_duration_since(l.renewed_at) < lease_ttl());
+        let alive = self.leases.values().filter(|l| now.saturating_duration_since(l.renewed_at) < self.ttl());
         alive.map(|l| l.applied_revision.unwrap_or(0)).min().unwrap_or(0)
     }
 
-    /// When each agent last renewed in this term; those not heard yet are left out. O(nodes).
+    /// For each agent that was heard in this term, the time from which its lease lasts the base TTL. For a longer lease
+    /// that is after its renewal, and may be in the future. O(nodes).
     pub fn renewals(&self) -> BTreeMap<Arc<str>, Instant> {
-        self.leases.iter().filter(|(_, l)| l.heard).map(|(n, l)| (n.clone(), l.renewed_at)).collect()
+        self.starts(true)
+    }
+
+    /// Call this before [`LeaseTable::renewals`]. O(nodes).
+    pub(super) fn observe(&mut self, now: Instant) -> Observation {
+        self.skip_missed_time(now);
+        Observation { at: Some(now), granted: self.starts(false) }
+    }
+
+    fn starts(&self, heard: bool) -> BTreeMap<Arc<str>, Instant> {
+        let start = |node, lease| start_of_base_ttl(lease, self.ttl.extension(), self.probes.get(node).copied());
+        self.leases.iter().filter(|(_, l)| l.heard == heard).map(|(node, l)| (node.clone(), start(node, l))).collect()
     }
 
     fn insert(&mut self, node: &str, lease: Lease) -> Result<(), LeaseError> {
@@ -228,8 +362,14 @@ impl LeaseTable {
             return Err(LeaseError::Full { node: node.to_owned() });
         }
         self.leases.insert(Arc::from(node), lease);
+        self.floor = None;
         Ok(())
     }
+}
+
+fn start_of_base_ttl(lease: &Lease, extension: Duration, probed: Option<Instant>) -> Instant {
+    let unprobed = lease.renewed_at + extension;
+    probed.map_or(unprobed, |since| since.clamp(lease.renewed_at, unprobed))
 }
 
 #[cfg(test)]

@@ -1,17 +1,17 @@
 //! The lease table behind a lock, shared by the API's calls and the controllers.
 //!
-//! A renewal wakes the controllers only when it ends a gap, a report only when it says something new
-//! of routes; 1,000 nodes renewing every 400 ms
-//! wake nobody.
+//! A renewal wakes the controllers only when it ends a gap, and a report only when it says something new about routes.
+//! They then read all leases, so in a large cluster they are woken once a tick at most.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use tokio::sync::Notify;
-use trellis_store::raft::{LeaderHooks, LeaseGrant, NetworkReport};
+use trellis_store::raft::{LeaderHooks, LeaseGrant, LeaseGrants, NetworkReport, NodeHeartbeat};
 
-use super::leases::{LeaseError, LeaseTable, lease_ttl};
+use super::leases::{LeaseError, LeaseTable, Observation};
 use super::reach::{Reach, Reports};
 
 /// The leases of this member while it leads. Cheap to clone.
@@ -24,6 +24,8 @@ pub struct NodeRegistry {
 struct Inner {
     table: Mutex<LeaseTable>,
     news: Notify,
+    /// There is news for the next tick to announce.
+    deferred: AtomicBool,
 }
 
 impl NodeRegistry {
@@ -52,6 +54,57 @@ impl NodeRegistry {
         self.with(|t| t.renewals())
     }
 
+    /// [`NodeRegistry::renewals`] and the rest of the table, at one moment.
+    pub(super) fn observe(&self) -> (Observation, BTreeMap<Arc<str>, Instant>) {
+        self.with(|t| (t.observe(Instant::now()), t.renewals()))
+    }
+
+    pub(super) fn tick(&self, suspects: &[Arc<str>]) {
+        let probing = self.with(|t| t.tick(suspects, Instant::now()));
+        if self.inner.deferred.swap(false, Ordering::Relaxed) || probing {
+            self.inner.news.notify_one();
+        }
+    }
+
+    fn announce(&self, table: &LeaseTable) {
+        if table.is_stretched() {
+            self.inner.deferred.store(true, Ordering::Relaxed);
+        } else {
+            self.inner.news.notify_one();
+        }
+    }
+
+    fn renew(&self, table: &mut LeaseTable, node: &str, instance: &str, received: Instant) -> LeaseGrant {
+        let ttl_millis = millis(table);
+        match table.renew(node, instance, received) {
+            Ok(grant) => {
+                if grant.recovered {
+                    self.announce(table);
+                }
+                LeaseGrant { ttl_millis, term: grant.term }
+            }
+            // Between winning the election and starting the table, which then grants every node a lease.
+            Err(LeaseError::NotLeader) => LeaseGrant { ttl_millis, term: 0 },
+            Err(error @ LeaseError::Full { .. }) => {
+                tracing::warn!(%error, "lease refused");
+                LeaseGrant { ttl_millis: 0, term: 0 }
+            }
+        }
+    }
+
+    fn report(&self, table: &mut LeaseTable, node: &str, report: NetworkReport) -> u64 {
+        let reach = (!report.network.is_empty())
+            .then(|| Reach { network: report.network, unrouted: report.unrouted.into_iter().collect() });
+        let floor = table.report(node, report.applied_revision, Instant::now());
+        if table.set_reach(node, reach) {
+            self.announce(table);
+        }
+        floor.unwrap_or_else(|error| {
+            tracing::debug!(node, %error, "network report not counted");
+            0
+        })
+    }
+
     /// What each netd says of its routes.
     pub fn reach(&self) -> Reports {
         self.with(|t| t.reach())
@@ -73,39 +126,38 @@ impl NodeRegistry {
     }
 }
 
+fn millis(table: &LeaseTable) -> u64 {
+    u64::try_from(table.ttl().as_millis()).unwrap_or(u64::MAX)
+}
+
 impl LeaderHooks for NodeRegistry {
     fn renew_lease(&self, node: &str, instance: &str) -> LeaseGrant {
-        let ttl_millis = u64::try_from(lease_ttl().as_millis()).unwrap_or(u64::MAX);
-        match self.with(|t| t.renew(node, instance, Instant::now())) {
-            Ok(grant) => {
-                if grant.recovered {
-                    self.inner.news.notify_one();
-                }
-                LeaseGrant { ttl_millis, term: grant.term }
-            }
-            // Between winning the election and starting the table: nothing is lost, since the
-            // table then begins with a whole lease for everybody.
-            Err(LeaseError::NotLeader) => LeaseGrant { ttl_millis, term: 0 },
-            Err(error @ LeaseError::Full { .. }) => {
-                tracing::warn!(%error, "lease refused");
-                LeaseGrant { ttl_millis: 0, term: 0 }
-            }
-        }
+        self.with(|table| self.renew(table, node, instance, Instant::now()))
     }
 
     fn report_network(&self, node: &str, report: NetworkReport) -> u64 {
-        let reach = (!report.network.is_empty())
-            .then(|| Reach { network: report.network, unrouted: report.unrouted.into_iter().collect() });
-        let (floor, news) = self.with(|t| {
-            let floor = t.report(node, report.applied_revision, Instant::now());
-            (floor, t.set_reach(node, reach))
-        });
-        if news {
-            self.inner.news.notify_one();
-        }
-        floor.unwrap_or_else(|error| {
-            tracing::debug!(node, %error, "network report not counted");
-            0
+        self.with(|table| self.report(table, node, report))
+    }
+
+    fn renew_leases(&self, batch: &[NodeHeartbeat]) -> LeaseGrants {
+        self.with(|table| {
+            for NodeHeartbeat { node, instance, received, network } in batch {
+                self.renew(table, node, instance, *received);
+                if let Some(report) = network {
+                    self.report(table, node, report.clone());
+                }
+            }
+            let now = Instant::now();
+            LeaseGrants {
+                ttl_millis: millis(table),
+                min_applied_revision: table.recent_floor(now),
+                probes: table.probes(now),
+                poll: table.is_stretched(),
+            }
         })
+    }
+
+    fn leader_silent(&self, since: Option<(&str, Instant)>) {
+        self.with(|table| table.set_silent_leader(since));
     }
 }

@@ -16,6 +16,8 @@ use super::gossip::{GossipView, SharedGossip};
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// A frozen netd keeps its socket open: only an unanswered ping tells.
 const KEEPALIVE: Duration = Duration::from_millis(500);
+/// A busy netd must not count as lost, or the leader would hand over because of load.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Not to fill the log while netd is being installed.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// As many members as there may be leases.
@@ -57,7 +59,7 @@ async fn follow(path: &Path, shared: &SharedGossip) -> Result<(), String> {
         .map_err(|e| format!("{} is not a socket address: {e}", path.display()))?
         .connect_timeout(Duration::from_secs(1))
         .http2_keep_alive_interval(stretched(KEEPALIVE))
-        .keep_alive_timeout(stretched(KEEPALIVE))
+        .keep_alive_timeout(stretched(KEEPALIVE_TIMEOUT))
         .keep_alive_while_idle(true);
     let channel = endpoint.connect().await.map_err(|e| describe(&e))?;
     let mut client = MembershipClient::new(channel).max_decoding_message_size(16 << 20);
@@ -68,6 +70,9 @@ async fn follow(path: &Path, shared: &SharedGossip) -> Result<(), String> {
         if std::mem::take(&mut first) {
             tracing::info!(members = view.members.len(), "gossip view received");
         }
+        let suspects =
+            view.members.iter().filter(|m| matches!(m.liveness(), WireLiveness::Suspect | WireLiveness::Dead));
+        shared.set_suspects(suspects.take(MAX_MEMBERS).map(|m| Arc::from(m.node.as_str())).collect());
         shared.publish(convert(view));
     }
     Ok(())

@@ -19,7 +19,7 @@ use crate::reconcile::ObjectKey;
 impl Sim {
     /// Delivers leases and gossip, in a cluster that was not made by [`Sim::with_nodes`].
     pub fn signal(&mut self, signals: Signals) {
-        self.input(&NodeInput { signals, reach: BTreeMap::new() });
+        self.input(&NodeInput { signals, reach: BTreeMap::new(), ..NodeInput::default() });
     }
 
     pub(super) fn renew_leases(&mut self) {

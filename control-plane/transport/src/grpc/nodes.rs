@@ -54,14 +54,19 @@ impl Nodes for NodesService {
             let what = format!("reporting for the network of node {:?}", r.node);
             return Err(forbidden(&caller, &what));
         }
-        let report = NetworkReport {
-            applied_revision: r.applied_revision,
-            network: clipped(r.network),
-            unrouted: unrouted(r.unrouted_peers),
-        };
-        let least = self.consensus.report_network(&r.node, &report).await;
+        let node = r.node.clone();
+        let least = self.consensus.report_network(&node, &network_report(r)).await;
         let min_applied_revision = least.map_err(|e| status(e.into()))?;
         Ok(Response::new(api::ReportNetworkReply { min_applied_revision }))
+    }
+}
+
+/// The report, cut to its limits.
+pub(crate) fn network_report(request: api::ReportNetworkRequest) -> NetworkReport {
+    NetworkReport {
+        applied_revision: request.applied_revision,
+        network: clipped(request.network),
+        unrouted: unrouted(request.unrouted_peers),
     }
 }
 
@@ -69,6 +74,6 @@ fn unrouted(peers: Vec<api::UnroutedPeer>) -> Vec<(String, String)> {
     peers.into_iter().take(MAX_UNROUTED).map(|p| (clipped(p.node), clipped(p.address))).collect()
 }
 
-fn clipped(text: String) -> String {
+pub(crate) fn clipped(text: String) -> String {
     if text.len() <= MAX_NAME_CHARS { text } else { text.chars().take(MAX_NAME_CHARS).collect() }
 }

@@ -6,7 +6,7 @@ use trellis_store::raft::Consensus;
 
 use super::{backups, cluster, counters};
 
-/// Ten heartbeats.
+/// Several heartbeats.
 const MEMBER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Adds this member's metrics, and on the leader those of the cluster.

@@ -88,7 +88,8 @@ impl Controller for NodeController {
     }
 
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
-        if let Some(NodeInput { signals, reach }) = input.downcast_ref::<NodeInput>() {
+        if let Some(NodeInput { signals, reach, observation }) = input.downcast_ref::<NodeInput>() {
+            self.monitor.set_observation(observation);
             self.monitor.set_signals(signals.clone());
             self.assessment_due = true;
             self.set_reach(reach, cx);
