@@ -23,6 +23,7 @@ pub mod member;
 pub mod monitoring;
 pub mod pods;
 pub mod policy;
+pub mod relay;
 pub mod renew;
 pub mod routes;
 pub mod serve;

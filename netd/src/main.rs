@@ -1,5 +1,6 @@
 //! `trellis-netd`: the network daemon of one node.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use trellis_netd::announce::Announcer;
 use trellis_netd::engine::{self, Config, Engine, Event, gossip_seeds};
 use trellis_netd::member::Member;
 use trellis_netd::monitoring::Monitor;
+use trellis_netd::relay::Relay;
 use trellis_netd::store::Store;
 use trellis_netd::withdraw::withdraw;
 use trellis_netd::{api, dns, drift, handoff, renew, serve, services};
@@ -24,6 +26,7 @@ use trellis_proto::node_config::NodeConfig;
 use trellis_proto::patience;
 use trellis_proto::pki::Key;
 use trellis_proto::service::{ALIVE, READY, STOPPING, Watchdog, notify};
+use trellis_proto::thread::{DEFAULT_STACK_BYTES, RuntimeThread};
 use trellis_proto::tls::{ClientTls, Credentials};
 
 /// The pod network, its policy, and gossip, on one node.
@@ -95,7 +98,7 @@ fn main() -> anyhow::Result<()> {
         );
         return Ok(());
     }
-    // Two threads: gossip must not wait behind a large list being decoded.
+    // Two threads: the agent's calls must not wait behind a large list being decoded.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).max_blocking_threads(4).enable_all().build()?;
     let done = runtime.block_on(run(arguments));
@@ -139,9 +142,10 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             return Ok(());
         }
     };
+    let gossip_thread = RuntimeThread::start("gossip", DEFAULT_STACK_BYTES).await?;
     let running = start_engine(&arguments, &node)?;
     let done = tokio::select! {
-        done = serve_node(&arguments, node, &key, &running) => done,
+        done = serve_node(&arguments, node, &key, &running, gossip_thread.handle()) => done,
         () = &mut stop => {
             stopping();
             Ok(())
@@ -218,9 +222,15 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
     })
 }
 
-async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &Key, running: &Running) -> anyhow::Result<()> {
+async fn serve_node(
+    arguments: &Arguments,
+    node: NodeConfig,
+    key: &Key,
+    running: &Running,
+    gossip_thread: &tokio::runtime::Handle,
+) -> anyhow::Result<()> {
     let config_dir = &arguments.config_dir;
-    let Running { store, events, outputs, .. } = running;
+    let Running { events, outputs, .. } = running;
     // All sockets before readiness is told, and before gossip, which may wait for its address.
     let (view_out, view) = watch::channel(Arc::default());
     let monitor = Monitor { events: events.clone(), view: view.clone(), pki: config_dir.join("pki") };
@@ -232,31 +242,24 @@ async fn serve_node(arguments: &Arguments, node: NodeConfig, key: &Key, running:
     let membership =
         serve::bind_membership(&membership, config_dir).with_context(|| membership.display().to_string())?;
     let announcer = Announcer::new(key.as_bytes(), running.advertise, events.clone());
-    let pod_network = tokio::spawn(serve::pod_network(pod_network, events.clone(), announcer.clone()));
+    let relay = Relay::new(outputs, events.clone());
+    let pod_network = tokio::spawn(serve::pod_network(pod_network, events.clone(), announcer.clone(), relay.clone()));
     tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
     tokio::spawn(services::serve_loopback_ports(outputs.loopback_ports.clone()));
     let membership = tokio::spawn(serve::membership(membership, view.clone()));
 
-    let member = member(
-        &node,
-        &GossipKey::new(*key.as_bytes()),
-        announcer,
-        store.clone(),
-        outputs,
-        view_out,
-        running.ending.subscribe(),
-    )
-    .await?;
+    let key = GossipKey::new(*key.as_bytes());
+    let member = member(&node, &key, announcer, running, view_out, gossip_thread).await?;
     let seeds: Vec<IpAddr> = node
         .members
         .iter()
         .filter_map(|member| member.peer_address.parse::<SocketAddr>().ok())
         .map(|address| address.ip())
         .collect();
-    let gossip = tokio::spawn(member.run(gossip_seeds(&seeds)));
+    let gossip = gossip_thread.spawn(member.run(gossip_seeds(&seeds)));
     tokio::spawn(pass_views(view.clone(), events.clone()));
     tokio::spawn(tick(events.clone()));
-    tokio::spawn(follow_api(config_dir.clone(), node, outputs.clone(), view, events.clone()));
+    tokio::spawn(follow_api(config_dir.clone(), node, outputs.clone(), view, events.clone(), relay));
     notify(READY);
     tokio::spawn(tell_alive(events.clone()));
     tokio::select! {
@@ -270,11 +273,11 @@ async fn member(
     node: &NodeConfig,
     key: &GossipKey,
     announcer: Announcer,
-    store: Store,
-    outputs: &engine::Outputs,
+    running: &Running,
     views: watch::Sender<Arc<View>>,
-    ending: watch::Receiver<bool>,
+    gossip_thread: &tokio::runtime::Handle,
 ) -> anyhow::Result<Member> {
+    let (store, outputs, ending) = (running.store.clone(), &running.outputs, running.ending.subscribe());
     let address = SocketAddr::new(node.advertise_address, trellis_proto::ports::GOSSIP);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let clock = u64::try_from(now.as_millis())?;
@@ -301,7 +304,7 @@ async fn member(
     views.send_replace(machine.view());
     let socket = loop {
         // The address may be given to the interface a moment after us.
-        match tokio::net::UdpSocket::bind(address).await {
+        match gossip_thread.spawn(tokio::net::UdpSocket::bind(address)).await? {
             Ok(socket) => break socket,
             Err(error) => {
                 tracing::warn!(%address, %error, "cannot bind the gossip socket; trying again");
@@ -361,22 +364,31 @@ async fn follow_api(
     outputs: engine::Outputs,
     mut view: watch::Receiver<Arc<View>>,
     events: mpsc::Sender<Event>,
+    relay: Relay,
 ) {
     let pki = config_dir.join("pki");
     let credentials = wait_for("netd's certificate", || Credentials::load(&pki, "netd")).await;
     let tls = wait_for("netd's certificate", || ClientTls::to_member(&credentials)).await;
-    // Reports have a connection of their own: they find out that a member went silent long before
-    // a watch does, and must not be held up by a large list.
+    // Reports have a connection of their own, so that a large list does not hold them up.
     let known = endpoints(&node, &view.borrow());
-    let watches = Connection::new(known.clone(), tls.clone());
-    let reports = Connection::new(known, tls);
+    let watches = Connection::for_daemon(known.clone(), tls.clone());
+    let reports = Connection::for_daemon(known, tls);
     tokio::spawn(api::follow_for(watches.clone(), Some(node.node_name.clone()), events.clone()));
     tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
-    let engine::Outputs { applied, unrouted, tunnel, .. } = outputs;
-    tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), tunnel));
-    tokio::spawn(api::report(reports.clone(), node.node_name.clone(), applied, unrouted, events));
+    tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
+    tokio::spawn(relay.run(node.node_name.clone(), reports.clone(), watches.clone()));
+    let mut known_dead = BTreeSet::new();
     while view.changed().await.is_ok() {
-        let known = endpoints(&node, &view.borrow_and_update());
+        let view = Arc::clone(&view.borrow_and_update());
+        let dead = view.members.iter().filter(|member| member.liveness == Liveness::Dead);
+        let dead: BTreeSet<String> =
+            dead.flat_map(|m| &m.identity.api_addresses).map(|at| format!("https://{at}")).collect();
+        for endpoint in dead.difference(&known_dead) {
+            watches.abandon(endpoint);
+            reports.abandon(endpoint);
+        }
+        known_dead = dead;
+        let known = endpoints(&node, &view);
         watches.set_endpoints(known.clone());
         reports.set_endpoints(known);
     }

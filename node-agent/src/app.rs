@@ -89,7 +89,7 @@ pub async fn run_monitored(
         prepared = prepare(&settings) => prepared?,
     };
     let (config, credentials) = prepared;
-    let ctx = context(&settings, &config, &credentials)?;
+    let ctx = context(&settings, &config, &credentials).await?;
     server::start(ctx.clone(), &config, &credentials).await;
     let (network_tx, network) = watch::channel(Err("netd has not answered yet".to_owned()));
     let monitor = Monitor { ctx: ctx.clone(), credentials: credentials.clone(), network: network.clone() };
@@ -102,7 +102,6 @@ pub async fn run_monitored(
         network,
     };
     tokio::spawn(reporter.run());
-    api::lease::start(ctx.conn.clone(), config.node_name.clone());
     let pki = settings.config_dir.join("pki");
     api::renew::start(ctx.conn.clone(), credentials.clone(), pki, config.node_name.clone());
     let (config_dir, run_dir) = (settings.config_dir.clone(), settings.run_dir.clone());
@@ -165,8 +164,13 @@ async fn wait<T, E: std::fmt::Display>(what: &str, mut load: impl FnMut() -> Res
     }
 }
 
-fn context(settings: &Settings, config: &NodeConfig, credentials: &Arc<Credentials>) -> anyhow::Result<Arc<Context>> {
-    let conn = Connection::new(api::members::endpoints(config, &BTreeSet::new()), ClientTls::to_member(credentials)?);
+async fn context(
+    settings: &Settings,
+    config: &NodeConfig,
+    credentials: &Arc<Credentials>,
+) -> anyhow::Result<Arc<Context>> {
+    let conn =
+        Connection::for_daemon(api::members::endpoints(config, &BTreeSet::new()), ClientTls::to_member(credentials)?);
     let mut insecure = config.insecure_registries.clone();
     insecure.extend(settings.insecure_registries.clone());
     let limits = unpack::Limits { layer_bytes: settings.image_max_layer_bytes, ..unpack::Limits::default() };
@@ -179,7 +183,9 @@ fn context(settings: &Settings, config: &NodeConfig, credentials: &Arc<Credentia
         is_member: config.is_control_plane(),
         image_min_age: settings.image_limits.min_age,
     };
+    let heartbeat = api::lease::start(conn.clone(), config.node_name.clone(), &settings.run_dir).await?;
     Ok(Arc::new(Context {
+        heartbeat,
         pressure: Arc::new(Pressure::new(settings.eviction.clone(), &node)),
         netd: Netd::new(&settings.run_dir)?,
         images,

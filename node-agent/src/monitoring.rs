@@ -1,12 +1,12 @@
 //! The agent's health checks and metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::{Notify, watch};
+use trellis_proto::heartbeat::LeaseStatus;
 use trellis_proto::monitoring::{Metrics, Monitored};
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::Credentials;
@@ -17,19 +17,8 @@ use crate::pod::steps::Context;
 /// Outlasts a leader election.
 const READY_WITHOUT_LEASE: Duration = Duration::from_secs(3);
 
-static LEASE_RENEWED: Mutex<Option<Instant>> = Mutex::new(None);
-static LEASE_FAILURES: AtomicU64 = AtomicU64::new(0);
 static PING: Notify = Notify::const_new();
 static PONG: Notify = Notify::const_new();
-
-/// Records the result of a lease renewal.
-pub(crate) fn record_lease(renewed: bool) {
-    if renewed {
-        *LEASE_RENEWED.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-    } else {
-        LEASE_FAILURES.fetch_add(1, Ordering::Relaxed);
-    }
-}
 
 /// Answers one liveness check. The Pod manager's loop awaits it, so that a stuck loop fails the check. Cancel safe.
 pub(crate) async fn answer_liveness_check() {
@@ -37,9 +26,8 @@ pub(crate) async fn answer_liveness_check() {
     PONG.notify_waiters();
 }
 
-fn holds_lease() -> bool {
-    let renewed = *LEASE_RENEWED.lock().unwrap_or_else(PoisonError::into_inner);
-    renewed.is_some_and(|at| at.elapsed() < stretched(READY_WITHOUT_LEASE))
+fn holds_lease(status: &LeaseStatus) -> bool {
+    status.renewal.as_ref().is_some_and(|last| last.at.elapsed() < last.ttl.max(stretched(READY_WITHOUT_LEASE)))
 }
 
 pub(crate) struct Monitor {
@@ -58,7 +46,7 @@ impl Monitored for Monitor {
     }
 
     async fn ready(&self) -> Result<(), String> {
-        if !holds_lease() {
+        if !holds_lease(&self.ctx.heartbeat.status().borrow()) {
             return Err("cannot renew the node's lease with the control plane".to_owned());
         }
         self.network.borrow().clone()
@@ -66,9 +54,9 @@ impl Monitored for Monitor {
 
     async fn collect(&self, metrics: &mut Metrics) {
         metrics.certificate(&self.credentials);
-        metrics.gauge("trellis_agent_lease_held", "Whether the node's lease was renewed recently", holds_lease());
-        let failures = LEASE_FAILURES.load(Ordering::Relaxed);
-        metrics.counter("trellis_agent_lease_failures", "Lease renewals that failed", failures);
+        let lease = self.ctx.heartbeat.status().borrow().clone();
+        metrics.gauge("trellis_agent_lease_held", "Whether the node's lease was renewed recently", holds_lease(&lease));
+        metrics.counter("trellis_agent_lease_failures", "Lease renewals that failed", lease.failures);
         let pods = self.ctx.registry.all();
         let containers = || pods.iter().flat_map(|pod| &pod.containers);
         metrics.gauge("trellis_agent_pods", "Pods on this node, including finished ones", pods.len());

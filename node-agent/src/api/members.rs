@@ -43,7 +43,7 @@ pub fn endpoints(config: &NodeConfig, gossiped: &BTreeSet<String>) -> Vec<String
 /// Keeps the connection's endpoints right, for ever.
 pub async fn follow(config_dir: PathBuf, run_dir: PathBuf, mut config: NodeConfig, conn: Connection) {
     let (send, mut gossiped) = watch::channel(BTreeSet::new());
-    tokio::spawn(follow_gossip(run_dir.join("netd-public/membership.sock"), send));
+    tokio::spawn(follow_gossip(run_dir.join("netd-public/membership.sock"), send, conn.clone()));
     let mut stored = config.members.clone();
     let mut ask = tokio::time::interval(ASK_EVERY);
     ask.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -89,9 +89,9 @@ async fn ask_members(
     }
 }
 
-async fn follow_gossip(socket: PathBuf, send: watch::Sender<BTreeSet<String>>) {
+async fn follow_gossip(socket: PathBuf, send: watch::Sender<BTreeSet<String>>, conn: Connection) {
     loop {
-        if let Err(error) = views(&socket, &send).await {
+        if let Err(error) = views(&socket, &send, &conn).await {
             tracing::debug!(socket = %socket.display(), %error, "no gossip view");
         }
         tokio::select! {
@@ -104,6 +104,7 @@ async fn follow_gossip(socket: PathBuf, send: watch::Sender<BTreeSet<String>>) {
 async fn views(
     socket: &Path,
     send: &watch::Sender<BTreeSet<String>>,
+    conn: &Connection,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?
         .connect_timeout(Duration::from_secs(1))
@@ -111,7 +112,12 @@ async fn views(
         .keep_alive_timeout(stretched(KEEPALIVE))
         .keep_alive_while_idle(true);
     let mut stream = MembershipClient::new(endpoint.connect().await?).watch(WatchRequest {}).await?.into_inner();
+    let mut known_dead = BTreeSet::new();
     while let Some(view) = stream.message().await? {
+        let dead = view.members.iter().filter(|m| m.liveness() == Liveness::Dead);
+        let dead: BTreeSet<String> = dead.flat_map(|m| &m.api_addresses).map(|at| format!("https://{at}")).collect();
+        dead.difference(&known_dead).for_each(|endpoint| conn.abandon(endpoint));
+        known_dead = dead;
         let alive = alive(&view);
         send.send_if_modified(|known| {
             let changed = *known != alive;

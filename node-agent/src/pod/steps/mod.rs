@@ -47,6 +47,8 @@ pub const STARTS_AT_ONCE: usize = 8;
 pub struct Context {
     /// The control plane.
     pub conn: Connection,
+    /// Confirms fenced Pods.
+    pub heartbeat: trellis_proto::heartbeat::Heartbeat,
     /// netd.
     pub netd: Netd,
     /// Images.
