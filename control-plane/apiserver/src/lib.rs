@@ -4,12 +4,17 @@
 pub mod admission;
 pub mod auth;
 pub mod backend;
+mod background;
+mod budget;
+mod cel;
 pub mod cluster_config;
 pub mod counters;
 pub mod crd;
 pub mod disruption;
+mod formats;
 pub mod names;
 pub mod ops;
+mod pattern;
 pub mod queries;
 pub mod reviews;
 pub mod settings;

@@ -2,15 +2,17 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionStatus;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use sha2::{Digest as _, Sha256};
 use trellis_model::resource::{CustomKinds, CustomSchema};
 use trellis_model::{Resource, conditions};
 use trellis_store::{Key, Store, Versioned};
 
+use super::schema::Schema;
 use super::version::{Spec, VersionSchema};
 use crate::ops::encode::key_of;
 
@@ -25,7 +27,7 @@ pub struct Definition {
     /// Whether it is being deleted.
     pub terminating: bool,
     /// The served versions, the preferred one first. Empty until it is established.
-    versions: Vec<(Resource, Arc<dyn CustomSchema>)>,
+    versions: Vec<(Resource, Arc<VersionSchema>)>,
 }
 
 impl Definition {
@@ -37,6 +39,14 @@ impl Definition {
     /// A served version; the preferred one if `version` is empty.
     pub fn version(&self, version: &str) -> Option<Resource> {
         self.resources().find(|resource| version.is_empty() || resource.version() == version)
+    }
+
+    /// Compiles the schemas on another thread, so that their first use does not hold up an async one.
+    pub async fn compile(&self) {
+        for (_, version) in self.versions.iter().filter(|(_, version)| !version.is_compiled()) {
+            let version = version.clone();
+            crate::background::run(move || _ = version.schema()).await;
+        }
     }
 }
 
@@ -54,6 +64,8 @@ pub struct Catalog(Arc<Mutex<State>>);
 struct State {
     kinds: CustomKinds,
     by_name: HashMap<String, Arc<Definition>>,
+    /// By the digest of their JSON, so that a change of status or metadata compiles nothing.
+    schemas: HashMap<[u8; 32], Weak<OnceLock<Schema>>>,
 }
 
 impl Catalog {
@@ -121,6 +133,16 @@ impl State {
         definition
     }
 
+    fn shared_schema(&mut self, json: &str) -> Arc<OnceLock<Schema>> {
+        if self.schemas.len() == self.schemas.capacity() {
+            self.schemas.retain(|_, schema| schema.strong_count() > 0);
+        }
+        let known = self.schemas.entry(Sha256::digest(json).into()).or_default();
+        let schema = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&schema);
+        schema
+    }
+
     fn serve(&mut self, Stored { metadata, mut spec, status }: Stored, definition: &mut Definition) {
         definition.terminating = metadata.deletion_timestamp.is_some();
         if !conditions::is_true(status.conditions.as_ref(), "Established") {
@@ -131,8 +153,9 @@ impl State {
         versions.sort_by_cached_key(|version| (Reverse(priority(&version.name)), version.name.clone()));
         for version in versions.into_iter().filter(|version| version.served) {
             let info = version.info(&spec, &accepted);
-            let schema: Arc<dyn CustomSchema> = Arc::new(VersionSchema::new(version, definition.revision));
-            match self.kinds.intern(info, &schema) {
+            let compiled = self.shared_schema(version.schema_json());
+            let schema = Arc::new(VersionSchema::new(version, definition.revision, compiled));
+            match self.kinds.intern(info, &(schema.clone() as Arc<dyn CustomSchema>)) {
                 Some(resource) => definition.versions.push((resource, schema)),
                 None => tracing::error!(
                     name = definition.key.name,

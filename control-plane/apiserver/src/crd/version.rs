@@ -1,7 +1,7 @@
 //! One version of a CustomResourceDefinition.
 
 use std::collections::BTreeSet;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceColumnDefinition, CustomResourceDefinitionNames, CustomResourceSubresourceScale,
@@ -18,6 +18,8 @@ use trellis_model::table;
 
 use super::CustomResourceDefinition;
 use super::schema::{Schema, Type};
+use crate::budget::Budget;
+use crate::pattern::Compiler;
 
 const MAX_COLUMNS: usize = 64;
 const MAX_SELECTABLE_FIELDS: usize = 8;
@@ -96,19 +98,40 @@ impl Version {
         }
     }
 
-    fn openapi(&self) -> Option<Value> {
-        serde_json::from_str(self.schema.as_ref()?.openapi.as_ref()?.get()).ok()
+    pub(super) fn schema_json(&self) -> &str {
+        self.schema.as_ref().and_then(|schema| schema.openapi.as_ref()).map_or("", |raw| raw.get())
     }
 
-    fn check(&self, path: &Path, out: &mut Vec<FieldError>) {
+    fn openapi(&self) -> Option<Value> {
+        serde_json::from_str(self.schema_json()).ok()
+    }
+
+    /// `compiler` is `None` if the schema was accepted before.
+    fn check(&self, path: &Path, compiler: Option<&mut Compiler>, budget: &Budget, out: &mut Vec<FieldError>) {
         let at = path.child("schema.openAPIV3Schema");
-        let Some(openapi) = self.openapi() else { return out.push(FieldError::required(&at, "schemas are required")) };
-        let schema = Schema::compile(&openapi, &at, out);
+        if self.schema_json().is_empty() {
+            return out.push(FieldError::required(&at, "schemas are required"));
+        }
+        let schema = match compiler {
+            Some(compiler) => {
+                let (schema, errors) = Schema::compile(&self.openapi().unwrap_or_default(), &at, compiler, budget);
+                out.extend(errors);
+                schema
+            }
+            None if self.selectable_fields.is_empty() => Schema::default(),
+            None => self.compile_stored(),
+        };
         self.check_columns(&path.child("additionalPrinterColumns"), out);
         self.check_selectable_fields(&schema, &path.child("selectableFields"), out);
         if let Some(scale) = &self.subresources.scale {
             check_scale(scale, &path.child("subresources.scale"), out);
         }
+    }
+
+    /// Admission has reported the errors.
+    fn compile_stored(&self) -> Schema {
+        let openapi = self.openapi().unwrap_or_default();
+        Schema::compile(&openapi, &Path::default(), &mut Compiler::for_stored(), &Budget::default()).0
     }
 
     fn check_columns(&self, path: &Path, out: &mut Vec<FieldError>) {
@@ -174,17 +197,42 @@ fn check_scale(scale: &CustomResourceSubresourceScale, path: &Path, out: &mut Ve
     }
 }
 
+/// The JSON of a definition's spec, and of the one that it replaces.
+pub(super) struct SpecChange {
+    new: Vec<u8>,
+    old: Vec<u8>,
+}
+
+impl SpecChange {
+    pub(super) fn new(crd: &CustomResourceDefinition, old: Option<&CustomResourceDefinition>) -> Self {
+        let json = |crd: &CustomResourceDefinition| serde_json::to_vec(&crd.spec).unwrap_or_default();
+        Self { new: json(crd), old: old.map(json).unwrap_or_default() }
+    }
+
+    /// Every problem in the schemas, columns, selectable fields and subresources. A schema that the stored definition
+    /// already has is not checked again: an earlier release may have accepted it under other rules.
+    pub(super) fn check(&self) -> Vec<FieldError> {
+        let spec: Spec = match serde_json::from_slice(&self.new) {
+            Ok(spec) => spec,
+            Err(error) => return vec![FieldError::type_invalid("spec", &error.to_string())],
+        };
+        let old_versions = serde_json::from_slice(&self.old).map_or_else(|_| Vec::new(), |old: Spec| old.versions);
+        let mut accepted: BTreeSet<&str> = old_versions.iter().map(Version::schema_json).collect();
+        let (mut compiler, budget, mut out) = (Compiler::for_request(), Budget::default(), Vec::new());
+        for (i, version) in spec.versions.iter().enumerate() {
+            let compiler = accepted.insert(version.schema_json()).then_some(&mut compiler);
+            version.check(&Path::new("spec.versions").index(i), compiler, &budget, &mut out);
+            if !out.is_empty() {
+                break;
+            }
+        }
+        out
+    }
+}
+
 /// Every problem in the schemas, columns, selectable fields and subresources of a definition.
 pub fn check_versions(crd: &CustomResourceDefinition) -> Vec<FieldError> {
-    let mut out = Vec::new();
-    match serde_json::to_vec(&crd.spec).and_then(|json| serde_json::from_slice::<Spec>(&json)) {
-        Ok(spec) => {
-            let path = Path::new("spec.versions");
-            spec.versions.iter().enumerate().for_each(|(i, version)| version.check(&path.index(i), &mut out));
-        }
-        Err(error) => out.push(FieldError::type_invalid("spec", &error.to_string())),
-    }
-    out
+    SpecChange::new(crd, None).check()
 }
 
 /// A served version. Its schema is parsed and compiled on first use, as many definitions are large and unused.
@@ -194,23 +242,25 @@ pub(super) struct VersionSchema {
     /// One for each printer column; `None` if its path is not supported.
     columns: Vec<Option<Template>>,
     openapi: OnceLock<Value>,
-    compiled: OnceLock<Schema>,
+    /// Shared with the other versions and revisions that have the same schema.
+    compiled: Arc<OnceLock<Schema>>,
 }
 
 impl VersionSchema {
-    pub(super) fn new(version: Version, revision: u64) -> Self {
+    pub(super) fn new(version: Version, revision: u64, compiled: Arc<OnceLock<Schema>>) -> Self {
         let parse = |column: &CustomResourceColumnDefinition| {
             Template::parse(&format!("{{{}}}", column.json_path)).ok().filter(Template::is_linear)
         };
         let columns = version.additional_printer_columns.iter().map(parse).collect();
-        Self { version, revision, columns, openapi: OnceLock::new(), compiled: OnceLock::new() }
+        Self { version, revision, columns, openapi: OnceLock::new(), compiled }
     }
 
-    fn schema(&self) -> &Schema {
-        // Admission has reported the errors.
-        let compile =
-            || Schema::compile(&self.version.openapi().unwrap_or_default(), &Path::default(), &mut Vec::new());
-        self.compiled.get_or_init(compile)
+    pub(super) fn schema(&self) -> &Schema {
+        self.compiled.get_or_init(|| self.version.compile_stored())
+    }
+
+    pub(super) fn is_compiled(&self) -> bool {
+        self.compiled.get().is_some()
     }
 }
 

@@ -3,18 +3,21 @@
 //! Recursion is bounded by the JSON parser's depth limit.
 
 mod compile;
-mod format;
 mod prune;
+mod rule;
 #[cfg(test)]
 mod tests;
 mod validate;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use regex::Regex;
 use serde_json::Value;
 
-use super::cel::Rule;
+use crate::cel::ListType;
+use crate::formats;
+use crate::pattern::Pattern;
+use rule::Rule;
 
 /// The fields that every resource has, which its schema need not describe.
 const RESOURCE_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -44,16 +47,6 @@ impl Type {
     }
 }
 
-/// `x-kubernetes-list-type`
-#[derive(Debug, Default)]
-enum ListType {
-    #[default]
-    Atomic,
-    Set,
-    /// Items are identified by these fields.
-    Map(Vec<String>),
-}
-
 /// A constraint on a value, apart from its type.
 #[derive(Debug)]
 enum Constraint {
@@ -67,7 +60,9 @@ enum Constraint {
         exclusive: bool,
     },
     MultipleOf(f64),
-    Pattern(Regex),
+    Pattern(Arc<Pattern>),
+    Format(String, formats::Check),
+    Int32,
     /// Bounds on the characters, items or properties of a value of this type.
     Size {
         of: Type,
@@ -85,7 +80,6 @@ enum Constraint {
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     type_: Option<Type>,
-    format: Option<String>,
     nullable: bool,
     int_or_string: bool,
     preserves_unknown_fields: bool,
@@ -98,6 +92,12 @@ pub(super) struct Schema {
     list_type: ListType,
     constraints: Vec<Constraint>,
     rules: Vec<Rule>,
+    /// The properties that have a default.
+    defaulted: Vec<String>,
+    /// Whether this node or one below it has rules.
+    has_rules: bool,
+    /// Whether this node or one below it is a set or map list.
+    has_unique_lists: bool,
 }
 
 impl Schema {
@@ -109,10 +109,6 @@ impl Schema {
         self.type_.map_or("", Type::name)
     }
 
-    pub(super) fn format(&self) -> Option<&str> {
-        self.format.as_deref()
-    }
-
     pub(super) fn items(&self) -> Option<&Schema> {
         self.items.as_deref()
     }
@@ -120,13 +116,6 @@ impl Schema {
     /// The schema of a property or of a map's values.
     pub(super) fn field(&self, name: &str) -> Option<&Schema> {
         self.properties.get(name).or(self.additional_properties.as_deref())
-    }
-
-    /// Whether a valid value can have this chain of fields.
-    pub(super) fn may_have(&self, path: &[impl AsRef<str>]) -> bool {
-        let Some((first, rest)) = path.split_first() else { return true };
-        self.is_resource_field(first.as_ref())
-            || self.field(first.as_ref()).map_or(self.preserves_unknown_fields, |field| field.may_have(rest))
     }
 
     fn is_resource_field(&self, name: &str) -> bool {

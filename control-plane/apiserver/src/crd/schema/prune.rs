@@ -87,10 +87,11 @@ impl Schema {
         self.default_fields(fields, true, &mut (2 * MAX_OBJECT_BYTES));
     }
 
-    /// Fills in the defaults inside a value. False if they take `max_bytes` or more.
-    pub(super) fn default_value(&self, value: &mut Value, mut max_bytes: usize) -> bool {
-        self.default_at(value, &mut max_bytes);
-        max_bytes > 0
+    /// Fills in the defaults inside a value. Returns their size; it stops adding at `max_bytes`.
+    pub(super) fn default_value(&self, value: &mut Value, max_bytes: usize) -> usize {
+        let mut bytes_left = max_bytes;
+        self.default_at(value, &mut bytes_left);
+        max_bytes - bytes_left
     }
 
     fn default_at(&self, value: &mut Value, bytes_left: &mut usize) {
@@ -110,8 +111,11 @@ impl Schema {
                 schema.default_at(value, bytes_left);
             }
         }
-        for (name, schema) in &self.properties {
-            if schema.default.is_some() && !fields.contains_key(name) && !(is_root && self.is_resource_field(name)) {
+        for (name, schema) in self.defaulted.iter().filter_map(|name| self.properties.get_key_value(name)) {
+            if *bytes_left == 0 {
+                return;
+            }
+            if !fields.contains_key(name) && !(is_root && self.is_resource_field(name)) {
                 fields.extend(schema.take_default(name.len(), bytes_left).map(|value| (name.clone(), value)));
             }
         }
@@ -125,7 +129,7 @@ impl Schema {
 }
 
 /// A lower bound for the size of a value as JSON.
-fn encoded_bytes(value: &Value) -> usize {
+pub(super) fn encoded_bytes(value: &Value) -> usize {
     match value {
         Value::String(text) => 2 + text.len(),
         Value::Array(items) => 2 + items.iter().map(encoded_bytes).sum::<usize>(),

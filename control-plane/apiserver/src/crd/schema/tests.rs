@@ -4,12 +4,13 @@ use serde_json::json;
 use trellis_model::field::Path;
 
 use super::*;
+use crate::budget::Budget;
+use crate::pattern::Compiler;
 
 /// The schema of a resource whose `spec` is `spec`, and its errors.
 fn compile(spec: Value) -> (Schema, Vec<String>) {
-    let mut errors = Vec::new();
-    let schema =
-        Schema::compile(&json!({"type": "object", "properties": {"spec": spec}}), &Path::default(), &mut errors);
+    let raw = json!({"type": "object", "properties": {"spec": spec}});
+    let (schema, errors) = Schema::compile(&raw, &Path::default(), &mut Compiler::for_request(), &Budget::default());
     (schema, errors.iter().map(ToString::to_string).collect())
 }
 
@@ -45,7 +46,7 @@ fn a_schema_must_be_structural() {
         ),
         (json!({"type": "object", "x-kubernetes-validations": rule("self.typo > 1")}), "undefined field 'typo'"),
         (
-            json!({"type": "array", "items": {"type": "string", "x-kubernetes-validations": rule("self == oldSelf")}}),
+            json!({"type": "array", "items": {"type": "integer", "x-kubernetes-validations": rule("self == oldSelf")}}),
             "oldSelf cannot",
         ),
     ] {
@@ -161,10 +162,87 @@ fn rules_see_old_values_and_unchanged_values_are_ratcheted() {
     assert_eq!(errors(&schema, three.clone(), Some(three)), "");
 }
 
+fn with_rule(mut schema: Value, rule: &str) -> Value {
+    schema["x-kubernetes-validations"] = json!([{"rule": rule}]);
+    schema
+}
+
 #[test]
 fn an_expensive_rule_fails_once() {
     let rules = json!([{"rule": "self.all(a, self.all(b, a == b))"}, {"rule": "false"}]);
-    let schema = valid(json!({"type": "array", "items": {"type": "integer"}, "x-kubernetes-validations": rules}));
-    let found = errors(&schema, json!(vec![1; 2_000]), None);
-    assert!(found.contains("cost limit exceeded") && !found.contains("failed rule"), "{found}");
+    let schema =
+        json!({"type": "array", "maxItems": 1000, "items": {"type": "integer"}, "x-kubernetes-validations": rules});
+    let found = errors(&valid(schema), json!(vec![1; 1_000]), None);
+    assert!(found.contains("call cost exceeds limit") && !found.contains("failed rule"), "{found}");
+}
+
+#[test]
+fn a_rule_must_fit_the_estimate_for_the_largest_value() {
+    let named = json!({"type": "object", "properties": {"name": {"type": "string", "maxLength": 20}}});
+    let unique =
+        with_rule(json!({"type": "array", "items": named}), "self.all(a, self.exists_one(b, a.name == b.name))");
+    assert!(compile(unique.clone()).1[0].contains("estimated rule cost exceeds budget by factor of more than 100x"));
+    let mut bounded = unique;
+    bounded["maxItems"] = 300.into();
+    let names: Vec<Value> = (0..300).map(|i| json!({"name": format!("n{i}")})).collect();
+    assert_eq!(errors(&valid(bounded), names.into(), None), "");
+
+    let item = with_rule(json!({"type": "string"}), "self.contains('abc')");
+    valid(json!({"type": "array", "maxItems": 31, "items": item}));
+    assert!(compile(json!({"type": "array", "maxItems": 32, "items": item})).1[0].contains("factor of 1.01x"));
+    let many: serde_json::Map<_, _> = (0..320).map(|i| (format!("f{i}"), item.clone())).collect();
+    assert!(compile(json!({"type": "object", "properties": many})).1[0].contains("cost of all rules"));
+}
+
+#[test]
+fn a_stored_schema_works_although_a_new_one_is_refused() {
+    let spec = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true,
+        "properties": {"at": {"type": "string", "format": "date-time", "default": "2030-05-06T07:08Z", "pattern": "0**"}}});
+    let spec = with_rule(spec, "self.free.all(a, self.free.all(b, a <= b + 1))");
+    assert_eq!(compile(spec.clone()).1.len(), 2);
+    let raw = json!({"type": "object", "properties": {"spec": spec}});
+    let (schema, _) = Schema::compile(&raw, &Path::default(), &mut Compiler::for_stored(), &Budget::default());
+    assert_eq!(errors(&schema, json!({"free": [1, 2]}), None), "");
+    assert!(errors(&schema, json!({"free": [1, 3]}), None).contains("failed rule"));
+    assert_eq!(schema.properties["spec"].defaulted, ["at"]);
+}
+
+#[test]
+fn rules_see_the_types_of_the_schema() {
+    let set = json!({"type": "array", "maxItems": 9, "items": {"type": "integer"}, "x-kubernetes-list-type": "set"});
+    for (spec, rule, value) in [
+        (json!({"type": "string", "format": "duration"}), "self == duration('48h')", json!("2d")),
+        (json!({"type": "string", "format": "date"}), "self.getDayOfWeek() == 4", json!("2026-01-01")),
+        (json!({"type": "string", "format": "date-time"}), "self.getFullYear() == 9999", json!("9999-12-31T23:59:59Z")),
+        (json!({"type": "string", "format": "byte"}), "self == b'hi'", json!("aGk=")),
+        (json!({"type": "number"}), "self / 2.0 == 0.5", json!(1)),
+        (json!({"x-kubernetes-int-or-string": true}), "type(self) == int ? self > 0 : self == '1%'", json!("1%")),
+        (set, "self == [2, 1] && self + [2, 3] == [3, 2, 1]", json!([1, 2])),
+        (
+            json!({"type": "object", "properties": {"a": {"type": "string", "nullable": true}}}),
+            "!has(self.a)",
+            json!({"a": null}),
+        ),
+    ] {
+        assert_eq!(errors(&valid(with_rule(spec, rule)), value, None), "", "{rule}");
+    }
+}
+
+#[test]
+fn duplicates_are_ratcheted_for_the_whole_object() {
+    let schema = valid(json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"}));
+    assert_eq!(errors(&schema, json!(["x", "x", "y"]), Some(json!(["x", "x"]))), "");
+    assert!(errors(&schema, json!(["x", "x"]), Some(json!(["x"]))).contains("Duplicate"));
+}
+
+#[test]
+fn the_size_of_a_compiled_schema_and_the_steps_of_a_validation_are_limited() {
+    let pattern =
+        |i| (format!("f{i}"), json!({"type": "string", "pattern": format!("({i}{}){{1000}}", "a".repeat(100))}));
+    let (_, refusal) =
+        compile(json!({"type": "object", "properties": serde_json::Map::from_iter((0..600).map(pattern))}));
+    assert!(refusal.len() == 1 && refusal[0].contains("exceed 32 MiB"), "{refusal:?}");
+
+    let schema = valid(json!({"type": "string", "allOf": vec![json!({"maxLength": 2_000_000}); 1000]}));
+    assert!(errors(&schema, "a".repeat(1_000_000).into(), None).contains("takes more than 30000000 steps"));
 }

@@ -1,8 +1,7 @@
 //! The tokens of CEL.
 
-use std::sync::Arc;
-
-use kube_cel::cel::Value;
+use super::syntax::Issue;
+use super::value::{Text, Value};
 
 /// Longer ones first.
 const SYMBOLS: [&str; 24] = [
@@ -10,25 +9,26 @@ const SYMBOLS: [&str; 24] = [
     "{", "}",
 ];
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub(super) enum Token<'s> {
     /// An identifier or keyword.
     Word(&'s str),
     Symbol(&'static str),
     /// The magnitude of an int, whose range depends on a minus sign before it.
     Int(u64),
-    Literal(Value),
+    Literal(Value<'static>),
 }
 
 /// The tokens with their byte offsets.
-pub(super) fn tokens(source: &str) -> Result<Vec<(usize, Token<'_>)>, String> {
+pub(super) fn tokens(source: &str) -> Result<Vec<(u32, Token<'_>)>, Issue> {
     let (mut out, mut rest) = (Vec::new(), source.trim_start());
     while !rest.is_empty() {
-        let offset = source.len() - rest.len();
+        let offset = (source.len() - rest.len()) as u32;
         if rest.starts_with("//") {
             rest = rest.split_once('\n').map_or("", |(_, after)| after);
         } else {
-            let (token, after) = token(rest).map_err(|why| format!("{why} at offset {offset}"))?;
+            let (token, after) =
+                token(rest).map_err(|why| Issue { offset, message: format!("Syntax error: {why}") })?;
             out.push((offset, token));
             rest = after;
         }
@@ -54,8 +54,11 @@ fn token(text: &str) -> Result<(Token<'_>, &str), &'static str> {
     if rest.starts_with(['"', '\'']) && ["", "r", "b", "br"].contains(&prefix.as_str()) {
         let is_bytes = prefix.starts_with('b');
         let (bytes, rest) = quoted(rest, prefix.ends_with('r'), is_bytes)?;
-        let value =
-            if is_bytes { Value::Bytes(Arc::new(bytes)) } else { String::from_utf8_lossy(&bytes).as_ref().into() };
+        let value = if is_bytes {
+            Value::Bytes(bytes.into())
+        } else {
+            Value::String(Text::Shared(String::from_utf8_lossy(&bytes).into()))
+        };
         return Ok((Token::Literal(value), rest));
     }
     if !word.is_empty() {
@@ -76,11 +79,11 @@ fn number(text: &str) -> Option<(Token<'_>, &str)> {
         rest = split_while(exponent.strip_prefix(['+', '-']).unwrap_or(exponent), |c| c.is_ascii_digit()).1;
     }
     if rest.len() != after_whole.len() {
-        return Some((Token::Literal(Value::Float(text[..text.len() - rest.len()].parse().ok()?)), rest));
+        return Some((Token::Literal(Value::Double(text[..text.len() - rest.len()].parse().ok()?)), rest));
     }
     let magnitude = u64::from_str_radix(whole, radix).ok()?;
     Some(match rest.strip_prefix(['u', 'U']) {
-        Some(rest) => (Token::Literal(Value::UInt(magnitude)), rest),
+        Some(rest) => (Token::Literal(Value::Uint(magnitude)), rest),
         None => (Token::Int(magnitude), rest),
     })
 }
