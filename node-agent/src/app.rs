@@ -21,6 +21,7 @@ use crate::{
     },
     runtime::{netd::Netd, program::ShimProgram, warmth::Warmth},
     server,
+    volume::csi::Csi,
 };
 use std::{
     collections::BTreeSet,
@@ -54,6 +55,8 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// `/run/trellis`
     pub run_dir: PathBuf,
+    /// `/var/lib/kubelet`
+    pub kubelet_dir: PathBuf,
     /// The shim's program.
     pub shim: PathBuf,
     /// "own", "/" or a path below the cgroup root.
@@ -108,6 +111,7 @@ pub async fn run_monitored(
     tokio::spawn(api::members::follow(config_dir, run_dir, config.clone(), ctx.conn.clone()));
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
+    tokio::spawn(ctx.csi.clone().run());
     tokio::spawn(manager::run(ctx, network_tx));
     notify(READY);
     tracing::info!(node = config.node_name, version = env!("CARGO_PKG_VERSION"), "node agent started");
@@ -190,6 +194,12 @@ async fn context(
         netd: Netd::new(&settings.run_dir)?,
         images,
         refs: RefCache::new(conn.clone(), Kept::open(&settings.data_dir, &settings.config_dir)),
+        csi: Csi::new(
+            conn.clone(),
+            &config.node_name,
+            &settings.data_dir,
+            &std::path::absolute(&settings.kubelet_dir)?,
+        ),
         services: ServiceCache::start(conn.clone(), &settings.data_dir),
         recorder: Recorder::start(conn.clone(), config.node_name.clone()),
         registry: Arc::new(Registry::default()),

@@ -191,6 +191,7 @@ fn remove(what: &Ending) -> anyhow::Result<usize> {
         Some(error) => Err(error),
         None => {
             emptied?;
+            volume::csi::detach_all(&what.data_dir)?;
             volume::store::Store::new(&what.data_dir).unmount_all()?;
             Ok(removed)
         }

@@ -32,6 +32,9 @@ struct Arguments {
     /// Where sockets lie.
     #[arg(long, env = "TRELLIS_RUN_DIR", default_value = "/run/trellis")]
     run_dir: PathBuf,
+    /// Where CSI drivers register and mount volumes; their manifests name the same directory.
+    #[arg(long, env = "TRELLIS_KUBELET_DIR", default_value = "/var/lib/kubelet")]
+    kubelet_dir: PathBuf,
     /// The per-Pod program; by default the trellis-shim beside this program.
     #[arg(long)]
     shim: Option<PathBuf>,
@@ -121,6 +124,7 @@ fn main() -> anyhow::Result<()> {
         config_dir: arguments.config_dir,
         data_dir: arguments.data_dir,
         run_dir: arguments.run_dir,
+        kubelet_dir: arguments.kubelet_dir,
         shim,
         cgroup_root: arguments.cgroup_root,
         insecure_registries: arguments.insecure_registries,

@@ -47,11 +47,17 @@ const NOT_SHARED: &[&str] = &[
     "efivarfs",
 ];
 /// Places that a node has of its own.
-const OWN_PLACES: &[&str] = &["/proc", "/sys", "/dev", "/run", "/tmp", "/mnt", "/media", "/boot", "/var/lib/trellis"];
+const OWN_PLACES: &[&str] =
+    &["/proc", "/sys", "/dev", "/run", "/tmp", "/mnt", "/media", "/boot", "/var/lib/trellis", "/var/lib/kubelet"];
 /// Where container engines mount what comes and goes with each container: a node would hold on to it.
 const ENGINES: &[&str] = &["/var/lib/docker", "/var/lib/containers", "/var/lib/containerd"];
 /// The node's folders that outlive it, and where it sees them.
-const FOLDERS: &[(&str, &str)] = &[("etc", "/etc/trellis"), ("data", "/var/lib/trellis"), ("logs", "/var/log/trellis")];
+const FOLDERS: &[(&str, &str)] = &[
+    ("etc", "/etc/trellis"),
+    ("data", "/var/lib/trellis"),
+    ("logs", "/var/log/trellis"),
+    ("kubelet", "/var/lib/kubelet"),
+];
 /// Character devices of a machine that containers and daemons ask for.
 const DEVICES: &[(&str, u64, u64)] = &[
     ("null", 1, 3),
@@ -97,6 +103,9 @@ pub fn enter(spec: &NodeSpec) -> Result<()> {
     pivot_root(".", ".").map_err(Error::errno("pivot to the node's root"))?;
     umount2(".", MntFlags::MNT_DETACH).map_err(Error::errno("leave the machine's root"))?;
     chdir("/").map_err(Error::errno("enter /"))?;
+    // As systemd does, for mount propagation to and from Pods. These are new peer groups, unknown to the machine.
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SHARED, None::<&str>)
+        .map_err(Error::errno("make the node's mounts shared"))?;
     umask(Mode::from_bits_truncate(0o022));
     Ok(())
 }
@@ -146,6 +155,7 @@ fn bind_folders(spec: &NodeSpec, node: &NodeLayout, root: &Path) -> Result<()> {
     let folders = FOLDERS.iter().map(|(name, place)| (node.path(name), *place));
     for (source, place) in folders.chain([(spec.bin_dir.clone(), NODE_BIN)]) {
         let target = below(root, Path::new(place));
+        make_dir_all(&source)?;
         make_dir_all(&target)?;
         bind(&source, &target)?;
     }

@@ -314,6 +314,7 @@ async fn remove_orphans(ctx: Arc<Context>, keep: BTreeSet<String>) {
     let mut all: BTreeSet<String> = names(ctx.run_dir.join("shims")).into_iter().collect();
     all.extend(persist::known_uids(&ctx.data_dir));
     all.extend(names(ctx.run_dir.join("agent").join("volumes")));
+    all.extend(ctx.csi.pods());
     all.retain(|uid| !keep.contains(uid));
     until_done(all, |uid| remove_orphan(Arc::clone(&ctx), uid)).await;
 }
@@ -345,6 +346,10 @@ async fn remove_orphan(ctx: Arc<Context>, uid: String) -> bool {
     tracing::info!(uid, "removing orphaned Pod state");
     if let Err(error) = sandbox::remove(&ctx, &uid).await {
         tracing::warn!(uid, %error, "cannot remove a stale sandbox, will be tried again");
+        return false;
+    }
+    if let Err(error) = ctx.csi.unmount_all(&uid).await {
+        tracing::warn!(uid, %error, "cannot unmount a deleted Pod's volume; will retry");
         return false;
     }
     let dir = PodDir::new(&ctx.data_dir, &uid);

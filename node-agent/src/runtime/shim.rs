@@ -2,6 +2,7 @@
 //! client; the event stream, which waits for days, has an async socket instead of a thread.
 use super::program::ShimProgram;
 use crate::pod::event::Exit as PodExit;
+use crate::volume::propagation::{self, PropagationError};
 use jiff::Timestamp;
 use std::{
     collections::BTreeMap,
@@ -39,6 +40,9 @@ pub enum ShimError {
     /// A request failed.
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// A mount of the container cannot be made Bidirectional.
+    #[error(transparent)]
+    Propagation(#[from] PropagationError),
     /// Its event stream broke.
     #[error("event stream of the shim at {path}: {source}")]
     Stream {
@@ -123,17 +127,23 @@ impl Shim {
     /// Makes a container and lets it run.
     pub async fn create_and_start(&self, create: CreateContainer) -> Result<ContainerState, ShimError> {
         let socket = self.socket.clone();
-        self.run(move |c| {
-            let id = create.id.clone();
-            let made = c.create(create).and_then(|state| c.start(&id).map(|()| state));
-            let mut state = made.inspect_err(|_| delete_half(&socket, &id))?;
+        let started = tokio::task::spawn_blocking(move || -> Result<_, ShimError> {
+            let (id, shared) = (create.id.clone(), propagation::requested(&create)?);
+            let mut client = Client::connect(&socket)?;
+            let start = || -> Result<_, ShimError> {
+                let state = client.create(create)?;
+                shared.iter().try_for_each(|mount| mount.install(state.host_pid))?;
+                client.start(&id)?;
+                Ok(state)
+            };
+            let mut state = start().inspect_err(|_| delete_half(&socket, &id))?;
             if state.started_at.is_none() {
                 let now = Timestamp::now().as_nanosecond();
                 state.started_at = Some(Moment { wall_nanos: u64::try_from(now).unwrap_or(0), ..Moment::default() });
             }
             Ok(state)
-        })
-        .await
+        });
+        started.await.map_err(|_| ShimError::Ending)?
     }
 
     /// Has all containers killed at `deadline`, unless this is called again before.

@@ -117,5 +117,12 @@ pub fn remove(dir: &Path) -> io::Result<()> {
             rustix::mount::unmount(entry.path(), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
         }
     }
-    trellis_sandbox::remove_tree(dir)
+    match trellis_sandbox::remove_tree(dir) {
+        // A container with a Bidirectional mount has left a mount further down.
+        Err(error) if matches!(error.kind(), io::ErrorKind::CrossesDevices | io::ErrorKind::ResourceBusy) => {
+            trellis_sandbox::mounts::detach_below(&dir.canonicalize()?).map_err(io::Error::other)?;
+            trellis_sandbox::remove_tree(dir)
+        }
+        other => other,
+    }
 }

@@ -7,10 +7,12 @@
 //! | emptyDir | `<pod dir>/volumes/<name>`; medium Memory: a tmpfs mounted there |
 //! | hostPath | where it says; made where it is missing and `type` allows it, never removed |
 //! | persistentVolumeClaim, ephemeral | `<pod dir>/volumes/<name>` links to the volume's directory |
+//! | csi, and a claim bound to a CSI volume | below the kubelet directory; see [`csi`] |
 //! | image | an overlay mounted at `<pod dir>/volumes/<name>` |
 //! | configMap, downwardAPI | `<pod dir>/volumes/<name>` |
 //! | secret, projected | `<run dir>/agent/volumes/<uid>/<name>`: memory on a usual machine |
 pub mod atomic;
+pub mod csi;
 mod disk_image;
 mod expand;
 pub mod image;
@@ -19,6 +21,7 @@ pub mod mounts;
 mod ownership;
 pub mod payload;
 pub mod persistent;
+pub mod propagation;
 pub mod reclaim;
 pub mod store;
 pub mod subpath;
@@ -27,7 +30,7 @@ mod tests;
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
 };
@@ -93,7 +96,7 @@ pub enum VolumeError {
     },
     /// A source that Trellis does not act on.
     #[error(
-        "volume \"{0}\": this kind of volume is not supported (emptyDir, hostPath, image, configMap, secret, downwardAPI, projected, persistentVolumeClaim and ephemeral are)"
+        "volume \"{0}\": this kind of volume is not supported (emptyDir, hostPath, image, configMap, secret, downwardAPI, projected, csi, persistentVolumeClaim and ephemeral are)"
     )]
     Unsupported(String),
     /// A mount of a volume that the Pod does not have.
@@ -122,17 +125,22 @@ pub enum VolumeError {
 }
 
 /// Where volumes of one Pod lie.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Places {
     /// On disk.
     pub disk: PathBuf,
     /// In memory.
     pub memory: PathBuf,
+    /// Where CSI drivers have published volumes, by name.
+    pub published: BTreeMap<String, PathBuf>,
 }
 
 impl Places {
     /// The folder (or, for hostPath, the path) of a volume.
     pub fn of(&self, volume: &Volume) -> PathBuf {
+        if let Some(path) = self.published.get(&volume.name) {
+            return path.clone();
+        }
         match &volume.host_path {
             Some(host) => PathBuf::from(&host.path),
             None if volume.secret.is_some() || volume.projected.is_some() => self.memory.join(&volume.name),

@@ -65,7 +65,7 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
         let volume = volumes.iter().find(|v| v.name == m.name).ok_or_else(|| VolumeError::Unknown(m.name.clone()))?;
         let root = places.of(volume);
         let destination = clean(&m.mount_path);
-        let pod_owned = volume.host_path.is_none() && volume.persistent_volume_claim.is_none();
+        let pod_owned = volume.host_path.is_none() && volume.persistent_volume_claim.is_none() && volume.csi.is_none();
         named.insert(destination.clone(), Volume::new(&m.name, pod_owned));
         let sub = match (&m.sub_path_expr, &m.sub_path) {
             (Some(text), _) if !text.is_empty() => {
@@ -99,7 +99,8 @@ pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -
             || volume.projected.is_some()
             || volume.downward_api.is_some();
         let read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|c| c.read_only == Some(true));
-        let read_only = payload || volume.image.is_some() || read_only_claim || m.read_only == Some(true);
+        let read_only_source = read_only_claim || volume.csi.as_ref().is_some_and(|c| c.read_only == Some(true));
+        let read_only = payload || volume.image.is_some() || read_only_source || m.read_only == Some(true);
         let in_run = volume.secret.is_some() || volume.projected.is_some();
         out.push(mount(&source, &destination.to_string_lossy(), read_only, in_run, m.mount_propagation.as_deref()));
     }
@@ -172,7 +173,7 @@ mod tests {
             "volumes": [{"name": "s", "secret": {"secretName": "x"}}, {"name": "p", "projected": {"sources": []}},
                 {"name": "e", "emptyDir": {}}]}}))
         .unwrap();
-        let places = Places { disk: "/disk".into(), memory: "/run/memory".into() };
+        let places = Places { disk: "/disk".into(), memory: "/run/memory".into(), ..Places::default() };
         let mounts = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[]).unwrap().mounts;
         for m in &mounts {
             let freed = m.options().iter().flatten().any(|o| o == "rexec");
@@ -198,7 +199,7 @@ mod tests {
         let pod: Pod = serde_json::from_value(serde_json::json!({"spec": {"volumes": [{"name": "e", "emptyDir": {}}],
             "containers": [{"name": "c", "volumeMounts": [{"name": "e", "mountPath": "/e", "subPathExpr": "$(KEY)"}]}]}}))
         .unwrap();
-        let places = Places { disk: "/disk".into(), memory: "/run/memory".into() };
+        let places = Places { disk: "/disk".into(), memory: "/run/memory".into(), ..Places::default() };
         let env = [("KEY".to_owned(), "../hidden".to_owned())];
         let error = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env).unwrap_err().to_string();
         assert!(error.contains("$(KEY)") && !error.contains("hidden"), "{error}");

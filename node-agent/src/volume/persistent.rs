@@ -1,6 +1,7 @@
 //! Mounting claims. Once a claim is resolved, `<pod>/volumes/<name>` is a link to the volume's directory, so the Pod
-//! starts again after a reboot without the control plane.
+//! starts again after a reboot without the control plane. Claims of CSI volumes are left to [`super::csi`].
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ const REPORT_ATTEMPTS: usize = 3;
 
 /// Why a claim cannot be mounted.
 #[derive(Debug, thiserror::Error)]
-enum MountError {
+pub(crate) enum MountError {
     #[error("the claim was not created for this Pod")]
     ForeignClaim,
     #[error("the claim is not bound yet")]
@@ -30,7 +31,7 @@ enum MountError {
     Misbound(String),
     #[error("block volumes are not supported")]
     Block,
-    #[error("only local and hostPath PersistentVolumes are supported")]
+    #[error("only csi, local and hostPath PersistentVolumes are supported")]
     UnsupportedSource,
     #[error("its data is on node {0}")]
     OtherNode(String),
@@ -81,12 +82,15 @@ pub struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    /// Links every claim of the Pod. Returns warnings for the Pod's Events.
-    pub async fn link_all(&self) -> Result<Vec<Note>, String> {
+    /// Links every claim of the Pod that is not in `csi_volumes`, and adds the CSI volumes that it finds to those.
+    /// Returns warnings for the Pod's Events.
+    pub async fn link_all(&self, csi_volumes: &mut BTreeSet<String>) -> Result<Vec<Note>, String> {
         let mut warnings = Vec::new();
         for (volume, claim) in storage::claims_of(self.pod).collect::<Vec<_>>() {
-            let linked = self.link(volume, &claim).await;
-            warnings.extend(linked.map_err(|error| self.explain(volume, &claim, &error))?);
+            if !csi_volumes.contains(&volume.name) {
+                let linked = self.link(volume, &claim, csi_volumes).await;
+                warnings.extend(linked.map_err(|error| self.explain(volume, &claim, &error))?);
+            }
         }
         Ok(warnings)
     }
@@ -103,7 +107,12 @@ impl Resolver<'_> {
         )
     }
 
-    async fn link(&self, source: &Volume, claim: &str) -> Result<Option<Note>, MountError> {
+    async fn link(
+        &self,
+        source: &Volume,
+        claim: &str,
+        csi_volumes: &mut BTreeSet<String>,
+    ) -> Result<Option<Note>, MountError> {
         let store = Store::new(self.data_dir);
         let link = self.links.join(&source.name);
         if let Ok(target) = fs::read_link(&link) {
@@ -112,10 +121,15 @@ impl Resolver<'_> {
         }
         // Not later, in a blocking task: that can outlast the Pod, and its link would keep the volume in use.
         fs::create_dir_all(self.links).map_err(io_error("create", self.links))?;
-        let volume = self.bound_volume(source, claim).await?;
+        let (_, volume) = bound_volume(self.conn, self.pod, source, claim).await?;
         let spec = volume.spec.clone().unwrap_or_default();
         if spec.volume_mode.as_deref() == Some("Block") {
             return Err(MountError::Block);
+        }
+        if spec.csi.is_some() {
+            self.check_affinity(&volume).await?;
+            csi_volumes.insert(source.name.clone());
+            return Ok(None);
         }
         if let Some(state) = Move::of(&volume) {
             return Err(MountError::Moving(state.to));
@@ -158,22 +172,6 @@ impl Resolver<'_> {
             trusts_root: security.fs_group_change_policy.as_deref() == Some("OnRootMismatch"),
         };
         tokio::task::spawn_blocking(move || mount.create(&store)).await?
-    }
-
-    async fn bound_volume(&self, source: &Volume, claim: &str) -> Result<PersistentVolume, MountError> {
-        let key = api::key("PersistentVolumeClaim", self.pod.metadata.namespace.as_deref().unwrap_or_default(), claim);
-        let claim: PersistentVolumeClaim = api::get(self.conn, &key).await?;
-        let mut owners = claim.metadata.owner_references.iter().flatten();
-        if source.ephemeral.is_some() && !owners.any(|owner| Some(&owner.uid) == self.pod.metadata.uid.as_ref()) {
-            return Err(MountError::ForeignClaim);
-        }
-        let name = storage::volume_name(&claim).filter(|_| storage::claim_phase(&claim) != "Pending");
-        let key = api::key("PersistentVolume", "", name.ok_or(MountError::Unbound)?);
-        let volume: PersistentVolume = api::get(self.conn, &key).await?;
-        if storage::claim_uid(&volume) != claim.metadata.uid.as_deref() || storage::claim_phase(&claim) != "Bound" {
-            return Err(MountError::Misbound(key.name));
-        }
-        Ok(volume)
     }
 
     /// A Pod with `spec.nodeName` in its manifest was not checked by the scheduler.
@@ -224,6 +222,27 @@ impl Resolver<'_> {
         }
         Ok(path)
     }
+}
+
+pub(super) async fn bound_volume(
+    conn: &Connection,
+    pod: &Pod,
+    source: &Volume,
+    claim: &str,
+) -> Result<(PersistentVolumeClaim, PersistentVolume), MountError> {
+    let key = api::key("PersistentVolumeClaim", pod.metadata.namespace.as_deref().unwrap_or_default(), claim);
+    let claim: PersistentVolumeClaim = api::get(conn, &key).await?;
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    if source.ephemeral.is_some() && !owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref()) {
+        return Err(MountError::ForeignClaim);
+    }
+    let name = storage::volume_name(&claim).filter(|_| storage::claim_phase(&claim) != "Pending");
+    let key = api::key("PersistentVolume", "", name.ok_or(MountError::Unbound)?);
+    let volume: PersistentVolume = api::get(conn, &key).await?;
+    if storage::claim_uid(&volume) != claim.metadata.uid.as_deref() || storage::claim_phase(&claim) != "Bound" {
+        return Err(MountError::Misbound(key.name));
+    }
+    Ok((claim, volume))
 }
 
 /// Mounts the volume behind an existing link again, as is necessary after a reboot.

@@ -67,7 +67,7 @@ fn a_sub_path_of_a_variable_without_a_value_mounts_nothing() {
         {"name": "a", "volumeMounts": [{"name": "v", "mountPath": "/data", "subPathExpr": "$(TENANT)"}]}],
         "volumes": [{"name": "v", "hostPath": {"path": dir.path()}}]}}))
     .unwrap();
-    let places = Places { disk: dir.path().into(), memory: dir.path().into() };
+    let places = Places { disk: dir.path().into(), memory: dir.path().into(), ..Places::default() };
     let mounted = |env: &[(&str, &str)]| {
         let env: Vec<_> = env.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
         mounts::of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env)

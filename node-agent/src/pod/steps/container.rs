@@ -130,6 +130,9 @@ pub async fn start(
     target: Option<String>,
 ) -> Event {
     let container = c.name.clone();
+    if let Err(message) = volumes::check_csi(&step).await {
+        return Event::ConfigFailed { container, attempt, message };
+    }
     if let Err(message) = super::fence::renew(&step).await {
         return Event::ConfigFailed { container, attempt, message };
     }

@@ -55,6 +55,8 @@ pub struct Context {
     pub images: ImageStore,
     /// ConfigMaps and Secrets.
     pub refs: Arc<RefCache>,
+    /// CSI drivers and their volumes.
+    pub csi: Arc<volume::csi::Csi>,
     /// Services.
     pub services: Arc<ServiceCache>,
     /// Events.

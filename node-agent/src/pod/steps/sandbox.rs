@@ -145,6 +145,9 @@ pub async fn cleanup(step: Step, keep_logs: bool, keep_volumes: bool) -> Event {
     if let Err(message) = remove(&step.ctx, step.uid()).await {
         return failed(message);
     }
+    if !keep_volumes && let Err(error) = step.ctx.csi.unmount_all(step.uid()).await {
+        return failed(format!("cannot unmount a volume: {error}"));
+    }
     let dir = step.dir.clone();
     let memory = volume::memory_dir(&step.ctx.run_dir, step.uid());
     let removed = tokio::task::spawn_blocking(move || remove_files(&dir, &memory, keep_logs, keep_volumes));

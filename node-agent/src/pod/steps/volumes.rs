@@ -12,7 +12,7 @@ use crate::{
     volume::{self, Places, VolumeError, atomic, local, mounts, payload, persistent::Resolver},
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Volume};
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, ROOT_CA_KEY};
 
@@ -69,19 +69,45 @@ pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let claims =
         Resolver { conn: &ctx.conn, node: &ctx.node_name, data_dir: &ctx.data_dir, links: &links, pod: &step.pod };
     let admitted = ctx.registry.transfers.admit(&step.pod).await;
-    let warnings = claims.link_all().await?;
+    let mut csi_volumes = ctx.csi.volumes_of(step.uid());
+    let warnings = claims.link_all(&mut csi_volumes).await?;
     drop(admitted);
     for warning in warnings {
         ctx.recorder.note(&step.pod, warning);
     }
+    mount_csi(step, &csi_volumes).await?;
     let copy = step.clone();
     let done = tokio::task::spawn_blocking(move || make_all(&copy, &refs));
     done.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
     Ok(Sources { held, tokens })
 }
 
-/// Rewrites what changed, as long as it is polled; `object` has the Pod as it is now.
-pub async fn keep_sources_fresh(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
+/// Mounts the CSI volumes again that are not mounted any more, so that no container starts on an empty directory.
+pub async fn check_csi(step: &Step) -> Result<(), String> {
+    mount_csi(step, &step.ctx.csi.volumes_of(step.uid())).await
+}
+
+/// Mounts the Pod's inline CSI volumes and those in `names`.
+async fn mount_csi(step: &Step, names: &BTreeSet<String>) -> Result<(), String> {
+    let is_wanted =
+        || step.ctx.registry.get(step.uid()).is_none_or(|view| view.pod.metadata.deletion_timestamp.is_none());
+    let volumes = step.pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    for volume in volumes {
+        if volume.csi.is_some() || names.contains(&volume.name) {
+            let mounted = step.ctx.csi.mount(&step.pod, volume, is_wanted).await;
+            mounted.map_err(|error| format!("MountVolume.SetUp failed for volume {:?}: {error}", volume.name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Rewrites what changed and maintains CSI volumes, as long as it is polled; `object` has the Pod as it is now.
+pub async fn keep_sources_fresh(step: Step, sources: Sources, object: watch::Receiver<Arc<Pod>>) {
+    let record = |note| step.ctx.recorder.note(&step.pod, note);
+    tokio::join!(step.ctx.csi.maintain(&step.pod, &record), rewrite_on_change(step.clone(), sources, object));
+}
+
+async fn rewrite_on_change(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
     let Sources { mut held, mut tokens } = sources;
     if held.is_empty() && !volume::show_pod(&step.pod) && !tokens::are_needed(&step.pod) {
         return;
@@ -134,7 +160,8 @@ async fn changed(pod: &mut Arc<Pod>, held: &mut Held, object: &mut watch::Receiv
 
 /// Where this Pod's volumes lie.
 pub fn places(step: &Step) -> Places {
-    Places { disk: step.dir.volumes(), memory: volume::memory_dir(&step.ctx.run_dir, step.uid()) }
+    let memory = volume::memory_dir(&step.ctx.run_dir, step.uid());
+    Places { disk: step.dir.volumes(), memory, published: step.ctx.csi.paths(step.uid()) }
 }
 
 /// What all volumes of a Pod are written with.
@@ -175,7 +202,7 @@ fn make_all(step: &Step, refs: &Refs) -> Result<(), VolumeError> {
             local::empty_dir(&writer.places.of(v), &v.name, &local::capped(source, memory_bytes), writer.group)?;
         } else if let Some(source) = &v.host_path {
             local::host_path(&v.name, source)?;
-        } else if v.persistent_volume_claim.is_none() && v.ephemeral.is_none() && v.image.is_none() {
+        } else if v.persistent_volume_claim.is_none() && v.ephemeral.is_none() && v.image.is_none() && v.csi.is_none() {
             return Err(VolumeError::Unsupported(v.name.clone()));
         }
     }

@@ -94,6 +94,7 @@ impl Node {
         let log = fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join("agent.log")).unwrap();
         let arguments = [
             ("--config-dir", self.dir.path().join("etc")),
+            ("--kubelet-dir", self.dir.path().join("kubelet")),
             ("--data-dir", self.data()),
             ("--run-dir", self.run()),
             ("--shim", shim()),
