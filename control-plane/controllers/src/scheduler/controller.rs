@@ -1,16 +1,20 @@
 //! Runs the scheduler as a controller: batches its decisions into transactions and reports their results back.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use trellis_model::Resource;
 use trellis_model::storage::claims_of;
 
 use super::pod::{PodInfo, PodKey};
+use super::provisioning::Provisioning;
 use super::{Decision, Scheduler, write};
-use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, WriteError, Written};
+use crate::reconcile::{
+    Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, Write, WriteError, Written,
+};
 use crate::storage::{CLAIMS_BY_VOLUME, Host, PODS_BY_CLAIM, Requirements, VOLUMES_BY_DIRECTORY, VOLUMES_BY_OFFER};
 
 /// Decisions in one transaction.
@@ -49,6 +53,8 @@ enum Batch {
     /// Each with the revision that it was scheduled from.
     Bindings(Vec<(PodKey, u64)>),
     Conditions(Vec<PodKey>),
+    /// The claims of one Pod select its node for an external provisioner.
+    Selection(PodKey, u64, Arc<str>),
 }
 
 /// See the module. It submits its batches itself and does not use the queue.
@@ -63,6 +69,7 @@ pub struct SchedulerController {
     /// Pending Pods that have claims, and whether their requirements may be out of date.
     with_claims: BTreeSet<PodKey>,
     storage_changed: bool,
+    provisioning: Provisioning,
 }
 
 impl Default for SchedulerController {
@@ -76,6 +83,7 @@ impl Default for SchedulerController {
             backoff,
             with_claims: BTreeSet::new(),
             storage_changed: false,
+            provisioning: Provisioning::default(),
         }
     }
 }
@@ -95,6 +103,9 @@ impl Controller for SchedulerController {
             Watch::indexed(&VOLUMES_BY_DIRECTORY).optional(),
             Watch::indexed(&CLAIMS_BY_VOLUME).optional(),
             Watch::observed::<StorageClass>().optional(),
+            Watch::observed::<CSIDriver>().optional(),
+            Watch::observed::<CSINode>().optional(),
+            Watch::observed::<CSIStorageCapacity>().optional(),
         ]
     }
 
@@ -104,6 +115,7 @@ impl Controller for SchedulerController {
             self.storage_changed |= change.versions::<Pod>().any(|pod| claims_of(&pod.object).next().is_some());
             self.read_pod(&(namespace.clone(), name.clone()), cx);
         } else if change.is::<Node>() {
+            self.storage_changed |= change.flips_node_lost();
             self.scheduler.node_changed(name, change.after::<Node>().map(|node| &node.object), cx.now.mono);
         } else if change.is::<Namespace>() {
             let labels = change.after::<Namespace>().and_then(|namespace| namespace.object.metadata.labels.clone());
@@ -121,6 +133,7 @@ impl Controller for SchedulerController {
         let now = cx.now.mono;
         if std::mem::take(&mut self.storage_changed) {
             self.with_claims.clone().iter().for_each(|key| self.read_pod(key, cx));
+            self.provisioning.take_finished(cx.cache).iter().for_each(|pod| self.scheduler.bind_failed(pod, None));
         }
         if let Some(end) = self.backoff.ends(now) {
             return Some(end);
@@ -141,7 +154,11 @@ impl Controller for SchedulerController {
         // The index of a Pod that cannot be written as it is, and must wait for its next version.
         let mut stale = None;
         match result {
-            Written::Done(_) => {
+            Written::Done(revision) => {
+                if let Batch::Selection(pod, _, node) = batch {
+                    self.provisioning.hold(pod, node, *revision);
+                    self.storage_changed = true;
+                }
                 self.backoff = Backoff::default();
                 self.batch_size = (self.batch_size * 2).min(BATCH);
                 return;
@@ -169,6 +186,9 @@ impl Controller for SchedulerController {
                     self.scheduler.bind_failed(pod, (stale == Some(index)).then_some(*revision));
                 }
             }
+            Batch::Selection(pod, revision, _) => {
+                self.scheduler.bind_failed(&pod, (stale == Some(0)).then_some(revision))
+            }
             Batch::Conditions(pods) => pods.iter().for_each(|pod| self.scheduler.condition_failed(pod)),
         }
     }
@@ -184,6 +204,8 @@ impl SchedulerController {
         let mut info = cx.cache.get::<Pod>(&key.0, &key.1).map(PodInfo::new);
         if let Some(info) = info.as_mut().filter(|info| info.pending) {
             info.volumes = Requirements::of(cx.cache, &info.item);
+        } else if let Some(info) = info.as_mut().filter(|info| info.counts) {
+            info.volumes = Requirements::placed(cx.cache, &info.item);
         }
         if info.as_ref().is_some_and(|info| !info.volumes.is_empty()) {
             self.with_claims.insert(key.clone());
@@ -196,8 +218,16 @@ impl SchedulerController {
     /// Binds a Pod and its claims in a transaction of their own: two such Pods may want the same claim or volume.
     fn submit_with_claims(&mut self, pod: &PodInfo, node: &str, cx: &mut Context<'_>) {
         let (write, event) = write::bind(pod, node, cx.now);
-        let claim_writes = cx.cache.get::<Node>("", node).and_then(|node| pod.volumes.writes(Host::of(node)));
+        let host = cx.cache.get::<Node>("", node).map(|node| Host::of(node));
+        let claim_writes = host.and_then(|host| pod.volumes.writes(host));
         let Some(claim_writes) = claim_writes else { return self.scheduler.bind_failed(&pod.key, None) };
+        if host.is_some_and(|host| pod.volumes.needs_provisioner(host)) {
+            if claim_writes.iter().all(Write::is_check) {
+                return self.provisioning.hold(pod.key.clone(), node.into(), 0);
+            }
+            let plan = Plan::new(std::iter::once(pod.item.check()).chain(claim_writes));
+            return self.start_batch(Batch::Selection(pod.key.clone(), pod.item.revision, node.into()), plan, cx);
+        }
         let mut plan = Plan::new(std::iter::once(write).chain(claim_writes));
         plan.events.push(event);
         self.start_batch(Batch::Bindings(vec![(pod.key.clone(), pod.item.revision)]), plan, cx);
@@ -212,7 +242,7 @@ impl SchedulerController {
 
     fn has_room(&self) -> bool {
         self.in_flight.len() < MAX_BINDINGS_IN_FLIGHT
-            && self.in_flight.values().all(|b| matches!(b, Batch::Bindings(_)))
+            && self.in_flight.values().all(|b| !matches!(b, Batch::Conditions(_)))
     }
 
     fn submit(&mut self, decisions: Vec<Decision>, cx: &mut Context<'_>) {

@@ -71,6 +71,9 @@ pub fn check(pod: &PodInfo, node: &NodeInfo, mut refuse: impl FnMut(Reason)) {
     if let Some(why) = pod.volumes.refusal(host) {
         return refuse(Reason::Volume(why));
     }
+    if pod.volumes.exceeds_limit(&node.name, &node.volumes) {
+        return refuse(Reason::Volume("node(s) exceed max volume count".to_owned()));
+    }
     if node.pods + 1 > offer.max_pods {
         refuse(Reason::TooManyPods);
     }

@@ -27,6 +27,7 @@ pub mod node;
 #[cfg(test)]
 mod placement_tests;
 pub mod pod;
+mod provisioning;
 pub mod rules;
 pub mod score;
 #[cfg(test)]

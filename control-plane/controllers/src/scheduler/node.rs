@@ -11,6 +11,7 @@ use trellis_model::taints;
 
 use super::pod::{HostPort, PodInfo, PodKey};
 use crate::reconcile::builtin::ready_status;
+use crate::storage::DriverClaims;
 
 /// Kubernetes' default when a node does not say how many Pods it takes.
 const DEFAULT_MAX_PODS: i64 = 110;
@@ -88,6 +89,8 @@ pub struct NodeInfo {
     pub owners: HashMap<Arc<str>, u32>,
     /// How many Pods have each port of the node: more than one where somebody else bound them.
     pub ports: HashMap<HostPort, u32>,
+    /// The claims that count against its CSI drivers' limits.
+    pub volumes: DriverClaims,
 }
 
 impl NodeInfo {
@@ -103,6 +106,9 @@ impl NodeInfo {
         self.names.insert(pod.key.clone());
         if let Some(owner) = &pod.owner {
             *self.owners.entry(owner.clone()).or_default() += 1;
+        }
+        for claim in pod.volumes.driver_claims() {
+            *self.volumes.entry(claim.clone()).or_default() += 1;
         }
         for port in &pod.ports {
             *self.ports.entry(port.clone()).or_default() += 1;
@@ -126,6 +132,9 @@ impl NodeInfo {
         self.names.remove(&pod.key);
         if let Some(owner) = &pod.owner {
             take_one(&mut self.owners, owner);
+        }
+        for claim in pod.volumes.driver_claims() {
+            take_one(&mut self.volumes, claim);
         }
         for port in &pod.ports {
             take_one(&mut self.ports, port);

@@ -55,7 +55,7 @@ pub struct PodInfo {
     pub ports: Vec<HostPort>,
     /// What its node must support.
     pub capabilities: Capabilities,
-    /// What its claims require; empty once it is bound.
+    /// What its claims require; once it is bound, only what they take of the node.
     pub volumes: Requirements,
     /// Its inter-Pod affinity and spread constraints.
     pub rules: Rules,

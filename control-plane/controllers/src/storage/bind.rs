@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::node_affinity::NAME_FIELD;
 use trellis_model::storage::{
     self, BIND_COMPLETED, BOUND_BY_CONTROLLER, DIRECTORY_ADOPTED, ENFORCE_SIZE, LOCAL_PROVISIONER, MIN_ENFORCED_BYTES,
-    PROVISIONED_BY, SELECTED_NODE, deletion, expansion,
+    PROVISIONED_BY, SELECTED_NODE, csi, deletion, expansion,
 };
 
 use super::matching::is_reserved_for;
@@ -49,6 +49,18 @@ pub fn provision(claim: &Claim, class: &StorageClass, node: &str) -> [Write; 2] 
     [claim.update(bound_claim(&claim.object, &volume)), Write::Create(volume.into())]
 }
 
+/// The write that asks an external provisioner for a volume; only a check if the claim has asked already.
+pub fn request_provisioning(claim: &Claim, class: &StorageClass, node: Option<&str>) -> Write {
+    let mut new = claim.object.clone();
+    for key in csi::STORAGE_PROVISIONER {
+        annotate(&mut new.metadata, key, &class.provisioner);
+    }
+    if let Some(node) = node {
+        annotate(&mut new.metadata, SELECTED_NODE, node);
+    }
+    if new == claim.object { claim.check() } else { claim.update(new) }
+}
+
 /// The writes that bind a claim to an existing volume.
 pub fn bind(claim: &Claim, volume: &Volume) -> [Write; 2] {
     let mut bound = volume.object.clone();
@@ -68,7 +80,7 @@ pub fn bind(claim: &Claim, volume: &Volume) -> [Write; 2] {
 /// Sets the phase, and for a provisioned volume the record without which its data is never deleted.
 pub fn mark_bound(volume: &mut PersistentVolume) {
     volume.status.get_or_insert_default().phase = Some("Bound".to_owned());
-    if storage::provisioned_on(volume).is_none() {
+    if storage::provisioned_on(volume).is_none() && !csi::is_reclaimed_externally(volume) {
         return;
     }
     let report = expansion::size_before(volume).and(expansion::report(volume));
@@ -104,6 +116,10 @@ pub fn bound_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
     let status = bound.status.get_or_insert_default();
     status.phase = Some("Bound".to_owned());
     status.access_modes = offered.and_then(|spec| spec.access_modes.clone());
+    if is_new {
+        status.current_volume_attributes_class_name =
+            offered.and_then(|spec| spec.volume_attributes_class_name.clone());
+    }
     if let Some(size) = expansion::size_before(volume) {
         status.capacity = Some([("storage".to_owned(), Quantity(size.to_string()))].into());
     } else if is_new || storage::provisioned_on(volume).is_some() {

@@ -7,8 +7,9 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::capabilities::Capability;
 use trellis_model::selector::LabelSelector;
-use trellis_model::storage::{self, SELECTED_NODE, deletion};
+use trellis_model::storage::{self, SELECTED_NODE, csi, deletion};
 
+use super::csi::nodes_with_room;
 use super::{CLAIMS_BY_VOLUME, Claim, Host, VOLUMES_BY_OFFER, Volume, claim_of, sharing_directory};
 use crate::reconcile::{Cache, Item};
 
@@ -19,12 +20,14 @@ pub struct Unbound {
     pub claim: Claim,
     /// Existing volumes that fit it, best first.
     pub candidates: Vec<Volume>,
-    /// Its class, if the built-in provisioner can make a volume for it.
+    /// Its class, if the built-in or an external provisioner can make a volume for it.
     pub provisioner: Option<Arc<Item<StorageClass>>>,
     /// Whether the choice waits until a Pod's node is known.
     pub waits_for_pod: bool,
     /// Why it cannot have the volume that it names or that is reserved for it.
     pub mismatch: Option<Mismatch>,
+    /// The nodes that have room for a new volume, if the driver says.
+    nodes_with_room: Option<Vec<LabelSelector>>,
 }
 
 /// Why a claim cannot have one particular volume.
@@ -83,6 +86,7 @@ impl Unbound {
             provisioner: None,
             waits_for_pod: false,
             mismatch: None,
+            nodes_with_room: None,
         };
         if let Some(name) = storage::volume_name(&claim.object) {
             match named_volume(cache, claim, name) {
@@ -132,7 +136,18 @@ impl Unbound {
         // Kubernetes' controller saves the volumes with more access modes for later; its scheduler does not.
         let modes = |volume: &Volume| if is_delayed { 0 } else { access_modes(volume).len() };
         self.candidates.sort_by_key(|volume| (modes(volume), storage::capacity(&volume.object)));
-        self.waits_for_pod = is_delayed || (self.provisioner.is_some() && self.candidates.is_empty());
+        let is_local = self.provisioner.is_some() && self.external_class().is_none();
+        self.waits_for_pod = is_delayed || (is_local && self.candidates.is_empty());
+        // Once provisioning has begun, the capacity may already be without this volume.
+        if is_delayed && self.selected_node().is_none() {
+            self.nodes_with_room = class.and_then(|class| nodes_with_room(cache, &self.claim, class));
+        }
+    }
+
+    /// Its class, if an external provisioner can make a volume for it.
+    pub fn external_class(&self) -> Option<&StorageClass> {
+        let class = &self.provisioner.as_ref()?.object;
+        csi::is_external_provisioner(&class.provisioner).then_some(class)
     }
 
     /// The only node on which a volume may be provisioned.
@@ -162,6 +177,9 @@ impl Unbound {
         };
         if let Some(node) = self.selected_node().filter(|node| *node != host.name) {
             return Some(format!("node(s) didn't match the selected node of claim {:?} ({node})", self.claim.name()));
+        }
+        if self.nodes_with_room.as_ref().is_some_and(|all| !all.iter().any(|nodes| nodes.matches(host.labels))) {
+            return Some("node(s) did not have enough free storage".to_owned());
         }
         let capability = Capability::SizeLimitedVolumes;
         let is_too_old = storage::enforces_size(class) && !host.capabilities.contains(capability);
@@ -260,12 +278,15 @@ fn obstacle(claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> Opti
     Some(match (storage::claim_class(claim).unwrap_or_default(), class) {
         ("", _) => "the claim has no storage class".to_owned(),
         (name, None) => format!("storageclass.storage.k8s.io {name:?} not found"),
+        _ if spec.volume_mode.as_deref() == Some("Block") => "block volumes are not supported".to_owned(),
+        (_, Some(class)) if csi::is_external_provisioner(&class.provisioner) => return None,
         (name, Some(class)) if !storage::is_local_provisioner(&class.provisioner) => {
             format!("the provisioner {:?} of class {name:?} is not available", class.provisioner)
         }
         _ if spec.selector.is_some() => "a claim with a selector is not provisioned".to_owned(),
-        _ if spec.data_source.is_some() || spec.data_source_ref.is_some() => "dataSource is not supported".to_owned(),
-        _ if spec.volume_mode.as_deref() == Some("Block") => "block volumes are not supported".to_owned(),
+        _ if spec.data_source.is_some() || spec.data_source_ref.is_some() => {
+            "dataSource is not supported by the built-in provisioner".to_owned()
+        }
         _ => return None,
     })
 }

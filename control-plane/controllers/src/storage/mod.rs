@@ -1,15 +1,18 @@
 //! Matching claims to volumes. The scheduler binds claims that wait for a Pod, and the volume controllers the others.
 //!
 //! A claim, its volume and the Pod that needs them are bound in one transaction, so no half-bound state exists.
+//! The exception is a volume of an external provisioner, which has to exist before the Pod is bound.
 
 mod bind;
+mod csi;
 mod matching;
 mod requirements;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use bind::{bind, bound_claim, mark_bound, provision, reference};
+pub use bind::{bind, bound_claim, mark_bound, provision, reference, request_provisioning};
+pub use csi::{DriverClaim, DriverClaims, is_provisioning};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 pub use matching::{Mismatch, Unbound};
 pub use requirements::{Requirements, Rival};

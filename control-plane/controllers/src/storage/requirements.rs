@@ -7,9 +7,13 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use trellis_model::capabilities::Capabilities;
 use trellis_model::node_affinity::selector_matches;
 use trellis_model::resources::is_finished;
-use trellis_model::storage::{claims_of, provisioned_on, requested};
+use trellis_model::storage::{claims_of, csi, provisioned_on, requested};
 
-use super::{Claim, Host, Unbound, Volume, bind, provision, users, volume_of, was_bound};
+use super::csi::{Drivers, driver_claims};
+use super::{
+    Claim, DriverClaim, DriverClaims, Host, Unbound, Volume, bind, provision, request_provisioning, users, volume_of,
+    was_bound,
+};
 use crate::reconcile::{Cache, Item, Write};
 
 /// A snapshot of a Pod's claims and their volumes. The default is that of a Pod without claims.
@@ -21,6 +25,10 @@ pub struct Requirements {
     /// Smallest first, so that each leaves the larger volumes to the next.
     unbound: Vec<Unbound>,
     rivals: Vec<Rival>,
+    /// The drivers of its inline CSI volumes.
+    inline_drivers: Vec<String>,
+    drivers: Drivers,
+    driver_claims: Vec<DriverClaim>,
 }
 
 /// Another Pod that refers to one of the Pod's ReadWriteOncePod claims.
@@ -43,7 +51,28 @@ impl Requirements {
             }
         }
         out.unbound.sort_by_key(|unbound| requested(&unbound.claim.object));
+        out.add_drivers(cache, pod);
         out
+    }
+
+    /// For a Pod that has a node: only what it takes of that node's limits.
+    pub fn placed(cache: &Cache, pod: &Item<Pod>) -> Self {
+        Self { driver_claims: driver_claims(cache, pod), ..Self::default() }
+    }
+
+    fn add_drivers(&mut self, cache: &Cache, pod: &Item<Pod>) {
+        let volumes = pod.object.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        self.inline_drivers = volumes.filter_map(|volume| Some(volume.csi.as_ref()?.driver.clone())).collect();
+        let candidates = self.unbound.iter().flat_map(|unbound| &unbound.candidates);
+        let persistent = self.bound.iter().map(|(_, volume)| volume).chain(candidates);
+        let sources = persistent.filter_map(|volume| csi::source(&volume.object));
+        for driver in sources.map(|source| &source.driver).chain(&self.inline_drivers) {
+            self.drivers.add(cache, driver);
+        }
+        for class in self.unbound.iter().filter_map(Unbound::external_class) {
+            self.drivers.add_provisioner(cache, &class.provisioner);
+        }
+        self.driver_claims = driver_claims(cache, pod);
     }
 
     fn add(&mut self, cache: &Cache, pod: &Item<Pod>, name: &str, ephemeral: bool) -> Result<(), String> {
@@ -71,15 +100,33 @@ impl Requirements {
             return Err(format!("is not bound: {}", unbound.explain(cache)));
         }
         if !unbound.waits_for_pod {
-            return Err("is not bound yet".to_owned());
+            let class = unbound.external_class().filter(|_| unbound.candidates.is_empty());
+            let cause = class.map(|class| format!(": waiting for the provisioner {}", class.provisioner));
+            return Err(format!("is not bound yet{}", cause.unwrap_or_default()));
         }
         self.unbound.push(unbound);
         Ok(())
     }
 
-    /// Whether the Pod has no claims.
+    /// Whether the Pod has neither claims nor inline CSI volumes.
     pub fn is_empty(&self) -> bool {
-        self.blocked.is_none() && self.bound.is_empty() && self.unbound.is_empty()
+        self.blocked.is_none() && self.bound.is_empty() && self.unbound.is_empty() && self.inline_drivers.is_empty()
+    }
+
+    /// What the Pod takes of its node's limits on volumes.
+    pub fn driver_claims(&self) -> &[DriverClaim] {
+        &self.driver_claims
+    }
+
+    /// Whether a node that has `present` cannot take the Pod's volumes too.
+    pub fn exceeds_limit(&self, node: &str, present: &DriverClaims) -> bool {
+        self.drivers.exceeds_limit(node, &self.driver_claims, present)
+    }
+
+    /// Whether the Pod must wait for an external provisioner after [`Requirements::writes`], instead of being bound.
+    pub fn needs_provisioner(&self, host: Host<'_>) -> bool {
+        let mut choices = self.unbound.iter().zip(self.choose(host).unwrap_or_default());
+        choices.any(|(unbound, chosen)| chosen.is_none() && unbound.external_class().is_some())
     }
 
     /// The Pod cannot run while one of these is on a node. The scheduler knows that, also of bindings in flight.
@@ -96,10 +143,13 @@ impl Requirements {
     pub fn writes(&self, host: Host<'_>) -> Option<Vec<Write>> {
         let mut writes: Vec<Write> = self.bound.iter().map(|(claim, _)| claim.check()).collect();
         for (unbound, chosen) in self.unbound.iter().zip(self.choose(host).ok()?) {
-            writes.extend(match chosen {
-                Some(volume) => bind(&unbound.claim, volume),
-                None => provision(&unbound.claim, &unbound.provisioner.as_ref()?.object, host.name),
-            });
+            match (chosen, unbound.external_class()) {
+                (Some(volume), _) => writes.extend(bind(&unbound.claim, volume)),
+                (None, Some(class)) => writes.push(request_provisioning(&unbound.claim, class, Some(host.name))),
+                (None, None) => {
+                    writes.extend(provision(&unbound.claim, &unbound.provisioner.as_ref()?.object, host.name));
+                }
+            }
         }
         Some(writes)
     }
@@ -129,6 +179,14 @@ impl Requirements {
                 None => unbound.provisioning_refusal(host).map_or(Ok(()), Err)?,
             }
             chosen.push(found);
+        }
+        let volumes = self.bound.iter().map(|(_, volume)| volume).chain(chosen.iter().flatten().copied());
+        let existing = volumes.filter_map(|volume| Some(&csi::source(&volume.object)?.driver));
+        let unmatched = self.unbound.iter().zip(&chosen).filter(|(_, found)| found.is_none());
+        let provisioners = unmatched.filter_map(|(unbound, _)| Some(&unbound.external_class()?.provisioner));
+        let mut drivers = existing.chain(provisioners).chain(&self.inline_drivers);
+        if let Some(why) = drivers.find_map(|driver| self.drivers.refusal(driver, host.name)) {
+            return Err(why);
         }
         Ok(chosen)
     }

@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use trellis_model::Resource;
 use trellis_model::defaults::add_finalizer;
-use trellis_model::storage::{self as model, CLAIM_PROTECTION, deletion};
+use trellis_model::storage::{self as model, CLAIM_PROTECTION, csi, deletion};
 
 use super::{COMPONENT, expand, remove_finalizer};
 use crate::reconcile::builtin::node_of;
@@ -50,6 +50,9 @@ impl Controller for ClaimController {
             Watch::indexed(&PODS_BY_CLAIM),
             Watch::mapped::<StorageClass>(|_, cache| unbound_keys(cache)),
             Watch::mapped::<Node>(|_, cache| unbound_keys(cache)),
+            Watch::mapped::<CSINode>(|_, cache| unbound_keys(cache)).optional(),
+            Watch::mapped::<CSIDriver>(|_, cache| unbound_keys(cache)).optional(),
+            Watch::mapped::<CSIStorageCapacity>(|_, cache| unbound_keys(cache)).optional(),
             Watch::mapped::<PersistentVolume>(|volume, cache| {
                 let mut keys: Vec<_> =
                     cache.indexed(&CLAIMS_BY_VOLUME, volume.name()).map(|claim| claim.key()).collect();
@@ -107,7 +110,9 @@ fn release(cache: &Cache, claim: &Claim) -> Plan {
     }
     let mut writes = vec![claim.update(new)];
     // A volume that was provisioned a moment ago has no record of its claim yet.
-    let volume = storage::volume_of(cache, claim).filter(|volume| model::provisioned_on(&volume.object).is_some());
+    let is_reclaimed =
+        |volume: &PersistentVolume| model::provisioned_on(volume).is_some() || csi::is_reclaimed_externally(volume);
+    let volume = storage::volume_of(cache, claim).filter(|volume| is_reclaimed(&volume.object));
     if let Some(volume) = volume.filter(|volume| !deletion::was_bound(&volume.object)) {
         let mut recorded = volume.object.clone();
         storage::mark_bound(&mut recorded);
@@ -124,7 +129,10 @@ fn bound(claim: &Claim, new: &PersistentVolumeClaim, volume: &Volume, now: &Now)
         *reference = storage::reference(claim);
     }
     let mut new = storage::bound_claim(new, &offered);
-    expand::set_conditions(&mut new, &offered, now.time());
+    // The conditions of other claims belong to their resizer and their nodes.
+    if model::provisioned_on(&offered).is_some() {
+        expand::set_conditions(&mut new, &offered, now.time());
+    }
     let mut writes = Vec::new();
     writes.extend((offered != volume.object).then(|| volume.update(offered)));
     writes.extend((new != claim.object).then(|| claim.update(new)));
@@ -180,6 +188,16 @@ fn bind(cache: &Cache, unbound: &Unbound) -> Outcome {
     let mismatch = mismatch.map(|mismatch| event(claim, mismatch.event_reason(), mismatch.to_string()).warning());
     if unbound.candidates.is_empty() && unbound.provisioner.is_none() {
         return mismatch.map_or_else(|| failed(unbound.explain(cache)), |event| Err(event.into()));
+    }
+    if let Some(class) =
+        unbound.external_class().filter(|_| !unbound.waits_for_pod || unbound.selected_node().is_some())
+    {
+        let request = storage::request_provisioning(claim, class, None);
+        if !request.is_check() {
+            return Ok(Plan::new([request]));
+        }
+        let message = format!("waiting for the external provisioner {} to create a volume", class.provisioner);
+        return Err(mismatch.unwrap_or_else(|| event(claim, "ExternalProvisioning", message)).into());
     }
     if let Some((name, class)) = unbound.selected_node().zip(unbound.provisioner.as_ref()) {
         let Some(node) = cache.get::<Node>("", name) else {

@@ -1,11 +1,18 @@
 //! The controllers of claims, volumes and storage classes. Binding itself is in [`crate::storage`].
 
+mod attach;
+#[cfg(test)]
+mod attach_tests;
+mod attributes_class;
 #[cfg(test)]
 mod binding_tests;
 mod claim;
+#[cfg(test)]
+mod csi_tests;
 mod default_class;
 mod ephemeral;
 mod expand;
+mod external;
 mod reclaim;
 #[cfg(test)]
 mod reclaim_tests;
@@ -14,6 +21,8 @@ mod safety_tests;
 #[cfg(test)]
 mod tests;
 
+pub use attach::AttachController;
+pub use attributes_class::AttributesClassController;
 pub use claim::ClaimController;
 pub use default_class::{DefaultClassController, DefaultClassRecord};
 pub use ephemeral::EphemeralVolumeController;

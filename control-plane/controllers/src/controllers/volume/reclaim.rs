@@ -1,7 +1,8 @@
 //! Keeps the phase of each volume, and reclaims it when its claim is gone.
 //!
 //! Phase `Released` with policy `Delete` makes the node delete the data (see [`trellis_model::storage::deletion`]), so
-//! a provisioned volume whose data must stay is `Failed` instead, with the reason in its message.
+//! a provisioned volume whose data must stay is `Failed` instead, with the reason in its message. The same goes for
+//! the volumes of external provisioners, which act on that phase too.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use trellis_model::Resource;
@@ -9,12 +10,15 @@ use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::defaults::add_finalizer;
 use trellis_model::storage::deletion::{self, Step};
 use trellis_model::storage::{
-    self as model, BOUND_BY_CONTROLLER, DIRECTORY_DELETED, LOCAL_DIRECTORY, VOLUME_PROTECTION,
+    self as model, BOUND_BY_CONTROLLER, DIRECTORY_DELETED, LOCAL_DIRECTORY, VOLUME_PROTECTION, csi,
 };
 
+use super::external::{self, CancelledClaims};
 use super::{COMPONENT, remove_finalizer};
 use crate::reconcile::{Cache, Change, Context, Controller, EventRecord, Index, ObjectKey, Plan, Watch};
 use crate::storage::{self, VOLUMES_BY_DIRECTORY, Volume};
+
+const NOT_RELEASED: &str = "the data is retained, because the claim in claimRef did not release this volume";
 
 const BY_NODE: Index<PersistentVolume> =
     Index::new("node", |volume| model::provisioned_on(&volume.object).map(str::to_owned).into_iter().collect());
@@ -22,8 +26,10 @@ const BY_CLAIM_UID: Index<PersistentVolume> =
     Index::new("claim-uid", |volume| model::claim_uid(&volume.object).map(str::to_owned).into_iter().collect());
 
 /// See the module.
-#[derive(Debug)]
-pub struct VolumeController;
+#[derive(Debug, Default)]
+pub struct VolumeController {
+    cancelled: CancelledClaims,
+}
 
 /// What becomes of a volume.
 enum Verdict<'a> {
@@ -34,6 +40,8 @@ enum Verdict<'a> {
     Bound,
     /// Its claim is gone, and its policy keeps the data.
     Retain,
+    /// Its external provisioner is to delete it.
+    HandOver,
     /// Its policy is `Delete`, but the data stays for this reason.
     Refuse(String),
     /// The object goes, and the data stays with this other volume.
@@ -68,6 +76,7 @@ impl Controller for VolumeController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        self.cancelled.observe(change);
         let before = change.before::<Node>().map(|node| Capabilities::of_node(&node.object));
         let after = change.after::<Node>().map(|node| Capabilities::of_node(&node.object));
         if before != after {
@@ -82,7 +91,7 @@ impl Controller for VolumeController {
         if deletion::is_gone(&volume.object) && model::volume_phase(&volume.object) == "Failed" {
             return Plan::default();
         }
-        let verdict = judge(cx.cache, volume);
+        let verdict = judge(cx.cache, volume, &self.cancelled);
         let mut new = with_verdict(&volume.object, &verdict);
         let phase_changed = model::volume_phase(&new) != model::volume_phase(&volume.object);
         if phase_changed {
@@ -121,20 +130,30 @@ impl Controller for VolumeController {
     }
 }
 
-fn judge<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
+fn judge<'a>(cache: &'a Cache, volume: &'a Volume, cancelled: &CancelledClaims) -> Verdict<'a> {
     let object = &volume.object;
     if model::claim_uid(object).is_none() {
         return Verdict::Available;
     }
-    let Some(claim) = storage::claim_of(cache, object) else { return judge_released(cache, volume) };
+    let is_deleted_externally = csi::is_reclaimed_externally(object) && storage::has_delete_policy(object);
+    let claim = match storage::claim_of(cache, object) {
+        Some(claim) => claim,
+        None if !is_deleted_externally => return judge_released(cache, volume),
+        None if cancelled.allow_deletion(object) => return Verdict::HandOver,
+        None => return Verdict::Refuse(NOT_RELEASED.into()),
+    };
     match model::volume_name(&claim.object) {
+        // The claim took another volume while this one was being provisioned.
+        Some(name) if name != volume.name() && is_deleted_externally && external::is_unused(object) => {
+            Verdict::HandOver
+        }
         Some(name) if name != volume.name() => Verdict::Unbind,
         Some(_) if model::claim_phase(&claim.object) == "Bound" => Verdict::Bound,
         _ => Verdict::Available,
     }
 }
 
-/// Only provisioned volumes are deleted. The data of any other is retained, whatever its policy.
+/// Trellis deletes only the volumes that it provisioned. The data of any other is retained, whatever its policy.
 fn judge_released<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
     let object = &volume.object;
     let Some(node_name) = model::provisioned_on(object).filter(|_| storage::has_delete_policy(object)) else {
@@ -144,9 +163,7 @@ fn judge_released<'a>(cache: &'a Cache, volume: &'a Volume) -> Verdict<'a> {
         return Verdict::Remove;
     }
     if !deletion::was_bound(object) {
-        return Verdict::Refuse(
-            "the data is retained, because the claim in claimRef did not release this volume".into(),
-        );
+        return Verdict::Refuse(NOT_RELEASED.into());
     }
     let Some(node) = cache.get::<Node>("", node_name) else { return Verdict::Remove };
     let agent_announces = Capabilities::of_node(&node.object).contains(Capability::VolumePaths);
@@ -179,10 +196,10 @@ fn with_verdict(volume: &PersistentVolume, verdict: &Verdict<'_>) -> PersistentV
         }
         Verdict::Available | Verdict::Unbind => ("Available", None),
         // The note also keeps the phase from being taken for that of release 9d31ef9, which wrote no record.
-        Verdict::Retain if !deletion::was_bound(volume) => {
+        Verdict::Retain | Verdict::HandOver if !deletion::was_bound(volume) => {
             ("Released", Some("the claim in claimRef was never bound to this volume".to_owned()))
         }
-        Verdict::Retain | Verdict::Order { .. } | Verdict::Remove => ("Released", None),
+        Verdict::Retain | Verdict::HandOver | Verdict::Order { .. } | Verdict::Remove => ("Released", None),
         Verdict::Refuse(why) => ("Failed", Some(why.clone())),
         Verdict::LeaveTo(other) => {
             ("Failed", Some(format!("the data is retained, because volume {} has the same directory", other.name())))
@@ -190,7 +207,7 @@ fn with_verdict(volume: &PersistentVolume, verdict: &Verdict<'_>) -> PersistentV
     };
     let status = new.status.get_or_insert_default();
     status.phase = Some(phase.to_owned());
-    if model::provisioned_on(volume).is_some() {
+    if model::provisioned_on(volume).is_some() || csi::is_reclaimed_externally(volume) {
         status.message = deletion::message_with_note(volume, note.as_deref());
     }
     match verdict {

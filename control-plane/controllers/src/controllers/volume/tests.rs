@@ -134,7 +134,7 @@ pub(super) fn patch_volume(sim: &mut Sim, name: &str, patch: &Value) -> Result<(
     })
 }
 
-fn terminate<T: Typed>(sim: &mut Sim, namespace: &str, name: &str) {
+pub(super) fn terminate<T: Typed>(sim: &mut Sim, namespace: &str, name: &str) {
     sim.deliver();
     let write = sim.engine.cache().get::<T>(namespace, name).unwrap().delete();
     sim.commit(vec![write]);

@@ -1,0 +1,217 @@
+//! The next transaction for one CSI volume.
+//!
+//! A single-node volume moves in separate transactions: detach, unassign, assign, attach. Assigning and unassigning
+//! write its PersistentVolumes, and attaching checks their revisions. A transaction that was planned earlier and commits
+//! late, as after a timeout, therefore cannot give it a second node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::{AttachedVolume, Node, Pod};
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use trellis_model::resources::is_finished;
+use trellis_model::storage::csi::{self, Assignment};
+use trellis_model::{Resource, node_loss};
+use trellis_proto::csi::attachment_name;
+
+use super::{ATTACHMENTS_BY_VOLUME, COMPONENT, NODES_BY_VOLUME, VOLUME_ANNOTATION, VOLUMES_BY_NAME};
+use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Cache, EventRecord, Item, Plan, Write};
+use crate::storage::{self, Volume};
+
+/// A Pod that is bound to a node and may need the volume there.
+#[derive(Clone, Copy)]
+struct User<'a> {
+    pod: &'a Item<Pod>,
+    node: &'a str,
+    volume: &'a Volume,
+}
+
+/// Everything in the cache that concerns one driver and handle.
+pub(super) struct CsiVolume<'a> {
+    cache: &'a Cache,
+    /// The unique name.
+    pub name: &'a str,
+    /// Usually one.
+    objects: Vec<&'a Volume>,
+    attachments: Vec<&'a Item<VolumeAttachment>>,
+    /// In the order in which they get a single-node volume.
+    pods: Vec<User<'a>>,
+    /// The nodes that list it in `volumesInUse`.
+    in_use: BTreeMap<&'a str, &'a Item<Node>>,
+}
+
+impl<'a> CsiVolume<'a> {
+    pub fn read(cache: &'a Cache, name: &'a str) -> Self {
+        let objects: Vec<&Volume> = cache.indexed(&VOLUMES_BY_NAME, name).collect();
+        let mut attachments = BTreeMap::new();
+        for value in objects.iter().map(|volume| volume.name()).chain([name]) {
+            attachments.extend(cache.indexed(&ATTACHMENTS_BY_VOLUME, value).map(|item| (item.name(), &**item)));
+        }
+        let mut pods = Vec::new();
+        for volume in objects.iter().copied() {
+            let claim = storage::claim_of(cache, &volume.object);
+            let bound =
+                claim.filter(|claim| storage::volume_of(cache, claim).is_some_and(|v| v.name() == volume.name()));
+            for pod in bound.map(|claim| storage::users(cache, claim)).unwrap_or_default() {
+                // Only finalizers keep a Pod whose grace period is 0.
+                let is_over = is_finished(&pod.object) || pod.object.metadata.deletion_grace_period_seconds == Some(0);
+                pods.extend(node_of(pod).filter(|_| !is_over).map(|node| User { pod, node, volume }));
+            }
+        }
+        pods.sort_by_key(|User { pod, .. }| {
+            (node_loss::is_lost(&pod.object), pod.object.metadata.creation_timestamp.clone(), pod.key())
+        });
+        let listing = cache.indexed(&NODES_BY_VOLUME, name);
+        let using = listing.filter(|node| csi::volumes_in_use(&node.object).iter().any(|used| used == name));
+        let in_use = using.map(|node| (node.name(), &**node)).collect();
+        Self { cache, name, objects, attachments: attachments.into_values().collect(), pods, in_use }
+    }
+
+    pub fn users(&self) -> impl Iterator<Item = &'a Item<Node>> {
+        self.in_use.values().copied()
+    }
+
+    pub fn is_in_use(&self, node: &str) -> bool {
+        self.in_use.contains_key(node)
+    }
+
+    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Item<Pod>> {
+        self.pods.iter().filter(move |user| user.node == node).map(|user| user.pod)
+    }
+
+    /// Removes the volume from the `volumesInUse` of a node whose Pods have stopped.
+    pub fn release(&self, node: &Item<Node>) -> Plan {
+        let mut new = node.object.clone();
+        let listed = &mut new.status.get_or_insert_default().volumes_in_use;
+        listed.iter_mut().for_each(|names| names.retain(|name| name != self.name));
+        listed.take_if(|names| names.is_empty());
+        let mut plan = Plan::new([node.update(new)]);
+        for volume in &self.objects {
+            let message = format!("Releasing the volume from node {}, whose Pods have stopped", node.name());
+            let meta = &volume.object.metadata;
+            plan.events.push(
+                EventRecord::new(Resource::PersistentVolume, meta, COMPONENT, "ForcedRelease", message).warning(),
+            );
+        }
+        plan
+    }
+
+    pub fn next_step(&self) -> Plan {
+        let writes = self.detach().or_else(|| self.assign()).or_else(|| self.attach()).or_else(|| self.update_status());
+        Plan::new(writes.unwrap_or_default())
+    }
+
+    /// A replaced Pod that never mounted the volume does not keep it from its replacement.
+    fn keeps(&self, node: &str) -> bool {
+        self.is_in_use(node) || self.pods_on(node).any(|pod| !node_loss::is_replaced(&pod.object))
+    }
+
+    /// The Pods that may be given the volume.
+    fn waiting(&self) -> impl Iterator<Item = User<'a>> {
+        self.pods.iter().copied().filter(|user| {
+            let has_node = self.cache.get::<Node>("", user.node).is_some();
+            has_node && !user.pod.deleting() && !node_loss::is_replaced(&user.pod.object)
+        })
+    }
+
+    fn attached_nodes(&self) -> impl Iterator<Item = &str> {
+        self.attachments.iter().map(|attachment| attachment.object.spec.node_name.as_str())
+    }
+
+    fn is_on_other_node(&self, node: &str) -> bool {
+        self.attached_nodes().any(|other| other != node) || self.in_use.keys().any(|other| *other != node)
+    }
+
+    fn assignment(&self) -> Option<Assignment> {
+        self.objects.iter().find_map(|volume| Assignment::of(&volume.object))
+    }
+
+    fn is_single_node(&self) -> bool {
+        self.assignment().is_some() || self.objects.iter().any(|volume| csi::is_single_node(&volume.object))
+    }
+
+    /// Fails the transaction if the node has begun to use the volume since it was planned.
+    fn check_node(&self, name: &str) -> Option<Write> {
+        self.cache.get::<Node>("", name).map(|node| node.check())
+    }
+
+    fn detach(&self) -> Option<Vec<Write>> {
+        let unused =
+            self.attachments.iter().find(|item| !item.deleting() && !self.keeps(&item.object.spec.node_name))?;
+        Some([unused.delete()].into_iter().chain(self.check_node(&unused.object.spec.node_name)).collect())
+    }
+
+    fn assign(&self) -> Option<Vec<Write>> {
+        let Some(current) = self.assignment() else {
+            let first = self.waiting().find(|user| self.is_single_node() && !self.is_on_other_node(user.node))?;
+            return Some(self.write_assignment(Some(&Assignment::new(first.node, self.cache.revision()))));
+        };
+        if self.keeps(&current.node) || self.attached_nodes().any(|node| node == current.node) {
+            // A second PersistentVolume for the same handle may be new.
+            let is_everywhere =
+                self.objects.iter().all(|volume| Assignment::of(&volume.object).as_ref() == Some(&current));
+            return (!is_everywhere).then(|| self.write_assignment(Some(&current)));
+        }
+        Some(self.write_assignment(None).into_iter().chain(self.check_node(&current.node)).collect())
+    }
+
+    fn write_assignment(&self, assignment: Option<&Assignment>) -> Vec<Write> {
+        let write = |volume: &&Volume| {
+            let mut new = volume.object.clone();
+            csi::assign(&mut new, assignment);
+            volume.update(new)
+        };
+        self.objects.iter().map(write).collect()
+    }
+
+    fn attach(&self) -> Option<Vec<Write>> {
+        let source = csi::source(&self.objects.first()?.object)?;
+        if !csi::requires_attach(self.cache.get::<CSIDriver>("", &source.driver).map(|driver| &driver.object)) {
+            return None;
+        }
+        let (assignment, is_single_node) = (self.assignment(), self.is_single_node());
+        let is_permitted = |node: &str| {
+            !is_single_node || (assignment.as_ref().is_some_and(|a| a.node == node) && !self.is_on_other_node(node))
+        };
+        let name_on = |node: &str| attachment_name(&source.driver, &source.volume_handle, node);
+        let is_missing = |node: &str| self.cache.get::<VolumeAttachment>("", &name_on(node)).is_none();
+        let user = self.waiting().find(|user| is_permitted(user.node) && is_missing(user.node))?;
+        let attachment = VolumeAttachment {
+            metadata: ObjectMeta {
+                name: Some(name_on(user.node)),
+                annotations: Some([(VOLUME_ANNOTATION.to_owned(), self.name.to_owned())].into()),
+                ..ObjectMeta::default()
+            },
+            spec: VolumeAttachmentSpec {
+                attacher: source.driver.clone(),
+                node_name: user.node.to_owned(),
+                source: VolumeAttachmentSource {
+                    persistent_volume_name: Some(user.volume.name().to_owned()),
+                    inline_volume_spec: None,
+                },
+            },
+            status: None,
+        };
+        Some([Write::Create(attachment.into())].into_iter().chain(self.objects.iter().map(|v| v.check())).collect())
+    }
+
+    /// Keeps `volumesAttached` of the Nodes, which tools that drain a node wait on.
+    fn update_status(&self) -> Option<Vec<Write>> {
+        let finished = self.attachments.iter().filter(|item| item.object.status.as_ref().is_some_and(|s| s.attached));
+        let attached: BTreeSet<&str> = finished.map(|item| item.object.spec.node_name.as_str()).collect();
+        let listing = self.cache.indexed(&NODES_BY_VOLUME, self.name);
+        let mut nodes = listing.chain(attached.iter().filter_map(|name| self.cache.get::<Node>("", name)));
+        nodes.find_map(|node| {
+            let mut volumes = node.object.status.as_ref().and_then(|s| s.volumes_attached.clone()).unwrap_or_default();
+            match (volumes.iter().position(|volume| volume.name == self.name), attached.contains(node.name())) {
+                (Some(index), false) => drop(volumes.remove(index)),
+                (None, true) => volumes.push(AttachedVolume { name: self.name.to_owned(), device_path: String::new() }),
+                _ => return None,
+            }
+            let mut new = node.object.clone();
+            new.status.get_or_insert_default().volumes_attached = Some(volumes).filter(|volumes| !volumes.is_empty());
+            Some(vec![node.update(new)])
+        })
+    }
+}

@@ -1,0 +1,259 @@
+//! The attach controller, with a simulated attacher and the agents' side of the protocol.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Taint};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::json;
+use trellis_model::node_loss::{self, FENCE_AFTER};
+use trellis_model::storage::csi::{self, Assignment};
+use trellis_model::{Resource, taints};
+
+use super::csi_tests::{DRIVER, csi_volume, register, storage_object};
+use super::tests::{claim, cluster, patch_volume, pod, spec, volume};
+use crate::reconcile::ObjectKey;
+use crate::simulation::Sim;
+
+const NODES: [&str; 3] = ["n0", "n1", "n2"];
+const FENCE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Default, PartialEq)]
+enum Mount {
+    #[default]
+    None,
+    Reported,
+    /// For the Pod with this uid.
+    Mounted(String),
+}
+
+#[derive(Debug, Default)]
+struct Agent {
+    mount: Mount,
+    is_writing: bool,
+    /// The node keeps running, out of reach.
+    cut_off_at: Option<Instant>,
+}
+
+struct Nodes {
+    agents: [Agent; 3],
+    needs_attach: bool,
+    is_fenced: bool,
+    is_single_node: bool,
+}
+
+/// A Deployment with one replica and one volume.
+fn deploy(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
+    let mut sim = cluster();
+    sim.apply(storage_object("CSIDriver", DRIVER, &json!({"spec": {"attachRequired": needs_attach}})));
+    NODES.iter().for_each(|node| register(&mut sim, node, 9));
+    sim.apply(csi_volume("pv", "handle", mode));
+    sim.apply(claim("data", &spec(Some("csi"), mode)));
+    let metadata = json!({"labels": {"app": "db"}, "annotations": is_fenced.then(|| json!({FENCE_AFTER: "5s"}))});
+    sim.apply(
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "db", "namespace": "default"},
+        "spec": {"selector": {"matchLabels": {"app": "db"}},
+            "template": {"metadata": metadata, "spec": pod("", "data")["spec"]}}}),
+    );
+    let mut nodes =
+        Nodes { agents: Default::default(), needs_attach, is_fenced, is_single_node: mode == "ReadWriteOnce" };
+    nodes.wait(&mut sim, 1);
+    (sim, nodes)
+}
+
+fn scale(sim: &mut Sim, replicas: i32) {
+    sim.update::<Deployment>("default", "db", |db| db.spec.as_mut().unwrap().replicas = Some(replicas));
+}
+
+fn set_out_of_service(sim: &mut Sim, node: &str, is_down: bool) {
+    sim.update::<Node>("", node, |node| {
+        let all = node.spec.get_or_insert_default().taints.get_or_insert_default();
+        all.retain(|taint| taint.key != taints::OUT_OF_SERVICE);
+        let taint = Taint { key: taints::OUT_OF_SERVICE.into(), effect: taints::NO_EXECUTE.into(), ..Taint::default() };
+        all.extend(is_down.then_some(taint));
+    });
+}
+
+/// One step of the driver's attacher for each VolumeAttachment.
+fn attacher(sim: &mut Sim) {
+    for attachment in sim.list::<VolumeAttachment>() {
+        sim.update::<VolumeAttachment>("", attachment.metadata.name.as_deref().unwrap(), |attachment| {
+            if attachment.metadata.deletion_timestamp.is_some() {
+                attachment.metadata.finalizers = None;
+            } else if attachment.metadata.finalizers.replace(vec!["example.com/attacher".into()]).is_some() {
+                attachment.status.get_or_insert_default().attached = true;
+            }
+        });
+    }
+}
+
+impl Nodes {
+    fn is_permitted(&self, sim: &Sim, node: &str) -> bool {
+        let is_assigned = Assignment::of(&volume(sim, "pv")).is_some_and(|assignment| assignment.node == node);
+        let is_attached = sim.list::<VolumeAttachment>().into_iter().any(|one| {
+            one.spec.node_name == node && one.metadata.deletion_timestamp.is_none() && one.status.unwrap().attached
+        });
+        (is_assigned || !self.is_single_node) && (is_attached || !self.needs_attach)
+    }
+
+    fn step(&mut self, sim: &mut Sim, index: usize) {
+        let (node, is_permitted) = (NODES[index], self.is_permitted(sim, NODES[index]));
+        let agent = &mut self.agents[index];
+        if agent.cut_off_at.is_some() {
+            return;
+        }
+        let is_here = |pod: &Pod| pod.spec.as_ref().unwrap().node_name.as_deref() == Some(node);
+        let pods: Vec<Pod> = sim.pods().into_iter().filter(is_here).collect();
+        let own = pods.iter().find(|pod| agent.mount == Mount::Mounted(pod.metadata.uid.clone().unwrap()));
+        // A container restarts on an existing mount without asking for the volume again.
+        agent.is_writing = own.is_some_and(|pod| agent.is_writing || !node_loss::is_lost(pod));
+        agent.mount = match (&agent.mount, pods.first().filter(|_| is_permitted)) {
+            (Mount::Mounted(_), _) if own.is_some() => agent.mount.clone(),
+            (Mount::None, Some(_)) => Mount::Reported,
+            (Mount::Reported, Some(pod)) => Mount::Mounted(pod.metadata.uid.clone().unwrap()),
+            _ => Mount::None,
+        };
+        let (name, is_used) = (csi::unique_name(DRIVER, "handle"), agent.mount != Mount::None);
+        let fenced = (is_used && self.is_fenced).then(|| json!({&name: FENCE.as_secs()}).to_string());
+        sim.update::<Node>("", node, |node| {
+            node.metadata.annotations = fenced.map(|text| [(csi::FENCED_VOLUMES.to_owned(), text)].into());
+            node.status.as_mut().unwrap().volumes_in_use = is_used.then(|| vec![name]);
+        });
+    }
+
+    /// Enforces fencing, checks the invariants, and returns the nodes that write to the volume.
+    fn writers(&mut self, sim: &Sim) -> Vec<usize> {
+        for agent in self.agents.iter_mut().filter(|_| self.is_fenced) {
+            agent.is_writing &= agent.cut_off_at.is_none_or(|at| sim.now.mono < at + FENCE);
+        }
+        let writers: Vec<usize> = (0..NODES.len()).filter(|index| self.agents[*index].is_writing).collect();
+        let attached: Vec<String> = sim.list::<VolumeAttachment>().into_iter().map(|one| one.spec.node_name).collect();
+        assert!(!self.is_single_node || (writers.len() <= 1 && attached.len() <= 1), "{writers:?} {attached:?}");
+        for index in &writers {
+            assert!(self.is_permitted(sim, NODES[*index]), "taken from a writer: {:?}", self.agents);
+        }
+        writers
+    }
+
+    fn wait(&mut self, sim: &mut Sim, seconds: u64) -> Vec<usize> {
+        for _ in 0..seconds {
+            sim.pass(Duration::from_secs(1));
+            for _ in 0..6 {
+                sim.run();
+                attacher(sim);
+                (0..NODES.len()).for_each(|index| self.step(sim, index));
+                self.writers(sim);
+            }
+        }
+        self.writers(sim)
+    }
+
+    fn cut_off(&mut self, sim: &mut Sim, index: usize) {
+        self.agents[index].cut_off_at = Some(sim.now.mono);
+        sim.kill_node(NODES[index]);
+    }
+
+    fn declare_down(&mut self, sim: &mut Sim, index: usize) {
+        self.agents[index] = Agent { cut_off_at: Some(sim.now.mono), ..Agent::default() };
+        set_out_of_service(sim, NODES[index], true);
+    }
+
+    fn reconnect(&mut self, sim: &mut Sim, index: usize) {
+        self.agents[index].cut_off_at = None;
+        set_out_of_service(sim, NODES[index], false);
+        sim.revive_node(NODES[index]);
+    }
+}
+
+#[test]
+fn a_single_node_volume_never_has_two_attachments_or_two_writers() {
+    let mut moves = 0;
+    for seed in 0..12 {
+        let (mut sim, mut nodes) = deploy("ReadWriteOnce", seed % 2 == 0, seed % 4 < 2);
+        let (mut rng, mut last_writer) = (StdRng::seed_from_u64(seed), nodes.writers(&sim)[0]);
+        sim.chaos(seed, 900, |sim| {
+            let cut_off = nodes.agents.iter().position(|agent| agent.cut_off_at.is_some());
+            match (rng.random_range(0..200), cut_off) {
+                (0..80, _) => nodes.step(sim, rng.random_range(0..NODES.len())),
+                (80..110, _) => attacher(sim),
+                (110..125, _) => sim.pass(Duration::from_secs(1)),
+                (125..128, None) => nodes.cut_off(sim, last_writer),
+                (128, Some(index)) => nodes.reconnect(sim, index),
+                (129, Some(index)) => nodes.declare_down(sim, index),
+                (130, _) => scale(sim, rng.random_range(1..=2)),
+                (131..133, _) => {
+                    if let Some(pod) = sim.pods().first() {
+                        sim.delete(&ObjectKey::of(Resource::Pod, &pod.metadata));
+                    }
+                }
+                (133..145, _) => sim.settle(),
+                _ => {}
+            }
+            for writer in nodes.writers(sim) {
+                moves += usize::from(std::mem::replace(&mut last_writer, writer) != writer);
+            }
+        });
+        (0..NODES.len()).for_each(|index| nodes.reconnect(&mut sim, index));
+        assert_eq!(nodes.wait(&mut sim, 3).len(), 1, "seed {seed}");
+    }
+    assert!(moves >= 12, "the volume moved only {moves} times");
+}
+
+#[test]
+fn a_fenced_volume_follows_its_pod_also_under_a_new_leader() {
+    for needs_attach in [true, false] {
+        let (mut sim, mut nodes) = deploy("ReadWriteOnce", needs_attach, true);
+        let first = nodes.writers(&sim)[0];
+        nodes.cut_off(&mut sim, first);
+        nodes.wait(&mut sim, 2);
+        sim.restart_leader();
+        assert!(nodes.wait(&mut sim, 7).is_empty());
+        assert!(matches!(nodes.wait(&mut sim, 3)[..], [second] if second != first));
+    }
+}
+
+#[test]
+fn an_unfenced_volume_stays_on_a_lost_node_until_that_is_declared_down() {
+    for needs_attach in [true, false] {
+        let (mut sim, mut nodes) = deploy("ReadWriteOnce", needs_attach, false);
+        let first = nodes.writers(&sim)[0];
+        nodes.cut_off(&mut sim, first);
+        assert_eq!((nodes.wait(&mut sim, 1), sim.pods().len()), (vec![first], 2), "replaced early");
+        sim.pass(Duration::from_secs(3600));
+        assert_eq!((nodes.wait(&mut sim, 2), sim.pods().len()), (vec![first], 1), "the original is removed");
+        nodes.declare_down(&mut sim, first);
+        assert!(matches!(nodes.wait(&mut sim, 2)[..], [second] if second != first));
+    }
+}
+
+#[test]
+fn a_shared_volume_is_attached_to_each_node_that_has_a_pod() {
+    let (mut sim, mut nodes) = deploy("ReadWriteMany", true, false);
+    let listing = |sim: &Sim| sim.list::<Node>().into_iter().filter_map(|node| node.status?.volumes_attached).count();
+    scale(&mut sim, 3);
+    assert_eq!((nodes.wait(&mut sim, 2).len(), listing(&sim)), (3, 3));
+    scale(&mut sim, 0);
+    nodes.wait(&mut sim, 2);
+    sim.converge();
+    assert_eq!((sim.list::<VolumeAttachment>().len(), listing(&sim)), (0, 0));
+}
+
+#[test]
+fn neither_a_second_object_nor_an_edit_gives_a_volume_a_second_node() {
+    let (mut sim, mut nodes) = deploy("ReadWriteOnce", true, false);
+    let first = nodes.writers(&sim)[0];
+    let assignment = Assignment::of(&volume(&sim, "pv"));
+    let key = ObjectKey::new(Resource::PersistentVolume, "", "pv");
+    sim.request::<PersistentVolume>(&key, trellis_model::Subresource::Main, |pv| pv.metadata.annotations = None)
+        .unwrap();
+    patch_volume(&mut sim, "pv", &json!({"mountOptions": ["noatime"]})).unwrap();
+    sim.apply(csi_volume("twin", "handle", "ReadWriteOnce"));
+    sim.apply(claim("other", &spec(Some("csi"), "ReadWriteOnce")));
+    let mut second = pod("second", "other");
+    second["spec"]["nodeName"] = NODES[(first + 1) % NODES.len()].into();
+    sim.apply(second);
+    assert_eq!(nodes.wait(&mut sim, 2), [first]);
+    assert_eq!(["pv", "twin"].map(|name| Assignment::of(&volume(&sim, name))), [assignment.clone(), assignment]);
+}
