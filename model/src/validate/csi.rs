@@ -2,21 +2,19 @@
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, CSIVolumeSource};
 
-use super::complain;
+use super::common::{check_driver_name, required_name};
 use crate::field::{FieldError, Path};
 use crate::names;
 
-const MAX_DRIVER_NAME_BYTES: usize = 63;
-
 pub(crate) fn inline_source(source: &CSIVolumeSource, path: &Path, out: &mut Vec<FieldError>) {
-    driver_name(&source.driver, &path.child("driver"), out);
+    required_name(out, &path.child("driver"), &source.driver, check_driver_name);
     if let Some(secret) = &source.node_publish_secret_ref {
-        required(&secret.name, &path.child("nodePublishSecretRef.name"), names::check_dns1123_subdomain, out);
+        required_name(out, &path.child("nodePublishSecretRef.name"), &secret.name, names::check_dns1123_subdomain);
     }
 }
 
 pub(crate) fn persistent_source(source: &CSIPersistentVolumeSource, path: &Path, out: &mut Vec<FieldError>) {
-    driver_name(&source.driver, &path.child("driver"), out);
+    required_name(out, &path.child("driver"), &source.driver, check_driver_name);
     if source.volume_handle.is_empty() {
         out.push(FieldError::required(&path.child("volumeHandle"), ""));
     }
@@ -31,23 +29,7 @@ pub(crate) fn persistent_source(source: &CSIPersistentVolumeSource, path: &Path,
         let Some(secret) = secret else { continue };
         let (name, namespace) = (secret.name.as_deref(), secret.namespace.as_deref());
         let path = path.child(field);
-        required(name.unwrap_or_default(), &path.child("name"), names::check_dns1123_subdomain, out);
-        required(namespace.unwrap_or_default(), &path.child("namespace"), names::check_dns1123_label, out);
-    }
-}
-
-fn driver_name(name: &str, path: &Path, out: &mut Vec<FieldError>) {
-    if name.len() > MAX_DRIVER_NAME_BYTES {
-        let why = format!("must be no more than {MAX_DRIVER_NAME_BYTES} bytes");
-        return out.push(FieldError::invalid(path, name, &why));
-    }
-    required(&name.to_ascii_lowercase(), path, names::check_dns1123_subdomain, out);
-}
-
-fn required(value: &str, path: &Path, check: fn(&str) -> Vec<String>, out: &mut Vec<FieldError>) {
-    if value.is_empty() {
-        out.push(FieldError::required(path, ""));
-    } else {
-        complain(out, path, value, check(value));
+        required_name(out, &path.child("name"), name.unwrap_or_default(), names::check_dns1123_subdomain);
+        required_name(out, &path.child("namespace"), namespace.unwrap_or_default(), names::check_dns1123_label);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod};
 use trellis_model::node_labels::{self, CONTROL_PLANE};
 
 /// Labels that a refusal names.
@@ -29,6 +29,8 @@ pub(crate) enum Violation {
     Labels(Vec<String>),
     #[error("an agent may not change the resource claim statuses of a Pod")]
     ResourceClaims,
+    #[error("an agent may change only the capacity, conditions and allocatedResourceStatuses in a claim's status")]
+    ClaimStatus,
 }
 
 /// Checks an agent's write to its own Node. At registration (`old` is `None`) it may bring taints.
@@ -66,6 +68,17 @@ pub(crate) fn check_pod_status(old: &Pod, new: &Pod) -> Result<(), Violation> {
         (named, status.and_then(|status| status.extended_resource_claim_status.clone()))
     };
     if claims(old) == claims(new) { Ok(()) } else { Err(Violation::ResourceClaims) }
+}
+
+/// Checks an agent's write to the status of a claim, which reports an expansion.
+pub(crate) fn check_claim_status(old: &PersistentVolumeClaim, new: &PersistentVolumeClaim) -> Result<(), Violation> {
+    let protected = |claim: &PersistentVolumeClaim| PersistentVolumeClaimStatus {
+        capacity: None,
+        conditions: None,
+        allocated_resource_statuses: None,
+        ..claim.status.clone().unwrap_or_default()
+    };
+    if protected(old) == protected(new) { Ok(()) } else { Err(Violation::ClaimStatus) }
 }
 
 fn items<T>(list: &Option<Vec<T>>) -> &[T] {

@@ -36,6 +36,7 @@ fn volume_refers(volume: &Volume, kind: Resource, name: &str) -> bool {
         }
         Resource::Secret => {
             volume.secret.as_ref().is_some_and(|v| v.secret_name.as_deref() == Some(name))
+                || volume.csi.as_ref().and_then(|v| v.node_publish_secret_ref.as_ref()).is_some_and(|s| s.name == name)
                 || projected.into_iter().any(|s| s.secret.as_ref().is_some_and(|c| c.name == name))
         }
         _ => false,

@@ -3,7 +3,7 @@
 //! | role | may |
 //! |---|---|
 //! | admin, member, this process | everything |
-//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events |
+//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events; keep CSINode n, read CSIDrivers and the VolumeAttachments of n, and report the expansion of its Pods' claims |
 //! | netd of n | read Nodes, Namespaces, NetworkPolicies, Services, EndpointSlices; read Pods in the network projection |
 //! | nobody | nothing |
 //!
@@ -117,6 +117,10 @@ fn agent(node: &str, verb: Verb, kind: Resource) -> Option<Rule> {
         (Resource::ConfigMap | Resource::Secret, Verb::Get | Verb::Watch) => Some(Rule::ReferencedOn(node)),
         (Resource::PersistentVolumeClaim | Resource::PersistentVolume, Verb::Get) => Some(Rule::ReferencedOn(node)),
         (Resource::PersistentVolume, Verb::List | Verb::Watch | Verb::UpdateStatus) => Some(Rule::BoundTo(node)),
+        (Resource::PersistentVolumeClaim, Verb::Watch | Verb::UpdateStatus) => Some(Rule::ReferencedOn(node)),
+        (Resource::CSIDriver, Verb::Get) => Some(Rule::Any),
+        (Resource::CSINode, Verb::Get | Verb::Create | Verb::Update) => Some(Rule::Named(node)),
+        (Resource::VolumeAttachment, Verb::Get) => Some(Rule::BoundTo(node)),
         (Resource::Event, Verb::Create) => Some(Rule::Any),
         (Resource::RuntimeClass, Verb::Get) => Some(Rule::Any),
         (Resource::Service, Verb::Get | Verb::List | Verb::Watch) => Some(Rule::Any),

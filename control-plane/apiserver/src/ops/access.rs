@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::{AnyObject, Resource, Typed as _, storage};
 use trellis_store::Versioned;
 
@@ -96,6 +96,10 @@ impl Ops {
                 Some(old) => node_restriction::check_pod_status(old, new),
                 None => Ok(()),
             },
+            (Rule::ReferencedOn(_), AnyObject::PersistentVolumeClaim(new)) => {
+                let old = old.and_then(PersistentVolumeClaim::from_any);
+                old.map_or(Ok(()), |old| node_restriction::check_claim_status(old, new))
+            }
             _ => Ok(()),
         };
         checked.map_err(|violation| refuse(caller, verb, target, &violation.to_string()))
@@ -124,6 +128,30 @@ impl Ops {
                     }
                     _ => false,
                 }
+        }) || (target.kind == Resource::Secret && self.is_volume_secret(node, target))
+    }
+
+    /// Does the CSI volume of a Pod on the node name this Secret for the node's calls? It can be in any namespace.
+    fn is_volume_secret(&self, node: &str, secret: &Target) -> bool {
+        let names_it = |namespace: &str, claim: &str| {
+            let claim = stored::<PersistentVolumeClaim>(self.store(), namespace, claim).ok()??;
+            let volume = stored::<PersistentVolume>(self.store(), "", storage::volume_name(&claim)?).ok()??;
+            // Any user can write a volume's name into a claim.
+            let is_bound = storage::claim_uid(&volume) == claim.metadata.uid.as_deref();
+            let mut named = storage::csi::node_secrets(storage::csi::source(&volume)?);
+            Some(
+                is_bound
+                    && named.any(|one| {
+                        one.namespace.as_deref() == Some(&secret.namespace) && one.name.as_deref() == Some(&secret.name)
+                    }),
+            )
+        };
+        let pods = self.store().by_field((Resource::Pod.group(), Resource::Pod.name()), "spec.nodeName", node);
+        pods.iter().any(|stored| match encode::decode(stored, self.sealer()) {
+            Ok(AnyObject::Pod(pod)) => {
+                storage::claims_of(&pod).any(|(_, claim)| names_it(&stored.key.namespace, &claim) == Some(true))
+            }
+            _ => false,
         })
     }
 }
