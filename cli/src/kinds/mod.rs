@@ -125,6 +125,9 @@ impl Kind {
     pub const CLUSTER_ROLE_BINDING: Kind = Kind(&Info::named(RBAC, "ClusterRoleBinding", "clusterrolebindings", false));
     pub const SERVICE_ACCOUNT: Kind = Kind(&Info::named("", "ServiceAccount", "serviceaccounts", true));
     pub const STORAGE_CLASS: Kind = Kind(&Info::named("storage.k8s.io", "StorageClass", "storageclasses", false));
+    pub const CSI_NODE: Kind = Kind(&Info::named("storage.k8s.io", "CSINode", "csinodes", false));
+    pub const VOLUME_ATTACHMENT: Kind =
+        Kind(&Info::named("storage.k8s.io", "VolumeAttachment", "volumeattachments", false));
     pub const VOLUME: Kind = Kind(&Info::named("", "PersistentVolume", "persistentvolumes", false));
 }
 

@@ -33,6 +33,9 @@ fn reason(end: &BackupVolumeEnd) -> Option<String> {
     Some(match end.state() {
         State::Included => return None,
         State::NotRequested => "backed up without --volumes".to_owned(),
+        State::Static if end.detail.starts_with("CSI driver ") => {
+            format!("Trellis does not back up CSI volumes; use the snapshots or tools of {}", end.detail)
+        }
         State::Static if end.detail.is_empty() => "static volumes are not backed up".to_owned(),
         State::Static => format!("static volumes are not backed up; copy {} yourself", end.detail),
         State::Unused => "no Pod had used it yet".to_owned(),
@@ -74,7 +77,8 @@ pub async fn warn_from_cluster(session: &Session) {
             claim: claim.unwrap_or_default(),
             node: node.unwrap_or_default().to_owned(),
         };
-        (id, BackupVolumeEnd { state: state.into(), detail: String::new() })
+        let driver = storage::csi::source(volume).map(|source| format!("CSI driver {}", source.driver));
+        (id, BackupVolumeEnd { state: state.into(), detail: driver.unwrap_or_default() })
     };
     let described: Vec<_> = volumes.iter().map(describe).collect();
     if let Some(warning) = warning(described.iter().map(|(id, end)| (id, end))) {

@@ -73,7 +73,8 @@ fn as_local(volume: &PersistentVolume, node: &str, nodes: &[Node], pods: &[Pod])
 pub fn warnings(volumes: &[LocalVolume], node: &str, moving: bool) -> Vec<String> {
     let staying = volumes.iter().filter(|volume| !(volume.pods.is_empty() || (moving && volume.provisioned)));
     let warning = |LocalVolume { claim, provisioned, pods, .. }: &LocalVolume| {
-        let advice = if *provisioned { "use --move-volumes to move it" } else { "a static volume cannot be moved" };
+        let advice =
+            if *provisioned { "use --move-volumes to move it" } else { "a static or CSI volume cannot be moved" };
         let pods = pods.join(", ");
         format!("pod {pods} will be stranded in Pending: the data of claim {claim} is on node {node} ({advice})")
     };

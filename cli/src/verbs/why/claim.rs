@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::lookup::{Found, Lookup, items, some_of, text};
 use super::report::{Finding, Reason, Report};
-use super::{pod, volume};
+use super::{csi, pod, volume};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, identity};
@@ -51,7 +51,7 @@ pub async fn examine_for_pod(lookup: Lookup<'_>, claim: &Value) -> Result<Report
         let cause = "the claim has no StorageClass, and no PersistentVolume matches it".to_owned();
         unbound(cause, "create a matching PersistentVolume, or recreate the claim with a class")
     } else {
-        None
+        csi::provisioning(claim)
     };
     Ok(Report::new(claim, phase, finding))
 }

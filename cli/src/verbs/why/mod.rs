@@ -4,6 +4,7 @@
 
 mod claim;
 mod containers;
+mod csi;
 mod lookup;
 mod node;
 mod pod;

@@ -5,7 +5,7 @@ use trellis_model::table::pod_status;
 
 use super::lookup::{Found, Lookup, items, message, some_of, text};
 use super::report::{Finding, Reason, Report};
-use super::{containers, node, references, scheduling};
+use super::{containers, csi, node, references, scheduling};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::verbs::condition;
@@ -77,6 +77,15 @@ async fn findings(lookup: Lookup<'_>, pod: &Value) -> Result<Vec<Finding>, CliEr
             }
             Found::Object(_) | Found::Hidden => {}
         }
+    }
+    if !node_name.is_empty()
+        && !is_ready(pod)
+        && (status["phase"] == "Pending"
+            || containers::any_waiting(pod)
+            || !pod["metadata"]["deletionTimestamp"].is_null())
+        && let Some(finding) = csi::examine(lookup, pod).await?
+    {
+        return Ok(vec![finding]);
     }
     if !pod["metadata"]["deletionTimestamp"].is_null() {
         return Ok(vec![terminating(pod)]);

@@ -33,6 +33,8 @@ pub enum Reason {
     UnboundClaim,
     VolumeLost,
     VolumeMoving,
+    WaitingForDriver,
+    WaitingForAttachment,
     NodeLost,
     NodeUnhealthy,
     Cordoned,

@@ -43,7 +43,8 @@ pub(super) fn exclusion(volume: &PersistentVolume, with_volumes: bool) -> Option
     if storage::provisioned_on(volume).is_none() {
         let spec = volume.spec.clone().unwrap_or_default();
         let path = spec.local.map(|local| local.path).or(spec.host_path.map(|host| host.path));
-        return Some(end(State::Static, path.unwrap_or_default()));
+        let driver = spec.csi.map(|source| format!("CSI driver {}", source.driver));
+        return Some(end(State::Static, path.or(driver).unwrap_or_default()));
     }
     if storage::awaits_deletion(volume) {
         return Some(end(State::Deleted, ""));
@@ -159,6 +160,8 @@ mod tests {
         for with_volumes in [false, true] {
             assert_eq!(exclusion(&volume, with_volumes), Some(end(State::Static, "/mnt/disk")));
         }
+        let csi = json!({"metadata": {}, "spec": {"csi": {"driver": "d", "volumeHandle": "h"}}});
+        assert_eq!(exclusion(&serde_json::from_value(csi).unwrap(), true), Some(end(State::Static, "CSI driver d")));
         assert_eq!(exclusion(&provisioned("db", ""), false), Some(end(State::NotRequested, "")));
         assert_eq!(exclusion(&provisioned("db", ""), true), None);
     }

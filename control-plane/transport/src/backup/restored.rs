@@ -26,7 +26,7 @@ pub fn prepare(store: &Store, sealer: &Sealer, pending: &[String]) -> anyhow::Re
     let pending: BTreeSet<&str> = pending.iter().map(String::as_str).collect();
     let mut ops = Vec::new();
     for (_, old) in stored_in::<PersistentVolume>(store, "")? {
-        if storage::provisioned_on(&old).is_none() {
+        if storage::provisioned_on(&old).is_none() && !storage::csi::is_reclaimed_externally(&old) {
             continue;
         }
         let mut new = old.clone();
@@ -153,6 +153,15 @@ mod tests {
         json!({"metadata": {"name": name, "annotations": annotations}, "status": {"phase": "Bound"},
             "spec": {"persistentVolumeReclaimPolicy": "Delete",
                 "claimRef": {"namespace": namespace, "name": name, "uid": name}}})
+    }
+
+    #[test]
+    fn a_released_csi_volume_is_retained() {
+        let (backup, mut released) = (Backup::new(), volume("shop", "gone"));
+        released["metadata"]["annotations"] = json!({storage::PROVISIONED_BY: "csi.example.com"});
+        released["status"]["phase"] = "Released".into();
+        backup.put(Resource::PersistentVolume, released);
+        assert!(!storage::awaits_deletion(&backup.restore(&[])[0]));
     }
 
     #[test]

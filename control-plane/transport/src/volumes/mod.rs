@@ -318,6 +318,9 @@ impl VolumeOps {
     fn provisioned(&self, name: &str) -> Result<Volume, Status> {
         let volume = snapshot::get::<PersistentVolume>(self.ops().store(), "", name);
         let volume = volume.ok_or_else(|| status(ApiError::not_found(Resource::PersistentVolume, name)))?;
+        if let Some(source) = storage::csi::source(&volume.object) {
+            return Err(Refusal::Csi { volume: name.to_owned(), driver: source.driver.clone() }.into());
+        }
         if storage::provisioned_on(&volume.object).is_none() {
             return Err(Refusal::Static(name.to_owned()).into());
         }

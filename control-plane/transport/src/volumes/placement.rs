@@ -21,6 +21,10 @@ use super::{Volume, claim_name, claim_of, node_of};
 pub(super) enum Refusal {
     #[error("volume {0} is a static volume; Trellis transfers only the volumes that it provisions")]
     Static(String),
+    #[error(
+        "volume {volume} belongs to CSI driver {driver}; Trellis cannot export, import, move or abandon CSI volumes"
+    )]
+    Csi { volume: String, driver: String },
     #[error("volume {0} is being deleted")]
     Deleting(String),
     #[error("volume {0} is not bound to a claim")]
