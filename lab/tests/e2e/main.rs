@@ -9,6 +9,7 @@
 
 mod clients;
 mod cluster;
+mod csi_driver;
 mod groups;
 mod harness;
 mod images;
@@ -20,5 +21,8 @@ mod web_server;
 mod workers;
 
 fn main() -> std::process::ExitCode {
-    harness::main()
+    match &std::env::args().collect::<Vec<_>>()[..] {
+        [_, argument, role] if argument == csi_driver::ARGUMENT => csi_driver::main(role),
+        _ => harness::main(),
+    }
 }

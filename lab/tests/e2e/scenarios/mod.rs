@@ -12,6 +12,7 @@ mod chaos_network;
 mod chaos_reports;
 mod cli;
 mod containers;
+mod csi;
 mod custom_resources;
 mod daemons;
 mod debug;
@@ -67,6 +68,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (volume_binding::SCENARIOS, volume_binding::LONG),
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
     (volume_backup::SCENARIOS, volume_backup::LONG),
+    (csi::SCENARIOS, csi::LONG),
     (pressure::SCENARIOS, pressure::LONG),
     (chaos_reports::SCENARIOS, chaos_reports::LONG),
     (chaos_faults::SCENARIOS, chaos_faults::LONG),
