@@ -9,11 +9,12 @@ use super::{Store, Versioned, WatchFilter, Watcher};
 /// Computes the value from one list of objects per kind.
 type Compute<T> = fn(Vec<Vec<Arc<Versioned>>>) -> T;
 
-/// A cache that is never behind the local replica. Reading it costs O(changes to the store since the last read).
+/// A cache that is never behind the local replica. Reading it costs O(changes to its kinds since the last read).
 pub struct Derived<T> {
     store: Store,
     kinds: Vec<(&'static str, &'static str)>,
     compute: Compute<T>,
+    is_input: fn(&Versioned) -> bool,
     cached: Mutex<Option<(Watcher, Arc<T>)>>,
 }
 
@@ -27,14 +28,34 @@ impl<T> Derived<T> {
     /// Nothing is computed before the first read.
     pub fn new(store: Store, kinds: &[Resource], compute: Compute<T>) -> Self {
         let kinds = kinds.iter().map(|kind| (kind.group(), kind.name())).collect();
-        Self { store, kinds, compute, cached: Mutex::default() }
+        Self { store, kinds, compute, is_input: |_| true, cached: Mutex::default() }
+    }
+
+    /// Declares that the value depends only on the objects for which `is_input` holds, so that a change of another
+    /// object does not recompute it.
+    #[must_use]
+    pub fn depending_on(self, is_input: fn(&Versioned) -> bool) -> Self {
+        Self { is_input, ..self }
+    }
+
+    fn is_current(&self, watcher: &mut Watcher) -> bool {
+        while let Ok(batch) = watcher.poll() {
+            if batch.events.is_empty() {
+                return true;
+            }
+            let mut versions = batch.events.iter().flat_map(|event| [&event.old, &event.new]).flatten();
+            if versions.any(|version| (self.is_input)(version)) {
+                break;
+            }
+        }
+        false
     }
 
     /// The value at the replica's current revision.
     pub fn get(&self) -> Arc<T> {
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((watcher, value)) = &mut *cached
-            && watcher.poll().is_ok_and(|batch| batch.events.is_empty())
+            && self.is_current(watcher)
         {
             return Arc::clone(value);
         }

@@ -7,13 +7,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use tokio::sync::watch;
 
+use super::change_log::ChangeLogs;
 use super::history::HistoryLimits;
 use super::page::{self, ListQuery, Page, RevisionError};
 use super::requests::{Requests, Revisions};
 use super::state::State;
-use super::watch::Bells;
 use super::{
-    Command, CommandDecodeError, Compacted, FEATURE_LEVEL, GroupKind, Key, Op, Outcome, SysValue, Versioned,
+    Command, CommandDecodeError, Compacted, FEATURE_LEVEL, GroupKind, Key, Op, Outcome, SysValue, Topic, Versioned,
     WatchFilter, Watcher,
 };
 
@@ -26,7 +26,9 @@ pub struct Store {
 #[derive(Debug)]
 struct Inner {
     state: RwLock<State>,
-    bells: Bells,
+    change_logs: ChangeLogs,
+    /// Each watcher holds a clone.
+    watchers: Arc<()>,
     feature_level: watch::Sender<u32>,
 }
 
@@ -78,11 +80,21 @@ impl Store {
     pub fn new(limits: HistoryLimits) -> Self {
         let state = State::new(limits);
         let feature_level = watch::Sender::new(state.feature_level());
-        Self { inner: Arc::new(Inner { state: RwLock::new(state), bells: Bells::default(), feature_level }) }
+        let (change_logs, watchers) = Default::default();
+        Self { inner: Arc::new(Inner { state: RwLock::new(state), change_logs, watchers, feature_level }) }
     }
 
-    pub(super) fn bells(&self) -> &Bells {
-        &self.inner.bells
+    pub(super) fn change_logs(&self) -> &ChangeLogs {
+        &self.inner.change_logs
+    }
+
+    pub(super) fn count_watcher(&self) -> Arc<()> {
+        Arc::clone(&self.inner.watchers)
+    }
+
+    /// The number of open watchers.
+    pub fn watchers(&self) -> usize {
+        Arc::strong_count(&self.inner.watchers) - 1
     }
 
     /// Runs `f` on a consistent state. Keep it short: it holds up apply.
@@ -122,18 +134,10 @@ impl Store {
         let before = state.revision();
         let outcomes = commands.into_iter().map(|(term, command)| state.apply(term, command)).collect();
         let feature_level = state.feature_level();
-        let mut kinds: Vec<String> = Vec::new();
-        for kind in state.history().after(before).filter_map(|e| e.key()).map(|k| &k.kind) {
-            // A handful at most, and nearly always the last one again.
-            if !kinds.iter().rev().any(|known| known == kind) {
-                kinds.push(kind.clone());
-            }
-        }
-        // A change that is out of the history again is told by none of its events: all look for themselves.
-        let lost = state.history().floor() > before;
+        let changed = self.inner.change_logs.record(state.history(), before);
         drop(state);
         self.publish_feature_level(feature_level);
-        self.inner.bells.ring((!lost).then(|| kinds.iter().map(String::as_str)));
+        changed.iter().for_each(|log| log.changed.notify_waiters());
         outcomes
     }
 
@@ -141,14 +145,15 @@ impl Store {
     /// history reaches back to there.
     pub fn replace(&self, state: State) {
         let feature_level = state.feature_level();
-        let old = {
+        let (old, logs) = {
             let mut guard = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
-            std::mem::replace(&mut *guard, state)
+            let old = std::mem::replace(&mut *guard, state);
+            (old, self.inner.change_logs.rebuild(guard.history()))
         };
         // Freed outside the lock: it may be hundreds of megabytes.
         drop(old);
         self.publish_feature_level(feature_level);
-        self.inner.bells.ring(None::<std::iter::Empty<&str>>);
+        logs.iter().for_each(|log| log.changed.notify_waiters());
     }
 
     fn publish_feature_level(&self, level: u32) {
@@ -251,7 +256,13 @@ impl Store {
 
     /// Changes after `from_revision` that match the filter.
     pub fn watch(&self, filter: WatchFilter, from_revision: u64) -> Result<Watcher, Compacted> {
-        Watcher::start(self.clone(), filter, from_revision)
+        let topics = filter.topics();
+        Watcher::start(self.clone(), filter, topics, from_revision)
+    }
+
+    /// Changes after `from_revision` in any of the topics, in one order.
+    pub fn watch_topics(&self, topics: Vec<Topic>, from_revision: u64) -> Result<Watcher, Compacted> {
+        Watcher::start(self.clone(), WatchFilter::default(), topics, from_revision)
     }
 
     /// The revisions that a request id was answered with, while it is remembered here.

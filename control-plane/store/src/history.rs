@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::tag::{Tag, TagFilter};
-use super::{GroupKind, Key, Versioned};
+use super::{Key, Versioned};
 
 /// The entry of [`History::dropped`] that applies to every kind.
 const ALL_KINDS: &str = "";
@@ -62,8 +61,6 @@ impl Default for HistoryLimits {
 #[derive(Debug)]
 pub(super) struct History {
     events: VecDeque<Event>,
-    /// One for each event.
-    tags: VecDeque<Tag>,
     bytes: usize,
     limits: HistoryLimits,
     /// Everything after this revision is here.
@@ -75,7 +72,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(limits: HistoryLimits) -> Self {
-        Self { events: VecDeque::new(), tags: VecDeque::new(), bytes: 0, limits, floor: 0, dropped: BTreeMap::new() }
+        Self { events: VecDeque::new(), bytes: 0, limits, floor: 0, dropped: BTreeMap::new() }
     }
 
     /// Restores what [`History::parts`] gave.
@@ -98,7 +95,6 @@ impl History {
 
     pub(super) fn push(&mut self, event: Event) {
         self.bytes += event.weight();
-        self.tags.push_back(Tag::of(&event));
         self.events.push_back(event);
     }
 
@@ -118,7 +114,6 @@ impl History {
         let Some(event) = self.events.pop_front() else {
             return;
         };
-        self.tags.pop_front();
         self.bytes -= event.weight();
         self.floor = event.revision;
         if let Some(key) = event.key() {
@@ -143,14 +138,9 @@ impl History {
         self.floor
     }
 
-    /// The same for some kinds only (empty: all). Groups that define the same kind share a floor, which errs on the
-    /// side of listing again.
-    pub(super) fn floor_of(&self, kinds: &[GroupKind]) -> u64 {
-        if kinds.is_empty() {
-            return self.floor;
-        }
-        let names = kinds.iter().map(|k| k.kind.as_str()).chain([ALL_KINDS]);
-        names.filter_map(|name| self.dropped.get(name).copied()).max().unwrap_or(0)
+    /// The same for one kind. Groups that define the same kind share a floor, which errs on the side of listing again.
+    pub(super) fn floor_of(&self, kind: &str) -> u64 {
+        [kind, ALL_KINDS].into_iter().filter_map(|name| self.dropped.get(name).copied()).max().unwrap_or(0)
     }
 
     /// Events after `revision`, oldest first.
@@ -159,10 +149,15 @@ impl History {
         self.events.range(start..)
     }
 
-    /// Those of them that `filter` does not rule out.
-    pub(super) fn candidates<'a>(&'a self, revision: u64, filter: &'a TagFilter) -> impl Iterator<Item = &'a Event> {
-        let start = self.events.partition_point(|e| e.revision <= revision);
-        let tagged = self.tags.range(start..).zip(self.events.range(start..));
-        tagged.filter(|(tag, _)| filter.may_match(tag)).map(|(_, event)| event)
+    /// Events after `from`, up to and including `to`.
+    pub(super) fn between(&self, from: u64, to: u64) -> impl DoubleEndedIterator<Item = &Event> {
+        let [start, end] = [from, to].map(|revision| self.events.partition_point(|e| e.revision <= revision));
+        self.events.range(start..end.max(start))
+    }
+
+    /// Revisions are consecutive, so this needs no search.
+    pub(super) fn get(&self, revision: u64) -> Option<&Event> {
+        let offset = revision.checked_sub(self.events.front()?.revision)?;
+        self.events.get(usize::try_from(offset).ok()?)
     }
 }

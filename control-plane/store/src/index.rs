@@ -8,11 +8,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::ordered::Ordered;
+use super::topic::{NODE_FIELD, Scope, Topic};
 use super::{GroupKind, Key, Versioned};
 
 /// Fields of [`Index::fields`](super::Index::fields) that can be looked up by value.
 /// spec.nodeName: the Pods of a node, asked by each agent and on each node's death.
-pub const INDEXED_FIELDS: &[&str] = &["spec.nodeName"];
+pub const INDEXED_FIELDS: &[&str] = &[NODE_FIELD];
+/// The kind that is also indexed by label, for the peers of NetworkPolicies.
+const INDEXED_BY_LABEL: &str = "Pod";
 
 /// An object ordered by its key: one copy of the key serves every set it is in.
 #[derive(Debug, Clone)]
@@ -48,6 +51,7 @@ pub(super) struct Objects {
     all: Ordered,
     by_owner: Lookup,
     by_field: BTreeMap<&'static str, Lookup>,
+    by_label: BTreeMap<String, Lookup>,
     /// The number of objects by group and kind, for groups with a dot.
     domain_kinds: BTreeMap<(String, String), usize>,
     /// Sum of [`Versioned::weight`].
@@ -102,6 +106,13 @@ impl Objects {
                 insert(self.by_field.entry(field).or_default(), value, &object);
             }
         }
+        for (key, value) in indexed_labels(&object) {
+            if let Some(lookup) = self.by_label.get_mut(key) {
+                insert(lookup, value, &object);
+            } else {
+                insert(self.by_label.entry(key.clone()).or_default(), value, &object);
+            }
+        }
         old
     }
 
@@ -130,7 +141,29 @@ impl Objects {
                 remove(lookup, value, &old.key);
             }
         }
+        for (key, value) in indexed_labels(old) {
+            let Some(lookup) = self.by_label.get_mut(key) else { continue };
+            remove(lookup, value, &old.key);
+            if lookup.is_empty() {
+                self.by_label.remove(key);
+            }
+        }
         self.bytes -= old.weight();
+    }
+
+    /// Objects after `from` in key order, from the narrowest index that has all of the topic's.
+    pub(super) fn candidates<'a>(
+        &'a self,
+        topic: &Topic,
+        from: Bound<&'a Key>,
+    ) -> Box<dyn Iterator<Item = &'a Arc<Versioned>> + 'a> {
+        let (lookup, value) = match &topic.scope {
+            Scope::Node(node) if !node.is_empty() => (self.by_field.get(NODE_FIELD), node),
+            Scope::Label(key, value) if topic.kind.kind == INDEXED_BY_LABEL => (self.by_label.get(key), value),
+            _ => return Box::new(self.after(from)),
+        };
+        let set = lookup.and_then(|lookup| lookup.get(value));
+        Box::new(set.into_iter().flat_map(move |set| set.range::<Key, _>((from, Bound::Unbounded))).map(|o| &o.0))
     }
 
     pub(super) fn domain_kinds(&self) -> impl Iterator<Item = &(String, String)> {
@@ -148,6 +181,10 @@ impl Objects {
         let set = self.by_field.get(field).and_then(|l| l.get(value));
         Some(collect(set, Some(kind)))
     }
+}
+
+fn indexed_labels(object: &Versioned) -> &[(String, String)] {
+    if object.key.kind == INDEXED_BY_LABEL { &object.object.index.labels } else { &[] }
 }
 
 fn domain_kind(key: &Key) -> Option<(String, String)> {

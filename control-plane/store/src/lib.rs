@@ -18,6 +18,7 @@
 //! (the proposer's; see [`Stored::sealed`]). [`raft`] replicates the commands.
 #![forbid(unsafe_code)]
 
+mod change_log;
 mod derived;
 mod format;
 mod group_kind;
@@ -32,9 +33,9 @@ mod requests;
 pub mod snapshot;
 mod state;
 mod system;
-mod tag;
 #[cfg(test)]
 mod tests;
+mod topic;
 mod watch;
 
 pub use derived::Derived;
@@ -51,6 +52,7 @@ pub use page::{Page, RevisionError};
 pub use requests::{MAX_REMEMBERED_REQUESTS, REQUEST_MEMORY_MILLIS, Revisions};
 pub use state::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, State};
 pub use system::SysValue;
+pub use topic::{Scope, Topic};
 pub use watch::{Compacted, WatchBatch, WatchFilter, Watcher};
 
 /// The stack size of threads that decode objects; only the pages in use take memory. A CRD's schema is recursive,

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod properties;
+mod topics;
 
 use bytes::Bytes;
 use futures::FutureExt;

@@ -1,14 +1,14 @@
-//! Watches: cursors in the shared history. Nothing is queued for a watcher; it is rung when
-//! a kind it follows changed, and reads on from its cursor.
+//! Watches: cursors in the shared history. Nothing is queued for a watcher. It is woken when one of its topics
+//! changes, and reads on from its cursor through their change logs.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 
-use tokio::sync::Notify;
+use futures::future::select_all;
 
+use super::change_log::ChangeLog;
 use super::history::Event;
 use super::state::State;
-use super::tag::TagFilter;
+use super::topic::{NODE_FIELD, Scope, Topic};
 use super::{GroupKind, Store, Versioned};
 
 /// Most events in one batch, except that a transaction is never cut in two.
@@ -47,8 +47,16 @@ impl WatchFilter {
             && self.field.as_ref().is_none_or(|(f, value)| v.object.index.field(f).unwrap_or("") == value)
     }
 
-    fn matches_event(&self, event: &Event) -> bool {
-        [&event.old, &event.new].into_iter().flatten().any(|v| self.matches(v))
+    /// The narrowest topics that cover the filter; none if it names no kind.
+    pub fn topics(&self) -> Vec<Topic> {
+        let scope = match (&self.name, &self.field) {
+            (Some(name), _) => Scope::Name(name.clone()),
+            (None, Some((field, node))) if field == NODE_FIELD => Scope::Node(node.clone()),
+            _ => Scope::All,
+        };
+        let topic =
+            |kind: &GroupKind| Topic { kind: kind.clone(), namespace: self.namespace.clone(), scope: scope.clone() };
+        self.kinds.iter().map(topic).collect()
     }
 }
 
@@ -78,27 +86,21 @@ pub struct WatchBatch {
 pub struct Watcher {
     store: Store,
     filter: WatchFilter,
-    tags: TagFilter,
-    skips_remote_pods: bool,
+    /// Empty: every object.
+    topics: Vec<Topic>,
+    /// Never empty.
+    logs: Vec<Arc<ChangeLog>>,
     cursor: u64,
-    bell: Arc<Notify>,
+    /// See [`Store::watchers`].
+    _counted: Arc<()>,
 }
 
 impl Watcher {
-    pub(super) fn start(store: Store, filter: WatchFilter, from: u64) -> Result<Self, Compacted> {
-        let bell = Arc::new(Notify::new());
-        // Registered before the first look, so that no change falls in between.
-        store.bells().add(&filter.kinds, &bell);
-        let tags = TagFilter::of(&filter);
-        let watcher = Self { store, filter, tags, skips_remote_pods: false, cursor: from, bell };
-        watcher.store.read(|state| watcher.reachable(state))?;
-        Ok(watcher)
-    }
-
-    /// Skips nearly all Pods of other nodes. [`Watcher::next`] then also returns an empty batch when it skipped some.
-    pub fn skip_remote_pods(&mut self, node: &str) {
-        self.tags.restrict("Pod", node);
-        self.skips_remote_pods = true;
+    pub(super) fn start(store: Store, filter: WatchFilter, topics: Vec<Topic>, from: u64) -> Result<Self, Compacted> {
+        let wanted = topics.iter().map(Some).chain(topics.is_empty().then_some(None));
+        let subscribe = |topic| store.read(|state| store.change_logs().subscribe(state, topic, from));
+        let logs = wanted.map(subscribe).collect::<Result<_, _>>()?;
+        Ok(Self { _counted: store.count_watcher(), store, filter, topics, logs, cursor: from })
     }
 
     /// Everything up to here has been delivered.
@@ -109,100 +111,69 @@ impl Watcher {
     /// Waits for matching changes. Safe to cancel: nothing is lost.
     pub async fn next(&mut self) -> Result<WatchBatch, Compacted> {
         loop {
-            let (from, batch) = (self.cursor, self.poll()?);
-            if !batch.events.is_empty() || (self.skips_remote_pods && batch.revision > from) {
+            let batch = self.poll()?;
+            if !batch.events.is_empty() {
                 return Ok(batch);
             }
-            self.bell.notified().await;
+            self.changed_after(self.cursor).await;
+        }
+    }
+
+    /// Waits until one of the topics has a change after `revision`, without reading it or moving the cursor.
+    pub async fn changed_after(&self, revision: u64) {
+        loop {
+            // Created before the check, so that no change falls in between.
+            let notified: Vec<_> = self.logs.iter().map(|log| Box::pin(log.changed.notified())).collect();
+            if self.logs.iter().any(|log| log.has_changed_after(revision)) {
+                return;
+            }
+            select_all(notified).await;
         }
     }
 
     /// What there is now, perhaps nothing; `revision` is then a bookmark.
     pub fn poll(&mut self) -> Result<WatchBatch, Compacted> {
-        let store = self.store.clone();
-        let batch = store.read(|state| self.collect(state))?;
+        let batch = self.store.read(|state| self.collect(state))?;
         self.cursor = batch.revision;
         Ok(batch)
     }
 
-    fn reachable(&self, state: &State) -> Result<(), Compacted> {
-        let oldest = state.history().floor_of(&self.filter.kinds);
-        if self.cursor < oldest {
-            return Err(Compacted { requested: self.cursor, oldest });
-        }
-        Ok(())
-    }
-
     fn collect(&self, state: &State) -> Result<WatchBatch, Compacted> {
-        self.reachable(state)?;
         let mut events = Vec::new();
-        let mut last_end = 0;
-        for event in state.history().candidates(self.cursor, &self.tags) {
-            if events.len() >= BATCH_EVENTS && event.txn_end != last_end {
-                return Ok(WatchBatch { events, revision: last_end });
-            }
-            last_end = event.txn_end;
-            if self.filter.matches_event(event) {
-                events.push(event.clone());
-            }
-        }
-        // A watcher that came from a member further on waits for this one to catch up.
-        Ok(WatchBatch { events, revision: self.cursor.max(state.revision()) })
-    }
-}
-
-/// Who is to be woken by which kind. Bounded by the number of watchers: bells of dropped ones
-/// are swept whenever a list has doubled.
-#[derive(Debug, Default)]
-pub(super) struct Bells {
-    by_kind: Mutex<BTreeMap<String, Ringers>>,
-}
-
-#[derive(Debug, Default)]
-struct Ringers {
-    bells: Vec<Weak<Notify>>,
-    sweep_at: usize,
-}
-
-/// Stands for "any kind" among the kinds.
-const ANY: &str = "";
-
-impl Bells {
-    fn add(&self, kinds: &[GroupKind], bell: &Arc<Notify>) {
-        let mut map = self.by_kind.lock().unwrap_or_else(PoisonError::into_inner);
-        // By kind alone: a change in another group only causes a spurious wake-up.
-        for kind in kinds.iter().map(|k| k.kind.as_str()).chain(kinds.is_empty().then_some(ANY)) {
-            let ringers = map.entry(kind.to_owned()).or_default();
-            if ringers.bells.len() >= ringers.sweep_at {
-                ringers.bells.retain(|b| b.strong_count() > 0);
-                ringers.sweep_at = (ringers.bells.len() * 2).max(64);
-            }
-            ringers.bells.push(Arc::downgrade(bell));
-        }
-    }
-
-    /// Rings for these kinds; `None`: everybody, the whole state was replaced.
-    pub(super) fn ring<'a>(&self, kinds: Option<impl Iterator<Item = &'a str>>) {
-        let map = self.by_kind.lock().unwrap_or_else(PoisonError::into_inner);
-        let ring = |ringers: &Ringers| {
-            for bell in ringers.bells.iter().filter_map(Weak::upgrade) {
-                bell.notify_one();
-            }
-        };
-        match kinds {
-            None => map.values().for_each(ring),
-            Some(kinds) => {
-                let mut any = false;
-                for kind in kinds {
-                    any = true;
-                    if let Some(ringers) = map.get(kind) {
-                        ring(ringers);
-                    }
+        let (mut position, mut last_end) = (self.cursor, 0);
+        loop {
+            let revisions = self.revisions_after(state, position)?;
+            let Some(&last) = revisions.last() else {
+                // A watcher that came from a member further on waits for this one to catch up.
+                return Ok(WatchBatch { events, revision: self.cursor.max(state.revision()) });
+            };
+            position = last;
+            for event in revisions.into_iter().filter_map(|revision| state.history().get(revision)) {
+                if events.len() >= BATCH_EVENTS && event.txn_end != last_end {
+                    return Ok(WatchBatch { events, revision: last_end });
                 }
-                if any && let Some(ringers) = map.get(ANY) {
-                    ring(ringers);
+                last_end = event.txn_end;
+                if [&event.old, &event.new].into_iter().flatten().any(|version| self.matches(version)) {
+                    events.push(event.clone());
                 }
             }
         }
+    }
+
+    /// The next revisions of all topics, in order and without a gap.
+    pub(super) fn revisions_after(&self, state: &State, position: u64) -> Result<Vec<u64>, Compacted> {
+        let mut revisions = Vec::new();
+        for log in &self.logs {
+            revisions.extend(log.after(state.history(), position, BATCH_EVENTS)?);
+        }
+        revisions.sort_unstable();
+        revisions.dedup();
+        revisions.truncate(BATCH_EVENTS);
+        Ok(revisions)
+    }
+
+    fn matches(&self, version: &Versioned) -> bool {
+        let in_topic = self.topics.is_empty() || self.topics.iter().any(|topic| topic.contains(version));
+        in_topic && self.filter.matches(version)
     }
 }
