@@ -244,6 +244,11 @@ impl Cluster {
         self.changes
     }
 
+    /// The number of Nodes, Pods and Services, which the cost of saving grows with.
+    pub(crate) fn size(&self) -> usize {
+        self.nodes.len() + self.pods.len() + self.services.keys().count()
+    }
+
     /// All is known up to `revision`: of every kind that was listed.
     pub fn seen(&mut self, revision: u64) {
         for seen in self.revisions.values_mut() {

@@ -1,7 +1,9 @@
 //! What netd keeps on disk: its allocations (written before an address is answered), what it
 //! last knew of the cluster, its gossip epoch, and how far it heard the others. Every file begins with a format version.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
@@ -10,7 +12,7 @@ use trellis_gossip::Heard;
 use trellis_proto::file;
 pub use trellis_proto::file::FileError as StoreError;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, PodRecord};
 use crate::ipam::Ipam;
 use crate::kernel::wireguard::Key;
 
@@ -20,7 +22,18 @@ const VERSION: u32 = 1;
 #[derive(Serialize, Deserialize)]
 struct ClusterFile<C> {
     version: u32,
+    /// Names this write for the [`LocalFile`] that extends it; 0 if none does.
+    #[serde(default)]
+    id: u64,
     cluster: C,
+}
+
+/// The node's own Pods, if they are newer than the [`ClusterFile`] with this ID.
+#[derive(Serialize, Deserialize)]
+struct LocalFile {
+    version: u32,
+    extends: u64,
+    pods: BTreeMap<String, PodRecord>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -73,17 +86,30 @@ impl Store {
     /// What was last known of the cluster; None on the first start, and when it cannot be understood.
     pub fn load_cluster(&self) -> Result<Option<Cluster>, StoreError> {
         let file: Option<ClusterFile<Cluster>> = read_or_set_aside(&self.folder.join("cluster.json"))?;
-        Ok(file.map(|file| file.cluster))
+        let Some(ClusterFile { id, mut cluster, .. }) = file else { return Ok(None) };
+        let local: Option<LocalFile> = read_or_set_aside(&self.folder.join("local-pods.json"))?;
+        if let Some(local) = local.filter(|local| local.extends == id) {
+            cluster.pods.extend(local.pods.clone());
+            cluster.local = local.pods;
+        }
+        Ok(Some(cluster))
     }
 
     /// Writes what is known of the cluster.
     pub fn save_cluster(&self, cluster: &Cluster) -> Result<(), StoreError> {
-        file::write_compact(&self.folder.join("cluster.json"), &ClusterFile { version: VERSION, cluster })
+        file::write_compact(&self.folder.join("cluster.json"), &ClusterFile { version: VERSION, id: 0, cluster })
     }
 
-    /// Writes what is known of the cluster on a thread of its own.
-    pub fn save_cluster_beside(&self, cluster: &Cluster) -> Result<Saving, StoreError> {
-        write_beside(self.folder.join("cluster.json"), ClusterFile { version: VERSION, cluster: cluster.clone() })
+    /// Writes what is known of the cluster on a thread of its own, under a new `id`.
+    pub(crate) fn save_cluster_in_background(&self, cluster: &Cluster, id: NonZeroU64) -> Result<Saving, StoreError> {
+        let file = ClusterFile { version: VERSION, id: id.get(), cluster: cluster.clone() };
+        write_beside(self.folder.join("cluster.json"), file)
+    }
+
+    /// Writes only the node's own Pods. They are loaded with the cluster state that was saved under `id`.
+    pub(crate) fn save_local_in_background(&self, cluster: &Cluster, id: NonZeroU64) -> Result<Saving, StoreError> {
+        let file = LocalFile { version: VERSION, extends: id.get(), pods: cluster.local.clone() };
+        write_beside(self.folder.join("local-pods.json"), file)
     }
 
     /// The highest gossip epoch used so far; 0 on the first start, and when it cannot be understood.

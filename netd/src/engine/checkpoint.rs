@@ -1,28 +1,56 @@
 //! Writes the cluster state to disk in the background, so that a node can reboot without a control plane.
+//!
+//! The whole state grows with the cluster, and is written less often the larger it is. A newly attached Pod goes to a
+//! small file at once, unless the saved policies are out of date: after a reboot it would start without them.
 
+use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 use crate::store::{self, Saving, Store};
 
-/// The shortest interval between writes.
+/// The shortest interval between writes of the whole state.
 const PERIOD: Duration = Duration::from_secs(2);
+/// In a large cluster that interval is this long for each object, up to the maximum.
+const PERIOD_PER_OBJECT: Duration = Duration::from_millis(2);
+const MAX_PERIOD: Duration = Duration::from_secs(60);
 /// The interval after a Pod was attached: if power fails now, netd has to know that Pod when it restarts.
 const URGENT_PERIOD: Duration = Duration::from_millis(200);
 
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Write {
+    Whole,
+    LocalPods(NonZeroU64),
+}
+
 pub(super) struct CheckpointWriter {
     store: Store,
-    /// [`Cluster::changes`] of the state that is on disk or being written; `None` after a failed write.
+    /// [`Cluster::changes`] of the whole state that is on disk or being written; `None` after a failed write.
     saved: Option<u64>,
+    /// The ID of that state, if this process wrote it.
+    id: Option<NonZeroU64>,
     /// A Pod was attached since the last write.
     pub(super) urgent: bool,
+    /// A NetworkPolicy or a Namespace may have changed since the whole state was written.
+    pub(super) policy_changed: bool,
     last_write: Instant,
+    last_whole_write: Instant,
     writing: Option<Saving>,
 }
 
 impl CheckpointWriter {
     pub(super) fn new(store: Store) -> Self {
-        Self { store, saved: Some(0), urgent: false, last_write: Instant::now(), writing: None }
+        let now = Instant::now();
+        Self {
+            store,
+            saved: Some(0),
+            id: None,
+            urgent: false,
+            policy_changed: false,
+            last_write: now,
+            last_whole_write: now,
+            writing: None,
+        }
     }
 
     /// Starts a write if one is due. Called after every batch of events, so at least once a tick.
@@ -31,23 +59,51 @@ impl CheckpointWriter {
             return;
         }
         self.wait();
-        let period = if self.urgent { URGENT_PERIOD } else { PERIOD };
-        if self.saved == Some(cluster.changes()) || self.last_write.elapsed() < period {
-            return;
+        self.start_due(cluster, Instant::now());
+    }
+
+    fn due(&self, cluster: &Cluster, now: Instant) -> Option<Write> {
+        if self.saved == Some(cluster.changes()) || now < self.last_write + URGENT_PERIOD {
+            return None;
         }
-        self.last_write = Instant::now();
-        match self.store.save_cluster_beside(cluster) {
-            Ok(writing) => (self.writing, self.saved, self.urgent) = (Some(writing), Some(cluster.changes()), false),
-            Err(error) => tracing::error!(%error, "cannot save the cluster state"),
+        let objects = u32::try_from(cluster.size()).unwrap_or(u32::MAX);
+        let period = if self.policy_changed { PERIOD } else { (PERIOD_PER_OBJECT * objects).clamp(PERIOD, MAX_PERIOD) };
+        if now >= self.last_whole_write + period {
+            return Some(Write::Whole);
         }
+        let base = self.id.filter(|_| !self.policy_changed);
+        self.urgent.then(|| base.map_or(Write::Whole, Write::LocalPods))
+    }
+
+    fn start_due(&mut self, cluster: &Cluster, now: Instant) -> Option<Write> {
+        let write = self.due(cluster, now)?;
+        (self.last_write, self.urgent) = (now, false);
+        let started = match write {
+            Write::LocalPods(id) => self.store.save_local_in_background(cluster, id),
+            Write::Whole => {
+                let id = rand::random();
+                (self.saved, self.id) = (Some(cluster.changes()), Some(id));
+                (self.last_whole_write, self.policy_changed) = (now, false);
+                self.store.save_cluster_in_background(cluster, id)
+            }
+        };
+        match started {
+            Ok(writing) => self.writing = Some(writing),
+            Err(error) => self.failed(&error),
+        }
+        Some(write)
     }
 
     /// Waits for the write in progress, if any.
     pub(super) fn wait(&mut self) {
         if let Some(Err(error)) = self.writing.take().map(store::finish) {
-            tracing::error!(%error, "cannot save the cluster state");
-            (self.saved, self.urgent) = (None, true);
+            self.failed(&error);
         }
+    }
+
+    fn failed(&mut self, error: &store::StoreError) {
+        tracing::error!(%error, "cannot save the cluster state");
+        (self.saved, self.id, self.urgent) = (None, None, true);
     }
 
     /// Writes synchronously.
@@ -56,5 +112,68 @@ impl CheckpointWriter {
         if let Err(error) = self.store.save_cluster(cluster) {
             tracing::error!(%error, "cannot save the cluster state");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::cluster::{Incoming, Kind};
+
+    fn add(cluster: &mut Cluster, kind: Kind, name: &str) {
+        let object = json!({"metadata": {"name": name, "namespace": "default", "uid": name}});
+        let incoming = Incoming { namespace: "default".into(), name: name.into(), json: object.to_string().into() };
+        cluster.upsert(kind, &incoming).unwrap();
+    }
+
+    fn attach(writer: &mut CheckpointWriter, cluster: &mut Cluster, name: &str) -> Option<Write> {
+        add(cluster, Kind::Pod, name);
+        cluster.remember_local([name]);
+        writer.urgent = true;
+        let write = writer.start_due(cluster, writer.last_write + URGENT_PERIOD);
+        writer.wait();
+        write
+    }
+
+    #[test]
+    fn a_saved_pod_is_never_newer_than_the_saved_policies() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let (mut writer, mut cluster) = (CheckpointWriter::new(store.clone()), Cluster::default());
+        let loaded = || {
+            let mut loaded = store.load_cluster().unwrap().unwrap();
+            assert!(loaded.restored().is_empty());
+            (loaded.local.keys().cloned().collect::<String>(), loaded.policies().len())
+        };
+        assert_eq!(attach(&mut writer, &mut cluster, "a"), Some(Write::Whole));
+        assert!(matches!(attach(&mut writer, &mut cluster, "b"), Some(Write::LocalPods(_))));
+        assert_eq!(loaded(), ("ab".to_owned(), 0));
+        add(&mut cluster, Kind::NetworkPolicy, "deny");
+        writer.policy_changed = true;
+        assert_eq!(attach(&mut writer, &mut cluster, "c"), Some(Write::Whole));
+        assert_eq!(loaded(), ("abc".to_owned(), 1), "the older file of local Pods is ignored");
+    }
+
+    #[test]
+    fn the_objects_written_per_minute_do_not_grow_with_the_cluster() {
+        let written = |pods: usize| {
+            let folder = tempfile::tempdir().unwrap();
+            let mut writer = CheckpointWriter::new(Store::open(folder.path()).unwrap());
+            let mut cluster = Cluster::default();
+            (0..pods).for_each(|number| add(&mut cluster, Kind::Pod, &format!("remote{number}")));
+            let (start, mut written) = (writer.last_write, 0);
+            for second in 1..=60 {
+                add(&mut cluster, Kind::Pod, &format!("new{second}"));
+                let write = writer.start_due(&cluster, start + Duration::from_secs(second));
+                writer.wait();
+                written += write.map_or(0, |_| cluster.size());
+            }
+            written
+        };
+        let (small, large) = (written(900), written(9_000));
+        assert!(small > 20_000 && large > 20_000 && large < small * 2, "{small} and {large}");
     }
 }

@@ -318,8 +318,9 @@ impl Engine {
                 self.liveness_changed();
                 // After a reboot, an outdated mode could send unencrypted packets.
                 self.checkpoint.urgent |= self.cluster.take_mode_changed();
+                self.checkpoint.policy_changed = true;
             }
-            Kind::NetworkPolicy => self.policy.dirty = true,
+            Kind::NetworkPolicy => (self.policy.dirty, self.checkpoint.policy_changed) = (true, true),
             Kind::Pod => (self.policy.dirty, self.services.pods_dirty) = (true, true),
             // ClusterIPs are routed, and policy depends on the DNS address.
             Kind::Service => (self.routes.dirty, self.policy.dirty) = (true, true),
