@@ -6,8 +6,9 @@
 //! revision was compacted away begins anew.
 //!
 //! Only policies depend on other nodes' Pods, and sending every Pod to every node is what limits a cluster's size.
-//! So netd watches only its own Pods until it meets a NetworkPolicy. It then lists again, with all Pods, before it
-//! applies that policy or anything after it.
+//! So netd asks the member to send only the Pods that its own Pods' policies depend on. An older member cannot. There
+//! netd watches its own Pods until it meets a NetworkPolicy, and then lists again, with all Pods, before it applies
+//! that policy or anything after it.
 //!
 //! Services and EndpointSlices have a second watch, because a control plane refuses them until all its
 //! members are upgraded. netd keeps asking, and works with its saved Services in the meantime.
@@ -16,8 +17,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 use trellis_model::tunnel::NodeTunnel;
+use trellis_proto::POLICY_PEERS_METADATA;
 use trellis_proto::api::nodes_client::NodesClient;
 use trellis_proto::api::tunnels_client::TunnelsClient;
 use trellis_proto::api::{
@@ -46,7 +48,7 @@ pub async fn follow(connection: Connection, events: mpsc::Sender<Event>) {
     follow_for(connection, None, events).await;
 }
 
-/// Like [`follow`]. With a node, other nodes' Pods are left out until there is a NetworkPolicy.
+/// Like [`follow`]. With a node, other nodes' Pods are left out unless its policies depend on them.
 pub async fn follow_for(connection: Connection, node: Option<String>, events: mpsc::Sender<Event>) {
     tokio::join!(
         follow_kinds(&connection, &Kind::REQUIRED, node.as_deref(), &events),
@@ -54,29 +56,39 @@ pub async fn follow_for(connection: Connection, node: Option<String>, events: mp
     );
 }
 
-async fn follow_kinds(connection: &Connection, kinds: &[Kind], mut node: Option<&str>, events: &mpsc::Sender<Event>) {
+/// How far a watch has come, and with which Pods.
+#[derive(Debug, Default)]
+struct Position {
+    /// 0: everything must be listed first.
+    heard: u64,
+    /// The member that sent the list filtered it by policy peers.
+    filtered: bool,
+    /// A member that cannot filter has sent a NetworkPolicy.
+    needs_all_pods: bool,
+}
+
+async fn follow_kinds(connection: &Connection, kinds: &[Kind], node: Option<&str>, events: &mpsc::Sender<Event>) {
     let mut pause = PAUSE_MIN;
-    // 0: everything there is must be told first.
-    let mut heard = 0;
+    let mut position = Position::default();
     loop {
         let member = connection.in_use();
-        let (begun, from) = (Instant::now(), heard);
-        let failure = match stream(connection, kinds, node, &mut heard, events).await {
+        let (begun, from) = (Instant::now(), position.heard);
+        let failure = match stream(connection, kinds, node, &mut position, events).await {
             End::Failed(failure) => failure,
-            End::NeedsAllPods => {
-                (node, heard) = (None, 0);
+            End::Relist => {
+                position.heard = 0;
                 continue;
             }
         };
         // A watch that lasted was no failed try, even if nothing happened meanwhile.
-        if heard > from || begun.elapsed() > PAUSE_MAX {
+        if position.heard > from || begun.elapsed() > PAUSE_MAX {
             pause = PAUSE_MIN;
         }
         if events.is_closed() {
             return;
         }
         if failure.code() == Code::OutOfRange {
-            heard = 0;
+            position.heard = 0;
         } else if !is_required(kinds) && is_refusal(&failure) {
             // The member is healthy, and the other watch shares the connection to it.
             tokio::time::sleep(REFUSED_DELAY).await;
@@ -102,32 +114,42 @@ fn is_refusal(status: &Status) -> bool {
 /// Why a watch ended.
 enum End {
     Failed(Status),
-    /// A watch of one node's Pods met a NetworkPolicy.
-    NeedsAllPods,
+    /// The Pods that netd knows are not those that the watch follows.
+    Relist,
 }
 
-/// Reads a watch until it ends; `heard` is moved on with every event. With `node`, only its Pods are watched.
+/// Reads a watch until it ends; `position` moves on with every event.
 async fn stream(
     connection: &Connection,
     kinds: &[Kind],
     node: Option<&str>,
-    heard: &mut u64,
+    position: &mut Position,
     events: &mpsc::Sender<Event>,
 ) -> End {
-    let request = WatchRequest {
+    let Position { heard, filtered, needs_all_pods } = position;
+    let only_node = node.filter(|_| !*needs_all_pods);
+    let mut request = Request::new(WatchRequest {
         kinds: kinds.iter().copied().map(key).collect(),
         from_revision: *heard,
         projection: if kinds.contains(&Kind::Pod) { Projection::Network } else { Projection::Full }.into(),
-        pod_field_selector: node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default(),
+        pod_field_selector: only_node.map(|node| format!("spec.nodeName={node}")).unwrap_or_default(),
         ..WatchRequest::default()
-    };
+    });
+    if let Some(node) = node.and_then(|node| node.parse().ok()) {
+        request.metadata_mut().insert(POLICY_PEERS_METADATA, node);
+    }
     let silent = || Status::deadline_exceeded("the watch was silent for 12 s");
     let opened = tokio::time::timeout(SILENCE, connection.resources().watch(request)).await;
-    let mut stream = match opened {
-        Ok(Ok(response)) => response.into_inner(),
+    let response = match opened {
+        Ok(Ok(response)) => response,
         Ok(Err(status)) => return End::Failed(status),
         Err(_) => return End::Failed(silent()),
     };
+    let filters = response.metadata().contains_key(POLICY_PEERS_METADATA);
+    if std::mem::replace(filtered, filters) != filters && *heard != 0 {
+        return End::Relist;
+    }
+    let mut stream = response.into_inner();
     // What there is, until the first bookmark says that it is everything.
     let mut there = (*heard == 0).then(BTreeMap::<Kind, Vec<Incoming>>::new);
     loop {
@@ -139,7 +161,10 @@ async fn stream(
         };
         let revision = message.revision.max(message.object.as_ref().map_or(0, |object| object.revision));
         let event = match (message.r#type(), message.object.and_then(incoming)) {
-            (_, Some((Kind::NetworkPolicy, _))) if node.is_some() => return End::NeedsAllPods,
+            (_, Some((Kind::NetworkPolicy, _))) if only_node.is_some() && !filters => {
+                *needs_all_pods = true;
+                return End::Relist;
+            }
             (EventType::Added, Some((kind, object))) if there.is_some() => {
                 there.get_or_insert_default().entry(kind).or_default().push(object);
                 continue;

@@ -10,7 +10,7 @@ use trellis_model::k8s_openapi::api::core::v1::{
 };
 use trellis_model::service_account::{DEFAULT, ROOT_CA_CONFIG_MAP, ROOT_CA_KEY, name_of, tokens_of};
 use trellis_model::{AnyObject, Resource, Subresource};
-use trellis_store::{Derived, Store};
+use trellis_store::{Derived, Store, Versioned};
 
 use super::{Plugin, Request, stored};
 use crate::ops::ApiError;
@@ -26,13 +26,17 @@ pub(super) struct ServiceAccounts;
 /// The name of a Node whose agent cannot project tokens, if there is one. While there is, Pods get no token: they
 /// could not run on that Node, and neither could its DaemonSets.
 pub(super) fn node_without_tokens(store: Store) -> Derived<Option<String>> {
-    Derived::new(store, &[Resource::Node], |nodes| {
-        // Searching the JSON is much cheaper than decoding every Node after each change of one.
-        let capability = format!("\"{}\"", Capability::ServiceAccountTokens);
-        let lacking =
-            nodes.iter().flatten().filter(|node| memmem::find(&node.object.json, capability.as_bytes()).is_none());
+    let derived = Derived::new(store, &[Resource::Node], |nodes| {
+        let lacking = nodes.iter().flatten().filter(|node| lacks_tokens(node));
         lacking.filter_map(|node| serde_json::from_slice::<Node>(&node.object.json).ok()).find(has_agent)?.metadata.name
-    })
+    });
+    derived.depending_on(lacks_tokens)
+}
+
+/// Searching the JSON is much cheaper than decoding it.
+fn lacks_tokens(node: &Versioned) -> bool {
+    let capability = format!("\"{}\"", Capability::ServiceAccountTokens);
+    memmem::find(&node.object.json, capability.as_bytes()).is_none()
 }
 
 /// A Node object that was only created by hand runs no Pods.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serializer as _;
 use serde_json::value::RawValue;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use trellis_model::selector::{FieldSelector, LabelSelector};
+use trellis_model::selector::{FieldSelector, LabelSelector, Op};
 use trellis_model::{AnyObject, Resource};
 use trellis_store::{INDEXED_FIELDS, Index, Key, Stored, Versioned};
 
@@ -173,6 +173,14 @@ impl Selectors {
             Some((forced, value)) if *forced == field => Some(value),
             _ => self.fields.required_value(field),
         }
+    }
+
+    /// The key and value of a label that every matching object has.
+    pub(crate) fn required_label(&self) -> Option<(&str, &str)> {
+        self.labels.requirements.iter().find_map(|requirement| match &requirement.op {
+            Op::In(values) if values.len() == 1 => Some((requirement.key.as_str(), values[0].as_str())),
+            _ => None,
+        })
     }
 
     /// A field with its value by which the store finds all objects that can match, without looking

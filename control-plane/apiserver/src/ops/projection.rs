@@ -1,15 +1,20 @@
-//! The network projection of Pods: all of a Pod that a netd may know, and needs.
+//! The network projection: all that a netd may know of a Pod, and all that it needs of a Node.
+
+mod node;
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+
+use trellis_model::Resource;
 use trellis_store::{Versioned, splice_revision};
 
 use super::ApiError;
+use super::watch::PolicyTerms;
 
 // Read borrowing from the Pod's JSON and written back as it stood: nothing is parsed twice.
 #[derive(Serialize, Deserialize)]
@@ -80,10 +85,17 @@ struct StatusView<'a> {
 /// burst the watches are several batches of 512 changes apart.
 const RECENT: usize = 8_192;
 
-/// The network projections of the latest Pods that were asked for.
+/// The network projections of the latest objects that were asked for, and the parsed policies that watches share.
 #[derive(Debug, Default)]
 pub(super) struct Projections {
     recent: Mutex<Recent>,
+    policies: Mutex<Policies>,
+}
+
+#[derive(Debug, Default)]
+struct Policies {
+    by_revision: HashMap<u64, Weak<PolicyTerms>>,
+    sweep_at: usize,
 }
 
 #[derive(Debug, Default)]
@@ -93,16 +105,16 @@ struct Recent {
 }
 
 impl Projections {
-    /// The network projection of a stored Pod, at `revision`.
+    /// The network projection of a stored Pod or Node, at `revision`.
     ///
     /// # Errors
-    /// [`ApiError::Internal`] when what is stored is no Pod.
-    pub(super) fn network(&self, pod: &Versioned, revision: u64) -> Result<Bytes, ApiError> {
+    /// [`ApiError::Internal`] when what is stored cannot be decoded.
+    pub(super) fn network(&self, stored: &Versioned, revision: u64) -> Result<Bytes, ApiError> {
         // The view begins as the object itself does.
-        Ok(splice_revision(&self.of(pod)?, pod.object.splice_at, revision))
+        Ok(splice_revision(&self.of(stored)?, stored.object.splice_at, revision))
     }
 
-    /// Whether two versions of a Pod differ in what a netd may see.
+    /// Whether two versions of an object differ in what a netd may see.
     ///
     /// # Errors
     /// Those of [`Projections::network`].
@@ -111,17 +123,21 @@ impl Projections {
     }
 
     /// No two versions of objects have the same revision.
-    fn of(&self, pod: &Versioned) -> Result<Bytes, ApiError> {
-        if let Some(known) = self.recent().by_revision.get(&pod.revision) {
+    fn of(&self, stored: &Versioned) -> Result<Bytes, ApiError> {
+        if let Some(known) = self.recent().by_revision.get(&stored.revision) {
             return Ok(known.clone());
         }
-        let broken = |e: serde_json::Error| ApiError::Internal(format!("{}: {e}", pod.key));
-        let view: PodView<'_> = serde_json::from_slice(&pod.object.json).map_err(broken)?;
+        let broken = |e: serde_json::Error| ApiError::Internal(format!("{}: {e}", stored.key));
+        let view = if stored.key.kind == Resource::Node.name() {
+            node::project(&stored.object.json)
+        } else {
+            serde_json::from_slice::<PodView<'_>>(&stored.object.json).and_then(|view| serde_json::to_vec(&view))
+        };
         // The copy has no spare capacity.
-        let json = Bytes::copy_from_slice(&serde_json::to_vec(&view).map_err(broken)?);
+        let json = Bytes::copy_from_slice(&view.map_err(broken)?);
         let mut recent = self.recent();
-        if recent.by_revision.insert(pod.revision, json.clone()).is_none() {
-            recent.order.push_back(pod.revision);
+        if recent.by_revision.insert(stored.revision, json.clone()).is_none() {
+            recent.order.push_back(stored.revision);
         }
         if recent.order.len() > RECENT
             && let Some(oldest) = recent.order.pop_front()
@@ -129,6 +145,21 @@ impl Projections {
             recent.by_revision.remove(&oldest);
         }
         Ok(json)
+    }
+
+    /// The Pods that a stored NetworkPolicy mentions.
+    pub(super) fn policy_terms(&self, policy: &Versioned) -> Arc<PolicyTerms> {
+        let mut policies = self.policies.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(terms) = policies.by_revision.get(&policy.revision).and_then(Weak::upgrade) {
+            return terms;
+        }
+        if policies.by_revision.len() >= policies.sweep_at {
+            policies.by_revision.retain(|_, terms| terms.strong_count() > 0);
+            policies.sweep_at = policies.by_revision.len() * 2;
+        }
+        let terms = Arc::new(PolicyTerms::of(policy));
+        policies.by_revision.insert(policy.revision, Arc::downgrade(&terms));
+        terms
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {
@@ -139,10 +170,9 @@ impl Projections {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
+    use super::*;
     use serde_json::{Value, json};
     use trellis_store::{Index, Key, Stored};
-
-    use super::*;
 
     #[test]
     fn nothing_but_the_network_shows() {

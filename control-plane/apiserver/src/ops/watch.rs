@@ -8,14 +8,19 @@
 //! One watch may follow several kinds: one cursor on the shared history, so that their changes come
 //! in the order of their revisions, and begin at one revision.
 
-use std::collections::VecDeque;
+mod peers;
+
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trellis_model::Resource;
-use trellis_store::{Event, Key, Versioned, WatchFilter, Watcher};
+use trellis_proto::identity::Identity;
+use trellis_store::{Compacted, Event, Key, Scope, Topic, Versioned, WatchBatch, Watcher};
 
+pub(super) use self::peers::PolicyTerms;
+use self::peers::{PeerChange, PeerFilter};
 use super::encode::Selectors;
 use super::{Answer, ApiError, Ops, Target};
 use crate::auth::{Caller, Rule, Verb};
@@ -25,6 +30,8 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
 /// Sooner where changes were left out because the client may not, or need not, see them: it
 /// waits to say that it has acted on everything up to there.
 const BOOKMARK_AFTER_HIDDEN: Duration = Duration::from_millis(500);
+/// Stretches that delay on a member with many watches, which would otherwise spend a burst on sending bookmarks.
+const BOOKMARK_DELAY_PER_WATCHER: Duration = Duration::from_millis(1);
 /// Kinds in one watch: there are not many more, and each change is held against each.
 const MAX_KINDS: usize = 8;
 
@@ -43,6 +50,8 @@ pub struct WatchArgs {
     pub also: Vec<Target>,
     /// With several kinds: a field selector for the Pods among them.
     pub pod_field_selector: String,
+    /// With several kinds: only the Pods that this node's netd needs. It replaces `pod_field_selector`.
+    pub policy_peers_of: Option<String>,
 }
 
 /// What happened to an object, as seen through the selectors.
@@ -68,6 +77,8 @@ pub enum WatchItem {
 enum Pending {
     Existing(Arc<Versioned>),
     Change(Event),
+    /// A message that a client must receive again if it resumes from the given revision.
+    Provisional(WatchKind, Arc<Versioned>, u64),
     Bookmark(u64),
 }
 
@@ -85,7 +96,11 @@ pub struct WatchStream {
     caller: Caller,
     /// Each kind once, in no order that counts.
     sights: Vec<Sight>,
+    peers: Option<PeerFilter>,
     watcher: Watcher,
+    /// Set if `watcher` leaves out other nodes' Pods. Their changes are still due a bookmark, because an address is
+    /// reused only after every netd has reported the revision that freed it.
+    all_pods: Option<Watcher>,
     pending: VecDeque<Pending>,
     /// What the client was last told it is at.
     told: u64,
@@ -117,18 +132,28 @@ impl Ops {
                  again and watch from there"
             )));
         }
-        let filter = match sights.as_slice() {
-            [only] => filter(&only.target, &only.selectors),
-            several => WatchFilter::kinds(several.iter().map(|sight| sight.target.group_kind())),
+        let start = if from == 0 { now } else { from };
+        let peers_of = |node: &str| PeerFilter::at(node, self.store(), &self.inner.projections, start);
+        let peers = args.policy_peers_of.as_deref().map(peers_of).transpose()?;
+        let topics = topics(&sights, peers.as_ref());
+        let hides_pods = peers.is_some() || !args.pod_field_selector.is_empty();
+        let mut stream = WatchStream {
+            ops: self.clone(),
+            caller: caller.clone(),
+            sights,
+            peers,
+            watcher: self.store().watch_topics(topics.clone(), start)?,
+            all_pods: hides_pods
+                .then(|| self.store().watch_topics(vec![peers::all(Resource::Pod)], now))
+                .transpose()?,
+            pending: VecDeque::new(),
+            told: start,
+            told_at: Instant::now(),
         };
-        let (pending, mut watcher) =
-            if from == 0 { self.begin(&sights, filter)? } else { (VecDeque::new(), self.store().watch(filter, from)?) };
-        let pods = sights.iter().find(|sight| sights.len() > 1 && sight.target.kind == Resource::Pod);
-        if let Some(node) = pods.and_then(|pods| pods.selectors.required("spec.nodeName")) {
-            watcher.skip_remote_pods(node);
+        if from == 0 {
+            stream.list(&topics)?;
         }
-        let (told, told_at) = (watcher.cursor(), Instant::now());
-        Ok(WatchStream { ops: self.clone(), caller: caller.clone(), sights, watcher, pending, told, told_at })
+        Ok(stream)
     }
 
     /// What is watched: the target alone, seen through the selectors, or several kinds whole.
@@ -148,51 +173,26 @@ impl Ops {
             let why = format!("the watch names {} kinds; the limit is {MAX_KINDS}", args.also.len() + 1);
             return Err(ApiError::BadRequest(why));
         }
+        let inputs = [Resource::Pod, Resource::Namespace, Resource::NetworkPolicy];
+        if args.policy_peers_of.is_some() && !inputs.iter().all(|kind| all().any(|target| target.kind == *kind)) {
+            let why = "a watch of policy peers must include Pods, Namespaces and NetworkPolicies";
+            return Err(ApiError::BadRequest(why.into()));
+        }
+        let is_netd = matches!(caller, Caller::Peer(Identity::Netd(_)));
         let mut sights: Vec<Sight> = Vec::with_capacity(1 + args.also.len());
         for target in all() {
             if sights.iter().any(|sight| sight.target.kind == target.kind) {
                 return Err(ApiError::BadRequest(format!("a watch names {} twice", target.kind.name())));
             }
             let network = args.network && (alone || target.kind == Resource::Pod);
-            let fields =
-                if !alone && target.kind == Resource::Pod { &args.pod_field_selector } else { &args.field_selector };
+            let selects_pods = !alone && target.kind == Resource::Pod && args.policy_peers_of.is_none();
+            let fields = if selects_pods { &args.pod_field_selector } else { &args.field_selector };
             let texts = (&*args.label_selector, &**fields, network);
             let (rule, selectors, network) = self.selection(caller, Verb::Watch, target, texts)?;
+            let network = network || (args.network && is_netd && target.kind == Resource::Node);
             sights.push(Sight { target: target.clone(), rule, selectors, network });
         }
         Ok(sights)
-    }
-
-    /// Everything there is, then a bookmark, and a watcher from there.
-    fn begin(&self, sights: &[Sight], filter: WatchFilter) -> Result<(VecDeque<Pending>, Watcher), ApiError> {
-        let (items, revision) = match sights {
-            [only] => self.begin_one(only)?,
-            several => {
-                let kinds: Vec<(&str, &str)> = several.iter().map(|sight| sight.target.group_kind()).collect();
-                let (lists, revision) = self.store().list_kinds(&kinds);
-                (lists.into_iter().flatten().collect(), revision)
-            }
-        };
-        let watcher = self.store().watch(filter.clone(), revision)?;
-        let seen = |o: &Arc<Versioned>| {
-            filter.matches(o) && sight_of(sights, &o.key).is_some_and(|sight| sight.shows(o, self))
-        };
-        let mut pending: VecDeque<_> = items.into_iter().filter(seen).map(Pending::Existing).collect();
-        pending.push_back(Pending::Bookmark(revision));
-        Ok((pending, watcher))
-    }
-
-    fn begin_one(&self, sight: &Sight) -> Result<(Vec<Arc<Versioned>>, u64), ApiError> {
-        let target = &sight.target;
-        let namespace = (!target.namespace.is_empty()).then_some(target.namespace.as_str());
-        let page = match self.looked_up(target, &sight.selectors) {
-            Some(page) => page,
-            None => self
-                .store()
-                .list(target.group_kind(), namespace, None, 0, None)
-                .map_err(|e| ApiError::Expired(e.to_string()))?,
-        };
-        Ok((page.items, page.revision))
     }
 }
 
@@ -201,6 +201,10 @@ fn sight_of<'s>(sights: &'s [Sight], key: &Key) -> Option<&'s Sight> {
 }
 
 impl Sight {
+    fn is_pods(&self) -> bool {
+        self.target.kind == Resource::Pod
+    }
+
     fn shows(&self, object: &Versioned, ops: &Ops) -> bool {
         self.contains(&object.key) && self.selectors.matches(self.target.kind, object, ops.sealer())
     }
@@ -211,18 +215,29 @@ impl Sight {
     }
 }
 
-/// What the store itself can leave out.
-fn filter(target: &Target, selectors: &Selectors) -> WatchFilter {
-    let mut filter = WatchFilter::kind(target.group_kind());
-    if !target.namespace.is_empty() {
-        filter.namespace = Some(target.namespace.clone());
-    }
-    let pinned = selectors.required("metadata.name").map(str::to_owned);
-    filter.name = if target.name.is_empty() { pinned } else { Some(target.name.clone()) };
-    filter.field = trellis_store::INDEXED_FIELDS
-        .iter()
-        .find_map(|f| selectors.required(f).map(|v| ((*f).to_owned(), v.to_owned())));
-    filter
+/// The topics that cover a watch; the store leaves out everything else.
+fn topics(sights: &[Sight], peers: Option<&PeerFilter>) -> Vec<Topic> {
+    let of_sight = |sight: &Sight| match peers {
+        Some(peers) if sight.is_pods() => peers.topics(),
+        _ => vec![topic(&sight.target, &sight.selectors)],
+    };
+    sights.iter().flat_map(of_sight).collect()
+}
+
+fn topic(target: &Target, selectors: &Selectors) -> Topic {
+    let name = if target.name.is_empty() { selectors.required("metadata.name") } else { Some(target.name.as_str()) };
+    let scope = if let Some(name) = name {
+        Scope::Name(name.to_owned())
+    } else if let Some(node) = selectors.required("spec.nodeName") {
+        Scope::Node(node.to_owned())
+    } else if let Some((key, value)) = selectors.required_label() {
+        Scope::Label(key.to_owned(), value.to_owned())
+    } else {
+        Scope::All
+    };
+    // The empty namespace of a cluster-scoped object lets the store look up its name.
+    let one_namespace = !target.namespace.is_empty() || (name.is_some() && !target.kind.namespaced());
+    Topic { kind: target.group_kind().into(), namespace: one_namespace.then(|| target.namespace.clone()), scope }
 }
 
 impl WatchStream {
@@ -235,6 +250,45 @@ impl WatchStream {
         let item = self.follow().await?;
         self.told_at = Instant::now();
         Ok(item)
+    }
+
+    /// Queues the objects as of the cursor, and a bookmark.
+    fn list(&mut self, topics: &[Topic]) -> Result<(), ApiError> {
+        let revision = self.watcher.cursor();
+        let mut listed = HashSet::new();
+        for topic in topics {
+            for object in self.ops.store().objects_at(topic, revision)? {
+                // Topics may overlap.
+                if self.shows(&object) && (topics.len() == 1 || listed.insert(object.revision)) {
+                    self.pending.push_back(Pending::Existing(object));
+                }
+            }
+        }
+        self.pending.push_back(Pending::Bookmark(revision));
+        Ok(())
+    }
+
+    fn shows(&self, object: &Versioned) -> bool {
+        sight_of(&self.sights, &object.key).is_some_and(|sight| {
+            let peers = self.peers.as_ref().filter(|_| sight.is_pods());
+            peers.is_none_or(|peers| peers.needs(object)) && sight.shows(object, &self.ops)
+        })
+    }
+
+    fn bookmark_delay(&self) -> Duration {
+        let watchers = u32::try_from(self.ops.store().watchers()).unwrap_or(u32::MAX);
+        BOOKMARK_DELAY_PER_WATCHER.saturating_mul(watchers).clamp(BOOKMARK_AFTER_HIDDEN, BOOKMARK_EVERY)
+    }
+
+    /// Waits for changes. The batch is empty if the first one is to a Pod that is left out.
+    async fn changes(&mut self, behind: bool) -> Result<WatchBatch, Compacted> {
+        let Some(all_pods) = self.all_pods.as_ref().filter(|_| !behind) else { return self.watcher.next().await };
+        let cursor = self.watcher.cursor();
+        tokio::select! {
+            () = self.watcher.changed_after(cursor) => {}
+            () = all_pods.changed_after(cursor) => {}
+        }
+        self.watcher.poll()
     }
 
     async fn follow(&mut self) -> Result<WatchItem, ApiError> {
@@ -255,13 +309,13 @@ impl WatchStream {
             }
             let cursor = self.watcher.cursor();
             let behind = cursor > self.told;
-            let until = self.told_at + if behind { BOOKMARK_AFTER_HIDDEN } else { BOOKMARK_EVERY };
+            let until = self.told_at + if behind { self.bookmark_delay() } else { BOOKMARK_EVERY };
             // Hidden changes that come without a pause must not put it off.
             if behind && Instant::now() >= until {
                 self.told = cursor;
                 return Ok(WatchItem::Bookmark(cursor));
             }
-            let batch = match tokio::time::timeout_at(until, self.watcher.next()).await {
+            let batch = match tokio::time::timeout_at(until, self.changes(behind)).await {
                 // Only hidden changes, for which a bookmark is due later.
                 Ok(Ok(batch)) if batch.events.is_empty() => continue,
                 Ok(batch) => batch?,
@@ -284,9 +338,13 @@ impl WatchStream {
 
     fn item(&mut self, pending: Pending) -> Result<Option<WatchItem>, ApiError> {
         let event = match pending {
-            Pending::Existing(object) => {
-                let Some(sight) = sight_of(&self.sights, &object.key) else { return Ok(None) };
-                return self.change(sight, WatchKind::Added, &object, object.revision).map(Some);
+            Pending::Existing(object) => return self.change(WatchKind::Added, &object, object.revision),
+            Pending::Provisional(kind, object, revision) => {
+                let mut item = self.change(kind, &object, object.revision)?;
+                if let Some(WatchItem::Change(_, answer)) = &mut item {
+                    answer.revision = revision;
+                }
+                return Ok(item);
             }
             Pending::Bookmark(revision) => {
                 self.told = revision;
@@ -294,32 +352,66 @@ impl WatchStream {
             }
             Pending::Change(event) => event,
         };
-        let Some(sight) = event.key().and_then(|key| sight_of(&self.sights, key)) else { return Ok(None) };
-        let seen = |v: &Option<Arc<Versioned>>| v.clone().filter(|v| sight.shows(v, &self.ops));
-        let (old, new) = (seen(&event.old), seen(&event.new));
-        match (old, new) {
-            (None, None) => Ok(None),
-            (None, Some(new)) => self.change(sight, WatchKind::Added, &new, event.revision).map(Some),
-            (Some(old), None) => {
-                // The last state that the client may know of, at the revision of its going.
-                self.change(sight, WatchKind::Deleted, &old, event.revision).map(Some)
-            }
-            (Some(old), Some(new)) => {
-                // A netd need not hear of what it cannot see.
-                if sight.network && !self.ops.inner.projections.differ(&old, &new)? {
-                    return Ok(None);
-                }
-                self.change(sight, WatchKind::Modified, &new, event.revision).map(Some)
-            }
+        let old = event.old.clone().filter(|old| self.shows(old));
+        let peer_change = match &mut self.peers {
+            Some(peers) => peers.observe(&event, self.ops.store(), &self.ops.inner.projections)?,
+            None => None,
+        };
+        let new = event.new.clone().filter(|new| self.shows(new));
+        let visible = self.visible_change(old, new)?;
+        if let Some(peer_change) = peer_change {
+            self.change_peers(peer_change, visible, event.revision)?;
+            return Ok(None);
         }
+        visible.map_or(Ok(None), |(kind, object)| self.change(kind, &object, event.revision))
     }
 
-    fn change(&self, sight: &Sight, kind: WatchKind, object: &Versioned, revision: u64) -> Result<WatchItem, ApiError> {
+    fn visible_change(
+        &self,
+        old: Option<Arc<Versioned>>,
+        new: Option<Arc<Versioned>>,
+    ) -> Result<Option<(WatchKind, Arc<Versioned>)>, ApiError> {
+        Ok(match (old, new) {
+            (None, None) => None,
+            (None, Some(new)) => Some((WatchKind::Added, new)),
+            // The last state that the client may know of.
+            (Some(old), None) => Some((WatchKind::Deleted, old)),
+            (Some(old), Some(new)) => {
+                let projected = sight_of(&self.sights, &new.key).is_some_and(|sight| sight.network);
+                let differs = !projected || self.ops.inner.projections.differ(&old, &new)?;
+                differs.then_some((WatchKind::Modified, new))
+            }
+        })
+    }
+
+    /// New peers precede the change that needs them, so that a Pod's policy is complete when netd learns of the Pod.
+    /// Former peers follow it, so that no allowed connection is cut in between. Until the closing bookmark, a client
+    /// that reconnects resumes before all of them.
+    fn change_peers(
+        &mut self,
+        peers: PeerChange,
+        cause: Option<(WatchKind, Arc<Versioned>)>,
+        revision: u64,
+    ) -> Result<(), ApiError> {
+        // What is pending was read with the old topics.
+        self.pending.clear();
+        self.watcher = self.ops.store().watch_topics(topics(&self.sights, self.peers.as_ref()), revision)?;
+        let bound = |pod: &Arc<Versioned>| pod.object.index.field("spec.nodeName").is_some();
+        let added = peers.added.into_iter().filter(bound).map(|pod| (WatchKind::Added, pod));
+        let removed = peers.removed.into_iter().filter(bound).map(|pod| (WatchKind::Deleted, pod));
+        let changes = added.chain(cause).chain(removed);
+        self.pending.extend(changes.map(|(kind, object)| Pending::Provisional(kind, object, revision - 1)));
+        self.pending.push_back(Pending::Bookmark(revision));
+        Ok(())
+    }
+
+    fn change(&self, kind: WatchKind, object: &Versioned, revision: u64) -> Result<Option<WatchItem>, ApiError> {
+        let Some(sight) = sight_of(&self.sights, &object.key) else { return Ok(None) };
         if matches!(sight.rule, Rule::ReferencedOn(_)) {
             // The Pod that referred to it may be gone by now.
             self.ops.rule(&self.caller, Verb::Watch, &sight.target)?;
         }
         let answer = self.ops.shown(sight.target.kind, object, revision, sight.network)?;
-        Ok(WatchItem::Change(kind, answer))
+        Ok(Some(WatchItem::Change(kind, answer)))
     }
 }

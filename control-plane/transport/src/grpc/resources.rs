@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_apiserver::ops::{Answer, ApiError, ListArgs, Ops, Target, WatchArgs, WatchItem, WatchKind, WatchStream};
+use trellis_proto::POLICY_PEERS_METADATA;
 use trellis_proto::api;
 use trellis_proto::api::resources_server::Resources;
 use trellis_proto::identity::Identity;
@@ -187,6 +188,7 @@ impl Resources for ResourcesService {
         let (caller, permit) = self.limits.watch(&request)?;
         // Netds are told of every Pod, and learn nothing from it that the next call would not refuse them.
         let agent = peer(&request).filter(|p| matches!(p.identity, Some(Identity::Agent(_)))).cloned();
+        let peers_of = request.metadata().get(POLICY_PEERS_METADATA).cloned();
         let r = request.into_inner();
         if r.key.is_some() && !r.kinds.is_empty() {
             return Err(status(ApiError::BadRequest("a watch takes either a key or a list of kinds, not both".into())));
@@ -204,9 +206,15 @@ impl Resources for ResourcesService {
             network: is_network(r.projection),
             also,
             pod_field_selector: r.pod_field_selector,
+            policy_peers_of: peers_of.as_ref().map(|node| String::from_utf8_lossy(node.as_bytes()).into_owned()),
         };
         let caller = authorized(&self.ops, &caller, "watch", &first, "").await?;
         let watch = self.ops.watch(&caller, &first, &args).await.map_err(status)?;
-        Ok(Response::new(Box::pin(messages(watch, permit, self.ops.clone(), agent))))
+        let mut response =
+            Response::<Self::WatchStream>::new(Box::pin(messages(watch, permit, self.ops.clone(), agent)));
+        if let Some(node) = peers_of {
+            response.metadata_mut().insert(POLICY_PEERS_METADATA, node);
+        }
+        Ok(response)
     }
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod policies;
+mod policy_peers;
 mod reads;
 mod services;
 mod watches;
