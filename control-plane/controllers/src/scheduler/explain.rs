@@ -34,7 +34,7 @@ impl fmt::Display for Reason {
 
 /// `0/3 nodes are available: 1 node(s) had untolerated taint(s), 2 Insufficient cpu.`
 /// O(nodes · filters).
-pub fn explain<'a>(pod: &PodInfo, placement: &Placement<'_>, nodes: impl Iterator<Item = Cow<'a, NodeInfo>>) -> String {
+pub fn explain<'a>(pod: &PodInfo, placement: &Placement, nodes: impl Iterator<Item = Cow<'a, NodeInfo>>) -> String {
     let mut total = 0_usize;
     let mut counts: BTreeMap<Reason, usize> = BTreeMap::new();
     for node in nodes.filter(|n| n.offer.is_some()) {

@@ -1,9 +1,11 @@
 //! The scheduler's state machine; see the module above for its diagram.
 //!
-//! Costs, N nodes, W waiting Pods: a changed Pod or Node O(log n); one Pod scheduled O(N), of
-//! which at most [`feasible_limit`] are scored; a node that changed in favour of Pods O(W).
+//! Costs, N nodes, W waiting Pods: a changed Pod or Node O(log n); a class of equivalent Pods O(N), and each of its
+//! Pods O(log N); any other Pod O(N), of which at most [`feasible_limit`] are scored; a node that changed in favour of
+//! Pods O(W).
 
 mod budget;
+mod choice;
 mod preemption;
 
 use std::borrow::Cow;
@@ -19,8 +21,9 @@ use super::explain::explain;
 use super::filter;
 use super::node::{NodeInfo, Offer};
 use super::pod::{PodInfo, PodKey};
+use super::ranking::Rankings;
 use super::rules::Labels;
-use super::score::{Score, score};
+use super::score::score;
 use super::topology::{Nodes, Placement, Topology};
 use crate::reconcile::Item;
 use crate::storage::Rival;
@@ -115,6 +118,9 @@ pub struct Scheduler {
     sequence: u64,
     /// Where the search for nodes begins: equal nodes take turns.
     rotation: usize,
+    rankings: Rankings,
+    /// How often a node was evaluated for a Pod.
+    scored: u64,
 }
 
 impl Scheduler {
@@ -180,6 +186,7 @@ impl Scheduler {
         let moved = topology(&self.nodes[index].offer) != topology(&offer);
         self.widen_retry(if moved { Retry::All } else { Retry::WithRules });
         self.nodes[index].offer = offer;
+        self.rankings.clear();
         self.forget_if_empty(name);
         if !self.waiting.is_empty() {
             self.refresh_at.get_or_insert(now + REFRESH_AFTER);
@@ -192,6 +199,9 @@ impl Scheduler {
             Some(labels) => self.topology.namespaces.insert(name.clone(), labels),
             None => self.topology.namespaces.remove(name),
         };
+        if old != labels {
+            self.rankings.clear();
+        }
         if old.is_some() && old != labels {
             self.widen_retry(Retry::All);
         }
@@ -278,7 +288,12 @@ impl Scheduler {
         self.waiting.len()
     }
 
-    /// Whether this Pod is one of them.
+    /// How often a node was evaluated for a Pod, for tests and metrics.
+    pub fn nodes_scored(&self) -> u64 {
+        self.scored
+    }
+
+    /// Whether this Pod is waiting.
     pub fn is_waiting(&self, key: &PodKey) -> bool {
         self.pods.get(key).is_some_and(|e| matches!(e.state, State::Waiting(..)))
     }
@@ -394,7 +409,7 @@ impl Scheduler {
         }
     }
 
-    fn placement<'a>(&'a self, pod: &'a PodInfo) -> Placement<'a> {
+    fn placement(&self, pod: &PodInfo) -> Placement {
         Placement::new(pod, &self.topology, Nodes { list: &self.nodes, by_name: &self.by_name })
     }
 
@@ -409,7 +424,7 @@ impl Scheduler {
         node
     }
 
-    fn fits(&self, pod: &PodInfo, placement: &Placement<'_>, index: usize) -> bool {
+    fn fits(&self, pod: &PodInfo, placement: &Placement, index: usize) -> bool {
         if self.claim_holder(pod).is_some() {
             return false;
         }
@@ -470,37 +485,6 @@ impl Scheduler {
         }
     }
 
-    /// The best node of a rotating sample.
-    fn choose(&mut self, pod: &PodInfo) -> Option<usize> {
-        let n = self.nodes.len();
-        if n == 0 {
-            return None;
-        }
-        let start = self.rotation % n;
-        self.rotation = self.rotation.wrapping_add(1);
-        let limit = feasible_limit(n);
-        let mut best: Option<(Score, usize)> = None;
-        let (mut found, mut skipped) = (0, 0);
-        let placement = self.placement(pod);
-        for step in 0..n {
-            let index = (start + step) % n;
-            if !self.fits(pod, &placement, index) {
-                continue;
-            }
-            let s = score(pod, &placement, &self.nodes[index]);
-            if best.is_none_or(|(b, _)| s < b) {
-                best = Some((s, index));
-            }
-            found += 1;
-            if found == limit {
-                skipped = step;
-                break;
-            }
-        }
-        self.rotation = self.rotation.wrapping_add(skipped);
-        best.map(|(_, i)| i)
-    }
-
     fn assume(&mut self, pod: Arc<PodInfo>, seq: u64, index: usize, now: Instant) -> Decision {
         let node = self.nodes[index].name.clone();
         self.withdraw_nomination(&pod.key);
@@ -525,12 +509,14 @@ impl Scheduler {
     fn add_to(&mut self, index: usize, pod: &PodInfo) {
         self.nodes[index].add(pod);
         self.topology.count(pod, &self.nodes[index].name, 1);
+        self.rankings.pod_moved(pod, &self.nodes, index, 1, &self.topology);
         *self.priorities.entry(pod.priority).or_default() += 1;
     }
 
     fn remove_from(&mut self, index: usize, pod: &PodInfo) {
         self.nodes[index].remove(pod);
         self.topology.count(pod, &self.nodes[index].name, -1);
+        self.rankings.pod_moved(pod, &self.nodes, index, -1, &self.topology);
         if let Some(count) = self.priorities.remove(&pod.priority).filter(|count| *count > 1) {
             self.priorities.insert(pod.priority, count - 1);
         }
@@ -547,6 +533,7 @@ impl Scheduler {
     }
 
     fn new_node(&mut self, name: &Arc<str>) -> usize {
+        self.rankings.clear();
         self.nodes.push(NodeInfo::new(name.clone()));
         self.by_name.insert(name.clone(), self.nodes.len() - 1);
         self.nodes.len() - 1
@@ -559,6 +546,7 @@ impl Scheduler {
         }
         self.by_name.remove(name);
         self.better.remove(name);
+        self.rankings.clear();
         self.nodes.swap_remove(index);
         if let Some(moved) = self.nodes.get(index) {
             self.by_name.insert(moved.name.clone(), index);

@@ -28,6 +28,7 @@ pub mod node;
 mod placement_tests;
 pub mod pod;
 mod provisioning;
+mod ranking;
 pub mod rules;
 pub mod score;
 #[cfg(test)]

@@ -122,6 +122,17 @@ impl PodInfo {
         self.spec().is_none_or(|spec| node_affinity::matches(spec, name, labels))
     }
 
+    /// The only node that its required node affinity allows by name, as for a DaemonSet's Pod.
+    pub(super) fn pinned_node(&self) -> Option<&str> {
+        let affinity = self.spec()?.affinity.as_ref()?.node_affinity.as_ref()?;
+        let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
+        let [term] = required.node_selector_terms.as_slice() else { return None };
+        term.match_fields.iter().flatten().find_map(|field| match field.values.as_deref() {
+            Some([name]) if field.key == "metadata.name" && field.operator == "In" => Some(name.as_str()),
+            _ => None,
+        })
+    }
+
     /// The sum of the weights of its preferred node affinity terms that a node meets.
     pub fn node_preference(&self, name: &str, labels: &Labels) -> i64 {
         let affinity = self.spec().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
@@ -150,7 +161,8 @@ impl PodInfo {
 
     /// Whether both fit the same nodes and are refused for the same reasons, as a workload's replicas usually are.
     pub(super) fn is_equivalent(&self, other: &PodInfo) -> bool {
-        self.key.0 == other.key.0
+        self.owner == other.owner
+            && self.key.0 == other.key.0
             && self.volumes.is_empty()
             && self.same_requirements(other)
             && self.spec().map(|spec| &spec.affinity) == other.spec().map(|spec| &spec.affinity)
@@ -160,7 +172,8 @@ impl PodInfo {
         self.requests == other.requests
             && self.ports == other.ports
             && self.volumes == other.volumes
-            && self.capabilities == other.capabilities
+            // The cache leaves some volumes out of a bound Pod, whose capabilities no longer matter.
+            && (self.capabilities == other.capabilities || other.node.is_some())
             && self.node_selector().eq(other.node_selector())
             && self.tolerations() == other.tolerations()
             && self.labels() == other.labels()

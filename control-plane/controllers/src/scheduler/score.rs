@@ -6,7 +6,7 @@ use trellis_model::taints::tolerates;
 
 use super::node::NodeInfo;
 use super::pod::PodInfo;
-use super::topology::Placement;
+use super::topology::{Keys, Placement};
 
 /// Lower is better; compared from left to right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,11 @@ pub struct Score {
 }
 
 /// Scores a node that fits. O(PreferNoSchedule taints · tolerations).
-pub fn score(pod: &PodInfo, placement: &Placement<'_>, node: &NodeInfo) -> Score {
+pub fn score(pod: &PodInfo, placement: &Placement, node: &NodeInfo) -> Score {
+    score_by(pod, placement, node, Keys::All)
+}
+
+pub(super) fn score_by(pod: &PodInfo, placement: &Placement, node: &NodeInfo, keys: Keys) -> Score {
     let avoid = node.offer.iter().flat_map(|o| &o.avoid);
     let avoided = avoid.filter(|t| !pod.tolerations().iter().any(|o| tolerates(o, t))).count();
     let siblings = pod.owner.as_ref().and_then(|o| node.owners.get(o)).copied().unwrap_or(0);
@@ -43,7 +47,7 @@ pub fn score(pod: &PodInfo, placement: &Placement<'_>, node: &NodeInfo) -> Score
     });
     let (preference, crowding) = node.offer.as_ref().map_or((0, 0), |offer| {
         let labels = &offer.labels;
-        (pod.node_preference(&node.name, labels) + placement.preference(labels), placement.crowding(labels))
+        (pod.node_preference(&node.name, labels) + placement.preference(labels, keys), placement.crowding(labels, keys))
     });
     Score { avoided, preference: Reverse(preference), crowding, siblings, allocated, pods: node.pods }
 }

@@ -39,6 +39,8 @@ impl Scheduler {
         if !pod.may_preempt() || self.priorities.range(..pod.priority).next().is_none() {
             return None;
         }
+        // Trying victims would update every ranking for each of them.
+        self.rankings.clear();
         let mut by_node: BTreeMap<Arc<str>, Victims> = BTreeMap::new();
         for entry in self.pods.values().filter(|entry| entry.info.priority < pod.priority) {
             if let State::Placed(node) = &entry.state {
