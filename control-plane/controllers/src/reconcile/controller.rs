@@ -7,6 +7,7 @@ use std::time::Instant;
 use rand::{RngExt as _, rngs::StdRng};
 
 use super::queue::{Class, Queue};
+use super::read_budget::ReadBudget;
 use super::recorder::Recorder;
 use super::{Cache, Change, EventRecord, Now, ObjectKey, Plan, Watch, Written};
 
@@ -89,6 +90,17 @@ pub(super) struct Shared {
     pub rng: StdRng,
     pub input_deadlines: HashMap<TypeId, Instant>,
     pub submitted: Vec<(Request, Plan)>,
+    pub read_budget: ReadBudget,
+}
+
+impl Shared {
+    /// Queues a key. Unless that is urgent, it waits for the read budget.
+    pub fn enqueue(&mut self, request: Request, urgent: bool, now: &Now) {
+        match (!urgent).then(|| self.read_budget.not_before(&request, now.mono)).flatten() {
+            Some(at) => self.queue.add_delayed(request, at),
+            None => self.queue.add(request),
+        }
+    }
 }
 
 /// A controller's view of the engine during one call.
@@ -100,13 +112,15 @@ pub struct Context<'a> {
     pub(super) shared: &'a mut Shared,
     pub(super) controller: usize,
     pub(super) priority: Priority,
+    /// Whether the keys that are enqueued now bypass the read budget.
+    pub(super) urgent: bool,
 }
 
 impl Context<'_> {
     /// Queues a key of this controller. The key need not name an object.
     pub fn enqueue(&mut self, key: ObjectKey) {
         let request = self.request(key);
-        self.shared.queue.add(request);
+        self.shared.enqueue(request, self.urgent, self.now);
     }
 
     /// Queues a key at `at`, unless it has an earlier timer.

@@ -12,6 +12,7 @@ use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 use super::cache::{CacheError, MetadataCache};
 use super::controller::{Request, Shared};
 use super::queue::Queue;
+use super::read_budget::{ReadBudget, is_node_loss, may_change_spec};
 use super::recorder::Recorder;
 use super::watch::Route;
 use super::{
@@ -61,7 +62,7 @@ struct Registration {
 
 impl Registration {
     fn context<'a>(&self, cache: &'a Cache, shared: &'a mut Shared, now: &'a Now) -> Context<'a> {
-        Context { cache, now, shared, controller: self.index, priority: self.priority }
+        Context { cache, now, shared, controller: self.index, priority: self.priority, urgent: true }
     }
 
     fn dispatch(&mut self, change: &Change, cx: &mut Context<'_>) {
@@ -70,7 +71,12 @@ impl Registration {
             watched = true;
             match &watch.route {
                 Route::None => {}
-                Route::Primary => cx.enqueue(change.key.clone()),
+                Route::Primary => {
+                    let urgent = cx.urgent;
+                    cx.urgent |= may_change_spec(change);
+                    cx.enqueue(change.key.clone());
+                    cx.urgent = urgent;
+                }
                 Route::Owner => self.owner_keys(change).for_each(|key| cx.enqueue(key)),
                 Route::Mapped(map) => map(change, cx.cache).into_iter().for_each(|key| cx.enqueue(key)),
             }
@@ -138,6 +144,7 @@ impl Engine {
             rng: StdRng::seed_from_u64(seed),
             input_deadlines: HashMap::new(),
             submitted: Vec::new(),
+            read_budget: ReadBudget::default(),
         };
         Self {
             cache,
@@ -231,7 +238,11 @@ impl Engine {
     /// Applies one watch event.
     pub fn on_event(&mut self, event: &Event, now: &Now) -> Result<(), CacheError> {
         if let Some(change) = self.cache.apply(event)? {
-            self.each_started(now, &mut |entry, cx| entry.dispatch(&change, cx));
+            let urgent = is_node_loss(&change);
+            self.each_started(now, &mut |entry, cx| {
+                cx.urgent = urgent;
+                entry.dispatch(&change, cx);
+            });
         }
         Ok(())
     }
@@ -264,6 +275,12 @@ impl Engine {
         queue.into_iter().chain(self.wake_at).min()
     }
 
+    /// When the last key that waits for the read budget is due.
+    #[cfg(test)]
+    pub(crate) fn delays_end(&self, now: &Now) -> Option<Instant> {
+        self.shared.read_budget.delays_end(now.mono)
+    }
+
     /// Reconciles a bounded number of due keys and returns the transactions to commit.
     pub fn poll(&mut self, now: &Now) -> Vec<Transaction> {
         let mut wake_at = None;
@@ -287,7 +304,11 @@ impl Engine {
     fn reconcile(&mut self, request: Request, now: &Now) -> Option<Transaction> {
         let entry = &mut self.controllers[request.controller];
         let mut cx = entry.context(&self.cache, &mut self.shared, now);
+        let read_before = self.cache.objects_read();
         let mut plan = entry.controller.reconcile(&request.key, &mut cx);
+        if request.priority != Priority::Critical {
+            self.shared.read_budget.charge(&request, self.cache.objects_read() - read_before, now.mono);
+        }
         if let Some(at) = plan.requeue_at {
             self.shared.queue.add_at(request.clone(), at);
         }
@@ -325,7 +346,8 @@ impl Engine {
         self.events_in_flight.then(|| self.begin(Origin::Recorder, writes, Vec::new()))
     }
 
-    fn begin(&mut self, origin: Origin, writes: Vec<Write>, events: Vec<EventRecord>) -> Transaction {
+    fn begin(&mut self, origin: Origin, mut writes: Vec<Write>, events: Vec<EventRecord>) -> Transaction {
+        writes.iter_mut().for_each(|write| self.cache.restore_elided(write));
         self.next_id += 1;
         self.in_flight.insert(self.next_id, InFlight { origin, events, writes: writes.len() });
         Transaction { id: self.next_id, writes }
@@ -363,12 +385,14 @@ impl Engine {
         let queue = &mut self.shared.queue;
         match result {
             Written::Done(revision) => {
-                if let Some(limit) = self.write_limits.remove(request).filter(|n| n * 2 < MAX_TRANSACTION_OPS) {
+                let limit = self.write_limits.remove(request);
+                let may_be_split = limit.is_some() || writes > FEW_WRITES;
+                if let Some(limit) = limit.filter(|n| n * 2 < MAX_TRANSACTION_OPS) {
                     self.write_limits.insert(request.clone(), limit * 2);
                 }
                 // Continues a plan that was split; otherwise the next one is empty.
-                queue.add(request.clone());
-                queue.done(request, Some(*revision), self.cache.revision());
+                self.shared.enqueue(request.clone(), may_be_split, now);
+                self.shared.queue.done(request, Some(*revision), self.cache.revision());
             }
             Written::Conflict(write, why) => {
                 tracing::debug!(controller, %key, write, %why, "conflict; retrying");

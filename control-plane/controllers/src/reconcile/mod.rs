@@ -27,6 +27,7 @@ pub mod object;
 pub mod plan;
 pub mod pod_deletion;
 pub mod queue;
+mod read_budget;
 pub mod recorder;
 pub mod watch;
 pub mod writer;

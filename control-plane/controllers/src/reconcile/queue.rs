@@ -94,6 +94,14 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
         self.timers.insert((at, key));
     }
 
+    /// Like [`Queue::add`], but not before `at`.
+    pub fn add_delayed(&mut self, key: K, at: Instant) {
+        let waits_already = |slot: &Slot| slot.due.is_some() || (slot.failures > 0 && slot.timer.is_some());
+        if !self.slots.get(&key).is_some_and(waits_already) {
+            self.add_at(key, at);
+        }
+    }
+
     /// The next key to work on; it is then in flight until [`Queue::done`] or
     /// [`Queue::failed`].
     pub fn pop(&mut self, now: Instant) -> Option<K> {

@@ -265,7 +265,7 @@ impl Sim {
         self.engine.on_done(transaction.id, written, &self.now);
     }
 
-    /// Until nothing more happens at this time, without agents.
+    /// Until nothing more happens, without agents. Time passes only for keys that wait for the read budget.
     pub fn settle(&mut self) {
         for _ in 0..100_000 {
             let delivered = self.deliver();
@@ -275,7 +275,8 @@ impl Sim {
                 self.commit_pending(0);
             }
             if !delivered && !planned && !had {
-                return;
+                let Some(end) = self.engine.delays_end(&self.now) else { return };
+                self.pass(end - self.now.mono);
             }
         }
         panic!("never comes to rest");

@@ -18,6 +18,8 @@ pub struct Meta {
     pub revision: u64,
     /// The revision at which it was created.
     pub created: u64,
+    /// metadata.generation, for kinds that are cached decoded.
+    pub generation: Option<i64>,
     /// metadata.uid.
     pub uid: Arc<str>,
     /// metadata.ownerReferences.

@@ -1,8 +1,10 @@
 //! The leader's cache: watched kinds decoded once per change, all other kinds as metadata.
 //!
 //! During a reconcile it is the state of exactly one revision, so an object that it lacks does not exist.
+//! Cached Pods lack the volumes that only their node reads; see `elided`.
 //! A change costs O(log objects) and one decode; a query costs O(log objects + results).
 
+mod elided;
 pub mod meta;
 pub mod metadata;
 pub mod owners;
@@ -10,7 +12,9 @@ pub mod typed;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use elided::ElidedVolumes;
 pub use meta::{Meta, Owner};
 pub use metadata::MetadataCache;
 use owners::OwnerGraph;
@@ -21,7 +25,7 @@ pub use typed::Index;
 pub(crate) use typed::Schema;
 use typed::{AnyItem, TypedStore};
 
-use super::{Item, ObjectKey, builtin};
+use super::{Item, ObjectKey, Write, builtin};
 
 /// One object's change.
 #[derive(Debug, Clone)]
@@ -80,6 +84,8 @@ pub struct Cache {
     /// The metadata of the objects in `typed`.
     owners: OwnerGraph,
     pub(super) metadata: MetadataCache,
+    elided: ElidedVolumes,
+    objects_read: AtomicU64,
 }
 
 impl std::fmt::Debug for Cache {
@@ -90,8 +96,8 @@ impl std::fmt::Debug for Cache {
 
 impl Default for Cache {
     fn default() -> Self {
-        let (owners, metadata) = Default::default();
-        let mut cache = Self { revision: 0, typed: BTreeMap::new(), owners, metadata };
+        let (owners, metadata, elided, objects_read) = Default::default();
+        let mut cache = Self { revision: 0, typed: BTreeMap::new(), owners, metadata, elided, objects_read };
         builtin::schemas().into_iter().for_each(|schema| cache.register(schema));
         cache
     }
@@ -111,6 +117,32 @@ impl Cache {
     /// Notes that all changes up to `revision` have been applied.
     pub fn set_revision(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
+    }
+
+    /// How many objects the queries for more than one have returned so far.
+    pub fn objects_read(&self) -> u64 {
+        self.objects_read.load(Ordering::Relaxed)
+    }
+
+    fn read<'a, T: Typed>(&self, item: &'a AnyItem) -> Option<&'a Arc<Item<T>>> {
+        self.count_read();
+        item.downcast()
+    }
+
+    /// One thread uses the cache, so this needs no atomic addition.
+    fn count_read(&self) {
+        self.objects_read.store(self.objects_read() + 1, Ordering::Relaxed);
+    }
+
+    /// Puts back into a written Pod what the cache leaves out.
+    pub(super) fn restore_elided(&self, write: &mut Write) {
+        if let Write::Update { object: AnyObject::Pod(pod), revision } = write
+            && let Err(error) = self.elided.restore(pod)
+        {
+            // This JSON was decoded before. If it fails anyway, the write must not succeed without the volumes.
+            tracing::error!(%error, pod = ?pod.metadata.name, "cannot restore a Pod's volumes");
+            *revision = 0;
+        }
     }
 
     /// Whether objects of this kind are held decoded.
@@ -136,7 +168,7 @@ impl Cache {
 
     /// All objects of a kind, by namespace and name.
     pub fn all<T: Typed>(&self) -> impl Iterator<Item = &Arc<Item<T>>> {
-        self.store(T::RESOURCE).into_iter().flat_map(TypedStore::iter).filter_map(AnyItem::downcast)
+        self.store(T::RESOURCE).into_iter().flat_map(TypedStore::iter).filter_map(|item| self.read(item))
     }
 
     /// The number of objects of a kind.
@@ -147,13 +179,13 @@ impl Cache {
     /// The objects of a kind in one namespace, by name.
     pub fn in_namespace<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Arc<Item<T>>> + use<'_, T> {
         let items = self.store(T::RESOURCE).map(|store| store.in_namespace(namespace));
-        items.into_iter().flatten().filter_map(AnyItem::downcast)
+        items.into_iter().flatten().filter_map(|item| self.read(item))
     }
 
     /// The objects of a kind whose controller has this uid, by name.
     pub fn owned_by<T: Typed>(&self, uid: &str) -> Vec<Arc<Item<T>>> {
         let dependents = self.owners.dependents(uid).filter(|key| key.kind == T::RESOURCE);
-        let items = dependents.filter_map(|key| self.by_key::<T>(key));
+        let items = dependents.filter_map(|key| self.by_key::<T>(key)).inspect(|_| self.count_read());
         items.filter(|item| item.controller().is_some_and(|owner| owner.uid == uid)).cloned().collect()
     }
 
@@ -164,7 +196,7 @@ impl Cache {
         value: &str,
     ) -> impl Iterator<Item = &'a Arc<Item<T>>> + use<'a, T> {
         let items = self.store(T::RESOURCE).map(|store| store.indexed(index.name, value));
-        items.into_iter().flatten().filter_map(AnyItem::downcast)
+        items.into_iter().flatten().filter_map(|item| self.read(item))
     }
 
     /// The number of objects that `index` lists under `value`, in constant time.
@@ -239,11 +271,18 @@ impl Cache {
         let (mut new, mut new_meta) = (None, None);
         if let Some(version) = version {
             // Controllers do not read managedFields, which would be the largest part of a decoded object.
-            let object = AnyObject::decode(key.kind, &without_managed_fields(version.object.json.clone()))
+            let mut object = AnyObject::decode(key.kind, &without_managed_fields(version.object.json.clone()))
                 .map_err(|error| CacheError::new(&key, version.revision, error))?;
+            if let AnyObject::Pod(pod) = &mut object {
+                self.elided.elide(&key, pod, &version.object.json);
+            }
+            let generation = object.meta().generation;
             new = (store.wrap)(version.revision, &object);
-            let meta = Meta { created: version.create_revision, ..meta::meta_of(version.revision, object.meta()) };
+            let meta =
+                Meta { created: version.create_revision, generation, ..meta::meta_of(version.revision, object.meta()) };
             new_meta = Some(Arc::new(meta));
+        } else {
+            self.elided.forget(&key);
         }
         let old = store.put(&key, new.as_ref());
         let old_meta = self.owners.put(&key, new_meta.clone());
