@@ -86,7 +86,7 @@ bench: ## Run the benchmarks, with etcd and podman for comparison; writes target
 	@scripts/need bench
 	@$(CARGO) build --release --bins
 	@mkdir -p target/bench
-	@$(TARGET)/release/trellis-lab bench
+	@$(TARGET)/release/trellis-lab bench $(ARGS)
 
 chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1, PROFILE=optimized); writes target/chaos
 	@scripts/need build
@@ -98,7 +98,7 @@ bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simu
 	@scripts/need build
 	@scripts/need bench
 	@$(CARGO) build --release --bins
-	@TRELLIS_PATIENCE=$${TRELLIS_PATIENCE:-20} $(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES))
+	@$(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES)) $(ARGS)
 
 fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
 	@scripts/need build

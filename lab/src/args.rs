@@ -160,11 +160,24 @@ pub enum Command {
     /// Run benchmarks in a separate, offline lab, with etcd and podman for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {
-        /// Run only the groups whose name contains this (repeatable): api-writes, pod-creates, pod-start,
-        /// pod-start-beside-podman, pod-network, vxlan-throughput, unary-writes, service-throughput, service-scale, dns, memory,
-        /// leader-failover, node-failover, data-checker, volume-move
-        #[arg(long)]
+        /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
+        /// leader-memory, earlier-release, rest-api, pod-creates, unary-writes, api-writes, pod-start,
+        /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
+        /// service-scale, volume-move, leader-failover, node-failover
+        #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
+        /// Leave out the groups whose name contains this (repeatable)
+        #[arg(long, value_delimiter = ',')]
+        skip: Vec<String>,
+        /// Run a third of the rounds of the long groups
+        #[arg(long)]
+        quick: bool,
+        /// Stop, and report the figures so far, if a group takes longer
+        #[arg(long, default_value_t = 900, value_name = "SECONDS")]
+        deadline: u32,
+        /// Programs of an earlier release, to compare Pod creates with [default: the first of TRELLIS_OLD_BIN_DIR]
+        #[arg(long, value_name = "DIR")]
+        old_bin_dir: Option<PathBuf>,
         /// File for the results in JSON
         #[arg(long, default_value = "target/bench/latest.json")]
         output: PathBuf,
@@ -181,10 +194,19 @@ pub enum Command {
         /// Pods on each node, up to 110
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
         pods_per_node: u8,
-        /// Which workloads to run: without anti-affinity (false), with it (true), or both
-        #[arg(long, value_delimiter = ',', default_value = "false,true", value_name = "BOOL", action = clap::ArgAction::Append)]
+        /// Which workloads to run
+        #[arg(long, value_delimiter = ',', default_value = "plain,anti-affinity,services")]
+        workloads: Vec<trellis_lab::bench::scale::Variant>,
+        /// Which control planes to measure
+        #[arg(long, value_delimiter = ',', default_value = "trellis,kubernetes")]
+        systems: Vec<trellis_lab::bench::scale::System>,
+        /// Give up one run after this long, and report how far it came
+        #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+        deadline: u32,
+        /// Instead of --workloads: plain (false), anti-affinity (true), or both
+        #[arg(long, value_delimiter = ',', conflicts_with = "workloads", value_name = "BOOL", action = clap::ArgAction::Append)]
         anti_affinity: Vec<bool>,
-        /// Send every Pod to every netd, as in a cluster with a NetworkPolicy
+        /// Send every Pod to every netd, as earlier releases do in a cluster with a NetworkPolicy
         #[arg(long)]
         all_pods: bool,
         /// File for the results in JSON

@@ -95,19 +95,33 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
             let lab = open(name)?;
             demo::run(&lab, lab.layout(), lab.bin_dir(), !no_kill)
         }
-        Command::Bench { only, output, failovers } => {
+        Command::Bench { only, skip, quick, deadline, old_bin_dir, output, failovers } => {
             let name = args.name.as_deref().unwrap_or(BENCH_NAME).to_owned();
-            let request = bench::Request { name, only: only.clone(), output: output.clone(), failovers: *failovers };
+            let from_environment = || std::env::split_paths(&std::env::var_os("TRELLIS_OLD_BIN_DIR")?).next();
+            let request = bench::Request {
+                name,
+                only: only.clone(),
+                skip: skip.clone(),
+                quick: *quick,
+                deadline: Duration::from_secs(u64::from(*deadline)),
+                old_bin_dir: old_bin_dir.clone().or_else(from_environment),
+                output: output.clone(),
+                failovers: *failovers,
+            };
             let exe = own_exe()?;
             let programs = Programs::of(&exe)?;
             bench::run(exe, &programs, &request)
         }
-        Command::BenchScale { nodes, pods_per_node, anti_affinity, all_pods, output } => {
+        Command::BenchScale { nodes, pods_per_node, workloads, systems, deadline, anti_affinity, all_pods, output } => {
+            use bench::scale::Variant;
+            let by_flag = anti_affinity.iter().map(|with| if *with { Variant::AntiAffinity } else { Variant::Plain });
             let request = bench::scale::Request {
                 name: args.name.as_deref().unwrap_or(BENCH_NAME).to_owned(),
                 nodes: nodes.iter().copied().map(usize::from).collect(),
                 pods_per_node: usize::from(*pods_per_node),
-                anti_affinity: anti_affinity.clone(),
+                workloads: if anti_affinity.is_empty() { workloads.clone() } else { by_flag.collect() },
+                systems: systems.clone(),
+                deadline: Duration::from_secs(u64::from(*deadline)),
                 all_pods: *all_pods,
                 output: output.clone(),
             };

@@ -28,8 +28,8 @@ const REPLICAS: usize = 5;
 pub(super) fn leader(bench: &mut Bench<'_>) -> Result<()> {
     disable_flap_backoff(bench)?;
     let mut seconds = Vec::new();
-    for round in 0..bench.failovers {
-        bench.progress.now(&format!("leader killed, {} of {}", round + 1, bench.failovers));
+    for round in 0..bench.request.failovers {
+        bench.progress.now(&format!("leader killed, {} of {}", round + 1, bench.request.failovers));
         let leader = leader_of(bench.api)?;
         let begin = Instant::now();
         bench.lab.kill(&leader)?;
@@ -50,8 +50,8 @@ pub(super) fn node(bench: &mut Bench<'_>) -> Result<()> {
     disable_flap_backoff(bench)?;
     workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
     let (mut plain, mut leading) = (Vec::new(), Vec::new());
-    for round in 0..bench.failovers {
-        bench.progress.now(&format!("node killed, {} of {}", round + 1, bench.failovers));
+    for round in 0..bench.request.failovers {
+        bench.progress.now(&format!("node killed, {} of {}", round + 1, bench.request.failovers));
         let leader = leader_of(bench.api)?;
         let on_leader = round % 2 == 0;
         let victim = if on_leader { leader } else { other(bench, &leader)? };
@@ -72,8 +72,8 @@ pub(super) fn node(bench: &mut Bench<'_>) -> Result<()> {
         bench.api.delete("Deployment", "default", NAME, Some(0))?;
         gone(bench.api)?;
     }
-    add(bench, "node killed to replacement Running", &plain, 5.0);
-    add(bench, "leader's node killed to replacement Running", &leading, 5.0);
+    add(bench, "node killed to replacement Running", &plain, 3.0);
+    add(bench, "leader's node killed to replacement Running", &leading, 2.0);
     Ok(())
 }
 
@@ -92,7 +92,7 @@ fn add(bench: &mut Bench<'_>, name: &str, seconds: &[f64], aim_max: f64) {
     bench.report.add(Figure::limit(format!("{name}, max"), "s", seconds.to_vec(), Aim::AtMost(aim_max)).at(1.0));
 }
 
-fn leader_of(api: &Api) -> Result<String> {
+pub(super) fn leader_of(api: &Api) -> Result<String> {
     wait::until("a leader", LIMIT, || {
         let status = api.status().map_err(|e| e.to_string())?;
         let leader = status.members.iter().find(|m| m.id == status.leader_id);

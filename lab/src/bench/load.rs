@@ -70,6 +70,16 @@ where
     Ok(Load { per_second, p50_millis: percentile(&all, 0.5), p99_millis: percentile(&all, 0.99) })
 }
 
+/// Awaits one after the other; which one is first changes with each round.
+pub async fn in_turn<A, B>(round: usize, a: impl Future<Output = A>, b: impl Future<Output = B>) -> (A, B) {
+    if round.is_multiple_of(2) {
+        (a.await, b.await)
+    } else {
+        let b = b.await;
+        (a.await, b)
+    }
+}
+
 /// Runs `call` for each item, `at_once` of them at a time; the first error ends it.
 pub async fn each<T, F, Fut>(items: impl IntoIterator<Item = T>, at_once: usize, call: F) -> Result<()>
 where

@@ -8,8 +8,10 @@ use super::{
     Bench, pods,
     report::{Aim, Figure},
 };
-use crate::{Result, wait, workload};
+use crate::{Result, backend::Namespaces, wait, workload};
 
+/// The kernel's name of a member's process.
+const MEMBER: &str = "trellis-control";
 const PODS: usize = 100;
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -33,11 +35,11 @@ pub(super) fn with_pods(bench: &mut Bench<'_>) -> Result<()> {
 }
 
 fn measure(bench: &mut Bench<'_>, when: &str) {
-    let all = pss_megabytes(&bench.lab.layout().root.to_string_lossy());
+    let all = pss_megabytes(bench.lab);
     let mut add = |name: &str, values: Vec<f64>, aim| {
         bench.report.add(Figure::limit(format!("PSS of {name}, {when}"), "MB", values, Aim::AtMost(aim)));
     };
-    add("a control plane", all.of("trellis-control"), 50.0);
+    add("a control plane", all.of(MEMBER), 50.0);
     add("agent and netd", all.together("trellis-node-ag", "trellis-netd"), 30.0);
     add("a shim", all.of("trellis-shim"), 3.0);
 }
@@ -64,14 +66,19 @@ impl Found {
 }
 
 /// The PSS of each control-plane member, in megabytes.
-pub(super) fn of_members(lab: &crate::backend::Namespaces) -> Vec<f64> {
-    pss_megabytes(&lab.layout().root.to_string_lossy()).of("trellis-control")
+pub(super) fn of_members(lab: &Namespaces) -> Vec<f64> {
+    pss_megabytes(lab).of(MEMBER)
+}
+
+/// The PSS of the member on one node, in megabytes.
+pub(super) fn of_member(lab: &Namespaces, node: &str) -> Vec<f64> {
+    pss_megabytes(lab).0.remove(&(MEMBER.to_owned(), node.to_owned())).unwrap_or_default()
 }
 
 /// The PSS of all members and node agents together, in megabytes.
-pub(super) fn of_daemons(lab: &crate::backend::Namespaces) -> f64 {
-    let all = pss_megabytes(&lab.layout().root.to_string_lossy());
-    all.of("trellis-control").into_iter().chain(all.of("trellis-node-ag")).sum()
+pub(super) fn of_daemons(lab: &Namespaces) -> f64 {
+    let all = pss_megabytes(lab);
+    all.of(MEMBER).into_iter().chain(all.of("trellis-node-ag")).sum()
 }
 
 /// The PSS of a process, in megabytes.
@@ -81,22 +88,43 @@ pub(super) fn pss_of(pid: impl std::fmt::Display) -> Option<f64> {
     Some(kilobytes.trim().parse::<f64>().ok()? / 1024.0)
 }
 
-/// Only of processes whose root lies in the lab.
-fn pss_megabytes(lab: &str) -> Found {
+/// The CPU time of a process so far.
+pub(super) fn cpu_seconds(pid: &str) -> Option<f64> {
+    /// `USER_HZ`
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let user_and_system = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    Some(user_and_system.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS_PER_SECOND)
+}
+
+pub(super) fn cpu_seconds_of_members(lab: &Namespaces) -> f64 {
+    daemons(lab).iter().filter(|daemon| daemon.name == MEMBER).filter_map(|member| cpu_seconds(&member.pid)).sum()
+}
+
+/// A process of Trellis on a node of the lab.
+pub(super) struct Daemon {
+    pub pid: String,
+    name: String,
+    node: String,
+}
+
+pub(super) fn daemons(lab: &Namespaces) -> Vec<Daemon> {
+    let root = lab.layout().root.to_string_lossy();
+    let daemon = |entry: fs::DirEntry| {
+        let name = fs::read_to_string(entry.path().join("comm")).ok()?.trim().to_owned();
+        if !name.starts_with("trellis-") || name == "trellis-lab" {
+            return None;
+        }
+        let mounts = fs::read_to_string(entry.path().join("mountinfo")).ok()?;
+        Some(Daemon { pid: entry.file_name().into_string().ok()?, name, node: node_of(&mounts, &root)?.to_owned() })
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(daemon).collect()
+}
+
+fn pss_megabytes(lab: &Namespaces) -> Found {
     let mut all = Found::default();
-    let Ok(entries) = fs::read_dir("/proc") else { return all };
-    for entry in entries.filter_map(std::result::Result::ok) {
-        let path = entry.path();
-        let Ok(name) = fs::read_to_string(path.join("comm")) else { continue };
-        let name = name.trim().to_owned();
-        if !name.starts_with("trellis-") {
-            continue;
-        }
-        let mounts = fs::read_to_string(path.join("mountinfo")).unwrap_or_default();
-        let Some(node) = node_of(&mounts, lab) else { continue };
-        if let Some(megabytes) = pss_of(entry.file_name().display()) {
-            all.0.entry((name, node.to_owned())).or_default().push(megabytes);
-        }
+    for Daemon { pid, name, node } in daemons(lab) {
+        all.0.entry((name, node)).or_default().extend(pss_of(pid));
     }
     all
 }

@@ -9,6 +9,7 @@ mod data_checker;
 mod dns;
 mod etcd;
 mod failover;
+mod idle;
 mod job;
 mod load;
 mod memory;
@@ -26,12 +27,17 @@ mod traffic;
 mod volume_move;
 mod writes;
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
-    cluster::{Api, up},
+    cluster::{Api, contexts, up},
     layout::Layout,
     programs::Programs,
     progress::Progress,
@@ -47,6 +53,14 @@ pub struct Request {
     pub name: String,
     /// Only groups whose name holds one of these; empty for all.
     pub only: Vec<String>,
+    /// Not the groups whose name holds one of these.
+    pub skip: Vec<String>,
+    /// A third of the rounds.
+    pub quick: bool,
+    /// The limit for one group.
+    pub deadline: Duration,
+    /// The programs of an earlier release.
+    pub old_bin_dir: Option<PathBuf>,
     /// Where the JSON goes.
     pub output: PathBuf,
     /// How often a failure is repeated.
@@ -59,10 +73,21 @@ struct Bench<'a> {
     api: &'a Api,
     progress: &'a Progress,
     report: &'a mut Report,
-    failovers: usize,
+    request: &'a Request,
     /// The `trellis-lab` program.
     exe: &'a Path,
+    programs: &'a Programs,
 }
+
+impl Bench<'_> {
+    /// How many of the usual rounds to run.
+    fn rounds(&self, usual: usize) -> usize {
+        if self.request.quick { usual.div_ceil(3) } else { usual }
+    }
+}
+
+/// Room for 8,192 nodes.
+const LARGE_POD_CIDR: &str = "10.128.0.0/11";
 
 /// A group: its name and what it does.
 type Group = (&'static str, fn(&mut Bench<'_>) -> Result<()>);
@@ -70,13 +95,16 @@ type Group = (&'static str, fn(&mut Bench<'_>) -> Result<()>);
 /// In the order in which they disturb the cluster least.
 const GROUPS: &[Group] = &[
     ("memory", memory::idle),
+    ("idle", idle::run),
     // Before the loads, whose objects stay.
     ("memory-with-pods", memory::with_pods),
     ("data-checker", data_checker::run),
+    ("leader-memory", rest::leader_memory),
+    ("earlier-release", pods::compare_with_release),
     ("rest-api", rest::run),
-    ("api-writes", writes::run),
-    ("unary-writes", writes::unary),
     ("pod-creates", pods::creates),
+    ("unary-writes", writes::unary),
+    ("api-writes", writes::run),
     ("pod-start", starts::run),
     ("pod-start-beside-podman", beside::run),
     ("job-beside-podman", job::run),
@@ -96,7 +124,7 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
         Options { name: Some(request.name.clone()), control_planes: Some(3), workers: Some(2), ..Options::default() };
     let bin_dir = programs.bin_dir(&Layout::of(&request.name));
     let lab = Namespaces::new(Topology::load(None, &given)?, bin_dir, exe.clone())?;
-    let progress = Progress::new();
+    let progress = Arc::new(Progress::new());
     lab.create()?;
     programs.gather(lab.bin_dir())?;
     let mut report = Report::default();
@@ -107,27 +135,78 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
             vec![progress.elapsed().as_secs_f64()],
             Aim::AtMost(10.0),
         ));
-        measure(&lab, &exe, &progress, &mut report, request)
+        measure(&lab, &exe, programs, &progress, &mut report, request)
     });
     progress.finish();
-    let removed = lab.destroy();
-    let context = crate::cluster::contexts::remove_from_users(&request.name);
+    let removed = lab.destroy().and(remove_extra_labs(&exe, &request.name));
+    let context = contexts::remove_from_users(&request.name);
     print!("{}", report.table());
     write(&request.output, &report)?;
     println!("written to {}", request.output.display());
     measured.and(removed).and(context)
 }
 
-fn measure(lab: &Namespaces, exe: &Path, progress: &Progress, report: &mut Report, request: &Request) -> Result<()> {
-    let api = Api::open(&lab.layout().contexts())?;
-    let wanted = |name: &str| request.only.is_empty() || request.only.iter().any(|o| name.contains(o.as_str()));
-    for (name, group) in GROUPS.iter().filter(|(name, _)| wanted(name)) {
+/// Runs each group on a thread of its own, which is abandoned at the deadline. That ends the run, because the group
+/// would disturb the next.
+fn measure(
+    lab: &Namespaces,
+    exe: &Path,
+    programs: &Programs,
+    progress: &Arc<Progress>,
+    report: &mut Report,
+    request: &Request,
+) -> Result<()> {
+    let api = Arc::new(Api::open(&lab.layout().contexts())?);
+    let named_in = |name: &str, words: &[String]| words.iter().any(|word| name.contains(word.as_str()));
+    let wanted =
+        |name: &str| (request.only.is_empty() || named_in(name, &request.only)) && !named_in(name, &request.skip);
+    for &(name, group) in GROUPS.iter().filter(|(name, _)| wanted(name)) {
         progress.done(&format!("measuring {name}"));
-        let mut bench = Bench { lab, api: &api, progress, report, failovers: request.failovers, exe };
+        let (done, result) = mpsc::channel();
+        let (lab, api, shown, mut figures) = (lab.clone(), Arc::clone(&api), Arc::clone(progress), report.clone());
+        let (exe, programs, asked) = (exe.to_owned(), programs.clone(), request.clone());
+        thread::spawn(move || {
+            let (report, request) = (&mut figures, &asked);
+            let mut bench =
+                Bench { lab: &lab, api: &api, progress: &shown, report, request, exe: &exe, programs: &programs };
+            let measured = group(&mut bench);
+            drop(done.send((figures, measured)));
+        });
+        let Ok((figures, measured)) = result.recv_timeout(request.deadline) else {
+            let why = format!("it did not finish within {} s", request.deadline.as_secs());
+            report.missing(name, &why);
+            return Err(Error::Format { what: format!("the group {name}"), why });
+        };
+        *report = figures;
         // One group's failure leaves the others' figures standing.
-        if let Err(error) = group(&mut bench) {
+        if let Err(error) = measured {
             report.missing(name, &error.to_string());
             progress.done(&format!("{name} could not be measured: {error}"));
+        }
+    }
+    Ok(())
+}
+
+/// Calls `measure` with a new lab of three members that are not started yet, and removes that lab afterwards.
+fn with_members<T>(
+    exe: &Path,
+    programs: &Programs,
+    name: &str,
+    measure: impl FnOnce(&Namespaces) -> Result<T>,
+) -> Result<T> {
+    let options = Options { name: Some(name.to_owned()), workers: Some(0), ..Options::default() };
+    let topology = Topology { pod_cidr: LARGE_POD_CIDR.parse().ok(), ..Topology::load(None, &options)? };
+    let lab = Namespaces::new(topology, programs.bin_dir(&Layout::of(name)), exe.to_owned())?;
+    lab.create()?;
+    let measured = programs.gather(lab.bin_dir()).and_then(|()| measure(&lab));
+    lab.destroy().and(contexts::remove_from_users(name)).and(measured)
+}
+
+/// Removes the labs that an abandoned group has made.
+fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
+    for name in ["new", "old"].map(|suffix| format!("{name}-{suffix}")) {
+        if let Ok(lab) = Namespaces::open(&name, exe.to_owned()) {
+            lab.destroy().and(contexts::remove_from_users(&name))?;
         }
     }
     Ok(())

@@ -98,8 +98,9 @@ pub(super) fn in_turn<T: Copy>(
     measure: impl Fn(T) -> Result<f64>,
 ) -> Result<(Vec<f64>, Vec<f64>)> {
     let (mut a, mut b) = (Vec::new(), Vec::new());
-    for round in 0..ROUNDS {
-        bench.progress.now(&format!("{what}, round {} of {ROUNDS}", round + 1));
+    let rounds = bench.rounds(ROUNDS);
+    for round in 0..rounds {
+        bench.progress.now(&format!("{what}, round {} of {rounds}", round + 1));
         if round % 2 == 0 {
             a.push(measure(ours)?);
             b.push(measure(theirs)?);

@@ -18,13 +18,17 @@ use trellis_proto::{
 };
 
 use super::{
-    Bench, load,
+    Bench, load, memory,
     report::{Aim, Figure},
+    with_members,
     writes::connections,
 };
 use crate::{
     Error, Result,
-    cluster::{Api, api::key},
+    backend::Namespaces,
+    cluster::{Api, api::key, up},
+    programs::Programs,
+    progress::Progress,
     wait, workload,
 };
 
@@ -38,28 +42,12 @@ const KUBE_APISERVER: [(usize, f64); 2] = [(16, 967.0), (64, 1128.0)];
 
 pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
     let runtime = load::runtime()?;
-    let connections = connections(bench, CONNECTIONS)?;
+    let connections = connections(bench.lab, CONNECTIONS)?;
     let serial = Arc::new(AtomicU64::new(0));
     for (clients, kube) in KUBE_APISERVER {
         let mut rates = Vec::new();
-        for _ in 0..ROUNDS {
-            let (connections, serial) = (connections.clone(), Arc::clone(&serial));
-            let load = runtime.block_on(load::run(clients, LENGTH, move |client, _| {
-                let connection = connections[client % CONNECTIONS].clone();
-                let name = format!("idle{}", serial.fetch_add(1, Ordering::Relaxed));
-                async move {
-                    // A selector that no node has: stored, judged unschedulable, not run.
-                    let pod = pod(&name, &json!({ "bench.trellis/none": "x" }));
-                    let request = CreateRequest {
-                        key: Some(key("Pod", "default", &name)),
-                        json: pod.to_string().into(),
-                        request_id: request_id(),
-                        dry_run: false,
-                    };
-                    connection.chan().create(request).await.map(drop).map_err(|e| e.message().to_owned())
-                }
-            }))?;
-            rates.push(load.per_second);
+        for _ in 0..bench.rounds(ROUNDS) {
+            rates.push(runtime.block_on(create_pods(&connections, &serial, clients, LENGTH))?.per_second);
         }
         let name = format!("Pod creates, {clients} clients");
         let peer = "kube-apiserver 1.36, recorded";
@@ -70,6 +58,66 @@ pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
     let remove = |n: u64| delete(connections[n as usize % CONNECTIONS].clone(), format!("idle{n}"));
     runtime.block_on(load::each(0..all, REMOVED_AT_ONCE, remove))?;
     remove_all(bench.api)
+}
+
+/// The same on two new clusters, of these programs and of an earlier release, in turn.
+pub(super) fn compare_with_release(bench: &mut Bench<'_>) -> Result<()> {
+    const CLIENTS: usize = 64;
+    const ROUNDS: usize = 9;
+    const LENGTH: Duration = Duration::from_secs(1);
+    let directory = bench.request.old_bin_dir.as_deref().ok_or_else(|| Error::Lacking {
+        what: "no programs of an earlier release".to_owned(),
+        how: "pass their directory with --old-bin-dir or TRELLIS_OLD_BIN_DIR".to_owned(),
+    })?;
+    let (old_programs, name) = (Programs::within(directory)?, &bench.lab.layout().name);
+    let measure = |labs: [&Namespaces; 2]| -> Result<[[Vec<f64>; 2]; 2]> {
+        let (runtime, serial) = (load::runtime()?, Arc::new(AtomicU64::new(0)));
+        labs.iter().try_for_each(|lab| up::bring_up(*lab, lab.layout(), &Progress::quiet()))?;
+        let connections = [connections(labs[0], CONNECTIONS)?, connections(labs[1], CONNECTIONS)?];
+        let (mut rates, mut cpu_micros): ([Vec<f64>; 2], [Vec<f64>; 2]) = Default::default();
+        for side in (0..ROUNDS).flat_map(|round| [round % 2, 1 - round % 2]) {
+            let (cpu_before, first) = (memory::cpu_seconds_of_members(labs[side]), serial.load(Ordering::Relaxed));
+            rates[side].push(runtime.block_on(create_pods(&connections[side], &serial, CLIENTS, LENGTH))?.per_second);
+            let created = serial.load(Ordering::Relaxed) - first;
+            cpu_micros[side].push((memory::cpu_seconds_of_members(labs[side]) - cpu_before) * 1e6 / created as f64);
+        }
+        Ok([rates, cpu_micros])
+    };
+    let [rates, cpu_micros] = with_members(bench.exe, bench.programs, &format!("{name}-new"), |new| {
+        with_members(bench.exe, &old_programs, &format!("{name}-old"), |old| measure([new, old]))
+    })?;
+    for (what, unit, [ours, theirs], aim) in
+        [("", "/s", rates, Aim::RatioAtLeast(1.0)), (", members' CPU for each", "µs", cpu_micros, Aim::None)]
+    {
+        let name = format!("Pod creates on a new cluster, {CLIENTS} clients{what}");
+        bench.report.add(Figure::beside(name, unit, ours, "the earlier release", theirs, aim).paired());
+    }
+    Ok(())
+}
+
+async fn create_pods(
+    connections: &Arc<[Connection]>,
+    serial: &Arc<AtomicU64>,
+    clients: usize,
+    length: Duration,
+) -> Result<load::Load> {
+    let (connections, serial) = (Arc::clone(connections), Arc::clone(serial));
+    let create = move |client: usize, _| {
+        let connection = connections[client % CONNECTIONS].clone();
+        let name = format!("idle{}", serial.fetch_add(1, Ordering::Relaxed));
+        async move {
+            // A selector that no node has: stored, judged unschedulable, not run.
+            let pod = pod(&name, &json!({ "bench.trellis/none": "x" }));
+            let request = CreateRequest {
+                key: Some(key("Pod", "default", &name)),
+                json: pod.to_string().into(),
+                request_id: request_id(),
+                dry_run: false,
+            };
+            connection.chan().create(request).await.map(drop).map_err(|e| e.message().to_owned())
+        }
+    };
+    load::run(clients, length, create).await
 }
 
 async fn delete(connection: Connection, name: String) -> std::result::Result<(), String> {

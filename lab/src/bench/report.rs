@@ -9,6 +9,8 @@ use crate::{Error, Result};
 /// What a figure should be.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Aim {
+    /// It has no target.
+    None,
     /// The value itself, at most.
     AtMost(f64),
     /// The value itself, at least.
@@ -38,6 +40,12 @@ impl Figure {
     #[must_use]
     pub fn limit(name: impl Into<String>, unit: &'static str, values: Vec<f64>, aim: Aim) -> Self {
         Self { name: name.into(), unit, values, peer: None, aim, share: MEDIAN, paired: false }
+    }
+
+    /// A figure without a target.
+    #[must_use]
+    pub fn plain(name: impl Into<String>, unit: &'static str, values: Vec<f64>) -> Self {
+        Self::limit(name, unit, values, Aim::None)
     }
 
     /// A figure held against a peer's, taken in turn with it.
@@ -87,6 +95,7 @@ impl Figure {
             _ => value / p,
         });
         let (aim, met) = match self.aim {
+            Aim::None => ("-".to_owned(), None),
             Aim::AtMost(x) => (format!("<= {}", plain(x)), Some(value <= x)),
             Aim::AtLeast(x) => (format!(">= {}", plain(x)), Some(value >= x)),
             Aim::RatioAtLeast(x) => (format!("ratio >= {}", plain(x)), ratio.map(|r| r >= x)),

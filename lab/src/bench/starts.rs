@@ -119,7 +119,7 @@ impl Client {
             .build()
             .map_err(Error::io("start a runtime"))?;
         // One that bears silence: a machine that podman keeps busy is late, not dead, and the watch must not end.
-        let connection = connections(bench, 1)?[0].for_bulk();
+        let connection = connections(bench.lab, 1)?[0].for_bulk();
         let (tx, sights) = mpsc::channel(QUEUE);
         runtime.block_on(watch(connection.clone(), tx))?;
         Ok(Self { runtime, connection, sights })

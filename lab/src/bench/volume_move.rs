@@ -40,8 +40,8 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     move_to(bench, &volume, &target.name, || peak = peak.max(memory::of_daemons(bench.lab)))?;
 
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for round in 1..=ROUNDS {
-        bench.progress.now(&format!("moving 1 GiB, round {round} of {ROUNDS}"));
+    for round in 1..=bench.rounds(ROUNDS) {
+        bench.progress.now(&format!("moving 1 GiB, round {round} of {}", bench.rounds(ROUNDS)));
         std::mem::swap(&mut source, &mut target);
         theirs.push(tar(bench.lab, &volume, &source.name, (&target.name, &target.address.to_string()))?);
         ours.push(move_to(bench, &volume, &target.name, || ())?);

@@ -23,13 +23,16 @@ use super::{
 };
 use crate::{
     Error, Result,
-    backend::Backend,
+    backend::{Backend, Namespaces},
     cluster::{api::key, contexts},
 };
 
 /// Each of ours and of the peer's.
 const LENGTH: Duration = Duration::from_secs(4);
 const ROUNDS: usize = 3;
+/// Many short rounds, because the machine's speed changes within seconds.
+const UNARY_LENGTH: Duration = Duration::from_secs(1);
+const UNARY_ROUNDS: usize = 15;
 const VALUE_BYTES: usize = 256;
 /// HTTP/2 connections that the clients share, ours and the peer's alike. Ours send their writes down
 /// one stream of each, as node agents do.
@@ -37,14 +40,15 @@ const CONNECTIONS: usize = 6;
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let runtime = load::runtime()?;
-    let connections = connections(bench, CONNECTIONS)?;
+    let connections = connections(bench.lab, CONNECTIONS)?;
     let etcd = Etcd::start(bench.lab, bench.exe)?;
     let channels = etcd.connect(&runtime, CONNECTIONS)?;
     let serial = Arc::new(AtomicU64::new(0));
     for clients in [1, 64, 256] {
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        for round in 0..ROUNDS {
-            bench.progress.now(&format!("{clients} clients, round {} of {ROUNDS}", round + 1));
+        let rounds = bench.rounds(ROUNDS);
+        for round in 0..rounds {
+            bench.progress.now(&format!("{clients} clients, round {} of {rounds}", round + 1));
             let (connections, serial) = (connections.clone(), Arc::clone(&serial));
             ours.push(runtime.block_on(load::run(clients, LENGTH, move |client, _| {
                 create(connections[client % CONNECTIONS].clone(), serial.fetch_add(1, Ordering::Relaxed))
@@ -67,29 +71,30 @@ pub(super) fn unary(bench: &mut Bench<'_>) -> Result<()> {
     let status = bench.api.status()?;
     let leader = status.members.iter().find(|member| member.id == status.leader_id);
     let leader = leader.ok_or_else(|| Error::Topology("the cluster has no leader".to_owned()))?;
-    let connections = connections(bench, CONNECTIONS)?;
+    let connections = connections(bench.lab, CONNECTIONS)?;
     connections.iter().for_each(|connection| connection.set_endpoints(vec![bench.lab.api_endpoint(&leader.name)]));
     let etcd = Etcd::start(bench.lab, bench.exe)?;
     let channels = etcd.connect_to_leader(&runtime, CONNECTIONS)?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for round in 0..ROUNDS {
-        bench.progress.now(&format!("round {} of {ROUNDS}", round + 1));
+    for round in 0..UNARY_ROUNDS {
+        bench.progress.now(&format!("round {} of {UNARY_ROUNDS}", round + 1));
         let (connections, channels) = (connections.clone(), channels.clone());
-        let load = load::run(CLIENTS, LENGTH, move |client, n| {
+        let trellis = load::run(CLIENTS, UNARY_LENGTH, move |client, n| {
             let (connection, request) =
                 (connections[client % CONNECTIONS].clone(), request(&format!("u{round}-{client}-{n}")));
             async move { connection.resources().create(request).await.map(drop).map_err(|e| e.message().to_owned()) }
         });
-        ours.push(runtime.block_on(load)?.per_second);
-        let load = load::run(CLIENTS, LENGTH, move |client, n| {
+        let etcd = load::run(CLIENTS, UNARY_LENGTH, move |client, n| {
             let key = format!("u{round}-{client}-{n}").into_bytes();
             etcd::put(channels[client % CONNECTIONS].clone(), key, vec![b'x'; VALUE_BYTES])
         });
-        theirs.push(runtime.block_on(load)?.per_second);
+        let (trellis, etcd) = runtime.block_on(load::in_turn(round, trellis, etcd));
+        ours.push(trellis?.per_second);
+        theirs.push(etcd?.per_second);
     }
     let name = format!("unary API writes to the leader, {CLIENTS} clients");
     let peer = "etcd's leader on loopback without TLS, 3 members";
-    bench.report.add(Figure::beside(name, "/s", ours, peer, theirs, Aim::RatioAtLeast(1.0)));
+    bench.report.add(Figure::beside(name, "/s", ours, peer, theirs, Aim::RatioAtLeast(2.0)).paired());
     Ok(())
 }
 
@@ -118,8 +123,8 @@ fn add(bench: &mut Bench<'_>, clients: usize, ours: &[Load], theirs: &[Load]) {
 }
 
 /// Connections, each to one member first, in turn.
-pub(super) fn connections(bench: &Bench<'_>, count: usize) -> Result<Arc<[Connection]>> {
-    let context = contexts::read(&bench.lab.layout().contexts())?;
+pub(super) fn connections(lab: &Namespaces, count: usize) -> Result<Arc<[Connection]>> {
+    let context = contexts::read(&lab.layout().contexts())?;
     (0..count)
         .map(|i| {
             let mut context = context.clone();

@@ -9,11 +9,18 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::json;
 
 use super::{
-    Bench, load, memory, pods,
+    Bench, failover, load, memory, pods,
     report::{Aim, Figure},
+    with_members,
+};
+use crate::{
+    Error, Result,
+    backend::Backend,
+    cluster::{Api, contexts, up},
+    progress::Progress,
+    wait,
 };
 pub(super) use crate::http::rest as client;
-use crate::{Error, Result, cluster::contexts, wait};
 use client::Client;
 use kubernetes::Kubernetes;
 
@@ -42,6 +49,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let runtime = load::runtime()?;
     bench.progress.now("starting kube-apiserver");
     let kubernetes = Kubernetes::start(bench.lab, bench.exe, &kubernetes::find()?)?;
+    let rounds = bench.rounds(CREATE_ROUNDS);
     let theirs = wait::until("kube-apiserver is ready", START_LIMIT, || runtime.block_on(ready(&kubernetes.context)))?;
     let ours = runtime.block_on(ready(&contexts::read(&bench.lab.layout().contexts())?)).map_err(failed)?;
     let clients = [&ours, &theirs];
@@ -54,8 +62,8 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     add_memory(bench, "idle");
 
     let (mut rates, mut millis) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
-    for round in 0..CREATE_ROUNDS {
-        bench.progress.now(&format!("{count} Pods, round {} of {CREATE_ROUNDS}", round + 1));
+    for round in 0..rounds {
+        bench.progress.now(&format!("{count} Pods, round {} of {rounds}", round + 1));
         for (client, rates) in clients.into_iter().zip(&mut rates) {
             rates.push(runtime.block_on(create(client, round * count..(round + 1) * count))?);
         }
@@ -78,7 +86,27 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let ours = &ours;
     let delete =
         |n| async move { ours.send(n, Method::DELETE, &format!("{PATH}/rest{n}"), String::new()).await.map(drop) };
-    runtime.block_on(load::each(0..CREATE_ROUNDS * count, CLIENTS, delete))
+    runtime.block_on(load::each(0..rounds * count, CLIENTS, delete))
+}
+
+/// The memory of the members of a new cluster, after the Pods were created and listed.
+pub(super) fn leader_memory(bench: &mut Bench<'_>) -> Result<()> {
+    with_members(bench.exe, bench.programs, &format!("{}-new", bench.lab.layout().name), |lab| {
+        up::bring_up(lab, lab.layout(), &Progress::quiet())?;
+        let (runtime, context) = (load::runtime()?, contexts::read(&lab.layout().contexts())?);
+        let client = wait::until("the REST API", START_LIMIT, || runtime.block_on(ready(&context)))?;
+        runtime.block_on(create(&client, 0..PODS))?;
+        for n in 0..LIST_ROUNDS {
+            runtime.block_on(list(&client, n, PODS)).map_err(failed)?;
+        }
+        let leader = failover::leader_of(&Api::open(&lab.layout().contexts())?)?;
+        let followers = lab.topology().nodes.iter().filter(|node| node.name != leader);
+        let followers = followers.flat_map(|node| memory::of_member(lab, &node.name)).collect();
+        let name = |role: &str| format!("PSS of {role}, {PODS} Pods");
+        bench.report.add(Figure::limit(name("the leader"), "MB", memory::of_member(lab, &leader), Aim::AtMost(70.0)));
+        bench.report.add(Figure::plain(name("a follower"), "MB", followers));
+        Ok(())
+    })
 }
 
 /// A client whose every member is ready and has the default Namespace.

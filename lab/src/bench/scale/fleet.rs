@@ -18,6 +18,8 @@ struct Counts {
     bound: HashSet<String>,
     last_bound: Option<Instant>,
     running: usize,
+    usable: HashSet<String>,
+    not_ready: HashSet<String>,
     failure: Option<String>,
 }
 
@@ -38,6 +40,28 @@ impl Fleet {
 
     pub(super) fn note_running(&self) {
         self.counts().running += 1;
+    }
+
+    /// A node is usable while it is Ready and untainted.
+    pub(super) fn note_usable(&self, node: &str, usable: bool) {
+        if usable {
+            self.counts().usable.insert(node.to_owned());
+        } else {
+            self.counts().usable.remove(node);
+        }
+    }
+
+    pub(super) fn note_not_ready(&self, node: &str) {
+        self.counts().not_ready.insert(node.to_owned());
+    }
+
+    pub(super) fn usable(&self) -> usize {
+        self.counts().usable.len()
+    }
+
+    /// The nodes that have stopped being Ready at any time.
+    pub(super) fn not_ready(&self) -> usize {
+        self.counts().not_ready.len()
     }
 
     pub(super) fn bound(&self) -> usize {

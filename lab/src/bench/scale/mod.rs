@@ -6,6 +6,8 @@
 mod fleet;
 mod kubelet;
 mod node;
+mod readiness;
+mod workload;
 
 use std::{
     path::{Path, PathBuf},
@@ -15,32 +17,38 @@ use std::{
 
 use hyper::Method;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use trellis_proto::client::ClusterContext;
 
-use self::fleet::Fleet;
+pub use self::workload::Variant;
+use self::{fleet::Fleet, workload::Workload};
 use super::{
     load, memory,
     report::{Aim, Figure, Report},
-    rest::{self, kubernetes::Kubernetes},
+    rest::{self, client::Client, kubernetes::Kubernetes},
+    with_members,
 };
 use crate::{
     Error, Result,
-    backend::{Backend, Namespaces},
+    backend::Namespaces,
     cluster::{Api, contexts, up},
-    layout::Layout,
     programs::Programs,
     progress::Progress,
-    topology::{Options, Topology},
-    wait,
 };
 
 const PEER: &str = "Kubernetes, 3 API servers";
-/// Room for 8,192 nodes.
-const POD_CIDR: &str = "10.128.0.0/11";
-const START_LIMIT: Duration = Duration::from_secs(300);
-const RUN_LIMIT: Duration = Duration::from_secs(3600);
 /// Nodes that register at the same time.
-const JOINS_AT_ONCE: usize = 8;
+const JOINS_AT_ONCE: usize = 32;
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+
+/// A control plane to measure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum System {
+    /// Three members
+    Trellis,
+    /// Three API servers with etcd, a controller manager and a scheduler
+    Kubernetes,
+}
 
 /// What `bench-scale` is asked for.
 #[derive(Clone, Debug)]
@@ -51,27 +59,30 @@ pub struct Request {
     pub nodes: Vec<usize>,
     /// Also the number of Deployments.
     pub pods_per_node: usize,
-    /// The workloads: each size is measured once for each value.
-    pub anti_affinity: Vec<bool>,
-    /// Whether every netd watches every Pod, as it does in a cluster with a NetworkPolicy.
+    /// Each size is measured once for each of these.
+    pub workloads: Vec<Variant>,
+    /// Each workload is measured on each of these.
+    pub systems: Vec<System>,
+    /// Whether every netd watches every Pod, as one of an earlier release does with a NetworkPolicy.
     pub all_pods: bool,
+    /// The limit for one run, from the start of its control plane.
+    pub deadline: Duration,
     /// Where the JSON goes.
     pub output: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Workload {
-    nodes: usize,
-    deployments: usize,
-    anti_affinity: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
 struct Measured {
-    /// From the first Deployment's creation until every node has seen its Pods.
+    /// Until every node is registered and untainted.
+    join_seconds: f64,
+    /// From the first object's creation until every node has seen its Pods.
     bound_seconds: f64,
+    /// Nodes that stopped being Ready at any time.
+    not_ready: usize,
     /// Of all control-plane processes, once every Pod is Running.
     megabytes: f64,
+    /// Only for Trellis: the leader's changes, and the members' CPU seconds until every Pod is Running.
+    members: Option<(u64, f64)>,
 }
 
 /// Measures every size, prints the table and writes the JSON.
@@ -81,61 +92,72 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
     let raised = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     raised.map_err(|errno| Error::io("raise the limit of open files")(errno.into()))?;
     let (progress, mut report) = (Progress::new(), Report::default());
-    for &anti_affinity in &request.anti_affinity {
+    for &variant in &request.workloads {
         let mut smallest: Option<(Workload, Measured)> = None;
         for &nodes in &request.nodes {
-            let workload = Workload { nodes, deployments: request.pods_per_node, anti_affinity };
+            let workload = Workload { nodes, deployments: request.pods_per_node, variant };
             progress.done(&format!("measuring {}", workload.name()));
-            let ours = in_lab(exe, programs, request, |lab| trellis(lab, &progress, workload, request.all_pods));
-            progress.done(&outcome("Trellis", &ours));
-            let theirs = in_lab(exe, programs, request, |lab| kubernetes(lab, exe, &progress, workload));
-            progress.done(&outcome("Kubernetes", &theirs));
-            match (&ours, theirs) {
-                (Ok(ours), Ok(theirs)) => compare(&mut report, workload, *ours, theirs),
-                (Ok(ours), Err(error)) => {
-                    let rate = workload.pods() as f64 / ours.bound_seconds;
-                    for (what, unit, value) in [("Pods bound", "/s", rate), ("control plane PSS", "MB", ours.megabytes)]
-                    {
-                        let name = format!("{}, {what}", workload.name());
-                        report.add(Figure::limit(name, unit, vec![value], Aim::AtLeast(0.0)));
+            let [ours, theirs] = [System::Trellis, System::Kubernetes].map(|system| {
+                request.systems.contains(&system).then_some(())?;
+                let result = with_members(exe, programs, &request.name, |lab| {
+                    let run = Run::new(&progress, workload, request.deadline)?;
+                    match system {
+                        System::Trellis => run.trellis(lab, request.all_pods),
+                        System::Kubernetes => run.kubernetes(lab, exe),
                     }
-                    report.missing(&format!("{}, Kubernetes", workload.name()), &error.to_string());
-                }
-                (Err(error), _) => report.missing(&workload.name(), &error.to_string()),
-            }
+                });
+                progress.done(&format!("{system:?}: {}", outcome(&result)));
+                let name = format!("{}, {system:?}", workload.name());
+                result.inspect_err(|error| report.missing(&name, &error.to_string())).ok()
+            });
+            add_figures(&mut report, workload, ours, theirs);
             match (ours, smallest) {
-                (Ok(ours), Some(small)) => growth(&mut report, small, (workload, ours)),
-                (Ok(ours), None) => smallest = Some((workload, ours)),
-                (Err(_), _) => {}
+                (Some(ours), Some(small)) => growth(&mut report, small, (workload, ours)),
+                (Some(ours), None) => smallest = Some((workload, ours)),
+                (None, _) => {}
             }
+            super::write(&request.output, &report)?;
         }
     }
     progress.finish();
     print!("{}", report.table());
-    super::write(&request.output, &report)
+    Ok(())
 }
 
-/// A large run takes many minutes, so its result is shown at once.
-fn outcome(system: &str, result: &Result<Measured>) -> String {
+/// A large run takes minutes, so its result is shown at once.
+fn outcome(result: &Result<Measured>) -> String {
     match result {
-        Ok(run) => format!("{system}: all Pods bound after {:.1} s, {:.0} MB", run.bound_seconds, run.megabytes),
-        Err(error) => format!("{system}: {error}"),
+        Ok(Measured { bound_seconds, megabytes, not_ready, .. }) => {
+            format!("all Pods bound after {bound_seconds:.1} s, {megabytes:.0} MB, {not_ready} nodes went NotReady")
+        }
+        Err(error) => error.to_string(),
     }
 }
 
-fn compare(report: &mut Report, workload: Workload, ours: Measured, theirs: Measured) {
-    let rate = |measured: Measured| vec![workload.pods() as f64 / measured.bound_seconds];
-    let name = workload.name();
-    report.add(Figure::beside(
-        format!("{name}, Pods bound"),
-        "/s",
-        rate(ours),
-        PEER,
-        rate(theirs),
-        Aim::RatioAtLeast(10.0),
-    ));
-    let (ours, theirs) = (vec![ours.megabytes], vec![theirs.megabytes]);
-    report.add(Figure::beside(format!("{name}, control plane PSS"), "MB", ours, PEER, theirs, Aim::RatioAtMost(0.2)));
+fn add_figures(report: &mut Report, workload: Workload, ours: Option<Measured>, theirs: Option<Measured>) {
+    let values = |run: Measured| {
+        [workload.pods() as f64 / run.bound_seconds, run.megabytes, run.not_ready as f64, run.join_seconds]
+    };
+    let rows = [
+        ("Pods bound", "/s", Aim::RatioAtLeast(30.0)),
+        ("control plane PSS", "MB", Aim::RatioAtMost(0.2)),
+        ("nodes that went NotReady", "", Aim::AtMost(0.0)),
+        ("all nodes joined", "s", Aim::None),
+    ];
+    for (index, (what, unit, aim)) in rows.into_iter().enumerate() {
+        let name = format!("{}, {what}", workload.name());
+        match [ours, theirs].map(|run| run.map(|run| vec![values(run)[index]])) {
+            [Some(ours), Some(theirs)] => report.add(Figure::beside(name, unit, ours, PEER, theirs, aim)),
+            [Some(ours), None] => report.add(Figure::limit(name, unit, ours, aim)),
+            [None, Some(theirs)] => report.add(Figure::plain(format!("{name}, Kubernetes"), unit, theirs)),
+            [None, None] => {}
+        }
+    }
+    if let Some((elections, cpu_seconds)) = ours.and_then(|run| run.members) {
+        let name = |what: &str| format!("{}, {what}", workload.name());
+        report.add(Figure::limit(name("elections"), "", vec![elections as f64], Aim::AtMost(0.0)));
+        report.add(Figure::plain(name("members' CPU per Pod"), "ms", vec![cpu_seconds * 1e3 / workload.pods() as f64]));
+    }
 }
 
 /// Ten times the objects may cost twelve times as much.
@@ -144,111 +166,122 @@ fn growth(report: &mut Report, (small, before): (Workload, Measured), (large, af
     for (what, factor) in
         [("time", after.bound_seconds / before.bound_seconds), ("memory", after.megabytes / before.megabytes)]
     {
-        report.add(Figure::limit(
-            format!("{}, {what} relative to {} nodes", large.name(), small.nodes),
-            "x",
-            vec![factor],
-            aim,
-        ));
+        let name = format!("{}, {what} relative to {} nodes", large.name(), small.nodes);
+        report.add(Figure::limit(name, "x", vec![factor], aim));
     }
 }
 
-fn in_lab(
-    exe: &Path,
-    programs: &Programs,
-    request: &Request,
-    measure: impl FnOnce(&Namespaces) -> Result<Measured>,
-) -> Result<Measured> {
-    let options = Options { name: Some(request.name.clone()), workers: Some(0), ..Options::default() };
-    let topology = Topology { pod_cidr: POD_CIDR.parse().ok(), ..Topology::load(None, &options)? };
-    let lab = Namespaces::new(topology, programs.bin_dir(&Layout::of(&request.name)), exe.to_owned())?;
-    lab.create()?;
-    let measured = programs.gather(lab.bin_dir()).and_then(|()| measure(&lab));
-    lab.destroy().and(contexts::remove_from_users(&request.name)).and(measured)
-}
-
-fn trellis(lab: &Namespaces, progress: &Progress, workload: Workload, all_pods: bool) -> Result<Measured> {
-    up::bring_up(lab, lab.layout(), progress)?;
-    let (api, context) = (Api::open(&lab.layout().contexts())?, contexts::read(&lab.layout().contexts())?);
-    let (runtime, fleet) = (load::runtime()?, Arc::new(Fleet::default()));
-    progress.now(&format!("joining {} nodes", workload.nodes));
-    runtime.block_on(load::each(0..workload.nodes, JOINS_AT_ONCE, |n| {
-        node::start(api.connection(), &context, n, all_pods, &fleet)
-    }))?;
-    let client = wait::until("the REST API", START_LIMIT, || runtime.block_on(rest::ready(&context)))?;
-    let bound_seconds = schedule(&runtime, &client, &fleet, progress, workload)?;
-    Ok(Measured { bound_seconds, megabytes: memory::of_members(lab).iter().sum() })
-}
-
-fn kubernetes(lab: &Namespaces, exe: &Path, progress: &Progress, workload: Workload) -> Result<Measured> {
-    progress.now("starting Kubernetes");
-    let program = rest::kubernetes::find()?;
-    let mut cluster = Kubernetes::start(lab, exe, &program)?;
-    let (runtime, fleet) = (load::runtime()?, Arc::new(Fleet::default()));
-    let client =
-        wait::until("kube-apiserver is ready", START_LIMIT, || runtime.block_on(rest::ready(&cluster.context)))?;
-    cluster.start_controllers(lab, exe, &program)?;
-    progress.now(&format!("registering {} nodes", workload.nodes));
-    runtime.block_on(load::each(0..workload.nodes, JOINS_AT_ONCE, |n| kubelet::start(&cluster.context, n, &fleet)))?;
-    let bound_seconds = schedule(&runtime, &client, &fleet, progress, workload)?;
-    Ok(Measured { bound_seconds, megabytes: cluster.memory().iter().sum::<f64>() + cluster.controller_memory() })
-}
-
-/// The same requests for both systems. Returns the seconds until every Pod was bound.
-fn schedule(
-    runtime: &tokio::runtime::Runtime,
-    client: &rest::client::Client,
-    fleet: &Fleet,
-    progress: &Progress,
+/// One workload on one system. Dropping it stops the simulated nodes.
+struct Run<'a> {
+    progress: &'a Progress,
     workload: Workload,
-) -> Result<f64> {
-    wait::until("untainted nodes", START_LIMIT, || {
-        let body =
-            runtime.block_on(client.send(0, Method::GET, "/api/v1/nodes?labelSelector=simulated", String::new()))?;
-        let list: Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-        let usable =
-            list["items"].as_array().into_iter().flatten().filter(|node| node["spec"]["taints"][0].is_null()).count();
-        if usable == workload.nodes { Ok(()) } else { Err(format!("{usable} are usable")) }
-    })?;
-    let begin = Instant::now();
-    let path = "/apis/apps/v1/namespaces/default/deployments";
-    let create =
-        |n| async move { client.send(n, Method::POST, path, workload.deployment(n).to_string()).await.map(drop) };
-    runtime.block_on(load::each(0..workload.deployments, workload.deployments, create))?;
-    loop {
-        let (bound, running) = (fleet.bound(), fleet.running());
-        progress.now(&format!("{bound} of {} Pods bound, {running} Running", workload.pods()));
-        let problem =
-            fleet.failure().or((begin.elapsed() > RUN_LIMIT).then(|| format!("only {running} Pods run after an hour")));
-        if let Some(why) = problem {
-            return Err(Error::Format { what: "the simulated nodes".to_owned(), why });
-        }
-        if let Some(last) = fleet.last_bound().filter(|_| running >= workload.pods()) {
-            return Ok((last - begin).as_secs_f64());
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    runtime: Runtime,
+    fleet: Arc<Fleet>,
+    begin: Instant,
+    deadline: Duration,
 }
 
-impl Workload {
-    fn pods(self) -> usize {
-        self.nodes * self.deployments
+impl<'a> Run<'a> {
+    fn new(progress: &'a Progress, workload: Workload, deadline: Duration) -> Result<Self> {
+        let (runtime, fleet) = (load::runtime()?, Arc::default());
+        Ok(Self { progress, workload, runtime, fleet, begin: Instant::now(), deadline })
     }
 
-    fn name(self) -> String {
-        format!("{} nodes, {} Pods{}", self.nodes, self.pods(), if self.anti_affinity { ", anti-affinity" } else { "" })
+    fn trellis(&self, lab: &Namespaces, all_pods: bool) -> Result<Measured> {
+        up::bring_up(lab, lab.layout(), self.progress)?;
+        let (api, context) = (Api::open(&lab.layout().contexts())?, contexts::read(&lab.layout().contexts())?);
+        let (client, term) = (self.connect(&context)?, api.status()?.term);
+        // A real node's heartbeats do not wait for the watches of a thousand other nodes.
+        let heartbeats = load::runtime()?;
+        let admin = context.connect("bench");
+        let admin = admin.map_err(|error| Error::Format { what: "the context".to_owned(), why: error.to_string() })?;
+        let cluster = node::Cluster { admin, context, heartbeats: heartbeats.handle().clone(), all_pods };
+        let join_seconds = self.join(|number| node::start(&cluster, number, &self.fleet))?;
+        let cpu_before = memory::cpu_seconds_of_members(lab);
+        let bound_seconds = self.schedule(&client)?;
+        let cpu_seconds = memory::cpu_seconds_of_members(lab) - cpu_before;
+        Ok(Measured {
+            join_seconds,
+            bound_seconds,
+            megabytes: memory::of_members(lab).iter().sum(),
+            members: Some((api.status()?.term.saturating_sub(term), cpu_seconds)),
+            not_ready: self.fleet.not_ready(),
+        })
     }
 
-    fn deployment(self, number: usize) -> Value {
-        let labels = json!({"app": format!("app{number}")});
-        let container = json!({"name": "c", "image": "example.invalid/app:1", "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}});
-        let mut spec = json!({"nodeSelector": {"simulated": "true"}, "automountServiceAccountToken": false, "containers": [container]});
-        if self.anti_affinity {
-            let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels}});
-            spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    fn kubernetes(&self, lab: &Namespaces, exe: &Path) -> Result<Measured> {
+        let program = rest::kubernetes::find()?;
+        let mut cluster = Kubernetes::start(lab, exe, &program)?;
+        let client = self.connect(&cluster.context)?;
+        cluster.start_controllers(lab, exe, &program)?;
+        let join_seconds = self.join(|number| kubelet::start(&cluster.context, number, &self.fleet))?;
+        let bound_seconds = self.schedule(&client)?;
+        let megabytes = cluster.memory().iter().sum::<f64>() + cluster.controller_memory();
+        Ok(Measured { join_seconds, bound_seconds, megabytes, not_ready: self.fleet.not_ready(), members: None })
+    }
+
+    /// Waits for the API, and starts following the Nodes.
+    fn connect(&self, context: &ClusterContext) -> Result<Client> {
+        let client = self.step("waiting for the API", async {
+            loop {
+                match rest::ready(context).await {
+                    Ok(client) => return Ok(client),
+                    Err(_) => tokio::time::sleep(POLL_PERIOD).await,
+                }
+            }
+        })?;
+        self.runtime.spawn(readiness::follow(client.clone(), Arc::clone(&self.fleet)));
+        Ok(client)
+    }
+
+    /// Returns the seconds until every node was usable.
+    fn join<F: Future<Output = std::result::Result<(), String>>>(&self, start: impl Fn(usize) -> F) -> Result<f64> {
+        let (begin, nodes) = (Instant::now(), self.workload.nodes);
+        self.step("joining nodes", load::each(0..nodes, JOINS_AT_ONCE, start))?;
+        self.step("waiting for untainted nodes", self.until(|| self.fleet.usable() == nodes))?;
+        self.progress.done(&format!("{nodes} simulated nodes joined"));
+        Ok(begin.elapsed().as_secs_f64())
+    }
+
+    /// The same requests for both systems. Returns the seconds until every Pod was bound.
+    fn schedule(&self, client: &Client) -> Result<f64> {
+        let (begin, objects) = (Instant::now(), self.workload.objects());
+        let create = |number: usize| {
+            let (path, object) = &objects[number];
+            async move { client.send(number, Method::POST, path, object.to_string()).await.map(drop) }
+        };
+        self.step("creating the workload", load::each(0..objects.len(), objects.len(), create))?;
+        self.step("starting Pods", self.until(|| self.fleet.running() >= self.workload.pods()))?;
+        Ok(self.fleet.last_bound().map_or(0.0, |last| (last - begin).as_secs_f64()))
+    }
+
+    async fn until(&self, done: impl Fn() -> bool) -> Result<()> {
+        while !done() {
+            if let Some(why) = self.fleet.failure() {
+                return Err(Error::Format { what: "a simulated node".to_owned(), why });
+            }
+            self.progress.now(&self.state());
+            tokio::time::sleep(POLL_PERIOD).await;
         }
-        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": labels["app"]},
-            "spec": {"replicas": self.nodes, "selector": {"matchLabels": labels},
-                "template": {"metadata": {"labels": labels}, "spec": spec}}})
+        Ok(())
+    }
+
+    /// Runs one step within the run's deadline. Its error says how far the run had come.
+    fn step<T>(&self, doing: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
+        self.progress.now(doing);
+        let (begin, end) = (Instant::now(), self.begin + self.deadline);
+        let why = match self.runtime.block_on(async { tokio::time::timeout_at(end.into(), work).await }) {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("the deadline of {} s passed", self.deadline.as_secs()),
+        };
+        let what = format!("{doing} for {:.0} s", begin.elapsed().as_secs_f64());
+        Err(Error::Format { what, why: format!("{why} ({})", self.state()) })
+    }
+
+    fn state(&self) -> String {
+        let (fleet, Workload { nodes, .. }) = (&self.fleet, self.workload);
+        let nodes = format!("{} of {nodes} nodes usable, {} went NotReady", fleet.usable(), fleet.not_ready());
+        format!("{nodes}; {} of {} Pods bound, {} Running", fleet.bound(), self.workload.pods(), fleet.running())
     }
 }

@@ -10,8 +10,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tonic::{Code, Status};
+use tonic::{Code, IntoRequest, Request, Status};
 use trellis_proto::{
+    POLICY_PEERS_METADATA,
     api::{
         CreateRequest, CreateTokenRequest, EventType, JoinRequest, PatchRequest, Projection, RenewLeaseRequest,
         ReportNetworkRequest, WatchEvent, WatchRequest, cluster_client::ClusterClient,
@@ -30,20 +31,26 @@ const LEASE_PERIOD: Duration = Duration::from_millis(400);
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 const CALL_LIMIT: Duration = Duration::from_secs(120);
+/// A real agent never gives up on a status; the run's deadline comes first.
+const STATUS_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 fn text(status: Status) -> String {
     status.message().to_owned()
 }
 
-pub(super) async fn start(
-    admin: &Connection,
-    context: &ClusterContext,
-    number: usize,
-    all_pods: bool,
-    fleet: &Arc<Fleet>,
-) -> Result<(), String> {
+/// What the nodes join.
+pub(super) struct Cluster {
+    pub admin: Connection,
+    pub context: ClusterContext,
+    /// The runtime for heartbeats.
+    pub heartbeats: tokio::runtime::Handle,
+    /// Whether netd watches every Pod.
+    pub all_pods: bool,
+}
+
+pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) -> Result<(), String> {
     let name = fleet::node_name(number);
-    let [agent, netd] = join(admin, context, number).await?;
+    let [agent, netd] = join(&cluster.admin, &cluster.context, number).await?;
     let (agent, reports, netd) = (agent()?, netd()?, netd()?);
 
     let node = fleet::node(number);
@@ -54,7 +61,7 @@ pub(super) async fn start(
         dry_run: false,
     };
     agent.call_within(CALL_LIMIT, |chan| chan.create(create.clone())).await.map_err(text)?;
-    tokio::spawn(renew_lease(agent.clone(), name.clone()));
+    cluster.heartbeats.spawn(renew_lease(agent.clone(), name.clone()));
     patch_status(&agent, "Node", "", &name, &node["status"]).await?;
 
     let of_kind =
@@ -68,10 +75,10 @@ pub(super) async fn start(
     tokio::spawn(watch(agent.clone(), of_kind("Service", String::new()), drop));
     tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
     let applied = Arc::new(AtomicU64::new(0));
-    tokio::spawn(report(reports, name.clone(), Arc::clone(&applied)));
-    let mut required = of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network);
-    if !all_pods {
-        required.pod_field_selector = format!("spec.nodeName={name}");
+    cluster.heartbeats.spawn(report(reports, name.clone(), Arc::clone(&applied)));
+    let mut required = Request::new(of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network));
+    if let Some(node) = name.parse().ok().filter(|_| !cluster.all_pods) {
+        required.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
     tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
 
@@ -141,8 +148,7 @@ async fn patch_status(
         request_id: request_id(),
         dry_run: false,
     };
-    // A real agent never gives up on a status.
-    agent.call_within(super::RUN_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
+    agent.call_within(STATUS_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
 }
 
 /// A missed renewal needs no handling here: the control plane notices it.
@@ -168,10 +174,12 @@ fn revision(event: &WatchEvent) -> u64 {
 }
 
 /// Resumes a broken watch as the daemons do, and lists again after a compaction.
-async fn watch(connection: Connection, mut request: WatchRequest, mut on_event: impl FnMut(WatchEvent)) {
+async fn watch(connection: Connection, request: impl IntoRequest<WatchRequest>, mut on_event: impl FnMut(WatchEvent)) {
+    let (metadata, _, mut request) = request.into_request().into_parts();
     loop {
         let follow = async {
-            let mut stream = connection.resources().watch(request.clone()).await?.into_inner();
+            let call = Request::from_parts(metadata.clone(), Default::default(), request.clone());
+            let mut stream = connection.resources().watch(call).await?.into_inner();
             while let Some(event) = stream.message().await? {
                 // The initial objects are not in the order of their revisions.
                 if request.from_revision > 0 || event.r#type() == EventType::Bookmark {

@@ -1,0 +1,74 @@
+//! What a cluster costs while nothing happens: packets, CPU time and disk writes of all its nodes together.
+
+use std::{
+    fs, thread,
+    time::{Duration, Instant},
+};
+
+use super::{
+    Bench, memory,
+    report::{Aim, Figure},
+};
+use crate::{Error, Result, backend::Backend, fault::underlay::NODE_INTERFACE};
+
+/// For the writes that follow the cluster's start.
+const SETTLE: Duration = Duration::from_secs(3);
+/// As long as the period of watch bookmarks.
+const WINDOW: Duration = Duration::from_secs(5);
+const ROUNDS: usize = 3;
+
+pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
+    thread::sleep(SETTLE);
+    let mut rates = [Vec::new(), Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        let (before, begin) = (counters(bench)?, Instant::now());
+        thread::sleep(WINDOW);
+        let after = counters(bench)?;
+        for (index, rates) in rates.iter_mut().enumerate() {
+            rates.push((after[index] - before[index]) / begin.elapsed().as_secs_f64());
+        }
+    }
+    let [packets, cpu, disk] = rates;
+    let name = |what: &str| format!("idle cluster of {} nodes, {what}", bench.lab.topology().nodes.len());
+    let figures = [
+        Figure::limit(name("packets sent"), "/s", packets, Aim::AtMost(150.0)),
+        Figure::plain(name("CPU of all daemons"), "% of a core", cpu),
+        Figure::plain(name("disk writes of all daemons"), "kB/s", disk),
+    ];
+    figures.into_iter().for_each(|figure| bench.report.add(figure));
+    Ok(())
+}
+
+/// Packets sent, CPU time in hundredths of a second, and kilobytes written.
+fn counters(bench: &Bench<'_>) -> Result<[f64; 3]> {
+    let mut packets = 0.0;
+    for node in &bench.lab.topology().nodes {
+        let path = format!("/proc/{}/net/dev", bench.lab.init_of(&node.name)?.pid);
+        let table = fs::read_to_string(&path).map_err(Error::io(path.as_str()))?;
+        packets += packets_sent(&table).ok_or(Error::Format { what: path, why: format!("no {NODE_INTERFACE}") })?;
+    }
+    let daemons = memory::daemons(bench.lab);
+    let cpu_seconds: f64 = daemons.iter().filter_map(|daemon| memory::cpu_seconds(&daemon.pid)).sum();
+    let written: f64 = daemons.iter().filter_map(|daemon| bytes_written(&daemon.pid)).sum();
+    Ok([packets, cpu_seconds * 100.0, written / 1e3])
+}
+
+fn packets_sent(net_dev: &str) -> Option<f64> {
+    let counters = net_dev.lines().find_map(|line| line.trim().strip_prefix(NODE_INTERFACE)?.strip_prefix(':'))?;
+    // Eight columns for receiving, then the bytes sent.
+    counters.split_whitespace().nth(9)?.parse().ok()
+}
+
+fn bytes_written(pid: &str) -> Option<f64> {
+    let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_packets_sent_are_those_of_the_underlay_interface() {
+        let table = "    lo: 1 2 0 0 0 0 0 0 3 4 0 0 0 0 0 0\n  eth0:5 6 0 0 0 0 0 0 7 8 0 0 0 0 0 0\n";
+        assert_eq!(super::packets_sent(table), Some(8.0));
+    }
+}

@@ -1,0 +1,83 @@
+//! The objects that a scale run creates.
+
+use serde_json::{Value, json};
+
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+const SERVICES: &str = "/api/v1/namespaces/default/services";
+const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+/// Every node receives every endpoint, so their number does not grow with the cluster.
+const SERVICE_COUNT: usize = 10;
+const PODS_PER_SERVICE: usize = 10;
+
+/// What a run has besides one Deployment for each Pod of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Variant {
+    /// Nothing
+    Plain,
+    /// Each Deployment needs every node once
+    AntiAffinity,
+    /// Ten Services with ten Pods each, and a NetworkPolicy that selects a Pod on every node
+    Services,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Workload {
+    pub nodes: usize,
+    pub deployments: usize,
+    pub variant: Variant,
+}
+
+impl Workload {
+    fn services(self) -> usize {
+        if self.variant == Variant::Services { SERVICE_COUNT } else { 0 }
+    }
+
+    pub fn pods(self) -> usize {
+        self.nodes * self.deployments + self.services() * PODS_PER_SERVICE
+    }
+
+    pub fn name(self) -> String {
+        let variant = match self.variant {
+            Variant::Plain => "",
+            Variant::AntiAffinity => ", anti-affinity",
+            Variant::Services => ", Services and a NetworkPolicy",
+        };
+        format!("{} nodes, {} Pods{variant}", self.nodes, self.pods())
+    }
+
+    /// Each object with the path that creates it.
+    pub fn objects(self) -> Vec<(&'static str, Value)> {
+        let mut objects = Vec::new();
+        if self.variant == Variant::Services {
+            let select = |app: &str| json!({"matchLabels": {"app": app}});
+            let spec =
+                json!({"podSelector": select("app0"), "ingress": [{"from": [{"podSelector": select("front0")}]}]});
+            let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+                "metadata": {"name": "app0"}, "spec": spec});
+            objects.push((POLICIES, policy));
+        }
+        for app in (0..self.services()).map(|number| format!("front{number}")) {
+            let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": app},
+                "spec": {"selector": {"app": app}, "ports": [{"port": 80}]}});
+            objects.extend([(SERVICES, service), (DEPLOYMENTS, self.deployment(&app, PODS_PER_SERVICE))]);
+        }
+        let apps = (0..self.deployments).map(|number| format!("app{number}"));
+        objects.extend(apps.map(|app| (DEPLOYMENTS, self.deployment(&app, self.nodes))));
+        objects
+    }
+
+    fn deployment(self, app: &str, replicas: usize) -> Value {
+        let labels = json!({"app": app});
+        let container = json!({"name": "c", "image": "example.invalid/app:1",
+            "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}});
+        let mut spec = json!({"nodeSelector": {"simulated": "true"}, "automountServiceAccountToken": false,
+            "containers": [container]});
+        if self.variant == Variant::AntiAffinity {
+            let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels}});
+            spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+        }
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": app},
+            "spec": {"replicas": replicas, "selector": {"matchLabels": labels},
+                "template": {"metadata": {"labels": labels}, "spec": spec}}})
+    }
+}
