@@ -11,7 +11,7 @@
 mod peers;
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -240,6 +240,14 @@ fn topic(target: &Target, selectors: &Selectors) -> Topic {
     Topic { kind: target.group_kind().into(), namespace: one_namespace.then(|| target.namespace.clone()), scope }
 }
 
+/// Quiet watches drift onto one grid, where they share a read barrier and a packet.
+fn quiet_bookmark_at(last: Instant) -> Instant {
+    static GRID: OnceLock<Instant> = OnceLock::new();
+    let since = last.saturating_duration_since(*GRID.get_or_init(|| last));
+    let past_grid = u64::try_from(since.as_nanos() % BOOKMARK_EVERY.as_nanos()).unwrap_or_default();
+    last + BOOKMARK_EVERY - Duration::from_nanos(past_grid).min(BOOKMARK_EVERY / 5)
+}
+
 impl WatchStream {
     /// The next message. After an error the watch is over. Safe to cancel.
     ///
@@ -309,7 +317,7 @@ impl WatchStream {
             }
             let cursor = self.watcher.cursor();
             let behind = cursor > self.told;
-            let until = self.told_at + if behind { self.bookmark_delay() } else { BOOKMARK_EVERY };
+            let until = if behind { self.told_at + self.bookmark_delay() } else { quiet_bookmark_at(self.told_at) };
             // Hidden changes that come without a pause must not put it off.
             if behind && Instant::now() >= until {
                 self.told = cursor;

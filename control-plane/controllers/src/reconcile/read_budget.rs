@@ -74,7 +74,6 @@ pub(super) fn may_change_spec(change: &Change) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use k8s_openapi::api::apps::v1::Deployment;
-    use serde_json::json;
 
     use super::*;
     use crate::reconcile::ObjectKey;
@@ -90,11 +89,9 @@ mod tests {
         }
     }
 
-    /// A Deployment behind a Service, whose Pods become ready one by one, 1,000 a second. Returns the objects read.
+    /// A Deployment whose Pods become ready one by one, 1,000 a second. Returns the objects read.
     fn start_pods(nodes: usize) -> (Sim, u64) {
         let mut sim = Sim::with_nodes(nodes);
-        sim.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "namespace": "default"},
-            "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}}));
         sim.create(deployment("web", i32::try_from(nodes * 20).unwrap(), "1m"));
         sim.settle();
         let before = sim.engine.cache().objects_read();

@@ -14,20 +14,20 @@ use tonic::{Code, IntoRequest, Request, Status};
 use trellis_proto::{
     POLICY_PEERS_METADATA,
     api::{
-        CreateRequest, CreateTokenRequest, EventType, JoinRequest, PatchRequest, Projection, RenewLeaseRequest,
-        ReportNetworkRequest, WatchEvent, WatchRequest, cluster_client::ClusterClient,
+        CreateRequest, CreateTokenRequest, EventType, JoinRequest, PatchRequest, Projection, ReportNetworkRequest,
+        WatchEvent, WatchRequest, cluster_client::ClusterClient,
     },
     client::{ClusterContext, Connection, request_id},
+    heartbeat::Heartbeat,
     identity::Identity,
-    patience::stretched,
     pki,
+    tls::{ClientTls, Credentials},
 };
 
 use super::fleet::{self, Fleet};
 use crate::cluster::api::key;
 
-/// The periods of the real daemons.
-const LEASE_PERIOD: Duration = Duration::from_millis(400);
+/// As in the real daemons.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 const CALL_LIMIT: Duration = Duration::from_secs(120);
@@ -51,7 +51,7 @@ pub(super) struct Cluster {
 pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) -> Result<(), String> {
     let name = fleet::node_name(number);
     let [agent, netd] = join(&cluster.admin, &cluster.context, number).await?;
-    let (agent, reports, netd) = (agent()?, netd()?, netd()?);
+    let (heartbeat, beating) = Heartbeat::new(agent.clone(), name.clone());
 
     let node = fleet::node(number);
     let create = CreateRequest {
@@ -61,7 +61,7 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
         dry_run: false,
     };
     agent.call_within(CALL_LIMIT, |chan| chan.create(create.clone())).await.map_err(text)?;
-    cluster.heartbeats.spawn(renew_lease(agent.clone(), name.clone()));
+    cluster.heartbeats.spawn(beating);
     patch_status(&agent, "Node", "", &name, &node["status"]).await?;
 
     let of_kind =
@@ -75,7 +75,7 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     tokio::spawn(watch(agent.clone(), of_kind("Service", String::new()), drop));
     tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
     let applied = Arc::new(AtomicU64::new(0));
-    cluster.heartbeats.spawn(report(reports, name.clone(), Arc::clone(&applied)));
+    cluster.heartbeats.spawn(report(heartbeat, name.clone(), Arc::clone(&applied)));
     let mut required = Request::new(of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network));
     if let Some(node) = name.parse().ok().filter(|_| !cluster.all_pods) {
         required.metadata_mut().insert(POLICY_PEERS_METADATA, node);
@@ -98,12 +98,8 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
     Ok(())
 }
 
-/// Returns a function for the agent and one for netd that opens a connection with its certificate.
-async fn join(
-    admin: &Connection,
-    context: &ClusterContext,
-    number: usize,
-) -> Result<[impl Fn() -> Result<Connection, String> + use<>; 2], String> {
+/// Returns the connections of the agent and of netd.
+async fn join(admin: &Connection, context: &ClusterContext, number: usize) -> Result<[Connection; 2], String> {
     let name = fleet::node_name(number);
     let token = CreateTokenRequest { ttl_seconds: CALL_LIMIT.as_secs() * 2, control_plane: false };
     let token = admin.call_within(CALL_LIMIT, |chan| async move { ClusterClient::new(chan).create_token(token).await });
@@ -123,15 +119,12 @@ async fn join(
     let reply = admin.call_within(CALL_LIMIT, send).await.map_err(text)?.into_inner();
     let mut endpoints = context.endpoints.clone();
     endpoints.rotate_left(number % context.endpoints.len().max(1));
-    Ok([(reply.agent_certificate, agent), (reply.netd_certificate, netd)].map(|(certificate, made)| {
-        let own = ClusterContext {
-            endpoints: endpoints.clone(),
-            certificate,
-            key: made.key_pem.to_string(),
-            ..context.clone()
-        };
-        move || own.connect("node").map_err(|error| error.to_string())
-    }))
+    let connect = |certificate: &str, key: &str| {
+        let credentials = Credentials::from_pem(&context.ca, certificate, key);
+        let tls = credentials.and_then(|own| ClientTls::to_member(&own)).map_err(|error| error.to_string())?;
+        Ok::<_, String>(Connection::for_daemon(endpoints.clone(), tls))
+    };
+    Ok([connect(&reply.agent_certificate, &agent.key_pem)?, connect(&reply.netd_certificate, &netd.key_pem)?])
 }
 
 async fn patch_status(
@@ -151,21 +144,12 @@ async fn patch_status(
     agent.call_within(STATUS_LIMIT, |chan| chan.patch(request.clone())).await.map(drop).map_err(text)
 }
 
-/// A missed renewal needs no handling here: the control plane notices it.
-async fn renew_lease(connection: Connection, node: String) {
-    let request = RenewLeaseRequest { node, instance: request_id() };
-    loop {
-        let mut nodes = connection.nodes();
-        drop(tokio::join!(nodes.renew_lease(request.clone()), tokio::time::sleep(stretched(LEASE_PERIOD))));
-    }
-}
-
-async fn report(connection: Connection, node: String, applied: Arc<AtomicU64>) {
+/// netd's report, which the agent sends with its heartbeats.
+async fn report(heartbeat: Heartbeat, node: String, applied: Arc<AtomicU64>) {
     loop {
         let applied_revision = applied.load(Ordering::Relaxed);
-        let request = ReportNetworkRequest { node: node.clone(), applied_revision, ..ReportNetworkRequest::default() };
-        let mut nodes = connection.nodes();
-        drop(tokio::join!(nodes.report_network(request), tokio::time::sleep(REPORT_PERIOD)));
+        heartbeat.report(ReportNetworkRequest { node: node.clone(), applied_revision, ..Default::default() });
+        tokio::time::sleep(REPORT_PERIOD).await;
     }
 }
 
