@@ -14,7 +14,7 @@ use crate::{
     pod::{
         admission::Admission,
         eviction::{self, EvictionConfig, Pressure},
-        manager,
+        log_layout, manager,
         registry::Registry,
         steps::{Context, STARTS_AT_ONCE, dns::LastDnsAddress},
         worker::Clock,
@@ -57,6 +57,8 @@ pub struct Settings {
     pub run_dir: PathBuf,
     /// `/var/lib/kubelet`
     pub kubelet_dir: PathBuf,
+    /// Where log collectors find `pods` and `containers`; `None`: nowhere.
+    pub log_dir: Option<PathBuf>,
     /// The shim's program.
     pub shim: PathBuf,
     /// "own", "/" or a path below the cgroup root.
@@ -93,9 +95,9 @@ pub async fn run_monitored(
     };
     let (config, credentials) = prepared;
     let ctx = context(&settings, &config, &credentials).await?;
-    server::start(ctx.clone(), &config, &credentials).await;
     let (network_tx, network) = watch::channel(Err("netd has not answered yet".to_owned()));
     let monitor = Monitor { ctx: ctx.clone(), credentials: credentials.clone(), network: network.clone() };
+    server::start(monitor.clone(), &config).await;
     tokio::spawn(monitoring::serve(metrics_address, ports::AGENT_METRICS, monitor));
     let reporter = NodeReporter {
         conn: ctx.conn.clone(),
@@ -133,6 +135,10 @@ async fn prepare(settings: &Settings) -> anyhow::Result<(NodeConfig, Arc<Credent
     let config = wait("the node's configuration", || NodeConfig::load(&settings.config_dir)).await;
     let pki = settings.config_dir.join("pki");
     let credentials = wait("the agent's certificate", || Credentials::load(&pki, "agent")).await;
+    let publish = |()| settings.log_dir.iter().try_for_each(|dir| log_layout::publish(&settings.data_dir, dir));
+    if let Err(error) = log_layout::recover(&settings.data_dir).and_then(publish) {
+        tracing::warn!(%error, "cannot make container logs available to log collectors");
+    }
     Ok((config, credentials))
 }
 

@@ -9,7 +9,7 @@
 //! | [`transfer`] | export, import and move of provisioned volumes; freezing their Pods |
 //! | [`image`] | pull policy, pull secrets, one pull of an image at a time |
 //! | [`api`] | watch, Node and Pod status, lease, Events: all that is said to the control plane |
-//! | [`server`] | port 10250: logs, exec, port-forward, images, for members only |
+//! | [`server`] | port 10250: logs, exec, port-forward and images for members; the kubelet's metrics |
 //!
 //! What it needs and does not have yet (certificate, netd, control plane) it waits for; Pods that
 //! run are left alone meanwhile, and when the agent ends. Nothing here decides about addresses,

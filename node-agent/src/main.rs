@@ -8,6 +8,7 @@ use trellis_image::{gc::Limits, unpack};
 use trellis_node_agent::app::{Settings, run_monitored};
 use trellis_node_agent::end::{Ending, end_pods};
 use trellis_node_agent::pod::eviction::EvictionConfig;
+use trellis_node_agent::pod::log_layout;
 
 /// Work threads: the agent mostly waits.
 const THREADS: usize = 2;
@@ -35,6 +36,9 @@ struct Arguments {
     /// Where CSI drivers register and mount volumes; their manifests name the same directory.
     #[arg(long, env = "TRELLIS_KUBELET_DIR", default_value = "/var/lib/kubelet")]
     kubelet_dir: PathBuf,
+    /// Where container logs are mounted for log collectors, as pods/ and containers/; or "off".
+    #[arg(long, env = "TRELLIS_LOG_DIR", default_value = "/var/log")]
+    log_dir: PathBuf,
     /// The per-Pod program; by default the trellis-shim beside this program.
     #[arg(long)]
     shim: Option<PathBuf>,
@@ -101,7 +105,13 @@ enum LogFormat {
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
     start_log(arguments.log_format);
+    let log_dir = Some(arguments.log_dir).filter(|dir| dir.as_os_str() != "off");
     if let Some(Command::EndPods { grace_seconds, remove }) = arguments.command {
+        if let Some(log_dir) = log_dir.filter(|_| remove)
+            && let Err(error) = log_layout::unpublish(&arguments.data_dir, &log_dir)
+        {
+            tracing::warn!(%error, directory = %log_dir.display(), "cannot unmount the container logs");
+        }
         let ended = end_pods(&Ending {
             run_dir: arguments.run_dir,
             data_dir: arguments.data_dir,
@@ -125,6 +135,7 @@ fn main() -> anyhow::Result<()> {
         data_dir: arguments.data_dir,
         run_dir: arguments.run_dir,
         kubelet_dir: arguments.kubelet_dir,
+        log_dir,
         shim,
         cgroup_root: arguments.cgroup_root,
         insecure_registries: arguments.insecure_registries,

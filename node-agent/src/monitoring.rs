@@ -30,6 +30,7 @@ fn holds_lease(status: &LeaseStatus) -> bool {
     status.renewal.as_ref().is_some_and(|last| last.at.elapsed() < last.ttl.max(stretched(READY_WITHOUT_LEASE)))
 }
 
+#[derive(Clone)]
 pub(crate) struct Monitor {
     pub ctx: Arc<Context>,
     pub credentials: Arc<Credentials>,

@@ -49,6 +49,8 @@ const NOT_SHARED: &[&str] = &[
 /// Places that a node has of its own.
 const OWN_PLACES: &[&str] =
     &["/proc", "/sys", "/dev", "/run", "/tmp", "/mnt", "/media", "/boot", "/var/lib/trellis", "/var/lib/kubelet"];
+/// Where a node's agent mounts its container logs. The machine may have its own there.
+const CONTAINER_LOGS: &[&str] = &["/var/log/pods", "/var/log/containers"];
 /// Where container engines mount what comes and goes with each container: a node would hold on to it.
 const ENGINES: &[&str] = &["/var/lib/docker", "/var/lib/containers", "/var/lib/containerd"];
 /// The node's folders that outlive it, and where it sees them.
@@ -142,7 +144,8 @@ fn shared_disks(mountinfo: &str, labs: &Path) -> Vec<PathBuf> {
         let (Some(point), Some(kind)) = (left.split(' ').nth(4), right.split(' ').next()) else { continue };
         // Blanks in paths are written \040 there; no system directory has one.
         let point = PathBuf::from(point);
-        let own = OWN_PLACES.iter().chain(ENGINES).any(|p| point.starts_with(p)) || point.starts_with(labs);
+        let own = OWN_PLACES.iter().chain(ENGINES).chain(CONTAINER_LOGS).any(|p| point.starts_with(p))
+            || point.starts_with(labs);
         let is_dir = fs::metadata(&point).is_ok_and(|m| m.is_dir());
         if point != Path::new("/") && !NOT_SHARED.contains(&kind) && !own && is_dir {
             found.push(point);
@@ -185,6 +188,9 @@ fn own_places(root: &Path) -> Result<()> {
     fs_mount("proc", &root.join("proc"), safe, "")?;
     fs_mount("sysfs", &root.join("sys"), safe, "")?;
     fs_mount("tmpfs", &root.join("tmp"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=1777")?;
+    for place in CONTAINER_LOGS.iter().map(|place| below(root, Path::new(place))).filter(|place| place.is_dir()) {
+        fs_mount("tmpfs", &place, safe, "mode=0750,size=4k")?;
+    }
     let dev = root.join("dev");
     fs_mount("tmpfs", &dev, MsFlags::MS_NOSUID, "mode=0755")?;
     for dir in ["pts", "shm", "mqueue", "net"] {

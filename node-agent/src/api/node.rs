@@ -347,14 +347,13 @@ fn node_info() -> NodeSystemInfo {
     let read = |path: &str| fs::read_to_string(path).map(|s| s.trim().to_owned()).unwrap_or_default();
     let release = read("/etc/os-release");
     let name = release.lines().find_map(|l| l.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux");
-    let version = concat!("v", env!("CARGO_PKG_VERSION"));
     NodeSystemInfo {
         architecture: architecture().into(),
         boot_id: read("/proc/sys/kernel/random/boot_id"),
         container_runtime_version: format!("trellis://{}", env!("CARGO_PKG_VERSION")),
         kernel_version: read("/proc/sys/kernel/osrelease"),
         kube_proxy_version: String::new(),
-        kubelet_version: version.into(),
+        kubelet_version: trellis_proto::version::git_version(),
         machine_id: read("/etc/machine-id"),
         operating_system: "linux".into(),
         os_image: name.trim_matches('"').into(),

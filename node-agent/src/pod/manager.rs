@@ -357,6 +357,7 @@ async fn remove_orphan(ctx: Arc<Context>, uid: String) -> bool {
     let removed = tokio::task::spawn_blocking(move || {
         volume::local::remove(&dir.volumes())?;
         volume::local::remove(&memory)?;
+        super::log_layout::remove(&dir)?;
         volume::local::remove(dir.path())
     });
     match removed.await {

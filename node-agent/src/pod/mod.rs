@@ -7,6 +7,7 @@ pub mod event;
 pub mod eviction;
 mod identity;
 pub mod keeper;
+pub mod log_layout;
 pub mod machine;
 pub mod manager;
 pub mod persist;

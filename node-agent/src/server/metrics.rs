@@ -25,10 +25,10 @@ const TICK_NANOSECONDS: u64 = 10_000_000;
 type Subject = (String, String);
 
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+pub(super) struct Reading {
     at: Instant,
-    cpu_nanoseconds: u64,
-    memory_bytes: u64,
+    pub cpu_nanoseconds: u64,
+    pub memory_bytes: u64,
 }
 
 impl Reading {
@@ -66,7 +66,7 @@ impl Service {
         read.and_then(|read| read).map_err(|why| Status::internal(format!("cannot read resource usage: {why}")))
     }
 
-    async fn measure(&self) -> Result<NodeSample, Status> {
+    pub(super) async fn measure(&self) -> Result<NodeSample, Status> {
         let mut state = self.state.lock().await;
         if let Some((_, sample)) = state.latest.as_ref().filter(|(at, _)| at.elapsed() < MIN_WINDOW) {
             return Ok(sample.clone());
@@ -133,7 +133,7 @@ fn read_all(ctx: &Context) -> Result<HashMap<Subject, Reading>, String> {
     Ok(readings)
 }
 
-fn machine(stat: &str, meminfo: &str) -> Option<Reading> {
+pub(super) fn machine(stat: &str, meminfo: &str) -> Option<Reading> {
     let numbers = |text: &str, key: &str| -> Option<Vec<u64>> {
         let line = text.lines().find_map(|line| line.strip_prefix(key))?;
         Some(line.split_whitespace().map_while(|word| word.parse().ok()).collect())

@@ -1,21 +1,28 @@
 //! Port 10250: logs, exec, port-forward, images and volumes, for members of the control plane only. They
-//! have authorised the person who asks; this side makes sure that it is a member who asks.
+//! have authorised the person who asks; this side makes sure that it is a member who asks. The same port has the
+//! [`kubelet`]'s read-only paths, which also take a token.
 mod attach;
 mod exec;
 mod forward;
 mod images;
+mod kubelet;
 mod log_file;
 mod logs;
 mod metrics;
 mod probes;
 
+use crate::monitoring::Monitor;
 use crate::pod::{
     registry::{ContainerView, PodView},
     steps::Context,
 };
+use kubelet::Kubelet;
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
-use tokio_stream::{Stream, wrappers::ReceiverStream};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
+use tonic::{
+    Code, Request, Response, Status, Streaming, body::Body, service::Routes, transport::server::Connected as _,
+};
+use tower::ServiceExt as _;
 use trellis_proto::{
     api::{
         ExecInput, ExecOutput, ImportReply, ImportRequest, ListImagesReply, ListImagesRequest, LogChunk, LogsRequest,
@@ -30,8 +37,8 @@ use trellis_proto::{
     node_config::NodeConfig,
     patience::stretched,
     ports,
-    server::{Listen, listen, peer},
-    tls::{ClientAuth, Credentials, server_config},
+    server::{Incoming, Listen, listen, peer},
+    tls::{ClientAuth, server_config},
 };
 
 /// Messages of one stream on their way to a slow reader.
@@ -48,49 +55,72 @@ const STREAMS_MAX: u32 = 1024;
 type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Listens on the node's address and serves until the process ends.
-pub async fn start(ctx: Arc<Context>, config: &NodeConfig, credentials: &Arc<Credentials>) {
+pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
+    let ctx = Arc::clone(&monitor.ctx);
     crate::transfer::thaw_abandoned(&ctx.run_dir, &ctx.cgroup_root);
     let address = SocketAddr::new(config.advertise_address, ports::AGENT);
-    let tls = match server_config(credentials, ClientAuth::Required) {
+    let mut tls = match server_config(&monitor.credentials, ClientAuth::Optional) {
         Ok(tls) => tls,
         Err(error) => {
             tracing::error!(%error, "port 10250 is not served: logs, exec and port-forward will not work");
             return;
         }
     };
+    Arc::make_mut(&mut tls).alpn_protocols.push(b"http/1.1".to_vec());
     tokio::spawn(async move {
         images::tidy(&ctx.data_dir).await;
-        let volumes = crate::transfer::Service::new(ctx.clone());
+        let (service, usage) = (Service { ctx: ctx.clone() }, metrics::Service::new(ctx.clone()));
+        let routes = Routes::new(PodsServer::with_interceptor(service.clone(), members_only))
+            .add_service(MetricsServer::with_interceptor(usage.clone(), members_only))
+            .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
+            .add_service(NodeVolumesServer::with_interceptor(crate::transfer::Service::new(ctx), members_only))
+            .add_service(ImagesServer::with_interceptor(service, members_only))
+            .prepare();
+        let kubelet = Arc::new(Kubelet::new(monitor, usage));
         let mut said = false;
         loop {
-            let incoming = match listen(&Listen::Tcp(address), tls.clone()).await {
-                Ok(incoming) => incoming,
-                Err(error) => {
-                    if !std::mem::replace(&mut said, true) {
-                        tracing::warn!(%address, %error, "cannot listen yet: trying again every second");
+            match listen(&Listen::Tcp(address), tls.clone()).await {
+                Ok(incoming) => {
+                    if let Err(error) = serve(incoming, routes.clone(), Arc::clone(&kubelet)).await {
+                        tracing::error!(%error, "the server on port 10250 ended: starting it again");
                     }
-                    tokio::time::sleep(LISTEN_RETRY).await;
-                    continue;
                 }
-            };
-            let service = Service { ctx: ctx.clone() };
-            let served = tonic::transport::Server::builder()
-                .http2_keepalive_interval(Some(stretched(KEEPALIVE)))
-                .http2_keepalive_timeout(Some(stretched(KEEPALIVE_TIMEOUT)))
-                .max_concurrent_streams(STREAMS_MAX)
-                .add_service(PodsServer::with_interceptor(service.clone(), members_only))
-                .add_service(MetricsServer::with_interceptor(metrics::Service::new(ctx.clone()), members_only))
-                .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
-                .add_service(NodeVolumesServer::with_interceptor(volumes.clone(), members_only))
-                .add_service(ImagesServer::with_interceptor(service, members_only))
-                .serve_with_incoming(incoming)
-                .await;
-            if let Err(error) = served {
-                tracing::error!(%error, "the server on port 10250 ended: starting it again");
+                Err(error) if !std::mem::replace(&mut said, true) => {
+                    tracing::warn!(%address, %error, "cannot listen yet: trying again every second");
+                }
+                Err(_) => {}
             }
             tokio::time::sleep(LISTEN_RETRY).await;
         }
     });
+}
+
+/// Only gRPC clients with a role's certificate get to `routes`. Every other connection has just the kubelet's paths.
+async fn serve(incoming: Incoming, routes: Routes, kubelet: Arc<Kubelet>) -> Result<(), tonic::transport::Error> {
+    let for_others = Arc::clone(&kubelet);
+    let grpc_clients = incoming.filter_map(move |accepted| match accepted {
+        Ok(connection) if connection.offered_http1() || connection.connect_info().identity.is_none() => {
+            tokio::spawn(kubelet::serve_connection(Arc::clone(&for_others), connection));
+            None
+        }
+        accepted => Some(accepted),
+    });
+    let service = tower::service_fn(move |request: http::Request<Body>| {
+        let (routes, kubelet) = (routes.clone(), Arc::clone(&kubelet));
+        async move {
+            if request.method() == http::Method::POST {
+                return routes.oneshot(request).await;
+            }
+            let (head, _) = request.into_parts();
+            Ok(kubelet.respond(&head).await.map(Body::new))
+        }
+    });
+    tonic::transport::Server::builder()
+        .http2_keepalive_interval(Some(stretched(KEEPALIVE)))
+        .http2_keepalive_timeout(Some(stretched(KEEPALIVE_TIMEOUT)))
+        .max_concurrent_streams(STREAMS_MAX)
+        .serve_with_incoming(service, grpc_clients)
+        .await
 }
 
 /// The handshake proved a certificate of the cluster; this wants a member's.

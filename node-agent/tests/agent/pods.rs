@@ -451,23 +451,26 @@ async fn port_10250_serves_members_and_nobody_else() {
         let who = format!("refused on port 10250 who=\"{} {}\"", identity.organization(), identity.name());
         assert_eq!(node.agent_log().matches(&who).count(), 5, "{who}");
     }
-    // Nobody, and a member of another cluster: they come no further than the handshake.
+    // Without a certificate, a connection has only the kubelet's paths.
+    for (call, answer) in answers(&node, "door", None).await {
+        let refusal = answer.unwrap_err();
+        assert!(refusal.code() == Code::Unauthenticated || refusal.message().contains("401"), "{call}: {refusal:?}");
+    }
+    // A member of another cluster comes no further than the handshake.
     let stranger = CertificateAuthority::create("test").unwrap().issue(&Identity::Member("m1".into())).unwrap();
-    for (who, certificate) in [("nobody", None), ("a member of another cluster", Some(&stranger))] {
-        let handshakes = || node.agent_log().matches("refused a connection: TLS handshake failed").count();
-        let before = handshakes();
-        for (call, answer) in answers(&node, "door", certificate).await {
-            // What the client itself says of a connection that ended under it; which, is a matter of time.
-            let code = answer.unwrap_err().code();
-            let ended = matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal);
-            assert!(ended, "{who}: {call}: {code:?}");
-        }
-        // It is written when the client may have been told already.
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while handshakes() < before + 5 {
-            assert!(Instant::now() < deadline, "{who}: not each is logged");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    let handshakes = || node.agent_log().matches("refused a connection: TLS handshake failed").count();
+    let before = handshakes();
+    for (call, answer) in answers(&node, "door", Some(&stranger)).await {
+        // What the client itself says of a connection that ended under it; which, is a matter of time.
+        let code = answer.unwrap_err().code();
+        let ended = matches!(code, Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal);
+        assert!(ended, "{call}: {code:?}");
+    }
+    // It is written when the client may have been told already.
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while handshakes() < before + 5 {
+        assert!(Instant::now() < deadline, "not each is logged");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The positive control: another member, with the same calls.
     let member = node.issue(&Identity::Member("m2".into()));

@@ -61,6 +61,18 @@ fn pem(cluster: &Cluster, node: &str, name: &str) -> String {
 
 /// What a server says first to a client on n4 that shows the certificate of n4's agent, or none.
 fn knock(cluster: &Cluster, to: SocketAddr, name: &str, with_certificate: bool) -> Result<Vec<u8>, String> {
+    exchange(cluster, to, name, with_certificate, b"h2", PREFACE)
+}
+
+/// The same with any protocol and request.
+fn exchange(
+    cluster: &Cluster,
+    to: SocketAddr,
+    name: &str,
+    with_certificate: bool,
+    protocol: &[u8],
+    request: &'static [u8],
+) -> Result<Vec<u8>, String> {
     tls::install_crypto();
     let pem = |name: &str| pem(cluster, "n4", name);
     let mut roots = rustls::RootCertStore::empty();
@@ -73,14 +85,14 @@ fn knock(cluster: &Cluster, to: SocketAddr, name: &str, with_certificate: bool) 
     } else {
         config.with_no_client_auth()
     };
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![protocol.to_vec()];
     let session = rustls::ClientConnection::new(Arc::new(config), ServerName::try_from(name.to_owned()).unwrap());
     let told = netns::inside(cluster.lab.init_of("n4").unwrap().pid, move || {
         let stream = TcpStream::connect_timeout(&to, LIMIT).map_err(Error::io(format!("connect to {to}")))?;
         stream.set_read_timeout(Some(LIMIT)).map_err(Error::io("set a limit"))?;
         let mut stream = rustls::StreamOwned::new(session.unwrap(), stream);
         let mut first = [0; 64];
-        let done = stream.write_all(PREFACE).and_then(|()| stream.flush()).and_then(|()| stream.read(&mut first));
+        let done = stream.write_all(request).and_then(|()| stream.flush()).and_then(|()| stream.read(&mut first));
         Ok(done.map(|length| first[..length].to_vec()).map_err(|e| e.to_string()))
     });
     told.unwrap()
@@ -128,6 +140,10 @@ pub fn no_anonymous_port(cluster: &mut Cluster) -> Outcome {
                 for (what, refused) in call(cluster, to) {
                     assert_eq!(refused.map(|r| r.code()), Some(Code::Unauthenticated), "{to}: {what}");
                 }
+            } else if port == ports::AGENT {
+                // The kubelet's paths take a token instead of a certificate.
+                let said = exchange(cluster, to, &name, false, b"http/1.1", b"GET /pods HTTP/1.1\r\nHost: n\r\n\r\n");
+                assert!(said.as_ref().is_ok_and(|said| said.starts_with(b"HTTP/1.1 401")), "{to}: {said:?}");
             } else {
                 let refused = knock(cluster, to, &name, false);
                 assert!(refused.as_ref().is_err_and(|e| e.contains("CertificateRequired")), "{to}: {refused:?}");

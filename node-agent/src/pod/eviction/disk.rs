@@ -145,10 +145,10 @@ fn reclaim(ctx: &Context, breach: &Breach) {
     }
     for view in ctx.registry.all() {
         let reason = view.pod.status.as_ref().and_then(|status| status.reason.as_deref());
-        let logs = PodDir::new(&ctx.data_dir, view.uid()).logs();
+        let dir = PodDir::new(&ctx.data_dir, view.uid());
         if reason == Some("Evicted")
-            && amount(usage::walk(&logs).all, breach.signal) > ranking::negligible(breach)
-            && let Err(error) = trellis_sandbox::remove_tree(&logs)
+            && amount(usage::walk(&dir.logs()).all, breach.signal) > ranking::negligible(breach)
+            && let Err(error) = crate::pod::log_layout::remove(&dir)
         {
             tracing::warn!(%error, uid = view.uid(), "cannot remove the logs of an evicted Pod");
         }

@@ -204,6 +204,9 @@ fn build(
     if let Err(error) = step.dir.prune_logs(&c.name, attempt) {
         tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot remove logs of earlier runs");
     }
+    if let Err(error) = crate::pod::log_layout::prepare(&step.dir, &step.pod, &c.name, attempt) {
+        tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot make a log available to log collectors");
+    }
     let own = step.dir.containers().join(id);
     let mut all = files(step, c, &own).map_err(|e| format!("{}: {e}", own.display()))?;
     let volumes = mounts::of(&step.pod, c, &volumes::places(step), &env).map_err(|e| e.to_string())?;

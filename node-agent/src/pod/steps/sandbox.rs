@@ -170,7 +170,11 @@ fn remove_files(dir: &PodDir, memory: &Path, keep_logs: bool, keep_volumes: bool
         Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    if keep_logs { Ok(()) } else { volume::local::remove(dir.path()) }
+    if keep_logs {
+        return Ok(());
+    }
+    crate::pod::log_layout::remove(dir)?;
+    volume::local::remove(dir.path())
 }
 
 /// Ends a shim, if there is one, and removes its processes, mounts, cgroup and folder.

@@ -98,6 +98,7 @@ impl Node {
             ("--data-dir", self.data()),
             ("--run-dir", self.run()),
             ("--shim", shim()),
+            ("--log-dir", "off".into()),
         ];
         let namespaces = Namespaces { net: true, ..Namespaces::default() };
         let mut command = NsCommand::new(env!("CARGO_BIN_EXE_trellis-node-agent"), namespaces)
