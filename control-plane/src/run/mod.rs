@@ -45,6 +45,7 @@ use trellis_transport::backup::{self};
 use trellis_transport::cluster::{ClusterConfig, seed};
 use trellis_transport::grpc::agents::Agents;
 use trellis_transport::grpc::metrics;
+use trellis_transport::outbound;
 
 use crate::config::{ConfigError, Settings};
 
@@ -134,6 +135,7 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
     let (identity, consensus, peers) = started.ok_or(RunError::Stopped)??;
     let ops = Ops::new(Arc::new(consensus.clone()), Sealer::new(settings.kek.clone()));
     let servers = CancellationToken::new();
+    outbound::connect_webhooks(&ops, outbound::Dialer::new(settings.credentials.clone(), servers.clone()));
     let mut tasks = JoinSet::new();
     let port = |text: &str| {
         let parsed = text.parse::<SocketAddr>().map_err(|_| RunError::Address(text.to_owned()));

@@ -8,5 +8,6 @@ pub mod grpc;
 pub mod heartbeats;
 pub mod limits;
 pub mod monitoring;
+pub mod outbound;
 pub mod rest;
 pub mod volumes;

@@ -1,17 +1,25 @@
 //! Admission: from an object that a client or controller wants to write to what the store takes.
 //!
 //! ```text
-//! set defaults → plugins mutate → validate → plugins validate → encode → plugins extend the transaction
+//! set defaults → plugins mutate → [policies and webhooks mutate] → plugins allocate → validate → plugins validate
+//!   → [policies and webhooks validate] → encode → plugins extend the transaction
 //! ```
+//!
+//! The steps in brackets can wait for the network. They run only for requests that a rule names, and
+//! `ops/review.rs` places them between the others, which are synchronous.
 //!
 //! Plugins read the local replica, which may lag. The operations repeat a rejected request behind a read barrier, and a
 //! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
 
+mod attributes;
+mod conversion_webhooks;
 mod custom_resources;
 mod default_tolerations;
+mod dynamic;
 mod ephemeral_containers;
 mod ingress_class;
 mod limit_range;
+mod matching;
 mod node_names;
 mod owner_references;
 mod pipeline;
@@ -19,15 +27,27 @@ mod pod_security;
 mod priority;
 mod resize;
 mod resource_quota;
+mod review;
 mod service_account;
 mod service_allocation;
+mod status;
 mod storage_class;
+mod webhook;
 
+pub(crate) use attributes::{Attributes, delete_options};
+pub use attributes::{Notes, Operation};
+pub(crate) use dynamic::Hooks;
+pub use matching::AlternateVersion;
+pub(crate) use matching::{Matcher, Version};
 pub use pipeline::set_propagation;
 pub use pipeline::{Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
+pub(crate) use pipeline::{Fate, Settled, random_uid};
+pub(crate) use review::{Payload, Review, View};
+pub(crate) use status::{status_metadata, written_part};
 use trellis_model::{AnyObject, Subresource};
 use trellis_store::{Derived, Op, Store};
 
+use crate::auth::Caller;
 use crate::ops::ApiError;
 
 /// In the order in which they run.
@@ -43,6 +63,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &ephemeral_containers::EphemeralContainers,
     &node_names::NodeNames,
     &custom_resources::CustomResources,
+    &conversion_webhooks::ConversionWebhooks,
     &resource_quota::ResourceQuotas,
 ];
 
@@ -51,6 +72,8 @@ const PLUGINS: &[&dyn Plugin] = &[
 pub struct Request<'a> {
     /// The local replica.
     pub store: &'a Store,
+    /// Who writes.
+    pub caller: &'a Caller,
     /// The stored object; `None` for a create.
     pub old: Option<&'a AnyObject>,
     /// The part of the object that is written.
@@ -63,11 +86,20 @@ pub struct Request<'a> {
 ///
 /// `mutate` and `validate` see every create and the updates of clients. `extend` sees every transaction.
 pub trait Plugin: Sync {
-    /// Changes a defaulted object that has not been validated yet.
+    /// Changes a defaulted object that has not been validated yet. It may be called again with its own result, and
+    /// before a new object has its uid or its generated name.
     ///
     /// # Errors
     /// The reason for rejecting the request.
     fn mutate(&self, _request: &Request<'_>, _object: &mut AnyObject) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Assigns values from a shared range, after everything that can change what the object needs.
+    ///
+    /// # Errors
+    /// The range is exhausted.
+    fn allocate(&self, _request: &Request<'_>, _object: &mut AnyObject) -> Result<(), ApiError> {
         Ok(())
     }
 

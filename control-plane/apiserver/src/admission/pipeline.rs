@@ -1,6 +1,6 @@
 //! The steps that every write goes through. The caller supplies the time.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
@@ -9,12 +9,16 @@ use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::patch::Ownership;
 use trellis_model::{AnyObject, CRD_FINALIZER, FieldError, Resource, Subresource};
 use trellis_store::{Derived, Key, LimitExceeded, Op, Store, Stored};
+use uuid::Uuid;
 
-use super::{PLUGINS, Request, owner_references, service_account};
+use super::{AlternateVersion, Attributes, Hooks, PLUGINS, Request, owner_references, service_account, written_part};
+use crate::auth::Caller;
+use crate::conversion::Conversions;
 use crate::crd::Catalog;
 use crate::ops::encode::{Encoded, encode};
 use crate::ops::ownership::record_controller_update;
 use crate::ops::{ApiError, Sealer};
+use crate::outbound::WebhookClient;
 
 /// Kubernetes' finalizer of `--cascade=foreground`.
 pub const FOREGROUND: &str = "foregroundDeletion";
@@ -22,6 +26,8 @@ pub const FOREGROUND: &str = "foregroundDeletion";
 pub const ORPHAN: &str = "orphan";
 /// Largest Event. Every node's agent may write them, and thousands are kept; ours have a kilobyte or two.
 const MAX_EVENT_BYTES: usize = 8 * 1024;
+/// The caller of writes that do not come through the API.
+static CONTROL_PLANE: Caller = Caller::System("control-plane");
 
 /// An object that may be stored.
 #[derive(Debug, Clone)]
@@ -32,6 +38,8 @@ pub struct Prepared {
     pub stored: Stored,
     /// The JSON in clear, without metadata.resourceVersion.
     pub plain: Bytes,
+    /// Where `plain` takes the resource version. A conversion webhook makes `plain` differ from what is stored.
+    pub(crate) plain_splice_at: u32,
     /// The object, typed.
     pub object: AnyObject,
     /// Warnings from plugins.
@@ -47,7 +55,7 @@ impl Prepared {
             return Err(ApiError::TooLarge(LimitExceeded { what, limit, actual }));
         }
         refuse_unreadable(&object, &plain)?;
-        Ok(Self { key, stored, plain, object, warnings: Vec::new() })
+        Ok(Self { key, plain_splice_at: stored.splice_at, stored, plain, object, warnings: Vec::new() })
     }
 }
 
@@ -60,6 +68,45 @@ pub enum Change {
     Put(Box<Prepared>),
     /// The last finalizer went from a terminating object: it is to be removed.
     Remove,
+}
+
+/// A valid update that has not been encoded yet.
+#[derive(Debug)]
+pub(crate) struct Settled {
+    /// With the resource version of the object that it replaces.
+    pub object: AnyObject,
+    pub fate: Fate,
+    pub warnings: Vec<String>,
+}
+
+/// The variants of [`Change`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Unchanged,
+    Put,
+    Remove,
+}
+
+impl Settled {
+    fn new(old: &AnyObject, mut new: AnyObject, owners: Option<Vec<ManagedFieldsEntry>>) -> Self {
+        new.meta_mut().resource_version.clone_from(&old.meta().resource_version);
+        let old_owners = old.meta().managed_fields.as_deref().unwrap_or_default();
+        let unchanged = new == *old && owners.as_ref().is_none_or(|owners| Ownership::same_owners(owners, old_owners));
+        if !unchanged {
+            if let Some(owners) = owners {
+                new.meta_mut().managed_fields = Some(owners).filter(|owners| !owners.is_empty());
+            }
+            if new.kind().info().has_generation && !is_binding(old, &new) && new.spec_changed(old) {
+                new.meta_mut().generation = Some(old.meta().generation.unwrap_or(0) + 1);
+            }
+        }
+        let fate = match (may_go(&new), unchanged) {
+            (true, _) => Fate::Remove,
+            (false, true) => Fate::Unchanged,
+            (false, false) => Fate::Put,
+        };
+        Self { object: new, fate, warnings: Vec::new() }
+    }
 }
 
 /// Why admission rejected an object.
@@ -91,20 +138,54 @@ pub struct Admission {
     /// What plugins read; without it none runs.
     store: Option<Store>,
     node_without_tokens: Option<Arc<Derived<Option<String>>>>,
+    hooks: Option<Arc<Derived<Hooks>>>,
     catalog: Catalog,
+    conversions: Arc<Conversions>,
+    transport: Arc<OnceLock<Transport>>,
+}
+
+/// What the transport contributes to admission.
+#[derive(Debug)]
+struct Transport {
+    client: Arc<dyn WebhookClient>,
+    alternate_versions: &'static [AlternateVersion],
 }
 
 impl Admission {
     /// Admission without plugins, which encrypts Secrets with `sealer`.
     pub fn new(sealer: Sealer) -> Self {
-        Self { sealer, store: None, node_without_tokens: None, catalog: Catalog::default() }
+        let (catalog, conversions, transport) = Default::default();
+        Self { sealer, store: None, node_without_tokens: None, hooks: None, catalog, conversions, transport }
     }
 
     /// The same with plugins, which read `store`.
     #[must_use]
     pub fn with_plugins(self, store: Store) -> Self {
         let node_without_tokens = Some(Arc::new(service_account::node_without_tokens(store.clone())));
-        Self { store: Some(store), node_without_tokens, ..self }
+        let hooks = Some(Arc::new(Hooks::of(store.clone())));
+        Self { store: Some(store), node_without_tokens, hooks, ..self }
+    }
+
+    /// Provides the way to webhooks, also to all clones. Only the first call counts; before it, calls to webhooks fail.
+    pub fn set_transport(&self, client: Arc<dyn WebhookClient>, alternate_versions: &'static [AlternateVersion]) {
+        self.transport.get_or_init(|| Transport { client, alternate_versions });
+    }
+
+    pub(crate) fn webhook_client(&self) -> Option<&dyn WebhookClient> {
+        self.transport.get().map(|transport| &*transport.client)
+    }
+
+    pub(crate) fn alternate_versions(&self) -> &'static [AlternateVersion] {
+        self.transport.get().map_or(&[], |transport| transport.alternate_versions)
+    }
+
+    pub(crate) fn conversions(&self) -> &Conversions {
+        &self.conversions
+    }
+
+    /// The policies and webhooks, if a rule of one of them can match the request.
+    pub(crate) fn hooks_for(&self, request: &Attributes<'_>) -> Option<Arc<Hooks>> {
+        Some(self.hooks.as_ref()?.get()).filter(|hooks| hooks.may_match(request))
     }
 
     /// The custom kinds.
@@ -130,27 +211,47 @@ impl Admission {
     ///
     /// # Errors
     /// Those of [`Admission::prepare_create`].
-    pub fn admit_create(&self, mut object: AnyObject, now: Timestamp) -> Result<Prepared, Rejection> {
-        let has_generation = object.kind().info().has_generation;
+    pub fn admit_create(&self, object: AnyObject, now: Timestamp) -> Result<Prepared, Rejection> {
+        self.admit_new(&CONTROL_PLANE, object, random_uid(), now)
+    }
+
+    /// Turns a new object into what mutating policies and webhooks receive.
+    pub(crate) fn draft_create(&self, caller: &Caller, object: &mut AnyObject) -> Result<(), Rejection> {
         let meta = object.meta_mut();
+        meta.uid = None;
+        meta.creation_timestamp = None;
+        meta.generation = None;
         meta.resource_version = None;
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
         meta.managed_fields.take_if(|entries| entries.is_empty());
         meta.self_link = None;
-        // The thread's generator is a CSPRNG and needs no system call.
-        meta.uid = Some(uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string());
+        if let Some(store) = &self.store {
+            super::default_tolerations::add(store, object);
+        }
+        object.set_defaults();
+        self.mutate(caller, None, object, Subresource::Main)
+    }
+
+    /// All synchronous steps of a create. The object may have been drafted before.
+    pub(crate) fn admit_new(
+        &self,
+        caller: &Caller,
+        mut object: AnyObject,
+        uid: Uuid,
+        now: Timestamp,
+    ) -> Result<Prepared, Rejection> {
+        self.draft_create(caller, &mut object)?;
+        let has_generation = object.kind().info().has_generation;
+        let meta = object.meta_mut();
+        meta.uid = Some(uid.to_string());
         meta.creation_timestamp = Some(Time(whole_seconds(now)));
         meta.generation = has_generation.then_some(1);
         let duplicates = owner_references::deduplicate(meta);
-        if let Some(store) = &self.store {
-            super::default_tolerations::add(store, &mut object);
-        }
-        object.set_defaults();
-        self.mutate(None, &mut object, Subresource::Main)?;
+        self.allocate(caller, None, &mut object, Subresource::Main)?;
         object.prepare_create();
         refuse_invalid(&object, object.validate_create())?;
-        let mut warnings = self.validate(None, &object, Subresource::Main)?;
+        let mut warnings = self.validate(caller, None, &object, Subresource::Main)?;
         warnings.extend(duplicates);
         Ok(Prepared { warnings, ..Prepared::new(object, &self.sealer)? })
     }
@@ -168,34 +269,65 @@ impl Admission {
     ///
     /// # Errors
     /// Those of [`Admission::prepare_update`].
-    pub fn admit_update(&self, old: &AnyObject, mut new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
+    pub fn admit_update(&self, old: &AnyObject, new: AnyObject, part: Subresource) -> Result<Change, Rejection> {
+        Ok(self.encode_change(self.settle_update(&CONTROL_PLANE, old, new, part)?)?)
+    }
+
+    /// The whole object as the write leaves it, which is what mutating policies and webhooks receive. It has the
+    /// `managedFields` of `old`.
+    pub(crate) fn draft_update(
+        &self,
+        caller: &Caller,
+        old: &AnyObject,
+        new: AnyObject,
+        part: Subresource,
+    ) -> Result<AnyObject, Rejection> {
         let uid = new.uid();
         if !uid.is_empty() && uid != old.uid() {
             let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", old.uid());
             return Err(ApiError::conflict(old.kind(), old.name(), why).into());
         }
-        let owners = new.meta_mut().managed_fields.take();
-        let duplicates = owner_references::deduplicate(new.meta_mut()).filter(|_| part == Subresource::Main);
-        let mut new = if part == Subresource::Status {
-            old.clone().with_status_of(&new)
-        } else if part != Subresource::Main {
-            old.clone().with_subresource_of(&new, part)
-        } else {
+        let mut new = if part == Subresource::Main {
             let mut new = new.with_status_of(old);
             keep_metadata(&mut new, old);
             new.prepare_update(old);
             new
+        } else {
+            written_part(old, &new, part)
         };
         new.set_defaults();
-        self.mutate(Some(old), &mut new, part)?;
+        self.mutate(caller, Some(old), &mut new, part)?;
+        Ok(new)
+    }
+
+    /// All synchronous steps of an update but the encoding. The object may have been drafted before.
+    pub(crate) fn settle_update(
+        &self,
+        caller: &Caller,
+        old: &AnyObject,
+        mut new: AnyObject,
+        part: Subresource,
+    ) -> Result<Settled, Rejection> {
+        let owners = new.meta_mut().managed_fields.take();
+        let duplicates = owner_references::deduplicate(new.meta_mut()).filter(|_| part == Subresource::Main);
+        let mut new = self.draft_update(caller, old, new, part)?;
+        self.allocate(caller, Some(old), &mut new, part)?;
         refuse_invalid(&new, new.validate_change(old, part))?;
-        let mut warnings = self.validate(Some(old), &new, part)?;
+        let mut warnings = self.validate(caller, Some(old), &new, part)?;
         warnings.extend(duplicates);
-        let mut change = self.changed(old, new, owners)?;
-        if let Change::Put(prepared) = &mut change {
-            prepared.warnings = warnings;
+        Ok(Settled { warnings, ..Settled::new(old, new, owners) })
+    }
+
+    pub(crate) fn encode_change(&self, settled: Settled) -> Result<Change, ApiError> {
+        let Settled { mut object, fate, warnings } = settled;
+        match fate {
+            Fate::Unchanged => Ok(Change::None),
+            Fate::Remove => Ok(Change::Remove),
+            Fate::Put => {
+                object.meta_mut().resource_version = None;
+                Ok(Change::Put(Box::new(Prepared { warnings, ..Prepared::new(object, &self.sealer)? })))
+            }
         }
-        Ok(change)
     }
 
     /// Lets plugins append what must commit together with `ops`. Every transaction on objects goes through here.
@@ -207,29 +339,42 @@ impl Admission {
         PLUGINS.iter().try_for_each(|plugin| plugin.extend(self, store, ops))
     }
 
-    fn request<'a>(&'a self, old: Option<&'a AnyObject>, subresource: Subresource) -> Option<Request<'a>> {
+    fn request<'a>(&'a self, caller: &'a Caller, old: Option<&'a AnyObject>, part: Subresource) -> Option<Request<'a>> {
         let (store, node_without_tokens) = (self.store.as_ref()?, self.node_without_tokens.as_deref()?);
-        Some(Request { store, old, subresource, node_without_tokens })
+        Some(Request { store, caller, old, subresource: part, node_without_tokens })
     }
 
-    fn mutate(
+    pub(super) fn mutate(
         &self,
+        caller: &Caller,
         old: Option<&AnyObject>,
         object: &mut AnyObject,
-        subresource: Subresource,
+        part: Subresource,
     ) -> Result<(), Rejection> {
-        let Some(request) = self.request(old, subresource) else { return Ok(()) };
+        let Some(request) = self.request(caller, old, part) else { return Ok(()) };
         PLUGINS.iter().try_for_each(|plugin| plugin.mutate(&request, object)).map_err(Rejection::by_plugin)
+    }
+
+    fn allocate(
+        &self,
+        caller: &Caller,
+        old: Option<&AnyObject>,
+        object: &mut AnyObject,
+        part: Subresource,
+    ) -> Result<(), Rejection> {
+        let Some(request) = self.request(caller, old, part) else { return Ok(()) };
+        PLUGINS.iter().try_for_each(|plugin| plugin.allocate(&request, object)).map_err(Rejection::by_plugin)
     }
 
     fn validate(
         &self,
+        caller: &Caller,
         old: Option<&AnyObject>,
         object: &AnyObject,
-        subresource: Subresource,
+        part: Subresource,
     ) -> Result<Vec<String>, Rejection> {
         let mut warnings = Vec::new();
-        if let Some(request) = self.request(old, subresource) {
+        if let Some(request) = self.request(caller, old, part) {
             for plugin in PLUGINS {
                 plugin.validate(&request, object, &mut warnings).map_err(Rejection::by_plugin)?;
             }
@@ -250,33 +395,7 @@ impl Admission {
         to.creation_timestamp.clone_from(&from.creation_timestamp);
         to.generation = from.generation;
         record_controller_update(old, &mut new);
-        self.changed(old, new, None)
-    }
-
-    fn changed(
-        &self,
-        old: &AnyObject,
-        new: AnyObject,
-        owners: Option<Vec<ManagedFieldsEntry>>,
-    ) -> Result<Change, ApiError> {
-        let mut new = new;
-        new.meta_mut().resource_version.clone_from(&old.meta().resource_version);
-        let old_owners = old.meta().managed_fields.as_deref().unwrap_or_default();
-        if new == *old && owners.as_ref().is_none_or(|owners| Ownership::same_owners(owners, old_owners)) {
-            return Ok(if may_go(&new) { Change::Remove } else { Change::None });
-        }
-        if let Some(owners) = owners {
-            new.meta_mut().managed_fields = Some(owners).filter(|owners| !owners.is_empty());
-        }
-        if new.kind().info().has_generation && new.spec_changed(old) {
-            let generation = old.meta().generation.unwrap_or(0) + 1;
-            new.meta_mut().generation = Some(generation);
-        }
-        if may_go(&new) {
-            return Ok(Change::Remove);
-        }
-        new.meta_mut().resource_version = None;
-        Ok(Change::Put(Box::new(Prepared::new(new, &self.sealer)?)))
+        self.encode_change(Settled::new(old, new, None))
     }
 
     /// The object as it is once its deletion has begun: terminating from `deletion` on. `finalizer` is what else it stays for:
@@ -311,6 +430,19 @@ impl Admission {
         }
         Prepared::new(new, &self.sealer)
     }
+}
+
+/// The thread's generator is a CSPRNG and needs no system call.
+pub(crate) fn random_uid() -> Uuid {
+    uuid::Builder::from_random_bytes(rand::random()).into_uuid()
+}
+
+/// A binding does not increase the Pod's generation.
+fn is_binding(old: &AnyObject, new: &AnyObject) -> bool {
+    let (AnyObject::Pod(old), AnyObject::Pod(new)) = (old, new) else { return false };
+    let [was_bound, is_bound] =
+        [old, new].map(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()).is_some_and(|n| !n.is_empty()));
+    is_bound && !was_bound
 }
 
 /// Leaves `finalizer` as the only one of [`ORPHAN`] and [`FOREGROUND`].

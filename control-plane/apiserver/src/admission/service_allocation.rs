@@ -149,7 +149,7 @@ fn is_service(key: &Key) -> bool {
 }
 
 impl Plugin for ServiceAllocation {
-    fn mutate(&self, request: &Request<'_>, object: &mut AnyObject) -> Result<(), ApiError> {
+    fn allocate(&self, request: &Request<'_>, object: &mut AnyObject) -> Result<(), ApiError> {
         let (AnyObject::Service(service), Subresource::Main) = (object, request.subresource) else { return Ok(()) };
         let Some(spec) = service.spec.as_mut() else { return Ok(()) };
         if ServiceType::of(spec) != ServiceType::ExternalName && spec.cluster_ip.is_none() && spec.cluster_ips.is_none()

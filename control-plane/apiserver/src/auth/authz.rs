@@ -133,7 +133,13 @@ impl Ops {
             Some(name) => name,
             None => {
                 let (verbs, subresource) = spelled(verb);
-                let access = access_to(verbs[0], target, subresource);
+                let mut access = access_to(verbs[0], target, subresource);
+                // An apply or update that creates its object names it in the request, so rules for that name count.
+                if let (Verb::Create, Access::Resource(create)) = (verb, &mut access)
+                    && user.grant.as_ref().is_some_and(|grant| grant.covers(Verb::Update, target).is_some())
+                {
+                    create.name = &target.name;
+                }
                 self.decide_locally(caller, &access).ok_or_else(|| refuse(caller, &access))?;
                 if verb == Verb::Watch { &target.name } else { "" }
             }

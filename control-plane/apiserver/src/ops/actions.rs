@@ -8,8 +8,10 @@ use trellis_store::{Op, When};
 
 use super::create::place;
 use super::modify::revision_of;
-use super::{Answer, ApiError, Change, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions};
+use super::review::Reviewer;
+use super::{Answer, ApiError, CONTENDED_ATTEMPTS, Call, Change, Committed, Denial, Effect, Ops, Target, WriteOptions};
 use super::{access, admit, encode, now};
+use crate::admission::Operation;
 use crate::auth::{Caller, Rule, Verb};
 
 /// What the client knows about the object. Absent or empty values match any.
@@ -26,6 +28,13 @@ fn refuse_invalid(target: &Target, causes: Vec<FieldError>) -> Result<(), ApiErr
     }
 }
 
+async fn admit_binding(reviewer: &Reviewer<'_>, binding: &Binding, target: &Target) -> Result<Binding, ApiError> {
+    let mut body = serde_json::json!(binding);
+    body["metadata"]["namespace"] = target.namespace.as_str().into();
+    let admitted = serde_json::from_value(reviewer.action(body).await?);
+    admitted.map_err(|why| Denial::internal(format!("a webhook or policy made the Binding invalid: {why}")).into())
+}
+
 impl Ops {
     /// Assigns a pending Pod to a node, for schedulers outside the control plane.
     ///
@@ -39,6 +48,13 @@ impl Ops {
         binding: &Binding,
         options: &WriteOptions,
     ) -> Result<Answer, ApiError> {
+        let call = Call { caller, target, options };
+        self.may_rewrite(&call)?;
+        let admitted = match Reviewer::new(self, call.attributes(Operation::Create, "binding")) {
+            Some(reviewer) => Some(Box::pin(admit_binding(&reviewer, binding, target)).await?),
+            None => None,
+        };
+        let binding = admitted.as_ref().unwrap_or(binding);
         let node = binding.target.name.as_deref().unwrap_or_default();
         let field = Path::new("target");
         let invalid_name = |why: String| FieldError::invalid(&field.child("name"), node, &why);
@@ -46,8 +62,8 @@ impl Ops {
         if let Some(kind) = binding.target.kind.as_deref().filter(|kind| !matches!(*kind, "" | "Node")) {
             causes.push(FieldError::not_supported(&field.child("kind"), kind, &["Node"]));
         }
-        refuse_invalid(target, causes)?;
         let meta = &binding.metadata;
+        refuse_invalid(target, causes)?;
         let preconditions =
             Preconditions { uid: meta.uid.as_deref(), revision: revision_of(meta.resource_version.as_deref())? };
         let assign = |object: &mut AnyObject| {
@@ -66,9 +82,19 @@ impl Ops {
             status.nominated_node_name = None;
             let scheduled = PodCondition { type_: "PodScheduled".into(), status: "True".into(), ..Default::default() };
             conditions::set(&mut status.conditions, scheduled, Time(now()));
-            Ok(())
+            if meta.labels.is_none() && meta.annotations.is_none() {
+                return Ok(());
+            }
+            let bound = object.clone();
+            let to = object.meta_mut();
+            for (to, from) in [(&mut to.labels, &meta.labels), (&mut to.annotations, &meta.annotations)] {
+                if let Some(from) = from.as_ref().filter(|from| !from.is_empty()) {
+                    to.get_or_insert_default().extend(from.clone());
+                }
+            }
+            refuse_invalid(target, object.validate_update(&bound))
         };
-        self.rewrite(caller, target, preconditions, options, &assign).await
+        self.rewrite(&call, preconditions, None, &assign).await
     }
 
     /// Replaces a Namespace's `spec.finalizers` with those of `json`. A terminating Namespace goes with the last one.
@@ -102,23 +128,30 @@ impl Ops {
             }
             Ok(())
         };
-        self.rewrite(caller, target, preconditions, options, &replace).await
+        let call = Call { caller, target, options };
+        self.may_rewrite(&call)?;
+        let reviewer = Reviewer::new(self, call.attributes(Operation::Update, "finalize"));
+        self.rewrite(&call, preconditions, reviewer, &replace).await
+    }
+
+    fn may_rewrite(&self, call: &Call<'_>) -> Result<(), ApiError> {
+        call.target.one()?;
+        if self.rule(call.caller, Verb::Update, call.target)? != Rule::Any {
+            return Err(access::refuse(call.caller, Verb::Update, call.target, "the role does not grant it"));
+        }
+        Ok(())
     }
 
     /// Changes an object without the validation of updates, and retries if another write came first.
     async fn rewrite(
         &self,
-        caller: &Caller,
-        target: &Target,
+        call: &Call<'_>,
         preconditions: Preconditions<'_>,
-        options: &WriteOptions,
+        mut reviewer: Option<Box<Reviewer<'_>>>,
         edit: &(dyn Fn(&mut AnyObject) -> Result<(), ApiError> + Sync),
     ) -> Result<Answer, ApiError> {
-        target.one()?;
-        if self.rule(caller, Verb::Update, target)? != Rule::Any {
-            return Err(access::refuse(caller, Verb::Update, target, "the role does not grant it"));
-        }
-        for _ in 0..WRITE_ATTEMPTS {
+        let Call { target, options, .. } = *call;
+        for _ in 0..CONTENDED_ATTEMPTS {
             self.backend().read_barrier().await?;
             let current = self.current(target).await?;
             if preconditions.uid.is_some_and(|uid| !uid.is_empty() && uid != current.object.index.uid)
@@ -129,9 +162,16 @@ impl Ops {
             let old = encode::decode(&current, self.sealer())?;
             let mut new = old.clone();
             edit(&mut new)?;
+            if let Some(reviewer) = &mut reviewer {
+                let mutated = Box::pin(reviewer.mutate(new.clone(), Some(&old))).await?;
+                if let (AnyObject::Namespace(new), AnyObject::Namespace(mutated)) = (&mut new, mutated) {
+                    new.spec = mutated.spec;
+                }
+                Box::pin(reviewer.validate(&new, Some(&old))).await?;
+            }
             let (key, when) = (current.key.clone(), When::Revision(current.revision));
-            let (op, prepared) = match self.admission().prepare_trusted_update(&old, new)? {
-                Change::None => return self.answer(&current, Effect::Unchanged),
+            let (op, prepared) = match self.admission().prepare_trusted_update(&old, new.clone())? {
+                Change::None => return Ok(call.warned(self.answer(&current, Effect::Unchanged)?)),
                 Change::Put(prepared) => (Op::Put { key, when, object: prepared.stored.clone() }, Some(prepared)),
                 Change::Remove => (Op::Delete { key, when }, None),
             };
@@ -140,10 +180,10 @@ impl Ops {
                 let Committed::Done { revisions, .. } = self.commit(None, vec![op]).await? else { continue };
                 revision = revisions.first().copied().unwrap_or(revision);
             }
-            return match prepared {
-                Some(prepared) => Ok(Self::answer_prepared(*prepared, revision, Effect::Configured)),
-                None => self.answer(&current, Effect::Configured),
-            };
+            return Ok(call.warned(match prepared {
+                Some(prepared) => Self::answer_prepared(*prepared, revision, Effect::Configured),
+                None => Answer::of_removed(&current, self.removed_json(new, &current)?),
+            }));
         }
         Err(ApiError::modified(target.kind, &target.name))
     }

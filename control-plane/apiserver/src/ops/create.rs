@@ -2,12 +2,15 @@
 
 use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
+use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::{AnyObject, Resource};
 use trellis_store::{Key, Op, Stored, Versioned, When};
+use uuid::Uuid;
 
 use super::encode::{decode, key_of};
+use super::review::Reviewer;
 use super::{Answer, ApiError, Call, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, admit, now};
-use crate::admission::Rejection;
+use crate::admission::{Operation, Rejection, random_uid};
 use crate::auth::{Caller, Rule, Verb};
 
 /// Letters of generated suffixes: no vowels, so no words (Kubernetes' `rand.SafeEncodeString`).
@@ -27,6 +30,16 @@ enum Attempt {
     NameTaken,
     /// The Namespace, or something that a plugin read, has changed.
     Stale,
+}
+
+/// What all attempts of one create share.
+struct Creation<'a> {
+    call: Call<'a>,
+    rule: Rule,
+    reviewer: Option<Box<Reviewer<'a>>>,
+    generates_name: bool,
+    uid: Uuid,
+    now: Timestamp,
 }
 
 impl Ops {
@@ -77,15 +90,24 @@ impl Ops {
         let rule = self.rule(caller, Verb::Create, target)?;
         let call = Call { caller, target, options };
         self.require_served(target.kind).await?;
-        let (mut names_taken, mut fresh) = (0, false);
+        let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
+        if let Some(reviewer) = &reviewer {
+            match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {
+                Ok(mutated) => object = mutated,
+                Err(error) => return Box::pin(self.replayed_or(&call, object, error)).await,
+            }
+        }
+        let generates_name = object.name().is_empty();
+        let mut creation = Creation { call, rule, reviewer, generates_name, uid: random_uid(), now: now() };
+        let (mut names_taken, mut named_for, mut fresh) = (0, None, false);
         for _ in 0..CREATE_ATTEMPTS {
             // The request id changes only with the name, so a client that retries finds the object it created.
-            let request_id = call.request_id(names_taken)?;
-            if target.name.is_empty() {
+            let request_id = creation.call.request_id(names_taken)?;
+            if generates_name && named_for.replace(names_taken) != Some(names_taken) {
                 generate_name(&mut object, request_id.as_deref())?;
             }
-            match self.try_create(&call, &rule, object.clone(), request_id).await {
-                Ok(Attempt::Created(answer)) => return Ok(answer),
+            match self.try_create(&mut creation, object.clone(), request_id).await {
+                Ok(Attempt::Created(answer)) => return Ok(creation.call.warned(answer)),
                 Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
                 Ok(Attempt::NameTaken) => {
                     let prefix = object.meta().generate_name.as_deref().unwrap_or_default();
@@ -103,25 +125,66 @@ impl Ops {
         Err(ApiError::conflict(target.kind, object.name(), why))
     }
 
-    async fn try_create(
+    /// Runs the mutating policies and webhooks, once for all attempts.
+    async fn mutate_new(
         &self,
         call: &Call<'_>,
         rule: &Rule,
+        reviewer: &Reviewer<'_>,
+        object: &AnyObject,
+    ) -> Result<AnyObject, ApiError> {
+        self.namespace_check(call.target.kind, &call.target.namespace).await?;
+        let draft = || {
+            let mut draft = object.clone();
+            self.admission().draft_create(call.caller, &mut draft).map_err(|rejection| rejection.error)?;
+            self.allows_change(call.caller, call.target, rule, None, &draft).map(|()| draft)
+        };
+        let draft = match draft() {
+            Ok(draft) => draft,
+            // This replica may only be behind.
+            Err(_) => {
+                self.backend().read_barrier().await?;
+                draft()?
+            }
+        };
+        reviewer.mutate(draft, None).await
+    }
+
+    /// The answer to a repeated request that has already succeeded; otherwise `error`.
+    async fn replayed_or(&self, call: &Call<'_>, mut object: AnyObject, error: ApiError) -> Result<Answer, ApiError> {
+        let request_id = call.request_id(0)?;
+        let revisions = request_id.as_ref().and_then(|id| self.store().remembered(id)).ok_or(error)?;
+        if object.name().is_empty() {
+            generate_name(&mut object, request_id.as_deref())?;
+        }
+        self.replayed(call.target.kind, &key_of(call.target.kind, object.namespace(), object.name()), &revisions).await
+    }
+
+    async fn try_create(
+        &self,
+        creation: &mut Creation<'_>,
         object: AnyObject,
         request_id: Option<String>,
     ) -> Result<Attempt, Rejection> {
+        let Creation { ref call, ref rule, ref mut reviewer, generates_name, uid, now } = *creation;
         let kind = call.target.kind;
         let key = key_of(kind, object.namespace(), object.name());
-        let name_taken =
-            || if call.target.name.is_empty() { Ok(Attempt::NameTaken) } else { Err(self.taken(kind, &key).into()) };
+        let name_taken = || if generates_name { Ok(Attempt::NameTaken) } else { Err(self.taken(kind, &key).into()) };
         // A retried create is answered before anything can reject it, such as its own allocations.
         if let Some(revisions) = request_id.as_ref().and_then(|id| self.store().remembered(id)) {
-            return Ok(Attempt::Created(self.replayed(kind, &key, &revisions)?));
+            return Ok(Attempt::Created(Box::pin(self.replayed(kind, &key, &revisions)).await?));
         }
         // Read before plugins read the Namespace, so that the precondition covers what they saw.
         let namespace = self.namespace_check(kind, &key.namespace).await;
-        let mut prepared = self.admission().admit_create(object, now())?;
-        self.allows_change(call.caller, call.target, rule, None, &prepared.object).map_err(Rejection::by_plugin)?;
+        let mut prepared = self.admission().admit_new(call.caller, object, uid, now)?;
+        if let Some(reviewer) = reviewer {
+            // The caller's own changes were checked before webhooks added theirs.
+            self.prevent_escalation(call.caller, None, &prepared.object)?;
+            Box::pin(reviewer.validate(&prepared.object, None)).await?;
+        } else {
+            self.allows_change(call.caller, call.target, rule, None, &prepared.object).map_err(Rejection::by_plugin)?;
+        }
+        self.convert_for_storage(&mut prepared).await?;
         // The answer needs no index.
         let index = std::mem::take(&mut prepared.stored.index);
         let put = Op::Put { key: key.clone(), when: When::Absent, object: Stored { index, ..prepared.stored.clone() } };
@@ -136,7 +199,7 @@ impl Ops {
         } else {
             match self.propose(request_id, ops).await? {
                 Committed::Done { revisions, replayed: true } => {
-                    return Ok(Attempt::Created(self.replayed(kind, &key, &revisions)?));
+                    return Ok(Attempt::Created(Box::pin(self.replayed(kind, &key, &revisions)).await?));
                 }
                 Committed::Done { revisions, .. } => revisions.first().copied().unwrap_or_default(),
                 Committed::Failed { op: 0, .. } => return name_taken(),
@@ -154,9 +217,11 @@ impl Ops {
     }
 
     /// The answer to a create that was done before: the object as it is now.
-    fn replayed(&self, kind: Resource, key: &Key, revisions: &[u64]) -> Result<Answer, ApiError> {
+    async fn replayed(&self, kind: Resource, key: &Key, revisions: &[u64]) -> Result<Answer, ApiError> {
         match self.store().get(key) {
-            Some(object) if revisions.first() == Some(&object.create_revision) => self.answer(&object, Effect::Created),
+            Some(object) if revisions.first() == Some(&object.create_revision) => {
+                self.answer_in(kind, object, Effect::Created).await
+            }
             Some(_) => Err(ApiError::already_exists(kind, &key.name)),
             None => Err(ApiError::not_found(kind, &key.name)),
         }

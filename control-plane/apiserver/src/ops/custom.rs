@@ -7,7 +7,8 @@ use trellis_model::resource::is_custom_group;
 use trellis_model::{AnyObject, Resource};
 use trellis_store::Versioned;
 
-use super::{Answer, ApiError, Ops, Sealer};
+use super::{Answer, ApiError, Effect, Ops, Sealer};
+use crate::conversion::stored_api_version;
 use crate::crd::{Catalog, Definition};
 
 impl Ops {
@@ -62,6 +63,17 @@ impl Ops {
         Ok(find())
     }
 
+    /// The answer to a write that shows a stored object, in the version of `kind`.
+    pub(super) async fn answer_in(
+        &self,
+        kind: Resource,
+        object: Arc<Versioned>,
+        effect: Effect,
+    ) -> Result<Answer, ApiError> {
+        let object = self.convert_one(kind, object).await?;
+        answer_as(kind, self.answer(&object, effect)?)
+    }
+
     /// Whether a custom kind's definition was deleted or changed its names, versions or columns since it was resolved.
     pub(super) fn is_withdrawn(&self, kind: Resource) -> bool {
         kind.is_custom() && {
@@ -78,8 +90,7 @@ pub(super) fn json_as(kind: Resource, sealer: &Sealer, object: &Versioned, revis
     if !kind.is_custom() {
         return Ok(json);
     }
-    let version = json.strip_prefix(b"{\"apiVersion\":\"").and_then(|rest| rest.split(|byte| *byte == b'"').next());
-    let admitted_by_current_schema = version == Some(kind.api_version().as_bytes())
+    let admitted_by_current_schema = stored_api_version(&json) == Some(kind.api_version().as_bytes())
         && kind.custom_schema().is_some_and(|schema| schema.revision() < object.create_revision);
     if admitted_by_current_schema { Ok(json) } else { converted(kind, &json) }
 }

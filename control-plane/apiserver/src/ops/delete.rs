@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use serde_json::json;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trellis_model::resources::is_finished;
@@ -20,10 +21,12 @@ use trellis_model::{AnyObject, Resource};
 use trellis_store::{Op, OpError, Store, Versioned, When};
 
 use super::admit::{FOREGROUND, ORPHAN, has_finalizers};
+use super::review::Reviewer;
 use super::{
-    Answer, ApiError, Call, Committed, Effect, Ops, Prepared, Target, WRITE_ATTEMPTS, WriteOptions, access, encode, now,
+    Answer, ApiError, CONTENDED_ATTEMPTS, Call, Committed, Effect, Ops, Prepared, Target, WRITE_ATTEMPTS, WriteOptions,
+    access, encode, now,
 };
-use crate::admission::set_propagation;
+use crate::admission::{Attributes, Operation, delete_options, set_propagation};
 use crate::auth::{Caller, Rule, Verb};
 use crate::names;
 
@@ -92,8 +95,26 @@ impl Ops {
         args: &DeleteArgs,
         options: &WriteOptions,
     ) -> Result<Deleted, ApiError> {
-        let Deleted { answer, removed } = self.remove(Call { caller, target, options }, args, false).await?;
-        Ok(Deleted { answer: super::custom::answer_as(target.kind, answer)?, removed })
+        let call = Call { caller, target, options };
+        let Deleted { answer, removed } = self.remove(call, args, false).await?;
+        let answer = if self.has_conversion_webhook(target.kind) {
+            Box::pin(self.convert_deleted(target.kind, answer)).await
+        } else {
+            super::custom::answer_as(target.kind, answer)?
+        };
+        Ok(Deleted { answer: call.warned(answer), removed })
+    }
+
+    /// The deletion has happened, so a webhook that fails now only leaves the answer in the stored version.
+    async fn convert_deleted(&self, kind: Resource, mut answer: Answer) -> Answer {
+        let Ok(stored) = serde_json::from_slice(&answer.json) else { return answer };
+        let converted = self.convert_value(kind, stored).await.and_then(|value| {
+            super::custom::answer_as(kind, Answer { json: value.to_string().into(), ..answer.clone() })
+        });
+        converted.unwrap_or_else(|error| {
+            answer.warnings.push(format!("the deleted object is shown in its stored version: {error}"));
+            answer
+        })
     }
 
     /// Deletes a Pod if its PodDisruptionBudget allows it.
@@ -107,8 +128,18 @@ impl Ops {
         args: &DeleteArgs,
         options: &WriteOptions,
     ) -> Result<Deleted, ApiError> {
+        let (call, mut args) = (Call { caller, target, options }, args.clone());
         self.backend().read_barrier().await?;
-        self.remove(Call { caller, target, options }, args, true).await
+        if let Some(reviewer) = Reviewer::new(self, call.attributes(Operation::Create, "eviction")) {
+            target.one()?;
+            self.rule(caller, Verb::Delete, target)?;
+            let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction",
+                "metadata": {"name": target.name, "namespace": target.namespace}, "deleteOptions": delete_options(&args)});
+            let admitted = Box::pin(reviewer.action(eviction)).await?;
+            args.grace_seconds = admitted["deleteOptions"]["gracePeriodSeconds"].as_i64();
+        }
+        let Deleted { answer, removed } = self.remove(call, &args, true).await?;
+        Ok(Deleted { answer: call.warned(answer), removed })
     }
 
     async fn remove(&self, call: Call<'_>, args: &DeleteArgs, is_eviction: bool) -> Result<Deleted, ApiError> {
@@ -117,11 +148,13 @@ impl Ops {
         self.require_served(target.kind).await?;
         let rule = self.rule(caller, Verb::Delete, target)?;
         let request_id = call.request_id(0)?;
-        if args.foreground {
-            // The object would go at once if this replica lacked its dependents.
+        let attributes = Attributes { deletion: Some(args), ..call.attributes(Operation::Delete, "") };
+        let reviewer = if is_eviction { None } else { Reviewer::new(self, attributes) };
+        if args.foreground || reviewer.is_some() {
+            // The object would go at once if this replica lacked its dependents, and webhooks must judge the current one.
             self.backend().read_barrier().await?;
         }
-        for _ in 0..WRITE_ATTEMPTS {
+        for _ in 0..if is_eviction { WRITE_ATTEMPTS } else { CONTENDED_ATTEMPTS } {
             let current = match self.current_under(target, &rule).await {
                 Err(gone @ ApiError::NotFound { .. }) => {
                     let id = request_id.as_deref();
@@ -162,6 +195,10 @@ impl Ops {
                 }
                 other => other?,
             };
+            if let Some(reviewer) = &reviewer {
+                let converted = self.convert_one(target.kind, Arc::clone(&current)).await?;
+                Box::pin(reviewer.deletion(&encode::decode_as(target.kind, &converted, self.sealer())?)).await?;
+            }
             let budget = if is_eviction { self.charge_budget(&old)? } else { None };
             if let Some(deleted) = self.try_delete(step, budget, &call, &current, request_id.clone()).await? {
                 return Ok(deleted);

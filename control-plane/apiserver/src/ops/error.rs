@@ -67,6 +67,9 @@ pub enum ApiError {
         /// Who may not do what.
         why: String,
     },
+    /// A webhook or an admission policy refused the request, or could not be asked.
+    #[error("{}", .0.message)]
+    Denied(Box<Denial>),
     /// Nobody is known to have called.
     #[error("{0}")]
     Unauthenticated(String),
@@ -112,6 +115,32 @@ pub enum ApiError {
     /// A fault of ours.
     #[error("internal error: {0}")]
     Internal(String),
+}
+
+/// The fields of a `Status` that a webhook or an admission policy chooses.
+#[derive(Debug, Clone)]
+pub struct Denial {
+    /// An HTTP status from 400 to 599.
+    pub code: u16,
+    /// Such as `Forbidden`; may be empty.
+    pub reason: String,
+    /// Names the webhook or policy.
+    pub message: String,
+    /// An object, or `null`.
+    pub details: serde_json::Value,
+}
+
+impl Denial {
+    /// A failure of a webhook, as opposed to its verdict.
+    pub(crate) fn internal(message: String) -> Self {
+        Self { code: 500, reason: "InternalError".to_owned(), message, details: serde_json::Value::Null }
+    }
+}
+
+impl From<Denial> for ApiError {
+    fn from(denial: Denial) -> Self {
+        Self::Denied(Box::new(denial))
+    }
 }
 
 /// How many of the problems an answer can name. It travels in headers, which have their limit; these are some hundred

@@ -10,6 +10,7 @@ mod actions;
 pub mod admit;
 mod apply;
 pub mod backend;
+mod contention;
 mod continue_token;
 mod create;
 mod custom;
@@ -22,6 +23,7 @@ mod modify;
 pub mod ownership;
 mod projection;
 mod read;
+mod review;
 pub mod scale;
 mod seal;
 mod select;
@@ -36,24 +38,27 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub use admit::{Admission, Change, Part, Prepared};
 pub use backend::{Backend, InMemory};
 use bytes::Bytes;
-pub use error::{ApiError, fitting};
+use contention::WriteQueues;
+pub use error::{ApiError, Denial, fitting};
 pub use managed::{FieldOptions, FieldValidation, PatchType, yaml_to_json};
 use projection::Projections;
 pub use read::{ListArgs, Listed};
 pub use seal::Sealer;
 pub use select::{SelectArgs, Selection};
 use sha2::{Digest as _, Sha256};
-use trellis_model::Resource;
 use trellis_model::k8s_openapi::jiff::Timestamp;
+use trellis_model::{AnyObject, Resource};
 use trellis_proto::pki;
 use trellis_store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versioned};
 pub use watch::{WatchArgs, WatchItem, WatchKind, WatchStream};
 
+use crate::admission::{AlternateVersion, Attributes, Notes, Operation};
 use crate::auth::{Caller, Policy};
 
-/// Tries of a write that lost to another one: with eight, even twenty writers of one object
-/// all come through.
+/// Attempts of a write that lost a race which is unlikely to repeat.
 pub const WRITE_ATTEMPTS: usize = 8;
+/// Attempts of a write without preconditions to an object that others keep changing. Each failure is another's success.
+const CONTENDED_ATTEMPTS: usize = 512;
 /// Longest request id a client may choose; the caller's name is put before it.
 const MAX_CLIENT_REQUEST_ID: usize = 128;
 
@@ -117,6 +122,12 @@ pub struct WriteOptions {
     pub request_id: String,
     /// Do everything but store.
     pub dry_run: bool,
+    /// The `fieldManager` that webhooks and policies are told.
+    pub field_manager: String,
+    /// Set if the request came in another version than the stored one of a built-in kind.
+    pub alternate_version: Option<&'static AlternateVersion>,
+    /// Collects what webhooks and policies say about the request.
+    pub notes: Notes,
 }
 
 /// What Apply did, and in general whether a write changed something.
@@ -146,6 +157,17 @@ pub struct Answer {
 }
 
 impl Answer {
+    /// To an update that removed the last finalizer of `stored`, and the object with it.
+    fn of_removed(stored: &Versioned, json: Bytes) -> Self {
+        Self {
+            key: stored.key.clone(),
+            revision: stored.revision,
+            json,
+            warnings: Vec::new(),
+            effect: Effect::Configured,
+        }
+    }
+
     /// To a write that was done before and whose object is gone: its identity is all that is known.
     pub fn of_gone(target: &Target) -> Self {
         let Target { kind, namespace, name } = target;
@@ -170,6 +192,7 @@ struct Inner {
     admission: Admission,
     projections: Projections,
     policy: Derived<Policy>,
+    write_queues: WriteQueues,
 }
 
 impl std::fmt::Debug for Ops {
@@ -185,13 +208,24 @@ enum Committed {
 }
 
 /// One call's constant part, passed along inside this module.
+#[derive(Clone, Copy)]
 struct Call<'a> {
     caller: &'a Caller,
     target: &'a Target,
     options: &'a WriteOptions,
 }
 
-impl Call<'_> {
+impl<'a> Call<'a> {
+    fn attributes(&self, operation: Operation, subresource: &'a str) -> Attributes<'a> {
+        Attributes { subresource, ..Attributes::new(self.caller, operation, self.target, self.options) }
+    }
+
+    /// Adds the warnings of webhooks and policies.
+    fn warned(&self, mut answer: Answer) -> Answer {
+        answer.warnings.extend(self.options.notes.warnings());
+        answer
+    }
+
     /// The request id in the state machine's one space: nobody can name another caller's.
     fn request_id(&self, attempt: usize) -> Result<Option<String>, ApiError> {
         let id = &self.options.request_id;
@@ -214,9 +248,22 @@ impl Call<'_> {
 impl Ops {
     /// Operations on a backend, sealing Secrets with `sealer`.
     pub fn new(backend: Arc<dyn Backend>, sealer: Sealer) -> Self {
-        let admission = Admission::new(sealer).with_plugins(backend.store().clone());
+        Self::with_admission(backend, Admission::new(sealer))
+    }
+
+    /// Operations that share the custom kinds and the webhook client of `admission`.
+    pub fn with_admission(backend: Arc<dyn Backend>, admission: Admission) -> Self {
+        let admission = admission.with_plugins(backend.store().clone());
         let policy = Policy::of(backend.store().clone());
-        Self { inner: Arc::new(Inner { backend, admission, projections: Projections::default(), policy }) }
+        Self {
+            inner: Arc::new(Inner {
+                backend,
+                admission,
+                projections: Projections::default(),
+                policy,
+                write_queues: WriteQueues::default(),
+            }),
+        }
     }
 
     /// The Roles and bindings in the local replica.
@@ -253,10 +300,16 @@ impl Ops {
         })
     }
 
+    /// The JSON of an object that an update removes instead of storing it. It has the revision of `stored`.
+    fn removed_json(&self, mut object: AnyObject, stored: &Versioned) -> Result<Bytes, ApiError> {
+        object.meta_mut().resource_version = None;
+        let encoded = encode::encode(&object, self.sealer())?;
+        Ok(trellis_store::splice_revision(&encoded.plain, encoded.stored.splice_at, stored.revision))
+    }
+
     /// The answer for an object just prepared, at `revision`.
     fn answer_prepared(prepared: Prepared, revision: u64, effect: Effect) -> Answer {
-        let splice_at = prepared.stored.splice_at;
-        let json = trellis_store::splice_revision(&prepared.plain, splice_at, revision);
+        let json = trellis_store::splice_revision(&prepared.plain, prepared.plain_splice_at, revision);
         Answer { key: prepared.key, revision, json, warnings: prepared.warnings, effect }
     }
 

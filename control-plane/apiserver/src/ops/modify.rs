@@ -1,5 +1,8 @@
 //! Update and Patch: read, change, admit, put on condition that nobody was faster.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use serde_json::Value;
 use trellis_model::patch::Manager;
 use trellis_model::{AnyObject, merge};
@@ -7,11 +10,12 @@ use trellis_store::{Op, OpError, Versioned, When};
 
 use super::admit::{self, Part, Prepared};
 use super::create::place;
+use super::review::Reviewer;
 use super::{
-    Answer, ApiError, Call, Change, Committed, Effect, Ops, Target, WRITE_ATTEMPTS, WriteOptions, access, encode,
+    Answer, ApiError, CONTENDED_ATTEMPTS, Call, Change, Committed, Effect, Ops, Target, WriteOptions, access, encode,
     ownership,
 };
-use crate::admission::Rejection;
+use crate::admission::{Fate, Operation, Rejection, Settled};
 use crate::auth::{Caller, Rule, Verb};
 
 /// What somebody wants an object to become, given what it is.
@@ -21,6 +25,11 @@ pub(super) trait Edit: Send + Sync {
 
     /// The revision that it must be made from; `None`: any.
     fn revision(&self) -> Option<u64>;
+
+    /// Whether a write to the status also stores the labels and annotations of the wanted object.
+    fn has_metadata(&self) -> bool {
+        true
+    }
 
     /// Sets the `managedFields` of the wanted object; `None` keeps the stored ones. The default is for gRPC.
     fn record_owners(&self, old: &AnyObject, new: &mut AnyObject, part: Part) {
@@ -44,6 +53,11 @@ impl Edit for Replacement {
 
     fn revision(&self) -> Option<u64> {
         self.revision
+    }
+
+    // gRPC clients send a status with no more metadata than the name.
+    fn has_metadata(&self) -> bool {
+        false
     }
 }
 
@@ -85,8 +99,8 @@ impl Ops {
         self.modify(&Call { caller, target, options }, part, &edit).await
     }
 
-    /// Applies an RFC 7386 merge patch to an object, or its status. Tried again, a bounded
-    /// number of times, when somebody else was faster.
+    /// Applies an RFC 7386 merge patch to an object, or its status. Tried again when somebody
+    /// else was faster.
     ///
     /// # Errors
     /// Those of [`Ops::update`].
@@ -116,8 +130,16 @@ impl Ops {
         self.require_served(target.kind).await?;
         let request_id = call.request_id(0)?;
         let done_before = || request_id.as_ref().is_some_and(|id| self.store().remembered(id).is_some());
-        let mut fresh = false;
-        for _ in 0..WRITE_ATTEMPTS {
+        let reviewer = Reviewer::new(self, call.attributes(Operation::Update, part.name()));
+        // A request that may wait for a webhook must not keep others waiting.
+        let queues = edit.revision().is_none() && reviewer.is_none() && !self.has_conversion_webhook(target.kind);
+        let mut turn = if queues { self.inner.write_queues.join(target).await } else { None };
+        let mut fresh = reviewer.is_some();
+        if fresh {
+            self.backend().read_barrier().await?;
+        }
+        let mut change = Modification { call, part, rule: &rule, edit, reviewer, mutated: None };
+        for _ in 0..CONTENDED_ATTEMPTS {
             // Asked before the object is read, which then is as this request left it, or newer.
             let repeated = done_before();
             let current = match self.current_under(target, &rule).await {
@@ -128,9 +150,9 @@ impl Ops {
             // Also of a repeated request: its id may have been used for another object.
             self.allows(caller, verb, target, &rule, &current)?;
             if repeated {
-                return super::custom::answer_as(target.kind, self.answer(&current, Effect::Configured)?);
+                return self.answer_in(target.kind, current, Effect::Configured).await;
             }
-            let step = self.step(call, part, &rule, edit, &current);
+            let step = self.step(&mut change, &current).await;
             if !fresh && step.as_ref().is_err_and(|rejection| rejection.depends_on_store) {
                 self.backend().read_barrier().await?;
                 fresh = true;
@@ -155,20 +177,22 @@ impl Ops {
             }
             let (write, warnings) = match step? {
                 Step::Same(warnings) => {
-                    let mut answer = self.answer(&current, Effect::Unchanged)?;
-                    answer.warnings = warnings;
-                    return super::custom::answer_as(target.kind, answer);
+                    let answer = self.answer_in(target.kind, current, Effect::Unchanged).await?;
+                    return Ok(call.warned(Answer { warnings, ..answer }));
                 }
                 Step::Write(write, warnings) => (write, warnings),
             };
             if let Some(mut answer) = self.write(write, &current, options, request_id.clone()).await? {
                 answer.warnings.splice(..0, warnings);
-                return super::custom::answer_as(target.kind, answer);
+                return super::custom::answer_as(target.kind, call.warned(answer));
             }
             // With a revision given, only a precondition that a plugin added is worth another attempt.
             let unchanged = self.store().get(&current.key).is_some_and(|now| now.revision == current.revision);
             if edit.revision().is_some() && !unchanged {
                 break;
+            }
+            if queues && turn.is_none() {
+                turn = Some(self.inner.write_queues.open(target).await);
             }
             self.backend().read_barrier().await?;
             fresh = true;
@@ -176,36 +200,74 @@ impl Ops {
         Err(ApiError::modified(target.kind, &target.name))
     }
 
-    /// From what is there to what is to be written; pure but for logging a refusal.
-    fn step(
-        &self,
-        call: &Call<'_>,
-        part: Part,
-        rule: &Rule,
-        edit: &dyn Edit,
-        current: &Versioned,
-    ) -> Result<Step, Rejection> {
-        let Call { caller, target, .. } = call;
-        if edit.revision().is_some_and(|wanted| wanted != current.revision) {
+    /// From what is there to what is to be written.
+    async fn step(&self, change: &mut Modification<'_>, current: &Arc<Versioned>) -> Result<Step, Rejection> {
+        let Call { caller, target, .. } = *change.call;
+        if change.edit.revision().is_some_and(|wanted| wanted != current.revision) {
             return Err(ApiError::modified(target.kind, &target.name).into());
         }
-        let old = encode::decode_as(target.kind, current, self.sealer())?;
-        let (mut new, warnings) = edit.edit(&old)?;
-        place(&mut new, target)?;
-        edit.record_owners(&old, &mut new, part);
-        let part = if part == Part::Scale { Part::Main } else { part };
-        match self.inner.admission.admit_update(&old, new, part)? {
-            Change::None => Ok(Step::Same(warnings)),
-            Change::Put(prepared) => {
-                self.allows_change(caller, target, rule, Some(&old), &prepared.object).map_err(Rejection::by_plugin)?;
-                Ok(Step::Write(Write::Put(prepared), warnings))
+        let converted = self.convert_one(target.kind, Arc::clone(current)).await?;
+        let old = encode::decode_as(target.kind, &converted, self.sealer())?;
+        let (mut settled, warnings) = if change.reviewer.is_some() {
+            Box::pin(self.settle_reviewed(change, &old, current.revision)).await?
+        } else {
+            let (new, warnings) = change.wanted(&old)?;
+            let settled = self.admission().settle_update(caller, &old, new, change.stored_part())?;
+            if settled.fate == Fate::Put {
+                let allowed = self.allows_change(caller, target, change.rule, Some(&old), &settled.object);
+                allowed.map_err(Rejection::by_plugin)?;
             }
+            (settled, warnings)
+        };
+        if settled.fate == Fate::Remove {
             // An agent has no finalizer of its own to take from its Node.
-            Change::Remove if matches!(rule, Rule::Named(_)) => {
-                Err(access::refuse(caller, Verb::Update, target, "an agent may not remove its Node").into())
+            if matches!(change.rule, Rule::Named(_)) {
+                return Err(access::refuse(caller, Verb::Update, target, "an agent may not remove its Node").into());
             }
-            Change::Remove => Ok(Step::Write(Write::Remove, warnings)),
+            return Ok(Step::Write(Write::Remove(self.removed_json(settled.object, current)?), warnings));
         }
+        // Storage migration rewrites each object unchanged.
+        if self.needs_migration(target.kind, current) {
+            settled.fate = Fate::Put;
+        }
+        let Change::Put(mut prepared) = self.admission().encode_change(settled)? else {
+            return Ok(Step::Same(warnings));
+        };
+        self.convert_for_storage(&mut prepared).await?;
+        Ok(Step::Write(Write::Put(prepared), warnings))
+    }
+
+    /// Admission with policies and webhooks. They are asked again only about another revision or another result.
+    async fn settle_reviewed(
+        &self,
+        change: &mut Modification<'_>,
+        old: &AnyObject,
+        revision: u64,
+    ) -> Result<(Settled, Vec<String>), Rejection> {
+        let (Call { caller, target, .. }, part) = (*change.call, change.stored_part());
+        let (mut new, warnings) = change.wanted(old)?;
+        let reviewer = change.reviewer.as_mut().ok_or_else(|| ApiError::Internal("there is no reviewer".into()))?;
+        let mutated = match change.mutated.take().filter(|(of, _)| *of == revision) {
+            Some((_, mutated)) => mutated,
+            None => {
+                let owners = new.meta_mut().managed_fields.take();
+                let mut draft = self.admission().draft_update(caller, old, new, part)?;
+                draft.meta_mut().resource_version.clone_from(&old.meta().resource_version);
+                if draft != *old {
+                    self.allows_change(caller, target, change.rule, Some(old), &draft)?;
+                }
+                let mut mutated = reviewer.mutate(draft, Some(old)).await?;
+                mutated.meta_mut().managed_fields = owners;
+                mutated
+            }
+        };
+        change.mutated = Some((revision, mutated.clone()));
+        let settled = self.admission().settle_update(caller, old, mutated, part)?;
+        if settled.fate == Fate::Put {
+            self.prevent_escalation(caller, Some(old), &settled.object)?;
+        }
+        reviewer.validate(&settled.object, Some(old)).await?;
+        Ok((settled, warnings))
     }
 
     /// One try to write; `None`: somebody was faster.
@@ -218,9 +280,9 @@ impl Ops {
     ) -> Result<Option<Answer>, ApiError> {
         let key = current.key.clone();
         let when = When::Revision(current.revision);
-        let (op, prepared) = match write {
-            Write::Put(prepared) => (Op::Put { key, when, object: prepared.stored.clone() }, Some(prepared)),
-            Write::Remove => (Op::Delete { key, when }, None),
+        let op = match &write {
+            Write::Put(prepared) => Op::Put { key, when, object: prepared.stored.clone() },
+            Write::Remove(_) => Op::Delete { key, when },
         };
         let revision = if options.dry_run {
             current.revision
@@ -234,10 +296,41 @@ impl Ops {
                 Committed::Failed { .. } => return Ok(None),
             }
         };
-        match prepared {
-            Some(prepared) => Ok(Some(Self::answer_prepared(*prepared, revision, Effect::Configured))),
-            None => self.answer(current, Effect::Configured).map(Some),
+        Ok(Some(match write {
+            Write::Put(prepared) => Self::answer_prepared(*prepared, revision, Effect::Configured),
+            Write::Remove(json) => Answer::of_removed(current, json),
+        }))
+    }
+}
+
+/// What all attempts of one update or patch share.
+struct Modification<'a> {
+    call: &'a Call<'a>,
+    part: Part,
+    rule: &'a Rule,
+    edit: &'a dyn Edit,
+    reviewer: Option<Box<Reviewer<'a>>>,
+    /// The result of the mutating policies and webhooks, and the revision that it was made from.
+    mutated: Option<(u64, AnyObject)>,
+}
+
+impl Modification<'_> {
+    /// The object that the client asks for, with its `managedFields`, and warnings about it.
+    fn wanted(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
+        let (mut new, warnings) = self.edit.edit(old)?;
+        place(&mut new, self.call.target)?;
+        // Labels select Pods into Services and policies, so a node must not set them through the status.
+        let is_node = matches!(self.call.caller, Caller::Peer(_)) && !self.call.caller.is_trusted();
+        if self.part == Part::Status && (is_node || !self.edit.has_metadata()) {
+            new.meta_mut().labels.clone_from(&old.meta().labels);
+            new.meta_mut().annotations.clone_from(&old.meta().annotations);
         }
+        self.edit.record_owners(old, &mut new, self.part);
+        Ok((new, warnings))
+    }
+
+    fn stored_part(&self) -> Part {
+        if self.part == Part::Scale { Part::Main } else { self.part }
     }
 }
 
@@ -248,7 +341,8 @@ enum Step {
 
 enum Write {
     Put(Box<Prepared>),
-    Remove,
+    /// With the JSON of the object without its last finalizer.
+    Remove(Bytes),
 }
 
 pub(super) fn revision_of(text: Option<&str>) -> Result<Option<u64>, ApiError> {

@@ -69,8 +69,7 @@ pub(super) fn record_update(old: &AnyObject, new: &mut AnyObject, part: Part, ma
             written.prepare_update(old);
             written
         }
-        Part::Status => old.clone().with_status_of(new),
-        other => old.clone().with_subresource_of(new, other),
+        other => crate::admission::written_part(old, new, other),
     };
     written.set_defaults();
     new.meta_mut().managed_fields = Some(updated(ownership, old, &written, part, manager));

@@ -70,12 +70,13 @@ impl Ops {
         let mut objects: Vec<Arc<Versioned>> = Vec::new();
         loop {
             let wanted = if selectors.is_everything() { CHUNK.min(limit - objects.len()) } else { CHUNK };
-            let page = match at.is_none().then(|| self.looked_up(target, &selectors)).flatten() {
+            let mut page = match at.is_none().then(|| self.looked_up(target, &selectors)).flatten() {
                 Some(page) => page,
                 None => {
                     self.store().list(target.group_kind(), namespace, after.as_ref(), wanted, at).map_err(expired)?
                 }
             };
+            self.convert_all(target.kind, &mut page.items).await?;
             at = Some(page.revision);
             after = page.items.last().map(|object| object.key.clone());
             let mut matching = page.items.into_iter().filter(|o| selectors.matches(target.kind, o, self.sealer()));

@@ -8,6 +8,7 @@
 //! One watch may follow several kinds: one cursor on the shared history, so that their changes come
 //! in the order of their revisions, and begin at one revision.
 
+mod conversion;
 mod peers;
 
 use std::collections::{HashSet, VecDeque};
@@ -102,6 +103,7 @@ pub struct WatchStream {
     /// reused only after every netd has reported the revision that freed it.
     all_pods: Option<Watcher>,
     pending: VecDeque<Pending>,
+    converting: Option<conversion::Task>,
     /// What the client was last told it is at.
     told: u64,
     /// When it got the last message.
@@ -147,6 +149,7 @@ impl Ops {
                 .then(|| self.store().watch_topics(vec![peers::all(Resource::Pod)], now))
                 .transpose()?,
             pending: VecDeque::new(),
+            converting: None,
             told: start,
             told_at: Instant::now(),
         };
@@ -266,8 +269,10 @@ impl WatchStream {
         let mut listed = HashSet::new();
         for topic in topics {
             for object in self.ops.store().objects_at(topic, revision)? {
+                // Selectors apply to custom resources only after their conversion.
+                let is_custom = sight_of(&self.sights, &object.key).is_some_and(|sight| sight.target.kind.is_custom());
                 // Topics may overlap.
-                if self.shows(&object) && (topics.len() == 1 || listed.insert(object.revision)) {
+                if (is_custom || self.shows(&object)) && (topics.len() == 1 || listed.insert(object.revision)) {
                     self.pending.push_back(Pending::Existing(object));
                 }
             }
@@ -301,7 +306,7 @@ impl WatchStream {
 
     async fn follow(&mut self) -> Result<WatchItem, ApiError> {
         loop {
-            while let Some(pending) = self.pending.pop_front() {
+            while let Some(pending) = self.next_pending().await? {
                 if let Some(item) = self.item(pending)? {
                     return Ok(item);
                 }
@@ -346,7 +351,13 @@ impl WatchStream {
 
     fn item(&mut self, pending: Pending) -> Result<Option<WatchItem>, ApiError> {
         let event = match pending {
-            Pending::Existing(object) => return self.change(WatchKind::Added, &object, object.revision),
+            Pending::Existing(object) => {
+                let is_hidden = |sight: &Sight| sight.target.kind.is_custom() && !sight.shows(&object, &self.ops);
+                if sight_of(&self.sights, &object.key).is_some_and(is_hidden) {
+                    return Ok(None);
+                }
+                return self.change(WatchKind::Added, &object, object.revision);
+            }
             Pending::Provisional(kind, object, revision) => {
                 let mut item = self.change(kind, &object, object.revision)?;
                 if let Some(WatchItem::Change(_, answer)) = &mut item {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use rand::Rng as _;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use trellis_store::raft::Leadership;
 use trellis_store::{Compacted, Store, WatchBatch, WatchFilter, Watcher};
 
 use super::load::{MetadataReader, Reader as _, load, log_skipped};
-use super::{ClusterWriter, Controller, Engine, InputSource, Now, Transaction, Written};
+use super::{Author, ClusterWriter, Controller, Engine, InputSource, Now, Transaction, Written};
 
 /// The longest time between two reads of an input source.
 const INPUT_INTERVAL: Duration = Duration::from_secs(5);
@@ -77,7 +77,14 @@ impl Driver {
             let new = || Engine::new((self.controllers)(), term, rand::rng().next_u64());
             let (engine, watcher) = load(&self.store, new).await;
             let inputs = self.inputs.iter().map(|_| None).collect();
-            let session = Session { driver: self, term, engine, inputs, commits: JoinSet::new() };
+            let session = Session {
+                driver: self,
+                term,
+                engine,
+                inputs,
+                commits: JoinSet::new(),
+                waiting: mpsc::unbounded_channel(),
+            };
             match session.run(watcher).await {
                 Ok(()) => return,
                 Err(error) => tracing::warn!(%error, "reloading the controller cache"),
@@ -99,6 +106,8 @@ struct Session<'a> {
     /// For each source, the type and time of its last value; `None`: it is due.
     inputs: Vec<Option<(TypeId, Instant)>>,
     commits: JoinSet<(u64, Written)>,
+    /// The transactions that have begun to wait for a webhook; each is sent once.
+    waiting: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
 }
 
 impl Session<'_> {
@@ -138,6 +147,7 @@ impl Session<'_> {
                     complete = true;
                 }
                 Some(done) = self.commits.join_next() => self.finished(done),
+                Some(id) = self.waiting.1.recv() => self.engine.on_waiting(id),
                 Some(((), index)) = changes.next() => self.inputs[index] = None,
                 Ok(()) = feature_level.changed() => {}
                 () = tokio::time::sleep_until(wake) => {}
@@ -203,7 +213,11 @@ impl Session<'_> {
 
     fn commit(&mut self, transaction: Transaction) {
         let (writer, term) = (self.driver.writer.clone(), self.term);
-        self.commits.spawn(async move { (transaction.id, writer.commit(transaction.writes, term).await) });
+        let (Transaction { id, controller, writes }, waiting) = (transaction, self.waiting.0.clone());
+        self.commits.spawn(async move {
+            let on_waiting = move || waiting.send(id).unwrap_or_default();
+            (id, writer.commit_for(Author { controller, on_waiting: &on_waiting }, writes, term).await)
+        });
     }
 
     fn finished(&mut self, done: Result<(u64, Written), tokio::task::JoinError>) {

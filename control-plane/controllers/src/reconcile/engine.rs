@@ -33,6 +33,8 @@ const RECONCILES_PER_POLL: usize = 256;
 pub struct Transaction {
     /// Identifies it in [`Engine::on_done`].
     pub id: u64,
+    /// The name of the controller that planned it.
+    pub controller: &'static str,
     /// The writes.
     pub writes: Vec<Write>,
 }
@@ -47,6 +49,8 @@ struct InFlight {
     origin: Origin,
     events: Vec<EventRecord>,
     writes: usize,
+    /// It has waited for a webhook, and no longer counts against [`MAX_IN_FLIGHT`].
+    waited: bool,
 }
 
 /// A controller and its declarations.
@@ -349,20 +353,34 @@ impl Engine {
     fn begin(&mut self, origin: Origin, mut writes: Vec<Write>, events: Vec<EventRecord>) -> Transaction {
         writes.iter_mut().for_each(|write| self.cache.restore_elided(write));
         self.next_id += 1;
-        self.in_flight.insert(self.next_id, InFlight { origin, events, writes: writes.len() });
-        Transaction { id: self.next_id, writes }
+        let controller = match &origin {
+            Origin::Queue(request) | Origin::Submitted(request) => {
+                self.controllers[request.controller].controller.name()
+            }
+            Origin::Recorder => "event-recorder",
+        };
+        self.in_flight.insert(self.next_id, InFlight { origin, events, writes: writes.len(), waited: false });
+        Transaction { id: self.next_id, controller, writes }
+    }
+
+    /// Lets other keys proceed while a transaction waits for a webhook. There is at most one such transaction per key.
+    pub fn on_waiting(&mut self, id: u64) {
+        if let Some(InFlight { origin: Origin::Queue(_), waited: waited @ false, .. }) = self.in_flight.get_mut(&id) {
+            *waited = true;
+            self.queued_in_flight -= 1;
+        }
     }
 
     /// Takes the result of a transaction.
     pub fn on_done(&mut self, id: u64, result: Written, now: &Now) {
-        let Some(InFlight { origin, events, writes }) = self.in_flight.remove(&id) else { return };
+        let Some(InFlight { origin, events, writes, waited }) = self.in_flight.remove(&id) else { return };
         self.fenced |= matches!(result, Written::Fenced);
         if matches!(result, Written::Done(_)) {
             self.shared.recorder.record(events);
         }
         let request = match origin {
             Origin::Queue(request) => {
-                self.queued_in_flight -= 1;
+                self.queued_in_flight -= usize::from(!waited);
                 self.requeue(&request, writes, &result, now);
                 request
             }

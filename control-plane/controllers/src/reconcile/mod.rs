@@ -29,6 +29,7 @@ pub mod pod_deletion;
 pub mod queue;
 mod read_budget;
 pub mod recorder;
+mod review;
 pub mod watch;
 pub mod writer;
 
@@ -39,4 +40,4 @@ pub use input::{InputSource, Polled};
 pub use object::{Item, Now, ObjectKey, controller_of, controller_ref};
 pub use plan::{EventRecord, MetaEdit, Plan, TRANSACTION_BYTES, Write};
 pub use watch::Watch;
-pub use writer::{AdmittedWriter, ClusterWriter, WriteError, Written};
+pub use writer::{AdmittedWriter, Author, ClusterWriter, WriteError, Written};

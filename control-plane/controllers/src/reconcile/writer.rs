@@ -6,11 +6,11 @@ use futures::future::BoxFuture;
 use k8s_openapi::jiff::Timestamp;
 use trellis_apiserver::ops::admit::{FOREGROUND, has_finalizers};
 use trellis_apiserver::ops::encode::{decode, encode, key_of};
-use trellis_apiserver::ops::{Admission, ApiError, Backend, Change};
+use trellis_apiserver::ops::{Admission, ApiError, Backend, Change, Ops};
 use trellis_model::AnyObject;
 use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, When};
 
-use crate::reconcile::{MetaEdit, ObjectKey, Write};
+use crate::reconcile::{MetaEdit, ObjectKey, Write, review};
 
 /// What became of a transaction.
 #[derive(Debug)]
@@ -82,6 +82,20 @@ pub enum WriteError {
 pub trait ClusterWriter: Send + Sync + 'static {
     /// All of `writes` or nothing, fenced by `term`.
     fn commit(&self, writes: Vec<Write>, term: u64) -> BoxFuture<'_, Written>;
+
+    /// Like [`ClusterWriter::commit`], for a controller that admission webhooks and policies can name.
+    fn commit_for<'a>(&'a self, _author: Author<'a>, writes: Vec<Write>, term: u64) -> BoxFuture<'a, Written> {
+        self.commit(writes, term)
+    }
+}
+
+/// The controller that planned a transaction.
+#[derive(Clone, Copy)]
+pub struct Author<'a> {
+    /// Its name.
+    pub controller: &'static str,
+    /// Called if the transaction has to wait for a webhook.
+    pub on_waiting: &'a (dyn Fn() + Sync),
 }
 
 /// The real one: admits as the API does, and proposes.
@@ -89,6 +103,7 @@ pub trait ClusterWriter: Send + Sync + 'static {
 pub struct AdmittedWriter {
     backend: Arc<dyn Backend>,
     admission: Admission,
+    ops: Ops,
 }
 
 impl std::fmt::Debug for AdmittedWriter {
@@ -100,8 +115,8 @@ impl std::fmt::Debug for AdmittedWriter {
 impl AdmittedWriter {
     /// A writer that proposes to `backend`.
     pub fn new(backend: Arc<dyn Backend>, admission: Admission) -> Self {
-        let admission = admission.with_plugins(backend.store().clone());
-        Self { backend, admission }
+        let ops = Ops::with_admission(Arc::clone(&backend), admission);
+        Self { backend, admission: ops.admission().clone(), ops }
     }
 
     /// The operation that does it; `None`: it was planned from a version that is no more.
@@ -202,13 +217,26 @@ impl AdmittedWriter {
         (value <= *above).then(put)
     }
 
-    async fn run(&self, writes: Vec<Write>, term: u64) -> Written {
+    async fn run(&self, author: Author<'_>, writes: Vec<Write>, term: u64) -> Written {
         let now = Timestamp::now();
         let Some(first) = writes.first().map(Write::key) else { return Written::Done(0) };
         let (raises, writes): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| matches!(w, Write::Raise { .. }));
         let count = writes.len();
+        let selected = review::select(&self.ops, author.controller, &writes);
+        let mut admitted = Vec::new();
+        if !selected.is_empty() {
+            (author.on_waiting)();
+            match Box::pin(review::run(&self.ops, author.controller, &writes, selected, now)).await {
+                Ok(objects) => admitted = objects,
+                Err(refusal) => return Written::Failed(refusal),
+            }
+        }
         let mut ops = Vec::with_capacity(count);
         for (i, write) in writes.iter().enumerate() {
+            if let Some(prepared) = admitted.get_mut(i).and_then(Option::take) {
+                ops.push(Op::Put { key: prepared.key, when: When::Absent, object: prepared.stored });
+                continue;
+            }
             match self.prepare(write, now) {
                 Ok(Some(op)) => ops.push(op),
                 Ok(None) => return Written::Conflict(i, OpError::RevisionMismatch),
@@ -216,8 +244,11 @@ impl AdmittedWriter {
             }
         }
         if let Err(source) = self.admission.extend(&mut ops) {
-            let message = source.to_string();
-            let named = writes.iter().map(Write::key).find(|key| message.contains(&format!("{:?}", key.name)));
+            let is_named = |key: &ObjectKey| {
+                let what = format!("{} {:?}", key.kind.qualified_plural(), key.name);
+                matches!(&source, ApiError::Forbidden { what: refused, .. } if *refused == what)
+            };
+            let named = writes.iter().map(Write::key).find(is_named);
             return Written::Failed(WriteError::Refused { key: named.unwrap_or(first), source });
         }
         ops.extend(raises.iter().filter_map(|w| self.raised(w)));
@@ -241,7 +272,11 @@ impl AdmittedWriter {
 
 impl ClusterWriter for AdmittedWriter {
     fn commit(&self, writes: Vec<Write>, term: u64) -> BoxFuture<'_, Written> {
-        Box::pin(self.run(writes, term))
+        self.commit_for(Author { controller: "control-plane", on_waiting: &|| {} }, writes, term)
+    }
+
+    fn commit_for<'a>(&'a self, author: Author<'a>, writes: Vec<Write>, term: u64) -> BoxFuture<'a, Written> {
+        Box::pin(self.run(author, writes, term))
     }
 }
 

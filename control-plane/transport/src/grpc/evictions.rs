@@ -31,8 +31,10 @@ impl Evictions for EvictionsService {
     async fn evict(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteReply>, Status> {
         let call = self.limits.call(&request)?;
         let r = request.into_inner();
-        let (target, options) =
-            (target(&self.ops, r.key).await?, WriteOptions { request_id: r.request_id, dry_run: r.dry_run });
+        let (target, options) = (
+            target(&self.ops, r.key).await?,
+            WriteOptions { request_id: r.request_id, dry_run: r.dry_run, ..WriteOptions::default() },
+        );
         let args = DeleteArgs {
             grace_seconds: r.grace_period_seconds,
             uid: r.uid,

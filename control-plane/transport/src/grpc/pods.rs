@@ -5,9 +5,10 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt as _};
+use serde_json::{Value, json};
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::{ApiError, Target};
+use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
 use trellis_model::Resource;
 use trellis_proto::api;
 use trellis_proto::api::pods_client::PodsClient;
@@ -42,6 +43,21 @@ impl PodsService {
             .map(drop)
     }
 
+    /// Asks admission webhooks and policies. Returns the options if they have changed them.
+    async fn admit(
+        &self,
+        caller: &Caller,
+        subresource: &str,
+        pod: Target,
+        options: Value,
+    ) -> Result<Option<Value>, Status> {
+        self.agents
+            .ops()
+            .admit_connect(caller, &pod, subresource, options, &WriteOptions::default())
+            .await
+            .map_err(status)
+    }
+
     async fn process_stream(
         &self,
         request: Request<Streaming<api::ExecInput>>,
@@ -62,6 +78,12 @@ impl PodsService {
         // What runs ends with the connection: it is to bear a node that is busy.
         let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
         start.container = container(&agent.pod, &start.container)?;
+        let pod = Target::new(Resource::Pod, &*start.namespace, &*start.pod);
+        if let Some(changed) = self.admit(&caller, verb, pod, process.options(&start)).await? {
+            start.container = container(&agent.pod, changed["container"].as_str().unwrap_or_default())?;
+            start.command = serde_json::from_value(changed["command"].clone()).unwrap_or_default();
+            (start.stdin, start.tty) = (changed["stdin"] == true, changed["tty"] == true);
+        }
         let api::ExecStart { namespace, pod, container, .. } = &start;
         tracing::info!(%caller, %namespace, %pod, %container, node = %agent.node, "{verb}");
         let first = api::ExecInput { input: Some(api::exec_input::Input::Start(start)) };
@@ -87,6 +109,19 @@ impl PodsService {
 enum Process {
     Exec,
     Attach,
+}
+
+impl Process {
+    /// The object that admission sees.
+    fn options(self, start: &api::ExecStart) -> Value {
+        let mut options = json!({"apiVersion": "v1", "kind": "PodAttachOptions", "container": start.container,
+            "stdin": start.stdin, "stdout": true, "stderr": !start.tty, "tty": start.tty});
+        if let Self::Exec = self {
+            options["kind"] = "PodExecOptions".into();
+            options["command"] = start.command.clone().into();
+        }
+        options
+    }
 }
 
 /// Passes the agent's answers on, holding the caller's place and what else lasts as long as they.
@@ -146,6 +181,8 @@ impl Pods for PodsService {
             return Err(missing("the start of the forward"));
         };
         self.authorize(&caller, "portforward", &start.namespace, &start.pod).await?;
+        let options = json!({"apiVersion": "v1", "kind": "PodPortForwardOptions", "ports": [start.port]});
+        self.admit(&caller, "portforward", Target::new(Resource::Pod, &*start.namespace, &*start.pod), options).await?;
         let agent = self.agents.of_pod(&start.namespace, &start.pod, client::bulk_channel).await?;
         let (channel, guard) = proxy::breakable(agent.channel);
         let answer = PodsClient::new(channel).port_forward(proxy::messages(first, input)).await;

@@ -46,6 +46,13 @@ fn classify(error: &ApiError) -> (Code, &'static str) {
         ApiError::Invalid { .. } | ApiError::Unprocessable(_) => (Code::InvalidArgument, "Invalid"),
         ApiError::UnsupportedMediaType(_) => (Code::InvalidArgument, "UnsupportedMediaType"),
         ApiError::Forbidden { .. } => (Code::PermissionDenied, "Forbidden"),
+        // A webhook's code must not make a client repeat the call, or try another member.
+        ApiError::Denied(denial) => match denial.code {
+            401 | 403 => (Code::PermissionDenied, "Forbidden"),
+            422 => (Code::InvalidArgument, "Invalid"),
+            500.. => (Code::Internal, "InternalError"),
+            _ => (Code::InvalidArgument, "BadRequest"),
+        },
         ApiError::Unauthenticated(_) => (Code::Unauthenticated, "Unauthorized"),
         ApiError::BadRequest(_) => (Code::InvalidArgument, "BadRequest"),
         ApiError::Precondition(_) => (Code::FailedPrecondition, "Conflict"),

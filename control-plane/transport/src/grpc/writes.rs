@@ -38,7 +38,7 @@ pub(super) struct Writes {
 }
 
 fn options(request_id: String, dry_run: bool) -> WriteOptions {
-    WriteOptions { request_id, dry_run }
+    WriteOptions { request_id, dry_run, ..WriteOptions::default() }
 }
 
 impl Writes {

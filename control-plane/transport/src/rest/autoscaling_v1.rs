@@ -10,7 +10,7 @@ use super::route::Verb;
 use super::{Error, Request, Result, Route, State, body};
 
 pub(super) const API_VERSION: &str = "autoscaling/v1";
-const TARGET: &str = "targetCPUUtilizationPercentage";
+pub(super) const TARGET: &str = "targetCPUUtilizationPercentage";
 
 fn take(object: &mut Value, field: &str) -> Option<Value> {
     object.as_object_mut()?.shift_remove(field)
@@ -24,7 +24,10 @@ fn cpu_utilization(metrics: &Value, part: &str) -> Option<Value> {
 
 /// A stored autoscaler as this version presents it.
 pub(super) fn from_v2(json: &[u8]) -> serde_json::Result<Bytes> {
-    let mut object: Value = serde_json::from_slice(json)?;
+    Ok(value_from_v2(serde_json::from_slice(json)?).to_string().into())
+}
+
+pub(super) fn value_from_v2(mut object: Value) -> Value {
     object["apiVersion"] = API_VERSION.into();
     let spec = &mut object["spec"];
     take(spec, "behavior");
@@ -38,7 +41,7 @@ pub(super) fn from_v2(json: &[u8]) -> serde_json::Result<Bytes> {
         }
         status["currentReplicas"] = status["currentReplicas"].as_i64().unwrap_or(0).into();
     }
-    Ok(object.to_string().into())
+    object
 }
 
 /// `null`, which removes the target in a patch, stays `null`.
@@ -58,7 +61,7 @@ fn convert_spec(spec: &mut Value) {
 }
 
 /// Converts an object or any type of patch.
-fn convert(document: &mut Value) {
+pub(super) fn convert(document: &mut Value) {
     if let Some(operations) = document.as_array_mut() {
         for operation in operations {
             let path = operation["path"].as_str().unwrap_or_default().to_owned();

@@ -106,8 +106,10 @@ pub(super) async fn delete(state: &State, mut request: Request, target: &Target,
         uid: String,
     }
 
-    let Deletion { args, options, warnings } = Deletion::read(&mut request, target.kind).await?;
-    let deleted = state.ops.delete(&request.caller, target, &args, &options).await?;
+    let Deletion { args, options, mut warnings } = Deletion::read(&mut request, target.kind).await?;
+    let deleted = state.ops.delete(&request.caller, target, &args, &options).await;
+    let mut deleted = deleted.map_err(|error| Error::from(error).warned(&options))?;
+    warnings.append(&mut deleted.answer.warnings);
     let mut response = if deleted.removed && !returns_removed_object(target.kind) {
         let object: Identified = serde_json::from_slice(&deleted.answer.json).unwrap_or_default();
         let mut details = object_details(&target.kind.qualified_plural(), &target.name);
@@ -142,6 +144,6 @@ pub(super) async fn delete_collection(
         selection.keys().map(|key| Target::new(target.kind, &*key.namespace, &*key.name)).collect();
     stream::iter(targets).map(delete_one).buffer_unordered(CONCURRENT_DELETES).try_collect::<()>().await?;
     let mut response = read::render_list(selection, view)?;
-    response::warn(&mut response, &deletion.warnings);
+    response::warn(&mut response, &[deletion.warnings.clone(), deletion.options.notes.warnings()].concat());
     Ok(response)
 }

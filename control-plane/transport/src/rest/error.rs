@@ -1,10 +1,12 @@
 //! Failures as `Status` objects. Clients act on the code, the reason and the causes.
 
+use std::borrow::Cow;
+
 use axum::response::IntoResponse;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use tonic::Code;
-use trellis_apiserver::ops::{ApiError, fitting};
+use trellis_apiserver::ops::{ApiError, WriteOptions, fitting};
 use trellis_model::FieldError;
 
 use super::{Response, response};
@@ -18,14 +20,16 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug)]
 pub(crate) struct Error {
     code: StatusCode,
-    reason: &'static str,
+    reason: Cow<'static, str>,
     message: String,
     details: Box<Value>,
+    warnings: Vec<String>,
 }
 
 impl Error {
     pub fn new(code: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
-        Self { code, reason, message: truncated(message.into()), details: Box::default() }
+        let (reason, message) = (reason.into(), truncated(message.into()));
+        Self { code, reason, message, details: Box::default(), warnings: Vec::new() }
     }
 
     pub fn bad_request(message: impl Into<String>) -> Self {
@@ -59,6 +63,12 @@ impl Error {
         Self { details: Box::new(details), ..self }
     }
 
+    /// Adds what webhooks and policies have warned about before the request failed.
+    #[must_use]
+    pub fn warned(self, options: &WriteOptions) -> Self {
+        Self { warnings: options.notes.warnings(), ..self }
+    }
+
     pub fn message(&self) -> &str {
         &self.message
     }
@@ -80,6 +90,7 @@ impl IntoResponse for Error {
             tracing::error!(error = self.message, "a request failed with an internal error");
         }
         let mut response = response::value(self.code, &self.status());
+        response::warn(&mut response, &self.warnings);
         if let Some(seconds) = self.details["retryAfterSeconds"].as_u64() {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
@@ -138,6 +149,10 @@ impl From<ApiError> for Error {
                 new(StatusCode::FORBIDDEN, "Forbidden").with_details(json!({"causes": [cause]}))
             }
             ApiError::Forbidden { .. } => new(StatusCode::FORBIDDEN, "Forbidden"),
+            ApiError::Denied(denial) => {
+                let code = StatusCode::from_u16(denial.code).unwrap_or(StatusCode::BAD_REQUEST);
+                Self { reason: denial.reason.clone().into(), ..new(code, "").with_details(denial.details.clone()) }
+            }
             ApiError::Unauthenticated(_) => new(StatusCode::UNAUTHORIZED, "Unauthorized"),
             ApiError::BadRequest(_) => new(StatusCode::BAD_REQUEST, "BadRequest"),
             ApiError::Precondition(_) => new(StatusCode::CONFLICT, "Conflict"),

@@ -32,7 +32,7 @@ fn swap(text: &str) -> String {
 }
 
 /// Converts an Event or a patch of one, in either direction.
-fn convert(document: Value) -> Value {
+pub(super) fn convert(document: Value) -> Value {
     match document {
         Value::Object(fields) => {
             let field = |(name, value): (String, Value)| match (name.as_str(), value.as_str()) {

@@ -7,6 +7,7 @@
 mod access;
 mod autoscaling_v1;
 mod body;
+mod connect;
 mod delete;
 mod discovery;
 mod error;
@@ -24,8 +25,9 @@ pub(crate) mod response;
 mod reviews;
 mod route;
 mod router;
-mod streams;
+pub(crate) mod streams;
 mod subresources;
+mod versions;
 mod view;
 mod watch;
 mod write;
@@ -38,6 +40,7 @@ pub use router::router;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::ops::Ops;
 use trellis_store::raft::Consensus;
+pub(crate) use versions::ALTERNATE_VERSIONS;
 
 use super::limits::Limits;
 use crate::grpc::agents::Agents;

@@ -28,6 +28,12 @@ impl Query {
         self.0.iter_mut().filter(|(key, _)| key == name).for_each(|(_, value)| *value = rewrite(value));
     }
 
+    /// Replaces all values of a parameter.
+    pub fn set(&mut self, name: &str, values: impl IntoIterator<Item = String>) {
+        self.0.retain(|(key, _)| key != name);
+        self.0.extend(values.into_iter().map(|value| (name.to_owned(), value)));
+    }
+
     /// Every value of a repeated parameter.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
@@ -115,7 +121,12 @@ impl Request {
             "PATCH" => "PatchOptions",
             _ => "DeleteOptions",
         };
-        Ok(WriteOptions { dry_run: dry_run(kind, self.query.all("dryRun"))?, ..WriteOptions::default() })
+        Ok(WriteOptions {
+            dry_run: dry_run(kind, self.query.all("dryRun"))?,
+            field_manager: self.query.text("fieldManager").to_owned(),
+            alternate_version: super::versions::of_path(self.head.uri.path()),
+            ..WriteOptions::default()
+        })
     }
 }
 

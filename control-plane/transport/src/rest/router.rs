@@ -134,7 +134,7 @@ async fn resource(state: &State, request: Request, route: &Route, verb: Verb) ->
         ("", "serviceaccounts", "token") => reviews::token(state, request, route, verb).await,
         (AUTHENTICATION | AUTHORIZATION, _, _) => reviews::review(state, request, route, verb).await,
         ("", "pods", _) | ("", "services", "proxy") if route.is_stream() => {
-            super::streams::serve(state, request, route).await
+            super::connect::serve(state, request, route).await
         }
         _ => stored(state, request, route, verb).await,
     }

@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use serde::Deserialize;
-use trellis_apiserver::ops::Target;
+use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::core::v1::Binding;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta};
@@ -45,16 +45,23 @@ pub(super) async fn evict(state: &State, mut request: Request, route: &Route, ve
     let eviction: Eviction = body::decode("Eviction", &request.json().await?)?;
     let target = pod(route, &eviction.metadata)?;
     let deletion = Deletion::new(&request, Resource::Pod, eviction.delete_options.unwrap_or_default())?;
-    state.ops.evict(&request.caller, &target, &deletion.args, &deletion.options).await?;
-    Ok(response::success(StatusCode::CREATED, None))
+    let evicted = state.ops.evict(&request.caller, &target, &deletion.args, &deletion.options).await;
+    created(evicted.map(drop), &deletion.options)
 }
 
 pub(super) async fn bind(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {
     check_route(route, Resource::Pod, verb, Verb::Create)?;
     let options = request.write_options()?;
     let binding: Binding = body::decode("Binding", &request.json().await?)?;
-    state.ops.bind(&request.caller, &pod(route, &binding.metadata)?, &binding, &options).await?;
-    Ok(response::success(StatusCode::CREATED, None))
+    let bound = state.ops.bind(&request.caller, &pod(route, &binding.metadata)?, &binding, &options).await;
+    created(bound.map(drop), &options)
+}
+
+fn created(result: std::result::Result<(), ApiError>, options: &WriteOptions) -> Result<Response> {
+    result.map_err(|error| Error::from(error).warned(options))?;
+    let mut response = response::success(StatusCode::CREATED, None);
+    response::warn(&mut response, &options.notes.warnings());
+    Ok(response)
 }
 
 pub(super) async fn finalize(state: &State, mut request: Request, route: &Route, verb: Verb) -> Result<Response> {

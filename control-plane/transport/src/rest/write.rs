@@ -11,7 +11,8 @@ use super::{Error, Request, Response, Result, State, body, response};
 pub(super) async fn create(state: &State, mut request: Request, target: &Target, view: &View) -> Result<Response> {
     let (options, fields) = (request.write_options()?, field_options(&request)?);
     let json = request.json().await?;
-    written(state.ops.create_managed(&request.caller, target, &json, &options, &fields).await?, view)
+    let answer = state.ops.create_managed(&request.caller, target, &json, &options, &fields).await;
+    written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
 }
 
 pub(super) async fn update(
@@ -23,7 +24,8 @@ pub(super) async fn update(
 ) -> Result<Response> {
     let (options, fields) = (request.write_options()?, field_options(&request)?);
     let json = request.json().await?;
-    written(state.ops.update_managed(&request.caller, target, part, &json, &options, &fields).await?, view)
+    let answer = state.ops.update_managed(&request.caller, target, part, &json, &options, &fields).await;
+    written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
 }
 
 pub(super) async fn patch(
@@ -43,7 +45,8 @@ pub(super) async fn patch(
     if patch_type != PatchType::Apply || patch.trim_ascii_start().starts_with(b"{") {
         body::check_depth(&patch)?;
     }
-    written(state.ops.patch_managed(&request.caller, target, part, patch_type, &patch, &options, &fields).await?, view)
+    let answer = state.ops.patch_managed(&request.caller, target, part, patch_type, &patch, &options, &fields).await;
+    written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
 }
 
 fn field_options(request: &Request) -> Result<FieldOptions> {

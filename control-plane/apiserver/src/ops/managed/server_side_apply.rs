@@ -99,7 +99,8 @@ fn writable(kind: Resource, part: Part, mut config: Value) -> Value {
         Some(&mut config),
         &["metadata", if matches!(part, Part::Status | Part::Approval) { "status" } else { "spec" }],
     );
-    keep(config.get_mut("metadata"), &["name", "namespace", "uid", "resourceVersion"]);
+    let metadata = if part == Part::Status { crate::admission::status_metadata(kind) } else { &[] };
+    keep(config.get_mut("metadata"), &[&["name", "namespace", "uid", "resourceVersion"], metadata].concat());
     if part == Part::EphemeralContainers {
         keep(config.get_mut("spec"), &["ephemeralContainers"]);
     } else if part == Part::Approval {

@@ -48,7 +48,7 @@ async fn a_request_id_that_was_used_before_opens_nothing() {
     bed.create(Resource::Pod, &pod("theirs")).await.unwrap();
     bed.bind("theirs", "n2").await;
     let (me, theirs) = (agent("n1"), target(Resource::Pod, "theirs"));
-    let once = WriteOptions { request_id: "x".into(), dry_run: false };
+    let once = WriteOptions { request_id: "x".into(), ..WriteOptions::default() };
     let event = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "R", "type": "Normal"});
     bed.ops.create(&me, &target(Resource::Event, "e"), event.to_string().as_bytes(), &once).await.unwrap();

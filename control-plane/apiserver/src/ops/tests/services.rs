@@ -84,7 +84,7 @@ async fn retries_dry_runs_and_repeated_applies_allocate_nothing_more() {
     let dry = WriteOptions { dry_run: true, ..WriteOptions::default() };
     bed.ops.create(&admin(), &web, text.as_bytes(), &dry).await.unwrap();
     assert_eq!(allocations(&bed), 0);
-    let once = WriteOptions { request_id: "r".into(), dry_run: false };
+    let once = WriteOptions { request_id: "r".into(), ..WriteOptions::default() };
     let made = bed.ops.create(&admin(), &web, text.as_bytes(), &once).await.unwrap();
     let retried = bed.ops.create(&admin(), &web, text.as_bytes(), &once).await.unwrap();
     assert_eq!(read(&made), read(&retried));

@@ -1,7 +1,7 @@
 use super::*;
 
 fn named(id: &str) -> WriteOptions {
-    WriteOptions { request_id: id.into(), dry_run: false }
+    WriteOptions { request_id: id.into(), ..WriteOptions::default() }
 }
 
 #[tokio::test]

@@ -76,7 +76,7 @@ pub(super) async fn process(agent: PodAgent, process: Process, input: Messages<E
 
 /// A port of a Pod.
 #[derive(Debug, Clone)]
-pub(super) struct Port {
+pub(crate) struct Port {
     pub namespace: String,
     pub pod: String,
     pub number: u16,

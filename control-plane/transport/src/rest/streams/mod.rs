@@ -11,10 +11,13 @@ mod log;
 mod process;
 mod proxy;
 mod spdy;
+pub(crate) mod tunnel;
 mod upgrade;
 
+pub(crate) use agent::Port;
 use agent::Process;
 use http::Method;
+pub(crate) use proxy::tls::AnyCertificate;
 
 use super::{Error, Request, Response, Result, Route, State};
 

@@ -3,23 +3,19 @@
 
 mod links;
 mod target;
-mod tls;
+pub(super) mod tls;
 
 use std::fmt::Display;
 
 use axum::body::Body;
-use futures::{StreamExt as _, stream};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream};
-use tokio_util::io::ReaderStream;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
-use super::agent::{self, Port};
-use super::channel::Input;
-use super::spdy::frame::MAX_DATA_BYTES;
+use super::tunnel;
 use crate::rest::{Error, Request, Response, Result, Route, State};
 
 /// Headers that describe one connection, besides those that `Connection` names.
@@ -55,7 +51,8 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route) ->
         outgoing.headers_mut().insert(name, HeaderValue::from_str(value).map_err(unreachable)?);
     }
 
-    let connection = connect(state, &request, target.port).await?;
+    let connection = tunnel::open(&state.agents, target.port, &state.stop, request.permit.clone()).await;
+    let connection = connection.map_err(|error| unreachable(error.message()))?;
     let mut response = if target.tls {
         send(tls::connect(connection).await.map_err(unreachable)?, outgoing).await?
     } else {
@@ -81,7 +78,7 @@ fn unreachable(error: impl Display) -> Error {
 }
 
 /// The headers that go to the other side. The caller's credentials never reach the Pod.
-fn forwarded(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
+pub(in crate::rest) fn forwarded(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     let listed = headers.get_all(header::CONNECTION).into_iter().filter_map(|value| value.to_str().ok());
     let listed: Vec<&str> = listed.flat_map(|value| value.split(',')).map(str::trim).collect();
     let stays = |name: &str| {
@@ -106,30 +103,6 @@ fn relocated(location: &HeaderValue, authority: &str, prefix: &str) -> Option<He
     HeaderValue::from_str(&format!("{prefix}{path}")).ok().filter(|_| local)
 }
 
-/// A connection to the Pod. It holds the request's permit until it is dropped or the Pod closes it.
-async fn connect(state: &State, request: &Request, port: Port) -> Result<DuplexStream> {
-    let (near, far) = tokio::io::duplex(MAX_DATA_BYTES);
-    let (from_client, mut to_client) = tokio::io::split(far);
-    let dropped = state.stop.child_token();
-    let guard = dropped.clone().drop_guard();
-    let input = tokio_stream::StreamExt::map_while(ReaderStream::new(from_client), |data| data.ok().map(Input::Data));
-    let end = stream::once(async move {
-        drop(guard);
-        Input::End
-    });
-    let connected = agent::connect(&state.agents, port, input.chain(end)).await;
-    let (mut call, permit) = (connected.map_err(|error| unreachable(error.message()))?, request.permit.clone());
-    tokio::spawn(dropped.run_until_cancelled_owned(async move {
-        while let Ok(Some(message)) = call.message().await {
-            if to_client.write_all(&message.data).await.is_err() || message.eof {
-                break;
-            }
-        }
-        drop((to_client.shutdown().await, permit));
-    }));
-    Ok(near)
-}
-
 async fn send(
     connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: http::Request<Body>,
@@ -146,7 +119,7 @@ trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
-async fn splice(client: OnUpgrade, pod: OnUpgrade) {
+pub(in crate::rest) async fn splice(client: OnUpgrade, pod: OnUpgrade) {
     let Ok((client, pod)) = tokio::try_join!(client, pod) else { return };
     let ((mut from_client, mut to_client), (mut from_pod, mut to_pod)) =
         (tokio::io::split(TokioIo::new(client)), tokio::io::split(TokioIo::new(pod)));

@@ -4,11 +4,12 @@ use http::StatusCode;
 use rand::seq::IndexedRandom as _;
 use trellis_apiserver::admission::stored;
 use trellis_apiserver::ops::{ApiError, Ops};
-use trellis_model::k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::{Resource, Typed};
 
 use super::super::agent::Port;
 use super::super::forward::port_number;
+use crate::outbound::resolve::{self, Backend, ResolveError};
 use crate::rest::{Error, Result, Route};
 
 pub(super) struct Target {
@@ -28,7 +29,7 @@ pub(super) async fn resolve(ops: &Ops, route: &Route) -> Result<Target> {
     ops.backend().read_barrier().await?;
     let namespace = &route.namespace;
     let (pod, number) = if route.resource == Resource::Service.plural() {
-        endpoint(ops, &get(ops, namespace, name)?, namespace, name, port)?
+        endpoint(ops, namespace, name, port)?
     } else {
         let pod: Pod = get(ops, namespace, name)?;
         let number = pod_port(&pod, port, if tls { 443 } else { 80 })?;
@@ -60,29 +61,16 @@ fn pod_port(pod: &Pod, wanted: &str, default: u16) -> Result<u16> {
 }
 
 /// A random ready Pod behind a Service's port, and the port there.
-fn endpoint(ops: &Ops, service: &Service, namespace: &str, name: &str, wanted: &str) -> Result<(Pod, u16)> {
-    let unavailable = |message: String| Error::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message);
-    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
-    let port = ports.iter().find(|port| {
-        let named = port.name.as_deref() == Some(wanted) || port.port.to_string() == wanted;
-        port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP")
-            && (named || (wanted.is_empty() && ports.len() == 1))
-    });
-    let port = port.ok_or_else(|| unavailable(format!("service {name:?} has no TCP port {wanted:?}")))?;
-    let port_name = port.name.as_deref().unwrap_or_default();
-
-    let subsets = stored::<Endpoints>(ops.store(), namespace, name)?.and_then(|endpoints| endpoints.subsets);
-    let mut ready = Vec::new();
-    for subset in subsets.iter().flatten() {
-        let port = subset.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == port_name);
-        let Some(number) = port.and_then(|port| u16::try_from(port.port).ok()) else { continue };
-        for endpoint in subset.addresses.iter().flatten() {
-            let pod = endpoint.target_ref.as_ref().filter(|target| target.kind.as_deref() == Some("Pod"));
-            ready.extend(pod.and_then(|pod| pod.name.as_deref()).map(|pod| (pod, number)));
-        }
+fn endpoint(ops: &Ops, namespace: &str, name: &str, wanted: &str) -> Result<(Pod, u16)> {
+    let failed = |error: ResolveError| match error {
+        ResolveError::NoService(_) => ApiError::not_found(Resource::Service, name).into(),
+        other => Error::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", other.to_string()),
+    };
+    let mut backends = resolve::backends(ops.store(), namespace, name, wanted).map_err(failed)?;
+    // Users can write Endpoints, and must not reach other addresses from a member.
+    backends.retain(|backend| matches!(backend, Backend::Pod { .. }));
+    match backends.choose(&mut rand::rng()) {
+        Some(Backend::Pod { name, port, .. }) => Ok((get(ops, namespace, name)?, *port)),
+        _ => Err(failed(ResolveError::NoEndpoints(name.to_owned()))),
     }
-    // Users can write Endpoints, so the Pod is looked up in the Service's namespace only.
-    let chosen = ready.choose(&mut rand::rng());
-    let (pod, number) = chosen.ok_or_else(|| unavailable(format!("no endpoints available for service {name:?}")))?;
-    Ok((get(ops, namespace, pod)?, *number))
 }

@@ -22,7 +22,7 @@ pub(super) async fn connect(stream: DuplexStream) -> io::Result<TlsStream<Duplex
 }
 
 #[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
+pub(crate) struct AnyCertificate(pub WebPkiSupportedAlgorithms);
 
 impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(

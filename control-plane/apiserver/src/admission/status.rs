@@ -1,0 +1,33 @@
+//! What a write to a subresource changes.
+
+use trellis_model::{AnyObject, Resource, Subresource};
+
+/// The fields of `metadata` that a write to the status of this kind stores. Kubernetes decides this kind by kind.
+pub(crate) fn status_metadata(kind: Resource) -> &'static [&'static str] {
+    let keeps_metadata = matches!(
+        kind.group(),
+        "admissionregistration.k8s.io" | "apiregistration.k8s.io" | "flowcontrol.apiserver.k8s.io" | "resource.k8s.io"
+    );
+    match kind {
+        _ if keeps_metadata || kind.is_custom() => &[],
+        Resource::ServiceCIDR | Resource::VolumeAttachment => &[],
+        Resource::Deployment => &["annotations"],
+        _ => &["labels", "annotations"],
+    }
+}
+
+/// `old` with the fields of `new` that a write to the subresource `part` stores.
+pub(crate) fn written_part(old: &AnyObject, new: &AnyObject, part: Subresource) -> AnyObject {
+    if part != Subresource::Status {
+        return old.clone().with_subresource_of(new, part);
+    }
+    let mut written = old.clone().with_status_of(new);
+    let (fields, from, to) = (status_metadata(old.kind()), new.meta(), written.meta_mut());
+    if fields.contains(&"labels") && to.labels != from.labels {
+        to.labels.clone_from(&from.labels);
+    }
+    if fields.contains(&"annotations") && to.annotations != from.annotations {
+        to.annotations.clone_from(&from.annotations);
+    }
+    written
+}
