@@ -13,6 +13,7 @@ pub mod counters;
 pub mod crd;
 pub mod disruption;
 mod formats;
+pub mod front_proxy;
 pub mod names;
 pub mod ops;
 pub mod outbound;

@@ -33,7 +33,7 @@ use trellis_controllers::controllers::root_ca::RootCaSource;
 use trellis_controllers::controllers::{self, PodRange};
 use trellis_controllers::leader::{self, Controllers};
 use trellis_controllers::nodes::{NodeRegistry, SharedGossip, presence};
-use trellis_controllers::reconcile::AdmittedWriter;
+use trellis_controllers::reconcile::{AdmittedWriter, Polled};
 use trellis_proto::file::FileError;
 use trellis_proto::service::{ALIVE, Watchdog, notify};
 use trellis_proto::tls::{ClientTls, TlsError};
@@ -208,6 +208,9 @@ fn beside(
     let samples = metrics::sample_source(Agents::new(ops.clone(), settings.credentials.clone()));
     let root_ca = RootCaSource { store: ops.store().clone(), pem: settings.credentials.ca_pem().into() };
     let api_servers = ApiServerSource::new(consensus.clone());
+    let store = ops.store().clone();
+    let front_proxy = Polled(move || controllers::extension_auth::FrontProxy::read(&store));
+    let built_in = Polled(|| controllers::local_api_services::BuiltInVersions(trellis_transport::rest::built_in_versions()));
     let ended = stop.clone();
     let controlling = async move {
         // They read the cluster's pod CIDRs when they begin to lead.
@@ -215,7 +218,7 @@ fn beside(
         if ended.clone().run_until_cancelled(seeded).await.is_some() {
             leader::run_with_inputs(
                 controllers,
-                vec![Box::new(samples), Box::new(root_ca), Box::new(api_servers)],
+                vec![Box::new(samples), Box::new(root_ca), Box::new(api_servers), Box::new(front_proxy), Box::new(built_in)],
                 controllers_config,
                 ended,
             )

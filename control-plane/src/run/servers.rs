@@ -39,6 +39,8 @@ use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen_split};
 use trellis_proto::tls::{ClientAuth, server_config};
 use trellis_store::raft::Consensus;
+use trellis_transport::aggregation::Aggregator;
+use trellis_transport::outbound::Dialer;
 use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced};
 use trellis_transport::grpc::access::AccessService;
 use trellis_transport::grpc::agents::Agents;
@@ -213,7 +215,11 @@ pub(super) async fn serve_api(
 ) -> Result<(), RunError> {
     let limits = Limits::default();
     let routes = api_routes(settings, consensus, ops, &limits, stop, tasks)?;
+    let aggregator = Aggregator::new(ops.clone(), Dialer::new(settings.credentials.clone(), stop.clone()));
+    let probing = stop.clone().run_until_cancelled_owned(aggregator.clone().run(consensus.leadership()));
+    tasks.spawn(async { probing.await.unwrap_or_default() });
     let rest = rest::router(rest::State {
+        aggregator,
         ops: ops.clone(),
         limits: limits.clone(),
         agents: Agents::new(ops.clone(), settings.credentials.clone()),

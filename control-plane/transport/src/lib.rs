@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "most items are public only for the start-up code")]
 
+pub mod aggregation;
 pub mod backup;
 pub mod cluster;
 pub mod grpc;

@@ -10,8 +10,10 @@ pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
 pub mod disruption;
+pub mod extension_auth;
 pub mod gc;
 pub mod job;
+pub mod local_api_services;
 pub mod namespace;
 pub mod node;
 pub mod pod_gc;
@@ -71,6 +73,8 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(statefulset::StatefulSetController::default()),
         Box::new(daemonset::DaemonSetController::default()),
         Box::new(crd::CrdController),
+        Box::new(local_api_services::LocalApiServices::default()),
+        Box::new(extension_auth::ExtensionAuthController::default()),
         Box::new(namespace::NamespaceController::default()),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 pub use server::Dialer;
 pub(crate) use server::{Error, Server};
-pub(crate) use tls::{ClientCertificate, Trust};
+pub(crate) use tls::{ClientCertificate, Trust, config as tls_config};
 use tokio::sync::Semaphore;
 use trellis_apiserver::ops::Ops;
 use trellis_apiserver::outbound::{CallError, Endpoint, Post, WebhookClient};
@@ -77,7 +77,7 @@ impl Webhooks {
             return Ok(Arc::clone(webhook));
         }
         let url = url::Url::parse(&endpoint.url).map_err(|error| Error::Address(error.to_string()))?;
-        let tls = tls::config(&Trust::bundle(&endpoint.ca_bundle), None)?;
+        let tls = tls_config(&Trust::bundle(&endpoint.ca_bundle), None)?;
         let server = match &endpoint.service {
             Some(service) => Server::of_service(&self.dialer, service.clone(), tls)?,
             None => Server::of_url(&self.dialer, &url, tls)?,

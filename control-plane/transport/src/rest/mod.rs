@@ -5,6 +5,7 @@
 //! sent as a `Status` object.
 
 mod access;
+mod aggregated;
 mod autoscaling_v1;
 mod body;
 mod connect;
@@ -41,8 +42,10 @@ use tokio_util::sync::CancellationToken;
 use trellis_apiserver::ops::Ops;
 use trellis_store::raft::Consensus;
 pub(crate) use versions::ALTERNATE_VERSIONS;
+pub use versions::built_in_versions;
 
 use super::limits::Limits;
+use crate::aggregation::Aggregator;
 use crate::grpc::agents::Agents;
 
 /// What all handlers share.
@@ -51,6 +54,7 @@ pub struct State {
     pub ops: Ops,
     pub limits: Limits,
     pub agents: Agents,
+    pub aggregator: Aggregator,
     pub consensus: Consensus,
     /// Cancelled when the member stops. Long-running requests must end then.
     pub stop: CancellationToken,

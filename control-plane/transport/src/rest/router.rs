@@ -21,7 +21,7 @@ use super::queuing::{self, Queued};
 use super::route::Verb;
 use super::view::View;
 use super::{Error, Query, Request, Response, Result, Route, State};
-use super::{access, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch, write};
+use super::{access, aggregated, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch, write};
 use trellis_apiserver::auth::Caller;
 
 /// For every request but watches and streams, including the time to read its body.
@@ -67,7 +67,10 @@ async fn serve(
     route: Option<(Verb, Route)>,
     mut body: Unread,
 ) -> Result<Response> {
-    let long_running = route.as_ref().is_some_and(|(verb, route)| *verb == Verb::Watch || route.is_stream());
+    let resource_route = route.as_ref().map(|(_, route)| route);
+    let remote = aggregated::find(&state, &head, resource_route);
+    let long_running = route.as_ref().is_some_and(|(verb, route)| *verb == Verb::Watch || route.is_stream())
+        || (remote.is_some() && aggregated::is_stream(&head, resource_route));
     let permit = state.limits.request(caller.clone(), long_running)?;
     let caller = access::authorize(&state, &caller, &head, &query, route.as_ref()).await?;
     let body = std::mem::take(&mut body.0);
@@ -75,6 +78,9 @@ async fn serve(
     let permit = Arc::clone(&request.permit);
 
     let handling = async {
+        if let Some(remote) = &remote {
+            return Box::pin(aggregated::serve(&state, request, remote)).await;
+        }
         match route {
             Some((verb, route)) => resource(&state, request, &route, verb).await,
             None => dispatch(&state, request).await,
@@ -107,7 +113,7 @@ async fn dispatch(state: &State, request: Request) -> Result<Response> {
         return Err(Error::method_not_allowed());
     }
     let segments: Vec<&str> = request.head.uri.path().trim_matches('/').split('/').collect();
-    match segments.as_slice() {
+    let local = match segments.as_slice() {
         [""] => Ok(discovery::paths(state)),
         ["openapi", path @ ..] => openapi::serve(state, &request, path).await,
         ["api"] => Ok(discovery::core_versions(state, &request)),
@@ -116,7 +122,8 @@ async fn dispatch(state: &State, request: Request) -> Result<Response> {
         ["api", version] => discovery::resources(state, "", version),
         ["apis", group, version] if !group.is_empty() => discovery::resources(state, group, version),
         _ => Err(Error::no_route()),
-    }
+    };
+    aggregated::discovery::extend(state, &segments, local).await
 }
 
 async fn resource(state: &State, request: Request, route: &Route, verb: Verb) -> Result<Response> {

@@ -1,7 +1,10 @@
 //! The built-in kinds that are served in a second API version, for admission rules that name it.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use trellis_apiserver::admission::AlternateVersion;
+use trellis_apiserver::reviews::{AUTHENTICATION, AUTHORIZATION};
 use trellis_model::Resource;
 
 use super::{autoscaling_v1, events};
@@ -22,6 +25,14 @@ pub(crate) static ALTERNATE_VERSIONS: &[AlternateVersion] = &[
         to_stored: autoscaler_to_v2,
     },
 ];
+
+/// The groups and versions of all built-in APIs that an APIService cannot replace.
+pub fn built_in_versions() -> Vec<(&'static str, &'static str)> {
+    let stored = Resource::ALL.into_iter().map(|kind| (kind.group(), kind.version()));
+    let alternate = ALTERNATE_VERSIONS.iter().map(|alternate| (alternate.group, alternate.version));
+    let all: BTreeSet<_> = stored.chain(alternate).chain([(AUTHENTICATION, "v1"), (AUTHORIZATION, "v1")]).collect();
+    all.into_iter().collect()
+}
 
 /// The alternate version that a request's path names, if any.
 pub(super) fn of_path(path: &str) -> Option<&'static AlternateVersion> {

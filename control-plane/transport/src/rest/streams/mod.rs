@@ -18,6 +18,7 @@ pub(crate) use agent::Port;
 use agent::Process;
 use http::Method;
 pub(crate) use proxy::tls::AnyCertificate;
+pub(super) use proxy::{forwarded, splice};
 
 use super::{Error, Request, Response, Result, Route, State};
 

@@ -1,0 +1,130 @@
+//! APIServices and their extension API servers.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::*;
+
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const AUTHENTICATION: &str = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
+const FLUNDERS: &str = "/apis/wardle.example.com/v1/namespaces/default/flunders";
+const DISCOVERY_V2: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+async fn front_proxy_ca(rest: &Rest) -> String {
+    eventually("the front-proxy CA is published", || async { rest.get(AUTHENTICATION).await.code == 200 }).await;
+    rest.get(AUTHENTICATION).await.json()["data"]["requestheader-client-ca-file"].as_str().unwrap().to_owned()
+}
+
+async fn register(rest: &Rest, server: &Server, group: &str, version: &str) {
+    let service = json!({"namespace": "default", "name": "hook", "port": server.port});
+    let spec = json!({"group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 10,
+        "service": service, "caBundle": server.ca_bundle});
+    rest.post(API_SERVICES, &json!({"metadata": {"name": format!("{version}.{group}")}, "spec": spec})).await.expect(201);
+}
+
+async fn await_reason(rest: &Rest, name: &str, reason: &str) {
+    let path = format!("{API_SERVICES}/{name}");
+    eventually(reason, || async { rest.get(&path).await.json()["status"]["conditions"][0]["reason"] == reason }).await;
+}
+
+async fn discovered(rest: &Rest) -> Value {
+    let groups = rest.header("accept", DISCOVERY_V2).get("/apis").await.expect(200)["items"].take();
+    let wardle = groups.as_array().unwrap().iter().find(|group| group["metadata"]["name"] == "wardle.example.com");
+    wardle.map_or(Value::Null, |group| group["versions"][0].clone())
+}
+
+#[tokio::test]
+async fn requests_are_forwarded_with_the_authenticated_user() {
+    let (_bed, rest, _) = start().await;
+    let server = Server::start(Some(&front_proxy_ca(&rest).await)).await;
+    register(&rest, &server, "wardle.example.com", "v1").await;
+    await_reason(&rest, "v1.wardle.example.com", "ServiceNotFound").await;
+    fails(&rest.get(FLUNDERS).await, 503, "service \"hook\" not found");
+    assert_eq!(discovered(&rest).await["freshness"], "Stale");
+    expose(&rest, "hook").await;
+    await_reason(&rest, "v1.wardle.example.com", "Passed").await;
+
+    let jane = rest.header("impersonate-user", "jane");
+    jane.get(FLUNDERS).await.expect(403);
+    let jane = jane.header("impersonate-group", "system:masters").header("impersonate-extra-a%2fb", "c");
+    let stale = jane.header("x-remote-user", "root").header("x-remote-extra-x", "y").header("connection", "x-remote-group");
+    let echoed = stale.post(FLUNDERS, &json!({"a": 1})).await.expect(200);
+    assert_eq!(echoed["body"], "{\"a\":1}");
+    let headers = echoed["headers"].as_object().unwrap();
+    assert_eq!(headers["x-remote-user"], json!(["jane"]));
+    assert_eq!(headers["x-remote-group"], json!(["system:masters", "system:authenticated"]));
+    assert_eq!(headers["x-remote-extra-a%2fb"], json!(["c"]));
+    assert!(!headers.keys().any(|name| name.starts_with("impersonate-") || name == "x-remote-extra-x"), "{headers:?}");
+    fails(&rest.get(&format!("{FLUNDERS}/redirect")).await, 502, "redirect");
+
+    assert_eq!(rest.watch(&format!("{FLUNDERS}?watch=true")).await.next().await.unwrap()["type"], "ADDED");
+    let upgrading = rest.header("connection", "upgrade").header("upgrade", "echo");
+    let switched = upgrading.start("GET", &format!("{FLUNDERS}/f/console"), "", Bytes::new()).await;
+    let (mut stream, mut echo) = (TokioIo::new(hyper::upgrade::on(switched).await.unwrap()), [0; 4]);
+    stream.write_all(b"ping").await.unwrap();
+    stream.read_exact(&mut echo).await.unwrap();
+    assert_eq!(&echo, b"ping");
+
+    let version = discovered(&rest).await;
+    let flunders = &version["resources"][0];
+    assert_eq!((&version["freshness"], &flunders["shortNames"]), (&json!("Current"), &json!(["fl"])));
+    assert_eq!((&flunders["responseKind"]["kind"], &flunders["subresources"][0]["subresource"]), (&json!("Flunder"), &json!("status")));
+    assert!(rest.get("/apis").await.json()["groups"].to_string().contains("wardle.example.com/v1"));
+    assert_eq!(rest.get("/apis/wardle.example.com").await.expect(200)["preferredVersion"]["version"], "v1");
+    assert_eq!(rest.get("/apis/wardle.example.com/v1").await.expect(200)["resources"][1]["name"], "flunders");
+    let url = rest.get("/openapi/v3").await.json()["paths"]["apis/wardle.example.com/v1"]["serverRelativeURL"].take();
+    assert_eq!(rest.get(url.as_str().unwrap()).await.expect(200)["info"]["title"], "wardle");
+
+    server.state.broken.store(true, Ordering::SeqCst);
+    // Any change of the APIService starts a new probe.
+    let path = format!("{API_SERVICES}/v1.wardle.example.com");
+    rest.patch(&path, MERGE, &json!({"spec": {"versionPriority": 11}})).await.expect(200);
+    await_reason(&rest, "v1.wardle.example.com", "FailedDiscoveryCheck").await;
+    assert_eq!(discovered(&rest).await["freshness"], "Stale");
+    rest.delete(&path).await.expect(200);
+    rest.get(FLUNDERS).await.expect(404);
+    assert_eq!(discovered(&rest).await, Value::Null);
+}
+
+#[tokio::test]
+async fn only_the_metrics_api_yields_and_the_ca_is_separate_and_lasts() {
+    let (mut bed, rest, _) = start().await;
+    let ca = front_proxy_ca(&rest).await;
+    assert_ne!(ca, bed.ca.certificate_pem());
+    let role = "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/roles/extension-apiserver-authentication-reader";
+    eventually("the Role exists", || async { rest.get(role).await.code == 200 }).await;
+    await_reason(&rest, "v1.", "Local").await;
+    await_reason(&rest, "v1.apps", "Local").await;
+
+    let server = Server::start(Some(&ca)).await;
+    expose(&rest, "hook").await;
+    let service = json!({"namespace": "default", "name": "hook", "port": server.port});
+    rest.patch(&format!("{API_SERVICES}/v1.apps"), MERGE, &json!({"spec": {"service": service}})).await.expect(200);
+    assert_eq!(rest.get("/apis/apps/v1/deployments").await.expect(200)["kind"], "DeploymentList");
+    register(&rest, &server, "metrics.k8s.io", "v1beta1").await;
+    await_reason(&rest, "v1beta1.metrics.k8s.io", "Passed").await;
+
+    bed.stop().await;
+    bed.run().await;
+    assert!(rest.get("/apis/metrics.k8s.io/v1beta1/nodes").await.expect(200)["headers"]["x-remote-user"].is_array());
+    rest.delete(AUTHENTICATION).await.expect(200);
+    assert_eq!(front_proxy_ca(&rest).await, ca);
+    rest.delete(&format!("{API_SERVICES}/v1beta1.metrics.k8s.io")).await.expect(200);
+    assert_eq!(rest.get("/apis/metrics.k8s.io/v1beta1/nodes").await.expect(200)["kind"], "NodeMetricsList");
+}
+
+#[tokio::test]
+async fn a_custom_resource_definition_has_a_local_api_service() {
+    let (_bed, rest, _) = start().await;
+    let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let crd: Value = serde_saphyr::from_str(include_str!("../../../../examples/custom-resource/definition.yaml")).unwrap();
+    rest.post(crds, &crd).await.expect(201);
+    await_reason(&rest, "v1.example.com", "Local").await;
+    rest.delete(&format!("{crds}/websites.example.com")).await.expect(200);
+    let path = format!("{API_SERVICES}/v1.example.com");
+    eventually("the APIService is deleted", || async { rest.get(&path).await.code == 404 }).await;
+}
