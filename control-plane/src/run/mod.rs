@@ -210,7 +210,8 @@ fn beside(
     let api_servers = ApiServerSource::new(consensus.clone());
     let store = ops.store().clone();
     let front_proxy = Polled(move || controllers::extension_auth::FrontProxy::read(&store));
-    let built_in = Polled(|| controllers::local_api_services::BuiltInVersions(trellis_transport::rest::built_in_versions()));
+    let built_in =
+        Polled(|| controllers::local_api_services::BuiltInVersions(trellis_transport::rest::built_in_versions()));
     let ended = stop.clone();
     let controlling = async move {
         // They read the cluster's pod CIDRs when they begin to lead.
@@ -218,7 +219,13 @@ fn beside(
         if ended.clone().run_until_cancelled(seeded).await.is_some() {
             leader::run_with_inputs(
                 controllers,
-                vec![Box::new(samples), Box::new(root_ca), Box::new(api_servers), Box::new(front_proxy), Box::new(built_in)],
+                vec![
+                    Box::new(samples),
+                    Box::new(root_ca),
+                    Box::new(api_servers),
+                    Box::new(front_proxy),
+                    Box::new(built_in),
+                ],
                 controllers_config,
                 ended,
             )

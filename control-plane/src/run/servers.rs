@@ -40,7 +40,6 @@ use trellis_proto::server::{Incoming, Listen, listen_split};
 use trellis_proto::tls::{ClientAuth, server_config};
 use trellis_store::raft::Consensus;
 use trellis_transport::aggregation::Aggregator;
-use trellis_transport::outbound::Dialer;
 use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced};
 use trellis_transport::grpc::access::AccessService;
 use trellis_transport::grpc::agents::Agents;
@@ -57,6 +56,7 @@ use trellis_transport::grpc::resources::ResourcesService;
 use trellis_transport::grpc::settings::SettingsService;
 use trellis_transport::grpc::volumes::VolumesService;
 use trellis_transport::limits::{Limits, require_identity};
+use trellis_transport::outbound::Dialer;
 use trellis_transport::rest;
 use trellis_transport::volumes::{VolumeOps, mover};
 

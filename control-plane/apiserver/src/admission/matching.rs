@@ -45,10 +45,6 @@ impl Version {
     pub fn name(self) -> &'static str {
         self.alternate.map_or(self.kind.version(), |alternate| alternate.version)
     }
-
-    pub fn is(self, other: Self) -> bool {
-        self.group() == other.group() && self.name() == other.name()
-    }
 }
 
 #[derive(Debug, Default)]

@@ -99,7 +99,7 @@ impl Ops {
         reason
     }
 
-    pub(super) fn decide_locally(&self, caller: &Caller, access: &Access<'_>) -> Option<String> {
+    pub(crate) fn decide_locally(&self, caller: &Caller, access: &Access<'_>) -> Option<String> {
         match caller {
             _ if caller.is_trusted() => Some(String::new()),
             Caller::User(user) => self.policy().allowing(user.info(), access).map(super::policy::Binding::reason),

@@ -31,7 +31,8 @@ impl FrontProxy {
     /// From the local replica.
     pub fn read(store: &Store) -> Self {
         let stored = store.get(&key_of(Resource::ConfigMap, NAMESPACE, CONFIG_MAP));
-        let published = stored.and_then(|stored| Some((stored.revision, serde_json::from_slice(&stored.object.json).ok()?)));
+        let published =
+            stored.and_then(|stored| Some((stored.revision, serde_json::from_slice(&stored.object.json).ok()?)));
         Self { certificate: front_proxy::certificate(store), published }
     }
 }
@@ -105,11 +106,14 @@ impl Controller for ExtensionAuthController {
         }
         let data = Some(data(certificate));
         if !exists {
-            return Plan::new([Write::Create(ConfigMap { metadata: metadata(CONFIG_MAP), data, ..Default::default() }.into())]);
+            return Plan::new([Write::Create(
+                ConfigMap { metadata: metadata(CONFIG_MAP), data, ..Default::default() }.into(),
+            )]);
         }
         let changed = self.0.published.take().filter(|(_, published)| published.data != data);
-        Plan::new(changed.map(|(revision, published)| {
-            Write::Update { object: ConfigMap { data, binary_data: None, ..published }.into(), revision }
+        Plan::new(changed.map(|(revision, published)| Write::Update {
+            object: ConfigMap { data, binary_data: None, ..published }.into(),
+            revision,
         }))
     }
 }

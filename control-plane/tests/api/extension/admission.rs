@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 use tonic::Code;
-use trellis_proto::api::{self, pods_client::PodsClient};
+use trellis_proto::api;
 
 use super::*;
 use crate::bed::{code, create, pod};
@@ -12,7 +12,8 @@ use crate::bed::{code, create, pod};
 #[tokio::test]
 async fn a_mutated_pod_is_defaulted_completed_and_validated() {
     let (bed, rest, server) = start().await;
-    let first = with(webhook(&server, "label/first", &["CREATE"], &["pods"]), json!({"reinvocationPolicy": "IfNeeded"}));
+    let first =
+        with(webhook(&server, "label/first", &["CREATE"], &["pods"]), json!({"reinvocationPolicy": "IfNeeded"}));
     let others = ["label/once", "limit", "sidecar"].map(|path| webhook(&server, path, &["CREATE"], &["pods"]));
     configure(&rest, MUTATING, [&[first], &others[..]].concat()).await;
     configure(&rest, VALIDATING, [webhook(&server, "warn", &["CREATE"], &["pods"])]).await;
@@ -33,7 +34,10 @@ async fn a_mutated_pod_is_defaulted_completed_and_validated() {
     assert!(["uid", "name", "creationTimestamp"].iter().all(|field| mutating["object"]["metadata"][field].is_null()));
     assert_eq!(mutating["resource"], json!({"group": "", "version": "v1", "resource": "pods"}));
     assert_eq!((&mutating["operation"], &mutating["namespace"]), (&json!("CREATE"), &json!("default")));
-    assert_eq!(mutating["options"], json!({"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1", "fieldManager": "me"}));
+    assert_eq!(
+        mutating["options"],
+        json!({"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1", "fieldManager": "me"})
+    );
     assert!(mutating["userInfo"]["groups"].as_array().unwrap().contains(&json!("system:masters")));
     let validating = server.last("warn");
     assert_eq!(validating["name"], created["metadata"]["name"]);
@@ -95,7 +99,7 @@ async fn every_operation_can_be_denied() {
     assert_eq!(code(create(&admin, "Pod", &pod("q")).await), Code::PermissionDenied);
     let start = api::PortForwardStart { namespace: "default".into(), pod: "p".into(), port: 80 };
     let first = api::PortForwardData { start: Some(start), ..Default::default() };
-    let forwarded = PodsClient::new(admin.clone()).port_forward(futures::stream::iter([first])).await;
+    let forwarded = admin.pods().port_forward(futures::stream::iter([first])).await;
     assert_eq!(code(forwarded), Code::PermissionDenied);
     assert_eq!(server.last("deny")["object"]["ports"], json!([80]));
 
@@ -114,6 +118,17 @@ async fn selectors_and_versions_decide_what_matches() {
     rest.post(CONFIG_MAPS, &labelled("a", json!({}))).await.expect(201);
     rest.post(CONFIG_MAPS, &labelled("b", json!({"checked": "yes"}))).await.expect(403);
 
+    let conditional =
+        |expression: &str| with(deny.clone(), json!({"matchConditions": [{"name": "c", "expression": expression}]}));
+    let is_not_exempt = "object.metadata.name != 'exempt' && authorizer.requestResource.check('delete').allowed()";
+    configure(&rest, VALIDATING, [conditional(is_not_exempt)]).await;
+    rest.post(CONFIG_MAPS, &labelled("exempt", json!({}))).await.expect(201);
+    fails(&rest.post(CONFIG_MAPS, &labelled("b", json!({}))).await, 403, "not today");
+    configure(&rest, VALIDATING, [conditional("object.data.k == 'v'")]).await;
+    fails(&rest.post(CONFIG_MAPS, &labelled("b", json!({}))).await, 403, "failing match condition");
+    configure(&rest, VALIDATING, [with(conditional("object.data.k == 'v'"), json!({"failurePolicy": "Ignore"}))]).await;
+    rest.post(CONFIG_MAPS, &labelled("b", json!({}))).await.expect(201);
+
     let checked = json!({"metadata": {"labels": {"checked": "yes"}}});
     let mut namespace = checked.clone();
     namespace["metadata"]["name"] = "strict".into();
@@ -124,7 +139,8 @@ async fn selectors_and_versions_decide_what_matches() {
     rest.post("/api/v1/namespaces/strict/configmaps", &labelled("c", json!({}))).await.expect(403);
     rest.patch("/api/v1/namespaces/default", MERGE, &checked).await.expect(403);
 
-    let autoscalers = |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers");
+    let autoscalers =
+        |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers");
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"});
     let behavior = json!({"scaleDown": {"stabilizationWindowSeconds": 7}});
     let autoscaler = |name: &str| {
@@ -173,7 +189,8 @@ async fn a_webhook_is_not_called_for_unauthorized_requests_or_again_for_a_quota_
     let (_bed, rest, server) = start().await;
     let quotas = "/api/v1/namespaces/default/resourcequotas";
     rest.post(quotas, &json!({"metadata": {"name": "q"}, "spec": {"hard": {"configmaps": "100"}}})).await.expect(201);
-    let is_counted = || async { rest.get(&format!("{quotas}/q")).await.json()["status"]["used"]["configmaps"].is_string() };
+    let is_counted =
+        || async { rest.get(&format!("{quotas}/q")).await.json()["status"]["used"]["configmaps"].is_string() };
     eventually("the quota is counted", is_counted).await;
     configure(&rest, MUTATING, [webhook(&server, "label/m", &["CREATE"], &["configmaps"])]).await;
     configure(&rest, VALIDATING, [webhook(&server, "allow", &["CREATE"], &["configmaps"])]).await;

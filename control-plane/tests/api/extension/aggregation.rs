@@ -23,7 +23,9 @@ async fn register(rest: &Rest, server: &Server, group: &str, version: &str) {
     let service = json!({"namespace": "default", "name": "hook", "port": server.port});
     let spec = json!({"group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 10,
         "service": service, "caBundle": server.ca_bundle});
-    rest.post(API_SERVICES, &json!({"metadata": {"name": format!("{version}.{group}")}, "spec": spec})).await.expect(201);
+    rest.post(API_SERVICES, &json!({"metadata": {"name": format!("{version}.{group}")}, "spec": spec}))
+        .await
+        .expect(201);
 }
 
 async fn await_reason(rest: &Rest, name: &str, reason: &str) {
@@ -51,7 +53,8 @@ async fn requests_are_forwarded_with_the_authenticated_user() {
     let jane = rest.header("impersonate-user", "jane");
     jane.get(FLUNDERS).await.expect(403);
     let jane = jane.header("impersonate-group", "system:masters").header("impersonate-extra-a%2fb", "c");
-    let stale = jane.header("x-remote-user", "root").header("x-remote-extra-x", "y").header("connection", "x-remote-group");
+    let stale =
+        jane.header("x-remote-user", "root").header("x-remote-extra-x", "y").header("connection", "x-remote-group");
     let echoed = stale.post(FLUNDERS, &json!({"a": 1})).await.expect(200);
     assert_eq!(echoed["body"], "{\"a\":1}");
     let headers = echoed["headers"].as_object().unwrap();
@@ -72,7 +75,10 @@ async fn requests_are_forwarded_with_the_authenticated_user() {
     let version = discovered(&rest).await;
     let flunders = &version["resources"][0];
     assert_eq!((&version["freshness"], &flunders["shortNames"]), (&json!("Current"), &json!(["fl"])));
-    assert_eq!((&flunders["responseKind"]["kind"], &flunders["subresources"][0]["subresource"]), (&json!("Flunder"), &json!("status")));
+    assert_eq!(
+        (&flunders["responseKind"]["kind"], &flunders["subresources"][0]["subresource"]),
+        (&json!("Flunder"), &json!("status"))
+    );
     assert!(rest.get("/apis").await.json()["groups"].to_string().contains("wardle.example.com/v1"));
     assert_eq!(rest.get("/apis/wardle.example.com").await.expect(200)["preferredVersion"]["version"], "v1");
     assert_eq!(rest.get("/apis/wardle.example.com/v1").await.expect(200)["resources"][1]["name"], "flunders");
@@ -95,7 +101,8 @@ async fn only_the_metrics_api_yields_and_the_ca_is_separate_and_lasts() {
     let (mut bed, rest, _) = start().await;
     let ca = front_proxy_ca(&rest).await;
     assert_ne!(ca, bed.ca.certificate_pem());
-    let role = "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/roles/extension-apiserver-authentication-reader";
+    let role =
+        "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system/roles/extension-apiserver-authentication-reader";
     eventually("the Role exists", || async { rest.get(role).await.code == 200 }).await;
     await_reason(&rest, "v1.", "Local").await;
     await_reason(&rest, "v1.apps", "Local").await;
@@ -121,7 +128,8 @@ async fn only_the_metrics_api_yields_and_the_ca_is_separate_and_lasts() {
 async fn a_custom_resource_definition_has_a_local_api_service() {
     let (_bed, rest, _) = start().await;
     let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let crd: Value = serde_saphyr::from_str(include_str!("../../../../examples/custom-resource/definition.yaml")).unwrap();
+    let crd: Value =
+        serde_saphyr::from_str(include_str!("../../../../examples/custom-resource/definition.yaml")).unwrap();
     rest.post(crds, &crd).await.expect(201);
     await_reason(&rest, "v1.example.com", "Local").await;
     rest.delete(&format!("{crds}/websites.example.com")).await.expect(200);

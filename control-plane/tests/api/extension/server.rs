@@ -50,11 +50,17 @@ impl Server {
             WebPkiClientVerifier::builder(roots.into()).build().unwrap()
         });
         let key = PrivateKeyDer::from_pem_slice(request.key_pem.as_bytes()).unwrap();
-        let tls = ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![der(&certificate)], key);
+        let tls =
+            ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![der(&certificate)], key);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, state) = (listener.local_addr().unwrap().port(), Arc::<State>::default());
         let task = tokio::spawn(accept(listener, Arc::new(tls.unwrap()).into(), Arc::clone(&state)));
-        Self { port, ca_bundle: pki::base64(ca.certificate_pem().as_bytes()), state, _task: AbortOnDropHandle::new(task) }
+        Self {
+            port,
+            ca_bundle: pki::base64(ca.certificate_pem().as_bytes()),
+            state,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     pub fn client_config(&self, path: &str) -> Value {
@@ -101,9 +107,7 @@ async fn handle(state: Arc<State>, mut request: Request<Incoming>) -> Result<Res
     let request = &review["request"];
     state.received.lock().unwrap().push((path.clone(), request.clone()));
     let (behavior, argument) = path.split_once('/').unwrap_or((&path, ""));
-    let patch = |operations: Value| {
-        json!({"allowed": true, "patchType": "JSONPatch", "patch": pki::base64(operations.to_string().as_bytes())})
-    };
+    let patch = |operations: Value| json!({"allowed": true, "patchType": "JSONPatch", "patch": pki::base64(operations.to_string().as_bytes())});
     let set = |path: &str, value: Value| patch(json!([{"op": "add", "path": path, "value": value}]));
     let mut response = match behavior {
         "allow" => json!({"allowed": true}),
@@ -155,7 +159,9 @@ fn extension_api(request: Request<Incoming>, body: &[u8]) -> Response<Body> {
         ["apis", _, _] => json!({"kind": "APIResourceList", "resources": [
             {"name": "flunders/status", "kind": "Flunder", "namespaced": true, "verbs": ["get"]},
             {"name": "flunders", "kind": "Flunder", "namespaced": true, "verbs": ["get", "list"], "shortNames": ["fl"]}]}),
-        [.., "redirect"] => return Response::builder().status(302).header("location", "/x").body(Body::empty()).unwrap(),
+        [.., "redirect"] => {
+            return Response::builder().status(302).header("location", "/x").body(Body::empty()).unwrap();
+        }
         _ if request.headers().contains_key("upgrade") => {
             tokio::spawn(async move {
                 let (mut from, mut to) = tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));

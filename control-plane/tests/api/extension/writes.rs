@@ -12,7 +12,10 @@ async fn a_status_write_stores_labels_and_annotations() {
     let status = format!("{PODS}/p/status");
     let patch = json!({"metadata": {"labels": {"l": "1"}, "annotations": {"a": "1"}}, "spec": {"hostname": "h"}});
     let patched = rest.patch(&status, MERGE, &patch).await.expect(200);
-    assert_eq!((&patched["metadata"]["labels"]["l"], &patched["metadata"]["annotations"]["a"]), (&json!("1"), &json!("1")));
+    assert_eq!(
+        (&patched["metadata"]["labels"]["l"], &patched["metadata"]["annotations"]["a"]),
+        (&json!("1"), &json!("1"))
+    );
     assert!(patched["spec"]["hostname"].is_null());
     let applied = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "annotations": {"b": "2"}}});
     let applied = rest.patch(&format!("{status}?fieldManager=m"), "application/apply-patch+yaml", &applied).await;
@@ -30,7 +33,10 @@ async fn a_binding_keeps_the_generation_and_a_node_cannot_label_its_pod() {
     let patch = json!({"metadata": {"labels": {"app": "other"}}, "status": {"message": "seen"}});
     let bound = agent.patch(&format!("{PODS}/p/status"), MERGE, &patch).await.expect(200);
     assert_eq!((&bound["spec"]["nodeName"], &bound["metadata"]["generation"]), (&json!("n1"), &json!(1)));
-    assert_eq!((&bound["metadata"]["annotations"]["by"], &bound["metadata"]["labels"]["app"]), (&json!("me"), &json!("web")));
+    assert_eq!(
+        (&bound["metadata"]["annotations"]["by"], &bound["metadata"]["labels"]["app"]),
+        (&json!("me"), &json!("web"))
+    );
 }
 
 #[tokio::test]
@@ -39,7 +45,8 @@ async fn a_second_delete_can_orphan_and_the_last_finalizer_is_gone_from_the_answ
     let (path, child) = (format!("{CONFIG_MAPS}/owner"), format!("{CONFIG_MAPS}/child"));
     let owner = json!({"metadata": {"name": "owner", "finalizers": ["example.com/hold"]}});
     let uid = rest.post(CONFIG_MAPS, &owner).await.expect(201)["metadata"]["uid"].take();
-    let owners = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid, "blockOwnerDeletion": true}]);
+    let owners =
+        json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": uid, "blockOwnerDeletion": true}]);
     rest.post(CONFIG_MAPS, &json!({"metadata": {"name": "child", "ownerReferences": owners}})).await.expect(201);
     rest.delete(&format!("{path}?propagationPolicy=Background")).await.expect(200);
     rest.delete(&format!("{path}?propagationPolicy=Orphan")).await.expect(200);

@@ -91,7 +91,8 @@ impl Aggregator {
     pub(crate) fn server(&self, registration: &Registration) -> Result<Arc<Server>, ApiError> {
         let mut remotes = self.remotes();
         let known = remotes.get(&registration.name);
-        if let Some(remote) = known.filter(|r| r.target == registration.target && r.created_at.elapsed() < RENEW_AFTER) {
+        if let Some(remote) = known.filter(|r| r.target == registration.target && r.created_at.elapsed() < RENEW_AFTER)
+        {
             return Ok(Arc::clone(&remote.server));
         }
         let (documents, target) = (known.and_then(|remote| remote.documents.clone()), registration.target.clone());

@@ -90,7 +90,8 @@ async fn check(aggregator: &Aggregator, server: &Arc<Server>, api: &Registration
         return Ok(());
     };
     let index = get(aggregator, server, "/openapi/v3").await.unwrap_or_default();
-    let has_openapi_v3 = serde_json::from_slice::<Value>(&index).is_ok_and(|index| index["paths"][&path[1..]].is_object());
+    let has_openapi_v3 =
+        serde_json::from_slice::<Value>(&index).is_ok_and(|index| index["paths"][&path[1..]].is_object());
     if let Some(remote) = aggregator.remotes().get_mut(&api.name) {
         remote.documents = Some(Arc::new(Documents { resources, has_openapi_v3 }));
     }
@@ -127,8 +128,13 @@ async fn report(aggregator: &Aggregator, api: &Registration, failure: Option<&Un
         last_transition_time: old.and_then(|old| old.last_transition_time).or(Some(now)),
     };
     conditions.insert(0, condition);
-    let patch = json!({"metadata": {"resourceVersion": api.revision.to_string()}, "status": {"conditions": conditions}});
+    let patch =
+        json!({"metadata": {"resourceVersion": api.revision.to_string()}, "status": {"conditions": conditions}});
     let (caller, target) = (Caller::System("aggregator"), Target::new(Resource::APIService, "", &*api.name));
-    aggregator.0.ops.patch(&caller, &target, Part::Status, patch.to_string().as_bytes(), &WriteOptions::default()).await?;
+    aggregator
+        .0
+        .ops
+        .patch(&caller, &target, Part::Status, patch.to_string().as_bytes(), &WriteOptions::default())
+        .await?;
     Ok(())
 }

@@ -21,7 +21,10 @@ use super::queuing::{self, Queued};
 use super::route::Verb;
 use super::view::View;
 use super::{Error, Query, Request, Response, Result, Route, State};
-use super::{access, aggregated, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch, write};
+use super::{
+    access, aggregated, delete, discovery, health, metrics, openapi, read, registry, reviews, subresources, watch,
+    write,
+};
 use trellis_apiserver::auth::Caller;
 
 /// For every request but watches and streams, including the time to read its body.

@@ -1,14 +1,16 @@
 //! The webhooks of a stored configuration. Both kinds have the same fields, except for `reinvocationPolicy`.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::Deserialize;
-use trellis_model::k8s_openapi::api::admissionregistration::v1::{MatchResources, RuleWithOperations};
+use trellis_model::k8s_openapi::api::admissionregistration::v1::{MatchCondition, MatchResources, RuleWithOperations};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::protocol::{Failure, ReviewVersion};
 use crate::admission::Matcher;
+use crate::cel::MatchConditions;
 use crate::ops::now_millis;
 use crate::outbound::Endpoint;
 use trellis_store::Versioned;
@@ -30,6 +32,8 @@ pub(super) struct Webhook {
     pub fails_open: bool,
     pub has_side_effects: bool,
     pub reinvoke: bool,
+    conditions: Vec<MatchCondition>,
+    compiled: OnceLock<MatchConditions>,
     logged_at_millis: AtomicU64,
 }
 
@@ -48,6 +52,7 @@ struct Entry {
     match_policy: Option<String>,
     namespace_selector: Option<LabelSelector>,
     object_selector: Option<LabelSelector>,
+    match_conditions: Vec<MatchCondition>,
     failure_policy: String,
     side_effects: String,
     reinvocation_policy: String,
@@ -84,8 +89,15 @@ impl Webhook {
             fails_open: entry.failure_policy == "Ignore",
             has_side_effects: !matches!(&*entry.side_effects, "None" | "NoneOnDryRun"),
             reinvoke: entry.reinvocation_policy == "IfNeeded",
+            conditions: entry.match_conditions,
+            compiled: OnceLock::new(),
             logged_at_millis: AtomicU64::new(0),
         }
+    }
+
+    /// Its `matchConditions`, which are compiled on first use; `None` if it has none.
+    pub fn conditions(&self) -> Option<&MatchConditions> {
+        (!self.conditions.is_empty()).then(|| self.compiled.get_or_init(|| MatchConditions::compile(&self.conditions)))
     }
 
     /// Logs a failure that no client hears of, at most once per interval.

@@ -9,6 +9,7 @@ use serde_json::json;
 use trellis_model::patch::json_patch;
 
 use super::{Attributes, Review, Version, View};
+use crate::cel::AdmissionInput;
 use crate::ops::{ApiError, Denial};
 use config::Webhook;
 use protocol::{Failure, Phase, Response};
@@ -83,7 +84,20 @@ impl Webhooks {
 async fn select(webhook: &Webhook, review: &Review<'_>) -> Result<Option<(Version, View)>, ApiError> {
     let Some(version) = review.matches(&webhook.matcher)? else { return Ok(None) };
     let view = review.view(version).await?;
-    Ok(Some((version, view)))
+    let input = AdmissionInput {
+        object: &view.object,
+        old_object: &view.old_object,
+        request: &view.request,
+        authorizer: review,
+    };
+    match webhook.conditions().map_or(Ok(true), |conditions| conditions.matches(&input)) {
+        Ok(matches) => Ok(matches.then_some((version, view))),
+        Err(_) if webhook.fails_open => Ok(None),
+        Err(error) => {
+            let why = format!("admission webhook {:?} has a failing match condition: {error}", webhook.name);
+            Err(ApiError::forbidden(review.attributes.kind, review.attributes.name, why))
+        }
+    }
 }
 
 /// The response of a webhook that allows the request. `None` if the call failed and its policy is to ignore that.

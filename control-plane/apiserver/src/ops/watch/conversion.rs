@@ -33,7 +33,8 @@ impl WatchStream {
         if let Some(task) = &mut self.converting {
             let result = task.await;
             self.converting = None;
-            let converted = result.map_err(|error| ApiError::Internal(format!("cannot convert objects: {error}")))??;
+            let converted =
+                result.map_err(|error| ApiError::Internal(format!("cannot convert objects: {error}")))??;
             let by_revision: HashMap<u64, _> = converted.into_iter().map(|object| (object.revision, object)).collect();
             for object in self.pending.iter_mut().take(BATCH).flat_map(objects) {
                 if let Some(converted) = by_revision.get(&object.revision) {

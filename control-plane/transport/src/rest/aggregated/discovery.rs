@@ -98,7 +98,8 @@ fn resources(api: &Registration, listed: &[Value]) -> Vec<Value> {
     let mut positions = std::collections::HashMap::new();
     for item in listed {
         let text = |field: &str| item[field].as_str().filter(|text| !text.is_empty());
-        let texts = |field: &str| item[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Value>();
+        let texts =
+            |field: &str| item[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Value>();
         let Some(name) = text("name") else { continue };
         let (plural, subresource) = name.split_once('/').unwrap_or((name, ""));
         let kind = json!({"group": text("group").unwrap_or(&api.group), "version": text("version").unwrap_or(&api.version),
