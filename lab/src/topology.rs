@@ -151,7 +151,12 @@ impl Topology {
         let file: File = if is_toml {
             toml::from_str(text).map_err(|e| bad(e.to_string()))?
         } else {
-            serde_saphyr::from_str(text).map_err(|e| bad(e.to_string()))?
+            let reader = trellis_model::yaml::Reader::default().text_keys(&["name", "labels", "box"]);
+            let document = reader.document(text).map_err(|e| bad(e.to_string()))?;
+            if let Some(duplicate) = document.duplicates.first() {
+                return Err(bad(format!("duplicate key {:?}", duplicate.key)));
+            }
+            serde_json::from_value::<Option<File>>(document.value).map_err(|e| bad(e.to_string()))?.unwrap_or_default()
         };
         Self::build(file, options)
     }

@@ -51,6 +51,7 @@ pub mod validate;
 pub mod volume_move;
 pub mod warnings;
 pub mod workload;
+pub mod yaml;
 
 pub use alike::alike;
 pub use alike::alike as semantically_equal;

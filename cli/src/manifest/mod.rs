@@ -97,7 +97,7 @@ impl Loader<'_> {
             match document {
                 Ok(document) => {
                     if self.validate != Validate::Ignore {
-                        document.warnings.iter().for_each(|w| eprintln!("Warning: {origin}: {w}"));
+                        document.duplicates.iter().for_each(|w| eprintln!("Warning: {origin}: {w}"));
                     }
                     self.value(document.value, origin);
                 }

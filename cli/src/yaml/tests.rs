@@ -94,10 +94,13 @@ fn the_last_duplicate_key_wins_with_a_warning() {
     for text in ["a: 1\na: 2\n", "{\"a\": 1, \"a\": 2}", "a: 1\n<<: {a: 2}\n"] {
         let document = documents(text).remove(0).unwrap();
         assert_eq!(document.value, json!({"a": 2}));
-        assert!(matches!(&document.warnings[..], [w] if w.contains("duplicate key \"a\"")), "{document:?}");
+        assert!(
+            matches!(&document.duplicates[..], [w] if w.to_string().contains("duplicate key \"a\"")),
+            "{document:?}"
+        );
     }
     let merged = documents("<<: [{a: 1, b: 1}, {b: 2, c: 2}]\nc: 3\n").remove(0).unwrap();
-    assert_eq!(merged, Document { value: json!({"a": 1, "b": 1, "c": 3}), warnings: Vec::new() });
+    assert_eq!((merged.value, merged.duplicates), (json!({"a": 1, "b": 1, "c": 3}), Vec::new()));
 }
 
 #[test]

@@ -126,7 +126,7 @@ fn scalar_text(s: &str) -> String {
     let numeric = s.contains(|c: char| c.is_ascii_digit())
         && s.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
         && (s.parse::<f64>().is_ok()
-            || !super::scalar::plain(s).is_ok_and(|v| v.is_string())
+            || !trellis_model::yaml::is_plain_string(s)
             || s.replace('_', "").trim_start_matches(['+', '-']).chars().all(|c| {
                 c.is_ascii_hexdigit() || matches!(c, 'x' | 'o' | ':' | '.' | '-' | 'T' | 'Z' | 'i' | 'n' | 'f')
             }));

@@ -12,7 +12,8 @@ const BLOG: &str = "/apis/example.com/v1/namespaces/default/websites/blog";
 const MERGE: &str = "application/merge-patch+json";
 
 fn definition() -> Value {
-    serde_saphyr::from_str(include_str!("../../../examples/custom-resource/definition.yaml")).unwrap()
+    let text = include_str!("../../../examples/custom-resource/definition.yaml");
+    trellis_model::yaml::Reader::default().document(text).unwrap().value
 }
 
 fn website(name: &str, spec: Value) -> Value {

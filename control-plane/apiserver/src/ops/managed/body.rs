@@ -5,41 +5,66 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::map::Entry;
 use serde_json::{Map, Value};
+use trellis_model::yaml;
 use trellis_store::MAX_OBJECT_BYTES;
 
 use super::FieldValidation;
 use crate::ops::{ApiError, admit};
 
+const WHAT: &str = "the request body";
 /// Most unknown or duplicate fields that one answer names.
-const MAX_REPORTED_FIELDS: usize = 100;
+pub(super) const MAX_REPORTED_FIELDS: usize = 100;
 /// Paths of duplicate fields are cut off at this length.
 const MAX_PATH_BYTES: usize = 1024;
+/// Most memory that the aliases of a YAML body may copy.
+const MAX_ALIAS_BYTES: usize = 16 << 20;
 
 /// A parsed request body.
 pub(super) struct Body {
     pub value: Value,
-    /// Paths of the fields that occur twice. The last value counts.
+    /// Paths of the JSON fields that occur twice. The last value counts.
     duplicates: Vec<String>,
+    /// The same for YAML, as messages.
+    duplicate_keys: Vec<String>,
 }
 
 impl Body {
     pub fn json(json: &[u8]) -> Result<Self, ApiError> {
-        admit::fits("the request body", json)?;
+        // Go clients escape `<`, `>` and `&` with six bytes each, so a body may be longer than what is stored of it.
+        if json.len() > 2 * MAX_OBJECT_BYTES {
+            admit::fits(WHAT, json)?;
+        }
         let mut duplicates = Vec::new();
         let mut parser = serde_json::Deserializer::from_slice(json);
         let value = Parse { path: &Path::Root, duplicates: &mut duplicates }.deserialize(&mut parser);
         let value = value.and_then(|value| parser.end().map(|()| value));
-        Ok(Self {
-            value: value.map_err(|e| ApiError::BadRequest(format!("the request body is not JSON: {e}")))?,
-            duplicates,
-        })
+        if json.len() > MAX_OBJECT_BYTES {
+            let compact = value.as_ref().map(Value::to_string);
+            admit::fits(WHAT, compact.as_ref().map_or(json, |text| text.as_bytes()))?;
+        }
+        let value = value.map_err(|e| ApiError::BadRequest(format!("{WHAT} is not JSON: {e}")))?;
+        Ok(Self { value, duplicates, duplicate_keys: Vec::new() })
     }
 
     pub fn json_or_yaml(text: &[u8]) -> Result<Self, ApiError> {
         match Self::json(text) {
-            Err(ApiError::BadRequest(_)) => Self::json(&yaml_to_json(text)?),
+            Err(ApiError::BadRequest(_)) => Self::yaml(text),
             other => other,
         }
+    }
+
+    fn yaml(text: &[u8]) -> Result<Self, ApiError> {
+        admit::fits(WHAT, text)?;
+        let text = str::from_utf8(text).map_err(not_yaml)?;
+        let document = yaml::Reader::default().max_alias_bytes(MAX_ALIAS_BYTES).document(text).map_err(not_yaml)?;
+        admit::fits(WHAT, document.value.to_string().as_bytes())?;
+        let message = |duplicate: &yaml::DuplicateKey| {
+            let line = duplicate.position.map(|(line, _)| format!("line {line}: ")).unwrap_or_default();
+            let key = &duplicate.key[..duplicate.key.floor_char_boundary(MAX_PATH_BYTES)];
+            format!("{line}key {key:?} already set in map")
+        };
+        let duplicate_keys = document.duplicates.iter().take(MAX_REPORTED_FIELDS).map(message).collect();
+        Ok(Self { value: document.value, duplicates: Vec::new(), duplicate_keys })
     }
 
     /// Checks that the body is an object.
@@ -53,9 +78,12 @@ impl Body {
 
     /// The warnings about duplicate and `unknown` fields, or with strict validation the error message.
     pub fn validate(&self, unknown: &[String], validation: FieldValidation) -> Result<Vec<String>, String> {
-        let duplicates = self.duplicates.iter().map(|path| format!("duplicate field {path:?}"));
-        let unknown = unknown.iter().map(|path| format!("unknown field {path:?}"));
-        let problems: Vec<String> = duplicates.chain(unknown).take(MAX_REPORTED_FIELDS).collect();
+        let duplicates = self.duplicates.iter().map(|path| (path, "duplicate"));
+        let unknown = unknown.iter().map(|path| (path, "unknown"));
+        let mut fields: Vec<_> = duplicates.chain(unknown).take(MAX_REPORTED_FIELDS).collect();
+        fields.sort_by_cached_key(|(path, _)| position(&self.value, path));
+        let fields = fields.into_iter().map(|(path, problem)| format!("{problem} field {path:?}"));
+        let problems: Vec<String> = self.duplicate_keys.iter().cloned().chain(fields).collect();
         match validation {
             FieldValidation::Strict if !problems.is_empty() => {
                 Err(format!("strict decoding error: {}", problems.join(", ")))
@@ -71,15 +99,37 @@ impl Body {
 /// # Errors
 /// [`ApiError::BadRequest`] if it is malformed or its aliases expand too far, [`ApiError::TooLarge`] if it is too long.
 pub fn yaml_to_json(yaml: &[u8]) -> Result<Vec<u8>, ApiError> {
-    admit::fits("the request body", yaml)?;
-    let options = serde_saphyr::options! {
-        legacy_octal_numbers: true,
-        with_snippet: false,
-        budget: serde_saphyr::budget! { max_total_scalar_bytes: 2 * MAX_OBJECT_BYTES },
-    };
-    let value: Value = serde_saphyr::from_slice_with_options(yaml, options)
-        .map_err(|e| ApiError::BadRequest(format!("the request body is not YAML: {e}")))?;
-    Ok(value.to_string().into_bytes())
+    let body = Body::yaml(yaml)?;
+    match body.duplicate_keys.first() {
+        Some(duplicate) => Err(not_yaml(duplicate)),
+        None => Ok(body.value.to_string().into_bytes()),
+    }
+}
+
+fn not_yaml(why: impl fmt::Display) -> ApiError {
+    ApiError::BadRequest(format!("{WHAT} is not YAML: {why}"))
+}
+
+/// The index of each step of a path within its parent, as far as the path exists. It sorts in document order.
+fn position(mut value: &Value, mut path: &str) -> Vec<usize> {
+    let mut indexes = Vec::new();
+    while let Some((index, child, rest)) = first_step(value, path) {
+        indexes.push(index);
+        (value, path) = (child, rest.strip_prefix('.').unwrap_or(rest));
+    }
+    indexes
+}
+
+fn first_step<'v, 'p>(value: &'v Value, path: &'p str) -> Option<(usize, &'v Value, &'p str)> {
+    if let Value::Array(items) = value {
+        let (index, rest) = path.strip_prefix('[')?.split_once(']')?;
+        let index: usize = index.parse().ok()?;
+        return Some((index, items.get(index)?, rest));
+    }
+    value.as_object()?.iter().enumerate().find_map(|(index, (name, child))| {
+        let rest = path.strip_prefix(name.as_str())?;
+        (rest.is_empty() || rest.starts_with(['.', '['])).then_some((index, child, rest))
+    })
 }
 
 enum Path<'a> {

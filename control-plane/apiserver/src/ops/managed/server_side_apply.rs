@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use trellis_model::patch::{Apply, ApplyError, Manager, Ownership};
 use trellis_model::{AnyObject, Resource, warnings};
 
-use super::body::Body;
-use super::{FieldOptions, FieldValidation, check_revision, type_errors, type_of};
+use super::body::{Body, MAX_REPORTED_FIELDS};
+use super::{FieldOptions, check_revision, type_errors, type_of};
 use crate::ops::modify::Edit;
 use crate::ops::ownership::{owners, with_schema};
 use crate::ops::{Answer, ApiError, Call, Ops, Part, WRITE_ATTEMPTS, admit, now, scale};
@@ -51,7 +51,8 @@ impl Configuration {
         };
         // Nobody can own a field that does not exist, so Kubernetes refuses it at every level of validation.
         if !unknown.is_empty() {
-            body.validate(&unknown, FieldValidation::Strict).map_err(|why| invalid(&why))?;
+            let problem = |path: &String| format!(".{path}: field not declared in schema");
+            return Err(invalid(&unknown.iter().take(MAX_REPORTED_FIELDS).map(problem).collect::<Vec<_>>().join(", ")));
         }
         Ok(Self { kind, part, value, manager, force: fields.force == Some(true), warnings })
     }

@@ -7,23 +7,18 @@ use std::io::BufReader;
 use libyaml_safer::{Event, EventData, Mark, Parser, ScalarStyle};
 use serde_json::{Map, Value};
 
-use super::{Document, scalar};
+use super::{Document, DuplicateKey, Reader, scalar};
 
 /// Deepest nesting of mappings and sequences.
 const MAX_DEPTH: usize = 100;
-/// Most data that anchors and aliases may copy in one file.
-const MAX_ALIAS_BYTES: usize = 128 << 20;
 /// Approximate memory of one value, not counting its text.
 const NODE_BYTES: usize = 64;
 /// Replaces `!` while parsing; see [`mask_tags_before_commas`]. A Unicode noncharacter.
 const MASK: char = '\u{fdd0}';
 
-/// Bytes that aliases have copied so far. It stops documents that expand exponentially.
-#[derive(Default)]
-pub struct AliasBudget(usize);
-
-/// Parses `text`, which follows `lines_before` lines in its file. An error ends the list.
-pub fn documents(text: &str, lines_before: u64, budget: &mut AliasBudget) -> Vec<Result<Document, String>> {
+/// Parses `text`, which follows `lines_before` lines in its file. An error ends the list. `copied` counts the bytes that
+/// aliases have copied, which stops documents that expand exponentially.
+pub fn documents(text: &str, lines_before: u64, reader: Reader, copied: &mut usize) -> Vec<Result<Document, String>> {
     if let Some((at, c)) = text.char_indices().find(|(_, c)| !is_printable(*c)) {
         let line = lines_before + 1 + text[..at].matches('\n').count() as u64;
         return vec![Err(format!("line {line}: control character U+{:04X} is not allowed", u32::from(c)))];
@@ -36,9 +31,11 @@ pub fn documents(text: &str, lines_before: u64, budget: &mut AliasBudget) -> Vec
         text,
         masked: matches!(masked, Cow::Owned(_)),
         lines_before,
-        budget,
+        reader,
+        copied,
+        as_text: false,
         anchors: HashMap::new(),
-        warnings: Vec::new(),
+        duplicates: Vec::new(),
     };
     let mut out = Vec::new();
     while let Some(document) = builder.document().transpose() {
@@ -81,9 +78,12 @@ struct Builder<'a> {
     text: &'a str,
     masked: bool,
     lines_before: u64,
-    budget: &'a mut AliasBudget,
+    reader: Reader,
+    copied: &'a mut usize,
+    /// Whether the current node is below one of the reader's text keys.
+    as_text: bool,
     anchors: HashMap<String, (Value, Size)>,
-    warnings: Vec<String>,
+    duplicates: Vec<DuplicateKey>,
 }
 
 #[derive(Clone, Copy)]
@@ -135,13 +135,14 @@ impl Builder<'_> {
         let value = self.node(first, 0)?;
         // Reads the end of the document, which fails if anything else follows.
         self.next()?;
-        Ok(Some(Document { value, warnings: std::mem::take(&mut self.warnings) }))
+        Ok(Some(Document { value, duplicates: std::mem::take(&mut self.duplicates) }))
     }
 
     fn charge(&mut self, bytes: usize, mark: Mark) -> Result<(), String> {
-        self.budget.0 = self.budget.0.saturating_add(bytes);
-        if self.budget.0 > MAX_ALIAS_BYTES {
-            return Err(self.at(mark, format!("aliases expand to more than {} MiB", MAX_ALIAS_BYTES >> 20)));
+        *self.copied = self.copied.saturating_add(bytes);
+        let limit = self.reader.max_alias_bytes;
+        if *self.copied > limit {
+            return Err(self.at(mark, format!("aliases expand to more than {} MiB", limit >> 20)));
         }
         Ok(())
     }
@@ -169,7 +170,10 @@ impl Builder<'_> {
                 let text = if self.masked { value.replace(MASK, "!") } else { value };
                 let resolved = match tag {
                     Some(tag) => scalar::tagged(&tag, text),
-                    None if style == ScalarStyle::Plain => scalar::plain(&text),
+                    None if style == ScalarStyle::Plain => match scalar::plain(&text) {
+                        Ok(Value::Bool(_) | Value::Number(_)) if self.as_text => Ok(Value::String(text)),
+                        resolved => resolved,
+                    },
                     None => Ok(Value::String(text)),
                 };
                 (anchor, resolved.map_err(|why| self.at(mark, why))?)
@@ -217,14 +221,19 @@ impl Builder<'_> {
                 _ => return Err(self.at(mark, "a mapping key must be a string; is this an unrendered {{ template }}?")),
             };
             let event = self.next()?;
-            let pairs = match (is_merge, self.node(event, depth + 1)?) {
+            let outer = self.as_text;
+            self.as_text |= self.reader.text_keys.contains(&key.as_str());
+            let value = self.node(event, depth + 1)?;
+            self.as_text = outer;
+            let pairs = match (is_merge, value) {
                 (false, value) => vec![(key, value)],
                 (true, value) => merge_source(value).ok_or_else(|| self.at(mark, "<< needs one or more mappings"))?,
             };
             for (key, value) in pairs {
                 let was_merged = if is_merge { !merged.insert(key.clone()) } else { merged.remove(&key) };
                 if fields.contains_key(&key) && !was_merged {
-                    self.warnings.push(self.at(mark, format!("duplicate key {key:?}; the last value is used")));
+                    let position = Some((self.lines_before + mark.line + 1, mark.column + 1));
+                    self.duplicates.push(DuplicateKey { key: key.clone(), position });
                 }
                 fields.insert(key, value);
             }

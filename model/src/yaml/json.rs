@@ -3,7 +3,7 @@
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::{Document, scalar};
+use super::{Document, DuplicateKey, scalar};
 
 /// Parses `text` as a sequence of JSON values. `None` if it is not one; it may still be YAML.
 pub fn stream(text: &str) -> Option<Vec<Document>> {
@@ -15,13 +15,13 @@ pub fn stream(text: &str) -> Option<Vec<Document>> {
 
 impl<'de> serde::Deserialize<'de> for Document {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Document, D::Error> {
-        let mut warnings = Vec::new();
-        let value = Reader(&mut warnings).deserialize(input)?;
-        Ok(Document { value, warnings })
+        let mut duplicates = Vec::new();
+        let value = Reader(&mut duplicates).deserialize(input)?;
+        Ok(Document { value, duplicates })
     }
 }
 
-struct Reader<'a>(&'a mut Vec<String>);
+struct Reader<'a>(&'a mut Vec<DuplicateKey>);
 
 impl<'de> DeserializeSeed<'de> for Reader<'_> {
     type Value = Value;
@@ -74,7 +74,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
         let mut fields = Map::new();
         while let Some(key) = map.next_key::<String>()? {
             if fields.contains_key(&key) {
-                self.0.push(format!("duplicate key {key:?}; the last value is used"));
+                self.0.push(DuplicateKey { key: key.clone(), position: None });
             }
             fields.insert(key, map.next_value_seed(Reader(self.0))?);
         }
