@@ -190,8 +190,6 @@ async fn openapi_describes_built_in_kinds_to_both_transports() {
     assert_eq!(patch["x-kubernetes-group-version-kind"]["kind"], "Deployment");
     assert!(patch["parameters"].as_array().unwrap().iter().any(|p| p["name"] == "fieldValidation"));
     rest.get("/openapi/v3/apis/apps/v2").await.expect(404);
-    let v2 = rest.get("/openapi/v2").await;
-    assert_eq!((v2.code, v2.body.len()), (200, 0));
 
     let request = api::GetSchemaRequest { group: "apps".into(), version: "v1".into(), kind: "Deployment".into() };
     let reply = bed.admin().discovery().get_schema(request).await.unwrap().into_inner();

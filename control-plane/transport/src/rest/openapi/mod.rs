@@ -1,10 +1,12 @@
-//! OpenAPI v3, from which kubectl takes merge keys, field validation support and the text of `explain`.
+//! OpenAPI, from which kubectl takes merge keys, field validation support and the text of `explain`.
 //!
-//! A document is built for each request and then dropped, so an idle control plane holds none. Clients cache those of
-//! built-in groups by the hash in their URLs.
+//! A document is built for each request and then dropped, so an idle control plane holds none. Clients cache the v3
+//! documents of built-in groups by the hash in their URLs, and the v2 document by its ETag.
 
+mod gnostic;
 mod paths;
 mod schemas;
+mod v2;
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -24,8 +26,7 @@ static BUILDS: Semaphore = Semaphore::const_new(2);
 /// Serves the path below `/openapi`.
 pub(super) async fn serve(state: &State, request: &Request, path: &[&str]) -> Result<Response> {
     let group_version = match path {
-        // kubectl fetches v2 to validate a `kind: List`, and skips the validation of kinds that it lacks.
-        ["v2"] => return Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::empty())),
+        ["v2"] => return serve_v2(state, request).await,
         ["v3", group_version @ ..] => group_version.join("/"),
         _ => return Err(Error::no_route()),
     };
@@ -44,6 +45,43 @@ pub(super) async fn serve(state: &State, request: &Request, path: &[&str]) -> Re
         response.headers_mut().insert(header::CACHE_CONTROL, forever);
     }
     Ok(response)
+}
+
+async fn serve_v2(state: &State, request: &Request) -> Result<Response> {
+    let accepts_protobuf = |range: &str| range.trim().starts_with("application/com.github.proto-openapi.spec.v2");
+    let protobuf = request.header("accept").unwrap_or_default().split(',').next().is_some_and(accepts_protobuf);
+    let kinds = registry::served(state);
+    let (kinds, etag) = build(move || {
+        let etag = etag(&kinds, protobuf);
+        (kinds, etag)
+    })
+    .await?;
+    let is_current = request.header("if-none-match").unwrap_or_default().split(',').any(|tag| tag.trim() == etag);
+    let content_type = if protobuf { gnostic::CONTENT_TYPE } else { "application/json" };
+    let mut response = if is_current {
+        response::with_type(StatusCode::NOT_MODIFIED, content_type, Body::empty())
+    } else {
+        let body = build(move || {
+            let document = v2::from_v3(document(&kinds));
+            if protobuf { gnostic::encode(&document) } else { document.to_string().into_bytes() }
+        });
+        response::with_type(StatusCode::OK, content_type, body.await?.into())
+    };
+    response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
+    response.headers_mut().extend(HeaderValue::try_from(etag).ok().map(|etag| (header::ETAG, etag)));
+    Ok(response)
+}
+
+/// Identifies the v2 document. Members of one release agree on it.
+fn etag(kinds: &[Resource], protobuf: bool) -> String {
+    let mut hasher = DefaultHasher::new();
+    (env!("CARGO_PKG_VERSION"), protobuf).hash(&mut hasher);
+    for kind in kinds {
+        (kind.api_version(), kind.name(), kind.plural(), kind.list_kind(), kind.namespaced()).hash(&mut hasher);
+        kind.info().subresources.iter().for_each(|subresource| subresource.name().hash(&mut hasher));
+        kind.custom_schema().map(|schema| schema.openapi().to_string()).hash(&mut hasher);
+    }
+    format!("\"{:016X}\"", hasher.finish())
 }
 
 /// The name of a kind's schema, and as JSON the schemas that describe the kind.
@@ -85,7 +123,7 @@ fn index(groups: &BTreeMap<String, Vec<Resource>>) -> Value {
     json!({"paths": paths.collect::<Map<_, _>>()})
 }
 
-/// The document of one group version.
+/// The v3 document of some kinds.
 fn document(kinds: &[Resource]) -> Value {
     let (mut paths, mut schemas) = (Map::new(), schemas::Schemas::new());
     for &kind in kinds {

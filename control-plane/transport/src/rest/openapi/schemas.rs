@@ -1,10 +1,10 @@
 //! The schemas of kinds. Built-in ones come from `k8s-openapi`, with Kubernetes' extensions added from the merge table.
 
-use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema as _, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use trellis_model::Resource;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use trellis_model::schema::{Rules, Type};
 
 const DEFINITIONS: &str = "/components/schemas";
@@ -76,8 +76,7 @@ impl Schemas {
             return self.add_builtin(define, id);
         }
         let mut schema = kind.custom_schema().map_or_else(|| json!({"type": "object"}), |c| c.openapi().clone());
-        let metadata = self.generator.subschema_for::<ObjectMeta>();
-        add_type_fields(&mut schema, metadata.into());
+        self.add_object_fields(&mut schema);
         let group: Vec<&str> = kind.group().rsplit('.').collect();
         let name = format!("{}.{}.{}", group.join("."), kind.version(), kind.name());
         self.own.insert(name.clone(), schema);
@@ -87,7 +86,9 @@ impl Schemas {
     pub fn add_list(&mut self, kind: Resource, item: &Named) -> Named {
         let mut schema = json!({"description": format!("A list of {} objects.", kind.name()), "type": "object",
             "required": ["items"], "properties": {"items": {"type": "array", "items": item.reference()}}});
-        add_type_fields(&mut schema, self.generator.subschema_for::<ListMeta>().into());
+        self.add_object_fields(&mut schema);
+        let metadata = Value::from(self.generator.subschema_for::<ListMeta>());
+        schema["properties"]["metadata"] = json!({"description": "Standard list metadata.", "allOf": [metadata]});
         let name = format!("{}{}", item.name.strip_suffix(kind.name()).unwrap_or_default(), kind.list_kind());
         self.own.insert(name.clone(), schema);
         self.named(name, json!({"group": kind.group(), "version": kind.version(), "kind": kind.list_kind()}))
@@ -96,6 +97,15 @@ impl Schemas {
     pub fn add_scale(&mut self) -> Named {
         let id = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
         self.add_builtin(SchemaGenerator::subschema_for::<api::autoscaling::v1::Scale>, id)
+    }
+
+    /// Adds `apiVersion`, `kind` and `metadata` as the built-in kinds describe them.
+    fn add_object_fields(&mut self, schema: &mut Value) {
+        let mut builtin = Value::from(api::core::v1::ConfigMap::json_schema(&mut self.generator));
+        annotate(&mut builtin, None);
+        for field in ["apiVersion", "kind", "metadata"] {
+            schema["properties"][field] = builtin["properties"][field].take();
+        }
     }
 
     fn add_builtin(&mut self, define: Define, id: Value) -> Named {
@@ -126,13 +136,6 @@ impl Schemas {
         schemas.sort_keys();
         schemas
     }
-}
-
-fn add_type_fields(schema: &mut Value, metadata: Value) {
-    let text = |description: &str| json!({"description": description, "type": "string"});
-    schema["properties"]["apiVersion"] = text("The API group and version of this object.");
-    schema["properties"]["kind"] = text("The kind of this object.");
-    schema["properties"]["metadata"] = json!({"description": "Standard metadata.", "allOf": [metadata]});
 }
 
 fn annotate(schema: &mut Value, of_type: Option<&Type>) {
