@@ -19,30 +19,64 @@ struct Token<'a> {
     revision: u64,
     namespace: std::borrow::Cow<'a, str>,
     name: std::borrow::Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    started: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining: Option<u64>,
+}
+
+/// Where a list continues.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Position {
+    /// `None` continues an expired list at the current revision.
+    pub revision: Option<u64>,
+    /// The last object of the previous page.
+    pub last: Key,
+    /// When the first page was read, in Unix seconds.
+    pub started: Option<i64>,
+    /// How many objects follow, if they were counted.
+    pub remaining: Option<u64>,
+}
+
+impl Position {
+    pub fn encode(&self) -> String {
+        let token = Token {
+            v: VERSION,
+            kind: &self.last.kind,
+            revision: self.revision.unwrap_or(0),
+            namespace: self.last.namespace.as_str().into(),
+            name: self.last.name.as_str().into(),
+            started: self.started,
+            remaining: self.remaining,
+        };
+        // Plain strings and numbers always serialize.
+        URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).unwrap_or_default())
+    }
+
+    pub fn decode(kind: Resource, text: &str) -> Result<Self, ApiError> {
+        let bad = || ApiError::BadRequest("the continue token does not belong to this list".to_owned());
+        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad())?;
+        let token: Token<'_> = serde_json::from_slice(&bytes).map_err(|_| bad())?;
+        if token.v != VERSION || token.kind != kind.name() {
+            return Err(bad());
+        }
+        Ok(Self {
+            revision: Some(token.revision).filter(|revision| *revision > 0),
+            last: key_of(kind, &token.namespace, &token.name),
+            started: token.started,
+            remaining: token.remaining,
+        })
+    }
 }
 
 /// The token after `last`.
 pub(super) fn encode(revision: u64, last: &Key) -> String {
-    let token = Token {
-        v: VERSION,
-        kind: &last.kind,
-        revision,
-        namespace: last.namespace.as_str().into(),
-        name: last.name.as_str().into(),
-    };
-    // Plain strings and numbers always serialise.
-    URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).unwrap_or_default())
+    Position { revision: Some(revision), last: last.clone(), started: None, remaining: None }.encode()
 }
 
 /// Revision and last key of a token for a list of `kind`.
 pub(super) fn decode(kind: Resource, text: &str) -> Result<(u64, Key), ApiError> {
-    let bad = || ApiError::BadRequest("the continue token does not belong to this list".to_owned());
-    let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad())?;
-    let token: Token<'_> = serde_json::from_slice(&bytes).map_err(|_| bad())?;
-    if token.v != VERSION || token.kind != kind.name() {
-        return Err(bad());
-    }
-    Ok((token.revision, key_of(kind, &token.namespace, &token.name)))
+    Position::decode(kind, text).map(|position| (position.revision.unwrap_or(0), position.last))
 }
 
 #[cfg(test)]

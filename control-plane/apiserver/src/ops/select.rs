@@ -6,11 +6,14 @@ use bytes::Bytes;
 use trellis_model::Resource;
 use trellis_store::{Key, RevisionError, Versioned};
 
-use super::{ApiError, Ops, Sealer, Target, continue_token, custom};
+use super::continue_token::Position;
+use super::{ApiError, Ops, Sealer, Target, custom, now};
 use crate::auth::{Caller, Verb};
 
 /// Objects looked at in one hold of the store's lock.
 const CHUNK: usize = 2_000;
+/// How long the pages of one list may show an outdated revision, as in Kubernetes.
+const TOKEN_LIFETIME_SECONDS: i64 = 300;
 
 /// Which objects of a target to select.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +30,14 @@ pub struct SelectArgs {
     pub at_revision: Option<u64>,
 }
 
+impl SelectArgs {
+    /// A token that continues this list at the current revision, for a client whose own has expired.
+    pub fn inconsistent_token(&self, kind: Resource) -> Option<String> {
+        let last = Position::decode(kind, &self.continue_token).ok()?.last;
+        Some(Position { revision: None, last, started: None, remaining: None }.encode())
+    }
+}
+
 /// Objects of one revision, in key order.
 #[derive(Debug)]
 pub struct Selection {
@@ -34,6 +45,8 @@ pub struct Selection {
     pub revision: u64,
     /// Empty on the last page.
     pub continue_token: String,
+    /// The number of objects on later pages. Unknown for a list with a selector, and `None` on the last page.
+    pub remaining: Option<u64>,
     objects: Vec<Arc<Versioned>>,
     kind: Resource,
     sealer: Sealer,
@@ -61,16 +74,22 @@ impl Ops {
         let texts = (&*args.label_selector, &*args.field_selector, false);
         let (_, selectors, _) = self.selection(caller, Verb::List, target, texts)?;
         self.require_served(target.kind).await?;
-        let (mut at, mut after) = match args.continue_token.as_str() {
-            "" => (args.at_revision, None),
-            text => continue_token::decode(target.kind, text).map(|(revision, key)| (Some(revision), Some(key)))?,
-        };
+        let token = Some(args.continue_token.as_str()).filter(|text| !text.is_empty());
+        let from = token.map(|text| Position::decode(target.kind, text)).transpose()?;
+        let mut at = from.as_ref().map_or(args.at_revision, |from| from.revision);
+        let mut after = from.as_ref().map(|from| from.last.clone());
+        let now = now().as_second();
+        let started = from.as_ref().and_then(|from| from.started).unwrap_or(now);
+        if now.saturating_sub(started) > TOKEN_LIFETIME_SECONDS && at != Some(self.store().revision()) {
+            return Err(ApiError::Expired(format!("the continue token is older than {TOKEN_LIFETIME_SECONDS} s")));
+        }
         let limit = if args.limit == 0 { usize::MAX } else { args.limit };
         let namespace = (!target.namespace.is_empty()).then_some(target.namespace.as_str());
         let mut objects: Vec<Arc<Versioned>> = Vec::new();
         loop {
             let wanted = if selectors.is_everything() { CHUNK.min(limit - objects.len()) } else { CHUNK };
-            let mut page = match at.is_none().then(|| self.looked_up(target, &selectors)).flatten() {
+            let from_start = at.is_none() && after.is_none();
+            let mut page = match from_start.then(|| self.looked_up(target, &selectors)).flatten() {
                 Some(page) => page,
                 None => {
                     self.store().list(target.group_kind(), namespace, after.as_ref(), wanted, at).map_err(expired)?
@@ -84,14 +103,38 @@ impl Ops {
             objects.extend(matching.by_ref().take(missing));
             if objects.len() == limit || !page.more {
                 let last = objects.last().filter(|_| page.more || matching.next().is_some());
-                let continue_token = last.map(|o| continue_token::encode(page.revision, &o.key)).unwrap_or_default();
+                // Objects are counted once, and the token carries the count from page to page.
+                let remaining = match (last, from.and_then(|from| from.remaining)) {
+                    (Some(_), Some(before)) => Some(before.saturating_sub(objects.len() as u64)),
+                    (Some(last), None) if selectors.is_everything() => {
+                        Some(self.count_after(target, &last.key, page.revision)?)
+                    }
+                    _ => None,
+                };
+                let (revision, started) = (Some(page.revision), Some(started));
+                let next = last.map(|last| Position { revision, last: last.key.clone(), started, remaining });
                 return Ok(Selection {
                     revision: page.revision,
-                    continue_token,
+                    continue_token: next.as_ref().map(Position::encode).unwrap_or_default(),
+                    remaining,
                     objects,
                     kind: target.kind,
                     sealer: self.sealer().clone(),
                 });
+            }
+        }
+    }
+
+    fn count_after(&self, target: &Target, last: &Key, revision: u64) -> Result<u64, ApiError> {
+        let namespace = (!target.namespace.is_empty()).then_some(target.namespace.as_str());
+        let (mut after, mut count) = (last.clone(), 0);
+        loop {
+            let page = self.store().list(target.group_kind(), namespace, Some(&after), CHUNK, Some(revision));
+            let page = page.map_err(expired)?;
+            count += page.items.len() as u64;
+            match page.items.last() {
+                Some(object) if page.more => after = object.key.clone(),
+                _ => return Ok(count),
             }
         }
     }

@@ -24,12 +24,13 @@ pub(crate) struct Error {
     message: String,
     details: Box<Value>,
     warnings: Vec<String>,
+    continue_token: Option<String>,
 }
 
 impl Error {
     pub fn new(code: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
         let (reason, message) = (reason.into(), truncated(message.into()));
-        Self { code, reason, message, details: Box::default(), warnings: Vec::new() }
+        Self { code, reason, message, details: Box::default(), warnings: Vec::new(), continue_token: None }
     }
 
     pub fn bad_request(message: impl Into<String>) -> Self {
@@ -69,6 +70,12 @@ impl Error {
         Self { warnings: options.notes.warnings(), ..self }
     }
 
+    /// Offers a token with which an expired list can go on.
+    #[must_use]
+    pub fn with_continue(self, continue_token: Option<String>) -> Self {
+        Self { continue_token, ..self }
+    }
+
     pub fn message(&self) -> &str {
         &self.message
     }
@@ -77,6 +84,9 @@ impl Error {
     pub fn status(&self) -> Value {
         let mut status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": self.message, "reason": self.reason, "code": self.code.as_u16()});
+        if let Some(token) = &self.continue_token {
+            status["metadata"]["continue"] = token.as_str().into();
+        }
         if !self.details.is_null() {
             status["details"] = (*self.details).clone();
         }

@@ -3,12 +3,12 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::StatusCode;
-use trellis_apiserver::ops::{Selection, Target, scale};
+use trellis_apiserver::ops::{ApiError, Selection, Target, scale};
 use trellis_model::Subresource;
 
 use super::list_options::{self, catch_up};
 use super::view::View;
-use super::{Request, Response, Result, State, response};
+use super::{Error, Request, Response, Result, State, response};
 
 /// A list is rendered in pieces of about this size as the client reads it.
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -29,7 +29,12 @@ pub(super) async fn get(
 pub(super) async fn list(state: &State, request: &Request, target: &Target, view: View) -> Result<Response> {
     let (args, at_least) = list_options::for_list(&request.query)?;
     catch_up(state, at_least).await?;
-    render_list(state.ops.select(&request.caller, target, &args).await?, view)
+    match state.ops.select(&request.caller, target, &args).await {
+        Err(error @ ApiError::Expired(_)) => {
+            Err(Error::from(error).with_continue(args.inconsistent_token(target.kind)))
+        }
+        selection => render_list(selection?, view),
+    }
 }
 
 pub(super) fn render_list(selection: Selection, view: View) -> Result<Response> {
@@ -58,7 +63,7 @@ impl ListWriter {
     fn chunk(&mut self) -> Result<Bytes> {
         let Self { selection, view, written, done } = self;
         let mut out = match written {
-            0 => view.list_head(selection.revision, &selection.continue_token),
+            0 => view.list_head(selection.revision, &selection.continue_token, selection.remaining),
             _ => Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8),
         };
         loop {

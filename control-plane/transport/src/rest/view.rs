@@ -116,7 +116,7 @@ impl View {
             return Ok(json);
         }
         let is_table = matches!(self.shape, Shape::Table(_));
-        let mut out = if is_table { self.list_head(revision, "") } else { Vec::new() };
+        let mut out = if is_table { self.list_head(revision, "", None) } else { Vec::new() };
         self.write_item(&mut out, &json)?;
         if is_table {
             out.extend_from_slice(Self::LIST_TAIL);
@@ -143,10 +143,13 @@ impl View {
     /// A list is its head, its items separated by commas, and this.
     pub const LIST_TAIL: &'static [u8] = b"]}";
 
-    pub fn list_head(&self, revision: u64, continue_token: &str) -> Vec<u8> {
+    pub fn list_head(&self, revision: u64, continue_token: &str, remaining: Option<u64>) -> Vec<u8> {
         let mut metadata = json!({"resourceVersion": revision.to_string()});
         if !continue_token.is_empty() {
             metadata["continue"] = continue_token.into();
+        }
+        if let Some(count) = remaining {
+            metadata["remainingItemCount"] = count.into();
         }
         let head = match self.shape {
             Shape::Object => json!({"kind": self.kind.list_kind(), "apiVersion": self.api_version,
