@@ -13,7 +13,8 @@
 use k8s_openapi::ByteString;
 use serde_json::{Map, Value};
 
-use crate::resource::{ListMerge, Resource};
+use crate::resource::Resource;
+use crate::schema::Schema;
 
 /// Where the last applied manifest is kept, as kubectl does.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -130,7 +131,9 @@ pub fn three_way(kind: impl Into<Resource>, last: Option<&Value>, live: &Value, 
             }
         }
     }
-    Merge { kind }.value(&mut Vec::new(), last.as_ref(), Some(live), &new)
+    // kubectl knows only the metadata of a custom resource.
+    let schema = if kind.is_custom() { Schema::custom(&Value::Null) } else { Schema::builtin(kind) };
+    merge(schema, last.as_ref(), Some(live), &new)
 }
 
 /// Puts the texts of a ConfigMap's or Secret's manifest as the object holds them: `stringData` is in `data`, or a key
@@ -160,155 +163,73 @@ fn texts_as_held(kind: Resource, manifest: &mut Map<String, Value>) {
     }
 }
 
-/// Tells an element of a list by its key.
-type Identify = Box<dyn Fn(&Value) -> Option<String>>;
-
-/// How a list merges.
-enum ListRule {
-    Replace,
-    Set,
-    Keyed(&'static str),
+fn merge(schema: Schema<'_>, last: Option<&Value>, live: Option<&Value>, new: &Value) -> Value {
+    match (live, new) {
+        (Some(Value::Object(live)), Value::Object(new)) if !schema.has_patch_strategy("replace") => {
+            Value::Object(merge_map(schema, last.and_then(Value::as_object), live, new))
+        }
+        (Some(Value::Array(live)), Value::Array(new)) if schema.has_patch_strategy("merge") => {
+            let last = last.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+            Value::Array(merge_list(schema, last, live, new))
+        }
+        _ => without_nulls(new),
+    }
 }
 
-struct Merge {
-    kind: Resource,
+type Object = Map<String, Value>;
+
+fn merge_map(schema: Schema<'_>, last: Option<&Object>, live: &Object, new: &Object) -> Object {
+    let mut out = live.clone();
+    for key in last.into_iter().flat_map(Map::keys) {
+        if !new.contains_key(key) {
+            out.shift_remove(key);
+        }
+    }
+    for (key, value) in new {
+        if value.is_null() {
+            out.shift_remove(key);
+        } else {
+            out.insert(key.clone(), merge(schema.field(key), last.and_then(|l| l.get(key)), live.get(key), value));
+        }
+    }
+    // Choosing another member of a union drops the former.
+    if schema.has_patch_strategy("retainKeys") && out != *live {
+        out.retain(|key, _| new.contains_key(key));
+    }
+    out
 }
 
-impl Merge {
-    fn value<'n>(&self, path: &mut Vec<&'n str>, last: Option<&Value>, live: Option<&Value>, new: &'n Value) -> Value {
-        match (live, new) {
-            (Some(Value::Object(live)), Value::Object(new)) => {
-                Value::Object(self.map(path, last.and_then(Value::as_object), live, new))
-            }
-            (Some(Value::Array(live)), Value::Array(new)) => {
-                let last = last.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-                Value::Array(self.list(path, last, live, new))
-            }
-            _ => without_nulls(new),
+fn merge_list(schema: Schema<'_>, last: &[Value], live: &[Value], new: &[Value]) -> Vec<Value> {
+    let id_of = |item: &Value| match schema.patch_merge_key() {
+        Some(key) => identity(item, key),
+        None => Some(item.to_string()),
+    };
+    let ids = |list: &[Value]| -> Option<Vec<String>> { list.iter().map(id_of).collect() };
+    let (Some(live_ids), Some(new_ids)) = (ids(live), ids(new)) else {
+        // An element without its key: Kubernetes refuses it; validation will say why.
+        return new.iter().map(without_nulls).collect();
+    };
+    let last_ids: Vec<String> = last.iter().filter_map(id_of).collect();
+    let mut out: Vec<(String, Value)> = Vec::with_capacity(new.len());
+    for (id, value) in new_ids.iter().zip(new) {
+        let index_in = |ids: &[String]| ids.iter().position(|other| other == id);
+        let (last, live) =
+            (index_in(&last_ids).and_then(|i| last.get(i)), index_in(&live_ids).and_then(|i| live.get(i)));
+        // The list's own rules apply to its items: `retainKeys` is declared there.
+        out.push((id.clone(), merge(schema, last, live, value)));
+    }
+    // What others added stays, behind the element that it stood behind.
+    let mut before: Option<&String> = None;
+    for (id, value) in live_ids.iter().zip(live) {
+        if !new_ids.contains(id) && !last_ids.contains(id) {
+            let at = before.and_then(|b| out.iter().position(|(i, _)| i == b).map(|i| i + 1)).unwrap_or(0);
+            out.insert(at, (id.clone(), value.clone()));
+        }
+        if out.iter().any(|(i, _)| i == id) {
+            before = Some(id);
         }
     }
-
-    fn map<'n>(
-        &self,
-        path: &mut Vec<&'n str>,
-        last: Option<&Map<String, Value>>,
-        live: &Map<String, Value>,
-        new: &'n Map<String, Value>,
-    ) -> Map<String, Value> {
-        let mut out = live.clone();
-        for key in last.into_iter().flat_map(Map::keys) {
-            if !new.contains_key(key) {
-                out.shift_remove(key);
-            }
-        }
-        for (key, value) in new {
-            if value.is_null() {
-                out.shift_remove(key);
-                continue;
-            }
-            path.push(key);
-            let merged = self.value(path, last.and_then(|l| l.get(key)), live.get(key), value);
-            path.pop();
-            out.insert(key.clone(), merged);
-        }
-        if self.retains_only_new_keys(path) && out != *live {
-            out.retain(|k, _| new.contains_key(k));
-        }
-        out
-    }
-
-    fn list<'n>(&self, path: &mut Vec<&'n str>, last: &[Value], live: &[Value], new: &'n [Value]) -> Vec<Value> {
-        let id: Identify = match self.rule(path) {
-            ListRule::Replace => return new.iter().map(without_nulls).collect(),
-            ListRule::Set => Box::new(|v| Some(v.to_string())),
-            ListRule::Keyed(key) => Box::new(move |v| identity(v, key)),
-        };
-        let ids = |list: &[Value]| -> Option<Vec<String>> { list.iter().map(&id).collect() };
-        let (Some(live_ids), Some(new_ids)) = (ids(live), ids(new)) else {
-            // An element without its key: Kubernetes refuses it; validation will say why.
-            return new.iter().map(without_nulls).collect();
-        };
-        let last_ids: Vec<String> = last.iter().filter_map(&id).collect();
-        let mut out: Vec<(String, Value)> = Vec::with_capacity(new.len());
-        path.push("[]");
-        for (id_, value) in new_ids.iter().zip(new) {
-            let find =
-                |ids: &[String], list: &[Value]| ids.iter().position(|i| i == id_).and_then(|i| list.get(i).cloned());
-            let merged = self.value(path, find(&last_ids, last).as_ref(), find(&live_ids, live).as_ref(), value);
-            out.push((id_.clone(), merged));
-        }
-        path.pop();
-        // What others added stays, behind the element that it stood behind.
-        let mut before: Option<&String> = None;
-        for (id_, value) in live_ids.iter().zip(live) {
-            if !new_ids.contains(id_) && !last_ids.contains(id_) {
-                let at = before.and_then(|b| out.iter().position(|(i, _)| i == b).map(|i| i + 1)).unwrap_or(0);
-                out.insert(at, (id_.clone(), value.clone()));
-            }
-            if out.iter().any(|(i, _)| i == id_) {
-                before = Some(id_);
-            }
-        }
-        out.into_iter().map(|(_, v)| v).collect()
-    }
-
-    /// The path below the Pod's spec, if it is there.
-    fn in_pod_spec<'p, 'n>(&self, path: &'p [&'n str]) -> Option<&'p [&'n str]> {
-        let prefix = self.kind.info().pod_spec_path;
-        let (head, rest) = path.split_at_checked(prefix.len())?;
-        (!prefix.is_empty() && head == prefix).then_some(rest)
-    }
-
-    /// The kind's own rule for this path.
-    fn declared(&self, path: &[&str]) -> Option<ListMerge> {
-        self.kind.info().list_merges.iter().find(|(at, _)| *at == path).map(|(_, rule)| *rule)
-    }
-
-    /// `patchStrategy: retainKeys`: choosing another member of a union drops the former.
-    fn retains_only_new_keys(&self, path: &[&str]) -> bool {
-        if self.declared(path) == Some(ListMerge::RetainKeys) {
-            return true;
-        }
-        matches!(self.in_pod_spec(path), Some(["volumes" | "resourceClaims", "[]"]))
-    }
-
-    fn rule(&self, path: &[&str]) -> ListRule {
-        if let Some(["metadata", field]) = path.get(path.len().saturating_sub(2)..) {
-            match *field {
-                "finalizers" => return ListRule::Set,
-                "ownerReferences" => return ListRule::Keyed("uid"),
-                _ => {}
-            }
-        }
-        match self.declared(path) {
-            Some(ListMerge::Set) => return ListRule::Set,
-            Some(ListMerge::ByKey(key)) => return ListRule::Keyed(key),
-            Some(ListMerge::RetainKeys) | None => {}
-        }
-        match self.in_pod_spec(path) {
-            Some(
-                [
-                    "containers"
-                    | "initContainers"
-                    | "ephemeralContainers"
-                    | "volumes"
-                    | "imagePullSecrets"
-                    | "resourceClaims"
-                    | "schedulingGates",
-                ],
-            ) => ListRule::Keyed("name"),
-            Some(["hostAliases"]) => ListRule::Keyed("ip"),
-            Some(["topologySpreadConstraints"]) => ListRule::Keyed("topologyKey"),
-            Some(["containers" | "initContainers" | "ephemeralContainers", "[]", field]) => match *field {
-                "env" => ListRule::Keyed("name"),
-                "ports" => ListRule::Keyed("containerPort"),
-                "volumeMounts" => ListRule::Keyed("mountPath"),
-                "volumeDevices" => ListRule::Keyed("devicePath"),
-                _ => ListRule::Replace,
-            },
-            _ => ListRule::Replace,
-        }
-    }
+    out.into_iter().map(|(_, v)| v).collect()
 }
 
 fn identity(value: &Value, key: &str) -> Option<String> {

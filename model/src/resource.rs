@@ -20,7 +20,9 @@ use crate::field::FieldError;
 
 pub use crate::kinds::{AnyObject, Resource};
 pub use custom::{CustomInfo, CustomKind, CustomKinds, CustomObject, CustomSchema, ScalePaths, is_custom_group};
-pub use info::{Column, ListMerge, NameRule, ResourceInfo, Scope, Subresource};
+#[allow(deprecated)]
+pub use info::ListMerge;
+pub use info::{Column, NameRule, ResourceInfo, Scope, Subresource};
 pub use lookup::UnknownKind;
 #[allow(deprecated)]
 pub use lookup::unsupported_group;
@@ -36,6 +38,22 @@ pub trait Typed: Clone + PartialEq + Serialize + DeserializeOwned + Into<AnyObje
     fn meta_mut(&mut self) -> &mut ObjectMeta;
     /// The object, if it is of this kind.
     fn from_any(object: &AnyObject) -> Option<&Self>;
+
+    /// Like [`Typed::from_any`], by value.
+    fn from_owned(object: AnyObject) -> Option<Self> {
+        Self::from_any(&object).cloned()
+    }
+
+    /// Decodes stored JSON through [`AnyObject::decode`]. Prefer it to `serde_json`, which would compile the kind's
+    /// decoder again in the calling crate.
+    fn from_json(json: &[u8]) -> Result<Self, ObjectError> {
+        Self::from_owned(AnyObject::decode(Self::RESOURCE, json)?).ok_or(ObjectError::NoKind("kind"))
+    }
+
+    /// Like [`Typed::from_json`], through [`AnyObject::from_value`].
+    fn from_manifest(manifest: &Value) -> Result<Self, ObjectError> {
+        Self::from_owned(AnyObject::from_value(Self::RESOURCE, manifest)?.0).ok_or(ObjectError::NoKind("kind"))
+    }
 }
 
 /// Everything that is special about one kind.

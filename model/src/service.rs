@@ -3,7 +3,10 @@
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
+use ipnetwork::Ipv4Network;
 use k8s_openapi::api::core::v1::ServiceSpec;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// The ports that NodePort and LoadBalancer Services get on every node.
 pub const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
@@ -51,6 +54,19 @@ pub fn is_headless(spec: &ServiceSpec) -> bool {
 /// The virtual IP, if the Service has one.
 pub fn cluster_ip(spec: &ServiceSpec) -> Option<Ipv4Addr> {
     spec.cluster_ip.as_deref()?.parse().ok()
+}
+
+/// The label, with its value, of the IPAddresses that record the cluster IPs of Services.
+pub const ALLOCATOR_LABEL: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
+
+/// Whether an IPAddress records a cluster IP. Any other reserves its address.
+pub fn is_allocator_record(address: &ObjectMeta) -> bool {
+    address.labels.as_ref().and_then(|labels| labels.get(ALLOCATOR_LABEL.0)).is_some_and(|by| by == ALLOCATOR_LABEL.1)
+}
+
+/// The IPv4 range of a ServiceCIDR.
+pub fn ipv4_range(object: &ServiceCIDR) -> Option<Ipv4Network> {
+    object.spec.as_ref()?.cidrs.as_ref()?.iter().find_map(|text| text.parse().ok())
 }
 
 /// Whether clients outside the cluster can reach it, so that `externalTrafficPolicy` applies.

@@ -4,13 +4,13 @@
 //! The types' own `Deserialize` tell us the schema: an unknown field is what they ask to ignore.
 
 use std::cell::RefCell;
-use std::iter::empty;
+use std::collections::HashSet;
+use std::sync::LazyLock;
 
-use serde::de::value::MapDeserializer;
 use serde::de::{
     self, DeserializeOwned, DeserializeSeed, Deserializer, Expected, IntoDeserializer, MapAccess, SeqAccess, Visitor,
 };
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::alike::AMOUNTS;
 
@@ -44,15 +44,16 @@ impl de::Error for StrictError {
     }
 }
 
-/// Decodes `value`; beside it the paths of unknown fields, sorted.
+/// Decodes `value`, and returns the sorted paths of its unknown fields with it.
+///
+/// An empty list or map in an optional field is read as absent, because Kubernetes stores no difference.
 pub fn decode<T: DeserializeOwned>(value: &Value) -> Result<(T, Vec<String>), StrictError> {
     let walk = Walk::default();
-    let object = T::deserialize(At { value, walk: &walk }).map_err(|mut e| {
-        if e.field.is_empty() {
-            e.field = "(root)".to_owned();
-        }
-        e
-    })?;
+    let mut object = walk.read(value)?;
+    // Only the type knows whether `{}` is a map or a struct, and it tells after it has chosen `Some`.
+    if let Some(reduced) = walk.without_empty(value) {
+        object = Walk::default().read(&reduced)?;
+    }
     let mut unknown = walk.unknown.into_inner();
     unknown.sort();
     Ok((object, unknown))
@@ -105,6 +106,35 @@ enum Step<'de> {
 struct Walk<'de> {
     path: RefCell<Vec<Step<'de>>>,
     unknown: RefCell<Vec<String>>,
+    /// The addresses of the empty lists and maps in optional fields.
+    empty: RefCell<HashSet<*const Value>>,
+}
+
+impl<'de> Walk<'de> {
+    fn read<T: DeserializeOwned>(&self, value: &'de Value) -> Result<T, StrictError> {
+        T::deserialize(At { value, walk: self, optional: false }).map_err(|mut e| {
+            if e.field.is_empty() {
+                e.field = "(root)".to_owned();
+            }
+            e
+        })
+    }
+
+    /// A copy of the value that was read, with null for its empty lists and maps, if it has any.
+    fn without_empty(&self, value: &Value) -> Option<Value> {
+        fn copy(value: &Value, empty: &HashSet<*const Value>) -> Value {
+            match value {
+                _ if empty.contains(&std::ptr::from_ref(value)) => Value::Null,
+                Value::Array(items) => items.iter().map(|item| copy(item, empty)).collect(),
+                Value::Object(fields) => {
+                    Value::Object(fields.iter().map(|(name, field)| (name.clone(), copy(field, empty))).collect())
+                }
+                scalar => scalar.clone(),
+            }
+        }
+        let empty = self.empty.borrow();
+        (!empty.is_empty()).then(|| copy(value, &empty))
+    }
 }
 
 impl Walk<'_> {
@@ -147,6 +177,8 @@ impl Walk<'_> {
 struct At<'w, 'de> {
     value: &'de Value,
     walk: &'w Walk<'de>,
+    /// The type has asked for an `Option` here.
+    optional: bool,
 }
 
 impl<'de> At<'_, 'de> {
@@ -158,6 +190,15 @@ impl<'de> At<'_, 'de> {
         e
     }
 
+    fn note_if_empty(&self) {
+        let is_empty =
+            self.value.as_array().is_some_and(Vec::is_empty) || self.value.as_object().is_some_and(Map::is_empty);
+        // An empty list of managers removes them, while an absent one keeps them.
+        if self.optional && is_empty && !matches!(self.walk.path.borrow().last(), Some(Step::Field("managedFields"))) {
+            self.walk.empty.borrow_mut().insert(self.value);
+        }
+    }
+
     fn descend<T: DeserializeSeed<'de>>(
         &self,
         step: Step<'de>,
@@ -165,7 +206,7 @@ impl<'de> At<'_, 'de> {
         seed: T,
     ) -> Result<T::Value, StrictError> {
         self.walk.path.borrow_mut().push(step);
-        let child = At { value, walk: self.walk };
+        let child = At { value, walk: self.walk, optional: false };
         let result = seed.deserialize(child).map_err(|e| child.located(e));
         self.walk.path.borrow_mut().pop();
         result
@@ -198,7 +239,7 @@ impl<'de> Deserializer<'de> for At<'_, 'de> {
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, StrictError> {
         match self.value {
             Value::Null => visitor.visit_none(),
-            _ => visitor.visit_some(self),
+            _ => visitor.visit_some(At { optional: true, ..self }),
         }
     }
 
@@ -212,7 +253,7 @@ impl<'de> Deserializer<'de> for At<'_, 'de> {
         if matches!(name, "Quantity" | "IntOrString") {
             return self.deserialize_any(visitor);
         }
-        visitor.visit_newtype_struct(self).map_err(|e| self.located(e))
+        visitor.visit_newtype_struct(At { optional: false, ..self }).map_err(|e| self.located(e))
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, StrictError> {
@@ -245,17 +286,25 @@ impl<'de> Deserializer<'de> for At<'_, 'de> {
         _fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, StrictError> {
-        match self.value {
-            Value::Null => {
-                visitor.visit_map(MapDeserializer::new(empty::<(&str, &str)>())).map_err(|e| self.located(e))
-            }
-            _ => self.deserialize_any(visitor),
-        }
+        // A second deserializer type for this case would compile every struct's decoder once more.
+        static EMPTY: LazyLock<Value> = LazyLock::new(|| Map::new().into());
+        let value = if self.value.is_null() { &*EMPTY } else { self.value };
+        At { value, ..self }.deserialize_any(visitor)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, StrictError> {
+        self.note_if_empty();
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, StrictError> {
+        self.note_if_empty();
+        self.deserialize_any(visitor)
     }
 
     serde::forward_to_deserialize_any! {
         bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char bytes byte_buf unit
-        unit_struct seq tuple tuple_struct map enum identifier
+        unit_struct tuple tuple_struct enum identifier
     }
 }
 

@@ -61,11 +61,14 @@ const POD_SPEC: &[&str] = &[
     "imagePullSecrets.**",
     "nodeName",
     "nodeSelector.**",
+    "os.name",
+    "overhead.**",
     "preemptionPolicy",
     "priority",
     "priorityClassName",
     "readinessGates.**",
     "restartPolicy",
+    "runtimeClassName",
     "schedulerName",
     "schedulingGates.**",
     "serviceAccount",
@@ -152,7 +155,7 @@ const PROBE: &[&str] = &[
 const FALSE_ASKS: &[&str] = &["hostUsers"];
 
 /// Default values: asking for them asks for nothing.
-const DEFAULTS: &[(&str, &str)] = &[("os", "{\"name\":\"linux\"}"), ("hostUsers", "true")];
+const DEFAULTS: &[(&str, &str)] = &[("hostUsers", "true")];
 
 /// Fields of patterns, one level deep per name.
 #[derive(Default)]

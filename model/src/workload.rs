@@ -35,6 +35,8 @@ pub fn awaits_stop(pod: &Pod) -> bool {
 pub fn revision_data(template: &PodTemplateSpec) -> Value {
     let mut template = json!(template);
     template["$patch"] = json!("replace");
+    // Go clients compare these bytes with their own encoding, which has sorted keys.
+    template.sort_all_objects();
     json!({"spec": {"template": template}})
 }
 

@@ -8,6 +8,7 @@ mod extension;
 mod fixtures;
 mod heartbeats;
 mod join;
+mod kinds;
 mod log;
 mod members;
 mod objects;

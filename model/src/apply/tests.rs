@@ -201,3 +201,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn every_kind_merges_by_the_generated_rules() {
+    let selector = |labels: Value| json!({"spec": {"selector": {"matchLabels": labels}}});
+    let new = selector(json!({"b": "1"}));
+    assert_eq!(three_way(Resource::PodDisruptionBudget, None, &selector(json!({"a": "1"})), &new), new);
+
+    let live = json!({"webhooks": [{"name": "w", "clientConfig": {"caBundle": "eA=="}}]});
+    let new = json!({"webhooks": [{"name": "w", "clientConfig": {"url": "u"}}]});
+    let merged = three_way(Resource::ValidatingWebhookConfiguration, None, &live, &new);
+    assert_eq!(merged["webhooks"][0]["clientConfig"], json!({"caBundle": "eA==", "url": "u"}));
+}

@@ -95,3 +95,6 @@ crate::resource::registry::registry! {
     admissionregistration::v1::MutatingWebhookConfiguration,
     admissionregistration::v1::ValidatingWebhookConfiguration,
 }
+
+#[cfg(test)]
+mod tests;

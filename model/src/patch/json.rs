@@ -1,5 +1,7 @@
 //! JSON patch (RFC 6902), with Kubernetes' extensions and with limits on what a small patch can build.
 
+use std::borrow::Cow;
+
 use json_patch::{AddOperation, PatchOperation};
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -16,6 +18,7 @@ const MAX_DEPTH: usize = 100;
 /// Applies the operations in order. After an error, `object` holds the result of the earlier ones.
 ///
 /// As in Kubernetes, `replace` may name a missing field of an existing object, and a missing field tests equal to null.
+/// A negative index counts from the end of its list.
 pub fn json_patch(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let Some(operations) = patch.as_array() else {
         return Err(PatchError::Malformed("a JSON patch must be an array of operations".into()));
@@ -24,6 +27,7 @@ pub fn json_patch(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let mut copied = 0;
     for (index, given) in operations.iter().enumerate() {
         let failed = |why: &dyn std::fmt::Display| PatchError::Failed(format!("JSON patch operation {index}: {why}"));
+        let given = &*with_positive_indexes(object, given);
         let operation = PatchOperation::deserialize(given).map_err(|e| failed(&e))?;
         let path = operation.path().to_string();
         let depth = match &operation {
@@ -52,6 +56,38 @@ pub fn json_patch(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
         })?;
     }
     Ok(())
+}
+
+fn with_positive_indexes<'a>(object: &Value, operation: &'a Value) -> Cow<'a, Value> {
+    let mut operation = Cow::Borrowed(operation);
+    for field in ["from", "path"] {
+        let Some(pointer) = operation[field].as_str().filter(|pointer| pointer.contains("/-")) else { continue };
+        let source_list = operation["from"].as_str().and_then(|from| from.rsplit_once('/')).map(|(list, _)| list);
+        let (mut resolved, mut parent) = (String::new(), Some(object));
+        let mut steps = pointer.split('/');
+        resolved.extend(steps.next());
+        let mut steps = steps.peekable();
+        while let Some(step) = steps.next() {
+            // An insertion has one more position than the list has items. A move removes its item first.
+            let inserts = field == "path"
+                && steps.peek().is_none()
+                && match operation["op"].as_str() {
+                    Some("add" | "copy") => true,
+                    Some("move") => source_list != Some(&resolved),
+                    _ => false,
+                };
+            let positions = parent.and_then(Value::as_array).map(|items| items.len() + usize::from(inserts));
+            let from_end = step.strip_prefix('-').and_then(|digits| digits.parse::<usize>().ok()).filter(|n| *n > 0);
+            let step = match positions.zip(from_end).and_then(|(positions, from_end)| positions.checked_sub(from_end)) {
+                Some(index) => format!("/{index}"),
+                None => format!("/{step}"),
+            };
+            parent = parent.and_then(|parent| parent.pointer(&step));
+            resolved.push_str(&step);
+        }
+        operation.to_mut()[field] = resolved.into();
+    }
+    operation
 }
 
 fn check(what: &'static str, actual: usize, limit: usize) -> Result<(), PatchError> {

@@ -248,3 +248,19 @@ fn old_updaters_are_merged_into_one_entry() {
     assert_eq!(map.fields("m29"), json!({"f:data": {"f:k29": {}}}));
     assert_eq!(map.fields("ancient-changes")["f:data"].as_object().unwrap().len(), 12);
 }
+
+#[test]
+fn negative_indexes_count_from_the_end() {
+    for (operation, expected) in [
+        (json!({"op": "remove", "path": "/a/-1"}), Some(json!([1, 2]))),
+        (json!({"op": "add", "path": "/a/-1", "value": 4}), Some(json!([1, 2, [3], 4]))),
+        (json!({"op": "replace", "path": "/a/-1/-1", "value": 4}), Some(json!([1, 2, [4]]))),
+        (json!({"op": "move", "from": "/a/-3", "path": "/a/-1"}), Some(json!([2, [3], 1]))),
+        (json!({"op": "remove", "path": "/-1"}), Some(json!([1, 2, [3]]))),
+        (json!({"op": "remove", "path": "/a/-4"}), None),
+    ] {
+        let mut object = json!({"a": [1, 2, [3]], "-1": 0});
+        let result = super::json_patch(&mut object, &json!([operation]));
+        assert_eq!(result.ok().map(|()| object["a"].take()), expected, "{operation}");
+    }
+}

@@ -1,4 +1,5 @@
 //! Static facts about a kind.
+#![allow(deprecated, reason = "this module defines `ListMerge`")]
 
 use crate::names;
 
@@ -96,7 +97,8 @@ impl Column {
     }
 }
 
-/// How `apply` merges the field at a path. Lists that are not named are replaced.
+/// How `apply` merges the field at a path.
+#[deprecated(note = "use `schema::Schema`, which has the merge rules of every kind")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListMerge {
     /// A list of scalars, merged as a set.
@@ -135,7 +137,8 @@ pub struct ResourceInfo {
     pub selectable_fields: &'static [&'static str],
     /// Those of them that are stored beside the object. Objects written before a field was added here lack it.
     pub indexed_fields: &'static [&'static str],
-    /// Merge rules outside metadata and the Pod spec. `[]` in a path stands for a list element.
+    /// Always empty.
+    #[deprecated(note = "use `schema::Schema`, which has the merge rules of every kind")]
     pub list_merges: &'static [(&'static [&'static str], ListMerge)],
 }
 

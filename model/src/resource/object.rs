@@ -179,6 +179,21 @@ impl AnyObject {
 
     /// Like [`AnyObject::validate_update`], for a change through any subresource.
     pub fn validate_change(&self, old: &Self, subresource: Subresource) -> Vec<FieldError> {
+        let problems = self.problems_of_change(old, subresource);
+        if problems.is_empty() || self.kind().is_custom() {
+            return problems;
+        }
+        // Earlier releases stored empty lists and maps. Dropping one is no change to an immutable field.
+        match Self::from_value(old.kind(), &old.to_value()) {
+            Ok((reduced, _)) if reduced != *old => {
+                let remaining = self.problems_of_change(&reduced, subresource);
+                if remaining.len() < problems.len() { remaining } else { problems }
+            }
+            _ => problems,
+        }
+    }
+
+    fn problems_of_change(&self, old: &Self, subresource: Subresource) -> Vec<FieldError> {
         let mut out = Vec::new();
         meta::update(old, self, &mut out);
         let mut problems = Vec::new();

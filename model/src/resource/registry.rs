@@ -206,6 +206,9 @@ macro_rules! registry {
                 fn from_any(object: &AnyObject) -> Option<&Self> {
                     if let AnyObject::$name(object) = object { Some(object) } else { None }
                 }
+                fn from_owned(object: AnyObject) -> Option<Self> {
+                    object.try_into().ok()
+                }
             }
 
             impl From<api::$group::$version::$name> for AnyObject {

@@ -11,6 +11,7 @@ pub(crate) mod endpoints;
 mod env;
 pub(crate) mod ephemeral;
 pub(crate) mod meta;
+mod os;
 pub(crate) mod pod;
 pub(crate) mod pod_update;
 mod probe;

@@ -63,6 +63,12 @@ fn pod_spec(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldError>) {
     security::pod(s, &path.child("securityContext"), out);
     gates(s, path, out);
     super::scheduling::scheduling(s, path, out);
+    super::os::os(s, path, out);
+    super::quantities(s.overhead.as_ref(), &path.child("overhead"), out);
+    if s.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
+        let why = "Trellis does not allocate devices, so a Pod that needs a resource claim cannot run";
+        out.push(FieldError::forbidden(&path.child("resourceClaims"), why));
+    }
 }
 
 fn gates(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {

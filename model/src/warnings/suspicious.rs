@@ -9,6 +9,9 @@ use super::items;
 use crate::Quantity;
 
 pub(super) fn pod_spec(spec: &Value, path: &str, out: &mut Vec<String>) {
+    if spec["os"]["name"] == "windows" {
+        out.push(format!("{path}.os.name: Trellis has only Linux nodes, which reject a Windows Pod"));
+    }
     let mut ports: BTreeMap<(i64, &str, i64, &str), String> = BTreeMap::new();
     for list in ["initContainers", "containers"] {
         for (i, container) in items(&spec[list]) {

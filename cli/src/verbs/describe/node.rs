@@ -1,6 +1,7 @@
 //! `describe node`: its Pods and the resources that they take.
 
 use serde_json::Value;
+use trellis_model::Typed as _;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_model::quantity::Quantity;
 use trellis_model::resources::{self, Amounts};
@@ -29,13 +30,13 @@ pub async fn describe(session: &Session, node: &Value, out: &mut Description<'_>
 
 /// Requests and limits of the node's unfinished Pods, as a share of what it can allocate.
 fn allocated(node: &Value, pods: &[Value]) -> String {
-    let typed = |v: &Value| serde_json::from_value::<Pod>(v.clone()).ok().filter(|p| !resources::is_finished(p));
+    let typed = |v: &Value| Pod::from_manifest(v).ok().filter(|p| !resources::is_finished(p));
     let (mut requests, mut limits) = (Amounts::default(), Amounts::default());
     for spec in pods.iter().filter_map(typed).filter_map(|p| p.spec) {
         requests.add(&resources::pod_requests(&spec));
         limits.add(&resources::pod_limits(&spec));
     }
-    let has = serde_json::from_value::<Node>(node.clone()).map(|n| resources::node_allocatable(&n)).unwrap_or_default();
+    let has = Node::from_manifest(node).map(|n| resources::node_allocatable(&n)).unwrap_or_default();
     let cell = |amount: i64, has: i64, shown: fn(i64) -> Quantity| {
         let percent = if has > 0 { i128::from(amount) * 100 / i128::from(has) } else { 0 };
         format!("{} ({percent}%)", shown(amount))

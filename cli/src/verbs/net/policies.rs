@@ -3,12 +3,12 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use trellis_model::k8s_openapi::api::core::v1::Namespace;
 use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_model::policy::{NamespaceView, Namespaces, Peers, PodPolicy, PodView, Policy, Protocol, Rules, compile};
 use trellis_model::resource::Strategy;
+use trellis_model::{ObjectError, Typed};
 
 use super::ports::Ports;
 use crate::error::CliError;
@@ -167,8 +167,12 @@ pub fn allowed_ports(rules: &Rules, matches: impl Fn(&Peers) -> bool) -> Ports {
 }
 
 /// An object as its Rust type.
-pub fn typed<T: DeserializeOwned>(object: &Value) -> Result<T, CliError> {
-    trellis_model::strict::decode(object).map(|(typed, _)| typed).map_err(|why| {
+pub fn typed<T: Typed>(object: &Value) -> Result<T, CliError> {
+    T::from_manifest(object).map_err(|error| {
+        let why = match error {
+            ObjectError::Field { field, message, .. } => format!("{field}: {message}"),
+            other => other.to_string(),
+        };
         let kind = object["kind"].as_str().unwrap_or("object");
         CliError::Local(format!("{kind} {:?} is invalid: {why}", identity(object).1))
     })

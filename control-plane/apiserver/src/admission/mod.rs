@@ -28,8 +28,10 @@ mod priority;
 mod resize;
 mod resource_quota;
 mod review;
+mod runtime_class;
 mod service_account;
 mod service_allocation;
+mod service_cidr;
 mod status;
 mod storage_class;
 mod webhook;
@@ -54,9 +56,11 @@ use crate::ops::ApiError;
 const PLUGINS: &[&dyn Plugin] = &[
     &service_account::ServiceAccounts,
     &service_allocation::ServiceAllocation,
+    &service_cidr::ServiceCidrs,
     &storage_class::StorageClasses,
     &ingress_class::IngressClasses,
     &priority::Priorities,
+    &runtime_class::RuntimeClasses,
     &limit_range::LimitRanges,
     &resize::Resize,
     &pod_security::PodSecurity,
@@ -147,5 +151,5 @@ pub fn stored_in<T: trellis_model::Typed>(store: &Store, namespace: &str) -> Res
 
 /// Decodes the JSON of a stored object.
 fn parse<T: trellis_model::Typed>(json: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(json).map_err(|e| ApiError::Internal(format!("cannot decode a stored {}: {e}", T::RESOURCE)))
+    T::from_json(json).map_err(|e| ApiError::Internal(format!("cannot decode a stored {}: {e}", T::RESOURCE)))
 }

@@ -2,6 +2,9 @@
 //!
 //! Each value in use is an entry of the system keyspace that names its Service. Entries are written and removed in the
 //! transaction that changes the Service, so a value is never held twice and never leaks.
+//!
+//! Cluster IPs come from the range of `cluster init`, and then from the ServiceCIDRs. An IPAddress that a user has
+//! created reserves its address.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,13 +14,15 @@ use ipnetwork::Ipv4Network;
 use rand::RngExt as _;
 use trellis_model::field::Path;
 use trellis_model::k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use trellis_model::k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use trellis_model::service::{
-    NODE_PORTS, ServiceType, allocates_node_ports, cluster_ip, is_headless, needs_health_check,
+    NODE_PORTS, ServiceType, allocates_node_ports, cluster_ip, ipv4_range, is_allocator_record, is_headless,
+    needs_health_check,
 };
 use trellis_model::{AnyObject, FieldError, Resource, Subresource};
 use trellis_store::{Key, Op, Store, SysWhen, When};
 
-use super::{Admission, Plugin, Request, parse};
+use super::{Admission, Plugin, Request, parse, stored, stored_in};
 use crate::cluster_config::ClusterConfig;
 use crate::ops::ApiError;
 
@@ -54,6 +59,22 @@ fn claims(spec: Option<&ServiceSpec>) -> BTreeSet<Claim> {
     ports.map(Claim::NodePort).chain(cluster_ip(spec).map(Claim::Ip)).collect()
 }
 
+pub(super) fn holder_of_ip(store: &Store, ip: Ipv4Addr) -> Option<String> {
+    Claim::Ip(ip).holder(store)
+}
+
+fn is_reserved(store: &Store, ip: Ipv4Addr) -> bool {
+    let found = stored::<IPAddress>(store, "", &ip.to_string());
+    found.ok().flatten().is_some_and(|address| !is_allocator_record(&address.metadata))
+}
+
+/// The ranges of the ServiceCIDRs that are not being deleted, except `initial`.
+fn further_ranges(store: &Store, initial: Ipv4Network) -> Result<Vec<Ipv4Network>, ApiError> {
+    let all = stored_in::<ServiceCIDR>(store, "")?.into_iter().map(|(_, object)| object);
+    let active = all.filter(|object| object.metadata.deletion_timestamp.is_none());
+    Ok(active.filter_map(|object| ipv4_range(&object)).filter(|range| *range != initial).collect())
+}
+
 fn service_range(store: &Store) -> Result<Ipv4Network, ApiError> {
     let text = ClusterConfig::read(store).map_or_else(|| DEFAULT_RANGE.to_owned(), |config| config.service_cidr);
     text.parse()
@@ -79,10 +100,18 @@ fn allocate_ip(store: &Store, namespace: &str, name: &str) -> Result<Ipv4Addr, A
     let range = service_range(store)?;
     let at = |offset: u32| range.network().to_bits().saturating_add(offset);
     let own = WELL_KNOWN.iter().find(|known| (known.0, known.1) == (namespace, name)).map(|known| at(known.2));
-    let is_free =
-        |ip: u32| WELL_KNOWN.iter().all(|known| at(known.2) != ip) && Claim::Ip(ip.into()).holder(store).is_none();
-    let found = own.filter(|ip| usable(range).contains(ip)).or_else(|| pick(usable(range), is_free));
-    let full = || ApiError::Precondition(format!("cannot allocate a cluster IP: the range {range} is full"));
+    let is_free = |ip: u32| {
+        WELL_KNOWN.iter().all(|known| at(known.2) != ip)
+            && holder_of_ip(store, ip.into()).is_none()
+            && !is_reserved(store, ip.into())
+    };
+    let mut found = own.filter(|ip| usable(range).contains(ip)).or_else(|| pick(usable(range), is_free));
+    if found.is_none() {
+        found = further_ranges(store, range)?.into_iter().find_map(|range| pick(usable(range), is_free));
+    }
+    let full = || {
+        ApiError::Precondition(format!("cannot allocate a cluster IP: the range {range} is full; add a ServiceCIDR"))
+    };
     found.map(Ipv4Addr::from).ok_or_else(full)
 }
 
@@ -119,15 +148,21 @@ fn allocate_ports(store: &Store, spec: &mut ServiceSpec) -> Result<(), ApiError>
 /// Why the Service cannot have the IP that it asks for.
 fn ip_problem(store: &Store, service: &AnyObject, text: &str) -> Result<Option<String>, ApiError> {
     let range = service_range(store)?;
-    let Some(ip) = text.parse::<Ipv4Addr>().ok().filter(|ip| usable(range).contains(&ip.to_bits())) else {
+    let ranges = [vec![range], further_ranges(store, range)?].concat();
+    let is_in_range = |ip: &Ipv4Addr| ranges.iter().any(|range| usable(*range).contains(&ip.to_bits()));
+    let Some(ip) = text.parse().ok().filter(is_in_range) else {
+        let valid = ranges.iter().map(Ipv4Network::to_string).collect::<Vec<_>>().join(", ");
         return Ok(Some(format!(
-            "the provided IP ({text}) is not in the valid range. The range of valid IPs is {range}"
+            "the provided IP ({text}) is not in the valid range. The range of valid IPs is {valid}"
         )));
     };
+    if is_reserved(store, ip) {
+        return Ok(Some(format!("provided IP is reserved by the IPAddress {ip}")));
+    }
     if let Some(holder) = Claim::Ip(ip).holder(store) {
         return Ok(Some(format!("provided IP is already allocated to Service {holder}")));
     }
-    let reserved = WELL_KNOWN.iter().find(|known| ip.to_bits() - range.network().to_bits() == known.2);
+    let reserved = WELL_KNOWN.iter().find(|known| ip.to_bits().checked_sub(range.network().to_bits()) == Some(known.2));
     let for_another = reserved.filter(|known| (known.0, known.1) != (service.namespace(), service.name()));
     Ok(for_another.map(|(namespace, name, _)| format!("provided IP is reserved for Service {namespace}/{name}")))
 }

@@ -56,6 +56,8 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(service::MirroringController),
         Box::new(service::LoadBalancerController),
         Box::new(service::DnsServiceController),
+        Box::new(service::IpAddressController),
+        Box::new(service::ServiceCidrController::default()),
         Box::new(pod_network::PodNetworkController::default()),
         Box::new(api_service::ApiServiceController::default()),
         Box::new(service_account::ServiceAccountController),
@@ -89,10 +91,12 @@ pub type ConfigReader = Arc<dyn Fn(&Store) -> Config + Send + Sync>;
 pub fn inputs(store: &Store, config: ConfigReader) -> Vec<Box<dyn InputSource>> {
     let (for_nodes, for_gc, for_settings) = (store.clone(), store.clone(), store.clone());
     let for_classes = store.clone();
+    let for_services = store.clone();
     vec![
         Box::new(Polled(move || volume::DefaultClassRecord::read(&for_classes))),
         Box::new(Polled(move || trellis_apiserver::settings::read(&for_settings))),
         Box::new(Polled(move || node::PodRanges::read(&for_nodes, config(&for_nodes).pod_ranges))),
+        Box::new(Polled(move || service::InitialRange::read(&for_services))),
         Box::new(Polled(move || gc::ServedSince::read(&for_gc))),
     ]
 }

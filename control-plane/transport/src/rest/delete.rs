@@ -30,7 +30,9 @@ fn returns_removed_object(kind: Resource) -> bool {
         (kind.group(), kind.plural()),
         ("", "pods" | "podtemplates" | "services" | "serviceaccounts" | "resourcequotas")
             | ("", "persistentvolumes" | "persistentvolumeclaims")
-            | ("storage.k8s.io", "storageclasses")
+            | ("storage.k8s.io", "storageclasses" | "csidrivers" | "csinodes")
+            | ("storage.k8s.io", "volumeattachments" | "volumeattributesclasses")
+            | ("resource.k8s.io", _)
     )
 }
 

@@ -21,6 +21,11 @@ pub(super) async fn review(state: &State, mut request: Request, route: &Route, v
     };
     let review = Review::ALL.into_iter().find(is_routed).ok_or_else(Error::no_route)?;
     check_route(route, verb, review.namespaced())?;
+    let is_converted = |range: &str| range.split(';').any(|parameter| parameter.trim().starts_with("as="));
+    if request.header("accept").unwrap_or_default().split(',').all(is_converted) {
+        let message = "a review cannot be returned as a Table or as PartialObjectMetadata";
+        return Err(Error::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message));
+    }
     let json = request.json().await?;
     let answer = reviews::create(&state.ops, &request.caller, review, &route.namespace, &json).await?;
     Ok(response::value(StatusCode::CREATED, &answer))

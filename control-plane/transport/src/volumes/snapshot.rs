@@ -68,7 +68,7 @@ fn is_pinned(store: &Store, pod: &Item<Pod>) -> bool {
 }
 
 fn decode<T: Typed>(stored: &Versioned) -> Option<Item<T>> {
-    Some(Item { revision: stored.revision, object: serde_json::from_slice(&stored.object.json).ok()? })
+    Some(Item { revision: stored.revision, object: T::from_json(&stored.object.json).ok()? })
 }
 
 pub(super) fn get<T: Typed>(store: &Store, namespace: &str, name: &str) -> Option<Item<T>> {

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::defaults::pod::pod_spec;
 use crate::field::{FieldError, Path};
-use crate::resource::{Column, ListMerge, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::validate::workload::{amount, is_zero, selector_unchanged, workload_template};
 use crate::validate::{not_negative, shown};
@@ -30,7 +30,6 @@ impl Strategy for Deployment {
         has_generation: true,
         pod_spec_path: &["spec", "template", "spec"],
         selector_path: &["spec", "selector"],
-        list_merges: &[(&["spec", "strategy"], ListMerge::RetainKeys)],
         ..ResourceInfo::new(Scope::Namespaced, 1, COLUMNS)
     };
 
@@ -46,7 +45,7 @@ impl Strategy for Deployment {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status = Some(Default::default());
     }
 
     fn copy_status(&mut self, from: &Self) {

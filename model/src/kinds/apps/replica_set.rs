@@ -42,7 +42,7 @@ impl Strategy for ReplicaSet {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status = Some(Default::default());
     }
 
     fn copy_status(&mut self, from: &Self) {

@@ -113,6 +113,6 @@ fn only_mutable_fields_can_change() {
 fn a_revision_holds_its_template_as_a_patch() {
     let template = defaulted(Resource::DaemonSet, json!({})).to_value()["spec"]["template"].clone();
     let data = workload::revision_data(&serde_json::from_value(template.clone()).unwrap());
-    assert_eq!(data["spec"]["template"]["$patch"], "replace");
+    assert!(data.to_string().starts_with(r#"{"spec":{"template":{"$patch":"replace","metadata":"#), "{data}");
     assert_eq!(workload::revision_template(&data), Some(template));
 }

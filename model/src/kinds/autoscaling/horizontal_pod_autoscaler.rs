@@ -60,7 +60,7 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status = Some(Default::default());
     }
 
     fn copy_status(&mut self, from: &Self) {

@@ -52,7 +52,7 @@ impl Strategy for CronJob {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status = Some(Default::default());
     }
 
     fn copy_status(&mut self, from: &Self) {

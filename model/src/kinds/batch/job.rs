@@ -78,7 +78,7 @@ impl Strategy for Job {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status = Some(Default::default());
         let (generated, uid) = (generated_labels(self), table::text(&self.metadata.uid));
         let Some(spec) = self.spec.as_mut().filter(|spec| spec.manual_selector != Some(true)) else { return };
         let labels = &mut spec.template.metadata.get_or_insert_default().labels;

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::field::{FieldError, Path};
 use crate::names;
-use crate::resource::{Column, ListMerge, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
 use crate::validate::{TAINT_EFFECTS, complain, one_of, shown};
 
@@ -31,7 +31,6 @@ impl Strategy for Node {
         subresources: &[Subresource::Status],
         selectable_fields: &["spec.unschedulable"],
         indexed_fields: &["spec.unschedulable"],
-        list_merges: &[(&["spec", "podCIDRs"], ListMerge::Set)],
         ..ResourceInfo::new(Scope::Cluster, 1, COLUMNS)
     };
 

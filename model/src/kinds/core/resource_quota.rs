@@ -25,7 +25,7 @@ impl Strategy for ResourceQuota {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status = Some(Default::default());
     }
 
     fn copy_status(&mut self, from: &Self) {

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec, ServiceStatu
 use serde_json::Value;
 
 use crate::field::FieldError;
-use crate::resource::{Column, ListMerge, NameRule, ResourceInfo, Scope, Strategy, Subresource};
+use crate::resource::{Column, NameRule, ResourceInfo, Scope, Strategy, Subresource};
 use crate::service::ServiceType;
 use crate::table;
 use crate::warnings::{host_bits, items, unsupported};
@@ -33,7 +33,6 @@ impl Strategy for Service {
         subresources: &[Subresource::Status],
         selector_path: &["spec", "selector"],
         selectable_fields: &["spec.clusterIP", "spec.type"],
-        list_merges: &[(&["spec", "ports"], ListMerge::ByKey("port"))],
         ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
     };
 

@@ -4,17 +4,14 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ServiceAccount;
 
 use crate::field::FieldError;
-use crate::resource::{Column, ListMerge, ResourceInfo, Scope, Strategy};
+use crate::resource::{Column, ResourceInfo, Scope, Strategy};
 use crate::table;
 
 const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
 
 impl Strategy for ServiceAccount {
-    const INFO: ResourceInfo = ResourceInfo {
-        short_names: &["sa"],
-        list_merges: &[(&["secrets"], ListMerge::ByKey("name"))],
-        ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS)
-    };
+    const INFO: ResourceInfo =
+        ResourceInfo { short_names: &["sa"], ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS) };
 
     fn set_defaults(&mut self) {}
 

@@ -36,7 +36,7 @@ impl Strategy for Ingress {
     }
 
     fn prepare_create(&mut self) {
-        self.status = None;
+        self.status.insert(Default::default()).load_balancer = Some(Default::default());
         self.set_defaults();
     }
 

@@ -32,6 +32,7 @@ pub(super) fn decode(kind: Resource, json: &[u8]) -> serde_json::Result<AnyObjec
     let (stored_version, metadata) = (take("apiVersion"), serde_json::from_value(take("metadata"))?);
     let api_version =
         if kind.version().is_empty() { serde_json::from_value(stored_version)? } else { kind.api_version().to_owned() };
+    content.values_mut().for_each(whole_numbers);
     if let Some(schema) = kind.custom_schema() {
         schema.prune(&mut content);
         schema.set_defaults(&mut content);
@@ -50,11 +51,22 @@ pub(super) fn decode_strict(kind: Resource, value: &Value) -> Result<(AnyObject,
     unknown.iter_mut().for_each(|path| path.insert_str(0, "metadata."));
     content.shift_remove("apiVersion");
     content.shift_remove("kind");
+    content.values_mut().for_each(whole_numbers);
     // Without a schema, validation rejects the object.
     unknown.extend(kind.custom_schema().map(|schema| schema.prune(&mut content)).unwrap_or_default());
     unknown.sort();
     let object = CustomObject { kind, api_version: kind.api_version().to_owned(), metadata, content };
     Ok((AnyObject::Custom(Box::new(object)), unknown))
+}
+
+/// Turns `2.0` into `2`, as Kubernetes does. Typed clients cannot read the former into an integer field.
+fn whole_numbers(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(whole_numbers),
+        Value::Object(fields) => fields.values_mut().for_each(whole_numbers),
+        Value::Number(number) if number.is_f64() => *value = number.as_f64().map_or(Value::Null, crate::yaml::float),
+        _ => {}
+    }
 }
 
 pub(super) fn type_errors(value: &Value) -> Vec<StrictError> {

@@ -100,7 +100,11 @@ impl Edit for Write {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         let (new, warnings) = if self.part == Part::Scale {
             let mut object = old.to_value();
-            let wanted = self.applied_to(scale::view(self.kind, &object))?;
+            let mut wanted = self.applied_to(scale::view(self.kind, &object))?;
+            // Ansible patches a Scale with the type of the scaled object.
+            if let Some(fields) = wanted.as_object_mut().filter(|_| self.form != Form::Whole) {
+                fields.retain(|name, _| name != "apiVersion" && name != "kind");
+            }
             let (wanted, unknown) = scale::decode(&wanted).map_err(|why| self.undecodable(&why))?;
             let warnings = self.validate(&unknown)?;
             let replicas = wanted.spec.and_then(|spec| spec.replicas).unwrap_or_default();
@@ -243,14 +247,20 @@ fn check_revision(old: &AnyObject, new: &AnyObject) -> Result<Option<u64>, ApiEr
 
 /// Whether Kubernetes refuses an update without a `resourceVersion`.
 fn needs_revision(kind: Resource) -> bool {
+    use Resource::{
+        CSIDriver, CSINode, CSIStorageCapacity, Lease, PodDisruptionBudget, RuntimeClass, VolumeAttachment,
+    };
     kind.is_custom()
-        || matches!(kind, Resource::CustomResourceDefinition | Resource::Lease | Resource::PodDisruptionBudget)
+        || matches!(kind, CSIDriver | CSINode | CSIStorageCapacity | VolumeAttachment)
+        || matches!(kind, Lease | PodDisruptionBudget | RuntimeClass)
+        || matches!(kind.group(), "admissionregistration.k8s.io" | "apiextensions.k8s.io" | "apiregistration.k8s.io")
 }
 
 /// Whether Kubernetes creates the object when an update finds none.
 fn update_creates(kind: Resource) -> bool {
-    use Resource::{Endpoints, Event, Lease, LimitRange, Service};
-    matches!(kind, Endpoints | Event | Lease | LimitRange | Service) || kind.group() == "rbac.authorization.k8s.io"
+    use Resource::{Endpoints, Event, Lease, LimitRange, RuntimeClass, Service};
+    matches!(kind, Endpoints | Event | Lease | LimitRange | RuntimeClass | Service)
+        || kind.group() == "rbac.authorization.k8s.io"
 }
 
 impl From<PatchError> for ApiError {

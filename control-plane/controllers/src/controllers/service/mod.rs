@@ -8,6 +8,7 @@
 //!
 //! netd reads only Services and EndpointSlices.
 
+mod addresses;
 mod backends;
 mod dns;
 mod endpoint_slice;
@@ -19,6 +20,7 @@ mod slices;
 #[cfg(test)]
 mod tests;
 
+pub use addresses::{InitialRange, IpAddressController, ServiceCidrController};
 pub use dns::DnsServiceController;
 pub use endpoint_slice::EndpointSliceController;
 pub use endpoints::EndpointsController;

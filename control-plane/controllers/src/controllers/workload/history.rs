@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::PodTemplateSpec;
+use k8s_openapi::api::core::v1::{PodTemplate, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
+use trellis_model::Typed as _;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::hash::pod_template_hash;
 use trellis_model::selector::LabelSelector;
@@ -117,5 +118,7 @@ impl<'a> History<'a> {
 }
 
 fn template_of(revision: &Item<ControllerRevision>) -> Option<PodTemplateSpec> {
-    serde_json::from_value(workload::revision_template(&revision.object.data.as_ref()?.0)?).ok()
+    let template = workload::revision_template(&revision.object.data.as_ref()?.0)?;
+    let json = serde_json::json!({"template": template}).to_string();
+    PodTemplate::from_json(json.as_bytes()).ok()?.template
 }

@@ -1,0 +1,51 @@
+//! Keeps ServiceCIDRs apart from the Pod network, and IPAddresses apart from the cluster IPs in use.
+
+use ipnetwork::{IpNetwork, Ipv4Network};
+use trellis_model::field::Path;
+use trellis_model::k8s_openapi::api::networking::v1::ServiceCIDR;
+use trellis_model::service::is_allocator_record;
+use trellis_model::{AnyObject, FieldError, Resource};
+
+use super::service_allocation::holder_of_ip;
+use super::{Plugin, Request};
+use crate::cluster_config::ClusterConfig;
+use crate::ops::ApiError;
+
+pub(super) struct ServiceCidrs;
+
+impl Plugin for ServiceCidrs {
+    fn validate(&self, request: &Request<'_>, object: &AnyObject, warnings: &mut Vec<String>) -> Result<(), ApiError> {
+        match object {
+            AnyObject::ServiceCIDR(new) => {
+                let known = request.old.and_then(AnyObject::downcast_ref).map_or(0, |old| cidrs(old).len());
+                let pod_ranges = ClusterConfig::read(request.store).map(|config| config.pod_cidrs).unwrap_or_default();
+                for (i, text) in cidrs(new).iter().enumerate().skip(known) {
+                    let path = Path::new("spec.cidrs").index(i);
+                    let Ok(IpNetwork::V4(range)) = text.parse() else {
+                        warnings.push(format!("{path}: Trellis allocates only IPv4 addresses"));
+                        continue;
+                    };
+                    let overlaps = |pods: &&String| pods.parse::<Ipv4Network>().is_ok_and(|pods| pods.overlaps(range));
+                    if let Some(pods) = pod_ranges.iter().find(overlaps) {
+                        let causes =
+                            vec![FieldError::invalid(&path, &**text, &format!("overlaps the Pod range {pods}"))];
+                        return Err(ApiError::Invalid { kind: object.kind(), name: object.name().to_owned(), causes });
+                    }
+                }
+                Ok(())
+            }
+            // The record of a cluster IP appears a moment after its Service.
+            AnyObject::IPAddress(new) if request.old.is_none() && !is_allocator_record(&new.metadata) => {
+                match object.name().parse().ok().and_then(|ip| holder_of_ip(request.store, ip)) {
+                    Some(_) => Err(ApiError::already_exists(Resource::IPAddress, object.name())),
+                    None => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn cidrs(object: &ServiceCIDR) -> &[String] {
+    object.spec.as_ref().and_then(|spec| spec.cidrs.as_deref()).unwrap_or_default()
+}

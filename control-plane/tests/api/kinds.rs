@@ -1,0 +1,187 @@
+//! RuntimeClasses, ServiceCIDRs and IPAddresses, lists in chunks, OpenAPI v2, and values that must survive storage.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Value, json};
+
+use crate::bed::{Bed, eventually};
+use crate::rest_client::Rest;
+
+const CIDRS: &str = "/apis/networking.k8s.io/v1/servicecidrs";
+const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";
+const SERVICES: &str = "/api/v1/namespaces/default/services";
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const ITEMS: &str = "/apis/example.com/v1/items";
+
+async fn start() -> (Bed, Rest) {
+    let bed = Bed::start().await;
+    let rest = Rest::admin(&bed);
+    let default = format!("{CIDRS}/kubernetes");
+    eventually("the default ServiceCIDR exists", || async { rest.get(&default).await.code == 200 }).await;
+    (bed, rest)
+}
+
+async fn define_items(rest: &Rest, spec: Value) {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
+    let definition = json!({"metadata": {"name": "items.example.com"}, "spec": {"group": "example.com",
+        "scope": "Cluster", "names": {"plural": "items", "kind": "Item"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}});
+    rest.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).await.expect(201);
+    eventually("the CRD is established", || async { rest.get(ITEMS).await.code == 200 }).await;
+}
+
+#[track_caller]
+fn says(status: &Value, text: &str) {
+    assert!(status["message"].as_str().unwrap().contains(text), "{status}");
+}
+
+#[tokio::test]
+async fn a_pod_gets_the_overhead_and_scheduling_of_its_runtime_class() {
+    let (_bed, rest) = start().await;
+    let create = async |mut spec: Value| {
+        spec["runtimeClassName"] = "small".into();
+        spec["containers"] = json!([{"name": "c", "image": "i"}]);
+        rest.post("/api/v1/namespaces/default/pods?dryRun=All", &json!({"metadata": {"name": "p"}, "spec": spec})).await
+    };
+    says(&create(json!({})).await.expect(403), "RuntimeClass \"small\" not found");
+    let toleration = json!({"key": "k", "operator": "Exists"});
+    let class = json!({"metadata": {"name": "small"}, "handler": "runc", "overhead": {"podFixed": {"cpu": "1"}},
+        "scheduling": {"nodeSelector": {"a": "1"}, "tolerations": [toleration]}});
+    rest.post("/apis/node.k8s.io/v1/runtimeclasses", &class).await.expect(201);
+
+    let spec = create(json!({"nodeSelector": {"b": "1"}})).await.expect(201)["spec"].take();
+    assert_eq!((&spec["overhead"], &spec["nodeSelector"]), (&json!({"cpu": "1"}), &json!({"a": "1", "b": "1"})));
+    assert!(spec["tolerations"].as_array().unwrap().contains(&toleration));
+    create(json!({"overhead": {"cpu": "1000m"}})).await.expect(201);
+    says(&create(json!({"overhead": {"cpu": "2"}})).await.expect(403), "spec.overhead");
+    says(&create(json!({"nodeSelector": {"a": "2"}})).await.expect(403), "spec.nodeSelector[a]");
+}
+
+#[tokio::test]
+async fn a_service_cidr_adds_addresses_and_stays_while_one_is_in_use() {
+    let (_bed, rest) = start().await;
+    let service = |ip: &str| json!({"metadata": {"name": "s"}, "spec": {"clusterIP": ip, "ports": [{"port": 80}]}});
+    let range = |cidr: &str| json!({"metadata": {"name": "more"}, "spec": {"cidrs": [cidr]}});
+    let address = |ip: &str| json!({"metadata": {"name": ip}, "spec": {"parentRef": {"resource": "r", "name": "n"}}});
+    let (more, record) = (format!("{CIDRS}/more"), format!("{ADDRESSES}/10.1.0.5"));
+    let is_ready = async |status: &str| rest.get(&more).await.json()["status"]["conditions"][0]["status"] == status;
+    assert_eq!(rest.get(&format!("{CIDRS}/kubernetes")).await.json()["spec"]["cidrs"], json!(["10.96.0.0/16"]));
+    says(&rest.post(SERVICES, &service("10.1.0.5")).await.expect(422), "not in the valid range");
+    says(&rest.post(CIDRS, &range("10.0.0.0/8")).await.expect(422), "overlaps the Pod range");
+    rest.post(CIDRS, &range("10.1.0.0/24")).await.expect(201);
+    eventually("the range is ready", || is_ready("True")).await;
+
+    rest.post(ADDRESSES, &address("10.1.0.6")).await.expect(201);
+    says(&rest.post(SERVICES, &service("10.1.0.6")).await.expect(422), "reserved");
+    rest.post(SERVICES, &service("10.1.0.5")).await.expect(201);
+    rest.post(ADDRESSES, &address("10.1.0.5")).await.expect(409);
+    eventually("the address is recorded", || async { rest.get(&record).await.code == 200 }).await;
+    assert_eq!(rest.get(&record).await.json()["spec"]["parentRef"]["name"], "s");
+
+    rest.delete(&more).await;
+    eventually("the range is terminating", || is_ready("False")).await;
+    rest.delete(&format!("{SERVICES}/s")).await.expect(200);
+    for path in [&more, &record] {
+        eventually("the range and the record go", || async { rest.get(path).await.code == 404 }).await;
+    }
+    rest.get(&format!("{ADDRESSES}/10.1.0.6")).await.expect(200);
+}
+
+#[tokio::test]
+async fn pages_count_the_remaining_items_and_an_expired_list_can_continue() {
+    let (_bed, rest) = start().await;
+    let path = "/api/v1/namespaces/default/secrets";
+    let create = async |name: &str| rest.post(path, &json!({"metadata": {"name": name}})).await.expect(201);
+    for name in ["a", "b", "c", "d", "e"] {
+        create(name).await;
+    }
+    let next = async |page: &Value| {
+        rest.get(&format!("{path}?limit=2&continue={}", page["metadata"]["continue"].as_str().unwrap_or_default()))
+            .await
+    };
+    let mut first = next(&Value::Null).await.expect(200);
+    create("f").await;
+    let second = next(&first).await.expect(200);
+    let third = next(&second).await.expect(200);
+    let counts = [&first, &second, &third].map(|page| page["metadata"]["remainingItemCount"].as_u64());
+    assert_eq!(counts, [Some(3), Some(1), None]);
+    let filtered = rest.get(&format!("{path}?limit=2&labelSelector=!a")).await.expect(200);
+    assert_eq!(filtered["metadata"].get("remainingItemCount"), None);
+
+    let token = URL_SAFE_NO_PAD.decode(first["metadata"]["continue"].as_str().unwrap()).unwrap();
+    let mut token: Value = serde_json::from_slice(&token).unwrap();
+    token["started"] = 1.into();
+    first["metadata"]["continue"] = URL_SAFE_NO_PAD.encode(token.to_string()).into();
+    let resumed = next(&next(&first).await.expect(410)).await.expect(200);
+    assert_eq!(resumed["items"][0]["metadata"]["name"], "c");
+    assert_eq!(resumed["metadata"]["remainingItemCount"], 2);
+}
+
+#[tokio::test]
+async fn openapi_v2_follows_the_definitions() {
+    let (_bed, rest) = start().await;
+    let before = rest.get("/openapi/v2").await;
+    let cached = rest.header("if-none-match", before.headers["etag"].to_str().unwrap());
+    assert_eq!(cached.get("/openapi/v2").await.code, 304);
+    let fields = json!({"a": {"type": "string", "enum": ["x"]}, "b": {"type": "string", "nullable": true},
+        "c": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"d": {"type": "string"}}}});
+    define_items(&rest, json!({"type": "object", "required": ["a", "b"], "properties": fields})).await;
+
+    let document = cached.get("/openapi/v2").await.expect(200);
+    let item = &document["definitions"]["com.example.v1.Item"]["properties"];
+    let open = json!({"a": fields["a"], "b": {}, "c": {"x-kubernetes-preserve-unknown-fields": true}});
+    assert_eq!(item["spec"], json!({"type": "object", "required": ["a"], "properties": open}));
+    assert!(item["apiVersion"]["description"].as_str().unwrap().starts_with("APIVersion defines"));
+    let metadata = document.pointer(&item["metadata"]["$ref"].as_str().unwrap()[1..]).unwrap();
+    assert_eq!(metadata["properties"]["ownerReferences"]["x-kubernetes-patch-merge-key"], "uid");
+    assert!(!document.to_string().contains("#/components/"));
+
+    let go_client = rest.header("accept", "application/com.github.proto-openapi.spec.v2@v1.0+protobuf");
+    assert!(go_client.get("/openapi/v2").await.body.starts_with(b"\n\x032.0"));
+}
+
+#[tokio::test]
+async fn numbers_and_escaped_text_are_stored_as_sent() {
+    let (_bed, rest) = start().await;
+    define_items(&rest, json!({"type": "array", "items": {"type": "number"}})).await;
+    let mut random = StdRng::seed_from_u64(1);
+    let doubles: Vec<f64> = (0..300).map(|_| random.random::<f64>() * 1000.0).collect();
+    let sent = json!([&[2.0][..], &doubles].concat());
+    rest.post(ITEMS, &json!({"metadata": {"name": "a"}, "spec": sent})).await.expect(201);
+    let stored = String::from_utf8(rest.get(&format!("{ITEMS}/a")).await.body.to_vec()).unwrap();
+    assert!(stored.contains(&format!("[2,{}", &json!(doubles).to_string()[1..])), "{stored}");
+
+    let body = format!(r#"{{"metadata": {{"name": "xml"}}, "data": {{"a": "{}"}}}}"#, r"\u003c".repeat(400_000));
+    let created = rest.send("POST", MAPS, "application/json", body).await.expect(201);
+    assert_eq!(created["data"]["a"], "<".repeat(400_000));
+}
+
+#[tokio::test]
+async fn requests_of_other_clients_get_the_answers_of_kubernetes() {
+    let (_bed, rest) = start().await;
+    let body = r#"{"metadata": {"name": "m", "x": 1, "name": "m"}, "a": 1}"#;
+    let refused = rest.send("POST", &format!("{MAPS}?fieldValidation=Strict"), "", body).await.expect(400);
+    says(&refused, r#"duplicate field "metadata.name", unknown field "metadata.x", unknown field "a""#);
+    let apply = async |validation: &str, more: &str| {
+        let path = format!("{MAPS}/m?fieldManager=a&fieldValidation={validation}");
+        let yaml = format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: m}}\n{more}");
+        rest.send("PATCH", &path, "application/apply-patch+yaml", yaml).await
+    };
+    says(&apply("Warn", "a: 1").await.expect(400), ".a: field not declared in schema");
+    says(&apply("Strict", "data: {a: b, a: c}").await.expect(400), r#"line 4: key "a" already set in map"#);
+    assert_eq!(apply("Warn", "data: {a: b, a: c}").await.expect(201)["data"]["a"], "c");
+
+    let tables = rest.header("accept", "application/json;as=Table;v=v1;g=meta.k8s.io");
+    tables.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await.expect(406);
+
+    let deployments = "/apis/apps/v1/namespaces/default/deployments";
+    let labels = json!({"a": "b"});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let spec = json!({"replicas": 0, "selector": {"matchLabels": labels}, "template": template});
+    rest.post(deployments, &json!({"metadata": {"name": "web"}, "spec": spec})).await.expect(201);
+    let patch = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": 2}});
+    let scale = rest.patch(&format!("{deployments}/web/scale"), "application/merge-patch+json", &patch).await;
+    assert_eq!(scale.expect(200)["spec"]["replicas"], 2);
+}
