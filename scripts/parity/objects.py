@@ -1,4 +1,6 @@
 """One manifest for every built-in kind, and for a custom resource. Each leaves out what the server should default."""
+import base64
+import subprocess
 
 LABELS = {"app": "parity"}
 SELECTOR = {"matchLabels": LABELS}
@@ -82,6 +84,19 @@ BINDING = {
 BACKEND = {"service": {"name": "s", "port": {"number": 80}}}
 REFERENCE = {"kind": "Pod", "namespace": "parity", "name": "p"}
 
+ADMISSION = "admissionregistration.k8s.io/v1"
+# Nothing matches these rules, so no webhook is ever called.
+MATCHED = [{"operations": ["CREATE"], "apiGroups": ["none.example"], "apiVersions": ["v1"], "resources": ["nothings"]}]
+WEBHOOKS = [{
+    "name": "a.parity.example", "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": MATCHED,
+    "clientConfig": {"service": {"namespace": "parity", "name": "none"}}}]
+DEVICES = {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}]}}
+SIGNING_REQUEST = subprocess.run(
+    "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -subj /CN=parity".split(),
+    check=True, capture_output=True).stdout
+# kube-apiserver has these at v1 only from 1.36 on.
+NOT_IN_REFERENCE = {(ADMISSION, "MutatingAdmissionPolicy"), (ADMISSION, "MutatingAdmissionPolicyBinding")}
+
 WIDGET = manifest("parity.example/v1", "Widget", spec={
     "ports": [{"name": "a", "port": 1}], "tags": ["a"], "args": ["a"], "settings": {"a": "1"}, "selector": {"a": "1"},
     "free": {"a": {"b": [1]}}})
@@ -134,5 +149,37 @@ OBJECTS = [
     manifest(RBAC, "RoleBinding", **BINDING),
     manifest("scheduling.k8s.io/v1", "PriorityClass", value=7),
     manifest("storage.k8s.io/v1", "StorageClass", provisioner="parity.example/none", parameters={"a": "1"}),
+    manifest(ADMISSION, "MutatingWebhookConfiguration", webhooks=WEBHOOKS),
+    manifest(ADMISSION, "ValidatingWebhookConfiguration", webhooks=WEBHOOKS),
+    manifest(ADMISSION, "ValidatingAdmissionPolicy", spec={
+        "matchConstraints": {"resourceRules": MATCHED}, "validations": [{"expression": "true"}]}),
+    manifest(ADMISSION, "ValidatingAdmissionPolicyBinding", spec={
+        "policyName": "none", "validationActions": ["Deny"], "matchResources": {"resourceRules": MATCHED},
+        "paramRef": {"name": "p", "parameterNotFoundAction": "Allow"}}),
+    manifest("apiregistration.k8s.io/v1", "APIService", spec={
+        "group": "a.example", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1}),
+    manifest("certificates.k8s.io/v1", "CertificateSigningRequest", spec={
+        "request": base64.b64encode(SIGNING_REQUEST).decode(), "signerName": "parity.example/s", "usages": ["client auth"]}),
+    manifest("flowcontrol.apiserver.k8s.io/v1", "FlowSchema", spec={"priorityLevelConfiguration": {"name": "none"}, "rules": [{
+        "subjects": [{"kind": "User", "user": {"name": "none"}}],
+        "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/none"]}]}]}),
+    manifest("flowcontrol.apiserver.k8s.io/v1", "PriorityLevelConfiguration", spec={
+        "type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}}}),
+    manifest("networking.k8s.io/v1", "IPAddress", spec={"parentRef": {"group": "a.example", "resource": "r", "name": "n"}}),
+    manifest("networking.k8s.io/v1", "ServiceCIDR", spec={"cidrs": ["10.200.0.0/24"]}),
+    manifest("node.k8s.io/v1", "RuntimeClass", handler="runc", overhead={"podFixed": {"cpu": "10m"}},
+             scheduling={"tolerations": [{"key": "k", "operator": "Exists"}]}),
+    manifest("resource.k8s.io/v1", "DeviceClass", spec={"selectors": [{"cel": {"expression": "false"}}]}),
+    manifest("resource.k8s.io/v1", "ResourceClaim", spec=DEVICES),
+    manifest("resource.k8s.io/v1", "ResourceClaimTemplate", spec={"spec": DEVICES}),
+    manifest("resource.k8s.io/v1", "ResourceSlice", spec={
+        "driver": "d.example", "nodeName": "none", "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1},
+        "devices": [{"name": "d"}]}),
+    manifest("storage.k8s.io/v1", "CSIDriver", spec={"tokenRequests": [{"audience": "a"}]}),
+    manifest("storage.k8s.io/v1", "CSINode", spec={"drivers": [{"name": "d.example", "nodeID": "n", "topologyKeys": ["k"]}]}),
+    manifest("storage.k8s.io/v1", "CSIStorageCapacity", storageClassName="none", capacity="1Gi"),
+    manifest("storage.k8s.io/v1", "VolumeAttachment", spec={
+        "attacher": "d.example", "nodeName": "none", "source": {"persistentVolumeName": "none"}}),
+    manifest("storage.k8s.io/v1", "VolumeAttributesClass", driverName="d.example", parameters={"a": "1"}),
     WIDGET,
 ]

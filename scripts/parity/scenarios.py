@@ -2,17 +2,24 @@
 import copy
 import functools
 import json
+import zlib
 
+import mutations
 from objects import LABELS, OBJECTS, SELECTOR, WIDGET, definition, manifest, pod_spec
 from server import NAMESPACE, run, wait_for
 
 
 def named(base, name, **metadata):
-    """A copy with a name. A definition's name follows from its group."""
+    """A copy with a name. The name of a definition or an APIService follows from its group."""
     result = copy.deepcopy(base)
-    if base["kind"] == "CustomResourceDefinition":
+    if base["kind"] == "CustomResourceDefinition" and base["spec"]:
         result["spec"]["group"] = f"{name}.example"
         name = f"widgets.{name}.example"
+    elif base["kind"] == "APIService" and base["spec"]:
+        result["spec"]["group"] = f"{name}.aggregated.example"
+        name = f"v1.{name}.aggregated.example"
+    elif base["kind"] == "IPAddress" and name.isalpha():
+        name = f"198.51.100.{zlib.crc32(name.encode()) % 256}"
     result["metadata"] = {"name": name, **metadata}
     return result
 
@@ -100,6 +107,28 @@ def server_side_apply(base, server):
     server.send("DELETE", path)
 
 
+def random_changes(base, server):
+    """Each change is a dry run, as a new object and as a patch. The code and the changed field are compared."""
+    collection, _ = server.resource(base)
+    stored = named(base, "stored")
+    stored_path = f"{collection}/{stored['metadata']['name']}"
+    server.send("POST", collection, stored)
+    for number, (path, value, changed) in enumerate(mutations.changes(server, base)):
+        pointer = "".join(f"/{step}" for step in path)
+        patch = ["json", "merge", "strategic"][number % 3]
+        body = [{"op": "add", "path": pointer, "value": value}] if patch == "json" else {path[0]: changed[path[0]]}
+        if patch != "json" and base["kind"] in ("APIService", "CustomResourceDefinition"):
+            body = {"spec": named(changed, "stored")["spec"]} if changed["spec"] else body
+        replies = {
+            "create": server.send("POST", collection, named(changed, "random"), dryRun="All"),
+            "patch": server.send("PATCH", stored_path, body, patch, dryRun="All"),
+        }
+        for verb, (code, reply, _) in replies.items():
+            found = mutations.value_at(reply, path) if code < 300 else {}
+            server.record(f"{number} {verb} {pointer}={json.dumps(value)}", code, {path[-1]: found["value"]} if found else {})
+    server.send("DELETE", stored_path)
+
+
 def status_of(kind):
     condition = {"type": "Parity", "status": "True", "reason": "R", "lastTransitionTime": "2020-01-01T00:00:00Z"}
     return {
@@ -107,6 +136,8 @@ def status_of(kind):
         "Ingress": {"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}},
         "Job": {"ready": 0},
         "PersistentVolume": {"reason": "R"},
+        "ResourceClaim": {"allocation": {}},
+        "VolumeAttachment": {"attached": True},
         "ResourceQuota": {"used": {"pods": "0"}},
         "Widget": {"phase": "Ready"},
     }.get(kind, {"conditions": [{**condition, "message": "m"}]})
@@ -256,6 +287,15 @@ def openapi(server):
                 keys = ["patch-merge-key", "patch-strategy", "list-map-keys"]
                 rules.update({f"{name}.{field} {key}": details[k] for key in keys if (k := f"x-kubernetes-{key}") in details})
         server.record(group_version, 200, rules)
+    # kubectl validates the items of a List against the v2 document, which it reads as protobuf.
+    for name, more in [("valid", {}), ("unknown field", {"bogus": 1})]:
+        items = [{**named(base, "listed"), **more} for base in OBJECTS]
+        checked = server.kubectl("create", "--dry-run=client", "-f", "-", manifest=manifest("v1", "List", items=items))
+        server.record(f"kubectl validates a List, {name}", checked.returncode, {"unknown": checked.stderr.count("bogus")})
+    for path in ["pod.spec.containers.resources", "widgets.spec"]:
+        explained = server.kubectl("explain", path, "--output", "plaintext-openapiv2")
+        fields = [line.strip() for line in explained.stdout.splitlines() if "\t<" in line]
+        server.record(f"kubectl explain {path} with v2", explained.returncode, {"fields": fields})
     for path in ["deployment.spec.template.spec.containers.ports", "widgets.spec.ports"]:
         explained = server.kubectl("explain", path, "--recursive")
         fields = [line.strip() for line in explained.stdout.splitlines() if "\t<" in line]
@@ -265,5 +305,5 @@ def openapi(server):
 SCENARIOS = {
     f"{base['apiVersion']} {base['kind']} {scenario.__name__}": functools.partial(scenario, base)
     for base in OBJECTS
-    for scenario in [ordinary_writes, server_side_apply]
+    for scenario in [ordinary_writes, server_side_apply, random_changes]
 } | {scenario.__name__: scenario for scenario in [patches, shared_objects, taking_turns, openapi]}
