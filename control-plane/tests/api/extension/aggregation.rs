@@ -128,8 +128,10 @@ async fn only_the_metrics_api_yields_and_the_ca_is_separate_and_lasts() {
 async fn a_custom_resource_definition_has_a_local_api_service() {
     let (_bed, rest, _) = start().await;
     let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let crd: Value =
-        serde_saphyr::from_str(include_str!("../../../../examples/custom-resource/definition.yaml")).unwrap();
+    let crd: Value = trellis_model::yaml::Reader::default()
+        .document(include_str!("../../../../examples/custom-resource/definition.yaml"))
+        .unwrap()
+        .value;
     rest.post(crds, &crd).await.expect(201);
     await_reason(&rest, "v1.example.com", "Local").await;
     rest.delete(&format!("{crds}/websites.example.com")).await.expect(200);
