@@ -2,6 +2,7 @@
 //!
 //! Each module examines one kind and may hand over to the next: a Service to its Pods, a Pod to its claim or node.
 
+mod admission;
 mod claim;
 mod containers;
 mod csi;

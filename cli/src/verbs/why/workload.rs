@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::lookup::{Lookup, items, message, text};
-use super::pod;
 use super::report::{Finding, Reason, Report};
+use super::{admission, pod};
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
 use crate::session::identity;
@@ -53,6 +53,11 @@ pub async fn examine(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result
         }
     };
     let mut findings = Vec::from_iter(held(lookup, kind, workload));
+    if kind == Kind::DEPLOYMENT && count(&status["updatedReplicas"]) < wanted {
+        let events = lookup.warnings(workload).await?;
+        let refusal = message(&events, &["ReplicaSetCreateError"]);
+        findings.extend(refusal.and_then(|why| admission::finding(why, "its ReplicaSet")));
+    }
     for creator in &creators {
         let wanted = if kind == Kind::DEPLOYMENT { count(&creator["spec"]["replicas"]) } else { wanted };
         if (pods.iter().filter(|pod| owned_by(pod, creator)).count() as i64) < wanted {
@@ -96,6 +101,10 @@ async fn refusal(lookup: Lookup<'_>, creator: &Value) -> Result<Option<Finding>,
     let events = lookup.warnings(creator).await?;
     let said = holds(creator, "ReplicaFailure").map(|failure| text(&failure["message"]));
     Ok(said.or(message(&events, &["FailedCreate"])).map(|why| {
+        let objects = if creator["kind"] == "CronJob" { "the Jobs" } else { "the Pods" };
+        if let Some(finding) = admission::finding(why, objects) {
+            return finding;
+        }
         let (reason, cause, fix) = if why.contains("exceeded quota") {
             let fix =
                 format!("raise the quota ({}), or lower the replicas or requests", lookup.command("describe quota"));
