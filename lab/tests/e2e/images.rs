@@ -23,6 +23,8 @@ pub const REDIS: [&str; 2] = ["/usr/bin/redis-server", "/usr/bin/redis-cli"];
 pub const ETCD: [&str; 2] = ["/usr/bin/etcd", "/usr/bin/etcdctl"];
 const PYTHON: &str = "/usr/bin/python3";
 const PYTHON_PACKAGES: &str = "/usr/lib/python3/dist-packages";
+/// Where `scripts/need test` installs kopf and its dependencies, below the home directory.
+const KOPF: &str = ".cache/trellis/kopf-1";
 /// Patroni, and the client library for etcd that it only recommends.
 pub const PATRONI: [&str; 2] = ["/usr/lib/python3/dist-packages/patroni", "/usr/lib/python3/dist-packages/etcd"];
 /// What Patroni imports, if it is installed.
@@ -234,6 +236,18 @@ pub fn spilo(name: &str, postgres_installation: &Path) -> Builder {
         .entry(Entry::text("usr/local/bin/patroni", 0o755, "#!/bin/sh\nexec python3 -m patroni \"$@\"\n"))
         .file("/etc/passwd", "root:x:0:0::/root:/bin/sh\npostgres:x:101:103::/tmp:/bin/sh\n")
         .file("/etc/group", "root:x:0:\npostgres:x:103:\n")
+}
+
+/// Python with the `kopf` command. `Err` is the reason to skip a scenario.
+pub fn kopf(name: &str) -> Result<Builder, String> {
+    let packages = std::env::home_dir().unwrap_or_default().join(KOPF);
+    if let Some(why) = missing(&[PYTHON, packages.join("kopf").to_str().unwrap()]) {
+        return Err(why);
+    }
+    let library = Path::new("/usr/lib").join(fs::canonicalize(PYTHON).unwrap().file_name().unwrap());
+    let script = format!("#!/bin/sh\nPYTHONPATH='{}' exec python3 -m kopf \"$@\"\n", packages.display());
+    let image = Builder::new(name).program(PYTHON).python(&library).python(&packages);
+    Ok(image.entry(Entry::text("usr/local/bin/kopf", 0o755, &script)))
 }
 
 /// The reason to skip a scenario if one of these programs is not installed.

@@ -54,6 +54,7 @@ pub mod upgrade;
 mod volume_backup;
 mod volume_binding;
 mod volume_transfer;
+mod webhooks;
 mod why;
 mod wires;
 mod workloads;
@@ -174,6 +175,7 @@ const GENERAL: &[Scenario] = &[
     Scenario { name: "can_reach_agrees_with_packets_under_each_random_policy", body: reachability::random_policies },
     Scenario { name: "can_reach_explains_a_service_and_blocked_dns", body: reachability::services },
     Scenario { name: "why_names_the_cause_of_planted_faults", body: why::planted_faults },
+    Scenario { name: "a_kopf_operator_admits_pods_across_a_leader_kill", body: webhooks::kopf_operator },
     Scenario { name: "the_leaders_death_stops_writes_for_moments_only", body: faults::leader_dies },
     Scenario { name: "a_partitioned_node_is_replaced_and_returns_without_doubles", body: faults::partitioned },
     Scenario { name: "a_paused_node_keeps_its_pods_and_their_data", body: node_loss::pause_keeps_pods },
