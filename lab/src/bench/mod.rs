@@ -25,6 +25,7 @@ mod services;
 mod starts;
 mod traffic;
 mod volume_move;
+mod webhook;
 mod writes;
 
 use std::{
@@ -102,6 +103,7 @@ const GROUPS: &[Group] = &[
     ("leader-memory", rest::leader_memory),
     ("earlier-release", pods::compare_with_release),
     ("rest-api", rest::run),
+    ("webhook", webhook::run),
     ("pod-creates", pods::creates),
     ("unary-writes", writes::unary),
     ("api-writes", writes::run),

@@ -13,6 +13,7 @@ use super::{
     report::{Aim, Figure},
     with_members,
 };
+pub(super) use crate::http::rest as client;
 use crate::{
     Error, Result,
     backend::Backend,
@@ -20,7 +21,6 @@ use crate::{
     progress::Progress,
     wait,
 };
-pub(super) use crate::http::rest as client;
 use client::Client;
 use kubernetes::Kubernetes;
 
