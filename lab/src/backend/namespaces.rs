@@ -315,6 +315,9 @@ impl Backend for Namespaces {
         for folder in ["etc", "data", "run"] {
             empty(&layout.path(folder))?;
         }
+        if layout.path("kubelet").exists() {
+            empty(&layout.path("kubelet"))?;
+        }
         // Or the next power cut would bring the files back.
         disk::sync(&layout)
     }

@@ -49,6 +49,8 @@ enum Refusal {
     Collision { key: String, reported: String, actual: String },
     #[error("{}", .0.message())]
     Call(Box<Status>),
+    #[error("cannot ask the plugin for its name: {}", .0.message())]
+    Unreachable(Box<Status>),
     #[error("no answer within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     Timeout,
     #[error(transparent)]
@@ -92,7 +94,8 @@ impl Entry {
     async fn refuse(&mut self, socket: &Socket, refusal: &Refusal) {
         tracing::warn!(socket = %socket.path.display(), error = %refusal, "cannot register a plugin; will retry");
         self.state = State::Unregistered(Instant::now() + self.backoff.advance());
-        if !matches!(refusal, Refusal::Timeout) {
+        // The socket may belong to a new registrar by now, which would exit.
+        if !matches!(refusal, Refusal::Unreachable(_) | Refusal::Timeout) {
             notify(socket, RegistrationStatus { plugin_registered: false, error: refusal.to_string() }).await;
         }
     }
@@ -164,7 +167,8 @@ async fn contact(socket: &Socket, entry: &mut Entry) -> bool {
 }
 
 async fn handshake(socket: &Path) -> Result<Plugin, Refusal> {
-    let offer = RegistrationClient::new(channel(socket)?).get_info(InfoRequest {}).await?.into_inner();
+    let offer = RegistrationClient::new(channel(socket)?).get_info(InfoRequest {}).await;
+    let offer = offer.map_err(|status| Refusal::Unreachable(Box::new(status)))?.into_inner();
     if offer.r#type != "CSIPlugin" {
         return Err(Refusal::Type(offer.r#type));
     }
