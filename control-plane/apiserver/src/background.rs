@@ -6,6 +6,10 @@ use tokio::sync::Semaphore;
 static RUNNING: Semaphore = Semaphore::const_new(2);
 
 pub(crate) async fn run<T: Send + 'static>(compute: impl FnOnce() -> T + Send + 'static) -> T {
+    // Simulations call the operations without a runtime.
+    if tokio::runtime::Handle::try_current().is_err() {
+        return compute();
+    }
     let permit = RUNNING.acquire().await;
     // The permit moves along, because a cancelled request does not stop its thread.
     let task = tokio::task::spawn_blocking(move || (compute(), permit).0);

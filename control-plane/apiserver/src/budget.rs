@@ -10,7 +10,7 @@ pub(crate) const EXPRESSION_COST: u64 = 1_000_000;
 /// The cost limit for all rules of a custom resource, or for one evaluation of a policy, as in Kubernetes.
 pub(crate) const OBJECT_COST: u64 = 10_000_000;
 /// A step is one CEL operation, one check of a value, one transition of a pattern, or a pass over 16 bytes.
-const STEPS: u64 = 30_000_000;
+pub(crate) const STEPS: u64 = 30_000_000;
 const BYTES_PER_STEP: usize = 16;
 /// What one expression and the variables that it shares with others may allocate.
 const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
@@ -58,6 +58,14 @@ fn take(left: &Cell<u64>, amount: u64, limit: Exceeded) -> Result<(), Exceeded> 
 }
 
 impl Budget {
+    pub(crate) fn with_steps(steps: u64) -> Self {
+        Self { steps: steps.into(), ..Self::default() }
+    }
+
+    pub(crate) fn steps_left(&self) -> u64 {
+        self.steps.get()
+    }
+
     /// Starts a new group of expressions with this cost limit. Steps are never renewed.
     pub(crate) fn renew(&self, cost: u64) {
         self.cost.set(cost);

@@ -20,5 +20,6 @@ pub mod outbound;
 mod pattern;
 pub mod queries;
 pub mod reviews;
+pub mod schemas;
 pub mod settings;
 pub mod token_request;

@@ -174,12 +174,11 @@ pub(crate) struct MatchConditions(pub Vec<Expression>);
 impl MatchConditions {
     /// Compiles the conditions of a stored webhook.
     pub(crate) fn compile(conditions: &[MatchCondition]) -> Self {
-        Self::compile_with(conditions, &mut Compiler::for_stored())
+        Self::compile_in(&environment(&Type::Dyn, None), conditions, &mut Compiler::for_stored())
     }
 
-    fn compile_with(conditions: &[MatchCondition], compiler: &mut Compiler) -> Self {
-        let environment = environment(&Type::Dyn, None);
-        let compile = |c: &MatchCondition| Expression::compile(&c.expression, &Type::Bool, &environment, compiler);
+    pub(crate) fn compile_in(environment: &Environment, conditions: &[MatchCondition], compiler: &mut Compiler) -> Self {
+        let compile = |c: &MatchCondition| Expression::compile(&c.expression, &Type::Bool, environment, compiler);
         Self(conditions.iter().map(compile).collect())
     }
 
@@ -190,7 +189,8 @@ impl MatchConditions {
         compiler: &mut Compiler,
         out: &mut Vec<FieldError>,
     ) {
-        for (i, condition) in Self::compile_with(conditions, compiler).0.into_iter().enumerate() {
+        let compiled = Self::compile_in(&environment(&Type::Dyn, None), conditions, compiler);
+        for (i, condition) in compiled.0.into_iter().enumerate() {
             if let Err(error) = condition.program {
                 out.push(FieldError::invalid(&path.index(i).child("expression"), condition.source, &error.to_string()));
             }

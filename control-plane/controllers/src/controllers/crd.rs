@@ -1,9 +1,10 @@
 //! CustomResourceDefinitions: accepts their names, establishes them, and deletes their resources before they go.
 //!
 //! Names must be unique within an API group, so a whole group has one reconcile key and each transaction changes one
-//! definition. A definition keeps the names that it holds; older ones get free names first.
+//! definition. A definition keeps the names that it holds; older ones get free names first. Indexes keep the work
+//! independent of the number of definitions whose status is final.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -23,12 +24,51 @@ const BURST: usize = 250;
 /// The namespace of the keys that stand for API groups.
 const GROUP_KEY: &str = "group";
 
-const BY_GROUP: Index<CustomResourceDefinition> = Index::new("group", |crd| vec![crd.object.spec.group.clone()]);
+/// By group, the definitions whose status may have to change.
+const UNSETTLED: Index<CustomResourceDefinition> =
+    Index::new("unsettled", |crd| Vec::from_iter((!is_settled(crd)).then(|| crd.object.spec.group.clone())));
+/// By each name that a definition holds, see [`NameClass::key`].
+const BY_ACCEPTED_NAME: Index<CustomResourceDefinition> = Index::new("accepted-name", |crd| {
+    let Some(names) = accepted_names(crd) else { return Vec::new() };
+    let group = &crd.object.spec.group;
+    let resources = [&names.plural].into_iter().chain(&names.singular).chain(names.short_names.iter().flatten());
+    let kinds = [&names.kind].into_iter().chain(&names.list_kind).map(|name| NameClass::Kind.key(group, name));
+    let keys: BTreeSet<String> = resources.map(|name| NameClass::Resource.key(group, name)).chain(kinds).collect();
+    keys.into_iter().collect()
+});
 /// Established definitions by `KIND.GROUP`.
 pub const BY_KIND: Index<CustomResourceDefinition> = Index::new("kind", |crd| {
     let spec = &crd.object.spec;
     Vec::from_iter(is_established(&crd.object).then(|| format!("{}.{}", spec.names.kind, spec.group)))
 });
+
+/// Names conflict within their class.
+#[derive(Debug, Clone, Copy)]
+enum NameClass {
+    /// Plural, singular and short names.
+    Resource,
+    /// Kinds and list kinds.
+    Kind,
+}
+
+impl NameClass {
+    fn key(self, group: &str, name: &str) -> String {
+        format!("{group}/{self:?}/{name}")
+    }
+}
+
+fn accepted_names(crd: &Crd) -> Option<&CustomResourceDefinitionNames> {
+    crd.object.status.as_ref()?.accepted_names.as_ref()
+}
+
+/// Whether it holds all its names and its conditions say so. No other definition can then change its status.
+fn is_settled(crd: &Crd) -> bool {
+    let holds = |type_| conditions::is_true(crd.object.status.as_ref().and_then(|s| s.conditions.as_ref()), type_);
+    accepted_names(crd) == Some(&crd.object.spec.names)
+        && holds("NamesAccepted")
+        && holds("Established")
+        && (holds("Terminating") || !crd.deleting())
+}
 
 /// The established definition of a custom kind.
 pub(super) fn definition_of(cache: &Cache, kind: Resource) -> Option<&Arc<Crd>> {
@@ -57,7 +97,8 @@ impl Controller for CrdController {
         vec![
             Watch::primary::<CustomResourceDefinition>(),
             Watch::mapped::<CustomResourceDefinition>(group),
-            Watch::indexed(&BY_GROUP),
+            Watch::indexed(&UNSETTLED),
+            Watch::indexed(&BY_ACCEPTED_NAME),
             Watch::indexed(&BY_KIND),
             Watch::all_metadata(),
         ]
@@ -99,23 +140,21 @@ fn finalize(cache: &Cache, crd: &Crd, now: &Now) -> Plan {
 
 /// The update of the oldest definition in the group whose status is outdated.
 fn next_status(cache: &Cache, group: &str, now: &Now) -> Option<Write> {
-    let mut all: Vec<&Arc<Crd>> = cache.indexed(&BY_GROUP, group).collect();
+    let mut all: Vec<&Arc<Crd>> = cache.indexed(&UNSETTLED, group).collect();
     all.sort_by_cached_key(|crd| cache.meta(&crd.key()).map(|meta| meta.created));
     all.iter().find_map(|crd| {
-        let others = all.iter().filter(|other| other.name() != crd.name());
-        let status = status(crd, others.filter_map(|other| other.object.status.as_ref()?.accepted_names.as_ref()), now);
+        let is_taken = |class: NameClass, name: &str| {
+            cache.indexed(&BY_ACCEPTED_NAME, &class.key(group, name)).any(|holder| holder.name() != crd.name())
+        };
+        let status = status(crd, is_taken, now);
         (Some(&status) != crd.object.status.as_ref())
             .then(|| crd.update(CustomResourceDefinition { status: Some(status), ..crd.object.clone() }))
     })
 }
 
-fn status<'a>(
-    crd: &Crd,
-    others: impl Iterator<Item = &'a CustomResourceDefinitionNames>,
-    now: &Now,
-) -> CustomResourceDefinitionStatus {
+fn status(crd: &Crd, is_taken: impl Fn(NameClass, &str) -> bool, now: &Now) -> CustomResourceDefinitionStatus {
     let mut status = crd.object.status.clone().unwrap_or_default();
-    let conflict = accept(&crd.object.spec.names, status.accepted_names.get_or_insert_default(), others);
+    let conflict = accept(&crd.object.spec.names, status.accepted_names.get_or_insert_default(), is_taken);
     let mut set = |type_: &str, holds: bool, reason: &str, message: &str| {
         let condition = CustomResourceDefinitionCondition {
             type_: type_.to_owned(),
@@ -143,35 +182,30 @@ fn status<'a>(
 }
 
 /// Accepts each wanted name that no other definition holds. Returns the reason and name of the last conflict.
-fn accept<'a>(
+fn accept(
     wanted: &CustomResourceDefinitionNames,
     accepted: &mut CustomResourceDefinitionNames,
-    others: impl Iterator<Item = &'a CustomResourceDefinitionNames>,
+    is_taken: impl Fn(NameClass, &str) -> bool,
 ) -> Option<(&'static str, String)> {
-    let (mut resources, mut kinds) = (HashSet::new(), HashSet::new());
-    for other in others {
-        resources.extend([&other.plural].into_iter().chain(&other.singular).chain(other.short_names.iter().flatten()));
-        kinds.extend([&other.kind].into_iter().chain(&other.list_kind));
-    }
     let mut conflict = None;
-    let mut is_free = |reason, taken: &HashSet<&String>, names: &[String]| {
-        let used = names.iter().find(|name| taken.contains(name));
+    let mut is_free = |reason, class, names: &[String]| {
+        let used = names.iter().find(|name| is_taken(class, name));
         conflict = used.map(|name| (reason, name.clone())).or(conflict.take());
         used.is_none()
     };
-    if is_free("PluralConflict", &resources, std::slice::from_ref(&wanted.plural)) {
+    if is_free("PluralConflict", NameClass::Resource, std::slice::from_ref(&wanted.plural)) {
         accepted.plural.clone_from(&wanted.plural);
     }
-    if is_free("SingularConflict", &resources, wanted.singular.as_slice()) {
+    if is_free("SingularConflict", NameClass::Resource, wanted.singular.as_slice()) {
         accepted.singular.clone_from(&wanted.singular);
     }
-    if is_free("ShortNamesConflict", &resources, wanted.short_names.as_deref().unwrap_or_default()) {
+    if is_free("ShortNamesConflict", NameClass::Resource, wanted.short_names.as_deref().unwrap_or_default()) {
         accepted.short_names.clone_from(&wanted.short_names);
     }
-    if is_free("KindConflict", &kinds, std::slice::from_ref(&wanted.kind)) {
+    if is_free("KindConflict", NameClass::Kind, std::slice::from_ref(&wanted.kind)) {
         accepted.kind.clone_from(&wanted.kind);
     }
-    if is_free("ListKindConflict", &kinds, wanted.list_kind.as_slice()) {
+    if is_free("ListKindConflict", NameClass::Kind, wanted.list_kind.as_slice()) {
         accepted.list_kind.clone_from(&wanted.list_kind);
     }
     accepted.categories.clone_from(&wanted.categories);

@@ -158,3 +158,15 @@ fn a_namespaced_custom_resource_cannot_own_a_cluster_scoped_object() {
     sim.settle();
     assert_eq!(sim.find::<Namespace>("", "shop").unwrap().metadata.deletion_timestamp, None);
 }
+
+#[test]
+fn only_definitions_without_their_names_are_looked_at_again() {
+    let mut sim = Sim::with_nodes(1);
+    for i in 0..20 {
+        sim.apply(definition(&format!("things{i}"), &format!("Thing{i}")));
+    }
+    sim.apply(definition("others", "Thing7"));
+    sim.converge();
+    let unsettled: Vec<&str> = sim.engine.cache().indexed(&UNSETTLED, "example.com").map(|crd| crd.name()).collect();
+    assert_eq!(unsettled, ["others.example.com"]);
+}

@@ -2,6 +2,7 @@
 //!
 //! A controller gathers its input from the cache and calls a pure planner. They run on the leader only.
 
+pub mod admission_policy;
 pub mod api_service;
 pub mod autoscaler;
 mod compat;
@@ -77,6 +78,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(crd::CrdController),
         Box::new(local_api_services::LocalApiServices::default()),
         Box::new(extension_auth::ExtensionAuthController::default()),
+        Box::new(admission_policy::PolicyStatusController),
         Box::new(namespace::NamespaceController::default()),
         Box::new(gc::GarbageCollector::default()),
         Box::new(pod_gc::PodGcController::new(config.max_finished_pods)),
