@@ -1,27 +1,14 @@
-//! Checks the schemas of a CustomResourceDefinition, and creates custom resources only while theirs is not deleted.
+//! Creates custom resources only while their definition is not deleted.
 
-use trellis_model::AnyObject;
 use trellis_model::resource::is_custom_group;
 use trellis_store::{Op, Store, When};
 
-use super::{Admission, Plugin, Request};
-use crate::crd::check_versions;
+use super::{Admission, Plugin};
 use crate::ops::ApiError;
 
 pub(super) struct CustomResources;
 
 impl Plugin for CustomResources {
-    fn validate(&self, request: &Request<'_>, object: &AnyObject, _: &mut Vec<String>) -> Result<(), ApiError> {
-        let AnyObject::CustomResourceDefinition(crd) = object else { return Ok(()) };
-        if request.old.is_some_and(|old| !object.spec_changed(old)) {
-            return Ok(());
-        }
-        match check_versions(crd) {
-            causes if causes.is_empty() => Ok(()),
-            causes => Err(ApiError::Invalid { kind: object.kind(), name: object.name().to_owned(), causes }),
-        }
-    }
-
     fn extend(&self, admission: &Admission, store: &Store, ops: &mut Vec<Op>) -> Result<(), ApiError> {
         let mut checks = Vec::new();
         for op in ops.iter() {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use trellis_model::{Resource, Subresource};
 
+use super::policy::{self, Policies};
 use super::webhook::Webhooks;
-use super::{Attributes, Payload, Review};
+use super::{Attributes, Payload, Review, expressions};
 use crate::ops::ApiError;
 use trellis_store::{Derived, Store, Versioned};
 
@@ -14,22 +15,25 @@ const GROUP: &str = "admissionregistration.k8s.io";
 /// All policies and webhooks as of one revision.
 #[derive(Debug)]
 pub(crate) struct Hooks {
+    policies: Policies,
     webhooks: Webhooks,
 }
 
 impl Hooks {
     pub(super) fn of(store: Store) -> Derived<Self> {
         let kinds = [Resource::MutatingWebhookConfiguration, Resource::ValidatingWebhookConfiguration];
-        Derived::new(store, &kinds, Self::new)
+        Derived::new(store, &[&kinds[..], &policy::KINDS].concat(), Self::new)
     }
 
     fn new(lists: Vec<Vec<Arc<Versioned>>>) -> Self {
-        Self { webhooks: Webhooks::new(&lists[0], &lists[1]) }
+        Self { policies: Policies::new(&lists[2..]), webhooks: Webhooks::new(&lists[0], &lists[1]) }
     }
 
     /// Whether the rules of any of them can match the request. If not, admission needs no [`Review`].
     pub(super) fn may_match(&self, request: &Attributes<'_>) -> bool {
-        is_subject_to_webhooks(request) && self.webhooks.may_match(request)
+        (is_subject_to_webhooks(request) && self.webhooks.may_match(request))
+            || self.policies.may_match(request)
+            || expressions::applies_to(request)
     }
 
     /// Runs all mutators. If they change the object, the built-in plugins and those that ask for it run once more.
@@ -44,6 +48,7 @@ impl Hooks {
     }
 
     async fn mutate_once(&self, review: &mut Review<'_>) -> Result<(), ApiError> {
+        self.policies.mutate(review).await?;
         if is_subject_to_webhooks(review.attributes) {
             self.webhooks.mutate(review).await?;
         }
@@ -51,6 +56,8 @@ impl Hooks {
     }
 
     pub async fn validate(&self, review: &Review<'_>) -> Result<(), ApiError> {
+        expressions::check(review).await?;
+        self.policies.validate(review).await?;
         if is_subject_to_webhooks(review.attributes) {
             self.webhooks.validate(review).await?;
         }

@@ -9,8 +9,6 @@ use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource};
 
 use super::{Attributes, Matcher, Operation, Version};
-use crate::auth::{Access, Caller, User, UserInfo};
-use crate::cel::{Authorizer, Decision};
 use crate::ops::encode::key_of;
 use crate::ops::{ApiError, Denial, Ops};
 use trellis_store::Versioned;
@@ -291,15 +289,6 @@ impl<'a> Review<'a> {
         if if_needed {
             self.reinvocable.insert(mutator.to_owned(), self.changes);
         }
-    }
-}
-
-impl Authorizer for Review<'_> {
-    fn check(&self, service_account: Option<(&str, &str)>, access: &Access<'_>) -> Decision {
-        let account = service_account.map(|(namespace, name)| UserInfo::service_account(namespace, name));
-        let account = account.map(|account| Caller::User(User::new(account)));
-        let reason = self.ops.decide_locally(account.as_ref().unwrap_or(self.attributes.caller), access);
-        Decision { allowed: reason.is_some(), reason: reason.unwrap_or_default() }
     }
 }
 

@@ -177,7 +177,11 @@ impl MatchConditions {
         Self::compile_in(&environment(&Type::Dyn, None), conditions, &mut Compiler::for_stored())
     }
 
-    pub(crate) fn compile_in(environment: &Environment, conditions: &[MatchCondition], compiler: &mut Compiler) -> Self {
+    pub(crate) fn compile_in(
+        environment: &Environment,
+        conditions: &[MatchCondition],
+        compiler: &mut Compiler,
+    ) -> Self {
         let compile = |c: &MatchCondition| Expression::compile(&c.expression, &Type::Bool, environment, compiler);
         Self(conditions.iter().map(compile).collect())
     }
@@ -197,15 +201,10 @@ impl MatchConditions {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Whether a webhook applies to the request.
-    pub(crate) fn matches(&self, input: &AdmissionInput<'_>) -> Result<bool, ConditionError> {
+    pub(crate) fn matches(&self, input: &AdmissionInput<'_>, budget: &Budget) -> Result<bool, ConditionError> {
         let policy = PolicyInput { namespace: &Json::Null, params: &Json::Null, variables: &[] };
-        let budget = Budget::default();
-        self.evaluate(&input.activation(policy, &budget), &budget)
+        self.evaluate(&input.activation(policy, budget), budget)
     }
 
     /// Whether all conditions hold. One that is false wins over an error in another.

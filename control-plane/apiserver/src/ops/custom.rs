@@ -54,13 +54,16 @@ impl Ops {
         version: &str,
         find: impl Fn(&Catalog) -> Option<Arc<Definition>>,
     ) -> Result<Option<Resource>, ApiError> {
-        let find = || find(self.admission().catalog())?.version(version);
-        if let Some(found) = find() {
-            return Ok(Some(found));
+        let find = || find(self.admission().catalog()).filter(|definition| definition.version(version).is_some());
+        let mut found = find();
+        if found.is_none() {
+            // Another member may have just established it.
+            self.backend().read_barrier().await?;
+            found = find();
         }
-        // Another member may have just established it.
-        self.backend().read_barrier().await?;
-        Ok(find())
+        let Some(definition) = found else { return Ok(None) };
+        definition.compile().await;
+        Ok(definition.version(version))
     }
 
     /// The answer to a write that shows a stored object, in the version of `kind`.

@@ -1,6 +1,5 @@
 //! The webhooks of a stored configuration. Both kinds have the same fields, except for `reinvocationPolicy`.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector
 
 use super::protocol::{Failure, ReviewVersion};
 use crate::admission::Matcher;
-use crate::cel::MatchConditions;
+use crate::admission::policy::WebhookConditions;
 use crate::ops::now_millis;
 use crate::outbound::Endpoint;
 use trellis_store::Versioned;
@@ -32,8 +31,7 @@ pub(super) struct Webhook {
     pub fails_open: bool,
     pub has_side_effects: bool,
     pub reinvoke: bool,
-    conditions: Vec<MatchCondition>,
-    compiled: OnceLock<MatchConditions>,
+    pub conditions: WebhookConditions,
     logged_at_millis: AtomicU64,
 }
 
@@ -89,15 +87,9 @@ impl Webhook {
             fails_open: entry.failure_policy == "Ignore",
             has_side_effects: !matches!(&*entry.side_effects, "None" | "NoneOnDryRun"),
             reinvoke: entry.reinvocation_policy == "IfNeeded",
-            conditions: entry.match_conditions,
-            compiled: OnceLock::new(),
+            conditions: WebhookConditions::new(entry.match_conditions),
             logged_at_millis: AtomicU64::new(0),
         }
-    }
-
-    /// Its `matchConditions`, which are compiled on first use; `None` if it has none.
-    pub fn conditions(&self) -> Option<&MatchConditions> {
-        (!self.conditions.is_empty()).then(|| self.compiled.get_or_init(|| MatchConditions::compile(&self.conditions)))
     }
 
     /// Logs a failure that no client hears of, at most once per interval.

@@ -9,7 +9,6 @@ use serde_json::json;
 use trellis_model::patch::json_patch;
 
 use super::{Attributes, Review, Version, View};
-use crate::cel::AdmissionInput;
 use crate::ops::{ApiError, Denial};
 use config::Webhook;
 use protocol::{Failure, Phase, Response};
@@ -84,13 +83,7 @@ impl Webhooks {
 async fn select(webhook: &Webhook, review: &Review<'_>) -> Result<Option<(Version, View)>, ApiError> {
     let Some(version) = review.matches(&webhook.matcher)? else { return Ok(None) };
     let view = review.view(version).await?;
-    let input = AdmissionInput {
-        object: &view.object,
-        old_object: &view.old_object,
-        request: &view.request,
-        authorizer: review,
-    };
-    match webhook.conditions().map_or(Ok(true), |conditions| conditions.matches(&input)) {
+    match webhook.conditions.hold(review, &view).await {
         Ok(matches) => Ok(matches.then_some((version, view))),
         Err(_) if webhook.fails_open => Ok(None),
         Err(error) => {

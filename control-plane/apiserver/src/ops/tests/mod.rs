@@ -3,6 +3,7 @@
 
 mod access;
 mod csi;
+mod admission_policies;
 mod policies;
 mod policy_peers;
 mod reads;
