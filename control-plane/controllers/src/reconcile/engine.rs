@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use rand::{SeedableRng as _, rngs::StdRng};
+use trellis_apiserver::ops::ApiError;
 use trellis_model::Resource;
 use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 
@@ -122,6 +123,9 @@ pub struct Engine {
     wake_now: bool,
     /// Write limits of keys whose last transaction was too large or met a conflict.
     write_limits: HashMap<Request, usize>,
+    /// How often in a row webhooks or policies have refused a key. Writing the reason to its status must not end the
+    /// backoff, because the reason can differ each time.
+    denials: HashMap<Request, u32>,
 }
 
 impl Engine {
@@ -164,6 +168,7 @@ impl Engine {
             wake_at: None,
             wake_now: false,
             write_limits: HashMap::new(),
+            denials: HashMap::new(),
         }
     }
 
@@ -321,6 +326,7 @@ impl Engine {
         }
         if plan.writes.iter().all(|write| matches!(write, Write::Check { .. })) || !self.guard_creations(&mut plan) {
             self.write_limits.remove(&request);
+            self.denials.remove(&request);
             self.shared.queue.done(&request, None, self.cache.revision());
             return None;
         }
@@ -381,6 +387,9 @@ impl Engine {
         let request = match origin {
             Origin::Queue(request) => {
                 self.queued_in_flight -= usize::from(!waited);
+                if waited && matches!(result, Written::Done(_)) {
+                    self.denials.remove(&request);
+                }
                 self.requeue(&request, writes, &result, now);
                 request
             }
@@ -435,7 +444,13 @@ impl Engine {
                     _ => None,
                 };
                 self.write_limits.extend(limit.map(|limit| (request.clone(), limit)));
-                queue.failed(request, now.mono);
+                if let WriteError::Refused { source: ApiError::Denied(_), .. } = error {
+                    let denials = self.denials.entry(request.clone()).or_default();
+                    queue.failed_after(request, *denials, now.mono);
+                    *denials = denials.saturating_add(1);
+                } else {
+                    queue.failed(request, now.mono);
+                }
             }
         }
     }

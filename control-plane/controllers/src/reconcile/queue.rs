@@ -136,6 +136,14 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
         self.back_off(key, now, BACKOFF_MAX);
     }
 
+    /// Like [`Queue::failed`], as if `earlier` failures had come directly before.
+    pub fn failed_after(&mut self, key: &K, earlier: u32, now: Instant) {
+        if let Some(slot) = self.slots.get_mut(key) {
+            slot.failures = slot.failures.max(earlier);
+        }
+        self.failed(key, now);
+    }
+
     /// Nothing could be written, whatever it was.
     pub fn unwritten(&mut self, key: &K, now: Instant) {
         self.back_off(key, now, OUTAGE_MAX);
