@@ -66,7 +66,9 @@ async fn connect(service: &Service, view: &PodView, port: u16, loopback: bool) -
         .map_err(|_| refused("the node agent is shutting down".into()))?
         .map_err(|e| refused(e.to_string()))?
         .map_err(refused)?;
-    stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(|e| refused(e.to_string()))
+    // Nagle's algorithm would delay the second half of a request, such as a webhook call, by 40 ms.
+    let configured = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
+    configured.and_then(|()| TcpStream::from_std(stream)).map_err(|e| refused(e.to_string()))
 }
 
 /// Otherwise the first one's error: the others may be of a kind that is not there, such as IPv6.
