@@ -44,7 +44,7 @@ pub(crate) use dynamic::Hooks;
 pub use matching::AlternateVersion;
 pub(crate) use matching::{Matcher, Version};
 pub use pipeline::set_propagation;
-pub use pipeline::{Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
+pub use pipeline::{AGGREGATED_CONTENT, Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
 pub(crate) use pipeline::{Fate, Settled, random_uid};
 pub use policy::type_warnings;
 pub(crate) use review::{Payload, Review, View};

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;
+use trellis_model::k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use trellis_model::patch::Ownership;
 use trellis_model::{AnyObject, CRD_FINALIZER, FieldError, Resource, Subresource};
 use trellis_store::{Derived, Key, LimitExceeded, Op, Store, Stored};
@@ -24,6 +25,8 @@ use crate::outbound::WebhookClient;
 pub const FOREGROUND: &str = "foregroundDeletion";
 /// Kubernetes' finalizer of `--cascade=orphan`.
 pub const ORPHAN: &str = "orphan";
+/// In the `spec.finalizers` of a terminating Namespace, until extension API servers have deleted their objects in it.
+pub const AGGREGATED_CONTENT: &str = "trellis.dev/aggregated-content";
 /// Largest Event. Every node's agent may write them, and thousands are kept; ours have a kilobyte or two.
 const MAX_EVENT_BYTES: usize = 8 * 1024;
 /// The caller of writes that do not come through the API.
@@ -427,6 +430,10 @@ impl Admission {
         if let AnyObject::Namespace(namespace) = &mut new {
             let status = namespace.status.get_or_insert_with(NamespaceStatus::default);
             status.phase = Some("Terminating".into());
+            if old.meta().deletion_timestamp.is_none() && self.store.as_ref().is_some_and(has_extension_servers) {
+                let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
+                finalizers.push(AGGREGATED_CONTENT.to_owned());
+            }
         }
         Prepared::new(new, &self.sealer)
     }
@@ -435,6 +442,11 @@ impl Admission {
 /// The thread's generator is a CSPRNG and needs no system call.
 pub(crate) fn random_uid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
+}
+
+fn has_extension_servers(store: &Store) -> bool {
+    let services = super::stored_in::<APIService>(store, "").unwrap_or_default();
+    services.iter().any(|(_, service)| service.spec.as_ref().is_some_and(|spec| spec.service.is_some()))
 }
 
 /// A binding does not increase the Pod's generation.

@@ -15,12 +15,15 @@ use trellis_model::{Resource, conditions};
 use super::crd::{BY_KIND, definition_of, is_undefined};
 use super::gc;
 use crate::reconcile::cache::Meta;
-use crate::reconcile::{Cache, Change, Context, Controller, Item, Now, ObjectKey, Plan, Priority, Watch, Write};
+use crate::reconcile::{
+    Cache, Change, Context, Controller, Item, Now, ObjectKey, Plan, Priority, Watch, Write, Written,
+};
 
 /// Objects deleted in one transaction.
 pub const BURST: usize = 250;
 /// This controller's entry in `spec.finalizers`.
 const FINALIZER: &str = "kubernetes";
+const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
 /// The shortest time between two updates of a Namespace's conditions. Each one is sent to every netd.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Kinds or finalizers that one condition names.
@@ -31,6 +34,8 @@ const MAX_LISTED: usize = 50;
 pub struct NamespaceController {
     /// When the conditions of each terminating Namespace may be written again.
     next_report: HashMap<ObjectKey, Instant>,
+    /// Why a webhook or policy refused the last deletion in a Namespace.
+    refusals: HashMap<ObjectKey, String>,
 }
 
 impl Controller for NamespaceController {
@@ -57,12 +62,18 @@ impl Controller for NamespaceController {
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
+        let refusal = self.refusals.remove(key);
         let Some(namespace) = cx.cache.by_key::<Namespace>(key).filter(|namespace| namespace.deleting()) else {
             self.next_report.remove(key);
             return Plan::default();
         };
         let mut plan = plan(cx.cache, namespace, cx.now);
         if !plan.writes.is_empty() {
+            // The reason goes first, in a transaction of its own, because the deletion would be refused again.
+            let reported = refusal.map(|why| with_refusal(cx.cache, namespace, why, cx.now));
+            if let Some(reported) = reported.filter(|reported| *reported != namespace.object) {
+                return Plan::new([namespace.update(reported)]);
+            }
             return plan.splittable();
         }
         let reported = with_conditions(cx.cache, namespace, cx.now);
@@ -77,6 +88,12 @@ impl Controller for NamespaceController {
             }
         }
         plan
+    }
+
+    fn completed(&mut self, key: &ObjectKey, result: &Written, _: &mut Context<'_>) {
+        if let Some((object, reason)) = result.refusal() {
+            self.refusals.insert(key.clone(), format!("cannot delete {object}: {reason}"));
+        }
     }
 }
 
@@ -141,10 +158,10 @@ fn with_conditions(cache: &Cache, namespace: &Item<Namespace>, now: &Now) -> Nam
         };
         conditions::set(&mut status.conditions, condition, now.time());
     };
-    // The controller reads the store, not discovery, so these three failures cannot occur.
+    // The controller reads the store, not discovery, so the first two failures cannot occur.
     set("NamespaceDeletionDiscoveryFailure", false, "ResourcesDiscovered", "All resources are known");
     set("NamespaceDeletionGroupVersionParsingFailure", false, "ParsedGroupVersions", "All API versions are known");
-    set("NamespaceDeletionContentFailure", false, "ContentDeleted", "No deletion has failed");
+    set(CONTENT_FAILURE, false, "ContentDeleted", "No deletion has failed");
     if kinds.is_empty() {
         set("NamespaceContentRemaining", false, "ContentRemoved", "No content remains");
     } else {
@@ -156,6 +173,19 @@ fn with_conditions(cache: &Cache, namespace: &Item<Namespace>, now: &Now) -> Nam
     } else {
         let message = format!("Some content in the namespace has finalizers remaining: {finalizers}");
         set("NamespaceFinalizersRemaining", true, "SomeFinalizersRemain", &message);
+    }
+    object
+}
+
+fn with_refusal(cache: &Cache, namespace: &Item<Namespace>, why: String, now: &Now) -> Namespace {
+    let mut object = with_conditions(cache, namespace, now);
+    let old = namespace.object.status.as_ref().and_then(|status| status.conditions.as_ref());
+    let since = conditions::find(old, CONTENT_FAILURE).filter(|old| old.status == "True");
+    let all = object.status.iter_mut().flat_map(|status| &mut status.conditions).flatten();
+    for condition in all.filter(|condition| condition.type_ == CONTENT_FAILURE) {
+        condition.status = "True".to_owned();
+        (condition.reason, condition.message) = (Some("ContentDeletionFailed".to_owned()), Some(why.clone()));
+        condition.last_transition_time = since.and_then(|old| old.last_transition_time.clone()).or(Some(now.time()));
     }
     object
 }

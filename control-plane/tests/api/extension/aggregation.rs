@@ -85,12 +85,25 @@ async fn requests_are_forwarded_with_the_authenticated_user() {
     let url = rest.get("/openapi/v3").await.json()["paths"]["apis/wardle.example.com/v1"]["serverRelativeURL"].take();
     assert_eq!(rest.get(url.as_str().unwrap()).await.expect(200)["info"]["title"], "wardle");
 
+    let doomed = "/api/v1/namespaces/doomed";
+    rest.post("/api/v1/namespaces", &json!({"metadata": {"name": "doomed"}})).await.expect(201);
     server.state.broken.store(true, Ordering::SeqCst);
     // Any change of the APIService starts a new probe.
     let path = format!("{API_SERVICES}/v1.wardle.example.com");
     rest.patch(&path, MERGE, &json!({"spec": {"versionPriority": 11}})).await.expect(200);
     await_reason(&rest, "v1.wardle.example.com", "FailedDiscoveryCheck").await;
     assert_eq!(discovered(&rest).await["freshness"], "Stale");
+
+    // A Namespace stays until the server has deleted its objects.
+    rest.delete(doomed).await.expect(200);
+    let is_held = || async {
+        rest.get(doomed).await.expect(200)["spec"]["finalizers"] == json!(["trellis.dev/aggregated-content"])
+    };
+    eventually("only the extension server holds the Namespace", is_held).await;
+    server.state.broken.store(false, Ordering::SeqCst);
+    eventually("the Namespace is gone", || async { rest.get(doomed).await.code == 404 }).await;
+    assert_eq!(server.requests("apis/wardle.example.com/v1/namespaces/doomed/flunders")[..2], ["DELETE", "GET"]);
+
     rest.delete(&path).await.expect(200);
     rest.get(FLUNDERS).await.expect(404);
     assert_eq!(discovered(&rest).await, Value::Null);

@@ -71,6 +71,27 @@ async fn a_webhook_protects_an_object_from_cascading_deletion() {
     assert_eq!(user, "system:serviceaccount:kube-system:generic-garbage-collector");
     let path = format!("{CONFIG_MAPS}/dependent");
     rest.get(&path).await.expect(200);
+
+    let doomed = "/api/v1/namespaces/doomed";
+    rest.post("/api/v1/namespaces", &json!({"metadata": {"name": "doomed"}})).await.expect(201);
+    rest.post(&format!("{doomed}/configmaps"), &labelled("kept", json!({"role": "precious"}))).await.expect(201);
+    rest.delete(doomed).await.expect(200);
+    let names_webhook =
+        || async { rest.get(doomed).await.expect(200)["status"].to_string().contains("deny.example.com") };
+    eventually("the Namespace's conditions name the webhook", names_webhook).await;
+
     rest.delete(&format!("{VALIDATING}/test")).await.expect(200);
     eventually("the dependent is collected", || async { rest.get(&path).await.code == 404 }).await;
+    eventually("the Namespace is gone", || async { rest.get(doomed).await.code == 404 }).await;
+}
+
+#[tokio::test]
+async fn a_denial_that_differs_each_time_does_not_end_the_backoff() {
+    let (_bed, rest, server) = start().await;
+    configure(&rest, VALIDATING, [webhook(&server, "moody", &["CREATE"], &["pods"])]).await;
+    let begin = std::time::Instant::now();
+    rest.post(SETS, &replica_set("web", "any", 1)).await.expect(201);
+    eventually("the controller has tried ten times", || async { server.requests("moody").len() >= 10 }).await;
+    // The delays double from 5 ms.
+    assert!(begin.elapsed().as_millis() >= 5 * 511, "{:?}", begin.elapsed());
 }

@@ -67,7 +67,7 @@ impl Server {
         json!({"url": format!("https://127.0.0.1:{}/{path}", self.port), "caBundle": self.ca_bundle})
     }
 
-    /// The `request` of each review that `path` has received.
+    /// The `request` of each review that `path` has received; for an extension API, the method.
     pub fn requests(&self, path: &str) -> Vec<Value> {
         let received = self.state.received.lock().unwrap();
         received.iter().filter(|(at, _)| at == path).map(|(_, request)| request.clone()).collect()
@@ -101,6 +101,7 @@ async fn handle(state: Arc<State>, mut request: Request<Incoming>) -> Result<Res
     }
     let body = request.body_mut().collect().await.unwrap().to_bytes();
     if path.starts_with("apis/") || path.starts_with("openapi/") {
+        state.received.lock().unwrap().push((path, request.method().as_str().into()));
         return Ok(extension_api(request, &body));
     }
     let review: Value = serde_json::from_slice(&body).unwrap();
@@ -113,6 +114,7 @@ async fn handle(state: Arc<State>, mut request: Request<Incoming>) -> Result<Res
         "allow" => json!({"allowed": true}),
         "warn" => json!({"allowed": true, "warnings": ["take care"]}),
         "deny" => json!({"allowed": false, "warnings": ["take care"], "status": {"code": 403, "message": "not today"}}),
+        "moody" => json!({"allowed": false, "status": {"message": request["uid"]}}),
         "label" => set(&format!("/metadata/labels/{argument}"), "yes".into()),
         "sidecar" => set("/spec/containers/-", json!({"name": "sidecar", "image": "proxy:1"})),
         "limit" => set("/spec/containers/0/resources/limits", json!({"cpu": "1"})),
@@ -158,7 +160,7 @@ fn extension_api(request: Request<Incoming>, body: &[u8]) -> Response<Body> {
         ["openapi", ..] => json!({"openapi": "3.0.0", "info": {"title": "wardle"}}),
         ["apis", _, _] => json!({"kind": "APIResourceList", "resources": [
             {"name": "flunders/status", "kind": "Flunder", "namespaced": true, "verbs": ["get"]},
-            {"name": "flunders", "kind": "Flunder", "namespaced": true, "verbs": ["get", "list"], "shortNames": ["fl"]}]}),
+            {"name": "flunders", "kind": "Flunder", "namespaced": true, "verbs": ["delete", "deletecollection", "get", "list"], "shortNames": ["fl"]}]}),
         [.., "redirect"] => {
             return Response::builder().status(302).header("location", "/x").body(Body::empty()).unwrap();
         }

@@ -3,6 +3,7 @@
 //! Every member probes each of them and keeps its discovery document, so that discovery never waits for one. The leader
 //! also writes the `Available` condition. `rest/aggregated` forwards the requests.
 
+mod namespaces;
 mod probe;
 mod registration;
 
@@ -118,6 +119,7 @@ impl Aggregator {
         while ClusterConfig::read(store).is_none() || front_proxy::ensure(ops).await.is_err() {
             tokio::time::sleep(RETRY_AFTER).await;
         }
+        let _emptying = AbortOnDropHandle::new(tokio::spawn(namespaces::run(self.clone(), leadership.clone())));
         let mut probes: HashMap<(String, u64), AbortOnDropHandle<()>> = HashMap::new();
         loop {
             let watcher = store.watch(WatchFilter::kind((kind.group(), kind.name())), store.revision());

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::Method;
 use http_body_util::Full;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -75,10 +76,10 @@ pub(super) async fn run(aggregator: Aggregator, api: Arc<Registration>, leadersh
 async fn check(aggregator: &Aggregator, server: &Arc<Server>, api: &Registration) -> Result<(), Unavailable> {
     server.backends(&aggregator.0.ops)?;
     let path = format!("/apis/{}", api.api_version());
-    let mut fetched = get(aggregator, server, &path).await;
+    let mut fetched = call(aggregator, server, Method::GET, &path).await;
     for _ in 1..ATTEMPTS {
         if fetched.is_err() {
-            fetched = get(aggregator, server, &path).await;
+            fetched = call(aggregator, server, Method::GET, &path).await;
         }
     }
     let service = &api.target.service;
@@ -89,7 +90,7 @@ async fn check(aggregator: &Aggregator, server: &Arc<Server>, api: &Registration
         // As in Kubernetes, the server is available nevertheless. Discovery marks it as stale.
         return Ok(());
     };
-    let index = get(aggregator, server, "/openapi/v3").await.unwrap_or_default();
+    let index = call(aggregator, server, Method::GET, "/openapi/v3").await.unwrap_or_default();
     let has_openapi_v3 =
         serde_json::from_slice::<Value>(&index).is_ok_and(|index| index["paths"][&path[1..]].is_object());
     if let Some(remote) = aggregator.remotes().get_mut(&api.name) {
@@ -98,8 +99,15 @@ async fn check(aggregator: &Aggregator, server: &Arc<Server>, api: &Registration
     Ok(())
 }
 
-async fn get(aggregator: &Aggregator, server: &Arc<Server>, path: &str) -> Result<Bytes, CallError> {
-    let request = http::Request::get(path).header(http::header::ACCEPT, "application/json").body(Full::default());
+/// A request of the aggregator's own, without a body.
+pub(super) async fn call(
+    aggregator: &Aggregator,
+    server: &Arc<Server>,
+    method: Method,
+    path: &str,
+) -> Result<Bytes, CallError> {
+    let request = http::Request::builder().method(method).uri(path);
+    let request = request.header(http::header::ACCEPT, "application/json").body(Full::default());
     let mut request = request.map_err(|error| CallError::Connection(error.into()))?;
     let user = UserInfo::authenticated("system:kube-aggregator".to_owned(), vec!["system:masters".to_owned()]);
     identify(request.headers_mut(), &user).map_err(|error| CallError::Connection(error.into()))?;
