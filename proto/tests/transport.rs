@@ -12,6 +12,7 @@ use trellis_proto::{
         nodes_server::{Nodes, NodesServer},
     },
     client::Connection,
+    heartbeat::{ConfirmError, Heartbeat, Urgency},
     identity::Identity,
     pki::{self, CertificateAuthority},
     server::{self, Listen},
@@ -297,4 +298,33 @@ async fn a_throttled_call_backs_off_and_stays_with_its_member() {
     let (result, tries) = refused(TOO_MANY_REQUESTS, 1000, Duration::from_millis(600)).await;
     assert!(throttled(&result.unwrap_err()) && tries <= 3, "{tries} tries");
     assert_eq!(connection.in_use(), member);
+}
+
+/// These members are of a release without the heartbeat stream.
+#[tokio::test]
+async fn heartbeats_fall_back_and_take_the_api_connection_away_from_a_frozen_member() {
+    let ca = CertificateAuthority::create("c").unwrap();
+    let members =
+        [serve(&ca, 1_200, ClientAuth::Required, None).await, serve(&ca, 1_201, ClientAuth::Required, None).await];
+    let endpoints = members.iter().map(|member| format!("https://{}", member.address)).collect();
+    let connection = Connection::for_daemon(endpoints, ClientTls::to_member(&agent(&ca)).unwrap());
+    let (heartbeat, sending) = Heartbeat::new(connection.clone(), "n1".into());
+    tokio::spawn(sending);
+    let answer = heartbeat.confirm(api::FencedPod::default(), Urgency::Now).await;
+    assert_eq!(answer, Err(ConfirmError::Unsupported));
+    let first = renew(&connection).await.unwrap();
+    let renewal = heartbeat.status().borrow().renewal.clone().unwrap();
+    assert_eq!((renewal.ttl, renewal.min_applied_revision), (Duration::from_millis(first), None));
+
+    let (_thaw, frozen) = std::sync::mpsc::channel::<()>();
+    let (freezing, is_frozen) = tokio::sync::oneshot::channel();
+    members[usize::from(first == 1_201)].runtime.as_ref().unwrap().spawn(async move {
+        freezing.send(()).unwrap();
+        frozen.recv().unwrap_err();
+    });
+    is_frozen.await.unwrap();
+    let request = RenewLeaseRequest { node: "n1".into(), instance: "i".into() };
+    let stuck = connection.nodes().renew_lease(request).await.unwrap_err();
+    assert!(stuck.message().contains("stopped responding"), "closed by the heartbeats, not by a ping: {stuck}");
+    assert_ne!(renew(&connection).await.unwrap(), first);
 }
