@@ -18,8 +18,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// openraft warns at each try to reach a member that is down, ten times a second;
 /// `raft::network` says it once.
-const LOGGED: &str =
-    "info,openraft=warn,openraft::replication=error,openraft::engine::handler::replication_handler=error";
+const LOGGED: &str = "info,openraft=warn,openraft::replication=error,openraft::core::heartbeat=error,\
+                      openraft::engine::handler::replication_handler=error";
 
 /// A member of Trellis' control plane: Raft, API, and, on the leader, scheduler and controllers.
 #[derive(Parser)]

@@ -77,7 +77,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            heartbeat: stretched(Duration::from_millis(150)),
+            heartbeat: stretched(Duration::from_millis(200)),
             election_min: stretched(Duration::from_millis(300)),
             election_max: stretched(Duration::from_millis(500)),
             // Replaying 20,000 entries takes well under a second.
@@ -108,7 +108,7 @@ fn millis(d: Duration) -> u64 {
 
 impl Tuning {
     pub(super) fn raft_config(&self, cluster_name: &str) -> Result<Arc<Config>, ConfigError> {
-        // It ends a heartbeat before the first follower's turn, so the others no longer refuse their votes by then.
+        // It ends well before the first follower's turn, so the others no longer refuse their votes by then.
         let leader_lease = millis(self.election_max + self.election_min / 2);
         let config = Config {
             cluster_name: cluster_name.to_string(),

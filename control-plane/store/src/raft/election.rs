@@ -16,7 +16,7 @@ use super::config::Tuning;
 use super::consensus::Inner;
 
 /// The timer is advanced this often per heartbeat interval.
-const TICKS_PER_HEARTBEAT: u32 = 3;
+const TICKS_PER_HEARTBEAT: u32 = 4;
 /// Terms without a steady leader that do not lengthen the timeout.
 const FREE_TERMS: u64 = 2;
 const MAX_DOUBLINGS: u64 = 2;
@@ -183,7 +183,7 @@ mod tests {
     }
 
     fn timer(now: Instant) -> Timer {
-        let tuning = Tuning { heartbeat: ms(150), election_min: ms(300), election_max: ms(500), ..Tuning::default() };
+        let tuning = Tuning { heartbeat: ms(200), election_min: ms(300), election_max: ms(500), ..Tuning::default() };
         let mut timer = Timer::new(&tuning, now);
         timer.steady_term = Some(1);
         timer
