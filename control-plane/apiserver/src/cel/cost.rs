@@ -13,6 +13,8 @@ pub(super) enum Cost {
     Scan(usize),
     /// Reads a text and returns one that is at most this many times as long.
     Rewrite(u64),
+    /// Writes a scalar as text. Kubernetes knows no limit for that, and so refuses to append it to a message.
+    Print,
     Compare,
     Concatenate,
     Append,
@@ -66,6 +68,7 @@ pub(super) fn estimate(cost: Cost, operands: &[Operand]) -> (u64, Option<u64>) {
         Cost::Identity => (1, Some(first.size)),
         Cost::Scan(index) => (scan(operand(index).size), None),
         Cost::Rewrite(growth) => (scan(first.size), Some(first.size.saturating_mul(growth))),
+        Cost::Print => (1, Some(64)),
         Cost::Compare => (scan(first.size.min(second.size)), None),
         Cost::Concatenate => (scan(both), Some(both)),
         Cost::Append => (1, Some(both)),

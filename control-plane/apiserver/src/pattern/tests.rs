@@ -43,7 +43,7 @@ fn what_go_refuses_is_refused_unless_it_is_stored() {
         assert!(matches!(Compiler::for_request().compile(pattern), Err(Error::Syntax(_))), "{pattern}");
         Compiler::for_stored().compile(pattern).unwrap();
     }
-    for pattern in ["(", "(?=a)", "[b-a]", r"\p{Nope}", "((a{1000}){1000}){1000}", "(){4000000000,4000000001}"] {
+    for pattern in ["(", "(?=a)", "[b-a]", r"\p{Nope}", "((a{1000}){1000}){1000}", "a{4000000000}"] {
         assert!(matches!(Compiler::for_stored().compile(pattern), Err(Error::Syntax(_))), "{pattern}");
     }
 }

@@ -41,7 +41,7 @@ pub(super) const ROWS: &[Row] = &[
     (
         "string(int) string; string(uint) string; string(double) string; string(bool) string; \
          string(duration) string; string(timestamp) string; string(net.IP) string; string(net.CIDR) string",
-        UNIT,
+        Cost::Print,
         |c| c.new_string(&to_text(c.get(0)?)?),
     ),
     ("string(bytes) string", Cost::Rewrite(1), |c| c.new_string(&to_text(c.get(0)?)?)),

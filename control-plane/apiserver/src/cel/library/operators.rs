@@ -184,6 +184,7 @@ fn is_zero(value: &Value<'_>) -> bool {
     match value {
         Value::Null | Value::Bool(false) | Value::Int(0) | Value::Uint(0) | Value::Duration(0) => true,
         Value::Double(n) => *n == 0.0,
+        Value::Timestamp(nanos) => crate::formats::time::parse_date("0001-01-01") == Some(*nanos),
         other => other.size() == 0,
     }
 }

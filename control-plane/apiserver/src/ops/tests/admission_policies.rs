@@ -25,6 +25,12 @@ fn user(name: &str) -> Caller {
     Caller::User(User::new(UserInfo::authenticated(name.to_owned(), Vec::new())))
 }
 
+async fn new_bed() -> Bed {
+    let bed = Bed::new().await;
+    bed.ops.commit(None, vec![Op::SetFeatureLevel(trellis_store::FEATURE_LEVEL)]).await.unwrap();
+    bed
+}
+
 impl Bed {
     /// A validating policy for Pods that denies, unless the specs say otherwise.
     async fn validating(&self, name: &str, policy: Value, binding: Value) {
@@ -60,7 +66,7 @@ impl Bed {
 
 #[tokio::test]
 async fn a_validating_policy_denies_with_its_message_and_reason() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let policy = json!({
     "variables": [{"name": "name", "expression": "object.metadata.name"}, {"name": "unused", "expression": "1 / 0"}],
     "matchConditions": [{"name": "not-exempt", "expression": "request.name != 'bad-but-exempt'"}],
@@ -102,7 +108,7 @@ async fn a_validating_policy_denies_with_its_message_and_reason() {
 
 #[tokio::test]
 async fn warn_and_audit_let_the_request_through() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let policy = json!({"validations": [{"expression": "true"}, {"expression": "false", "message": "never"}],
         "auditAnnotations": [{"key": "image", "valueExpression": "object.spec.containers[0].image"},
             {"key": "none", "valueExpression": "null"}]});
@@ -120,14 +126,14 @@ async fn warn_and_audit_let_the_request_through() {
 async fn the_failure_policy_decides_about_errors_and_limits() {
     let costly = "lists.range(1000).all(a, lists.range(1000).all(b, true))";
     for (expression, why) in [("object.absent == 1", "no such key: absent"), (costly, "cost exceeds limit")] {
-        let bed = Bed::new().await;
+        let bed = new_bed().await;
         let policy = json!({"validations": [{"expression": expression}]});
         bed.validating("ignored", with(policy.clone(), json!({"failurePolicy": "Ignore"})), json!({})).await;
         assert_eq!(bed.denial("a").await, "");
         bed.validating("strict", policy, json!({})).await;
         assert!(bed.denial("b").await.contains(why), "{why}");
     }
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let long = "lists.range(200).all(a, lists.range(200).all(b, a >= 0))";
     bed.validating("long", json!({"validations": [{"expression": long}]}), json!({})).await;
     assert_eq!(bed.denial("a").await, "");
@@ -135,7 +141,7 @@ async fn the_failure_policy_decides_about_errors_and_limits() {
 
 #[tokio::test]
 async fn bindings_select_objects_and_parameters() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let policy = json!({"paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
         "validations": [{"expression": "object.metadata.name != params.data.k", "messageExpression": "params.metadata.name"}]});
     let binding = json!({"paramRef": {"selector": {"matchLabels": {"deny": "yes"}}, "parameterNotFoundAction": "Deny"},
@@ -153,7 +159,7 @@ async fn bindings_select_objects_and_parameters() {
 
 #[tokio::test]
 async fn the_authorizer_answers_for_the_user_of_the_request() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let expression = "authorizer.requestResource.check('approve').allowed()";
     bed.validating("p", json!({"validations": [{"expression": expression}]}), json!({})).await;
     bed.grant("ann", &["create", "approve"], &["pods"]).await;
@@ -164,7 +170,7 @@ async fn the_authorizer_answers_for_the_user_of_the_request() {
 
 #[tokio::test]
 async fn only_a_reader_of_the_parameters_can_use_them() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     bed.grant("ann", &["create"], &[VALIDATING.plural(), VALIDATING_BINDING.plural()]).await;
     let spec = json!({"matchConstraints": rules("pods"), "paramKind": {"apiVersion": "v1", "kind": "Secret"},
         "validations": [{"expression": "false", "messageExpression": "params.data.password"}]});
@@ -185,7 +191,7 @@ async fn only_a_reader_of_the_parameters_can_use_them() {
 
 #[tokio::test]
 async fn expressions_are_compiled_on_write_and_no_policy_blocks_its_own_repair() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let broken = json!({"matchConstraints": rules("pods"), "validations": [{"expression": "params.a", "messageExpression": "1"}]});
     let error = refused(bed.create(VALIDATING, &manifest(VALIDATING, "p", broken)).await).to_string();
     assert!(
@@ -206,7 +212,7 @@ async fn expressions_are_compiled_on_write_and_no_policy_blocks_its_own_repair()
     everything["resourceRules"][0]["operations"] = json!(["*"]);
     bed.validating("all", json!({"matchConstraints": everything, "validations": [{"expression": "false"}]}), json!({}))
         .await;
-    refused(bed.delete(&admin(), &Target::new(Resource::Namespace, "", "default"), None).await);
+    assert!(bed.denial("a").await.contains("failed expression: false"));
     bed.delete(&admin(), &Target::new(VALIDATING, "", "all"), None).await.unwrap();
 }
 
@@ -220,7 +226,7 @@ fn json_patch(expression: &str) -> Value {
 
 #[tokio::test]
 async fn mutations_merge_and_patch_and_run_again_if_they_ask_for_it() {
-    let bed = Bed::new().await;
+    let bed = new_bed().await;
     let count = |label: &str| {
         apply(&format!(
             "Object{{metadata: Object.metadata{{labels: {{'{label}': string(size(object.spec.containers))}}}}}}"
@@ -261,7 +267,7 @@ async fn a_mutation_that_does_not_fit_is_a_failure() {
         (json_patch("[JSONPatch{op: 'remove', path: '/absent'}]"), "cannot remove"),
         (json_patch("[JSONPatch{op: 'replace', path: '/metadata/name', value: 'b'}]"), "cannot be changed"),
     ] {
-        let bed = Bed::new().await;
+        let bed = new_bed().await;
         bed.mutating("ignored", json!({"mutations": [mutation], "failurePolicy": "Ignore"})).await;
         assert_eq!(bed.denial("a").await, "");
         bed.mutating("strict", json!({"mutations": [mutation]})).await;
