@@ -3,43 +3,14 @@
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema as _, SchemaGenerator};
 use serde_json::{Map, Value, json};
+use trellis_apiserver::schemas::{Define, builtin};
 use trellis_model::Resource;
+use trellis_model::k8s_openapi::api;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use trellis_model::schema::{Rules, Type};
 
 const DEFINITIONS: &str = "/components/schemas";
 pub(super) const KIND_EXTENSION: &str = "x-kubernetes-group-version-kind";
-
-/// The types that have the schemas of the built-in kinds, by group and version.
-mod api {
-    pub use k8s_openapi::api::*;
-    pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
-    pub use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
-
-    pub mod admissionregistration {
-        pub mod v1 {
-            pub use k8s_openapi::api::admissionregistration::v1::*;
-            pub use k8s_openapi::api::admissionregistration::v1beta1::{
-                MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding,
-            };
-        }
-    }
-}
-
-/// Defines a type and returns a reference to it.
-type Define = fn(&mut SchemaGenerator) -> schemars::Schema;
-
-macro_rules! definitions {
-    ($($group:ident::$version:ident::$name:ident,)*) => {
-        fn builtin(kind: Resource) -> Option<Define> {
-            match kind {
-                $(Resource::$name => Some(SchemaGenerator::subschema_for::<api::$group::$version::$name>),)*
-                _ => None,
-            }
-        }
-    };
-}
-trellis_model::with_builtin_kinds!(definitions);
 
 /// A schema that describes a whole request or response body.
 pub(super) struct Named {
