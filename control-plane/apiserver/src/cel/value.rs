@@ -168,8 +168,11 @@ impl<'a> Value<'a> {
     fn parse_as(type_: &Type, text: &str, budget: &Budget) -> Option<Self> {
         let parsed = match type_ {
             Type::Bytes => {
-                // Running out of memory here leaves a string, and fails the next allocation.
-                budget.allocate(text.len()).ok()?;
+                if budget.allocate(text.len()).is_err() {
+                    // The expression must fail before it can use the undecoded text.
+                    budget.step_later(usize::MAX);
+                    return None;
+                }
                 return Some(Self::Bytes(formats::decode_base64(text)?.into()));
             }
             Type::Duration => time::parse_schema_duration(text).map(Self::Duration),
