@@ -1,12 +1,16 @@
 //! What the program is told: flags, and the files that `cluster init` or `cluster join` wrote.
 //! A file that is not there yet is waited for.
 
+mod audit;
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use audit::AuditArgs;
 use clap::{Parser, ValueEnum};
+use trellis_apiserver::audit::{LogOptions, Policy, PolicyError};
 use trellis_proto::file::FileError;
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::{Key, PkiError};
@@ -38,6 +42,9 @@ pub struct Args {
     /// How log lines look.
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
+    /// The audit log.
+    #[command(flatten)]
+    pub audit: AuditArgs,
 }
 
 /// How log lines look.
@@ -72,6 +79,8 @@ pub struct Settings {
     pub bootstrap: Option<Bootstrap>,
     /// Raft's timings.
     pub tuning: Tuning,
+    /// The audit policy and where its events go, if there is a policy file.
+    pub audit: Option<(Policy, LogOptions)>,
 }
 
 /// Why a member cannot start.
@@ -90,6 +99,14 @@ pub enum ConfigError {
         path: PathBuf,
         /// What is wrong with it.
         source: PkiError,
+    },
+    /// The audit policy.
+    #[error("{path}: {source}")]
+    AuditPolicy {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        source: PolicyError,
     },
     /// A file cannot be read.
     #[error("{path}: {source}")]
@@ -123,6 +140,7 @@ impl Settings {
             gossip_key: read_key(&dir.join("keys/gossip"))?,
             bootstrap: Bootstrap::load(&dir.join("bootstrap.json"))?,
             tuning: Tuning::default(),
+            audit: args.audit.load(dir, &args.data_dir)?,
         };
         settings.me()?;
         Ok(settings)

@@ -2,11 +2,13 @@
 #![forbid(unsafe_code)]
 
 pub mod admission;
+pub mod audit;
 pub mod auth;
 pub mod backend;
 mod background;
 mod budget;
 mod cel;
+pub mod certificates;
 pub mod cluster_config;
 mod conversion;
 pub mod counters;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `cluster/config` | [`ClusterConfig`](crate::cluster_config::ClusterConfig), JSON |
 //! | `cluster/ca-key` | the CA's key, sealed |
+//! | `cluster/token-keys` | the keys that sign ServiceAccount tokens, JSON, sealed |
 //! | `tokens/<id>` | a join token's hash, expiry and use, JSON |
 //! | `names/<node>` | a node name that was joined with, and the machine's keys, JSON |
 //! | `departed/<node>` | the same of the machine that had a name last, once it is free |
@@ -14,7 +15,7 @@
 //! | `locked-out/<name>` | the record of a member that a recovery or restore left out |
 //! | `replaceable/<node>` | empty; the next machine to join under the name takes over its Node |
 //! | `administrators/<name>` | when an administrator was revoked and the keys issued since, JSON |
-//! | `revoked-users/<name>` | the keys issued to a user since the last revocation, one per line |
+//! | `revoked-users/<name>` | the digests of the keys or certificates issued to a user since the last revocation, one per line |
 
 use trellis_store::{Op, Store, SysWhen};
 
@@ -22,6 +23,8 @@ use trellis_store::{Op, Store, SysWhen};
 pub const CLUSTER_CONFIG: &str = "cluster/config";
 /// The CA's key, sealed with the key-encryption key.
 pub const CA_KEY: &str = "cluster/ca-key";
+/// The keys that sign ServiceAccount tokens, sealed with the key-encryption key.
+pub const TOKEN_KEYS: &str = "cluster/token-keys";
 /// Join tokens.
 pub const TOKENS: &str = "tokens/";
 const DEPARTED: &str = "departed/";

@@ -49,6 +49,7 @@ pub async fn create(ops: &Ops, caller: &Caller, namespace: &str, name: &str, jso
             bind()?
         }
     };
+    ops.ensure_key_ring().await?;
     let claims = Claims { aud: audiences, ..Claims::new(bound, seconds) };
     let expires = Timestamp::from_second(claims.exp).map_err(|e| ApiError::Internal(e.to_string()))?;
     object["metadata"] = json!({"name": name, "namespace": namespace});

@@ -18,6 +18,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
+use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::ops::Ops;
 use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::backups_server::BackupsServer;
@@ -40,7 +41,7 @@ use trellis_proto::server::{Incoming, Listen, listen_split};
 use trellis_proto::tls::{ClientAuth, server_config};
 use trellis_store::raft::Consensus;
 use trellis_transport::aggregation::Aggregator;
-use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced};
+use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced, signer};
 use trellis_transport::grpc::access::AccessService;
 use trellis_transport::grpc::agents::Agents;
 use trellis_transport::grpc::discovery::DiscoveryService;
@@ -56,13 +57,14 @@ use trellis_transport::grpc::resources::ResourcesService;
 use trellis_transport::grpc::settings::SettingsService;
 use trellis_transport::grpc::volumes::VolumesService;
 use trellis_transport::limits::{Limits, require_identity};
+use trellis_transport::observer::Observer;
 use trellis_transport::outbound::Dialer;
 use trellis_transport::rest;
 use trellis_transport::volumes::{VolumeOps, mover};
 
 use super::heartbeats::Heartbeats;
 use super::{RunError, http_server};
-use crate::config::Settings;
+use crate::config::{ConfigError, Settings};
 
 /// Pings only free the resources of a client that is gone. A short timeout would close the connections of a busy node,
 /// or of a busy member, whose reconnections then add to the load.
@@ -114,15 +116,22 @@ struct Services {
     rest: Option<axum::Router>,
     ops: Ops,
     limits: Limits,
+    observer: Observer,
 }
 
 impl Handler {
-    fn new(grpc: Routes, rest: Option<axum::Router>, ops: &Ops, limits: Limits) -> Self {
-        Self(Arc::new(Services { grpc: grpc.prepare(), rest, ops: ops.clone(), limits }))
+    fn new(grpc: Routes, rest: Option<axum::Router>, ops: &Ops, limits: Limits, observer: Observer) -> Self {
+        Self(Arc::new(Services { grpc: grpc.prepare(), rest, ops: ops.clone(), limits, observer }))
     }
 
     pub(super) async fn handle(self, request: http::Request<Body>) -> http::Response<Body> {
         let grpc = is_grpc(&request);
+        let observation = self.0.observer.begin(&request, grpc);
+        let response = observation.scope(self.respond(request, grpc)).await;
+        observation.finish(response)
+    }
+
+    async fn respond(&self, request: http::Request<Body>, grpc: bool) -> http::Response<Body> {
         let response = match &self.0.rest {
             Some(rest) if !grpc => {
                 let Ok(response) = rest.clone().oneshot(request).await;
@@ -215,18 +224,20 @@ pub(super) async fn serve_api(
 ) -> Result<(), RunError> {
     let limits = Limits::default();
     let routes = api_routes(settings, consensus, ops, &limits, stop, tasks)?;
+    let observer = observer(settings, stop, tasks)?;
     let aggregator = Aggregator::new(ops.clone(), Dialer::new(settings.credentials.clone(), stop.clone()));
     let probing = stop.clone().run_until_cancelled_owned(aggregator.clone().run(consensus.leadership()));
     tasks.spawn(async { probing.await.unwrap_or_default() });
     let rest = rest::router(rest::State {
         aggregator,
+        observer: observer.clone(),
         ops: ops.clone(),
         limits: limits.clone(),
         agents: Agents::new(ops.clone(), settings.credentials.clone()),
         consensus: consensus.clone(),
         stop: stop.clone(),
     });
-    let handler = Handler::new(routes, Some(rest), ops, limits);
+    let handler = Handler::new(routes, Some(rest), ops, limits, observer);
     let mut tls = server_config(&settings.credentials, ClientAuth::Optional)?;
     Arc::make_mut(&mut tls).alpn_protocols.push(b"http/1.1".to_vec());
     serve_all(&handler, open(&Listen::Tcp(at), tls.clone(), heartbeats).await?, stop, tasks);
@@ -234,6 +245,20 @@ pub(super) async fn serve_api(
         serve_all(&handler, open(&Listen::Unix(path.clone()), tls, heartbeats).await?, stop, tasks);
     }
     Ok(())
+}
+
+/// Opens the audit log, if there is a policy. A member that stops waits a moment for its last events.
+fn observer(settings: &Settings, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Result<Observer, RunError> {
+    let Some((policy, log)) = settings.audit.clone() else { return Ok(Observer::default()) };
+    let path = log.path.clone();
+    let auditor = Auditor::open(policy, log).map_err(|source| ConfigError::Io { path: path.clone(), source })?;
+    tracing::info!(path = %path.display(), "writing an audit log");
+    let (flushing, stop) = (auditor.clone(), stop.clone());
+    tasks.spawn(async move {
+        stop.cancelled().await;
+        flushing.flush().await;
+    });
+    Ok(Observer::new(auditor))
 }
 
 /// Without a leader, or cut off from the others, this member answers stale reads only.
@@ -285,6 +310,7 @@ fn api_routes(
     let pods = PodsServer::new(PodsService::new(agents.clone(), limits.clone()));
     let metrics = MetricsServer::new(MetricsService::new(agents.clone(), limits.clone()));
     let network = NetworkService::new(agents.clone(), limits.clone());
+    tasks.spawn(signer::run(ops.clone(), settings.credentials.clone(), consensus.leadership(), stop.clone()));
     let volumes = VolumeOps::new(agents.clone());
     tasks.spawn(mover::run(volumes.clone(), consensus.leadership(), stop.clone()));
     let volumes = VolumesServer::new(VolumesService::new(volumes, limits.clone()));

@@ -15,13 +15,16 @@ use crate::config::Settings;
 
 const SERVICE_NAMES: [&str; 4] =
     ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
+/// For clients on the member's machine, and for those that come through a tunnel or a forwarded port.
+const LOOPBACK_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
 
-/// The names and address of the Service `default/kubernetes`, and this member's own address.
+/// The names and address of the Service `default/kubernetes`, loopback, and this member's own address.
 pub(super) fn wanted(settings: &Settings, ops: &Ops) -> Vec<String> {
     let range = ClusterConfig::read(ops.store()).and_then(|config| config.service_cidr.parse::<Ipv4Network>().ok());
     let service = range.map(|range| Ipv4Addr::from_bits(range.network().to_bits().saturating_add(1)).to_string());
     let own = settings.me().ok().and_then(|me| me.api_address.parse::<SocketAddr>().ok());
-    SERVICE_NAMES.map(String::from).into_iter().chain(service).chain(own.map(|own| own.ip().to_string())).collect()
+    let fixed = SERVICE_NAMES.into_iter().chain(LOOPBACK_NAMES).map(String::from);
+    fixed.chain(service).chain(own.map(|own| own.ip().to_string())).collect()
 }
 
 /// Replaces a certificate that lacks one of the names, such as one from `cluster init`, `cluster join` or an earlier

@@ -65,6 +65,7 @@ pub fn args(dir: &Path) -> Args {
         run_dir: dir.join("run"),
         listen: LOCALHOST,
         log_format: LogFormat::Text,
+        audit: Default::default(),
     }
 }
 

@@ -9,6 +9,7 @@ pub mod grpc;
 pub mod heartbeats;
 pub mod limits;
 pub mod monitoring;
+pub mod observer;
 pub mod outbound;
 pub mod rest;
 pub mod volumes;

@@ -63,6 +63,7 @@ impl Notes {
     /// Adds an audit annotation. The first value of a key stays.
     pub fn annotate(&self, key: String, value: String) {
         let (key, value) = (truncated(key, MAX_WARNING_BYTES), truncated(value, MAX_ANNOTATION_BYTES));
+        crate::audit::annotate(&key, &value);
         let annotations = &mut self.lock().annotations;
         if annotations.len() < MAX_ANNOTATIONS {
             annotations.entry(key).or_insert(value);

@@ -12,6 +12,7 @@
 //! plugin that must not admit on stale data adds a precondition in [`Plugin::extend`].
 
 mod attributes;
+mod certificate_requests;
 mod conversion_webhooks;
 mod custom_resources;
 mod default_tolerations;
@@ -69,6 +70,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &pod_security::PodSecurity,
     &ephemeral_containers::EphemeralContainers,
     &node_names::NodeNames,
+    &certificate_requests::CertificateRequests,
     &custom_resources::CustomResources,
     &conversion_webhooks::ConversionWebhooks,
     &resource_quota::ResourceQuotas,

@@ -18,10 +18,11 @@ pub(crate) fn status_metadata(kind: Resource) -> &'static [&'static str] {
 
 /// `old` with the fields of `new` that a write to the subresource `part` stores.
 pub(crate) fn written_part(old: &AnyObject, new: &AnyObject, part: Subresource) -> AnyObject {
-    if part != Subresource::Status {
-        return old.clone().with_subresource_of(new, part);
-    }
-    let mut written = old.clone().with_status_of(new);
+    let mut written = match part {
+        Subresource::Status => old.clone().with_status_of(new),
+        Subresource::Approval => old.clone().with_subresource_of(new, part),
+        _ => return old.clone().with_subresource_of(new, part),
+    };
     let (fields, from, to) = (status_metadata(old.kind()), new.meta(), written.meta_mut());
     if fields.contains(&"labels") && to.labels != from.labels {
         to.labels.clone_from(&from.labels);

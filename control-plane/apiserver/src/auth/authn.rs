@@ -1,7 +1,6 @@
 //! Authentication: from a request's certificate, bearer token and impersonation headers to a [`Caller`].
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use http::{Extensions, HeaderMap, header::AUTHORIZATION};
 use trellis_model::rbac::{Access, ResourceAccess};
@@ -11,6 +10,7 @@ use trellis_proto::server::{Login, PeerInfo};
 use super::Caller;
 use super::token::{API_AUDIENCE, invalid};
 use super::user::{User, UserInfo, split_service_account};
+use crate::audit;
 use crate::ops::{ApiError, Ops};
 
 const IMPERSONATE: &str = "impersonate-";
@@ -27,18 +27,19 @@ impl Ops {
             Some(caller) => caller,
             None => {
                 let Some(token) = bearer_token(headers)? else { return Ok(None) };
-                let claims = self.verify_token(token, &[API_AUDIENCE]).await?;
+                let claims = self.verify_shared(token, &[API_AUDIENCE]).await?;
                 if let Some(login) = extensions.get::<Login>() {
                     login.confirm();
                 }
                 let user = User::new(claims.user());
-                Caller::User(User { token: Some(Arc::new(claims)), ..user })
+                Caller::User(User { token: Some(claims), ..user })
             }
         };
-        match impersonated(headers)? {
-            Some(wanted) => self.impersonate(&caller, wanted).await.map(Some),
-            None => Ok(Some(caller)),
-        }
+        audit::authenticated(&caller);
+        let Some(wanted) = impersonated(headers)? else { return Ok(Some(caller)) };
+        let user = self.impersonate(&caller, wanted).await?;
+        audit::impersonating(&user);
+        Ok(Some(user))
     }
 
     async fn impersonate(&self, caller: &Caller, wanted: UserInfo) -> Result<Caller, ApiError> {
@@ -58,7 +59,7 @@ impl Ops {
             }
         }
         for access in needed {
-            self.authorize(caller, &Access::Resource(access)).await?;
+            self.require(caller, &Access::Resource(access)).await?;
         }
         let groups = match account {
             Some((namespace, name)) if wanted.groups.is_empty() => UserInfo::service_account(namespace, name).groups,

@@ -9,6 +9,7 @@ use trellis_proto::identity::Identity;
 
 use super::user::{Grant, MASTERS, User};
 use super::{Caller, Rule, Verb, default_roles, rules};
+use crate::audit;
 use crate::ops::{ApiError, Ops, Target};
 
 /// The access that `verb` on `target` or one of its subresources needs.
@@ -68,6 +69,8 @@ fn node_rules(caller: &Caller) -> Vec<PolicyRule> {
     }
     if matches!(caller, Caller::Peer(Identity::Agent(_))) {
         all.push(default_roles::rule(&["create"], "", &["serviceaccounts/token"]));
+        // For the tokens that scrapers send to its port.
+        all.extend(default_roles::auth_delegator());
     }
     all
 }
@@ -79,14 +82,23 @@ impl Ops {
     /// # Errors
     /// [`ApiError::Forbidden`]; [`ApiError::Unauthenticated`] if the caller's token is no longer valid.
     pub async fn authorize(&self, caller: &Caller, access: &Access<'_>) -> Result<Caller, ApiError> {
-        if let Caller::User(User { token: Some(claims), .. }) = caller {
-            self.check_claims(claims).await?;
-        }
-        self.decide(caller, access).await.ok_or_else(|| refuse(caller, access))?;
+        audit::start_with(access, None);
+        let decision = self.require(caller, access).await;
+        audit::annotate("authorization.k8s.io/decision", if decision.is_ok() { "allow" } else { "forbid" });
+        audit::annotate("authorization.k8s.io/reason", decision.as_deref().unwrap_or_default());
+        decision?;
         Ok(match caller {
             Caller::User(user) => Caller::User(User { grant: Some(Arc::new(Grant::of(access))), ..user.clone() }),
             other => other.clone(),
         })
+    }
+
+    /// Why the access is allowed, or the refusal.
+    pub(super) async fn require(&self, caller: &Caller, access: &Access<'_>) -> Result<String, ApiError> {
+        if let Caller::User(User { token: Some(claims), .. }) = caller {
+            self.check_claims(claims).await?;
+        }
+        self.decide(caller, access).await.ok_or_else(|| refuse(caller, access))
     }
 
     /// Why the access is allowed; `None` if it is not.

@@ -8,12 +8,17 @@ use trellis_model::k8s_openapi::api::rbac::v1::{
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trellis_model::rbac::GROUP;
 
+use super::component_roles;
 use super::user::{AUTHENTICATED, MASTERS};
 
 /// Set to `"false"` on a default role or binding to keep it from being repaired.
 pub const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-const READ: &[&str] = &["get", "list", "watch"];
+const ISSUER_DISCOVERY: &str = "system:service-account-issuer-discovery";
+const ISSUER_PATHS: &[&str] =
+    &["/.well-known/openid-configuration", "/.well-known/openid-configuration/", "/openid/v1/jwks", "/openid/v1/jwks/"];
+
+pub(super) const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
 
 /// What `view` reads and `edit` writes. Their status is readable too, and their scale is treated like the object.
@@ -78,6 +83,13 @@ pub(super) fn discovery() -> Vec<PolicyRule> {
     vec![urls("get", &["/api", "/api/*", "/apis", "/apis/*", "/openapi", "/openapi/*"]), public_info()]
 }
 
+pub(super) fn auth_delegator() -> Vec<PolicyRule> {
+    vec![
+        rule(&["create"], "authentication.k8s.io", &["tokenreviews"]),
+        rule(&["create"], "authorization.k8s.io", &["subjectaccessreviews"]),
+    ]
+}
+
 fn public_info() -> PolicyRule {
     urls("get", &["/healthz", "/livez", "/readyz", "/version", "/version/"])
 }
@@ -125,24 +137,24 @@ pub fn cluster_roles() -> Vec<ClusterRole> {
         let aggregation_rule = Some(AggregationRule { cluster_role_selectors: Some(vec![selector]) });
         ClusterRole { metadata: metadata(name, into), rules: None, aggregation_rule }
     };
-    let delegator = vec![
-        rule(&["create"], "authentication.k8s.io", &["tokenreviews"]),
-        rule(&["create"], "authorization.k8s.io", &["subjectaccessreviews"]),
-    ];
-    vec![
+    let monitoring = vec![urls("get", &["/metrics"]), public_info(), rule(&["get"], "", &["nodes/metrics"])];
+    let mut all = vec![
         plain("cluster-admin", None, cluster_admin()),
         plain("system:basic-user", None, basic_user()),
         plain("system:discovery", None, discovery()),
         plain("system:public-info-viewer", None, vec![public_info()]),
-        plain("system:monitoring", None, vec![urls("get", &["/metrics"]), public_info()]),
-        plain("system:auth-delegator", None, delegator),
+        plain("system:monitoring", None, monitoring),
+        plain("system:auth-delegator", None, auth_delegator()),
+        plain(ISSUER_DISCOVERY, None, vec![urls("get", ISSUER_PATHS)]),
         plain("system:aggregate-to-view", Some("view"), view()),
         plain("system:aggregate-to-edit", Some("edit"), edit()),
         plain("system:aggregate-to-admin", Some("admin"), admin()),
         aggregated("view", Some("edit")),
         aggregated("edit", Some("admin")),
         aggregated("admin", None),
-    ]
+    ];
+    all.extend(component_roles::all().into_iter().map(|(name, rules)| plain(name, None, rules)));
+    all
 }
 
 /// The default ClusterRoleBindings, each named after its role.
@@ -163,6 +175,7 @@ pub fn cluster_role_bindings() -> Vec<ClusterRoleBinding> {
         ("system:discovery", AUTHENTICATED),
         ("system:public-info-viewer", AUTHENTICATED),
         ("system:monitoring", "system:monitoring"),
+        (ISSUER_DISCOVERY, "system:serviceaccounts"),
     ];
     all.map(bind).into()
 }

@@ -11,8 +11,21 @@ use crate::ops::{ApiError, Ops};
 const MAX_PERMISSIONS: usize = 20_000;
 const MAX_LISTED: usize = 10;
 
+/// Whether an update changes only finalizers and owners, which grants nothing.
+fn changes_only_lifetime(old: &AnyObject, new: &AnyObject) -> bool {
+    let without_lifetime = |object: &AnyObject| {
+        let mut object = object.clone();
+        let metadata = object.meta_mut();
+        (metadata.finalizers, metadata.owner_references) = (None, None);
+        (metadata.managed_fields, metadata.resource_version) = (None, None);
+        object
+    };
+    without_lifetime(old) == without_lifetime(new)
+}
+
 impl Ops {
-    /// Refuses a role or binding that would grant more than its author has.
+    /// Refuses a role or binding that would grant more than its author has, and a certificate for which the author is
+    /// neither approver nor signer.
     pub(crate) fn prevent_escalation(
         &self,
         caller: &Caller,
@@ -24,6 +37,13 @@ impl Ops {
         }
         let aggregates =
             |object: &AnyObject| matches!(object, AnyObject::ClusterRole(r) if r.aggregation_rule.is_some());
+        if let (Some(AnyObject::CertificateSigningRequest(old)), AnyObject::CertificateSigningRequest(new)) = (old, new)
+        {
+            return self.check_signer(caller, old, new);
+        }
+        if new.kind().group() != rbac::GROUP || old.is_some_and(|old| changes_only_lifetime(old, new)) {
+            return Ok(());
+        }
         let rules = match new {
             AnyObject::RoleBinding(binding) => return self.check_binding(caller, new, &binding.role_ref),
             AnyObject::ClusterRoleBinding(binding) => return self.check_binding(caller, new, &binding.role_ref),

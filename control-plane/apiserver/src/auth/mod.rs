@@ -11,13 +11,16 @@
 
 mod authn;
 mod authz;
+mod component_roles;
 pub mod default_roles;
 mod escalation;
+pub(crate) mod key_ring;
 mod methods;
 pub(crate) mod node_restriction;
 mod policy;
 pub mod references;
 pub mod rules;
+mod signers;
 pub mod token;
 mod user;
 

@@ -3,7 +3,7 @@
 //! | role | may |
 //! |---|---|
 //! | admin, member, this process | everything |
-//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events; keep CSINode n, read CSIDrivers and the VolumeAttachments of n, and report the expansion of its Pods' claims |
+//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events, TokenReviews and SubjectAccessReviews; keep CSINode n, read CSIDrivers and the VolumeAttachments of n, and report the expansion of its Pods' claims |
 //! | netd of n | read Nodes, Namespaces, NetworkPolicies, Services, EndpointSlices; read Pods in the network projection |
 //! | nobody | nothing |
 //!

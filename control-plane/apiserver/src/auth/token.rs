@@ -1,6 +1,9 @@
-//! ServiceAccount tokens: JSON Web Tokens with Kubernetes' claims, signed with HMAC-SHA256.
+//! ServiceAccount tokens: JSON Web Tokens with Kubernetes' claims, signed with ES256 by the [key ring](super::key_ring).
 //!
-//! Only members sign and verify them, with a key derived from the CA's. Others ask for a TokenReview.
+//! Below feature level 3 they are signed with HS256, under a key derived from the CA's. Such tokens stay valid until they
+//! expire.
+
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -20,8 +23,8 @@ use crate::ops::{ApiError, Ops, now_millis};
 pub const API_AUDIENCE: &str = "https://kubernetes.default.svc.cluster.local";
 /// The longest token that is issued or read.
 pub const MAX_TOKEN_BYTES: usize = 8 * 1024;
-/// `{"alg":"HS256","typ":"JWT"}`. No other header is accepted, so a token cannot choose its algorithm.
-const HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
+/// `{"alg":"HS256","typ":"JWT"}`. Any other header must be that of a key in the ring, so a token cannot choose its algorithm.
+const HS256_HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
 /// How long a token outlasts the deletion time of an object that finalizers hold back, as in Kubernetes.
 const DELETION_LEEWAY_SECONDS: i64 = 60;
 
@@ -151,22 +154,27 @@ impl Claims {
     }
 }
 
-fn encode(key: &hmac::Key, claims: &Claims) -> serde_json::Result<String> {
-    let signed = format!("{HEADER}.{}", URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims)?));
+fn payload(claims: &Claims) -> Result<String, ApiError> {
+    let json = serde_json::to_vec(claims).map_err(|e| ApiError::Internal(e.to_string()))?;
+    Ok(URL_SAFE_NO_PAD.encode(json))
+}
+
+fn sign_hs256(key: &hmac::Key, payload: &str) -> String {
+    let signed = format!("{HS256_HEADER}.{payload}");
     let signature = URL_SAFE_NO_PAD.encode(hmac::sign(key, signed.as_bytes()));
-    Ok(format!("{signed}.{signature}"))
+    format!("{signed}.{signature}")
 }
 
 /// Nothing of the token is parsed before its signature is verified.
-fn decode(key: &hmac::Key, token: &str) -> Option<Claims> {
-    let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= MAX_TOKEN_BYTES)?;
+fn verify_hs256(key: &hmac::Key, token: &str) -> Option<Claims> {
+    let (signed, signature) = token.rsplit_once('.')?;
     hmac::verify(key, signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?).ok()?;
-    let payload = signed.strip_prefix(HEADER)?.strip_prefix('.')?;
+    let payload = signed.strip_prefix(HS256_HEADER)?.strip_prefix('.')?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
 }
 
 impl Ops {
-    fn token_key(&self) -> Result<hmac::Key, ApiError> {
+    fn hs256_key(&self) -> Result<hmac::Key, ApiError> {
         // Not Unauthenticated: a client must not discard a good token because this member is still catching up.
         let sealed = self.store().sys_get(names::CA_KEY).ok_or_else(|| ApiError::Unavailable {
             why: "this member cannot sign or verify tokens yet; try again".into(),
@@ -177,12 +185,15 @@ impl Ops {
         Ok(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()))
     }
 
-    /// Signs claims without checking them.
+    /// Signs claims without checking them: with the key ring if there is one, and otherwise with HS256.
     ///
     /// # Errors
     /// [`ApiError::Unavailable`] before the cluster has its CA; [`ApiError::BadRequest`] if the token is too long.
     pub fn sign_token(&self, claims: &Claims) -> Result<String, ApiError> {
-        let token = encode(&self.token_key()?, claims).map_err(|e| ApiError::Internal(e.to_string()))?;
+        let token = match self.key_ring()? {
+            Some(ring) => ring.sign(&payload(claims)?)?,
+            None => sign_hs256(&self.hs256_key()?, &payload(claims)?),
+        };
         if token.len() > MAX_TOKEN_BYTES {
             let message = format!("the token would exceed {MAX_TOKEN_BYTES} bytes; request fewer or shorter audiences");
             return Err(ApiError::BadRequest(message));
@@ -195,12 +206,32 @@ impl Ops {
     /// # Errors
     /// [`ApiError::Unauthenticated`] with the reason; [`ApiError::Unavailable`] if this member cannot tell.
     pub async fn verify_token(&self, token: &str, audiences: &[&str]) -> Result<Claims, ApiError> {
-        let claims = decode(&self.token_key()?, token).ok_or_else(|| invalid("this cluster did not issue it"))?;
+        self.verify_shared(token, audiences).await.map(Arc::unwrap_or_clone)
+    }
+
+    pub(super) async fn verify_shared(&self, token: &str, audiences: &[&str]) -> Result<Arc<Claims>, ApiError> {
+        let claims = self.verify_signature(token).await?.ok_or_else(|| invalid("this cluster did not issue it"))?;
         if !claims.aud.iter().any(|audience| audiences.contains(&audience.as_str())) {
             return Err(invalid(&format!("it is for the audiences {:?}", claims.aud)));
         }
         self.check_claims(&claims).await?;
         Ok(claims)
+    }
+
+    async fn verify_signature(&self, token: &str) -> Result<Option<Arc<Claims>>, ApiError> {
+        let Some((header, _)) = token.split_once('.').filter(|_| token.len() <= MAX_TOKEN_BYTES) else {
+            return Ok(None);
+        };
+        if header == HS256_HEADER {
+            return Ok(verify_hs256(&self.hs256_key()?, token).map(Arc::new));
+        }
+        let mut ring = self.key_ring()?;
+        if ring.is_none() {
+            // Another member may have created it for this very token.
+            self.backend().read_barrier().await?;
+            ring = self.key_ring()?;
+        }
+        Ok(ring.and_then(|ring| ring.verify(token)))
     }
 
     /// Refuses a token that has expired, or that is bound to a deleted object.
@@ -221,20 +252,87 @@ impl Ops {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
+    use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
+    use serde_json::{Value, json};
+    use trellis_proto::pki::{CertificateAuthority, Key};
+    use trellis_store::{Command, Op, SysWhen};
 
-    #[test]
-    fn a_changed_or_foreign_token_is_not_read() {
-        let key = |byte| hmac::Key::new(hmac::HMAC_SHA256, &[byte; 32]);
-        let claims = Claims::new(Bound { namespace: "default".into(), ..Bound::default() }, 600);
-        let token = encode(&key(1), &claims).unwrap();
-        assert_eq!(URL_SAFE_NO_PAD.decode(HEADER).unwrap(), br#"{"alg":"HS256","typ":"JWT"}"#);
-        assert_eq!(decode(&key(1), &token), Some(claims));
-        assert_eq!(decode(&key(2), &token), None);
-        for at in 0..token.len() {
-            let other = if &token[at..=at] == "A" { "B" } else { "A" };
-            assert_eq!(decode(&key(1), &format!("{}{other}{}", &token[..at], &token[at + 1..])), None, "byte {at}");
-            assert_eq!(decode(&key(1), &token[..at]), None, "cut at {at}");
+    use super::*;
+    use crate::ops::{InMemory, Sealer};
+
+    async fn apply(ops: &Ops, op: Op) {
+        ops.backend().propose(Command::new(0, vec![op])).await.unwrap().done().unwrap();
+    }
+
+    async fn cluster(level: u32) -> Ops {
+        let kek = Key::generate();
+        let value = CertificateAuthority::create("test").unwrap().seal_key(&kek).into();
+        let ops = Ops::new(Arc::new(InMemory::new()), Sealer::new(kek));
+        apply(&ops, Op::SysPut { key: names::CA_KEY.into(), when: SysWhen::Absent, value }).await;
+        apply(&ops, Op::SetFeatureLevel(level)).await;
+        ops
+    }
+
+    async fn issue(ops: &Ops) -> String {
+        ops.ensure_key_ring().await.unwrap();
+        ops.sign_token(&Claims::new(Bound { namespace: "default".into(), ..Bound::default() }, 600)).unwrap()
+    }
+
+    async fn is_accepted(ops: &Ops, token: &str) -> bool {
+        ops.verify_signature(token).await.unwrap().is_some()
+    }
+
+    fn header(token: &str) -> Value {
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap()).unwrap()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn es256_begins_at_level_3_and_older_tokens_stay_valid() {
+        let ops = cluster(2).await;
+        let old = issue(&ops).await;
+        assert_eq!(header(&old), json!({"alg": "HS256", "typ": "JWT"}));
+        assert_eq!(ops.token_key_set().await.unwrap(), None);
+
+        apply(&ops, Op::SetFeatureLevel(3)).await;
+        let new = issue(&ops).await;
+        assert!(is_accepted(&ops, &old).await && is_accepted(&ops, &new).await);
+        let set = ops.token_key_set().await.unwrap().unwrap();
+        let key = &set["keys"][0];
+        assert_eq!(header(&new), json!({"alg": "ES256", "kid": key["kid"], "typ": "JWT"}));
+        let coordinate = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str().unwrap()).unwrap();
+        let public_key = [vec![4], coordinate("x"), coordinate("y")].concat();
+        let (signed, signature) = new.rsplit_once('.').unwrap();
+        let verifier = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &public_key);
+        verifier.verify(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).unwrap()).unwrap();
+
+        let stored = ops.store().sys_get(names::TOKEN_KEYS).unwrap().value;
+        assert!(memchr::memmem::find(&stored, b"keys").is_none(), "the record is sealed");
+
+        // The header does not choose the algorithm.
+        let claims = signed.split_once('.').unwrap().1;
+        for algorithm in ["HS256", "none"] {
+            let header = URL_SAFE_NO_PAD.encode(json!({"alg": algorithm, "kid": key["kid"], "typ": "JWT"}).to_string());
+            let signed = format!("{header}.{claims}");
+            let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &public_key), signed.as_bytes());
+            for signature in [URL_SAFE_NO_PAD.encode(tag), String::new()] {
+                assert!(!is_accepted(&ops, &format!("{signed}.{signature}")).await, "{algorithm}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_changed_or_foreign_token_is_not_read() {
+        for level in [2, 3] {
+            let (ops, other) = (cluster(level).await, cluster(level).await);
+            let token = issue(&ops).await;
+            assert!(is_accepted(&ops, &token).await);
+            assert!(!is_accepted(&ops, &issue(&other).await).await);
+            for at in 0..token.len() {
+                let letter = if &token[at..=at] == "A" { "B" } else { "A" };
+                let changed = format!("{}{letter}{}", &token[..at], &token[at + 1..]);
+                assert!(!is_accepted(&ops, &changed).await, "level {level}, byte {at}");
+                assert!(!is_accepted(&ops, &token[..at]).await, "level {level}, cut at {at}");
+            }
         }
     }
 }

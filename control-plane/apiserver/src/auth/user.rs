@@ -136,7 +136,9 @@ impl Grant {
             _ if operation == Verb::Get => true,
             ("delete", "") | ("create", "eviction") => operation == Verb::Delete,
             ("update" | "patch", "status") => operation == Verb::UpdateStatus,
-            ("update" | "patch", "" | "scale" | "resize" | "ephemeralcontainers") => operation == Verb::Update,
+            ("update" | "patch", "" | "scale" | "resize" | "ephemeralcontainers" | "approval") => {
+                operation == Verb::Update
+            }
             ("update", "finalize") | ("create", "binding") => matches!(operation, Verb::Update | Verb::UpdateStatus),
             _ => false,
         };

@@ -35,7 +35,7 @@ pub(crate) const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// Ten years. Whoever asks for more means for ever, and the end must be a time that can be written.
 pub(crate) const MAX_GRACE_SECONDS: i64 = 10 * 365 * 24 * 3600;
 /// Namespaces that are never deleted.
-pub const KEPT_NAMESPACES: [&str; 2] = ["default", "kube-system"];
+pub const KEPT_NAMESPACES: [&str; 3] = ["default", "kube-public", "kube-system"];
 
 /// What a Delete asks for besides its target.
 #[derive(Debug, Clone, Default)]

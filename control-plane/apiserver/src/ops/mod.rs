@@ -53,6 +53,7 @@ use trellis_store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versione
 pub use watch::{WatchArgs, WatchItem, WatchKind, WatchStream};
 
 use crate::admission::{AlternateVersion, Attributes, Notes, Operation};
+use crate::auth::key_ring::KeyRingCache;
 use crate::auth::{Caller, Policy};
 
 /// Attempts of a write that lost a race which is unlikely to repeat.
@@ -189,6 +190,7 @@ pub struct Ops {
 
 struct Inner {
     backend: Arc<dyn Backend>,
+    key_ring: KeyRingCache,
     admission: Admission,
     projections: Projections,
     policy: Derived<Policy>,
@@ -258,6 +260,7 @@ impl Ops {
         Self {
             inner: Arc::new(Inner {
                 backend,
+                key_ring: KeyRingCache::default(),
                 admission,
                 projections: Projections::default(),
                 policy,
@@ -269,6 +272,10 @@ impl Ops {
     /// The Roles and bindings in the local replica.
     pub(crate) fn policy(&self) -> Arc<Policy> {
         self.inner.policy.get()
+    }
+
+    pub(crate) fn key_ring_cache(&self) -> &KeyRingCache {
+        &self.inner.key_ring
     }
 
     /// The local replica.

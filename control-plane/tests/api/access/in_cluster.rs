@@ -61,8 +61,13 @@ async fn the_ca_the_service_and_the_server_names_are_kept() {
     eventually("the certificate is restored", are_there).await;
 
     // The member started with a certificate as release 0.1 issued it.
-    let wanted =
-        ["control-plane.trellis", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local", "10.96.0.1"];
+    let wanted = [
+        "control-plane.trellis",
+        "kubernetes.default.svc",
+        "kubernetes.default.svc.cluster.local",
+        "10.96.0.1",
+        "localhost",
+    ];
     eventually("the certificate has the Service's names", || async {
         let names =
             pki::server_names(&std::fs::read_to_string(bed.dir.path().join("etc/pki/member.crt")).unwrap()).unwrap();

@@ -1,11 +1,15 @@
 //! RBAC, tokens and user certificates, through both transports.
 
+mod audit;
+mod certificates;
 mod in_cluster;
+mod monitoring;
 mod rbac;
 mod routes;
 mod tokens;
 
 use serde_json::{Value, json};
+use trellis_apiserver::auth::default_roles::cluster_role_bindings;
 use trellis_proto::api::SignUserRequest;
 use trellis_proto::api::access_client::AccessClient;
 use trellis_proto::client::Connection;
@@ -27,7 +31,7 @@ async fn start() -> (Bed, Rest) {
         let role = admin.get(&format!("{RBAC}/clusterroles/admin")).await.json().to_string();
         let bindings = admin.get(&format!("{RBAC}/clusterrolebindings")).await.json();
         ["pods/log", "pods/exec", "rolebindings"].iter().all(|resource| role.contains(resource))
-            && bindings["items"].as_array().is_some_and(|items| items.len() == 5)
+            && bindings["items"].as_array().is_some_and(|items| items.len() >= cluster_role_bindings().len())
             && admin.get(&format!("{CORE}/serviceaccounts/default")).await.code == 200
     })
     .await;

@@ -297,3 +297,32 @@ async fn a_wildcard_url_grants_no_credentials_and_cannot_be_traded_for_them() {
     join_token().await.unwrap();
     certificate().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_finalizers_or_owners_is_no_escalation() {
+    let (bed, admin) = start().await;
+    let rule = json!({"verbs": ["patch"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["*"]});
+    grant(&admin, "tool", false, json!([rule])).await;
+    let (tool, _) = user(&bed, "tool", &[]).await;
+    let secrets = json!({"rules": [{"verbs": ["get"], "apiGroups": [""], "resources": ["secrets"]}]});
+    let subjects = |name: &str| json!([{"kind": "User", "name": name}]);
+    let to_role = |role: &str| json!({"roleRef": {"kind": "Role", "name": role}, "subjects": subjects("someone")});
+    let objects = [
+        ("roles", rbac_object("Role", "secrets", secrets)),
+        ("rolebindings", rbac_object("RoleBinding", "live", to_role("secrets"))),
+        ("rolebindings", rbac_object("RoleBinding", "dangling", to_role("removed"))),
+    ];
+    for (plural, object) in objects {
+        let collection = format!("{RBAC}/namespaces/default/{plural}");
+        admin.post(&collection, &object).await.expect(201);
+        let path = format!("{collection}/{}", object["metadata"]["name"].as_str().unwrap());
+        for finalizers in [json!(["example.com/hold"]), json!(null)] {
+            tool.patch(&path, MERGE, &json!({"metadata": {"finalizers": finalizers}})).await.expect(200);
+        }
+        // Labels can aggregate a role into another.
+        let labelled = json!({"metadata": {"finalizers": ["example.com/hold"], "labels": {"a": "b"}}});
+        assert!(matches!(tool.patch(&path, MERGE, &labelled).await.code, 403 | 404), "{path}");
+    }
+    let own = json!({"metadata": {"finalizers": ["example.com/hold"]}, "subjects": subjects("tool")});
+    tool.patch(&format!("{RBAC}/namespaces/default/rolebindings/live"), MERGE, &own).await.expect(403);
+}

@@ -137,8 +137,11 @@ async fn no_rest_route_is_open_to_invalid_or_unprivileged_credentials() {
     assert!(Resource::ALL.iter().all(|kind| seen.contains(kind.plural())), "{seen:?}");
     assert!(["pods/eviction", "serviceaccounts/token", "tokenreviews"].iter().all(|name| seen.contains(*name)));
     discovery.extend(["/api", "/apis", "/openapi/v2", "/openapi/v3"].map(String::from));
+    discovery.extend(["/.well-known/openid-configuration", "/openid/v1/jwks"].map(String::from));
     table.extend(discovery.into_iter().map(|path| ("GET", path, true)));
-    table.extend(["/", "/metrics", "/unknown"].map(|path| ("GET", path.to_owned(), false)));
+    table.extend(
+        ["/", "/metrics", "/api/v1/nodes/n1/proxy/metrics", "/unknown"].map(|path| ("GET", path.to_owned(), false)),
+    );
 
     for (method, path, is_open) in table {
         for (i, token) in invalid.iter().enumerate() {
@@ -149,6 +152,10 @@ async fn no_rest_route_is_open_to_invalid_or_unprivileged_credentials() {
     }
     for path in ["/healthz", "/livez", "/readyz", "/version"] {
         assert_eq!(client.rest("GET", path, &None).await, 200, "{path}");
+        assert_eq!(client.rest("GET", path, &unprivileged).await, 200, "{path}");
+        for token in [&invalid[1], &invalid[2], &Some("nonsense".to_owned())] {
+            assert_eq!(client.rest("GET", path, token).await, 401, "{path}");
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Who gets a ServiceAccount token, and how long it is valid.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
 use trellis_proto::identity::Identity;
 
@@ -91,4 +93,21 @@ async fn every_member_accepts_a_token_also_after_a_restart_but_no_other_cluster(
 async fn a_token_request_whose_spec_is_an_array_is_refused() {
     let (_bed, admin) = start().await;
     request_token(&admin, "default", json!([null, null, null])).await.expect(400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_account_finds_the_key_of_its_token_by_discovery() {
+    let (bed, admin) = start().await;
+    let token = token(&admin, "default", json!({})).await;
+    let part = |index: usize| -> Value {
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(index).unwrap()).unwrap()).unwrap()
+    };
+    let client = Rest::anonymous(&bed).token(&token);
+    let configuration = client.get("/.well-known/openid-configuration").await.expect(200);
+    assert_eq!(configuration["issuer"], part(1)["iss"]);
+    assert_eq!(configuration["id_token_signing_alg_values_supported"], json!([part(0)["alg"]]));
+    let path = configuration["jwks_uri"].as_str().unwrap().strip_prefix(configuration["issuer"].as_str().unwrap());
+    let keys = client.get(path.unwrap()).await.expect(200)["keys"].clone();
+    assert_eq!((&keys[0]["kid"], &keys[0]["alg"]), (&part(0)["kid"], &json!("ES256")));
+    assert!(keys[0].get("d").is_none(), "the private key stays on the members");
 }

@@ -7,6 +7,7 @@ mod members;
 mod recovery;
 mod replaced;
 mod revoked;
+pub mod signer;
 mod sole_member;
 pub mod token;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sha2::{Digest as _, Sha256};
 use trellis_apiserver::names;
 use trellis_apiserver::ops::{ApiError, Ops, now_millis};
 use trellis_proto::identity::Identity;
@@ -32,12 +33,23 @@ pub async fn refuse_revoked(ops: &Ops, peer: &PeerInfo) -> Result<(), ApiError> 
 
 /// Makes the key of a certificate request valid for a user whose earlier certificates were revoked.
 pub(crate) async fn enroll_user(ops: &Ops, name: &str, csr: &str) -> Result<(), ApiError> {
+    enroll(ops, name, &pki::request_key(csr).map_err(|error| ApiError::BadRequest(error.to_string()))?).await
+}
+
+/// Makes one certificate valid for such a user. Where the user chooses the key, it may be that of a revoked certificate.
+pub(super) async fn enroll_certificate(ops: &Ops, name: &str, pem: &str) -> Result<(), ApiError> {
+    enroll(ops, name, &pki::fingerprint(pem).map_err(|error| ApiError::Internal(error.to_string()))?).await
+}
+
+async fn enroll(ops: &Ops, name: &str, digest: &str) -> Result<(), ApiError> {
     ops.backend().read_barrier().await?;
     let key = names::revoked_user(name);
     let Some(record) = ops.store().sys_get(&key) else { return Ok(()) };
-    let new = pki::request_key(csr).map_err(|error| ApiError::BadRequest(error.to_string()))?;
     let known = String::from_utf8_lossy(&record.value).into_owned();
-    let keys: Vec<&str> = std::iter::once(new.as_str()).chain(known.lines()).take(MAX_USER_KEYS).collect();
+    if known.lines().any(|line| line == digest) {
+        return Ok(());
+    }
+    let keys: Vec<&str> = std::iter::once(digest).chain(known.lines()).take(MAX_USER_KEYS).collect();
     let put = Op::SysPut { key, when: SysWhen::Revision(record.revision), value: keys.join("\n").into() };
     match ops.backend().propose(Command::new(now_millis(), vec![put])).await? {
         Outcome::Done { .. } => Ok(()),
@@ -49,9 +61,12 @@ pub(crate) async fn enroll_user(ops: &Ops, name: &str, csr: &str) -> Result<(), 
 }
 
 fn user_refusal(store: &Store, peer: &PeerInfo) -> Option<ApiError> {
-    let name = UserSubject::from_der(peer.certificate.as_deref()?)?.name;
+    let certificate = peer.certificate.as_deref()?;
+    let name = UserSubject::from_der(certificate)?.name;
     let record = store.sys_get(&names::revoked_user(&name))?;
-    let accepted = String::from_utf8_lossy(&record.value).lines().any(|key| Some(key) == peer.key.as_deref());
+    let fingerprint = pki::hex(&Sha256::digest(certificate));
+    let is_own = |digest: &str| digest == fingerprint || Some(digest) == peer.key.as_deref();
+    let accepted = String::from_utf8_lossy(&record.value).lines().any(is_own);
     (!accepted).then(|| {
         ApiError::Unauthenticated(format!(
             "this certificate of user {name:?} was revoked; ask an administrator for a new one"

@@ -60,6 +60,10 @@ impl Agents {
         &self.ops
     }
 
+    pub(crate) fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
+    }
+
     /// The agent of a Pod's node, on a connection of its own: a stream whose reader is slow fills its connection's
     /// window, and nothing else on it gets through. `dial` is `client::channel`, or `client::bulk_channel` where the
     /// caller may send much, or cannot begin again.

@@ -6,6 +6,7 @@
 use serde::Deserialize;
 use tonic::Status;
 use tonic::body::Body;
+use trellis_apiserver::audit;
 use trellis_apiserver::auth::{Access, Caller, access_to};
 use trellis_apiserver::ops::{Ops, Target};
 
@@ -40,11 +41,14 @@ fn is_self_authorizing(path: &str) -> bool {
 /// UNAUTHENTICATED for a bad credential, PERMISSION_DENIED.
 pub async fn log_in(ops: &Ops, request: http::Request<Body>) -> Result<http::Request<Body>, Status> {
     let (mut head, body) = request.into_parts();
-    if let Some(mut caller @ Caller::User(_)) =
-        ops.authenticate(&head.headers, &head.extensions).await.map_err(status)?
-    {
-        let path = head.uri.path();
-        if !is_self_authorizing(path) {
+    let caller = ops.authenticate(&head.headers, &head.extensions).await.map_err(status)?;
+    let path = head.uri.path();
+    let is_named_by_path = !is_self_authorizing(path);
+    if is_named_by_path {
+        audit::start();
+    }
+    if let Some(mut caller @ Caller::User(_)) = caller {
+        if is_named_by_path {
             caller = ops.authorize(&caller, &Access::Path { verb: "post", path }).await.map_err(status)?;
         }
         head.extensions.insert(caller);
@@ -60,9 +64,11 @@ pub(super) async fn authorized(
     target: &Target,
     subresource: &str,
 ) -> Result<Caller, Status> {
+    let access = access_to(verb, target, subresource);
+    audit::start_with(&access, Some(target.kind.version()));
     match caller {
         // Boxed, so that the futures of all other callers stay small.
-        Caller::User(_) => Box::pin(ops.authorize(caller, &access_to(verb, target, subresource))).await.map_err(status),
+        Caller::User(_) => Box::pin(ops.authorize(caller, &access)).await.map_err(status),
         other => Ok(other.clone()),
     }
 }
@@ -86,14 +92,14 @@ pub(super) async fn authorized_write(
         name: Option<String>,
         namespace: Option<String>,
     }
-    if !matches!(caller, Caller::User(_)) {
+    if !matches!(caller, Caller::User(_)) && audit::current().is_none() {
         return Ok(caller.clone());
     }
     let Metadata { name, namespace } = serde_json::from_slice::<Object>(json).unwrap_or_default().metadata;
     let first = |key: &str, object: Option<String>| [key.to_owned()].into_iter().chain(object).find(|s| !s.is_empty());
     let namespace = first(&target.namespace, namespace).unwrap_or_else(|| "default".to_owned());
     let target = Target::new(target.kind, namespace, first(&target.name, name).unwrap_or_default());
-    authorized(ops, caller, verb, &target, subresource).await
+    authorized(ops, caller, verb, &target, subresource).await.inspect(|_| audit::request_body(json))
 }
 
 /// Refuses the certificates of nodes, before the message is read that says what to authorize a user for.

@@ -57,6 +57,7 @@ pub(super) fn object(answer: Answer) -> api::Object {
 
 /// The answer to a read, and to a write that is no Apply.
 pub(super) fn reply(mut answer: Answer) -> api::ObjectReply {
+    trellis_apiserver::audit::response_body(&answer.json);
     let warnings = std::mem::take(&mut answer.warnings);
     let outcome = api::ApplyOutcome::Unspecified.into();
     api::ObjectReply { object: Some(object(answer)), warnings, outcome }

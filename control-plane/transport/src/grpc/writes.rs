@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
+use trellis_apiserver::audit;
 use trellis_apiserver::auth::{Caller, access_to};
 use trellis_apiserver::ops::admit::subresource;
 use trellis_apiserver::ops::delete::DeleteArgs;
@@ -26,6 +27,7 @@ use super::resources::{object, reply, target};
 use super::status::status;
 use crate::cluster::refuse_replaced;
 use crate::limits::{Access, Calls, Client, Limits, Permit, Scheduler};
+use crate::observer::grpc_outcome;
 
 /// Writes of one stream at once: an eighth of what a client may have under way; more wait in the
 /// connection, whose flow control holds the client up.
@@ -75,6 +77,7 @@ impl Writes {
         let (target, options) = (target(&self.ops, r.key).await?, options(r.request_id, r.dry_run));
         let part = subresource(target.kind, &r.subresource).map_err(status)?;
         let caller = &authorized(&self.ops, caller, "patch", &target, part.name()).await?;
+        audit::request_body(&r.merge_patch);
         self.ops.patch(caller, &target, part, &r.merge_patch, &options).await.map(reply).map_err(status)
     }
 
@@ -118,6 +121,8 @@ struct Sender {
     client: Client,
     caller: Caller,
     peer: Option<PeerInfo>,
+    /// The stream's own entry.
+    audit: Option<audit::Entry>,
     _place: Permit,
 }
 
@@ -130,7 +135,12 @@ impl Sender {
 
     async fn answer(&self, request: api::WriteRequest, places: Result<[Permit; 2], Status>) -> api::WriteReply {
         let mut ticket = self.scheduler.ticket(&self.client);
-        let done = ticket.run(Access::Write, pin!(self.write(request.write, places))).await.flatten();
+        let entry = self.audit.as_ref().map(audit::Entry::child);
+        let writing = pin!(self.write(request.write, places));
+        let done = audit::scope(entry.clone(), ticket.run(Access::Write, writing)).await.flatten();
+        if let Some(entry) = entry {
+            entry.complete(grpc_outcome(done.as_ref().err()));
+        }
         let result = Some(done.unwrap_or_else(|s| Outcome::Refused(refusal(&s))));
         api::WriteReply { id: request.id, result, leads: None }
     }
@@ -163,8 +173,16 @@ pub(super) fn answers(
     stop: CancellationToken,
 ) -> impl Stream<Item = Result<api::WriteReply, Status>> + Send {
     let (scheduler, client) = (limits.scheduler().clone(), Client::of(&caller));
-    let sender =
-        Arc::new(Sender { writes, calls: limits.of(caller.clone()), scheduler, client, caller, peer, _place: place });
+    let sender = Arc::new(Sender {
+        writes,
+        calls: limits.of(caller.clone()),
+        scheduler,
+        client,
+        caller,
+        peer,
+        audit: audit::current(),
+        _place: place,
+    });
     let answer = move |request: Result<api::WriteRequest, Status>| {
         // Each counts as the call that it would have been, from now on: it is there.
         let places = sender.calls.another(request.as_ref().map_or(0, Message::encoded_len));

@@ -1,5 +1,9 @@
 //! Authentication and authorization of REST requests.
 
+use std::sync::Arc;
+
+use axum::extract;
+use axum::middleware::Next;
 use http::Method;
 use http::request::Parts;
 use trellis_apiserver::auth::{Access, Caller, ResourceAccess};
@@ -8,7 +12,7 @@ use trellis_model::selector::FieldSelector;
 use trellis_proto::server::PeerInfo;
 
 use super::route::Verb;
-use super::{Query, Result, Route, State};
+use super::{Query, Response, Result, Route, State};
 use crate::cluster::refuse_replaced;
 
 /// Also removes the credentials from `head`, so that a proxy cannot pass them on to a Pod.
@@ -21,6 +25,20 @@ pub(super) async fn authenticate(state: &State, head: &mut Parts) -> Result<Call
         head.headers.remove(name);
     }
     Ok(caller.ok_or_else(|| ApiError::Unauthenticated("Unauthorized".into()))?)
+}
+
+/// For the paths that need no credential. One that is sent must still be valid, because clients test theirs this way.
+pub(super) async fn refuse_bad_credential(
+    extract::State(state): extract::State<Arc<State>>,
+    request: extract::Request,
+    next: Next,
+) -> Result<Response> {
+    let (head, body) = request.into_parts();
+    match state.ops.authenticate(&head.headers, &head.extensions).await {
+        // A member that cannot tell still reports its health.
+        Ok(_) | Err(ApiError::Unavailable { .. }) => Ok(next.run(extract::Request::from_parts(head, body)).await),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Checks the request before its body is read. Returns the caller for the handler to use.
@@ -40,18 +58,8 @@ pub(super) async fn authorize(
     let selector = selects.then(|| FieldSelector::parse(query.text("fieldSelector")).ok()).flatten();
     let name = selector.as_ref().and_then(|s| s.required_value("metadata.name")).unwrap_or(&route.name);
     let is_namespace = route.group.is_empty() && route.resource == "namespaces";
-    let verb = match verb {
-        // A WebSocket handshake is a GET, but these change a container like their POST.
-        _ if matches!(&*route.subresource, "exec" | "attach" | "portforward") => "create",
-        Verb::Get => "get",
-        Verb::List => "list",
-        Verb::Watch => "watch",
-        Verb::Create => "create",
-        Verb::Update => "update",
-        Verb::Patch => "patch",
-        Verb::Delete => "delete",
-        Verb::DeleteCollection => "deletecollection",
-    };
+    // A WebSocket handshake is a GET, but these change a container like their POST.
+    let verb = if matches!(&*route.subresource, "exec" | "attach" | "portforward") { "create" } else { verb.name() };
     let access = ResourceAccess {
         verb,
         group: &route.group,

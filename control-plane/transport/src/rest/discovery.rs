@@ -7,12 +7,11 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use trellis_apiserver::reviews::{AUTHENTICATION, Review};
 use trellis_model::{Resource, Subresource};
+use trellis_proto::version::{KUBERNETES_MINOR, git_version};
 
 use super::route::api_version;
 use super::{Error, Request, Response, Result, State, delete, metrics, registry, response};
 
-/// The Kubernetes release whose API is served.
-const KUBERNETES_MINOR: &str = "35";
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
@@ -68,6 +67,7 @@ const EXTRA: &[Entry] = &[
     Entry { subresource: "portforward", kind: "PodPortForwardOptions", verbs: CONNECT_VERBS, ..POD },
     Entry { resource: "pods", kind: "PodProxyOptions", ..PROXY },
     Entry { resource: "services", kind: "ServiceProxyOptions", ..PROXY },
+    Entry { resource: "nodes", kind: "NodeProxyOptions", namespaced: false, verbs: &["get"], ..PROXY },
     Entry {
         resource: "namespaces",
         subresource: "finalize",
@@ -258,6 +258,7 @@ pub(super) fn paths(state: &State) -> Response {
     let catalog = Catalog::new(state);
     let mut paths =
         ["/api", "/api/v1", "/apis", "/healthz", "/livez", "/readyz", "/version"].map(String::from).to_vec();
+    paths.extend(["/.well-known/openid-configuration", "/metrics", "/openid/v1/jwks"].map(String::from));
     for group in catalog.groups() {
         paths.push(format!("/apis/{group}"));
         paths.extend(catalog.versions(group).iter().map(|version| format!("/apis/{group}/{version}")));
@@ -313,7 +314,7 @@ pub(super) async fn version() -> Response {
         other => other,
     };
     let version = json!({"major": "1", "minor": KUBERNETES_MINOR,
-        "gitVersion": format!("v1.{KUBERNETES_MINOR}.0+trellis-{}", env!("CARGO_PKG_VERSION")),
+        "gitVersion": git_version(),
         "gitCommit": "", "gitTreeState": "", "buildDate": "", "goVersion": "", "compiler": "rustc",
         "platform": format!("linux/{architecture}")});
     response::value(StatusCode::OK, &version)

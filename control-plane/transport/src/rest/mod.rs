@@ -6,6 +6,7 @@
 
 mod access;
 mod aggregated;
+mod api_metrics;
 mod autoscaling_v1;
 mod body;
 mod connect;
@@ -16,7 +17,9 @@ mod events;
 mod health;
 mod list_options;
 mod metrics;
+mod node_proxy;
 pub(crate) mod openapi;
+mod openid;
 mod protobuf;
 mod queuing;
 mod read;
@@ -56,6 +59,8 @@ pub struct State {
     pub agents: Agents,
     pub aggregator: Aggregator,
     pub consensus: Consensus,
+    /// For `/metrics`.
+    pub observer: crate::observer::Observer,
     /// Cancelled when the member stops. Long-running requests must end then.
     pub stop: CancellationToken,
 }

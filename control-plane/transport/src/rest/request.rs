@@ -111,7 +111,7 @@ impl Request {
     /// The body as JSON, whichever supported encoding it has. An empty body stays empty.
     pub async fn json(&mut self) -> Result<Bytes> {
         let bytes = self.bytes().await?;
-        body::to_json(&self.media_type(), bytes)
+        body::to_json(&self.media_type(), bytes).inspect(|json| trellis_apiserver::audit::request_body(json))
     }
 
     pub fn write_options(&self) -> Result<WriteOptions> {

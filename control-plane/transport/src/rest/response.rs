@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
+use trellis_apiserver::audit;
 
 use super::Response;
 
@@ -26,7 +27,13 @@ pub fn with_type(code: StatusCode, content_type: &'static str, body: Body) -> Re
 
 /// A body that is JSON already.
 pub fn json(code: StatusCode, body: impl Into<Bytes>) -> Response {
-    with_type(code, JSON, Body::from(body.into()))
+    let body = body.into();
+    if code.is_success() {
+        audit::response_body(&body);
+    } else {
+        audit::failure(&body);
+    }
+    with_type(code, JSON, Body::from(body))
 }
 
 pub fn value(code: StatusCode, body: &Value) -> Response {

@@ -32,6 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The whole REST API. Requests need the connection's `PeerInfo` in their extensions.
 pub fn router(state: State) -> axum::Router {
+    let state = Arc::new(state);
     // Only these need no credential.
     axum::Router::new()
         .route("/livez", get(health::live))
@@ -39,8 +40,9 @@ pub fn router(state: State) -> axum::Router {
         .route("/readyz", get(health::ready))
         .route("/version", get(discovery::version))
         .route("/version/", get(discovery::version))
+        .route_layer(axum::middleware::from_fn_with_state(Arc::clone(&state), access::refuse_bad_credential))
         .fallback(authenticated)
-        .with_state(Arc::new(state))
+        .with_state(state)
 }
 
 async fn authenticated(
@@ -119,6 +121,9 @@ async fn dispatch(state: &State, request: Request) -> Result<Response> {
     let local = match segments.as_slice() {
         [""] => Ok(discovery::paths(state)),
         ["openapi", path @ ..] => openapi::serve(state, &request, path).await,
+        ["metrics"] => super::api_metrics::serve(state).await,
+        [".well-known", "openid-configuration"] => super::openid::configuration(state).await,
+        ["openid", "v1", "jwks"] => super::openid::key_set(state).await,
         ["api"] => Ok(discovery::core_versions(state, &request)),
         ["apis"] => Ok(discovery::groups(state, &request)),
         ["apis", group] => discovery::group(state, group),
@@ -140,6 +145,7 @@ async fn resource(state: &State, request: Request, route: &Route, verb: Verb) ->
         (metrics::GROUP, _, _) => metrics::serve(state, request, route, verb).await,
         ("", "bindings", "") | ("", "pods", "binding") => subresources::bind(state, request, route, verb).await,
         ("", "pods", "eviction") => subresources::evict(state, request, route, verb).await,
+        ("", "nodes", "proxy") => super::node_proxy::serve(state, request, route).await,
         ("", "namespaces", "finalize") => subresources::finalize(state, request, route, verb).await,
         ("", "serviceaccounts", "token") => reviews::token(state, request, route, verb).await,
         (AUTHENTICATION | AUTHORIZATION, _, _) => reviews::review(state, request, route, verb).await,

@@ -45,6 +45,7 @@ pub(super) async fn patch(
     if patch_type != PatchType::Apply || patch.trim_ascii_start().starts_with(b"{") {
         body::check_depth(&patch)?;
     }
+    trellis_apiserver::audit::request_body(&patch);
     let answer = state.ops.patch_managed(&request.caller, target, part, patch_type, &patch, &options, &fields).await;
     written(answer.map_err(|error| Error::from(error).warned(&options))?, view)
 }

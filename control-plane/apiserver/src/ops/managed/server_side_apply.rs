@@ -100,7 +100,8 @@ fn writable(kind: Resource, part: Part, mut config: Value) -> Value {
         Some(&mut config),
         &["metadata", if matches!(part, Part::Status | Part::Approval) { "status" } else { "spec" }],
     );
-    let metadata = if part == Part::Status { crate::admission::status_metadata(kind) } else { &[] };
+    let metadata =
+        if matches!(part, Part::Status | Part::Approval) { crate::admission::status_metadata(kind) } else { &[] };
     keep(config.get_mut("metadata"), &[&["name", "namespace", "uid", "resourceVersion"], metadata].concat());
     if part == Part::EphemeralContainers {
         keep(config.get_mut("spec"), &["ephemeralContainers"]);

@@ -95,7 +95,8 @@ impl Upgrade {
         S: FnOnce(Link) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let (stop, permit) = (state.stop.clone(), request.permit.clone());
+        // The session counts against the limits, and stays open in the audit log, until it ends.
+        let (stop, permit) = (state.stop.clone(), (request.permit.clone(), trellis_apiserver::audit::current()));
         match self {
             Self::WebSocket(upgrade, protocol) => upgrade.on_upgrade(move |socket| async move {
                 stop.run_until_cancelled(over_websocket(socket, Encoding::of(protocol), session)).await;
