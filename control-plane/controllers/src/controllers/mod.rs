@@ -5,6 +5,7 @@
 pub mod admission_policy;
 pub mod api_service;
 pub mod autoscaler;
+mod certificate_cleanup;
 mod compat;
 pub mod crd;
 pub mod cronjob;
@@ -29,6 +30,7 @@ pub mod root_ca;
 pub mod service;
 pub mod service_account;
 pub mod statefulset;
+mod system_namespaces;
 pub mod volume;
 pub mod workload;
 
@@ -59,6 +61,9 @@ pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
         Box::new(service::DnsServiceController),
         Box::new(service::IpAddressController),
         Box::new(service::ServiceCidrController::default()),
+        Box::new(service::DnsEndpointsController),
+        Box::new(system_namespaces::SystemNamespaceController),
+        Box::new(certificate_cleanup::CertificateCleanupController),
         Box::new(pod_network::PodNetworkController::default()),
         Box::new(api_service::ApiServiceController::default()),
         Box::new(service_account::ServiceAccountController),

@@ -1,6 +1,6 @@
 //! Keeps the Service `kube-system/kube-dns`, whose ClusterIP is the Pods' name server.
 //!
-//! It has no selector and no endpoints: each node's netd answers it. Admission assigns its address.
+//! It has no selector: each node's netd answers it. Admission assigns its address.
 
 use k8s_openapi::api::core::v1::{Namespace, Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -8,8 +8,8 @@ use trellis_model::Resource;
 
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, Watch, Write};
 
-const NAMESPACE: &str = "kube-system";
-const NAME: &str = "kube-dns";
+pub(super) const NAMESPACE: &str = "kube-system";
+pub(super) const NAME: &str = "kube-dns";
 
 /// See the module.
 #[derive(Debug)]

@@ -11,6 +11,7 @@
 mod addresses;
 mod backends;
 mod dns;
+mod dns_endpoints;
 mod endpoint_slice;
 mod endpoints;
 mod load_balancer;
@@ -22,6 +23,7 @@ mod tests;
 
 pub use addresses::{InitialRange, IpAddressController, ServiceCidrController};
 pub use dns::DnsServiceController;
+pub use dns_endpoints::DnsEndpointsController;
 pub use endpoint_slice::EndpointSliceController;
 pub use endpoints::EndpointsController;
 pub use load_balancer::LoadBalancerController;
