@@ -80,8 +80,10 @@ fn measure(ctx: &Context) -> Vec<VolumeStats> {
     let mut all = Vec::new();
     for view in ctx.registry.all() {
         let directory = PodDir::new(&ctx.data_dir, view.uid()).volumes();
+        let of_drivers = ctx.csi.paths(view.uid());
         for (volume, claim) in storage::claims_of(&view.pod) {
-            let Some(file_system) = FileSystem::of(&directory.join(&volume.name)) else { continue };
+            let path = of_drivers.get(&volume.name).cloned().unwrap_or_else(|| directory.join(&volume.name));
+            let Some(file_system) = FileSystem::of(&path) else { continue };
             let (pod_uid, namespace) = (view.uid().to_owned(), view.pod.metadata.namespace.clone().unwrap_or_default());
             all.push(VolumeStats { pod_uid, name: volume.name.clone(), namespace, claim, file_system });
         }
