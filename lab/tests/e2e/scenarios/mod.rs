@@ -1,6 +1,7 @@
 //! One file per sentence about the cluster.
 
 mod access;
+mod addons;
 mod api_port;
 mod apps;
 mod batch;
@@ -66,6 +67,7 @@ pub use upgrade::SCENARIOS as UPGRADE;
 
 /// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
 const MODULES: &[(&[Scenario], &[Scenario])] = &[
+    (addons::SCENARIOS, &[]),
     (volume_binding::SCENARIOS, volume_binding::LONG),
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
     (volume_backup::SCENARIOS, volume_backup::LONG),
