@@ -195,9 +195,9 @@ fn prometheus(cluster: &mut Cluster) -> Outcome {
     let with_token = format!("-H \"Authorization: Bearer $(cat {ACCOUNT}/token)\"");
     for (credential, path, code) in [
         (&*with_token, "metrics/cadvisor", "200"),
-        (&with_token, "pods", "200"),
-        (&with_token, "stats/summary", "403"),
-        (&with_token, "exec/monitoring/prometheus/prometheus?command=true", "404"),
+        (&*with_token, "pods", "200"),
+        (&*with_token, "stats/summary", "403"),
+        (&*with_token, "exec/monitoring/prometheus/prometheus?command=true", "404"),
         ("-H 'Authorization: Bearer a.b.c'", "metrics", "401"),
         ("", "metrics", "401"),
     ] {
