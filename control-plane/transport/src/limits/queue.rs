@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 use super::MAX_CALLS;
 use super::class::{Class, Client};
 
-/// A client may always have this many steps waiting, until [`Config::max_wait`].
-pub(super) const GUARANTEED_LENGTH: usize = 64;
+/// A client may always have this many steps waiting, until [`Config::max_wait`]. One stream of writes has no more.
+pub(super) const GUARANTEED_LENGTH: usize = 128;
 /// The most steps that one round wakes.
 const MAX_GRANTS: usize = 256;
+/// How far a round may exceed [`Config::budget`] to match the work outside the queue.
+const MAX_BUDGET_FACTOR: u32 = 16;
 /// Looking for requests to shed visits every waiting client.
 const SHED_PERIOD: Duration = Duration::from_millis(50);
 /// A client's virtual time outlives its requests, or sending them one by one would erase its debt.
@@ -93,7 +95,11 @@ pub(super) struct Queue<W> {
     classes: [ClassState; Class::ALL.len()],
     /// Like [`ClassState::floor`], for the classes.
     floor: Duration,
+    /// Of the current round.
+    budget: Duration,
     spent: Duration,
+    /// `None` if nothing waited then.
+    round_started: Option<Instant>,
     next_shed: Option<Instant>,
     last_number: u64,
 }
@@ -107,7 +113,9 @@ impl<W> Queue<W> {
             lingering: VecDeque::new(),
             classes: Default::default(),
             floor: Duration::ZERO,
+            budget: config.budget,
             spent: Duration::ZERO,
+            round_started: None,
             next_shed: None,
             last_number: 0,
         }
@@ -160,7 +168,7 @@ impl<W> Queue<W> {
 
     /// Whether a step may run now. `verdict` is `None` for one that has not waited.
     pub fn try_start(&mut self, id: FlowId, verdict: Option<Verdict>) -> bool {
-        let has_budget = self.spent < self.config.budget;
+        let has_budget = self.spent < self.budget;
         let may_run = match verdict {
             Some(Verdict::Run) => true,
             Some(Verdict::RunWithinBudget) => has_budget,
@@ -212,14 +220,19 @@ impl<W> Queue<W> {
 
     /// Starts a round, and returns the steps to wake, in order. One that is never polled holds up nothing.
     pub fn next_round(&mut self, now: Instant) -> Vec<(W, Verdict)> {
+        // Receiving and authenticating a flood happens outside the queue, and must not get more than half of the time.
+        let elapsed = self.round_started.map_or(Duration::ZERO, |started| now.saturating_duration_since(started));
+        self.budget =
+            elapsed.saturating_sub(self.spent).clamp(self.config.budget, self.config.budget * MAX_BUDGET_FACTOR);
         self.spent = Duration::ZERO;
+        self.round_started = (!self.is_empty()).then_some(now);
         let (mut verdicts, mut expected) = (Vec::new(), Duration::ZERO);
         while verdicts.len() < MAX_GRANTS
             && let Some((id, flow)) = self.next_flow()
         {
             // The runtime may poll them in any order, so a later step must not crowd out an earlier one.
             expected += flow.step_cost;
-            if expected > self.config.budget && !verdicts.is_empty() {
+            if expected > self.budget && !verdicts.is_empty() {
                 break;
             }
             let Some(waker) = flow.oldest().and_then(|position| self.remove(id, position)) else { break };

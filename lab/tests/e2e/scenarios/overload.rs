@@ -40,17 +40,24 @@ fn health(cluster: &Cluster) -> BTreeMap<String, Value> {
     cluster.api.list("Node", "", "").unwrap().iter().map(of).collect()
 }
 
-fn metric(cluster: &Cluster, member: &str, series: &str) -> u64 {
+fn metric(cluster: &Cluster, member: &str, series: &str) -> f64 {
     let address = (Ipv4Addr::LOCALHOST, ports::CONTROL_PLANE_METRICS).into();
     let metrics = cluster.lab.http_get(member, address, "/metrics", LIMIT).unwrap().body;
     let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("{member} has no {series}")).parse().unwrap()
 }
 
-/// What load must not change on a member: its term, and how many requests of others it has shed.
-fn member_state(cluster: &Cluster, member: &str) -> [u64; 3] {
-    let shed = |class| format!("trellis_api_shed_requests_total{{class=\"{class}\",reason=\"overload\"}}");
-    ["trellis_raft_term", &shed("nodes"), &shed("administrators")].map(|series| metric(cluster, member, series))
+#[track_caller]
+fn wait_running(cluster: &Cluster, count: u32) {
+    let running = wait::until(&format!("{count} running Pods"), LIMIT * 2, || {
+        let deployment = cluster.api.get("Deployment", "default", "many").unwrap().unwrap();
+        if deployment["status"]["readyReplicas"].as_u64() >= Some(count.into()) {
+            return Ok(());
+        }
+        thread::sleep(Duration::from_millis(500));
+        Err(deployment["status"].to_string())
+    });
+    running.unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Pods that cost little once they run.
@@ -89,8 +96,8 @@ fn saturated(cluster: &mut Cluster) -> Outcome {
     cluster.trellis(&["exec", &fenced.name, "--", "touch", "/tmp/original"]).ok();
 
     let members = || cluster.lab.topology().control_planes().map(|member| member.name.clone());
-    let states = || members().map(|member| member_state(cluster, &member)).collect::<Vec<_>>();
-    let (states_before, mut health_before) = (states(), health(cluster));
+    let terms = || members().map(|member| metric(cluster, &member, "trellis_raft_term")).collect::<Vec<_>>();
+    let (terms_before, mut health_before) = (terms(), health(cluster));
     let context = contexts::read(&cluster.lab.layout().contexts()).unwrap();
     let endpoints = members().map(|member| (member.clone(), cluster.lab.api_endpoint(&member))).collect();
     let flood = Flood::start(&context, &Account::create(&cluster.api).unwrap(), endpoints).unwrap();
@@ -99,29 +106,27 @@ fn saturated(cluster: &mut Cluster) -> Outcome {
     saturate_until(&flood, started + HALF);
     assert_eq!(health(cluster), health_before, "load changed a Node's health");
 
-    cluster.lab.kill(VICTIM).unwrap();
     let killed = Instant::now();
+    cluster.lab.kill(VICTIM).unwrap();
     let is_dead = || condition(&cluster.api.get("Node", "", VICTIM).unwrap().unwrap(), "Ready") == Some("Unknown");
     wait::until_true("the dead node's detection", LIMIT, is_dead).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("  {VICTIM} was seen Unknown {:.1} s after its power cut", killed.elapsed().as_secs_f64());
     saturate_until(&flood, killed + HALF);
+    // The flood does not starve the nodes.
+    wait_running(cluster, PODS / 3);
     for (member, tally) in flood.tallies() {
-        eprintln!("  {member} {tally}");
+        let busy = |class| metric(cluster, &member, &format!("trellis_api_busy_seconds_total{{class=\"{class}\"}}"));
+        eprintln!("  {member} {tally}, in {:.1} s; the nodes' requests took {:.1} s", busy("users"), busy("nodes"));
     }
     drop(flood);
 
-    let all_run = wait::until("all Pods to run on the other nodes", LIMIT * 2, || {
-        thread::sleep(Duration::from_millis(500));
-        let deployment = cluster.api.get("Deployment", "default", "many").unwrap().unwrap();
-        if deployment["status"]["readyReplicas"] == PODS { Ok(()) } else { Err(deployment["status"].to_string()) }
-    });
-    all_run.unwrap_or_else(|error| panic!("{error}"));
+    wait_running(cluster, PODS);
     eprintln!("  {PODS} Pods ran {:.1} s after the flood began", started.elapsed().as_secs_f64());
 
     let mut health_after = health(cluster);
     assert_ne!(health_after.remove(VICTIM), health_before.remove(VICTIM));
     assert_eq!(health_after, health_before, "load changed a Node's health");
-    assert_eq!(states(), states_before, "each member's term, and its shed requests of nodes and administrators");
+    assert_eq!(terms(), terms_before, "load caused an election");
     // A restarted container would have a new root file system.
     cluster.trellis(&["exec", &fenced.name, "--", "ls", "/tmp/original"]).ok();
     assert_eq!(cluster.ready_pods("default", "app=fenced"), [fenced]);

@@ -121,7 +121,7 @@ fn many_users_do_not_starve_a_node() {
 #[test]
 fn only_excess_that_can_be_retried_is_shed() {
     let shed = |load: Load| simulate(&[load], false)[0].shed;
-    assert_eq!(shed(load(Class::Users, GUARANTEED_LENGTH, 50 * MS)), 0, "few requests, waiting 3 s");
+    assert_eq!(shed(load(Class::Users, GUARANTEED_LENGTH, 25 * MS)), 0, "few requests, waiting 3 s");
     assert_eq!(shed(load(Class::Users, 900, MS)), 0, "many requests, waiting under 1 s");
     assert!(shed(load(Class::Users, 200, 10 * MS)) > 0, "many requests, waiting 2 s");
     assert_eq!(shed(load(Class::Nodes, 200, 10 * MS)), 0, "the same from a node");
@@ -156,4 +156,24 @@ fn memory_is_bounded() {
     let flow = queue.join(&client(Class::Users, 0));
     assert_eq!((0..2 * MAX_CALLS).filter_map(|_| queue.push(flow, start, true, ())).count(), MAX_CALLS);
     assert!(queue.push(flow, start, false, ()).is_some());
+}
+
+#[test]
+fn work_outside_the_queue_does_not_starve_it() {
+    let (mut queue, mut now) = (Queue::new(CONFIG), Instant::now());
+    let flow = queue.join(&client(Class::Nodes, 0));
+    let mut steps_after = |outside: Duration| {
+        now += outside;
+        (0..200).for_each(|_| assert!(queue.push(flow, now, false, ()).is_some()));
+        let mut steps = 0;
+        for ((), verdict) in queue.next_round(now) {
+            if queue.try_start(flow, Some(verdict)) {
+                queue.finish(flow, MS);
+                now += MS;
+                steps += 1;
+            }
+        }
+        steps
+    };
+    assert_eq!([0, 60, 0, 1000].map(|millis| steps_after(millis * MS)), [5, 60, 5, 80]);
 }
