@@ -69,7 +69,7 @@ async fn a_member_without_a_quorum_is_live_but_not_ready() {
 }
 
 #[tokio::test]
-async fn only_a_machines_grpc_connection_is_closed_for_missing_a_ping() {
+async fn a_client_that_stalls_for_seconds_keeps_its_connection() {
     const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let bed = Bed::start().await;
     let agent = Rest::as_identity(&bed, &Identity::Agent("n1".into()));
@@ -81,11 +81,8 @@ async fn only_a_machines_grpc_connection_is_closed_for_missing_a_ping() {
         tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await })
     };
     let others = [silent(agent.alpn(&["h2", "http/1.1"])).await, silent(Rest::anonymous(&bed).alpn(&["h2"])).await];
-    // The second timeout starts well after the others' would have.
-    for _ in 0..2 {
-        let machine = silent(agent.alpn(&["h2"])).await;
-        assert!(tokio::time::timeout(Duration::from_secs(60), machine).await.is_ok());
-    }
+    let machine = silent(agent.alpn(&["h2"])).await;
+    assert!(tokio::time::timeout(Duration::from_secs(3), machine).await.is_err());
     for connection in others {
         assert!(connection.now_or_never().is_none());
     }
