@@ -15,7 +15,7 @@ use super::ops::{ApiError, Ops, Target};
 use super::reviews::{AUTHENTICATION, parse, with_status};
 use crate::admission::stored;
 use crate::auth::token::{API_AUDIENCE, Bound, Claims, ObjectRef};
-use crate::auth::{Caller, access_to};
+use crate::auth::{Caller, access_to, pod_volumes};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,13 +63,14 @@ fn find(store: &Store, target: &Target) -> Result<ObjectRef, ApiError> {
     Ok(ObjectRef { name: target.name.clone(), uid: found.object.index.uid.clone() })
 }
 
-/// An agent gets only the tokens that the volumes of its own Pods ask for.
-fn is_projected(spec: &PodSpec, node: &str, audiences: &[String]) -> bool {
-    let is_asked_for = |audience: &String| {
-        let mut tokens = service_account::tokens_of(spec);
-        tokens.any(|token| token.audience.as_deref().filter(|a| !a.is_empty()).unwrap_or(API_AUDIENCE) == audience)
-    };
-    spec.node_name.as_deref() == Some(node) && audiences.iter().all(is_asked_for)
+/// An agent gets only the tokens that the volumes of its own Pods, or their CSI drivers, ask for.
+fn is_asked_for(store: &Store, pod: &Pod, node: &str, audiences: &[String]) -> bool {
+    let Some(spec) = pod.spec.as_ref().filter(|spec| spec.node_name.as_deref() == Some(node)) else { return false };
+    audiences.iter().all(|audience| {
+        let matches = |asked: &str| audience == if asked.is_empty() { API_AUDIENCE } else { asked };
+        service_account::tokens_of(spec).any(|token| matches(token.audience.as_deref().unwrap_or_default()))
+            || pod_volumes::driver_audiences(store, pod).iter().any(|asked| matches(asked))
+    })
 }
 
 fn bind(
@@ -82,13 +83,15 @@ fn bind(
     let reference = reference.cloned().unwrap_or_default();
     let (kind, name) = (reference.kind.unwrap_or_default(), reference.name.unwrap_or_default());
     let pod = if kind == "Pod" { stored::<Pod>(store, &account.namespace, &name)? } else { None };
-    let pod = pod.and_then(|pod| pod.spec);
     let runs_as_account = |spec: &PodSpec| service_account::name_of(spec) == account.name;
     if let Caller::Peer(Identity::Agent(node)) = caller
-        && !pod.as_ref().is_some_and(|spec| runs_as_account(spec) && is_projected(spec, node, audiences))
+        && !pod.as_ref().is_some_and(|pod| {
+            pod.spec.as_ref().is_some_and(runs_as_account) && is_asked_for(store, pod, node, audiences)
+        })
     {
         tracing::warn!(%caller, %account, "refused a token request");
-        let why = "a node agent can only request the tokens that are projected into the Pods bound to its node";
+        let why = "a node agent can only request the tokens that are projected into the Pods bound to its node, or \
+                   that their CSI drivers ask for";
         return Err(ApiError::forbidden(account.kind, &account.name, why));
     }
     let mut bound =
@@ -107,7 +110,7 @@ fn bind(
         return Err(ApiError::conflict(kind, &name, "it has another UID; it may have been deleted and recreated"));
     }
     *slot = Some(object);
-    if let Some(spec) = pod {
+    if let Some(spec) = pod.and_then(|pod| pod.spec) {
         if !runs_as_account(&spec) {
             let other = service_account::name_of(&spec);
             return Err(ApiError::BadRequest(format!("Pod {name:?} runs as ServiceAccount {other:?}")));

@@ -10,6 +10,7 @@ use super::{ApiError, Ops, Target, encode};
 use crate::admission::stored;
 use crate::auth::Caller;
 use crate::auth::node_restriction::{self, Machine};
+use crate::auth::pod_volumes;
 use crate::auth::references::refers_to;
 use crate::auth::rules::{self, Rule, Verb};
 use crate::names;
@@ -131,26 +132,11 @@ impl Ops {
         }) || (target.kind == Resource::Secret && self.is_volume_secret(node, target))
     }
 
-    /// Does the CSI volume of a Pod on the node name this Secret for the node's calls? It can be in any namespace.
+    /// Does the CSI volume of a Pod on the node name this Secret?
     fn is_volume_secret(&self, node: &str, secret: &Target) -> bool {
-        let names_it = |namespace: &str, claim: &str| {
-            let claim = stored::<PersistentVolumeClaim>(self.store(), namespace, claim).ok()??;
-            let volume = stored::<PersistentVolume>(self.store(), "", storage::volume_name(&claim)?).ok()??;
-            // Any user can write a volume's name into a claim.
-            let is_bound = storage::claim_uid(&volume) == claim.metadata.uid.as_deref();
-            let mut named = storage::csi::node_secrets(storage::csi::source(&volume)?);
-            Some(
-                is_bound
-                    && named.any(|one| {
-                        one.namespace.as_deref() == Some(&secret.namespace) && one.name.as_deref() == Some(&secret.name)
-                    }),
-            )
-        };
         let pods = self.store().by_field((Resource::Pod.group(), Resource::Pod.name()), "spec.nodeName", node);
-        pods.iter().any(|stored| match encode::decode(stored, self.sealer()) {
-            Ok(AnyObject::Pod(pod)) => {
-                storage::claims_of(&pod).any(|(_, claim)| names_it(&stored.key.namespace, &claim) == Some(true))
-            }
+        pods.iter().any(|pod| match encode::decode(pod, self.sealer()) {
+            Ok(AnyObject::Pod(pod)) => pod_volumes::names_secret(self.store(), &pod, &secret.namespace, &secret.name),
             _ => false,
         })
     }
