@@ -125,6 +125,8 @@ pub struct LeaseTable {
     probes: BTreeMap<Arc<str>, Instant>,
     /// The former leader's node, and when that leader was last heard.
     silent_leader: Option<(String, Instant)>,
+    /// Since when heartbeats are recorded; `None`: since the first [`LeaseTable::adopt`], as far as is known.
+    recording_since: Option<Instant>,
     floor: Option<CachedFloor>,
     #[cfg(test)]
     pub(super) floor_scans: usize,
@@ -151,6 +153,11 @@ impl LeaseTable {
     /// Before a term: the leader on this node has been silent since that time.
     pub(super) fn set_silent_leader(&mut self, leader: Option<(&str, Instant)>) {
         self.silent_leader = leader.map(|(node, since)| (node.to_owned(), since));
+    }
+
+    /// Call it with [`LeaseTable::begin`]. The nodes are adopted only once the controllers' cache has loaded.
+    pub(super) fn set_recording_since(&mut self, now: Instant) {
+        self.recording_since = Some(now);
     }
 
     /// How long a lease lasts now.
@@ -190,7 +197,8 @@ impl LeaseTable {
         if missed.is_zero() {
             return;
         }
-        for at in self.leases.values_mut().map(|l| &mut l.renewed_at).chain(self.probes.values_mut()) {
+        let renewals = self.leases.values_mut().map(|l| &mut l.renewed_at);
+        for at in renewals.chain(self.probes.values_mut()).chain(&mut self.recording_since) {
             *at = now.min(*at + missed);
         }
     }
@@ -229,7 +237,9 @@ impl LeaseTable {
             && let Some(lease) = self.leases.get_mut(node.as_str()).filter(|lease| !lease.heard)
         {
             let longest = lease_ttl().saturating_sub(stretched(FORMER_LEADER_GRACE));
-            lease.renewed_at = now - now.saturating_duration_since(since).min(longest);
+            // An agent in a large cluster sends nothing until it is probed, which begins only now.
+            let began = self.recording_since.filter(|_| self.ttl.extension().is_zero()).unwrap_or(now);
+            lease.renewed_at = began - began.saturating_duration_since(since).min(longest);
         }
         let exists: BTreeSet<&Arc<str>> = nodes.collect();
         self.leases

@@ -36,7 +36,10 @@ impl NodeRegistry {
 
     /// This member leads from now on: every lease starts afresh.
     pub fn begin(&self, term: u64) {
-        self.with(|t| t.begin(term));
+        self.with(|t| {
+            t.begin(term);
+            t.set_recording_since(Instant::now());
+        });
     }
 
     /// This member leads no longer.

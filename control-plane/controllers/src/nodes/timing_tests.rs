@@ -132,6 +132,18 @@ fn the_former_leaders_lease_runs_from_its_silence() {
 }
 
 #[test]
+fn loading_the_cache_does_not_lengthen_the_former_leaders_lease() {
+    let (mut table, began) = (LeaseTable::default(), Instant::now() + ms(60_000));
+    table.set_silent_leader(Some(("n0", began - ms(850))));
+    table.begin(2);
+    table.set_recording_since(began);
+    let (nodes, loaded) = ([Arc::from("n0"), Arc::from("n1")], began + ms(300));
+    table.adopt(nodes.iter(), loaded);
+    let ends: Vec<_> = table.observe(loaded).granted.into_values().map(|start| start + LEASE_TTL).collect();
+    assert_eq!(ends, [began + ms(500), loaded + LEASE_TTL]);
+}
+
+#[test]
 fn the_former_leaders_node_is_dead_only_by_both_gossip_and_its_lease() {
     let mut leader = Leader::elected(5, Some(ms(850)));
     leader.dead.insert(0);
