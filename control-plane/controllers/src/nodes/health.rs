@@ -190,7 +190,8 @@ impl HealthMonitor {
         self.gossip_trusted = self.trust_gossip(now);
         self.gossip_complete = self.knows_the_living(now);
         let mut changed = Vec::new();
-        let (mut lost, mut expired) = (0, 0);
+        let (mut lost, mut expired, mut awaited) = (0, 0, 0);
+        let mut granted_lease_ended = false;
         let names: Vec<Arc<str>> = self.tracks.keys().cloned().collect();
         for node in names {
             let age = self.age(&node, now);
@@ -204,14 +205,21 @@ impl HealthMonitor {
             let next = step(*track, gossip, age, now);
             // Who is not heard yet may be turning from the dead leader to another member, which
             // takes more than one renewal. If many are lost, their leases end together.
-            let overdue = age >= overdue_after() && self.signals.heard.contains(&node);
+            let heard = self.signals.heard.contains(&node);
+            let overdue = age >= overdue_after() && heard;
             let down = matches!(next, NodeHealth::Dead | NodeHealth::Silent);
             expired += usize::from(down);
             lost += usize::from(down || overdue);
+            awaited += usize::from(!heard && !down);
+            granted_lease_ended |= !heard && down && age != Duration::MAX;
             if next != track.health {
                 *track = HealthRecord { health: next, since: now, ..*track };
                 changed.push(node);
             }
+        }
+        // The former leader's lease ends before the others', whose nodes may have been cut off with it.
+        if granted_lease_ended {
+            lost += awaited;
         }
         self.lost = lost;
         // Agents also miss renewals when the member that they talk to dies. That pauses eviction only until they are

@@ -144,6 +144,17 @@ fn loading_the_cache_does_not_lengthen_the_former_leaders_lease() {
 }
 
 #[test]
+fn the_former_leaders_node_is_not_evicted_if_most_nodes_were_cut_off_with_it() {
+    let mut leader = Leader::elected(5, Some(ms(850)));
+    (0..3).for_each(|node| leader.kill(node));
+    leader.until(0, NodeHealth::Dead);
+    for _ in 0..100 {
+        assert!(leader.monitor.suspended());
+        leader.step();
+    }
+}
+
+#[test]
 fn the_former_leaders_node_is_dead_only_by_both_gossip_and_its_lease() {
     let mut leader = Leader::elected(5, Some(ms(850)));
     leader.dead.insert(0);
