@@ -231,7 +231,9 @@ impl<'de> Deserializer<'de> for At<'_, 'de> {
             }
             Value::String(s) => visitor.visit_str(s),
             Value::Array(items) => visitor.visit_seq(Items { at: self, items, next: 0 }),
-            Value::Object(map) => visitor.visit_map(Fields { at: self, entries: map.iter(), current: None }),
+            Value::Object(map) => {
+                visitor.visit_map(Fields { at: self, entries: map.iter(), current: None, missing: None })
+            }
         };
         result.map_err(|e| self.located(e))
     }
@@ -282,14 +284,19 @@ impl<'de> Deserializer<'de> for At<'_, 'de> {
     /// An object that is asked for and null has nothing in it: an item that a template left empty.
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _name: &'static str,
+        name: &'static str,
         _fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, StrictError> {
         // A second deserializer type for this case would compile every struct's decoder once more.
         static EMPTY: LazyLock<Value> = LazyLock::new(|| Map::new().into());
         let value = if self.value.is_null() { &*EMPTY } else { self.value };
-        At { value, ..self }.deserialize_any(visitor)
+        let Value::Object(map) = value else { return self.deserialize_any(visitor) };
+        // Go sends its zero time as null, and this is the one stored type that requires a time.
+        static ZERO_TIME: LazyLock<Value> = LazyLock::new(|| "0001-01-01T00:00:00Z".into());
+        let lacks_time = name == "Condition" && value["lastTransitionTime"].is_null();
+        let missing = lacks_time.then(|| ("lastTransitionTime", &*ZERO_TIME));
+        visitor.visit_map(Fields { at: self, entries: map.iter(), current: None, missing }).map_err(|e| self.located(e))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, StrictError> {
@@ -329,16 +336,21 @@ struct Fields<'w, 'de> {
     at: At<'w, 'de>,
     entries: serde_json::map::Iter<'de>,
     current: Option<(&'de str, &'de Value)>,
+    /// A field that is null or absent, with the value to read in its place.
+    missing: Option<(&'de str, &'de Value)>,
 }
 
 impl<'de> MapAccess<'de> for Fields<'_, 'de> {
     type Error = StrictError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, StrictError> {
-        let next = self.entries.find(|(_, value)| !value.is_null() || !self.at.walk.in_amounts());
-        let Some((key, value)) = next else { return Ok(None) };
+        let is_read = |(key, value): &(&String, &Value)| {
+            !value.is_null() || !(self.at.walk.in_amounts() || self.missing.is_some_and(|(missing, _)| missing == *key))
+        };
+        let next = self.entries.find(is_read).map(|(key, value)| (key.as_str(), value));
+        let Some((key, value)) = next.or_else(|| self.missing.take()) else { return Ok(None) };
         self.current = Some((key, value));
-        seed.deserialize(key.as_str().into_deserializer()).map(Some)
+        seed.deserialize(key.into_deserializer()).map(Some)
     }
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, StrictError> {
