@@ -132,6 +132,13 @@ fn each_mistake_is_reported_at_its_field() {
         (ResourceClaim, spec(json!({"devices": {"requests": [{"name": "r"}]}})), "spec.devices.requests[0]"),
         (ResourceSlice, spec(json!({"nodeName": "n"})), "spec"),
         (Pod, spec(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]})), "spec.resourceClaims"),
+        (DeviceClass, spec(json!({"config": [{}]})), "spec.config[0].opaque"),
+        (LimitRange, spec(json!({"limits": [{"type": "Pod", "max": {"ram": "1"}}]})), "spec.limits[0].max[ram]"),
+        (
+            PriorityLevelConfiguration,
+            spec(json!({"limited": {"limitResponse": {"queuing": {"queues": 70000}}}})),
+            "spec.limited.limitResponse.queuing.handSize",
+        ),
         (Pod, spec(json!({"os": {"name": "plan9"}})), "spec.os"),
         (
             Pod,
@@ -188,4 +195,26 @@ fn an_empty_map_that_an_earlier_release_stored_does_not_block_updates() {
     let new = |data: Value| object(Resource::ConfigMap, json!({"immutable": true, "data": data}));
     assert_eq!(new(json!({})).validate_update(&old), []);
     assert_eq!(new(json!({"a": "1"})).validate_update(&old).len(), 1);
+}
+
+#[test]
+fn an_empty_string_is_no_change_to_an_immutable_field() {
+    let new = object(Resource::IPAddress, json!({"spec": {"parentRef": {"namespace": ""}}}));
+    assert_eq!(new.validate_update(&object(Resource::IPAddress, json!({}))), []);
+}
+
+#[test]
+fn a_service_account_keeps_only_the_names_of_its_secrets() {
+    let account = object(Resource::ServiceAccount, json!({"secrets": [{"name": "s", "namespace": "other"}]}));
+    assert_eq!(account.to_value()["secrets"], json!([{"name": "s"}]));
+}
+
+#[test]
+fn a_condition_without_a_time_gets_the_zero_time_of_go() {
+    let conditions = json!([{"type": "A", "status": "True"}, {"type": "B", "lastTransitionTime": null}]);
+    let service = object(Resource::Service, json!({"status": {"conditions": conditions}}));
+    let stored = AnyObject::decode(Resource::Service, &service.encode()).unwrap().to_value();
+    for i in 0..2 {
+        assert_eq!(stored["status"]["conditions"][i]["lastTransitionTime"], "0001-01-01T00:00:00Z");
+    }
 }

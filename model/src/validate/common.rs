@@ -44,7 +44,7 @@ pub(crate) fn required_one_of(out: &mut Vec<FieldError>, path: &Path, value: &st
 }
 
 pub(crate) fn immutable<T: PartialEq + Serialize>(out: &mut Vec<FieldError>, path: &Path, new: &T, old: &T) {
-    if new != old {
+    if !crate::semantically_equal(new, old) {
         out.push(FieldError::invalid(path, shown(new), IMMUTABLE));
     }
 }

@@ -151,6 +151,9 @@ fn spread(constraints: &[TopologySpreadConstraint], list: &Path, out: &mut Vec<F
             }
         }
         topology_key(&constraint.topology_key, &path, out);
+        for (key, path) in super::common::each(&constraint.match_label_keys, &path.child("matchLabelKeys")) {
+            complain(out, &path, key, names::check_qualified_name(key));
+        }
         one_of(out, &path.child("whenUnsatisfiable"), Some(action), &["DoNotSchedule", "ScheduleAnyway"]);
         if constraint.min_domains.is_some() && action != "DoNotSchedule" {
             let why = "can only use minDomains if whenUnsatisfiable=DoNotSchedule";

@@ -56,11 +56,23 @@ impl Strategy for LimitRange {
     }
 }
 
+fn is_resource_name(name: &str) -> bool {
+    let is_standard =
+        matches!(name, "cpu" | "memory" | "ephemeral-storage" | "storage") || name.starts_with("hugepages-");
+    (is_standard || name.contains('/')) && crate::names::check_qualified_name(name).is_empty()
+}
+
 fn validate_item(item: &LimitRangeItem, path: &Path, out: &mut Vec<FieldError>) {
     one_of(out, &path.child("type"), Some(&item.type_), &["Container", "PersistentVolumeClaim", "Pod"]);
     // In ascending order.
     let bounds =
         [("min", &item.min), ("defaultRequest", &item.default_request), ("default", &item.default), ("max", &item.max)];
+    for (field, amounts) in bounds.into_iter().chain([("maxLimitRequestRatio", &item.max_limit_request_ratio)]) {
+        for name in amounts.iter().flat_map(|amounts| amounts.keys()).filter(|name| !is_resource_name(name)) {
+            let why = "must be a standard resource type or fully qualified";
+            out.push(FieldError::invalid(&path.child(field).key(name), name.as_str(), why));
+        }
+    }
     let bounds = bounds.map(|(field, amounts)| (field, quantities(amounts.as_ref(), &path.child(field), out)));
     for (i, (field, amounts)) in bounds.iter().enumerate() {
         if item.type_ == "Pod" && field.starts_with("default") && !amounts.is_empty() {

@@ -1,7 +1,7 @@
 //! ServiceAccount.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{ObjectReference, ServiceAccount};
 
 use crate::field::FieldError;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
@@ -13,7 +13,12 @@ impl Strategy for ServiceAccount {
     const INFO: ResourceInfo =
         ResourceInfo { short_names: &["sa"], ..ResourceInfo::new(Scope::Namespaced, 2, COLUMNS) };
 
-    fn set_defaults(&mut self) {}
+    /// Only the name of a listed Secret counts.
+    fn set_defaults(&mut self) {
+        for secret in self.secrets.iter_mut().flatten() {
+            *secret = ObjectReference { name: secret.name.take(), ..ObjectReference::default() };
+        }
+    }
 
     fn prepare_create(&mut self) {}
 

@@ -19,6 +19,7 @@ const COLUMNS: &[Column] = &[
     Column::new("AGE"),
 ];
 const MAX_QUEUES: i32 = 10_000_000;
+const MAX_HASH_BITS: f64 = 60.0;
 
 impl Strategy for PriorityLevelConfiguration {
     const INFO: ResourceInfo = super::info(COLUMNS);
@@ -127,6 +128,11 @@ fn limit_response(response: &LimitResponse, path: &Path, out: &mut Vec<FieldErro
             in_range(queuing.queue_length_limit, 1..=i32::MAX, &path.child("queueLengthLimit"), out);
             in_range(queuing.queues, 1..=MAX_QUEUES, &path.child("queues"), out);
             in_range(queuing.hand_size, 1..=queuing.queues.unwrap_or(MAX_QUEUES), &path.child("handSize"), out);
+            let (queues, hand) = (queuing.queues.unwrap_or(1), queuing.hand_size.unwrap_or(1));
+            if f64::from(queues).log2() * f64::from(hand) > MAX_HASH_BITS {
+                let why = format!("choosing among {queues} queues needs more than {MAX_HASH_BITS} bits");
+                out.push(FieldError::invalid(&path.child("handSize"), hand, &why));
+            }
         }
         _ => {}
     }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy};
-use crate::validate::common::at_most;
+use crate::validate::common::{at_most, each};
 use crate::{names, table};
 
 const COLUMNS: &[Column] = &[Column::new("NAME"), Column::new("AGE")];
@@ -28,6 +28,9 @@ impl Strategy for DeviceClass {
         let path = Path::new("spec");
         super::selectors(&self.spec.selectors, &path, out);
         at_most(out, &path.child("config"), self.spec.config.iter().flatten().count(), super::MAX_ITEMS);
+        for (_, path) in each(&self.spec.config, &path.child("config")).filter(|(config, _)| config.opaque.is_none()) {
+            out.push(FieldError::required(&path.child("opaque"), ""));
+        }
         if let Some(name) = self.spec.extended_resource_name.as_deref()
             && (!name.contains('/') || name.contains("kubernetes.io/") || !names::check_qualified_name(name).is_empty())
         {
