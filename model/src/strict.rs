@@ -193,8 +193,9 @@ impl<'de> At<'_, 'de> {
     fn note_if_empty(&self) {
         let is_empty =
             self.value.as_array().is_some_and(Vec::is_empty) || self.value.as_object().is_some_and(Map::is_empty);
-        // An empty list of managers removes them, while an absent one keeps them.
-        if self.optional && is_empty && !matches!(self.walk.path.borrow().last(), Some(Step::Field("managedFields"))) {
+        // Empty `managedFields` remove the managers, and an autoscaler's empty `policies` are invalid.
+        let is_meaningful = matches!(self.walk.path.borrow().last(), Some(Step::Field("managedFields" | "policies")));
+        if self.optional && is_empty && !is_meaningful {
             self.walk.empty.borrow_mut().insert(self.value);
         }
     }
