@@ -54,7 +54,7 @@ spec:
   containers:
   - name: operator
     image: kopf:1
-    args: [kopf, run, --standalone, --all-namespaces, /operator.py]
+    args: [kopf, run, --standalone, --all-namespaces, /webhooks.py]
     readinessProbe: {{tcpSocket: {{port: 9443}}, periodSeconds: 1}}
 "
     )
@@ -107,7 +107,7 @@ fn check_controller(cluster: &Cluster, replicas: usize) {
 pub fn kopf_operator(cluster: &mut Cluster) -> Outcome {
     let (certificate, key) = certificate();
     let image = match images::kopf("kopf:1") {
-        Ok(image) => image.file("/operator.py", include_str!("operator.py")),
+        Ok(image) => image.file("/webhooks.py", include_str!("webhooks.py")),
         Err(why) => return Outcome::Skipped(why),
     };
     let archive = image.file("/tls.crt", &certificate).file("/tls.key", &key).write(cluster.folder());
@@ -115,7 +115,7 @@ pub fn kopf_operator(cluster: &mut Cluster) -> Outcome {
     let node = cluster.other_node(&[&leader]);
     cluster.trellis(&["image", "import", archive.to_str().unwrap(), "--node", &node]).ok();
     cluster.apply("operator", &operator(&node));
-    cluster.wait_ready("kopf", "app=operator", 1);
+    eventually(cluster, "get pod operator -n kopf", |ran| ran.stdout.contains("1/1"));
     check_client(cluster);
     cluster.apply("good", &deployment("good", Some("a")));
     cluster.apply("bad", &deployment("bad", None));

@@ -22,7 +22,7 @@ def stamp(patch, userinfo, **_):
     patch.metadata.annotations["example.com/created-by"] = userinfo["username"]
 
 
-@kopf.on.validate("v1", "pods", operations=["CREATE"], labels=LABELS)
+@kopf.on.validate("v1", "pods", id="require-team", operations=["CREATE"], labels=LABELS)
 def require_team(meta, warnings, **_):
     if "team" not in meta["labels"]:
         raise kopf.AdmissionError("a Pod needs the label team", code=403)
