@@ -34,11 +34,7 @@ spec:
   - patchType: JSONPatch
     jsonPatch:
       expression: >
-        has(object.spec.initContainers) ? [] : [JSONPatch{op: "add", path: "/spec/initContainers", value: []}]
-  - patchType: JSONPatch
-    jsonPatch:
-      expression: >
-        [
+        (has(object.spec.initContainers) ? [] : [JSONPatch{op: "add", path: "/spec/initContainers", value: []}]) + [
           JSONPatch{op: "add", path: "/spec/initContainers/0", value: Object.spec.initContainers{
             name: "mesh-redirect",
             image: "nicolaka/netshoot:v0.13",
