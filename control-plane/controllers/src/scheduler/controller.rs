@@ -1,7 +1,6 @@
 //! Runs the scheduler as a controller: batches its decisions into transactions and reports their results back.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
@@ -10,7 +9,7 @@ use trellis_model::Resource;
 use trellis_model::storage::claims_of;
 
 use super::pod::{PodInfo, PodKey};
-use super::provisioning::Provisioning;
+use super::provisioning::{Provisioning, Selection};
 use super::{Decision, Scheduler, write};
 use crate::reconcile::{
     Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, Write, WriteError, Written,
@@ -54,7 +53,7 @@ enum Batch {
     Bindings(Vec<(PodKey, u64)>),
     Conditions(Vec<PodKey>),
     /// The claims of one Pod select its node for an external provisioner.
-    Selection(PodKey, u64, Arc<str>),
+    Selection(Selection, u64),
 }
 
 /// See the module. It submits its batches itself and does not use the queue.
@@ -133,7 +132,12 @@ impl Controller for SchedulerController {
         let now = cx.now.mono;
         if std::mem::take(&mut self.storage_changed) {
             self.with_claims.clone().iter().for_each(|key| self.read_pod(key, cx));
-            self.provisioning.take_finished(cx.cache).iter().for_each(|pod| self.scheduler.bind_failed(pod, None));
+            for selection in self.provisioning.take_finished(cx.cache) {
+                match selection.bindable(cx.cache) {
+                    Some(pod) => self.submit_with_claims(&pod, &selection.node, cx),
+                    None => self.scheduler.bind_failed(&selection.pod, None),
+                }
+            }
         }
         if let Some(end) = self.backoff.ends(now) {
             return Some(end);
@@ -155,8 +159,8 @@ impl Controller for SchedulerController {
         let mut stale = None;
         match result {
             Written::Done(revision) => {
-                if let Batch::Selection(pod, _, node) = batch {
-                    self.provisioning.hold(pod, node, *revision);
+                if let Batch::Selection(selection, _) = batch {
+                    self.provisioning.hold(selection, *revision);
                     self.storage_changed = true;
                 }
                 self.backoff = Backoff::default();
@@ -186,7 +190,7 @@ impl Controller for SchedulerController {
                     self.scheduler.bind_failed(pod, (stale == Some(index)).then_some(*revision));
                 }
             }
-            Batch::Selection(pod, revision, _) => {
+            Batch::Selection(Selection { pod, .. }, revision) => {
                 self.scheduler.bind_failed(&pod, (stale == Some(0)).then_some(revision))
             }
             Batch::Conditions(pods) => pods.iter().for_each(|pod| self.scheduler.condition_failed(pod)),
@@ -222,11 +226,12 @@ impl SchedulerController {
         let claim_writes = host.and_then(|host| pod.volumes.writes(host));
         let Some(claim_writes) = claim_writes else { return self.scheduler.bind_failed(&pod.key, None) };
         if host.is_some_and(|host| pod.volumes.needs_provisioner(host)) {
+            let selection = Selection { pod: pod.key.clone(), uid: pod.uid.clone(), node: node.into() };
             if claim_writes.iter().all(Write::is_check) {
-                return self.provisioning.hold(pod.key.clone(), node.into(), 0);
+                return self.provisioning.hold(selection, 0);
             }
             let plan = Plan::new(std::iter::once(pod.item.check()).chain(claim_writes));
-            return self.start_batch(Batch::Selection(pod.key.clone(), pod.item.revision, node.into()), plan, cx);
+            return self.start_batch(Batch::Selection(selection, pod.item.revision), plan, cx);
         }
         let mut plan = Plan::new(std::iter::once(write).chain(claim_writes));
         plan.events.push(event);

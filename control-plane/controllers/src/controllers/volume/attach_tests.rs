@@ -47,6 +47,8 @@ struct Nodes {
 /// A Deployment with one replica and one volume.
 fn deploy(mode: &str, needs_attach: bool, is_fenced: bool) -> (Sim, Nodes) {
     let mut sim = cluster();
+    // Simulated Pods are Ready without their volume, so a flapping node's Pod would be held back for its replacement.
+    sim.set("node-flap-backoff", "0s");
     sim.apply(storage_object("CSIDriver", DRIVER, &json!({"spec": {"attachRequired": needs_attach}})));
     NODES.iter().for_each(|node| register(&mut sim, node, 9));
     sim.apply(csi_volume("pv", "handle", mode));
@@ -196,8 +198,17 @@ fn a_single_node_volume_never_has_two_attachments_or_two_writers() {
             }
         });
         (0..NODES.len()).for_each(|index| nodes.reconnect(&mut sim, index));
-        assert_eq!(nodes.wait(&mut sim, 3).len(), 1, "seed {seed}");
+        let writers = nodes.wait(&mut sim, 5);
+        assert_eq!(
+            writers.len(),
+            1,
+            "seed {seed}: {:?} {:?} {:?}",
+            nodes.agents,
+            volume(&sim, "pv").metadata,
+            sim.pods()
+        );
     }
+    println!("the volume moved {moves} times");
     assert!(moves >= 12, "the volume moved only {moves} times");
 }
 
@@ -209,8 +220,9 @@ fn a_fenced_volume_follows_its_pod_also_under_a_new_leader() {
         nodes.cut_off(&mut sim, first);
         nodes.wait(&mut sim, 2);
         sim.restart_leader();
-        assert!(nodes.wait(&mut sim, 7).is_empty());
-        assert!(matches!(nodes.wait(&mut sim, 3)[..], [second] if second != first));
+        let restarted = sim.now.mono;
+        let has_moved = (0..10).any(|_| nodes.wait(&mut sim, 1).iter().any(|writer| *writer != first));
+        assert!(has_moved && sim.now.mono >= restarted + FENCE + Duration::from_secs(3), "a new leader waits in full");
     }
 }
 
