@@ -121,7 +121,11 @@ impl Nodes {
         let fenced = (is_used && self.is_fenced).then(|| json!({&name: FENCE.as_secs()}).to_string());
         sim.update::<Node>("", node, |node| {
             node.metadata.annotations = fenced.map(|text| [(csi::FENCED_VOLUMES.to_owned(), text)].into());
-            node.status.as_mut().unwrap().volumes_in_use = is_used.then(|| vec![name]);
+            let status = node.status.as_mut().unwrap();
+            status.volumes_in_use = is_used.then(|| vec![name]);
+            for ready in status.conditions.iter_mut().flatten().filter(|condition| condition.type_ == "Ready") {
+                (ready.status, ready.reason) = ("True".into(), Some("AgentReady".into()));
+            }
         });
     }
 
@@ -199,14 +203,9 @@ fn a_single_node_volume_never_has_two_attachments_or_two_writers() {
         });
         (0..NODES.len()).for_each(|index| nodes.reconnect(&mut sim, index));
         let writers = nodes.wait(&mut sim, 5);
-        assert_eq!(
-            writers.len(),
-            1,
-            "seed {seed}: {:?} {:?} {:?}",
-            nodes.agents,
-            volume(&sim, "pv").metadata,
-            sim.pods()
-        );
+        let pods: Vec<_> = sim.pods().into_iter().map(|pod| json!(pod.status).to_string()).collect();
+        let taints: Vec<_> = sim.list::<Node>().into_iter().map(|node| json!(node.spec).to_string()).collect();
+        assert_eq!(writers.len(), 1, "seed {seed}: {:?} {pods:?} {taints:?}", nodes.agents);
     }
     println!("the volume moved {moves} times");
     assert!(moves >= 12, "the volume moved only {moves} times");
