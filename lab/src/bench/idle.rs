@@ -11,8 +11,8 @@ use super::{
 };
 use crate::{Error, Result, backend::Backend, fault::underlay::NODE_INTERFACE};
 
-/// For the writes that follow the cluster's start.
-const SETTLE: Duration = Duration::from_secs(3);
+/// Until the writes of the cluster's start are over, and the watches' bookmarks have aligned.
+const SETTLE: Duration = Duration::from_secs(22);
 /// As long as the period of watch bookmarks.
 const WINDOW: Duration = Duration::from_secs(5);
 const ROUNDS: usize = 3;

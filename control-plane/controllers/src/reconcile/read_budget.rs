@@ -13,7 +13,7 @@ use trellis_model::node_loss::{is_lost, is_replaced};
 use super::Change;
 use super::controller::Request;
 
-/// 100,000 objects a second, about a tenth of a core.
+/// 100,000 objects a second.
 const COST_PER_OBJECT: Duration = Duration::from_micros(10);
 /// The budget that can be saved up.
 const BURST: Duration = Duration::from_millis(500);
