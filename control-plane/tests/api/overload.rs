@@ -80,7 +80,7 @@ async fn excess_calls_and_streamed_writes_are_shed_and_others_are_served() {
             };
             result.inspect_err(|status| assert!(throttled(status), "{status}")).is_ok()
         };
-        check(&bed, join_all(bodies().into_iter().zip(connections.iter().cycle()).map(|call| write(call)))).await;
+        check(&bed, join_all(bodies().into_iter().zip(connections.iter().cycle()).map(write))).await;
         bed.stop().await;
     }
 }

@@ -410,16 +410,18 @@ async fn answers(node: &Node, pod: &str, certificate: Option<&KeyAnd>) -> Vec<(&
     let namespace = || "default".to_owned();
     let logs = async {
         let request = LogsRequest { namespace: namespace(), pod: pod.into(), ..LogsRequest::default() };
-        PodsClient::new(channel().await?).logs(request).await.map(drop)
+        // An HTTP error without a gRPC status shows only when a stream is read.
+        PodsClient::new(channel().await?).logs(request).await?.into_inner().message().await.map(drop)
     };
     let exec = async {
         let (pod, command) = (pod.into(), vec!["true".to_owned()]);
         let start = ExecStart { namespace: namespace(), pod, command, ..ExecStart::default() };
         let input = tokio_stream::once(ExecInput { input: Some(Input::Start(start)) });
-        PodsClient::new(channel().await?).exec(input).await.map(drop)
+        PodsClient::new(channel().await?).exec(input).await?.into_inner().message().await.map(drop)
     };
     let forward = async {
-        PodsClient::new(channel().await?).port_forward(tokio_stream::once(PortForwardData::default())).await.map(drop)
+        let input = tokio_stream::once(PortForwardData::default());
+        PodsClient::new(channel().await?).port_forward(input).await?.into_inner().message().await.map(drop)
     };
     let import = async {
         let part = ImportRequest { node: "n1".into(), ..ImportRequest::default() };

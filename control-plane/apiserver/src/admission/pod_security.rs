@@ -96,7 +96,8 @@ fn check_namespace(request: &Request<'_>, namespace: &Namespace, warnings: &mut 
                 warnings.extend(found.take(MAX_PODS_NAMED));
             }
             ("enforce" | "warn", Some(_)) => {}
-            ("audit", Some(_)) => warnings.push(format!("metadata.labels[{key}]: Trellis has no audit log")),
+            ("audit", Some(_)) => warnings
+                .push(format!("metadata.labels[{key}]: Pod Security violations are not written to the audit log")),
             _ if mode.ends_with("-version") && value == "latest" => {}
             _ => warnings
                 .push(format!("metadata.labels[{key}] is ignored: Trellis applies the standards of Kubernetes 1.35")),

@@ -1,5 +1,6 @@
 //! What a write to a subresource changes.
 
+use trellis_model::storage::csi;
 use trellis_model::{AnyObject, Resource, Subresource};
 
 /// The fields of `metadata` that a write to the status of this kind stores. Kubernetes decides this kind by kind.
@@ -30,5 +31,26 @@ pub(crate) fn written_part(old: &AnyObject, new: &AnyObject, part: Subresource) 
     if fields.contains(&"annotations") && to.annotations != from.annotations {
         to.annotations.clone_from(&from.annotations);
     }
+    // Only the attach controller may move a volume to another node.
+    if let (AnyObject::PersistentVolume(old), AnyObject::PersistentVolume(new)) = (old, &mut written) {
+        csi::assign(new, csi::Assignment::of(old).as_ref());
+    }
     written
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use k8s_openapi::api::core::v1::PersistentVolume;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_status_write_cannot_assign_a_volume() {
+        let annotations = json!({"trellis.dev/assigned-node": "b/1", "note": "kept"});
+        let new: PersistentVolume = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+        let written = written_part(&PersistentVolume::default().into(), &new.into(), Subresource::Status);
+        assert_eq!(json!(written.meta().annotations), json!({"note": "kept"}));
+    }
 }

@@ -24,11 +24,13 @@ use webhook::Converter;
 const BATCH_OBJECTS: usize = 500;
 const BATCH_BYTES: usize = 1024 * 1024;
 
+type Revisioned = (u64, Option<Arc<Converter>>);
+
 /// One member's converters and converted objects.
 #[derive(Debug, Default)]
 pub(crate) struct Conversions {
     /// By definition, with its revision. `None` for the strategy `None`.
-    converters: Mutex<HashMap<Key, (u64, Option<Arc<Converter>>)>>,
+    converters: Mutex<HashMap<Key, Revisioned>>,
     cache: Mutex<Cache>,
 }
 

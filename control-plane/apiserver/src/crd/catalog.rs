@@ -145,7 +145,8 @@ impl State {
 
     fn serve(&mut self, Stored { metadata, mut spec, status }: Stored, definition: &mut Definition) {
         definition.terminating = metadata.deletion_timestamp.is_some();
-        if !conditions::is_true(status.conditions.as_ref(), "Established") {
+        let is_established = conditions::is_true(status.conditions.as_ref(), "Established");
+        if !is_established || !trellis_model::resource::is_custom_group(&spec.group) {
             return;
         }
         let accepted = status.accepted_names.unwrap_or_default();

@@ -30,7 +30,7 @@ const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"
 /// A definition's spec, with unparsed schemas.
 #[derive(Deserialize)]
 pub(super) struct Spec {
-    group: String,
+    pub(super) group: String,
     names: CustomResourceDefinitionNames,
     scope: String,
     pub versions: Vec<Version>,

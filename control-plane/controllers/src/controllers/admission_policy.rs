@@ -83,7 +83,9 @@ mod tests {
                 assert!(warnings.len() == 1 && warnings[0]["fieldRef"] == field, "{status}");
                 assert!(warnings[0]["warning"].as_str().unwrap().contains(text), "{status}");
             }
-            sim.apply(policy("apps", "deployments", json!([{"expression": correct}])));
+            sim.update::<ValidatingAdmissionPolicy>("", "deployments", |policy| {
+                policy.spec.as_mut().unwrap().validations.as_mut().unwrap().truncate(1);
+            });
             sim.converge();
             assert_eq!(statuses(&sim)[0], json!({"observedGeneration": 2, "typeChecking": {}}));
         }

@@ -56,6 +56,8 @@ impl Controller for CertificateCleanupController {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::json;
+    use trellis_proto::identity::Identity;
+    use trellis_proto::pki;
 
     use super::*;
     use crate::simulation::Sim;
@@ -63,17 +65,19 @@ mod tests {
     #[test]
     fn finished_requests_go_after_an_hour_and_the_others_after_a_day() {
         let mut sim = Sim::new();
+        let request = pki::base64(pki::request(&Identity::admin()).unwrap().pem.as_bytes());
+        let certificate = pki::base64(pki::CertificateAuthority::create("test").unwrap().certificate_pem().as_bytes());
         let decided = |name: &str| json!([{"type": name, "status": "True", "lastUpdateTime": sim.now.time()}]);
         let statuses = [
             ("approved", json!({"conditions": decided(APPROVED)})),
             ("denied", json!({"conditions": decided(DENIED)})),
-            ("issued", json!({"conditions": decided(APPROVED), "certificate": "eA=="})),
+            ("issued", json!({"conditions": decided(APPROVED), "certificate": certificate})),
             ("pending", json!({})),
         ];
         for (name, status) in statuses {
             sim.apply(json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
                 "metadata": {"name": name},
-                "spec": {"request": "eA==", "signerName": "example.com/a", "usages": ["any"]}}));
+                "spec": {"request": request, "signerName": "example.com/a", "usages": ["any"]}}));
             sim.update::<CertificateSigningRequest>("", name, |r| r.status = serde_json::from_value(status).unwrap());
         }
         let mut after = |minutes: u64| -> Vec<String> {

@@ -128,7 +128,9 @@ fn finalize(cache: &Cache, crd: &Crd, now: &Now) -> Plan {
     }
     let spec = &crd.object.spec;
     // One that was never established may name the kind of another.
-    let kind = Resource::of_stored(&spec.group, &spec.names.kind).filter(|_| is_established(&crd.object));
+    // One of an earlier release may name a kind that is built in now.
+    let kind = Resource::of_stored(&spec.group, &spec.names.kind);
+    let kind = kind.filter(|kind| kind.is_custom() && is_established(&crd.object));
     let mut resources = kind.into_iter().flat_map(|kind| cache.meta_of_kind(kind)).peekable();
     if resources.peek().is_some() {
         return Plan::new(resources.filter_map(|(key, meta)| gc::delete(cache, key, meta, now)).take(BURST))

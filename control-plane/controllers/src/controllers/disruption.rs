@@ -161,6 +161,8 @@ mod tests {
             json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec}),
         );
         sim.run();
+        // Creation times come from the real clock, which the simulated one must be ahead of.
+        sim.pass(Duration::from_secs(3600));
         let entries = [sim.pods()[0].metadata.name.clone().unwrap(), "gone".into()].map(|name| (name, sim.now.time()));
         sim.update::<PodDisruptionBudget>("default", "b", |budget| {
             budget.status.as_mut().unwrap().disrupted_pods = Some(entries.into());

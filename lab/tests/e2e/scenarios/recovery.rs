@@ -198,7 +198,12 @@ fn readmit_the_others(cluster: &Cluster, logs: &[Log; 2], config_map: &str) {
         });
     }
     refused(shell(cluster, "n2", "trellis cluster recover --yes"), "recovered or restored without it");
-    assert_eq!(until("a status", || cluster.api.status().map_err(|e| e.to_string())).members.len(), 1);
+    // A member that is locked out still answers with the membership that it last knew.
+    let status: Value = until("n1's status", || {
+        let ran = trellis(cluster, &["n1"], &["cluster", "status", "-o", "json"]);
+        serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)
+    });
+    assert_eq!(status["members"].as_array().map(Vec::len), Some(1), "{status}");
     for member in ["n2", "n3"] {
         cluster.trellis(&["cluster", "add", member]).ok();
         wait_until_it_serves(cluster, member, config_map);

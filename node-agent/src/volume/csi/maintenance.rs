@@ -84,7 +84,7 @@ impl Csi {
             let Item::Present(claim) = change else { continue };
             let size = claim.status.as_ref().and_then(|status| status.capacity.clone());
             let has_grown = known_size.replace(size.clone()).is_some_and(|known| known != size);
-            if !is_pending(&claim) && !(has_grown && needs_every_node(&claim)) {
+            if !(is_pending(&claim) || has_grown && needs_every_node(&claim)) {
                 continue;
             }
             loop {

@@ -123,20 +123,27 @@ impl Record {
 pub(super) struct Records {
     directory: PathBuf,
     all: Mutex<BTreeMap<VolumeId, Record>>,
+    /// A record could not be read, so a volume that is not listed here may be mounted.
+    pub is_incomplete: bool,
 }
 
 impl Records {
     pub fn load(data_dir: &Path) -> Self {
         let directory = data_dir.join(DIRECTORY);
-        let paths = fs::read_dir(&directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        let listed = fs::read_dir(&directory);
+        let mut is_incomplete = listed.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound);
+        let paths = listed.into_iter().flatten().flatten().map(|entry| entry.path());
         let mut all = BTreeMap::new();
         for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
             match file::read::<Record>(&path, VERSION) {
                 Ok(record) => all.extend(record.map(|record| (record.id.clone(), record))),
-                Err(error) => tracing::error!(%error, "cannot read the record of a CSI volume; it may stay mounted"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot read the record of a CSI volume; this node releases no volume");
+                    is_incomplete = true;
+                }
             }
         }
-        Self { directory, all: Mutex::new(all) }
+        Self { directory, all: Mutex::new(all), is_incomplete }
     }
 
     pub fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Record>> {

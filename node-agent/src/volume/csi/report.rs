@@ -48,7 +48,12 @@ impl Csi {
         if set_annotation(&mut node, csi::FENCED_VOLUMES, &fenced) {
             node = self.write_node(&node, "").await?;
         }
-        let names: Vec<String> = in_use.into_keys().collect();
+        let mut names: Vec<String> = in_use.into_keys().collect();
+        if self.mounter.records.is_incomplete {
+            names.extend_from_slice(csi::volumes_in_use(&node));
+            names.sort();
+            names.dedup();
+        }
         if csi::volumes_in_use(&node) != names {
             node.status.get_or_insert_default().volumes_in_use = Some(names).filter(|names| !names.is_empty());
             self.write_node(&node, "status").await?;

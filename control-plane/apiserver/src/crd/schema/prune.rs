@@ -115,7 +115,7 @@ impl Schema {
             if *bytes_left == 0 {
                 return;
             }
-            if !fields.contains_key(name) && !(is_root && self.is_resource_field(name)) {
+            if !(fields.contains_key(name) || is_root && self.is_resource_field(name)) {
                 fields.extend(schema.take_default(name.len(), bytes_left).map(|value| (name.clone(), value)));
             }
         }

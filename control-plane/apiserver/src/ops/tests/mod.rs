@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod access;
-mod csi;
 mod admission_policies;
+mod csi;
 mod policies;
 mod policy_peers;
 mod reads;

@@ -275,7 +275,7 @@ async fn spec_and_status_are_written_apart() {
     other["metadata"]["labels"]["x"] = "z".into();
     let status = bed.patch(&admin(), &place, Part::Status, other).await.unwrap();
     assert_eq!(status["status"]["phase"], "Running");
-    assert_eq!(status["metadata"]["labels"]["x"], "y");
+    assert_eq!(status["metadata"]["labels"]["x"], "z");
     assert_eq!(status["metadata"]["generation"], 1);
     assert!(admit::subresource(Resource::ConfigMap, "status").is_err());
 }

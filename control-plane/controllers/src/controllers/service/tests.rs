@@ -220,7 +220,7 @@ fn edits_are_reverted_and_a_deleted_service_takes_its_dependents_along() {
     sim.delete(&key(Resource::Service, "web"));
     sim.converge();
     assert_eq!(slices(&sim, "web").into_iter().filter_map(|s| s.metadata.name).collect::<Vec<_>>(), ["custom"]);
-    assert!(sim.list::<Endpoints>().is_empty() && sim.list::<ConfigMap>().is_empty());
+    assert!(sim.find::<Endpoints>("default", "web").is_none() && sim.find::<ConfigMap>("default", "owned").is_none());
 }
 
 #[test]

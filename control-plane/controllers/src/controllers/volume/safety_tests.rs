@@ -271,7 +271,11 @@ fn is_due_in_old_release(volume: &PersistentVolume) -> bool {
 fn random_edits_never_delete_a_directory_that_a_claim_can_reach() {
     let seeds = std::env::var("TRELLIS_VOLUME_SEEDS").map_or(8, |count| count.parse().unwrap());
     let mut counts = Counts::default();
-    for seed in 0..seeds {
+    for seed in 0..10 * seeds {
+        // A stale write is rare, and the run must include one.
+        if seed >= seeds && counts.stale_writes > 0 {
+            break;
+        }
         let mut sim = cluster();
         sim.delete(&ObjectKey::new(Resource::Node, "", "n2"));
         downgrade(&mut sim, OLD_NODE);
