@@ -1,4 +1,4 @@
-//! What webhooks and policies are told about a request, and what they can add to its response.
+//! The request attributes that webhooks and policies receive, and what they can add to the response.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -123,7 +123,7 @@ pub struct WriteOptions {
     pub request_id: String,
     /// Do everything but store.
     pub dry_run: bool,
-    /// The `fieldManager` that webhooks and policies are told.
+    /// The `fieldManager` that webhooks and policies receive.
     pub field_manager: String,
     /// Set if the request came in another version than the stored one of a built-in kind.
     pub alternate_version: Option<&'static AlternateVersion>,

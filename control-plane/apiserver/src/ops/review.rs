@@ -19,7 +19,7 @@ pub(super) struct Reviewer<'a> {
     ops: &'a Ops,
     hooks: std::sync::Arc<Hooks>,
     attributes: Attributes<'a>,
-    /// The last object that passed validation. A retry that arrives at the same one asks nobody again.
+    /// The last object that passed validation. A retry with the same object calls no webhook again.
     validated: Option<AnyObject>,
 }
 
