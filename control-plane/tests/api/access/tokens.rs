@@ -81,8 +81,12 @@ async fn every_member_accepts_a_token_also_after_a_restart_but_no_other_cluster(
     members::joined(&bed, dir.path(), "n2").await;
     let second = members::run(dir.path()).await;
     members::until_voters(&bed, &[(1, "n1"), (2, "n2")]).await;
-    let address = second.consensus.members().into_iter().find(|m| m.member.id == 2).unwrap().member.api_address;
-    whoami(&Rest::new(&address, bed.ca.certificate_pem(), None).token(&token)).await.expect(201);
+    let members = bed.running.as_ref().unwrap().consensus.members();
+    let address = members.into_iter().find(|m| m.member.id == 2).unwrap().member.api_address;
+    let client = Rest::new(&address, bed.ca.certificate_pem(), None).token(&token);
+    // A new voter may not have applied the whole log yet.
+    eventually("the second member has caught up", || async { whoami(&client).await.code != 503 }).await;
+    whoami(&client).await.expect(201);
     second.shutdown().await;
 
     let (other, _) = start().await;
