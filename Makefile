@@ -75,7 +75,7 @@ test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word s
 	@$(CARGO) build --bins
 	@scripts/with-kube-apiserver scripts/parity/run $(TARGET)/debug $(SCENARIO)
 
-test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/conformance.md)
+test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/testing.md)
 	@scripts/need build
 	@scripts/need lab
 	@$(CARGO) build --profile $(PROFILE) --bins
@@ -142,6 +142,6 @@ vagrant: ## Build the box and a release as needed, and start a cluster of VMs (s
 	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static
 	@vagrant up
 
-test-vm: dist deb next ## What namespaces cannot show, on VMs under emulation: an hour and more, resumable (see docs/test-vm.md)
+test-vm: dist deb next ## What namespaces cannot show, on VMs under emulation: an hour and more, resumable (see docs/testing.md)
 	@scripts/need vm
 	@$(ROOT) packaging/vm/test
