@@ -15,7 +15,7 @@ CONFORMANCE_SETTINGS := E2E_TEST,E2E_IMAGES,E2E_REGISTRY_IMAGE,E2E_PROCS,E2E_SKI
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity tables test-conformance test-vm bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-parity tables test-conformance test-vm test-arm64 bench bench-scale chaos fuzz check fmt dist dist-static release deb next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -118,9 +118,15 @@ dist: ## Pack a release tarball into target/dist
 	@$(CARGO) build --release --bins
 	@scripts/dist $(TARGET)/release
 
-dist-static: ## The same, statically linked: runs whatever the target's glibc version
+dist-static: ## The same, statically linked: runs whatever the target's glibc version (ARCH=amd64 or arm64)
 	@scripts/need build
-	@CARGO="$(CARGO)" scripts/dist-static
+	@scripts/need dist-static
+	@CARGO="$(CARGO)" scripts/dist-static $(ARCH)
+
+test-arm64: ## Build the static arm64 release and run a cluster with Pods on three emulated arm64 VMs
+	@scripts/need test-arm64
+	@$(MAKE) --no-print-directory dist-static ARCH=arm64
+	@$(ROOT) packaging/vm/three $(TARGET)/aarch64-unknown-linux-gnu/release
 
 release: dist ## Alias for dist
 
