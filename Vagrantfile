@@ -11,6 +11,7 @@
 #   TRELLIS_BOX_GLIBC=2.36                       its glibc version, if this file does not know the box
 #   TRELLIS_DIST=FILE.tar.gz                     the release to install (default: what `make dist` has packed)
 #   TRELLIS_CONTEXT=vagrant                      the context's name on this machine
+#   TRELLIS_FIREWALL=ufw                         turns ufw on in the VMs, with the rules of docs/install.md
 #   TRELLIS_PATIENCE=4                           multiplies all timeouts, for slow nodes
 #   TRELLIS_EMULATE=1                            libvirt: QEMU's own emulation where KVM is missing
 #   TRELLIS_EMULATOR=/path                       libvirt: another QEMU
@@ -159,7 +160,26 @@ module Trellis
   def self.dist
     named = ENV["TRELLIS_DIST"]
     found = named ? [named] : Dir[File.join(target, "dist/trellis-*-linux.tar.gz")]
-    found.select { |f| File.file?(f) }.max_by { |f| File.mtime(f) }
+    # One for another architecture only if there is no other, so that `preflight` can say what is wrong.
+    found.select { |f| File.file?(f) }.max_by { |f| [f.end_with?("-#{guest_architecture}-linux.tar.gz") ? 1 : 0, File.mtime(f)] }
+  end
+
+  # The commands that turn the firewall on; nil without TRELLIS_FIREWALL.
+  def self.firewall
+    return if env("FIREWALL", "").empty?
+    abort "TRELLIS_FIREWALL=#{ENV["TRELLIS_FIREWALL"]}: expected ufw" unless ENV["TRELLIS_FIREWALL"] == "ufw"
+    pods = topology["pod_cidr"] || "10.244.0.0/16"
+    <<~SHELL
+      set -e
+      command -v ufw >/dev/null || { echo "this box has no ufw; the box of 'make box' has" >&2; exit 1; }
+      ufw allow 22/tcp
+      ufw allow 6443,2380,10250/tcp
+      ufw allow 7946,4789,51820/udp
+      ufw allow from #{pods} to any port 553
+      ufw route allow from #{pods}
+      ufw route allow to #{pods}
+      ufw --force enable
+    SHELL
   end
 
   def self.endpoints = nodes.select(&:member?).map { |n| "https://#{n.address}:6443" }
@@ -334,6 +354,7 @@ Vagrant.configure("2") do |config|
       end
       # With a missing source, Vagrant would also refuse to stop or remove the machine.
       vm.vm.provision :file, source: Trellis.dist, destination: "/tmp/trellis.tar.gz" if Trellis.dist
+      vm.vm.provision :shell, name: "firewall", inline: Trellis.firewall if Trellis.firewall
       vm.vm.provision :shell, name: "install", inline: <<~SHELL
         set -e
         #{"echo TRELLIS_PATIENCE=#{ENV["TRELLIS_PATIENCE"]} >/etc/default/trellis" if ENV["TRELLIS_PATIENCE"]}
