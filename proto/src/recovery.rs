@@ -16,6 +16,8 @@ pub const ACCEPTED_FILE: &str = "recovery-accepted.json";
 pub const SNAPSHOT_FILE: &str = "recovery.snapshot";
 /// The [`Report`] of the last request.
 pub const REPORT_FILE: &str = "recovery-report.json";
+/// The [`Loss`] of a salvage, in [`Rebuilt::previous_data`].
+pub const LOSS_FILE: &str = "lost-writes.json";
 
 /// Describes a backup, and holds the keys that restoring it needs. Has no `Debug`, so that it cannot be logged.
 #[derive(Clone, Serialize, Deserialize)]
@@ -109,11 +111,36 @@ pub struct RequestFile {
     /// The PersistentVolumes whose data the CLI restores afterwards. No Pod may start on them until then.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_volumes: Vec<String>,
+    /// For [`Source::LocalData`]: if the log is damaged, keep what precedes the damage.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub salvage: bool,
 }
 
 impl RequestFile {
     /// Combines the two.
     pub fn new(request: Request, pending_volumes: Vec<String>) -> Self {
-        Self { request, pending_volumes }
+        Self { request, pending_volumes, salvage: false }
     }
+}
+
+/// What the salvage of a damaged member left out.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Loss {
+    /// Format version.
+    pub version: u32,
+    /// Each damaged place, with its file.
+    pub damage: Vec<String>,
+    /// The time of the last write that was kept.
+    pub kept_until_unix_millis: u64,
+    /// The log entries that were left out and cannot be read, so that their writes are unknown.
+    pub unreadable_entries: u64,
+    /// The log ends in damage, which may hide further entries.
+    pub ends_in_damage: bool,
+    /// The log entries that were left out although they can be read.
+    pub readable_entries: u64,
+    /// The last of their writes to each object, such as "delete Pod default/web".
+    pub writes: Vec<String>,
+    /// The writes beyond the limit of that list.
+    pub unlisted_writes: u64,
 }
