@@ -19,10 +19,11 @@ use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::CertificateAuthority;
 use trellis_proto::recovery::{
-    ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, SNAPSHOT_FILE, Source, VERSION,
+    ACCEPTED_FILE, LOSS_FILE, Loss, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, SNAPSHOT_FILE, Source,
+    VERSION,
 };
-use trellis_store::raft::disk::RealDisk;
-use trellis_store::raft::{Member, offline};
+use trellis_store::raft::disk::{Disk, RealDisk};
+use trellis_store::raft::{Member, offline, salvage};
 use trellis_store::snapshot::read_from;
 use trellis_store::{ApplyError, Store};
 use trellis_transport::backup::restored;
@@ -80,14 +81,12 @@ fn refuse(settings: &Settings, id: String, why: String) -> Result<bool, RunError
 async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     let request = &file.request;
     let (data, tuning) = (&settings.data_dir, &settings.tuning);
-    let (old, term) = match request.source {
-        Source::LocalData => {
-            let read = offline::read(Arc::new(RealDisk), &data.join(RAFT), tuning).await;
-            read.context("cannot read this member's data")?
-        }
-        Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0),
+    let (old, term, loss) = match request.source {
+        Source::LocalData => read_local(settings, file).await.context("cannot read this member's data")?,
+        Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0, None),
     };
-    if request.source == Source::Backup {
+    // A salvaged state is older than the nodes' data, as a backup is.
+    if request.source == Source::Backup || loss.is_some() {
         restored::prepare(&old, &Sealer::new(settings.kek.clone()), &file.pending_volumes)?;
     }
     let store = old.renumbered(now_millis() * 1_000);
@@ -108,6 +107,9 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     created.with_context(|| format!("cannot write {}", building.display()))?;
     sync(&building.join(RAFT))?;
     identity::record(&building, member_id)?;
+    if let Some(loss) = &loss {
+        file::write(&building.join(LOSS_FILE), loss)?;
+    }
     let previous_data = data.join(RAFT).exists().then(|| aside_path(data, BEFORE_RECOVERY).display().to_string());
     let rebuilt = Rebuilt { member_id, objects: store.stats().objects as u64, locked_out, previous_data };
     file::write(
@@ -115,6 +117,20 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         &Report { version: VERSION, id: request.id.clone(), result: Ok(rebuilt) },
     )?;
     Ok(fs::rename(&building, data.join(BUILT))?)
+}
+
+/// The member's state and last term, and what was lost if its files had to be salvaged.
+async fn read_local(settings: &Settings, request: &RequestFile) -> anyhow::Result<(Store, u64, Option<Loss>)> {
+    let (disk, dir): (Arc<dyn Disk>, _) = (Arc::new(RealDisk), settings.data_dir.join(RAFT));
+    match offline::read(disk.clone(), &dir, &settings.tuning).await {
+        Ok((store, term)) => Ok((store, term, None)),
+        Err(error) if error.kind() != io::ErrorKind::InvalidData => Err(error.into()),
+        Err(error) if !request.salvage => anyhow::bail!("{error} (--salvage keeps what precedes the damage)"),
+        Err(_) => {
+            let salvaged = salvage::read(&disk, &dir)?;
+            Ok((salvaged.store, salvaged.term, Some(salvaged.loss)))
+        }
+    }
 }
 
 fn read_backup(settings: &Settings) -> anyhow::Result<Store> {
@@ -146,6 +162,8 @@ fn swap(data: &Path, built: &Path, aside: Option<&Path>) -> io::Result<()> {
     sync(data)?;
     if built.join(RAFT).exists() {
         if let Some(aside) = aside {
+            fs::create_dir_all(aside)?;
+            missing_is_fine(fs::rename(built.join(LOSS_FILE), aside.join(LOSS_FILE)))?;
             move_member(data, aside)?;
         }
         fs::rename(built.join(RAFT), data.join(RAFT))?;

@@ -109,7 +109,8 @@ fn remove_damaged(settings: &Settings) -> io::Result<()> {
 }
 
 fn damage_advice(settings: &Settings, damage: &str) -> String {
-    let restore = "run `sudo trellis cluster restore BACKUP` here";
+    let restore = "run `sudo trellis cluster restore BACKUP` here. Without a backup, `sudo trellis cluster recover \
+                   --salvage` keeps what precedes the damage";
     if settings.node.members.iter().all(|member| member.name == settings.node.node_name) {
         return format!("{damage}. The files were left in place. This is the only member, so {restore}");
     }

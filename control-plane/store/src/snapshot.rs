@@ -26,6 +26,7 @@ use super::state::State;
 use super::{Store, SysValue, Versioned};
 
 const MAGIC: &[u8; 8] = b"TRLSTORE";
+/// A new version must also compute its checksums differently, or it is taken for a damaged version byte.
 const VERSION: u8 = 1;
 /// Largest record accepted on reading: an object at its limit with generous index keys.
 const MAX_RECORD: u32 = 16 * 1024 * 1024;
@@ -214,10 +215,12 @@ impl<'a, R: Read> Source<'a, R> {
         if &start[..8] != MAGIC {
             return Err(SnapshotError::Magic);
         }
-        if start[8] != VERSION {
-            return Err(SnapshotError::Version(start[8]));
+        let mut source = Self { input, records: 0 };
+        match start[8] {
+            VERSION => Ok(source),
+            found if found > VERSION && source.body().is_err() => Err(SnapshotError::Version(found)),
+            _ => Err(source.damaged("the version byte before it is invalid".into())),
         }
-        Ok(Self { input, records: 0 })
     }
 
     fn next(&mut self) -> Result<Record, SnapshotError> {

@@ -139,7 +139,8 @@ async fn the_only_member_leaves_damaged_files_alone_until_a_backup_is_restored()
     let flipped = |at: usize| [&good[..at], &[good[at] ^ 0x40], &good[at + 1..]].concat();
     let cases = [
         (None, "is missing", true),
-        (Some(flipped(7)), "this program reads 1", false),
+        (Some(flipped(7)), "format byte is damaged", true),
+        (Some(b"TRLSNAP\x02another layout".to_vec()), "this program reads 1", false),
         (Some(Vec::new()), "truncated", true),
         (Some(good[..good.len() - 3].to_vec()), "truncated", true),
         (Some(flipped(20)), "damaged", true),

@@ -15,7 +15,9 @@ mod recover;
 mod replace;
 mod restore;
 mod restore_volumes;
+mod salvage;
 mod settings;
+mod staging;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::signal::unix::{SignalKind, signal};
 use tonic::Status;
 use trellis_proto::api::{StatusReply, StatusRequest};
 use trellis_proto::client::{Connection, request_id};
@@ -55,23 +56,22 @@ pub fn key_hash(key_pem: &str) -> Result<String, CliError> {
     pki::request_with(&Identity::admin(), key_pem).and_then(|csr| pki::request_key(&csr)).map_err(CliError::local)
 }
 
-/// Leaves a request for the control plane, and returns its ID. `pending_volumes` get their data afterwards.
-pub fn submit(
-    config_dir: &Path,
-    source: Source,
-    administrator_key: Option<String>,
-    pending_volumes: Vec<String>,
-) -> Result<String, CliError> {
+/// A new request, with this machine's keys.
+pub fn request(config_dir: &Path, source: Source) -> Result<RequestFile, CliError> {
     let mut machine_keys = Vec::new();
     for path in ["pki/agent.key", "pki/netd.key"].map(|name| config_dir.join(name)) {
         if path.exists() {
             machine_keys.push(key_hash(&Zeroizing::new(fs::read_to_string(&path).map_err(about(&path))?))?);
         }
     }
-    let request = Request { version: VERSION, id: request_id(), source, machine_keys, administrator_key };
-    let contents = RequestFile::new(request, pending_volumes);
-    file::write_public(&config_dir.join(REQUEST_FILE), &contents).map_err(CliError::local)?;
-    Ok(contents.request.id)
+    let request = Request { version: VERSION, id: request_id(), source, machine_keys, administrator_key: None };
+    Ok(RequestFile::new(request, Vec::new()))
+}
+
+/// Leaves a request for the control plane, and returns its ID.
+pub fn submit(config_dir: &Path, file: &RequestFile) -> Result<String, CliError> {
+    file::write_public(&config_dir.join(REQUEST_FILE), file).map_err(CliError::local)?;
+    Ok(file.request.id.clone())
 }
 
 /// Takes a request back. Returns `false` if the control plane has accepted it already.
@@ -83,12 +83,28 @@ pub fn withdraw(config_dir: &Path) -> bool {
     withdrawn
 }
 
+/// Ends the program at SIGTERM or SIGHUP, as by default, but without leaving a request and its snapshot behind.
+fn withdraw_when_terminated(config_dir: &Path) {
+    for kind in [SignalKind::terminate(), SignalKind::hangup()] {
+        let Ok(mut signals) = signal(kind) else { continue };
+        let config_dir = config_dir.to_owned();
+        tokio::spawn(async move {
+            if signals.recv().await.is_some() {
+                withdraw(&config_dir);
+                std::process::exit(128 + kind.as_raw_value());
+            }
+        });
+    }
+}
+
 /// Waits for the report. A request that is not accepted in time is withdrawn, so that it cannot take effect later.
 pub async fn wait_for_report(config_dir: &Path, id: &str) -> Result<Rebuilt, CliError> {
     let started = Instant::now();
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    withdraw_when_terminated(config_dir);
     loop {
-        let report = file::read::<Report>(&config_dir.join(REPORT_FILE), VERSION).map_err(CliError::local)?;
+        // An unreadable report is an earlier one, which the control plane replaces.
+        let report = file::read::<Report>(&config_dir.join(REPORT_FILE), VERSION).ok().flatten();
         if let Some(report) = report.filter(|report| report.id == id) {
             return report.result.map_err(|why| CliError::Local(format!("{why}; nothing was changed")));
         }

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 use trellis_proto::api::StatusReply;
 use trellis_proto::recovery::Source;
 
-use super::{context, prompt, rebuild};
+use super::{context, prompt, rebuild, salvage};
 use crate::error::CliError;
 use crate::machine::services;
 
@@ -20,6 +20,9 @@ pub struct Args {
     /// Recover from this member although another one may have more recent writes
     #[arg(long)]
     force: bool,
+    /// If this member's log is damaged, keep what precedes the damage and list the lost writes
+    #[arg(long)]
+    salvage: bool,
     /// Directory of the node configuration
     #[arg(long, default_value = "/etc/trellis", env = "TRELLIS_CONFIG_DIR", value_name = "DIR")]
     config_dir: PathBuf,
@@ -35,15 +38,24 @@ pub async fn run(args: &Args) -> Result<(), CliError> {
     let answers: Vec<_> = names.zip(join_all(statuses).await).collect();
     check(&config.node_name, &answers, args.force)
         .map_err(|why| CliError::Local(format!("{why}; nothing was changed")))?;
-    let consequences = format!(
+    let mut consequences = format!(
         "{:?} will become the only member of cluster {:?}, and the other members will be locked out. Writes that this \
          member has not received are lost. Continue only if the others are down, not merely unreachable from here.",
         config.node_name, config.cluster_name
     );
+    if args.salvage {
+        consequences += " If its log is damaged, all writes after the damage are lost too, and Pods created since are \
+                         stopped. The damaged files are kept.";
+    }
     prompt::confirm(args.yes, &consequences)?;
     services::start(dir)?;
-    let id = rebuild::submit(dir, Source::LocalData, None, Vec::new())?;
+    let mut request = rebuild::request(dir, Source::LocalData)?;
+    request.salvage = args.salvage;
+    let id = rebuild::submit(dir, &request)?;
     let rebuilt = rebuild::wait_for_report(dir, &id).await?;
+    if args.salvage {
+        salvage::report(&rebuilt)?;
+    }
     rebuild::finish(&config, &credentials, &rebuilt, "recovered").await
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
-use trellis_proto::backup::{Contents, Intact, Partial, Reader, Volume};
+use trellis_proto::backup::{Contents, Intact, Reader, Volume};
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
@@ -20,7 +20,8 @@ use trellis_proto::recovery::{Manifest, SNAPSHOT_FILE, Source};
 use super::backup::about;
 use super::context::{self, Place};
 use super::restore_volumes::{self, Archives, Consent};
-use super::{Machine, api_address, left_out, peer_address, ports_free, prompt, rebuild, roles, start, write};
+use super::staging::Staging;
+use super::{Machine, api_address, left_out, peer_address, ports_free, prompt, rebuild, roles, start};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::machine::owners;
@@ -125,13 +126,20 @@ impl Backup {
         )
     }
 
-    /// Decrypts the snapshot into the configuration directory, for the user who owns the cluster's keys.
-    fn unpack(&mut self, config_dir: &Path) -> Result<(), CliError> {
-        let (path, kek) = (config_dir.join(SNAPSHOT_FILE), config_dir.join("keys/kek"));
+    /// Decrypts the snapshot for the user who owns the cluster's keys, and asks the control plane to restore it.
+    /// Returns the request's ID.
+    fn submit(&mut self, args: &Args, staging: &mut Staging, admin_key: Option<String>) -> Result<String, CliError> {
+        let dir = &args.machine.config_dir;
+        let (path, kek) = (dir.join(SNAPSHOT_FILE), dir.join("keys/kek"));
         let owner = fs::metadata(&kek).map_err(about(&kek))?;
-        let partial = Partial::create(&path).map_err(about(&path))?;
-        self.reader.copy_snapshot(&mut partial.file()).map_err(about(&path))?;
-        fchown(partial.file(), Some(owner.uid()), None).and_then(|()| partial.persist(&path)).map_err(about(&path))
+        let mut file = rebuild::request(dir, Source::Backup)?;
+        file.request.administrator_key = admin_key;
+        file.pending_volumes = self.pending(args);
+        staging.write_snapshot(|mut snapshot| {
+            self.reader.copy_snapshot(&mut snapshot).map_err(about(&path))?;
+            fchown(snapshot, Some(owner.uid()), None).map_err(about(&path))
+        })?;
+        rebuild::submit(dir, &file)
     }
 }
 
@@ -163,13 +171,15 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     }
     let dir = &args.machine.config_dir;
     let is_member = args.machine.existing()?.is_some();
+    let mut staging = Staging::new(dir);
     let (id, wait) = if is_member {
-        prepare_member(args, &mut backup)?;
+        confirm_on_member(args, &backup)?;
         start(&args.machine)?;
-        (rebuild::submit(dir, Source::Backup, None, backup.pending(args))?, !args.machine.no_start)
+        (backup.submit(args, &mut staging, None)?, !args.machine.no_start)
     } else {
-        (prepare_new_machine(global, args, &mut backup)?, start(&args.machine)?)
+        (prepare_new_machine(global, args, &mut backup, &mut staging)?, start(&args.machine)?)
     };
+    staging.hand_over();
     if !wait {
         eprintln!("The cluster is restored when trellis-control-plane next runs here. Start this machine's daemons.");
         if !backup.to_restore(args).is_empty() {
@@ -178,8 +188,8 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
         }
         return Ok(());
     }
-    let (config, credentials) = context::member(dir)?;
     let rebuilt = rebuild::wait_for_report(dir, &id).await?;
+    let (config, credentials) = context::member(dir)?;
     rebuild::finish(&config, &credentials, &rebuilt, "restored").await?;
 
     let session = Session::with_connection(context::connect(&config, &credentials)?);
@@ -197,7 +207,7 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     Ok(())
 }
 
-fn prepare_member(args: &Args, backup: &mut Backup) -> Result<(), CliError> {
+fn confirm_on_member(args: &Args, backup: &Backup) -> Result<(), CliError> {
     let m = &args.machine;
     let (config, credentials) = context::member(&m.config_dir)?;
     if credentials.ca_pem() != backup.manifest.ca_certificate {
@@ -229,12 +239,16 @@ fn prepare_member(args: &Args, backup: &mut Backup) -> Result<(), CliError> {
             left_out::bullets(replaced.into_iter().map(|volume| left_out::label(&volume.id)))
         );
     }
-    prompt::confirm(args.yes, &consequences)?;
-    backup.unpack(&m.config_dir)
+    prompt::confirm(args.yes, &consequences)
 }
 
 /// Writes node.json last, because the daemons wait for it. Returns the request's ID.
-fn prepare_new_machine(global: &Global, args: &Args, backup: &mut Backup) -> Result<String, CliError> {
+fn prepare_new_machine(
+    global: &Global,
+    args: &Args,
+    backup: &mut Backup,
+    staging: &mut Staging,
+) -> Result<String, CliError> {
     let (m, manifest) = (&args.machine, &backup.manifest);
     let (dir, node, ip) = (&m.config_dir, m.node_name()?, m.address(&[])?);
     let member =
@@ -254,21 +268,21 @@ fn prepare_new_machine(global: &Global, args: &Args, backup: &mut Backup) -> Res
     ports_free(dir, &config.roles)?;
     let lifetime = Duration::from_secs(manifest.certificate_lifetime_seconds.min(pki::CA_LIFETIME.as_secs()));
     let issue = |who: &Identity| backup.ca.issue_for(who, pki::lifetime_of(who, lifetime)).map_err(CliError::local);
-    write(dir, "pki/ca.crt", manifest.ca_certificate.as_bytes())?;
+    staging.write("pki/ca.crt", manifest.ca_certificate.as_bytes())?;
     let agent = (!args.no_worker).then(|| ("agent", Identity::Agent(node.clone())));
     let others = [("member", Identity::Member(node.clone())), ("netd", Identity::Netd(node))];
     for (name, identity) in others.into_iter().chain(agent) {
         let issued = issue(&identity)?;
-        write(dir, &format!("pki/{name}.key"), issued.key_pem.as_bytes())?;
-        write(dir, &format!("pki/{name}.crt"), issued.pem.as_bytes())?;
+        staging.write(&format!("pki/{name}.key"), issued.key_pem.as_bytes())?;
+        staging.write(&format!("pki/{name}.crt"), issued.pem.as_bytes())?;
     }
-    write(dir, "keys/kek", manifest.key_encryption_key.as_bytes())?;
-    write(dir, "keys/gossip", manifest.gossip_key.as_bytes())?;
+    staging.write("keys/kek", manifest.key_encryption_key.as_bytes())?;
+    staging.write("keys/gossip", manifest.gossip_key.as_bytes())?;
     let admin = issue(&Identity::admin())?;
     let admin_key = rebuild::key_hash(&admin.key_pem)?;
-    backup.unpack(dir)?;
+    let id = backup.submit(args, staging, Some(admin_key))?;
     let (name, path) = args.place.keep(global, &config, &backup.manifest.ca_certificate, admin)?;
-    let id = rebuild::submit(dir, Source::Backup, Some(admin_key), backup.pending(args))?;
+    staging.track("node.json");
     config.store(dir).map_err(CliError::local)?;
     owners::settle(dir)?;
     eprintln!("Context {name:?} was written to {} and is now current.", path.display());
@@ -369,6 +383,26 @@ mod tests {
         assert_eq!(fs::read(etc.join(SNAPSHOT_FILE)).unwrap(), b"first");
         restore_in(dir, &backup(&ours, b"second"), &["--yes"]).await.unwrap();
         assert_eq!(fs::read(etc.join(SNAPSHOT_FILE)).unwrap(), b"second");
+    }
+
+    #[tokio::test]
+    async fn a_failed_restore_leaves_no_decrypted_file() {
+        let (dir, file) = (tempfile::tempdir().unwrap(), backup(&manifest(), b"objects"));
+        let (dir, etc) = (dir.path(), dir.path().join("etc"));
+        let files = |dir: &Path| fs::read_dir(dir).unwrap().flatten().filter(|e| e.path().is_file()).count();
+        // On a new machine, the context cannot be written.
+        fs::create_dir(dir.join("context.json")).unwrap();
+        restore_in(dir, &file, &[]).await.unwrap_err();
+        assert_eq!([files(&etc), files(&etc.join("keys")), files(&etc.join("pki"))], [0, 0, 0]);
+
+        // On a member, the request cannot be written.
+        fs::remove_dir(dir.join("context.json")).unwrap();
+        restore_in(dir, &file, &[]).await.unwrap();
+        assert!(rebuild::withdraw(&etc));
+        fs::create_dir(etc.join(REQUEST_FILE)).unwrap();
+        restore_in(dir, &file, &["--yes"]).await.unwrap_err();
+        assert!(!etc.join(SNAPSHOT_FILE).exists() && etc.join("keys/kek").exists());
+        NodeConfig::load(&etc).unwrap();
     }
 
     #[tokio::test]

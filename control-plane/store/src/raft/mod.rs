@@ -33,6 +33,7 @@ pub mod offline;
 mod overview;
 mod proposer;
 mod reads;
+pub mod salvage;
 mod server;
 pub mod simdisk;
 mod snapshots;

@@ -17,6 +17,7 @@ use super::disk::{Disk, DiskFile, PIECE_BYTES, SyncSite, gently};
 use crate::snapshot::{Capture, SnapshotError, check, read_from};
 use crate::{HistoryLimits, State};
 
+/// A new format must also compute its checksums differently, or it is taken for a damaged version byte.
 const MAGIC: &[u8; 8] = b"TRLSNAP\x01";
 /// Largest description accepted: memberships are a handful of members.
 const MAX_META: u32 = 1024 * 1024;
@@ -256,11 +257,19 @@ fn read_meta(input: &mut dyn Read, path: &Path) -> io::Result<SnapshotMeta> {
     if head[..7] != MAGIC[..7] {
         return Err(invalid(path, "not a snapshot file"));
     }
-    if head[7] != MAGIC[7] {
-        let text =
-            format!("snapshot {}: format {}, this program reads {}: update it", path.display(), head[7], MAGIC[7]);
-        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+    let (found, known) = (head[7], MAGIC[7]);
+    let meta = read_description(input, &head, path);
+    if found == known {
+        return meta;
     }
+    if found < known || meta.is_ok() {
+        return Err(invalid(path, "its format byte is damaged"));
+    }
+    let text = format!("snapshot {}: format {found}, this program reads {known}: update it", path.display());
+    Err(io::Error::new(io::ErrorKind::Unsupported, text))
+}
+
+fn read_description(input: &mut dyn Read, head: &[u8; 16], path: &Path) -> io::Result<SnapshotMeta> {
     let word = |i: usize| u32::from_le_bytes([head[i], head[i + 1], head[i + 2], head[i + 3]]);
     if word(8) > MAX_META {
         return Err(invalid(path, "its description is damaged"));

@@ -4,5 +4,6 @@
 mod cluster;
 mod crash;
 mod disk;
+mod salvage;
 mod suite;
 mod support;

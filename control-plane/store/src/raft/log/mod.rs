@@ -10,6 +10,7 @@ mod memory;
 mod record;
 mod recover;
 mod reserve;
+mod scan;
 mod spare;
 mod writer;
 
@@ -25,6 +26,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use record::{Found, Record};
 pub(super) use reserve::Reserve;
+pub(super) use scan::Scan;
 use spare::Spares;
 use tokio::sync::{mpsc, oneshot};
 use writer::{Done, Job, SharedMemory, Start, Writer, lock};

@@ -10,13 +10,15 @@
 //! and bounds, so that they can be dropped whole.
 
 use std::io;
+use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::config::{Entry, LogId, Vote};
 
-/// First bytes of a segment; the last one is the format version.
+/// First bytes of a segment; the last one is the format version. A new format must also seed its checksums
+/// differently, because that is how [`check_format`] tells it from a damaged version byte.
 pub(super) const MAGIC: &[u8; 8] = b"TRLLOG\0\x01";
 pub(super) const MAGIC_LEN: u64 = 8;
 const PREFIX: usize = 8;
@@ -174,6 +176,33 @@ pub(super) fn synced_offset(bytes: &[u8], segment: u64) -> u64 {
         }
     };
     (0..bytes.len()).filter_map(said).max().unwrap_or(0)
+}
+
+/// Fails with `Unsupported` if a newer release wrote the segment. No checksum covers the version byte, but a first
+/// record that is valid in this format shows that the byte is merely damaged.
+pub(super) fn check_format(bytes: &[u8], segment: u64, path: &Path) -> io::Result<()> {
+    let Some((header, records)) = bytes.split_at_checked(MAGIC.len()) else { return Ok(()) };
+    let (found, known) = (header[7], MAGIC[7]);
+    if header[..7] != MAGIC[..7] || found <= known || matches!(decode(records, segment), Ok(Found::Record(..))) {
+        return Ok(());
+    }
+    let text = format!("{} has log format {found}, this program reads {known}: update it", path.display());
+    Err(io::Error::new(io::ErrorKind::Unsupported, text))
+}
+
+/// The bytes that the record at the start of `bytes` takes according to its prefix, which may be damaged.
+pub(super) fn stated_length(bytes: &[u8]) -> Option<usize> {
+    Some(PREFIX + u32::from_le_bytes(*bytes.first_chunk()?) as usize)
+}
+
+/// The offset of the first intact record after the start of `bytes`, or else their length.
+pub(super) fn next_intact(bytes: &[u8], segment: u64) -> usize {
+    let is_intact = |rest: &[u8]| {
+        rest.get(PREFIX).is_some_and(|kind| (HEAD..=SYNCED).contains(kind))
+            && stated_length(rest) != Some(PREFIX)
+            && matches!(decode(rest, segment), Ok(Found::Record(..)))
+    };
+    (1..bytes.len()).find(|at| is_intact(&bytes[*at..])).unwrap_or(bytes.len())
 }
 
 /// Name of a segment's file.

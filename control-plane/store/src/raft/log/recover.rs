@@ -103,9 +103,8 @@ fn read_segment(disk: &dyn Disk, dir: &Path, number: u64, last: bool, keep_space
         return Err(corrupt(dir, number, 0, "the segment header is invalid"));
     }
     if bytes[7] != MAGIC[7] {
-        let text =
-            format!("{} has log format {}, this program reads {}: update it", path.display(), bytes[7], MAGIC[7]);
-        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        record::check_format(&bytes, number, &path)?;
+        return Err(corrupt(dir, number, 7, "the format byte is invalid"));
     }
     let mut at = MAGIC_LEN as usize;
     let mut segment = Segment { number, records: Vec::new(), first_segment: 0, open_tail: None };
