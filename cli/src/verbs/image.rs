@@ -24,7 +24,7 @@ use crate::session::{Query, Session, identity};
 use crate::yaml;
 
 pub const EXAMPLES: &str = "Examples:
-  trellis image import app.tar --all-nodes
+  trellis image import app.tar db.tar --all-nodes
   docker save app:1 | trellis image import - --node n1
   trellis image list --node n1
   trellis image remove app:1 --all-nodes";
@@ -49,10 +49,11 @@ pub struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Action {
-    /// Import an OCI or Docker archive (tar; plain, gzip or zstd) to nodes
+    /// Import OCI or Docker archives (tar; plain, gzip or zstd) to nodes
     Import {
-        /// Archive file, or - for stdin
-        file: String,
+        /// Archive files, or - for stdin
+        #[arg(required = true)]
+        file: Vec<String>,
         /// Node name (repeatable)
         #[arg(long, required_unless_present = "all_nodes")]
         node: Vec<String>,
@@ -89,7 +90,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     match args.action {
         Action::Import { file, node, all_nodes } => {
             let nodes = if all_nodes { node_names(&session).await? } else { node };
-            import(&session, &file, nodes).await
+            import_all(&session, &file, &nodes).await
         }
         Action::Remove { image, node, all_nodes } => {
             let nodes = if all_nodes { node_names(&session).await? } else { node };
@@ -110,35 +111,62 @@ async fn node_names(session: &Session) -> Result<Vec<String>, CliError> {
     Ok(nodes.iter().map(|n| identity(n).1.to_owned()).collect())
 }
 
-async fn import(session: &Session, file: &str, nodes: Vec<String>) -> Result<(), CliError> {
-    if file == "-" && nodes.len() > 1 {
-        return Err(CliError::Usage("stdin can be imported to only one --node; use a file for several".into()));
-    }
-    let mut size = None;
-    if file != "-" {
-        // Once, not once a node.
-        let mut opened = std::fs::File::open(file).map_err(|e| CliError::Local(format!("{file}: {e}")))?;
-        let about = opened.metadata().map_err(|e| CliError::Local(format!("{file}: {e}")))?;
-        if !about.is_file() && !about.is_dir() {
-            // It is opened more than once.
-            return Err(CliError::Usage(format!("{file} is a pipe; use `… | trellis image import - --node NODE`")));
+/// Checks all files before it sends any. One that a node refuses does not stop the others.
+async fn import_all(session: &Session, files: &[String], nodes: &[String]) -> Result<(), CliError> {
+    match files.iter().filter(|file| *file == "-").count() {
+        2.. => return Err(CliError::Usage("stdin can be imported only once".into())),
+        1 if nodes.len() > 1 => {
+            return Err(CliError::Usage("stdin can be imported to only one --node; use a file for several".into()));
         }
-        checked(&mut opened, file)?;
-        size = Some(about.len());
+        _ => {}
     }
+    let sizes = files.iter().map(|file| checked_size(file)).collect::<Result<Vec<_>, _>>()?;
+    let mut failures = Failures::new();
+    for (file, size) in files.iter().zip(sizes) {
+        for (node, error) in import(session, file, size, nodes).await? {
+            let which = if files.len() > 1 { format!("{file} on ") } else { String::new() };
+            eprintln!("{which}node {node}:");
+            failures.add(&error);
+        }
+    }
+    failures.end()
+}
+
+/// The size of an archive; `None` for stdin.
+fn checked_size(file: &str) -> Result<Option<u64>, CliError> {
+    if file == "-" {
+        return Ok(None);
+    }
+    let mut opened = std::fs::File::open(file).map_err(|e| CliError::Local(format!("{file}: {e}")))?;
+    let about = opened.metadata().map_err(|e| CliError::Local(format!("{file}: {e}")))?;
+    if !about.is_file() && !about.is_dir() {
+        // It is opened more than once.
+        return Err(CliError::Usage(format!("{file} is a pipe; use `… | trellis image import - --node NODE`")));
+    }
+    checked(&mut opened, file)?;
+    Ok(Some(about.len()))
+}
+
+/// Returns the nodes that did not take the archive, with their errors.
+async fn import(
+    session: &Session,
+    file: &str,
+    size: Option<u64>,
+    nodes: &[String],
+) -> Result<Vec<(String, CliError)>, CliError> {
     session.conn()?;
     let mut progress = Progress::new(size, nodes.len());
     let mut tasks = JoinSet::new();
     let turns = Semaphore::new(AT_ONCE);
     let (archive, turns) = (Archive { file: file.to_owned(), again: size.is_some() }, std::sync::Arc::new(turns));
-    for node in nodes {
+    for node in nodes.iter().cloned() {
         let (session, archive, turns, sent) = (session.clone(), archive.clone(), turns.clone(), progress.sent.clone());
         tasks.spawn(async move {
             let result = import_in_turn(&session, &archive, &node, &turns, &sent).await;
             (node, result)
         });
     }
-    let mut failures = Failures::new();
+    let mut failed = Vec::new();
     let mut looks = tokio::time::interval(progress::EVERY);
     loop {
         let done = tokio::select! {
@@ -157,13 +185,10 @@ async fn import(session: &Session, file: &str, nodes: Vec<String>) -> Result<(),
                     output::print(&format!("{name} imported to node {node}\n"))?;
                 }
             }
-            (node, Err(e)) => {
-                eprintln!("node {node}:");
-                failures.add(&e);
-            }
+            (node, Err(error)) => failed.push((node, error)),
         }
     }
-    failures.end()
+    Ok(failed)
 }
 
 /// What is imported.
