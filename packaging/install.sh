@@ -67,8 +67,9 @@ done
     echo "install.sh: warning: no CA certificates found, so image pulls will fail; install ca-certificates" >&2
 
 echo "Looking at this machine:"
+# A node whose DNS is broken must still be able to upgrade.
 # shellcheck disable=SC2086
-if ! "$here/bin/trellis" node check $roles; then
+if ! "$here/bin/trellis" node check --skip-dns $roles; then
     [ -n "$force" ] || fail "nothing was changed (--force goes on nevertheless)"
 fi
 [ -z "$check_only" ] || exit 0

@@ -241,7 +241,7 @@ impl Cli {
             Verb::ApiResources(a) => api_resources::run(g, &a).await,
             Verb::ClusterInfo => cluster_info::run(g).await,
             Verb::Cluster(a) => cluster::run(g, a).await,
-            Verb::Node(a) => node::run(a),
+            Verb::Node(a) => node::run(a).await,
             Verb::Image(a) => image::run(g, a).await,
             Verb::Volume(a) => volume::run(g, a).await,
             Verb::Auth(a) => auth::run(g, a).await,

@@ -3,5 +3,7 @@
 
 pub mod facts;
 pub mod owners;
+pub mod pod_dns;
 pub mod ports;
 pub mod services;
+pub mod ufw;

@@ -7,6 +7,7 @@ use crate::error::CliError;
 
 pub const EXAMPLES: &str = "Examples:
   trellis node check
+  sudo trellis node check         # also tests the firewall and cluster DNS
   sudo trellis node reset         # undo `cluster init` or `cluster join` here";
 
 /// Arguments of `node`.
@@ -18,16 +19,16 @@ pub struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Action {
-    /// Check that this machine can be a node: kernel, cgroups, ports, clock, memory and disk
+    /// Check that this machine can be a node: kernel, cgroups, ports, clock, memory, disk, firewall and DNS
     Check(check::Args),
     /// Stop this machine's Pods and remove its configuration, keys, network setup and data
     Reset(reset::Args),
 }
 
 /// Does what was asked.
-pub fn run(args: Args) -> Result<(), CliError> {
+pub async fn run(args: Args) -> Result<(), CliError> {
     match args.action {
-        Action::Check(a) => check::run(&a),
+        Action::Check(a) => check::run(&a).await,
         Action::Reset(a) => reset::run(&a),
     }
 }

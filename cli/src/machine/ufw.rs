@@ -1,0 +1,198 @@
+//! Finds the rules that a node needs and an active ufw lacks, from ufw's files. Only root can read them.
+
+use std::fs;
+use std::net::Ipv4Addr;
+
+use ipnetwork::Ipv4Network;
+
+use super::ports::Needed;
+
+/// netd's DNS server, to which the cluster's DNS address is redirected.
+pub const DNS_PORT: u16 = 553;
+
+/// One of the user's IPv4 rules.
+#[derive(Debug)]
+struct Rule {
+    allows: bool,
+    routed: bool,
+    protocol: String,
+    ports: String,
+    destination: Ipv4Network,
+    source: Ipv4Network,
+}
+
+/// Traffic that must pass. `None` stands for addresses that are not known here, which any rule may mean.
+#[derive(Clone, Copy, Default)]
+struct Flow {
+    routed: bool,
+    port: Option<(u16, &'static str)>,
+    destination: Option<Ipv4Network>,
+    source: Option<Ipv4Network>,
+}
+
+/// A rule to add.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Missing {
+    /// The traffic that is dropped without it.
+    pub traffic: &'static str,
+    pub command: String,
+}
+
+#[derive(Debug)]
+pub struct Ufw {
+    accepts_incoming: bool,
+    accepts_routed: bool,
+    rules: Vec<Rule>,
+}
+
+impl Ufw {
+    /// `None` if ufw is off, or its rules cannot be read.
+    pub fn of_this_machine() -> Option<Self> {
+        let read = |path| fs::read_to_string(path).ok();
+        let settings = read("/etc/ufw/ufw.conf")? + "\n" + &read("/etc/default/ufw")?;
+        Self::parse(&settings, &read("/etc/ufw/user.rules")?)
+    }
+
+    fn parse(settings: &str, rules: &str) -> Option<Self> {
+        let is = |name: &str, wanted: &str| {
+            let mut pairs = settings.lines().filter_map(|line| line.split_once('='));
+            pairs.any(|(key, value)| key == name && value.trim().trim_matches('"').eq_ignore_ascii_case(wanted))
+        };
+        is("ENABLED", "yes").then(|| Self {
+            accepts_incoming: is("DEFAULT_INPUT_POLICY", "ACCEPT"),
+            accepts_routed: is("DEFAULT_FORWARD_POLICY", "ACCEPT"),
+            rules: rules.lines().filter_map(Rule::parse).collect(),
+        })
+    }
+
+    /// `pods` is the Pod CIDR.
+    pub fn missing(&self, ports: &[Needed], pods: Ipv4Network) -> Vec<Missing> {
+        let mut missing = Vec::new();
+        let mut require = |flows: &[Flow], traffic, rule: String| {
+            if !flows.iter().all(|flow| self.passes(flow)) {
+                missing.push(Missing { traffic, command: format!("sudo ufw {rule}") });
+            }
+        };
+        for Needed { port, udp, what } in ports {
+            let protocol = if *udp { "udp" } else { "tcp" };
+            require(
+                &[Flow { port: Some((*port, protocol)), ..Flow::default() }],
+                what,
+                format!("allow {port}/{protocol}"),
+            );
+        }
+        let from_pods = Flow { source: Some(pods), ..Flow::default() };
+        let dns = ["udp", "tcp"].map(|protocol| Flow { port: Some((DNS_PORT, protocol)), ..from_pods });
+        require(&dns, "cluster DNS", dns_rule(pods));
+        require(&[Flow { routed: true, ..from_pods }], "traffic from Pods", format!("route allow from {pods}"));
+        let to_pods = Flow { routed: true, destination: Some(pods), ..Flow::default() };
+        require(&[to_pods], "traffic to Pods", format!("route allow to {pods}"));
+        missing
+    }
+
+    /// The first rule that matches decides.
+    fn passes(&self, flow: &Flow) -> bool {
+        let default = if flow.routed { self.accepts_routed } else { self.accepts_incoming };
+        self.rules.iter().find(|rule| rule.matches(flow)).map_or(default, |rule| rule.allows)
+    }
+}
+
+/// The arguments of `ufw` that let Pods reach the DNS server.
+pub fn dns_rule(pods: Ipv4Network) -> String {
+    format!("allow from {pods} to any port {DNS_PORT}")
+}
+
+impl Rule {
+    /// ufw records each rule as `### tuple ### [route:]ACTION PROTOCOL PORTS DESTINATION PORTS SOURCE ... DIRECTION`.
+    fn parse(line: &str) -> Option<Self> {
+        let words = line.strip_prefix("### tuple ### ")?.split_whitespace();
+        let words: Vec<&str> = words.filter(|word| !word.starts_with("comment=")).collect();
+        let [action, protocol, ports, destination, _, source, .., direction] = words[..] else { return None };
+        let (routed, action) = action.strip_prefix("route:").map_or((false, action), |action| (true, action));
+        (routed || direction.starts_with("in")).then_some(Self {
+            allows: action.starts_with("allow") || action.starts_with("limit"),
+            routed,
+            protocol: protocol.to_owned(),
+            ports: ports.to_owned(),
+            destination: destination.parse().ok()?,
+            source: source.parse().ok()?,
+        })
+    }
+
+    fn matches(&self, flow: &Flow) -> bool {
+        let covers = |range: Ipv4Network, addresses: Option<Ipv4Network>| match addresses {
+            Some(addresses) => addresses.is_subnet_of(range),
+            None if range.network() == Ipv4Addr::UNSPECIFIED => true,
+            // The other end of routed traffic is anywhere. That of incoming traffic is a node, whose address a rule
+            // that allows it may well name.
+            None => self.allows && !flow.routed,
+        };
+        let has_port = match flow.port {
+            Some((port, protocol)) => ["any", protocol].contains(&self.protocol.as_str()) && self.has_port(port),
+            None => self.protocol == "any" && self.ports == "any",
+        };
+        self.routed == flow.routed
+            && has_port
+            && covers(self.source, flow.source)
+            && covers(self.destination, flow.destination)
+    }
+
+    fn has_port(&self, port: u16) -> bool {
+        let contains = |range: &str| {
+            let (first, last) = range.split_once(':').unwrap_or((range, range));
+            first.parse().is_ok_and(|first: u16| first <= port) && last.parse().is_ok_and(|last: u16| port <= last)
+        };
+        self.ports == "any" || self.ports.split(',').any(contains)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use trellis_proto::node_config::Role;
+
+    use super::*;
+
+    const COMPLETE: [&str; 5] = [
+        "allow tcp 2380,6443,10000:10250 0.0.0.0/0 any 192.168.56.0/24 in",
+        "allow udp 4789,7946 0.0.0.0/0 any 0.0.0.0/0 in_eth1 comment=6e6f646573",
+        "allow any 553 0.0.0.0/0 any 10.244.0.0/16 in",
+        "route:allow any any 0.0.0.0/0 any 10.244.0.0/16 in",
+        "route:allow any any 10.244.0.0/16 any 0.0.0.0/0 in",
+    ];
+
+    fn missing(settings: &str, rules: &[&str]) -> Vec<String> {
+        let rules: Vec<String> = rules.iter().map(|rule| format!("### tuple ### {rule}\n")).collect();
+        let ufw = Ufw::parse(&format!("ENABLED=yes\n{settings}"), &rules.concat()).unwrap();
+        let ports = super::super::ports::needed(&[Role::Worker]);
+        ufw.missing(&ports, "10.244.0.0/16".parse().unwrap()).into_iter().map(|missing| missing.command).collect()
+    }
+
+    #[test]
+    fn each_missing_rule_is_named() {
+        assert!(missing("", &COMPLETE).is_empty());
+        let commands = [
+            "allow 10250/tcp",
+            "allow 7946/udp",
+            "allow from 10.244.0.0/16 to any port 553",
+            "route allow from 10.244.0.0/16",
+            "route allow to 10.244.0.0/16",
+        ];
+        for (index, command) in commands.iter().enumerate() {
+            let mut rules = COMPLETE.to_vec();
+            rules.remove(index);
+            assert_eq!(missing("", &rules), [format!("sudo ufw {command}")]);
+        }
+    }
+
+    #[test]
+    fn order_protocol_direction_and_defaults_count() {
+        let with = |first: &[&str]| missing("", &[first, &COMPLETE[..2], &COMPLETE[3..]].concat()).len();
+        assert_eq!(with(&["allow any any 0.0.0.0/0 any 10.0.0.0/8 in"]), 0);
+        assert_eq!(with(&["allow udp 553 0.0.0.0/0 any 10.244.0.0/16 in"]), 1);
+        assert_eq!(with(&["allow any 553 0.0.0.0/0 any 0.0.0.0/0 out"]), 1);
+        assert_eq!(with(&["deny any 553 0.0.0.0/0 any 0.0.0.0/0 in", COMPLETE[2]]), 1);
+        assert!(missing("DEFAULT_INPUT_POLICY=\"ACCEPT\"\nDEFAULT_FORWARD_POLICY=\"ACCEPT\"", &[]).is_empty());
+        assert!(Ufw::parse("ENABLED=no", "").is_none());
+    }
+}
