@@ -73,6 +73,19 @@ pub enum Command {
                             trellis-lab expose service/web 8080:http --namespace shop\n  \
                             trellis-lab expose --stop service/web")]
     Expose(Expose),
+    /// Run an image registry that this machine pushes to and the nodes pull from, and print its address
+    ///
+    /// Needs Debian's docker-registry. It runs whenever the lab does, until `registry --stop` or `down`.
+    #[command(after_help = "Examples:\n  trellis-lab registry\n  docker push localhost:5001/web:1\n  \
+                            trellis create deployment web --image=localhost:5001/web:1")]
+    Registry {
+        /// Port on 127.0.0.1; 0 picks a free one [default: 5001 if it is free]
+        #[arg(long)]
+        port: Option<u16>,
+        /// Stop the registry; its images stay until `down`
+        #[arg(long, conflicts_with = "port")]
+        stop: bool,
+    },
     /// Cut a node's power: disconnect it, kill its processes and drop its unsynced writes
     #[command(after_help = "Example:\n  trellis-lab kill n4")]
     Kill { node: String },

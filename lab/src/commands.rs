@@ -22,7 +22,7 @@ use trellis_lab::{
     },
     layout::{Layout, Made},
     node::{enter, init, spawn},
-    outside::{self, Outbound, api_port, egress, expose, relay},
+    outside::{self, Outbound, api_port, egress, expose, registry, relay},
     peer,
     programs::Programs,
     progress::Progress,
@@ -69,6 +69,9 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::ApiPort => api_port::main(open(name)?),
         Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),
         Command::Expose(options) => expose_service(&open(name)?, options),
+        Command::Registry { port, stop: false } => registry::start(&open(name)?, *port).map(|host| println!("{host}")),
+        Command::Registry { stop: true, .. } => registry::stop(&open(name)?)
+            .map(|had_one| println!("{}", if had_one { "registry stopped" } else { "the lab has no registry" })),
         Command::Exec { node, env, command } => return exec(name, node, env, command),
         Command::Shell { node } => return shell(name, node),
         Command::Up(options) => up(args.name.clone(), options),

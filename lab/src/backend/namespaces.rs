@@ -370,8 +370,8 @@ impl Backend for Namespaces {
     }
 
     fn start_daemon(&self, node: &str, mut daemon: DaemonSpec) -> Result<()> {
-        if daemon.name == "node-agent" && self.outbound != Outbound::Offline {
-            let (name, socket) = relay::AGENT_ENV;
+        if daemon.name == "node-agent" {
+            let (name, socket) = relay::agent_env(self.outbound);
             daemon.env.insert(name.to_owned(), socket.to_owned());
         }
         if let Some(user) = daemon.user {

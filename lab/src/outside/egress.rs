@@ -38,11 +38,7 @@ pub fn check(topology: &Topology) -> Result<()> {
 }
 
 fn program() -> Result<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).map(|dir| dir.join(PROGRAM)).find(|p| p.is_file()).ok_or_else(|| Error::Lacking {
-        what: format!("--egress needs {PROGRAM}, which is not on the PATH"),
-        how: format!("install it (`apt-get install {PROGRAM}`)"),
-    })
+    super::find_program(PROGRAM, "--egress")
 }
 
 /// The nodes' default gateway: the first address of their subnet that no node has.

@@ -5,8 +5,10 @@
 //! 127.0.0.1 through [`api_port`] and [`expose`]. The helpers run in the lab's cgroups, so `down` ends them.
 
 pub mod api_port;
+mod cache;
 pub mod egress;
 pub mod expose;
+pub mod registry;
 pub mod relay;
 
 use std::{
@@ -62,13 +64,23 @@ pub fn restart_helpers(lab: &Namespaces) -> Result<()> {
 /// The caller holds the lab's lock, or is creating the lab.
 pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
     api_port::start(lab)?;
-    if lab.outbound() != Outbound::Offline {
+    registry::resume(lab);
+    if relay::is_needed(lab) {
         relay::start(lab)?;
     }
     if lab.outbound() == Outbound::Egress {
         egress::start(lab, underlay_pid)?;
     }
     Ok(())
+}
+
+/// Finds a program, which Debian's package of the same name installs, for the feature `user`.
+fn find_program(name: &str, user: &str) -> Result<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).map(|dir| dir.join(name)).find(|p| p.is_file()).ok_or_else(|| Error::Lacking {
+        what: format!("{user} needs {name}, which is not on the PATH"),
+        how: format!("install it (`apt-get install {name}`)"),
+    })
 }
 
 const fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Network {

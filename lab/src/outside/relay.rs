@@ -7,6 +7,9 @@
 //! The relay's HTTP client uses the host's
 //! DNS, proxy variables and CA store. It does not follow redirects; the agent does. The agent's side is
 //! `trellis-image`'s `relay` module.
+//!
+//! Downloads pass through the [cache](super::cache). The relay also leads to the lab's [`registry`]; in an offline lab
+//! it runs only for that, and contacts nothing else.
 
 use std::{
     convert::Infallible,
@@ -22,13 +25,13 @@ use http_body_util::{BodyExt, Limited};
 use hyper::{
     Method, Request, Response, StatusCode, Version,
     body::Incoming,
-    header::{self, HeaderValue},
+    header::{self, HeaderMap, HeaderValue},
     server::conn::http1,
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
 use reqwest::{
-    Body, Client, Url,
+    Body, Client, ClientBuilder, Url,
     dns::{Addrs, Name, Resolve, Resolving},
     redirect::Policy,
 };
@@ -37,15 +40,18 @@ use tokio::{
     sync::Semaphore,
 };
 
-use super::{Helper, cluster_networks};
+use super::{
+    Helper, Outbound,
+    cache::{Cache, Upstream},
+    cluster_networks, registry,
+};
 use crate::{
     Error, Result,
     backend::{Backend, Namespaces},
     topology::Topology,
 };
 
-/// The environment variable that tells a node agent about the relay, and its value.
-pub const AGENT_ENV: (&str, &str) = ("TRELLIS_PULL_RELAY", "/run/lab/relay.sock");
+const NAME: &str = "relay";
 /// Variables that name a proxy for the relay's requests.
 pub const PROXY_VARIABLES: [&str; 6] =
     ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
@@ -66,8 +72,31 @@ fn socket(lab: &Namespaces, node: &str) -> PathBuf {
     lab.layout().node(node).path("lab").join("relay.sock")
 }
 
+/// The environment variable that tells a node agent about the relay, and its value.
+pub(crate) fn agent_env(outbound: Outbound) -> (&'static str, &'static str) {
+    let name = if outbound == Outbound::Offline { "TRELLIS_OPTIONAL_PULL_RELAY" } else { "TRELLIS_PULL_RELAY" };
+    (name, "/run/lab/relay.sock")
+}
+
+pub(super) fn is_needed(lab: &Namespaces) -> bool {
+    lab.outbound() != Outbound::Offline || registry::port(lab).is_some()
+}
+
+pub(super) fn is_running(lab: &Namespaces) -> bool {
+    Helper::new(lab, NAME).process().is_some()
+}
+
+/// The agents of an offline lab then pull directly again.
+pub(super) fn stop(lab: &Namespaces) -> Result<()> {
+    for node in &lab.topology().nodes {
+        // A node that is off may have none.
+        let _ = fs::remove_file(socket(lab, &node.name));
+    }
+    Helper::new(lab, NAME).stop()
+}
+
 pub(super) fn start(lab: &Namespaces) -> Result<()> {
-    let helper = Helper::new(lab, "relay");
+    let helper = Helper::new(lab, NAME);
     helper.stop()?;
     let listening = |node: &str| std::os::unix::net::UnixStream::connect(socket(lab, node)).is_ok();
     helper.start(helper.subcommand("relay")?, || lab.topology().nodes.iter().all(|node| listening(&node.name)))
@@ -78,7 +107,13 @@ pub fn main(lab: Namespaces) -> Result<()> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
     runtime.block_on(async {
-        let relay = Arc::new(Relay { client: client(false), insecure_client: client(true), lab });
+        let relay = Arc::new(Relay {
+            client: client(false),
+            insecure_client: client(true),
+            registry_client: builder().no_proxy().tls_certs_only([]).build().map_err(|e| causes(&e)),
+            cache: Cache::from_env()?,
+            lab,
+        });
         for node in &relay.lab.topology().nodes {
             let path = socket(&relay.lab, &node.name);
             let io = || Error::io(format!("listen on {}", path.display()));
@@ -97,6 +132,8 @@ struct Relay {
     /// An error, such as a missing CA store, is reported with each pull and does not stop the lab.
     client: Result<Client, String>,
     insecure_client: Result<Client, String>,
+    registry_client: Result<Client, String>,
+    cache: Cache,
 }
 
 impl Relay {
@@ -142,7 +179,14 @@ impl Relay {
                 "only GET, HEAD and POST are relayed".to_owned(),
             );
         }
-        if is_inside(self.lab.topology(), &url) {
+        if is_loopback_name(&url)
+            && let Some(port) = registry::port(&self.lab).filter(|port| url.port_or_known_default() == Some(*port))
+        {
+            return self.ask_registry(request, &url, port).await.unwrap_or_else(|cause| {
+                own_response(StatusCode::BAD_GATEWAY, "error", format!("the lab's registry does not answer: {cause}"))
+            });
+        }
+        if self.lab.outbound() == Outbound::Offline || is_inside(self.lab.topology(), &url) {
             return own_response(StatusCode::MISDIRECTED_REQUEST, "direct", String::new());
         }
         // Not the whole URL: a redirect's query holds a signature.
@@ -154,26 +198,48 @@ impl Relay {
         })
     }
 
+    /// Nodes only read from it, and in plain HTTP whatever they ask for: the request does not leave this machine.
+    async fn ask_registry(&self, request: Request<Incoming>, url: &Url, port: u16) -> Result<Response<Body>, String> {
+        if !registry::is_running(&self.lab) {
+            return Err("it is not running; `trellis-lab registry` starts it".to_owned());
+        }
+        let method = if request.method() == Method::HEAD { Method::HEAD } else { Method::GET };
+        let client = self.registry_client.as_ref().map_err(String::clone)?;
+        let outgoing = client.request(method, format!("http://127.0.0.1:{port}{}", url.path()));
+        let response = outgoing.headers(forwarded(request.headers())).send().await;
+        Ok(for_agent(response.map_err(|e| causes(&e))?.into()))
+    }
+
     async fn forward(&self, request: Request<Incoming>, url: Url) -> Result<Response<Body>, String> {
         let (request, body) = request.into_parts();
-        let client = if request.headers.contains_key(INSECURE_HEADER) { &self.insecure_client } else { &self.client };
-        let mut outgoing = client.as_ref().map_err(String::clone)?.request(request.method.clone(), url);
+        let verified = !request.headers.contains_key(INSECURE_HEADER);
+        let client = if verified { &self.client } else { &self.insecure_client };
+        let upstream = Upstream { client: client.clone()?, url, headers: forwarded(&request.headers) };
+        if request.method == Method::GET
+            && let Some(answer) = self.cache.get(&request.headers, &upstream, verified).await
+        {
+            return answer.map(for_agent).map_err(|e| causes(&e));
+        }
+        let mut outgoing = upstream.client.request(request.method.clone(), upstream.url).headers(upstream.headers);
         if request.method == Method::POST {
             let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
             outgoing = outgoing.body(body.map_err(|e| format!("request body (at most 64 KiB): {e}"))?.to_bytes());
         }
-        for name in [header::ACCEPT, header::AUTHORIZATION, header::CONTENT_TYPE, header::RANGE, header::USER_AGENT] {
-            if let Some(value) = request.headers.get(&name) {
-                outgoing = outgoing.header(name, value.clone());
-            }
-        }
-        let mut response = Response::<Body>::from(outgoing.send().await.map_err(|e| causes(&e))?);
-        *response.version_mut() = Version::HTTP_11;
-        for name in ["connection", "keep-alive", "transfer-encoding", RESULT_HEADER] {
-            response.headers_mut().remove(name);
-        }
-        Ok(response)
+        Ok(for_agent(outgoing.send().await.map_err(|e| causes(&e))?.into()))
     }
+}
+
+fn forwarded(headers: &HeaderMap) -> HeaderMap {
+    let names = [header::ACCEPT, header::AUTHORIZATION, header::CONTENT_TYPE, header::RANGE, header::USER_AGENT];
+    names.into_iter().filter_map(|name| headers.get(&name).cloned().map(|value| (name, value))).collect()
+}
+
+fn for_agent(mut response: Response<Body>) -> Response<Body> {
+    *response.version_mut() = Version::HTTP_11;
+    for name in ["connection", "keep-alive", "transfer-encoding", RESULT_HEADER] {
+        response.headers_mut().remove(name);
+    }
+    response
 }
 
 fn own_response(status: StatusCode, result: &'static str, message: String) -> Response<Body> {
@@ -183,14 +249,15 @@ fn own_response(status: StatusCode, result: &'static str, message: String) -> Re
     response
 }
 
-fn client(insecure: bool) -> Result<Client, String> {
+fn builder() -> ClientBuilder {
     // Fails only if a provider is installed already.
     drop(rustls::crypto::ring::default_provider().install_default());
+    Client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT).redirect(Policy::none())
+}
+
+fn client(insecure: bool) -> Result<Client, String> {
     let values = PROXY_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
-    Client::builder()
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
-        .redirect(Policy::none())
+    builder()
         .tls_danger_accept_invalid_certs(insecure)
         .dns_resolver(Arc::new(Resolver { proxies: values.filter_map(|value| proxy_host(&value)).collect() }))
         .build()
@@ -228,6 +295,10 @@ fn is_host_local(address: IpAddr) -> bool {
         IpAddr::V4(v4) => v4.is_loopback() || v4.is_link_local() || v4.octets()[0] == 0,
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unspecified() || v6.is_unicast_link_local(),
     }
+}
+
+fn is_loopback_name(url: &Url) -> bool {
+    matches!(url.host_str(), Some("localhost" | "127.0.0.1"))
 }
 
 /// Whether the URL means the node itself or another part of the lab.

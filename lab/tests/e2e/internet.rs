@@ -27,7 +27,7 @@ pub const ADDRESS: &str = "192.0.2.10";
 pub const PROXIED_NAME: &str = "proxied.example";
 /// A name that resolves to the machine's loopback address, where the registry also listens.
 pub const LOOPBACK_NAME: &str = "loopback.example";
-const HUB: &str = "index.docker.io";
+pub const HUB: &str = "registry-1.docker.io";
 const TOOLS: &[&str] =
     &["docker-registry", "skopeo", "nginx", "busybox", "curl", "ip", "nsenter", "unshare", "slirp4netns"];
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -69,7 +69,7 @@ impl Internet {
              http: {{addr: ':443', tls: {{certificate: {dir}/registry.crt, key: {dir}/registry.key}}}}\n"
         );
         this.write("registry.yml", &config);
-        this.spawn("docker-registry serve $DIR/registry.yml");
+        this.spawn("docker-registry serve $DIR/registry.yml >$DIR/registry.log");
         this.eventually(&format!("curl -fsS --cacert $DIR/ca.crt https://{HUB}/v2/"), "{}");
         this.push_images();
         Ok(this)
@@ -95,6 +95,7 @@ impl Internet {
         command.envs(std::env::vars().filter(|(name, _)| ["TRELLIS_LAB_DIR", "TRELLIS_PATIENCE"].contains(&&**name)));
         command.env("PATH", format!("{}:{SYSTEM_PATH}", Path::new(EXE).parent().unwrap().display()));
         command.env("HOME", self.dir.path()).env("DIR", self.dir.path()).env("TRELLIS_LAB", &self.lab);
+        command.env("TRELLIS_LAB_CACHE_DIR", self.dir.path().join("cache"));
         command.env("SSL_CERT_FILE", self.dir.path().join("ca.crt"));
         command
     }
@@ -175,6 +176,6 @@ pub fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-fn find_program(name: &str) -> Option<PathBuf> {
+pub fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(SYSTEM_PATH).map(|dir| dir.join(name)).find(|path| path.is_file())
 }

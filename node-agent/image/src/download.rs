@@ -46,7 +46,7 @@ pub(crate) async fn blob(
 
 impl Download {
     async fn request(&mut self) -> Result<(), RemoteError> {
-        let response = self.remote.blob(&self.digest, self.delivered).await?;
+        let response = self.remote.blob(&self.digest, self.size, self.delivered).await?;
         let partial = response.status() == StatusCode::PARTIAL_CONTENT;
         let range = response.headers().get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
         let start = range.and_then(|range| range.strip_prefix("bytes ")?.split('-').next()?.parse::<u64>().ok());

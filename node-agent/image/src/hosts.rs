@@ -10,8 +10,10 @@ use oci_client::Reference;
 use reqwest::Url;
 use serde::Deserialize;
 
-use crate::{Auth, ImageError};
+use crate::{Auth, HUB, ImageError};
 
+/// Where Docker and containerd reach Docker Hub, and so the name that allow-lists have.
+const HUB_HOST: &str = "registry-1.docker.io";
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
 /// Settings by `host[:port]`.
@@ -119,7 +121,8 @@ impl Hosts {
             mirror.upstream = Some(image.registry().to_owned());
             mirror
         });
-        (mirrors.collect(), endpoint(image.resolve_registry(), &own))
+        let host = if image.registry() == HUB { HUB_HOST } else { image.registry() };
+        (mirrors.collect(), endpoint(host, &own))
     }
 }
 
@@ -150,6 +153,7 @@ mod tests {
         let shown = |e: &Endpoint| format!("{}://{}{} {:?} {:?}", e.schemes.join("|"), e.host, e.path, e.trust, e.auth);
         assert_eq!(shown(&mirrors[0]), "https://a.test:5000/v2/library/nginx File(\"/ca.pem\") Basic(mirror)");
         assert_eq!(shown(&mirrors[1]), "http://b.test/v2/hub/library/nginx System Anonymous");
+        assert_eq!(registry.host, "registry-1.docker.io");
         assert_eq!((registry.auth, registry.trust, registry.upstream), (pods, Trust::System, None));
     }
 

@@ -10,6 +10,10 @@ use oci_client::errors::OciDistributionError as Error;
 use reqwest::{Client, Request, Response, ResponseBuilderExt, redirect::Policy};
 
 const SOCKET_VARIABLE: &str = "TRELLIS_PULL_RELAY";
+/// Set instead in an offline lab, which has a relay only while it has a registry.
+const OPTIONAL_SOCKET_VARIABLE: &str = "TRELLIS_OPTIONAL_PULL_RELAY";
+/// Request header that lets the relay cache the response: the registry's origin, the content's digest and its size.
+pub(crate) const CONTENT_HEADER: &str = "trellis-relay-content";
 /// Request header with the URL to fetch.
 const URL_HEADER: &str = "trellis-relay-url";
 /// Present if the node is configured not to verify this registry's certificate.
@@ -26,7 +30,9 @@ pub(crate) struct Relay {
 impl Relay {
     /// `None` outside a lab.
     pub fn from_env(user_agent: &str, read_timeout: Duration, insecure: bool) -> Result<Option<Self>, Error> {
-        let Some(socket) = std::env::var_os(SOCKET_VARIABLE).map(PathBuf::from) else { return Ok(None) };
+        let path = |variable| std::env::var_os(variable).map(PathBuf::from);
+        let optional = || path(OPTIONAL_SOCKET_VARIABLE).filter(|socket| socket.exists());
+        let Some(socket) = path(SOCKET_VARIABLE).or_else(optional) else { return Ok(None) };
         let http = Client::builder()
             .unix_socket(socket.clone())
             .no_proxy()

@@ -16,6 +16,8 @@
 //! Whether a tag has moved is asked with HEAD, on the same ways: registries count manifests that are fetched
 //! against a limit (Docker Hub 100 in six hours for all behind one address), and not this question.
 
+mod challenge;
+
 use std::{
     collections::HashMap,
     sync::{
@@ -34,9 +36,7 @@ use oci_client::{
 };
 use reqwest::{
     Client, Method, Response, StatusCode, Url,
-    header::{
-        ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE,
-    },
+    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, HeaderValue, LOCATION, RANGE, RETRY_AFTER},
     redirect::Policy,
 };
 
@@ -45,8 +45,7 @@ use crate::{
     hosts::{Endpoint, Trust},
     pull::IDENTITY_TOKEN_USER,
     rate_limit::{self, Blocked},
-    registry,
-    relay::Relay,
+    relay::{CONTENT_HEADER, Relay},
     tls,
 };
 
@@ -57,8 +56,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// What registries take at most and other runtimes read (the distribution specification: "at least 4
 /// megabytes"); real ones have some kilobytes.
 pub(crate) const MANIFEST_MAX_BYTES: u64 = 4 << 20;
-/// Tokens have one or two kilobytes, with many claims some ten.
-const TOKEN_MAX_BYTES: u64 = 1 << 20;
 /// Of an error this much is read; less is quoted.
 const ERROR_MAX_BYTES: u64 = 64 << 10;
 /// Whoever sends on more often does it for ever.
@@ -99,6 +96,25 @@ impl From<reqwest::Error> for RemoteError {
 fn is_here(registry: &str) -> bool {
     let host = registry.rsplit_once(':').map_or(registry, |(host, _)| host).trim_matches(['[', ']']);
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+/// What stays the same through a request's redirects and challenges.
+struct Query {
+    method: Method,
+    accept: String,
+    offset: u64,
+    /// The value of [`CONTENT_HEADER`].
+    content: Option<String>,
+}
+
+impl Query {
+    fn new(method: Method, accept: &str) -> Self {
+        Self { method, accept: accept.to_owned(), offset: 0, content: None }
+    }
+
+    fn manifest(method: Method) -> Self {
+        Self::new(method, &MANIFEST_TYPES.join(", "))
+    }
 }
 
 /// One repository of a registry.
@@ -182,7 +198,18 @@ impl Remote {
 
     /// A manifest or index by tag or digest, and the digest that the registry says it has.
     pub async fn manifest(&self, which: &str) -> Result<(Vec<u8>, Option<String>), RemoteError> {
-        let response = self.ask(Method::GET, &format!("manifests/{which}"), &MANIFEST_TYPES.join(", "), 0).await?;
+        let mut query = Query::manifest(Method::GET);
+        let mut which = which.to_owned();
+        // The relay's cache needs the digest, and spares a GET that counts against the registry's limit.
+        if self.relay.is_some()
+            && let Some(head) = self.head(&which).await?
+            && let (Some(digest), Some(size)) = (promised(&head), stated_size(&head))
+            && digest.strip_prefix("sha256:").is_some_and(|sum| sum.bytes().all(|b| b.is_ascii_hexdigit()))
+        {
+            query.content = self.content(&digest, size);
+            which = digest;
+        }
+        let response = self.ask(&query, &format!("manifests/{which}")).await?;
         let digest = promised(&response);
         Ok((whole(response, MANIFEST_MAX_BYTES).await?, digest))
     }
@@ -190,8 +217,12 @@ impl Remote {
     /// The digest that the registry says a manifest or index has, which is not fetched; `None` where only
     /// fetching it can tell.
     pub async fn digest(&self, which: &str) -> Result<Option<String>, RemoteError> {
-        match self.ask(Method::HEAD, &format!("manifests/{which}"), &MANIFEST_TYPES.join(", "), 0).await {
-            Ok(response) => Ok(promised(&response)),
+        Ok(self.head(which).await?.as_ref().and_then(promised))
+    }
+
+    async fn head(&self, which: &str) -> Result<Option<Response>, RemoteError> {
+        match self.ask(&Query::manifest(Method::HEAD), &format!("manifests/{which}")).await {
+            Ok(response) => Ok(Some(response)),
             Err(error) if error.is_for_all_methods() => Err(error),
             // Not every registry knows HEAD, and none can say in its answer what is wrong: GET brings the words.
             Err(_) => Ok(None),
@@ -199,11 +230,16 @@ impl Remote {
     }
 
     /// Requests a blob from `offset` on; the registry may send all of it.
-    pub async fn blob(&self, digest: &str, offset: u64) -> Result<Response, RemoteError> {
-        self.ask(Method::GET, &format!("blobs/{digest}"), "*/*", offset).await
+    pub async fn blob(&self, digest: &str, size: u64, offset: u64) -> Result<Response, RemoteError> {
+        let query = Query { offset, content: self.content(digest, size), ..Query::new(Method::GET, "*/*") };
+        self.ask(&query, &format!("blobs/{digest}")).await
     }
 
-    async fn ask(&self, method: Method, path: &str, accept: &str, offset: u64) -> Result<Response, RemoteError> {
+    fn content(&self, digest: &str, size: u64) -> Option<String> {
+        self.relay.is_some().then(|| format!("{} {digest} {size}", self.origin))
+    }
+
+    async fn ask(&self, query: &Query, path: &str) -> Result<Response, RemoteError> {
         if let Some(left) = self.blocked.remaining(&self.rate_limit_key) {
             let why =
                 format!("rate limited (HTTP 429); the registry accepts requests again in {} s", left.as_secs() + 1);
@@ -216,7 +252,7 @@ impl Remote {
         let mut answered = Vec::new();
         loop {
             let known = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let response = self.follow(&method, url, accept, offset, &known).await?;
+            let response = self.follow(query, url, &known).await?;
             if response.status() != StatusCode::UNAUTHORIZED {
                 return good(response).await;
             }
@@ -240,19 +276,20 @@ impl Remote {
     /// that sends on within itself would be shown what was for the one before it.
     async fn follow(
         &self,
-        method: &Method,
+        query: &Query,
         mut url: Url,
-        accept: &str,
-        offset: u64,
         shown: &HashMap<String, HeaderValue>,
     ) -> Result<Response, RemoteError> {
         for _ in 0..=REDIRECTS_MAX {
-            let mut request = self.http.request(method.clone(), url.clone()).header(ACCEPT, accept);
+            let mut request = self.http.request(query.method.clone(), url.clone()).header(ACCEPT, &query.accept);
             if let Some(own) = shown.get(&origin(&url)) {
                 request = request.header(AUTHORIZATION, own.clone());
             }
-            if offset > 0 {
-                request = request.header(RANGE, format!("bytes={offset}-"));
+            if query.offset > 0 {
+                request = request.header(RANGE, format!("bytes={}-", query.offset));
+            }
+            if let Some(content) = &query.content {
+                request = request.header(CONTENT_HEADER, content);
             }
             let response = self.send_with_retries(request.build()?).await?;
             match sent_on(&response) {
@@ -264,12 +301,13 @@ impl Remote {
         Err(Error::GenericError(Some(why)).into())
     }
 
-    async fn send(&self, request: reqwest::Request) -> Result<Response, RemoteError> {
+    async fn send(&self, mut request: reqwest::Request) -> Result<Response, RemoteError> {
         if let Some(relay) = &self.relay
             && let Some(response) = relay.send(&request).await?
         {
             return Ok(response);
         }
+        request.headers_mut().remove(CONTENT_HEADER);
         Ok(self.http.execute(request).await?)
     }
 
@@ -299,81 +337,6 @@ impl Remote {
             retries += 1;
         }
     }
-
-    /// What to show to a host that asks so; `None` when there is nothing to show.
-    async fn answer(&self, asking: &str, asked: &HeaderMap) -> Result<Option<HeaderValue>, RemoteError> {
-        let texts = asked.get_all(WWW_AUTHENTICATE).iter().filter_map(|h| h.to_str().ok());
-        let challenges: Vec<_> = texts.flat_map(|t| http_auth::parse_challenges(t).unwrap_or_default()).collect();
-        let by = |scheme: &str| challenges.iter().find(|c| c.scheme.eq_ignore_ascii_case(scheme));
-        // To another registry that this one sends on to, the user is nobody.
-        let own = asking == self.origin;
-        let password = self.password.as_ref().filter(|_| own);
-        if let Some(bearer) = by("Bearer") {
-            let param = |name: &str| {
-                let found = bearer.params.iter().find(|(n, _)| n.eq_ignore_ascii_case(name));
-                found.map(|(_, value)| value.to_unescaped())
-            };
-            let realm = param("realm").unwrap_or_default();
-            // There the repository may have another name, and only that registry knows it.
-            let scopes = param("scope").filter(|_| !own);
-            let scopes = scopes.unwrap_or_else(|| format!("repository:{}:pull", self.repository));
-            return match self.token(&realm, param("service"), &scopes, own).await {
-                // Says nothing about the user's credentials, which it has not seen.
-                Err(RemoteError::Registry(Error::AuthenticationFailure(_))) if !own => Ok(None),
-                shown => shown.map(Some),
-            };
-        }
-        Ok(password.filter(|_| by("Basic").is_some()).cloned())
-    }
-
-    /// Asks the token server that a registry names.
-    async fn token(
-        &self,
-        realm: &str,
-        service: Option<String>,
-        scopes: &str,
-        own: bool,
-    ) -> Result<HeaderValue, RemoteError> {
-        let mut url = parsed(realm)?;
-        let (password, refresh_token) =
-            (self.password.as_ref().filter(|_| own), self.refresh_token.as_ref().filter(|_| own));
-        if (password.is_some() || refresh_token.is_some()) && self.verified && url.scheme() != "https" {
-            let why = format!("refusing to send credentials over plain HTTP to {realm}");
-            return Err(Error::AuthenticationFailure(why).into());
-        }
-        let realm = url.clone();
-        for scope in scopes.split_whitespace() {
-            url.query_pairs_mut().append_pair("scope", scope);
-        }
-        if let Some(service) = service {
-            url.query_pairs_mut().append_pair("service", &service);
-        }
-        let response = if let Some(token) = refresh_token {
-            // The same parameters, as a form. No redirect is followed: it would carry the token elsewhere.
-            let grant = [("grant_type", "refresh_token"), ("client_id", "trellis"), ("refresh_token", token.as_str())];
-            url.query_pairs_mut().extend_pairs(grant);
-            let request = self.http.post(realm).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-            self.send_with_retries(request.body(url.query().unwrap_or_default().to_owned()).build()?).await?
-        } else {
-            let shown: HashMap<_, _> = password.map(|password| (origin(&url), password.clone())).into_iter().collect();
-            self.follow(&Method::GET, url, "*/*", 0, &shown).await?
-        };
-        let status = response.status();
-        if status != StatusCode::OK {
-            return Err(registry::no_token(status.as_u16(), beginning(response).await).into());
-        }
-        let bytes = whole(response, TOKEN_MAX_BYTES).await.map_err(|e| match e {
-            RemoteError::TooLong { .. } => Error::RegistryTokenDecodeError(format!("the answer is {e}")).into(),
-            other => other,
-        })?;
-        let answer: serde_json::Value =
-            serde_json::from_slice(&bytes).map_err(|e| Error::RegistryTokenDecodeError(e.to_string()))?;
-        let token = answer["token"].as_str().or_else(|| answer["access_token"].as_str());
-        let shown = token.and_then(|t| HeaderValue::from_str(&format!("Bearer {t}")).ok());
-        let mut shown = shown.ok_or_else(|| Error::RegistryTokenDecodeError("there is none in the answer".into()))?;
-        shown.set_sensitive(true);
-        Ok(shown)
-    }
 }
 
 const MANIFEST_TYPES: [&str; 4] =
@@ -391,6 +354,11 @@ fn origin(url: &Url) -> String {
 /// The digest that the registry says a manifest has.
 fn promised(response: &Response) -> Option<String> {
     response.headers().get("Docker-Content-Digest").and_then(|d| d.to_str().ok()).map(str::to_owned)
+}
+
+/// Unlike [`Response::content_length`], this also works for HEAD.
+fn stated_size(response: &Response) -> Option<u64> {
+    response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// Where a redirect leads.

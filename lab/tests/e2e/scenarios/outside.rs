@@ -97,7 +97,8 @@ pub fn relay(_: &mut Cluster) -> Outcome {
         assert!(!connects(&internet, pod, ADDRESS, 443), "{pod}");
         assert_eq!(internet.sh(&format!("trellis exec {pod} -- find /run -name relay.sock")).stdout, "");
     }
-    let request = "curl -fsS --unix-socket /run/lab/relay.sock -H 'trellis-relay-url: https://index.docker.io/v2/'";
+    let request =
+        "curl -fsS --unix-socket /run/lab/relay.sock -H 'trellis-relay-url: https://registry-1.docker.io/v2/'";
     let on_node =
         |prefix: &str, flags: &str| internet.sh(&format!("trellis-lab exec n1 -- {prefix} {request} {flags} x"));
     assert_eq!(on_node("", "").ok(), "{}");
@@ -120,7 +121,7 @@ pub fn relay(_: &mut Cluster) -> Outcome {
     let refused = internet.sh("trellis-lab up --if-missing --offline");
     assert!(refused.code == 1 && refused.stderr.contains("created without --offline"), "{refused:?}");
     internet.sh(&format!("trellis-lab down && TRELLIS_LAB_OFFLINE=1 {UP}")).ok();
-    assert_pull_fails(&internet, "offline", "busybox", "index.docker.io");
+    assert_pull_fails(&internet, "offline", "busybox", "registry-1.docker.io");
     assert_ne!(on_node("", "").code, 0, "an offline lab has no relay");
     Outcome::Passed
 }
