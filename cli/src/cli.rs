@@ -63,7 +63,7 @@ pub enum Verb {
     /// Show the details and Events of objects
     #[command(after_help = describe::EXAMPLES)]
     Describe(describe::Args),
-    /// Find out why a workload, Pod, Service, claim or Node does not work
+    /// Find out what is wrong with an object, a namespace or the cluster
     #[command(after_help = why::EXAMPLES)]
     Why(why::Args),
     /// Explain what NetworkPolicies allow, and how nodes reach each other

@@ -107,6 +107,11 @@ impl Kind {
     pub const DEPLOYMENT: Kind = Kind(&Info::named("apps", "Deployment", "deployments", true));
     pub const ENDPOINT_SLICE: Kind = Kind(&Info::named("discovery.k8s.io", "EndpointSlice", "endpointslices", true));
     pub const EVENT: Kind = Kind(&Info::named("", "Event", "events", true));
+    pub const DAEMON_SET: Kind = Kind(&Info::named("apps", "DaemonSet", "daemonsets", true));
+    pub const INGRESS: Kind = Kind(&Info::named("networking.k8s.io", "Ingress", "ingresses", true));
+    pub const REPLICATION_CONTROLLER: Kind =
+        Kind(&Info::named("", "ReplicationController", "replicationcontrollers", true));
+    pub const STATEFUL_SET: Kind = Kind(&Info::named("apps", "StatefulSet", "statefulsets", true));
     pub const JOB: Kind = Kind(&Info::named("batch", "Job", "jobs", true));
     pub const NAMESPACE: Kind = Kind(&Info::named("", "Namespace", "namespaces", false));
     pub const NETWORK_POLICY: Kind = Kind(&Info::named("networking.k8s.io", "NetworkPolicy", "networkpolicies", true));

@@ -20,6 +20,11 @@ pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError
     Err(CliError::Local(format!("the cluster is unhealthy:\n  {}", problems.join("\n  "))))
 }
 
+/// What is wrong with the members of the control plane.
+pub async fn member_problems(session: &Session) -> Result<Vec<String>, CliError> {
+    Ok(of_members(&super::members::ask(session).await?))
+}
+
 fn of_members(status: &StatusReply) -> Vec<String> {
     if status.leader_id == 0 {
         return vec!["the control plane has no leader: a majority of its members is down or cut off".to_owned()];

@@ -19,6 +19,8 @@ mod salvage;
 mod settings;
 mod staging;
 
+pub(super) use self::check::member_problems;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};

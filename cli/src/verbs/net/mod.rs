@@ -4,7 +4,7 @@ mod can_reach;
 mod diff;
 mod graph;
 pub(super) mod policies;
-mod ports;
+pub(super) mod ports;
 pub(super) mod probe;
 mod render;
 #[cfg(test)]

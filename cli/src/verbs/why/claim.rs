@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::lookup::{Found, Lookup, items, some_of, text};
+use super::cache::Key;
+use super::lookup::{Found, Lookup, some_of, text};
 use super::report::{Finding, Reason, Report};
 use super::{csi, pod, volume};
 use crate::error::CliError;
@@ -13,13 +14,16 @@ use crate::session::{Query, identity};
 pub async fn examine(lookup: Lookup<'_>, claim: &Value) -> Result<Report, CliError> {
     let mut report = examine_for_pod(lookup, claim).await?;
     if report.findings.is_empty() && claim["status"]["phase"] == "Pending" {
-        let mounts = |volume: &Value| volume["persistentVolumeClaim"]["claimName"] == identity(claim).1;
-        let mut users = lookup.list(Kind::POD, "").await?;
-        users.retain(|pod| items(&pod["spec"]["volumes"]).any(mounts));
+        let Some(pods) = lookup.all(Kind::POD).await? else { return Ok(report) };
+        let users: Vec<Value> = pods.find(&Key::Claim(identity(claim).1.to_owned())).into_iter().cloned().collect();
         report.findings = pod::examine_all(lookup, &users).await?;
         if users.is_empty() {
             let cause = "the claim gets its volume when a Pod first uses it, and no Pod does";
-            report.findings.push(Finding::new(Reason::UnboundClaim, cause, "create the Pod that mounts it"));
+            report = Report::new(
+                claim,
+                "Pending",
+                [Finding::new(Reason::UnboundClaim, cause, "create the Pod that mounts it")],
+            );
         }
     }
     Ok(report)
@@ -34,6 +38,7 @@ pub async fn examine_for_pod(lookup: Lookup<'_>, claim: &Value) -> Result<Report
         let cause = "the claim was deleted, and remains until no Pod uses it";
         Some(Finding::new(Reason::Terminating, cause, "delete the Pods that mount it"))
     } else if phase == "Bound" {
+        lookup.checked(format!("claim {} is bound to the volume {volume}", identity(claim).1));
         volume::examine(lookup, claim).await?
     } else if !volume.is_empty() && matches!(lookup.get(Kind::VOLUME, volume).await?, Found::Missing) {
         unbound(

@@ -6,7 +6,10 @@ use super::lookup::{Lookup, containers, items, message, text};
 use super::report::{Finding, Reason};
 use crate::session::identity;
 
-fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
+/// A survey is about the present, so it ignores the last exit of a container that has been ready since.
+const RECOVERED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_mins(10);
+
+pub fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
     items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]))
 }
 
@@ -30,9 +33,11 @@ pub async fn examine(lookup: Lookup<'_>, pod: &Value, events: &[Value]) -> Vec<F
         }
         let exit = container.exited().await;
         // An earlier crash does not explain why a running container is not ready now.
-        let probe =
-            container.not_ready().filter(|_| exit.as_ref().is_none_or(|exit| exit.reason != Reason::ProbeFailing));
-        findings.extend(exit.into_iter().chain(probe));
+        let is_explained = exit.as_ref().is_some_and(|exit| exit.reason == Reason::ProbeFailing);
+        findings.extend(exit);
+        if !is_explained && let Some(finding) = container.still_running().or_else(|| container.not_ready()) {
+            findings.push(container.with_log(finding, false).await);
+        }
     }
     findings
 }
@@ -47,6 +52,43 @@ struct Container<'a> {
 }
 
 impl Container<'_> {
+    fn is_init(&self) -> bool {
+        items(&self.pod["spec"]["initContainers"]).any(|init| init["name"] == self.name)
+    }
+
+    fn has_recovered(&self) -> bool {
+        let started = text(&self.status["state"]["running"]["startedAt"]).parse::<jiff::Timestamp>();
+        self.status["ready"] == true
+            && started.is_ok_and(|started| jiff::Timestamp::now().duration_since(started) > RECOVERED_AFTER)
+    }
+
+    async fn with_log(&self, mut finding: Finding, previous: bool) -> Finding {
+        finding.details.extend(self.lookup.log_tail(self.pod, self.name, previous).await);
+        finding
+    }
+
+    /// A container that holds up its Pod because it does not exit.
+    fn still_running(&self) -> Option<Finding> {
+        let name = self.name;
+        let since = format!("running since {}", self.status["state"]["running"]["startedAt"].as_str()?);
+        if self.spec["restartPolicy"] == "Always" {
+            return None;
+        }
+        if self.is_init() {
+            let cause = format!("init container {name:?} has not finished, so the other containers cannot start");
+            let logs = self.lookup.command(&format!("logs {} -c {name}", identity(self.pod).1));
+            let fix =
+                format!("provide what it waits for ({logs}). If it must keep running, give it restartPolicy: Always");
+            return Some(Finding::new(Reason::InitNotFinished, cause, fix).with([since]));
+        }
+        let is_of_job = items(&self.pod["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Job");
+        let mut others = items(&self.pod["status"]["containerStatuses"]);
+        let done = others.find(|other| is_of_job && other["state"]["terminated"]["exitCode"] == 0)?;
+        let cause = format!("container {} has finished, but the Job waits for container {name:?}", done["name"]);
+        let fix = "if it is a sidecar, move it to initContainers with restartPolicy: Always";
+        Some(Finding::new(Reason::SidecarRunning, cause, fix).with([since]))
+    }
+
     fn not_created(&self) -> Option<Finding> {
         let (waiting, name, image) = (&self.status["state"]["waiting"], self.name, text(&self.spec["image"]));
         let said = text(&waiting["message"]);
@@ -78,12 +120,12 @@ impl Container<'_> {
         let current = self.status["state"]["terminated"].is_object();
         let exit = &self.status[if current { "state" } else { "lastState" }]["terminated"];
         let code = exit["exitCode"].as_i64()?;
-        let is_init = items(&self.pod["spec"]["initContainers"]).any(|init| init["name"] == name);
+        let is_init = self.is_init();
         let must_run =
             self.spec["restartPolicy"] == "Always" || (!is_init && self.pod["spec"]["restartPolicy"] == "Always");
         // The node restarted; the container did nothing wrong.
         let interrupted = exit["reason"] == "Unknown" || exit["reason"] == "ContainerStatusUnknown";
-        if (code == 0 && !must_run) || (interrupted && !current) {
+        if (code == 0 && !must_run) || (interrupted && !current) || (self.lookup.is_survey() && self.has_recovered()) {
             return None;
         }
         if exit["reason"] == "StartError" {
@@ -97,14 +139,13 @@ impl Container<'_> {
                 None => ("its node ran out of memory".to_owned(), "set resources.requests.memory to what it needs"),
             };
             let cause = format!("container {name:?} was OOM-killed: {cause}");
-            return Some(
-                Finding::new(Reason::OutOfMemory, cause, format!("{fix}, or reduce its memory use")).with([restarts]),
-            );
+            let finding = Finding::new(Reason::OutOfMemory, cause, format!("{fix}, or reduce its memory use"));
+            return Some(self.with_log(finding.with([restarts]), !current).await);
         }
         // A probe's restart ends the process with a signal, or lets it exit normally.
         let probe = ["Liveness", "Startup"].into_iter().find_map(|probe| self.failing(probe, "is restarted"));
         if let Some(finding) = probe.filter(|_| matches!(code, 0 | 137 | 143)) {
-            return Some(finding);
+            return Some(self.with_log(finding, !current).await);
         }
         let mut log = self.lookup.log_tail(self.pod, name, !current).await;
         if log.is_empty() {
@@ -132,7 +173,20 @@ impl Container<'_> {
         if self.status["ready"] == true || !self.status["state"]["running"].is_object() {
             return None;
         }
-        self.failing(if self.status["started"] == false { "Startup" } else { "Readiness" }, "is not ready")
+        let probe = if self.status["started"] == false { "Startup" } else { "Readiness" };
+        self.failing(probe, "is not ready").or_else(|| self.unproven(probe))
+    }
+
+    /// A probe that has neither succeeded nor left an Event.
+    fn unproven(&self, probe: &str) -> Option<Finding> {
+        let probe = probe.to_ascii_lowercase();
+        let delay = self.spec.get(format!("{probe}Probe"))?["initialDelaySeconds"].as_i64().unwrap_or(0);
+        let cause = format!("container {:?} is running, but its {probe} probe has not succeeded yet", self.name);
+        let fix = match delay {
+            0 => "wait, then ask again".to_owned(),
+            _ => format!("wait, or lower its initialDelaySeconds of {delay}"),
+        };
+        Some(Finding::new(Reason::Starting, cause, fix))
     }
 
     /// `probe` is `Liveness`, `Readiness` or `Startup`.

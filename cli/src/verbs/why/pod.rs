@@ -1,13 +1,16 @@
 //! Why a Pod is not Ready: its node, its scheduling, what it refers to, then its containers.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 use trellis_model::table::pod_status;
 
 use super::lookup::{Found, Lookup, items, message, some_of, text};
 use super::report::{Finding, Reason, Report};
-use super::{containers, csi, node, references, scheduling};
+use super::{containers, csi, dependencies, node, references, scheduling, stateful_set};
 use crate::error::CliError;
 use crate::kinds::Kind;
+use crate::session::identity;
 use crate::verbs::condition;
 
 /// The most Pods of a workload or Service that are examined.
@@ -18,25 +21,68 @@ pub fn is_ready(pod: &Value) -> bool {
         && pod["metadata"]["deletionTimestamp"].is_null()
 }
 
+pub fn is_finished(pod: &Value) -> bool {
+    matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed")
+}
+
+fn controller(pod: &Value) -> Option<&Value> {
+    items(&pod["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)
+}
+
+/// The Pod's own UID if it has no controller.
+pub fn controller_uid(pod: &Value) -> &str {
+    text(&controller(pod).unwrap_or(&pod["metadata"])["uid"])
+}
+
+/// Such as `deployment/web`, or `pod/web` for a Pod without a controller.
+pub fn workload_name(pod: &Value) -> String {
+    let Some(owner) = controller(pod) else { return format!("pod/{}", identity(pod).1) };
+    let name = text(&owner["name"]);
+    let hash = pod["metadata"]["labels"]["pod-template-hash"].as_str();
+    match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
+        Some(deployment) => format!("deployment/{deployment}"),
+        None => format!("{}/{name}", text(&owner["kind"]).to_ascii_lowercase()),
+    }
+}
+
+/// Takes up to `limit` Pods, from each group in turn, so that a large group hides no small one.
+pub fn sample<'p, K: Ord>(pods: Vec<&'p Value>, limit: usize, group: impl Fn(&'p Value) -> K) -> Vec<&'p Value> {
+    let mut seen: BTreeMap<K, usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for pod in pods {
+        let rank = seen.entry(group(pod)).or_default();
+        ranked.push((*rank, pod));
+        *rank += 1;
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().take(limit).map(|(_, pod)| pod).collect()
+}
+
 pub async fn examine(lookup: Lookup<'_>, pod: &Value) -> Result<Report, CliError> {
     let mut symptom = pod_status::columns(pod, jiff::Timestamp::now()).status;
     if symptom == "Running" {
         symptom += if is_ready(pod) { " and Ready" } else { ", but not Ready" };
     }
-    Ok(Report::new(pod, symptom, findings(lookup, pod).await?))
+    let mut findings = findings(lookup, pod).await?;
+    // A StatefulSet's Service is checked once, for the StatefulSet.
+    if let Some(name) = pod["spec"]["subdomain"].as_str().filter(|name| !name.is_empty())
+        && controller(pod).is_none_or(|owner| owner["kind"] != "StatefulSet")
+        && !is_finished(pod)
+    {
+        findings.extend(stateful_set::subdomain(lookup, "subdomain", name, pod).await?);
+    }
+    Ok(Report::new(pod, symptom, findings))
 }
 
-/// The causes behind those of these Pods that are not Ready or have restarted, each told once.
+/// The causes behind those of these Pods that are not Ready or have restarted, each told once. If there is no such
+/// Pod, one stands for all.
 pub async fn examine_all(lookup: Lookup<'_>, pods: &[Value]) -> Result<Vec<Finding>, CliError> {
-    let restarted = |pod: &Value| items(&pod["status"]["containerStatuses"]).any(|status| status["restartCount"] != 0);
-    let mut suspects: Vec<&Value> = pods.iter().filter(|pod| !is_ready(pod) || restarted(pod)).collect();
-    suspects.retain(|pod| pod["status"]["phase"] != "Succeeded");
-    suspects.sort_by_key(|pod| is_ready(pod));
-    let reports =
-        futures::future::try_join_all(suspects.iter().take(MAX_EXAMINED).map(|pod| examine(lookup, pod))).await?;
+    let suspects = suspects(pods);
+    let examinations: Vec<_> = suspects.iter().map(|pod| examine(lookup, pod)).collect();
+    let reports = futures::future::try_join_all(examinations).await?;
     let mut distinct: Vec<(Finding, usize)> = Vec::new();
     for finding in reports.into_iter().flat_map(Report::into_causes) {
-        match distinct.iter_mut().find(|(other, _)| (other.reason, &other.cause) == (finding.reason, &finding.cause)) {
+        match distinct.iter_mut().find(|(other, _)| is_same_cause(other, &finding)) {
             Some((_, others)) => *others += 1,
             None => distinct.push((finding, 0)),
         }
@@ -50,9 +96,26 @@ pub async fn examine_all(lookup: Lookup<'_>, pods: &[Value]) -> Result<Vec<Findi
     Ok(counted.collect())
 }
 
+fn is_same_cause(a: &Finding, b: &Finding) -> bool {
+    (a.reason, &a.cause) == (b.reason, &b.cause)
+}
+
+fn suspects(pods: &[Value]) -> Vec<&Value> {
+    let restarted = |pod: &Value| containers::statuses(pod).any(|status| status["restartCount"] != 0);
+    let mut suspects: Vec<&Value> = pods.iter().filter(|pod| !is_ready(pod) || restarted(pod)).collect();
+    suspects.retain(|pod| pod["status"]["phase"] != "Succeeded");
+    if suspects.is_empty() {
+        return pods.iter().take(1).collect();
+    }
+    suspects.sort_by_key(|pod| is_ready(pod));
+    let now = jiff::Timestamp::now();
+    sample(suspects, MAX_EXAMINED, |pod| (controller_uid(pod), pod_status::columns(pod, now).status))
+}
+
 async fn findings(lookup: Lookup<'_>, pod: &Value) -> Result<Vec<Finding>, CliError> {
     let (status, node_name) = (&pod["status"], text(&pod["spec"]["nodeName"]));
     if status["phase"] == "Succeeded" {
+        lookup.checked("finished Pods have succeeded");
         return Ok(Vec::new());
     }
     if status["phase"] == "Failed" && status["reason"].is_string() {
@@ -100,8 +163,12 @@ async fn findings(lookup: Lookup<'_>, pod: &Value) -> Result<Vec<Finding>, CliEr
         return Ok(vec![scheduling::examine(lookup, pod).await?]);
     }
     let events = lookup.warnings(pod).await?;
-    let found = containers::examine(lookup, pod, &events).await;
+    let mut found = containers::examine(lookup, pod, &events).await;
+    if is_ready(pod) {
+        lookup.checked("every container is ready, and none has crashed, run out of memory or failed a probe");
+    }
     if !found.is_empty() || is_ready(pod) {
+        dependencies::examine(lookup, pod, &mut found).await?;
         return Ok(found);
     }
     if status["phase"] == "Pending"

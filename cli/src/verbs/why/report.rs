@@ -5,6 +5,8 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::lookup::text;
+use super::pod;
 use crate::session::identity;
 
 /// The kind of a cause, for scripts.
@@ -41,6 +43,41 @@ pub enum Reason {
     NodeLost,
     NodeUnhealthy,
     Cordoned,
+    InitNotFinished,
+    SidecarRunning,
+    NotListening,
+    SelectorTooWide,
+    WrongPort,
+    BrokenAlias,
+    NoLocalEndpoint,
+    NoClusterDns,
+    IneffectivePolicy,
+    NotHeadless,
+    VolumeNotMounted,
+    SharedClaim,
+    UpdateHeld,
+    NotScaling,
+    MemberUnhealthy,
+}
+
+/// How a finding relates to others, when those of many objects are folded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    #[default]
+    Cause,
+    /// It follows from the other findings of its report.
+    Symptom,
+    /// It follows from the state of this node.
+    OnDownNode(String),
+}
+
+/// The object in which a cause was found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    pub namespace: String,
+    pub name: String,
+    /// For a Pod, that of its controller, because replicas fail alike.
+    pub uid: String,
 }
 
 /// One cause.
@@ -53,11 +90,20 @@ pub struct Finding {
     /// Evidence, such as log lines or each node's refusal.
     pub details: Vec<String>,
     pub fix: String,
+    #[serde(skip)]
+    pub role: Role,
+    #[serde(skip)]
+    pub origin: Origin,
 }
 
 impl Finding {
     pub fn new(reason: Reason, cause: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { reason, path: Vec::new(), cause: cause.into(), details: Vec::new(), fix: fix.into() }
+        let (role, origin) = Default::default();
+        Self { reason, path: Vec::new(), cause: cause.into(), details: Vec::new(), fix: fix.into(), role, origin }
+    }
+
+    pub fn into_symptom(self) -> Self {
+        Self { role: Role::Symptom, ..self }
     }
 
     pub fn with(self, details: impl IntoIterator<Item = String>) -> Self {
@@ -72,13 +118,36 @@ pub struct Report {
     /// Its state in a few words.
     pub symptom: String,
     pub findings: Vec<Finding>,
+    /// What was found in order. It is empty if there are findings.
+    pub checked: Vec<String>,
+    /// What could not be checked.
+    pub skipped: Vec<String>,
+    #[serde(skip)]
+    pub namespace: String,
 }
 
 impl Report {
     pub fn new(object: &Value, symptom: impl Into<String>, findings: impl IntoIterator<Item = Finding>) -> Self {
         let kind = object["kind"].as_str().unwrap_or_default().to_ascii_lowercase();
+        let (namespace, name) = identity(object);
+        let uid = if kind == "pod" { pod::controller_uid(object) } else { text(&object["metadata"]["uid"]) };
+        let mut report = Self::named(format!("{kind}/{name}"), symptom, findings);
+        report.namespace = namespace.to_owned();
+        for finding in report.findings.iter_mut().filter(|finding| finding.path.is_empty()) {
+            finding.origin = Origin { namespace: namespace.to_owned(), name: name.to_owned(), uid: uid.to_owned() };
+        }
+        report
+    }
+
+    /// A report on something that is not an object.
+    pub fn named(
+        object: impl Into<String>,
+        symptom: impl Into<String>,
+        findings: impl IntoIterator<Item = Finding>,
+    ) -> Self {
+        let (checked, skipped, namespace) = Default::default();
         let findings = findings.into_iter().collect();
-        Self { object: format!("{kind}/{}", identity(object).1), symptom: symptom.into(), findings }
+        Self { object: object.into(), symptom: symptom.into(), findings, checked, skipped, namespace }
     }
 
     /// The findings, as seen from an object that depends on this one.
@@ -93,16 +162,35 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}: {}", self.object, self.symptom)?;
-        if self.findings.is_empty() {
-            return writeln!(f, "No problem found.");
-        }
         for finding in &self.findings {
+            write!(f, "\n{finding}")?;
+        }
+        if !self.findings.is_empty() && !self.skipped.is_empty() {
             writeln!(f)?;
-            finding.path.iter().try_for_each(|step| writeln!(f, "  -> {step}"))?;
-            writeln!(f, "  Cause: {}", finding.cause)?;
-            finding.details.iter().try_for_each(|line| writeln!(f, "    | {line}"))?;
-            writeln!(f, "  Fix:   {}", finding.fix)?;
+        }
+        write_checks(f, &self.checked, &self.skipped)?;
+        if self.findings.is_empty() {
+            writeln!(f, "No problem found.")?;
         }
         Ok(())
     }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.iter().try_for_each(|step| writeln!(f, "  -> {step}"))?;
+        writeln!(f, "  Cause: {}", self.cause)?;
+        self.details.iter().try_for_each(|line| writeln!(f, "    | {line}"))?;
+        writeln!(f, "  Fix:   {}", self.fix)
+    }
+}
+
+pub fn write_checks(f: &mut fmt::Formatter<'_>, checked: &[String], skipped: &[String]) -> fmt::Result {
+    for (heading, notes) in [("Checked", checked), ("Not checked", skipped)] {
+        if !notes.is_empty() {
+            writeln!(f, "{heading}:")?;
+            notes.iter().try_for_each(|note| writeln!(f, "  - {note}"))?;
+        }
+    }
+    Ok(())
 }

@@ -53,34 +53,57 @@ pub async fn examine(lookup: Lookup<'_>, pod: &Value) -> Result<Finding, CliErro
     let fixes: Vec<&str> = FIXES.iter().filter(|(phrase, _)| said.contains(phrase)).map(|(_, fix)| *fix).collect();
     let fix = if fixes.is_empty() { "add a node that can run the Pod".to_owned() } else { fixes.join("; or ") };
     let finding = Finding::new(Reason::Unschedulable, format!("no node fits: {said}"), fix);
-    let everywhere = Query::default();
-    let (Some(nodes), Some(pods)) = tokio::try_join!(
-        lookup.list_if_allowed(Kind::NODE, &everywhere),
-        lookup.list_if_allowed(Kind::POD, &everywhere)
-    )?
-    else {
+    let Some(nodes) = lookup.cache().node_usage.get_or_try_init(|| node_usage(lookup)).await? else {
         return Ok(finding);
     };
     let spec = typed::<Pod>(pod)?.spec.unwrap_or_default();
-    let mut running: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
-    for other in &pods {
-        let typed: Pod = typed(other)?;
-        if !resources::is_finished(&typed) {
-            running.entry(text(&other["spec"]["nodeName"]).to_owned()).or_default().push(typed);
-        }
-    }
     let mut by_refusal: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for node in &nodes {
-        let name = text(&node["metadata"]["name"]);
-        let why = refusal(&spec, &typed(node)?, running.get(name).map_or(&[], Vec::as_slice));
+    for usage in nodes {
+        let name = usage.node.metadata.name.as_deref().unwrap_or_default();
+        let why = refusal(&spec, usage);
         let other = || "has room, but Pod affinity, anti-affinity, topology spread or a volume excludes it".to_owned();
         by_refusal.entry(why.unwrap_or_else(other)).or_default().push(name);
     }
     Ok(finding.with(by_refusal.into_iter().take(20).map(|(why, nodes)| format!("{}: {why}", some_of(nodes)))))
 }
 
+/// A node, and what its Pods have taken.
+pub struct NodeUsage {
+    node: Node,
+    used: Amounts,
+    /// The Pod that holds each port and protocol.
+    host_ports: BTreeMap<(i32, String), String>,
+}
+
+/// `None` if the user may not list all nodes and Pods.
+async fn node_usage(lookup: Lookup<'_>) -> Result<Option<Vec<NodeUsage>>, CliError> {
+    let everywhere = Query::default();
+    let (Some(nodes), Some(pods)) = tokio::try_join!(
+        lookup.list_if_allowed(Kind::NODE, &everywhere),
+        lookup.list_if_allowed(Kind::POD, &everywhere)
+    )?
+    else {
+        return Ok(None);
+    };
+    let mut by_name = BTreeMap::new();
+    for node in &nodes {
+        let usage = NodeUsage { node: typed(node)?, used: Amounts::default(), host_ports: BTreeMap::new() };
+        by_name.insert(text(&node["metadata"]["name"]), usage);
+    }
+    for pod in pods.iter().filter(|pod| !super::pod::is_finished(pod)) {
+        let Some(usage) = by_name.get_mut(text(&pod["spec"]["nodeName"])) else { continue };
+        let spec = typed::<Pod>(pod)?.spec.unwrap_or_default();
+        usage.used.add(&resources::pod_requests(&spec));
+        for (port, protocol) in host_ports(&spec) {
+            usage.host_ports.insert((port, protocol.to_owned()), text(&pod["metadata"]["name"]).to_owned());
+        }
+    }
+    Ok(Some(by_name.into_values().collect()))
+}
+
 /// The first check that fails, in the scheduler's order, among those that concern only this node.
-fn refusal(spec: &PodSpec, node: &Node, running: &[Pod]) -> Option<String> {
+fn refusal(spec: &PodSpec, usage: &NodeUsage) -> Option<String> {
+    let node = &usage.node;
     let (name, labels) = (node.metadata.name.as_deref()?, node.metadata.labels.clone().unwrap_or_default());
     let node_spec = node.spec.clone().unwrap_or_default();
     let (node_taints, tolerations) =
@@ -102,16 +125,12 @@ fn refusal(spec: &PodSpec, node: &Node, running: &[Pod]) -> Option<String> {
     if let Some(capability) = Capabilities::of_node(node).missing(Capabilities::required_by(spec)).next() {
         return Some(format!("must be upgraded to support {capability}"));
     }
-    let mut used = Amounts::default();
-    for (other, other_spec) in
-        running.iter().filter_map(|pod| Some((pod.metadata.name.as_deref()?, pod.spec.as_ref()?)))
-    {
-        if let Some((port, _)) = host_ports(spec).find(|port| host_ports(other_spec).any(|taken| taken == *port)) {
+    for (port, protocol) in host_ports(spec) {
+        if let Some(other) = usage.host_ports.get(&(port, protocol.to_owned())) {
             return Some(format!("host port {port} is taken by {other}"));
         }
-        used.add(&resources::pod_requests(other_spec));
     }
-    shortage(&resources::pod_requests(spec), &resources::node_allocatable(node), &used)
+    shortage(&resources::pod_requests(spec), &resources::node_allocatable(node), &usage.used)
 }
 
 fn host_ports(spec: &PodSpec) -> impl Iterator<Item = (i32, &str)> {

@@ -9,7 +9,7 @@ use trellis_model::{backup, storage};
 
 use super::lookup::{Found, Lookup, text};
 use super::node;
-use super::report::{Finding, Reason};
+use super::report::{Finding, Reason, Role};
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::identity;
@@ -39,15 +39,20 @@ pub async fn examine(lookup: Lookup<'_>, claim: &Value) -> Result<Option<Finding
             format!("the volume's data is on node {node_name}, which was deleted"),
             format!("join that machine again under the same name. If it is gone for good, {ways_out}"),
         ),
-        Found::Object(object) if !node::is_ready(&object) => (
-            format!("the volume's data is on node {node_name}, which is down or not Ready"),
-            format!("start or repair the node. If it is gone for good, {ways_out}"),
-        ),
+        Found::Object(object) if !node::is_ready(&object) => {
+            let cause = format!("the volume's data is on node {node_name}, which is down or not Ready");
+            let fix = format!("start or repair the node. If it is gone for good, {ways_out}");
+            let role = Role::OnDownNode(node_name.to_owned());
+            return Ok(Some(Finding { role, ..Finding::new(Reason::VolumeLost, cause, fix) }));
+        }
         _ if is_missing(lookup, name, &volume).await => (
             format!("the volume's data directory is missing on node {node_name}"),
             format!("put the directory back, restore an export with {}, or start empty with {abandon}", import("")),
         ),
-        _ => return Ok(None),
+        _ => {
+            lookup.checked(format!("the volume is on node {node_name}, and is not being moved or restored"));
+            return Ok(None);
+        }
     };
     Ok(Some(Finding::new(Reason::VolumeLost, cause, fix)))
 }

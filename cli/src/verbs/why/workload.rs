@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::lookup::{Lookup, items, message, text};
+use super::lookup::{Lookup, is_owned_by, message, text};
 use super::report::{Finding, Reason, Report};
-use super::{admission, pod};
+use super::{admission, pod, stateful_set};
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
 use crate::session::identity;
@@ -12,10 +12,6 @@ use crate::verbs::condition;
 
 fn count(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
-}
-
-fn owned_by(object: &Value, owner: &Value) -> bool {
-    items(&object["metadata"]["ownerReferences"]).any(|reference| reference["uid"] == owner["metadata"]["uid"])
 }
 
 fn holds<'o>(object: &'o Value, type_: &str) -> Option<&'o Value> {
@@ -26,18 +22,23 @@ pub async fn examine(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result
     if kind == Kind::CRON_JOB {
         return cron_job(lookup, workload).await;
     }
+    with_pods(lookup, kind, workload).await
+}
+
+async fn with_pods(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result<Report, CliError> {
     let (spec, status) = (&workload["spec"], &workload["status"]);
     let labels = kind.selector_of(workload).map(kinds::selector_text).transpose()?.unwrap_or_default();
     let mut creators = vec![workload.clone()];
     if kind == Kind::DEPLOYMENT {
-        creators = lookup.list(Kind::REPLICA_SET, &labels).await?;
-        creators.retain(|set| owned_by(set, workload));
+        creators = lookup.owned_by(Kind::REPLICA_SET, &labels, &creators).await?;
     }
-    let mut pods = lookup.list(Kind::POD, &labels).await?;
-    pods.retain(|pod| creators.iter().any(|creator| owned_by(pod, creator)));
+    let pods = lookup.owned_by(Kind::POD, &labels, &creators).await?;
 
     let (symptom, wanted) = match kind.name() {
-        "Job" if holds(workload, "Complete").is_some() => return Ok(Report::new(workload, "Complete", [])),
+        "Job" if holds(workload, "Complete").is_some() => {
+            lookup.checked("the Job has completed");
+            return Ok(Report::new(workload, "Complete", []));
+        }
         "Job" => (
             format!(
                 "{} Pods active, {} succeeded, {} failed",
@@ -53,6 +54,7 @@ pub async fn examine(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result
         }
     };
     let mut findings = Vec::from_iter(held(lookup, kind, workload));
+    lookup.checked("it is not paused, suspended or scaled to zero, and the API refuses none of its Pods");
     if kind == Kind::DEPLOYMENT && count(&status["updatedReplicas"]) < wanted {
         let events = lookup.warnings(workload).await?;
         let refusal = message(&events, &["ReplicaSetCreateError"]);
@@ -60,7 +62,7 @@ pub async fn examine(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result
     }
     for creator in &creators {
         let wanted = if kind == Kind::DEPLOYMENT { count(&creator["spec"]["replicas"]) } else { wanted };
-        if (pods.iter().filter(|pod| owned_by(pod, creator)).count() as i64) < wanted {
+        if (pods.iter().filter(|pod| is_owned_by(pod, creator)).count() as i64) < wanted {
             let refusal = refusal(lookup, creator).await?;
             match kind == Kind::DEPLOYMENT {
                 true => findings.extend(Report::new(creator, "cannot create Pods", refusal).into_causes()),
@@ -69,9 +71,18 @@ pub async fn examine(lookup: Lookup<'_>, kind: Kind, workload: &Value) -> Result
         }
     }
     findings.extend(pod::examine_all(lookup, &pods).await?);
+    if kind == Kind::STATEFUL_SET {
+        findings.extend(stateful_set::examine(lookup, workload, &pods).await?);
+    }
+    if findings.is_empty() && kind != Kind::JOB && (pods.len() as i64) < wanted {
+        let cause = format!("only {} of its {wanted} Pods exist, and its controller reports no error", pods.len());
+        let fix = "wait, then ask again; `trellis cluster status` shows whether the control plane has a leader";
+        findings.push(Finding::new(Reason::Starting, cause, fix));
+    }
     if let Some(failed) = holds(workload, "Failed") {
         let cause = format!("the Job has failed ({}): {}", text(&failed["reason"]), text(&failed["message"]));
-        findings.push(Finding::new(Reason::JobFailed, cause, "fix the cause, then delete the Job and create it again"));
+        let fix = "fix the cause, then delete the Job and create it again";
+        findings.push(Finding::new(Reason::JobFailed, cause, fix).into_symptom());
     }
     Ok(Report::new(workload, symptom, findings))
 }
@@ -124,13 +135,13 @@ async fn refusal(lookup: Lookup<'_>, creator: &Value) -> Result<Option<Finding>,
 /// Leads on to the newest Job.
 async fn cron_job(lookup: Lookup<'_>, cron_job: &Value) -> Result<Report, CliError> {
     let mut findings = Vec::from_iter(held(lookup, Kind::CRON_JOB, cron_job));
-    let jobs = lookup.list(Kind::JOB, "").await?;
-    let newest =
-        jobs.iter().filter(|job| owned_by(job, cron_job)).max_by_key(|job| text(&job["metadata"]["creationTimestamp"]));
+    let jobs = lookup.owned_by(Kind::JOB, "", std::slice::from_ref(cron_job)).await?;
+    let newest = jobs.iter().max_by_key(|job| text(&job["metadata"]["creationTimestamp"]));
+    lookup.checked("the CronJob is not suspended, and its newest Job, if any, has not failed");
     match newest {
         Some(job) => {
             let kind = lookup.0.kinds().await?.complete(Kind::JOB);
-            findings.extend(Box::pin(examine(lookup, kind, job)).await?.into_causes());
+            findings.extend(with_pods(lookup, kind, job).await?.into_causes());
         }
         None => findings.extend(refusal(lookup, cron_job).await?),
     }
