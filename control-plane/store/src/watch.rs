@@ -131,6 +131,18 @@ impl Watcher {
         }
     }
 
+    /// The most watchers that share one of the topics that have a change after `revision`.
+    pub fn fan_out(&self, revision: u64) -> usize {
+        let changed = self.logs.iter().filter(|log| log.has_changed_after(revision));
+        // The store holds each log too.
+        changed.map(|log| Arc::strong_count(log) - 1).max().unwrap_or(0)
+    }
+
+    /// Whether [`Watcher::poll`] would read more changes now.
+    pub fn has_more(&self) -> bool {
+        self.logs.iter().any(|log| log.has_changed_after(self.cursor))
+    }
+
     /// What there is now, perhaps nothing; `revision` is then a bookmark.
     pub fn poll(&mut self) -> Result<WatchBatch, Compacted> {
         let batch = self.store.read(|state| self.collect(state))?;

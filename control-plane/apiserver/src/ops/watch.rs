@@ -33,6 +33,12 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(5);
 const BOOKMARK_AFTER_HIDDEN: Duration = Duration::from_millis(500);
 /// Stretches that delay on a member with many watches, which would otherwise spend a burst on sending bookmarks.
 const BOOKMARK_DELAY_PER_WATCHER: Duration = Duration::from_millis(1);
+/// After a change that went to many watches, each waits this long per watch before it reads on. A burst then leaves in
+/// a few large packets per watch, so their number per second does not grow with the number of watches.
+const BATCH_DELAY_PER_WATCHER: Duration = Duration::from_millis(1);
+/// Fewer watches of one topic get each change at once.
+const BATCH_FROM_WATCHERS: usize = 16;
+const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Kinds in one watch: there are not many more, and each change is held against each.
 const MAX_KINDS: usize = 8;
 
@@ -108,6 +114,8 @@ pub struct WatchStream {
     told: u64,
     /// When it got the last message.
     told_at: Instant,
+    /// Until then, changes accumulate.
+    batch_until: Option<Instant>,
 }
 
 impl Ops {
@@ -152,6 +160,7 @@ impl Ops {
             converting: None,
             told: start,
             told_at: Instant::now(),
+            batch_until: None,
         };
         if from == 0 {
             stream.list(&topics)?;
@@ -293,6 +302,16 @@ impl WatchStream {
         BOOKMARK_DELAY_PER_WATCHER.saturating_mul(watchers).clamp(BOOKMARK_AFTER_HIDDEN, BOOKMARK_EVERY)
     }
 
+    /// The pause after a batch that began at `cursor`. A watch that is behind does not pause.
+    fn batch_delay(&self, cursor: u64) -> Option<Duration> {
+        let watchers = self.watcher.fan_out(cursor);
+        if watchers < BATCH_FROM_WATCHERS || self.watcher.has_more() {
+            return None;
+        }
+        let watchers = u32::try_from(watchers).unwrap_or(u32::MAX);
+        Some(BATCH_DELAY_PER_WATCHER.saturating_mul(watchers).min(MAX_BATCH_DELAY))
+    }
+
     /// Waits for changes. The batch is empty if the first one is to a Pod that is left out.
     async fn changes(&mut self, behind: bool) -> Result<WatchBatch, Compacted> {
         let Some(all_pods) = self.all_pods.as_ref().filter(|_| !behind) else { return self.watcher.next().await };
@@ -320,6 +339,10 @@ impl WatchStream {
                 let name = sight.target.kind.qualified_plural();
                 return Err(ApiError::Expired(format!("the definition of {name} was changed or deleted; list again")));
             }
+            if let Some(until) = self.batch_until {
+                tokio::time::sleep_until(until).await;
+                self.batch_until = None;
+            }
             let cursor = self.watcher.cursor();
             let behind = cursor > self.told;
             let until = if behind { self.told_at + self.bookmark_delay() } else { quiet_bookmark_at(self.told_at) };
@@ -345,6 +368,7 @@ impl WatchStream {
                 self.told = batch.revision;
                 return Ok(WatchItem::Bookmark(batch.revision));
             }
+            self.batch_until = self.batch_delay(cursor).map(|delay| Instant::now() + delay);
             self.pending.extend(batch.events.into_iter().map(Pending::Change));
         }
     }

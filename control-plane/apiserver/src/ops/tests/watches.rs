@@ -116,6 +116,37 @@ async fn hidden_changes_without_a_pause_do_not_silence_a_watch() {
     }
 }
 
+/// So many equal watches. The first has received one change, and twenty more are due.
+async fn watches_in_a_burst(count: usize) -> Vec<WatchStream> {
+    let bed = Bed::new().await;
+    let args = WatchArgs { from_revision: bed.ops.store().revision(), ..WatchArgs::default() };
+    let mut watches = Vec::new();
+    for _ in 0..count {
+        watches.push(bed.ops.watch(&admin(), &all_pods(), &args).await.unwrap());
+    }
+    bed.create(Resource::Pod, &pod("first")).await.unwrap();
+    assert_eq!(change(&mut watches[0]).await.1, "first");
+    for number in 0..20 {
+        bed.create(Resource::Pod, &pod(&format!("p{number}"))).await.unwrap();
+    }
+    watches
+}
+
+#[tokio::test]
+async fn many_watches_of_one_topic_get_a_burst_in_batches_and_few_get_it_at_once() {
+    let ready = |watch: &mut WatchStream| futures::FutureExt::now_or_never(change(watch)).map(|(_, name)| name);
+    let mut few = watches_in_a_burst(5).await;
+    assert_eq!(ready(&mut few[0]).as_deref(), Some("p0"));
+
+    let begin = tokio::time::Instant::now();
+    let mut many = watches_in_a_burst(500).await;
+    assert_eq!(change(&mut many[0]).await.1, "p0");
+    assert!(begin.elapsed() >= Duration::from_millis(500));
+    for number in 1..20 {
+        assert_eq!(ready(&mut many[0]), Some(format!("p{number}")));
+    }
+}
+
 #[tokio::test]
 async fn a_revision_ahead_of_the_cluster_is_expired_and_one_ahead_of_the_member_is_not() {
     let log = Log::default();
