@@ -7,8 +7,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use crate::error::CliError;
 use crate::verbs::{
     api_resources, apply, attach, auth, autoscale, cluster, cluster_info, completion, config, cordon, cp, create,
-    debug, delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net, node,
-    patch, port_forward, replace, rollout, run, scale, set, taint, top, version, volume, wait, why,
+    dashboard, debug, delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net,
+    node, patch, port_forward, replace, rollout, run, scale, set, taint, top, version, volume, wait, why,
 };
 
 /// Controls a Trellis cluster, with the commands and flags of kubectl.
@@ -69,6 +69,9 @@ pub enum Verb {
     /// Explain what NetworkPolicies allow, and how nodes reach each other
     #[command(after_help = net::EXAMPLES)]
     Net(net::Args),
+    /// Serve a live view of the cluster on 127.0.0.1
+    #[command(after_help = dashboard::EXAMPLES)]
+    Dashboard(dashboard::Args),
     /// Show what apply would change
     #[command(after_help = diff::EXAMPLES)]
     Diff(diff::Args),
@@ -213,6 +216,7 @@ impl Cli {
             Verb::Describe(a) => describe::run(g, a).await,
             Verb::Why(a) => why::run(g, a).await,
             Verb::Net(a) => net::run(g, a).await,
+            Verb::Dashboard(a) => dashboard::run(g, a).await,
             Verb::Diff(a) => diff::run(g, a).await,
             Verb::Patch(a) => patch::run(g, a).await,
             Verb::Run(a) => run::run(g, a).await,

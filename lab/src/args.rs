@@ -86,6 +86,13 @@ pub enum Command {
         #[arg(long, conflicts_with = "port")]
         stop: bool,
     },
+    /// Serve a live view of the lab on 127.0.0.1, with buttons for the faults
+    #[command(after_help = "Examples:\n  trellis-lab dashboard\n  trellis-lab dashboard --port 8001")]
+    Dashboard {
+        /// Port on 127.0.0.1 [default: a free one]
+        #[arg(long, default_value_t = 0, hide_default_value = true)]
+        port: u16,
+    },
     /// Cut a node's power: disconnect it, kill its processes and drop its unsynced writes
     #[command(after_help = "Example:\n  trellis-lab kill n4")]
     Kill { node: String },

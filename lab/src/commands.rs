@@ -72,6 +72,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Registry { port, stop: false } => registry::start(&open(name)?, *port).map(|host| println!("{host}")),
         Command::Registry { stop: true, .. } => registry::stop(&open(name)?)
             .map(|had_one| println!("{}", if had_one { "registry stopped" } else { "the lab has no registry" })),
+        Command::Dashboard { port } => return crate::dashboard::of_namespaces(name, *port),
         Command::Exec { node, env, command } => return exec(name, node, env, command),
         Command::Shell { node } => return shell(name, node),
         Command::Up(options) => up(args.name.clone(), options),

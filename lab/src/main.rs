@@ -4,6 +4,7 @@
 mod args;
 mod chaos_command;
 mod commands;
+mod dashboard;
 mod sudo;
 mod vms;
 

@@ -41,6 +41,7 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Loss { node, percent } => lab.lose(node, parse_percent(percent)?),
         Command::Delay { node, by } => lab.delay(node, parse_delay(by)?),
         Command::Heal => lab.heal().and_then(|()| trellis_lab::chaos::restore_timing(&lab)),
+        Command::Dashboard { port } => return crate::dashboard::of_vagrant(&folder, *port),
         Command::Exec { node, env, command } => return exec(&lab, node, env, command),
         Command::Daemon { action, node, daemon } => control_daemon(&lab, action, node, daemon),
         Command::Demo { no_kill } => {

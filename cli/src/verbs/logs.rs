@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use resume::{Part, Resume};
 use serde_json::Value;
+use tokio::sync::mpsc;
 use trellis_proto::api::{LogsRequest, pods_client::PodsClient};
 
 use super::{Failures, container, pod_among};
@@ -166,8 +167,31 @@ pub async fn print(session: &Session, pod: &Value, container: &str, follow: bool
     stream(session, LogsRequest { namespace, pod, container, follow, ..Default::default() }, None).await
 }
 
-/// Prints a log; followed, it goes on through another member when the one in between dies.
 async fn stream(session: &Session, request: LogsRequest, tag: Option<String>) -> Result<(), CliError> {
+    copy(session, request, tag, &Sink::Stdout).await
+}
+
+/// Sends a log to a channel instead of printing it.
+pub(super) async fn send(session: &Session, request: LogsRequest, to: mpsc::Sender<Vec<u8>>) -> Result<(), CliError> {
+    copy(session, request, None, &Sink::Channel(to)).await
+}
+
+enum Sink {
+    Stdout,
+    Channel(mpsc::Sender<Vec<u8>>),
+}
+
+impl Sink {
+    async fn write(&self, data: Vec<u8>) -> Result<(), CliError> {
+        match self {
+            Self::Stdout => output::write(&data),
+            Self::Channel(sender) => sender.send(data).await.map_err(CliError::local),
+        }
+    }
+}
+
+/// A followed log continues through another member when the one in between dies.
+async fn copy(session: &Session, request: LogsRequest, tag: Option<String>, sink: &Sink) -> Result<(), CliError> {
     let mut printer = Printer {
         // Followed, each line's time is asked for, to find the place again.
         resume: request.follow.then(Resume::default),
@@ -178,7 +202,7 @@ async fn stream(session: &Session, request: LogsRequest, tag: Option<String>) ->
     let mut request = LogsRequest { timestamps: request.timestamps || request.follow, ..request };
     let mut heard = Instant::now();
     loop {
-        let broken = match attempt(session, &request, &mut printer, &mut heard).await {
+        let broken = match attempt(session, &request, &mut printer, sink, &mut heard).await {
             Err(broken) if printer.goes_on_after(&broken) => broken,
             ended => return ended,
         };
@@ -199,6 +223,7 @@ async fn attempt(
     session: &Session,
     request: &LogsRequest,
     printer: &mut Printer,
+    sink: &Sink,
     heard: &mut Instant,
 ) -> Result<(), CliError> {
     let mut chunks = session
@@ -215,7 +240,7 @@ async fn attempt(
         // Silence of a container is no reason to give up: the time runs from the break.
         *heard = Instant::now();
         let Some(chunk) = chunk? else { return Ok(()) };
-        printer.print(&chunk.data)?;
+        sink.write(printer.shown(&chunk.data)).await?;
     }
 }
 
@@ -235,10 +260,6 @@ impl Printer {
         let CliError::Server(status) = broken else { return false };
         let Some(resume) = &self.resume else { return false };
         trellis_proto::status::retryable(status) || (resume.begun() && broken.is_unreachable())
-    }
-
-    fn print(&mut self, data: &[u8]) -> Result<(), CliError> {
-        output::write(&self.shown(data))
     }
 
     fn shown(&mut self, data: &[u8]) -> Vec<u8> {

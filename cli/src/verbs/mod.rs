@@ -14,6 +14,7 @@ mod container;
 pub mod cordon;
 pub mod cp;
 pub mod create;
+pub mod dashboard;
 pub mod debug;
 pub mod delete;
 pub mod describe;

@@ -68,7 +68,7 @@ pub enum Token {
 
 /// The leader's view. A member that finds none may be the one that is cut off: the others are asked as well, each
 /// once, before its own view is taken.
-pub(super) async fn ask(session: &Session) -> Result<StatusReply, CliError> {
+pub(crate) async fn ask(session: &Session) -> Result<StatusReply, CliError> {
     let conn = session.conn()?;
     let status = || conn.call(|c| async move { ClusterClient::new(c).status(StatusRequest {}).await });
     let first = status().await?.into_inner();

@@ -8,7 +8,7 @@ mod context;
 mod init;
 mod join;
 mod left_out;
-mod members;
+pub(super) mod members;
 pub mod prompt;
 mod rebuild;
 mod recover;

@@ -12,6 +12,11 @@ pub async fn of(session: &Session, kind: Kind, object: &Value) -> Result<String,
     if kind == Kind::EVENT {
         return Ok(String::new());
     }
+    let rows = rows(session, kind, object).await?;
+    Ok(render(session.kinds().await?.complete(Kind::EVENT), &rows))
+}
+
+pub async fn rows(session: &Session, kind: Kind, object: &Value) -> Result<Vec<Row>, CliError> {
     let (namespace, name) = identity(object);
     let query = Query {
         namespace: Some(if namespace.is_empty() { "default" } else { namespace }.to_owned()),
@@ -26,7 +31,7 @@ pub async fn of(session: &Session, kind: Kind, object: &Value) -> Result<String,
         uid.is_null() || *uid == object["metadata"]["uid"] || (kind == Kind::NODE && uid == name)
     });
     rows.sort_by_key(|row| columns::last_seen(&row.object));
-    Ok(render(event, &rows))
+    Ok(rows)
 }
 
 fn render(event: Kind, rows: &[Row]) -> String {

@@ -6,7 +6,7 @@ mod autoscaler;
 mod claim;
 mod daemon_set;
 mod deployment;
-mod events;
+pub(super) mod events;
 mod generic;
 mod job;
 mod node;

@@ -40,6 +40,13 @@ pub fn address_ranges(worlds: &[&World]) -> Vec<Range> {
     starts.iter().copied().zip(ends).collect()
 }
 
+/// The policy of each member, in order.
+pub fn compile(world: &World) -> Vec<PodPolicy> {
+    let pods = world.members.iter().map(|member| &member.pod);
+    let mut compiler = Compiler::new(&world.policies.list, pods.clone(), &world.policies.namespaces);
+    pods.map(|pod| compiler.compile(pod)).collect()
+}
+
 /// The ports from each source to each destination; never empty ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Graph(pub BTreeMap<(End, End), Ports>);
@@ -47,14 +54,28 @@ pub struct Graph(pub BTreeMap<(End, End), Ports>);
 impl Graph {
     /// Two workloads may talk if any of their Pods may. O(members² · rules).
     pub fn of(world: &World, ranges: &[Range]) -> Self {
-        let pods = world.members.iter().map(|member| &member.pod);
-        let mut compiler = Compiler::new(&world.policies.list, pods.clone(), &world.policies.namespaces);
-        let compiled: Vec<PodPolicy> = pods.map(|pod| compiler.compile(pod)).collect();
+        Self::of_pairs(world, &compile(world), ranges, |_, _| true, usize::MAX)
+    }
+
+    /// Only the pairs that `is_wanted` accepts; `None` is an address range. Stops once there are more than `limit`.
+    pub fn of_pairs(
+        world: &World,
+        compiled: &[PodPolicy],
+        ranges: &[Range],
+        is_wanted: impl Fn(Option<&Id>, Option<&Id>) -> bool,
+        limit: usize,
+    ) -> Self {
         let with = |rules: &Rules, address: IpAddr| allowed_ports(rules, |peers| peers.contains(address));
         let mut graph = Self::default();
-        for (from, own) in world.members.iter().zip(&compiled) {
+        for (from, own) in world.members.iter().zip(compiled) {
+            if graph.0.len() > limit {
+                break;
+            }
             let workload = || End::Workload(from.workload.clone());
-            for (to, theirs) in world.members.iter().zip(&compiled).filter(|(to, _)| to.workload != from.workload) {
+            for (to, theirs) in world.members.iter().zip(compiled) {
+                if to.workload == from.workload || !is_wanted(Some(&from.workload), Some(&to.workload)) {
+                    continue;
+                }
                 let ports = with(&own.egress, to.address).intersection(&with(&theirs.ingress, from.address));
                 graph.add(workload(), End::Workload(to.workload.clone()), &ports);
             }
@@ -65,8 +86,12 @@ impl Graph {
                     Peers::Set { blocks, .. } => Peers::Set { addresses: BTreeSet::new(), blocks: blocks.clone() }
                         .contains(Ipv4Addr::from(range.0).into()),
                 };
-                graph.add(workload(), End::Addresses(*range), &allowed_ports(&own.egress, covers));
-                graph.add(End::Addresses(*range), workload(), &allowed_ports(&own.ingress, covers));
+                if is_wanted(Some(&from.workload), None) {
+                    graph.add(workload(), End::Addresses(*range), &allowed_ports(&own.egress, covers));
+                }
+                if is_wanted(None, Some(&from.workload)) {
+                    graph.add(End::Addresses(*range), workload(), &allowed_ports(&own.ingress, covers));
+                }
             }
         }
         graph

@@ -7,6 +7,7 @@ pub(super) mod policies;
 pub(super) mod ports;
 pub(super) mod probe;
 mod render;
+pub(super) mod restricted;
 #[cfg(test)]
 mod tests;
 mod tunnels;

@@ -79,8 +79,12 @@ impl Objects {
         let (served, everywhere) = (session.kinds().await?, Query::default());
         let kinds = kinds().filter(|kind| served.iter().any(|other| other == *kind));
         let lists = futures::future::try_join_all(kinds.map(|kind| session.list(kind, &everywhere))).await?;
-        let all = lists.into_iter().flat_map(|(items, _)| items).map(|object| (Id::of(&object), object)).collect();
-        Ok(Self { all, ..Self::default() })
+        Ok(Self::of_list(lists.into_iter().flat_map(|(items, _)| items)))
+    }
+
+    pub fn of_list(objects: impl IntoIterator<Item = Value>) -> Self {
+        let all = objects.into_iter().map(|object| (Id::of(&object), object)).collect();
+        Self { all, ..Self::default() }
     }
 
     /// Documents of other kinds are skipped. One that is not YAML is an error, because it may be a policy.

@@ -1,0 +1,142 @@
+//! The recent changes that are worth a line: faults, node health, the leader, and Pods that fail or replace others.
+
+use std::collections::VecDeque;
+
+use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{items, text};
+
+/// For the cluster and for Pods separately, so that a burst of Pod changes does not push out its cause.
+const MAX_ENTRIES: usize = 30;
+
+#[derive(Debug, Serialize)]
+struct Entry {
+    id: u64,
+    /// Milliseconds since the Unix epoch.
+    time: i64,
+    #[serde(flatten)]
+    change: Change,
+}
+
+#[derive(Debug, Serialize)]
+struct Change {
+    /// The object that a click selects.
+    key: String,
+    health: String,
+    text: String,
+}
+
+impl Change {
+    fn of_node(name: &str, health: &str, text: String) -> Self {
+        Self { key: format!("Node//{name}"), health: health.to_owned(), text }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    cluster: VecDeque<Entry>,
+    pods: VecDeque<Entry>,
+    next_id: u64,
+}
+
+impl Activity {
+    /// Returns whether the change of a store entry was recorded.
+    pub fn observe(&mut self, key: &str, old: &Value, new: &Value) -> bool {
+        let (changes, entries) = match key.split('/').next() {
+            Some("Pod") => (Vec::from_iter(pod_change(key, old, new)), &mut self.pods),
+            Some("Node") => (Vec::from_iter(node_change(old, new)), &mut self.cluster),
+            Some("cluster") => (Vec::from_iter(leader_change(old, new)), &mut self.cluster),
+            Some("lab") => (lab_changes(old, new), &mut self.cluster),
+            _ => return false,
+        };
+        let first_id = self.next_id;
+        for change in changes {
+            entries.push_front(Entry { id: self.next_id, time: Timestamp::now().as_millisecond(), change });
+            entries.truncate(MAX_ENTRIES);
+            self.next_id += 1;
+        }
+        self.next_id > first_id
+    }
+
+    /// Newest first.
+    pub fn to_json(&self) -> Value {
+        let mut entries: Vec<&Entry> = self.cluster.iter().chain(&self.pods).collect();
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.id));
+        json!(entries)
+    }
+}
+
+fn pod_change(key: &str, old: &Value, new: &Value) -> Option<Change> {
+    if old["health"] == new["health"] {
+        return None;
+    }
+    let (name, health) = (text(&new["name"]), text(&new["health"]));
+    let line = match (health, new["replaces"].as_str()) {
+        ("ok", Some(original)) if new["restarts"] == 0 => {
+            format!("{name} on {} replaces {original}", text(&new["node"]))
+        }
+        ("ok", _) if old["health"] == "bad" || old["health"] == "lost" => format!("{name} is Ready"),
+        ("bad", _) => format!("{name}: {}", text(&new["status"])),
+        _ => return None,
+    };
+    Some(Change { key: key.to_owned(), health: health.to_owned(), text: line })
+}
+
+fn node_change(old: &Value, new: &Value) -> Option<Change> {
+    let (name, status) = (text(&new["name"]), text(&new["status"]));
+    (old["status"] != status).then(|| Change::of_node(name, text(&new["health"]), format!("Node {name}: {status}")))
+}
+
+fn leader_change(old: &Value, new: &Value) -> Option<Change> {
+    if old["leader"] == new["leader"] {
+        return None;
+    }
+    Some(match new["leader"].as_str() {
+        Some(leader) => Change::of_node(leader, "ok", format!("{leader} is the leader")),
+        None => Change::of_node(text(&old["leader"]), "bad", "The control plane has no leader".to_owned()),
+    })
+}
+
+fn lab_changes(old: &Value, new: &Value) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for node in items(&new["nodes"]) {
+        let Some(before) = items(&old["nodes"]).find(|before| before["name"] == node["name"]) else { continue };
+        let name = text(&node["name"]);
+        if before["power"] != node["power"] {
+            let line = match text(&node["power"]) {
+                "on" => format!("Lab: {name} is running"),
+                power => format!("Lab: {name} is {power}"),
+            };
+            changes.push(Change::of_node(name, "fault", line));
+        }
+        if before["faults"] != node["faults"] {
+            let faults: Vec<&str> = items(&node["faults"]).map(text).collect();
+            let state = if faults.is_empty() { "network healed".to_owned() } else { faults.join(", ") };
+            changes.push(Change::of_node(name, "fault", format!("Lab: {name}: {state}")));
+        }
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nodes_death_stays_listed_behind_many_replacements() {
+        let mut activity = Activity::default();
+        let node = |status: &str| json!({"name": "n4", "status": status, "health": "bad"});
+        assert!(!activity.observe("Node//n4", &node("Ready"), &node("Ready")));
+        assert!(activity.observe("Node//n4", &node("Ready"), &node("Unreachable")));
+        let pod = |health: &str| json!({"name": "b", "node": "n2", "health": health, "restarts": 0, "replaces": "a"});
+        for _ in 0..100 {
+            activity.observe("Pod/default/b", &pod("pending"), &pod("ok"));
+        }
+        let entries = activity.to_json();
+        assert_eq!(entries[0]["text"], "b on n2 replaces a");
+        assert_eq!(entries[MAX_ENTRIES]["text"], "Node n4: Unreachable");
+        assert_eq!(items(&entries).count(), MAX_ENTRIES + 1);
+    }
+}

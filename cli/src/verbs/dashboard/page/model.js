@@ -1,0 +1,223 @@
+// The server's entries, the user's choices, and the view that follows from both. No DOM.
+
+const WORKLOAD_KINDS = ['Deployment', 'StatefulSet', 'DaemonSet', 'ReplicaSet', 'ReplicationController', 'Job'];
+const SEVERITY = { bad: 0, lost: 1, pending: 2, unknown: 3, ok: 4, done: 5 };
+
+export const state = {
+  /** By key: `Kind/namespace/name` for objects, and `cluster`, `lab`, `connections` and so on. */
+  entries: new Map(),
+  /** Why the server's stream is down. */
+  offline: '',
+  namespace: '',
+  filter: '',
+  selected: '',
+  /** The latest result of `why` for everything. */
+  diagnosis: null,
+  /** Set by main.js: draws the page in the next frame. */
+  changed() {},
+};
+
+export function apply({ snapshot, entries }) {
+  if (snapshot) state.entries.clear();
+  for (const [key, value] of Object.entries(entries)) {
+    if (value === null) state.entries.delete(key);
+    else state.entries.set(key, value.kind ? Object.assign(value, { key }) : value);
+  }
+}
+
+export function parseKey(key) {
+  const [kind, namespace, ...name] = key.split('/');
+  return { key, kind, namespace, name: name.join('/') };
+}
+
+export const canInspect = (kind) =>
+  [...WORKLOAD_KINDS, 'Node', 'Pod', 'Service', 'PersistentVolumeClaim'].includes(kind);
+
+/** Objects of the kinds that the page does not watch always do. */
+export const looksHealthy = (key, entries = state.entries) =>
+  !canInspect(parseKey(key).kind) || entries.get(key)?.health === 'ok';
+
+const compareText = (a, b) => (a < b ? -1 : Number(a > b));
+const byKey = (a, b) => compareText(a.key, b.key);
+const collator = new Intl.Collator('en', { numeric: true });
+const byName = (a, b) => compareText(a.namespace, b.namespace) || collator.compare(a.name, b.name);
+
+function push(map, key, value) {
+  if (map.has(key)) map.get(key).push(value);
+  else map.set(key, [value]);
+}
+
+export function deriveView() {
+  const byKind = new Map();
+  const sources = [];
+  for (const [key, entry] of state.entries) {
+    if (entry.kind) push(byKind, entry.kind, entry);
+    else if (key.startsWith('source/')) sources.push(entry);
+  }
+  const all = (kind) => byKind.get(kind) ?? [];
+  const words = state.filter.toLowerCase().split(/\s+/).filter(Boolean);
+  const inNamespace = (object) => !state.namespace || !object.namespace || object.namespace === state.namespace;
+  const matches = (object) => words.every((word) => searchText(object).includes(word));
+
+  const connections = state.entries.get('connections') ?? {};
+  const services = matchServices(all('Service'), all('Pod'));
+  const apps = groupApps(WORKLOAD_KINDS.flatMap(all), all('Pod'), services, connections.graph);
+  const pods = all('Pod').filter(inNamespace);
+  const nodes = groupNodes(all('Node'), pods.filter(matches));
+  const objects = [...all('Node'), ...WORKLOAD_KINDS.flatMap(all), ...all('PersistentVolumeClaim'), ...services];
+  const isShown = (app) => inNamespace(app) && [app, ...app.services, ...app.pods].some(matches);
+  return {
+    sources,
+    connections,
+    isLoading: !sources.length || sources.some((source) => source.state === 'loading'),
+    cluster: state.entries.get('cluster') ?? {},
+    lab: state.entries.get('lab'),
+    namespaces: [...new Set([...apps.values()].map((app) => app.namespace))].filter(Boolean).sort(),
+    allNodes: all('Node'),
+    allPodCount: all('Pod').length,
+    pods,
+    services,
+    apps,
+    shownApps: [...apps.values()].filter(isShown).sort(byName),
+    nodes: nodes.filter((node) => node.pods.length || matches(node)),
+    problems: listProblems(objects.filter(inNamespace), pods, inNamespace),
+    marks: markRelated(apps, services, connections.graph),
+  };
+}
+
+function searchText(object) {
+  object.search ??= `${object.key} ${object.status ?? ''} ${object.node ?? ''}`.toLowerCase();
+  return object.search;
+}
+
+/** Each Service with the Pods that it selects. An index by label avoids comparing every pair. */
+function matchServices(services, pods) {
+  const byLabel = new Map();
+  for (const pod of pods) {
+    pod.labelKeys ??= Object.entries(pod.labels ?? {}).map(([name, value]) => `${pod.namespace}/${name}=${value}`);
+    for (const label of pod.labelKeys) push(byLabel, label, pod);
+  }
+  const podSource = state.entries.get('source/Pod');
+  return services.map((service) => {
+    const selector = Object.entries(service.selector ?? {});
+    const canSeePods = podSource?.state === 'live' && (podSource.namespace ?? service.namespace) === service.namespace;
+    if (!selector.length || !canSeePods) return { ...service, pods: [] };
+    const lists = selector.map(([name, value]) => byLabel.get(`${service.namespace}/${name}=${value}`) ?? []);
+    const shortest = lists.reduce((a, b) => (b.length < a.length ? b : a));
+    const selected = shortest.filter((pod) => selector.every(([name, value]) => pod.labels[name] === value));
+    if (selected.some((pod) => pod.health === 'ok')) return { ...service, pods: selected };
+    const problem = selected.length ? 'None of its Pods is Ready' : 'Its selector matches no Pod';
+    return { ...service, pods: selected, health: 'bad', problem };
+  });
+}
+
+/** One box for each workload, Pod without a controller, Service without Pods, and address range. */
+function groupApps(workloads, pods, services, graph) {
+  const apps = new Map();
+  const app = (key) => {
+    if (!apps.has(key)) apps.set(key, { health: 'unknown', ...parseKey(key), pods: [], services: [] });
+    return apps.get(key);
+  };
+  for (const workload of workloads) {
+    if (workload.health !== 'done' || workload.kind !== 'Job') app(workload.key);
+  }
+  for (const pod of pods) {
+    if (pod.health !== 'done') app(pod.workload).pods.push(pod);
+  }
+  for (const service of services) {
+    const backends = new Set(service.pods.map((pod) => pod.workload).filter((key) => apps.has(key)));
+    for (const key of backends) app(key).services.push(service);
+    if (!backends.size) Object.assign(app(service.key), { health: service.health, ports: service.ports });
+  }
+  for (const edge of graph?.edges ?? []) {
+    app(edge.from);
+    app(edge.to);
+  }
+  for (const direction of ['ingress', 'egress']) {
+    for (const key of graph?.[direction] ?? []) app(key)[direction] = true;
+  }
+  for (const each of apps.values()) {
+    const object = each.kind === 'Service' ? null : state.entries.get(each.key);
+    if (object) Object.assign(each, { health: object.health, status: object.status });
+    each.services.sort(byKey);
+  }
+  return apps;
+}
+
+/** Includes the nodes that only Pods or the lab know of, and a place for Pods without a node. */
+function groupNodes(known, pods) {
+  const nodes = new Map(known.map((node) => [node.name, { ...node, pods: [] }]));
+  const node = (name) => {
+    if (!nodes.has(name)) nodes.set(name, { ...parseKey(`Node//${name}`), health: 'unknown', status: '', pods: [] });
+    return nodes.get(name);
+  };
+  for (const machine of state.entries.get('lab')?.nodes ?? []) node(machine.name).machine = machine;
+  for (const pod of pods) node(pod.node ?? '').pods.push(pod);
+  for (const each of nodes.values()) each.pods.sort(byKey);
+  return [...nodes.values()].sort((a, b) => Number(!a.name) - Number(!b.name) || byName(a, b));
+}
+
+/** Worst first. Pods of one workload with the same problem share a line. */
+function listProblems(objects, pods, inNamespace) {
+  const line = (object, text, health = object.health) => ({
+    ...parseKey(object.key), key: `${object.key} ${text}`, target: object.key, health, text, others: 0,
+  });
+  const problems = objects.filter((object) => object.problem).map((object) => line(object, object.problem));
+  const alike = new Map();
+  for (const pod of pods) {
+    if (pod.problem) push(alike, `${pod.workload} ${pod.problem}`, pod);
+  }
+  for (const group of alike.values()) {
+    const first = group.reduce((a, b) => (byKey(a, b) <= 0 ? a : b));
+    problems.push({ ...line(first, first.problem), others: group.length - 1 });
+  }
+  for (const member of state.entries.get('cluster')?.members ?? []) {
+    if (member.reachable === false) {
+      problems.push(line({ key: `Node//${member.name}` }, 'Its control-plane member does not answer', 'bad'));
+    }
+  }
+  // The live lines are fresher, so `why` adds only what an object's status does not show.
+  const listed = new Set(problems.map((problem) => problem.target));
+  for (const { key, cause } of state.diagnosis?.problems ?? []) {
+    const added = line({ key }, cause, 'bad');
+    if (looksHealthy(key) && inNamespace(added) && !listed.has(key) && !listed.has(added.key)) {
+      listed.add(added.key);
+      problems.push(added);
+    }
+  }
+  const rank = (problem) => SEVERITY[problem.health] * 2 + Number(problem.kind !== 'Node');
+  return problems.sort((a, b) => rank(a) - rank(b) || byKey(a, b));
+}
+
+/** The workloads of a selected Pod, workload or Service. */
+export function selectedApps(apps, services) {
+  const selected = state.entries.get(state.selected);
+  if (selected?.kind === 'Pod') return [selected.workload];
+  const service = services.find((each) => each.key === state.selected);
+  if (service?.pods.length) return [...new Set(service.pods.map((pod) => pod.workload))];
+  return apps.has(state.selected) ? [state.selected] : [];
+}
+
+/** For workloads and Pods by key: `own` to the selection, or a peer that it may connect `to`, `from` or `both`. */
+function markRelated(apps, services, graph) {
+  const marks = new Map();
+  const own = new Set(selectedApps(apps, services));
+  const mark = (key, how) => marks.set(key, (marks.get(key) ?? how) === how ? how : 'both');
+  for (const edge of graph?.edges ?? []) {
+    if (own.has(edge.from)) mark(edge.to, 'to');
+    if (own.has(edge.to)) mark(edge.from, 'from');
+  }
+  for (const key of own) marks.set(key, 'own');
+  for (const [key, how] of [...marks]) {
+    for (const pod of apps.get(key)?.pods ?? []) marks.set(pod.key, how);
+  }
+  // A Service may select only some Pods of a workload.
+  const service = services.find((each) => each.key === state.selected);
+  if (service) {
+    const selected = new Set(service.pods);
+    for (const pod of [...own].flatMap((key) => apps.get(key)?.pods ?? [])) {
+      if (!selected.has(pod)) marks.delete(pod.key);
+    }
+  }
+  return marks;
+}

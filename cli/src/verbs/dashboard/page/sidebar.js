@@ -1,0 +1,88 @@
+// The lists of problems and of recent activity.
+
+import { get, repeat } from './api.js';
+import { byId, clock, count, h, icon, reconcile, redraw, setText } from './dom.js';
+import { looksHealthy, state } from './model.js';
+
+const FIRST_PROBLEMS = 12;
+/** `why` lists and probes everything, so in a larger cluster it runs only on request. */
+const MAX_PODS_FOR_AUTOMATIC_DIAGNOSIS = 500;
+const DIAGNOSIS_MILLIS = 30000;
+
+let showAll = false;
+let isDiagnosing = false;
+let hasStartedDiagnosis = false;
+let podCount = 0;
+let announced = null;
+
+export function initSidebar() {
+  byId('more-problems').addEventListener('click', () => {
+    showAll = !showAll;
+    state.changed();
+  });
+  byId('diagnose').addEventListener('click', () => diagnose());
+}
+
+async function diagnose(signal) {
+  if (isDiagnosing) return;
+  isDiagnosing = true;
+  state.changed();
+  try {
+    const before = new Map(state.entries);
+    const { problems, isComplete } = await get('diagnosis', signal);
+    // A finding about an object that was visibly unhealthy would outlive its recovery.
+    const unseen = problems.filter(({ key }) => looksHealthy(key, before) && looksHealthy(key));
+    state.diagnosis = { problems: unseen, isComplete, time: Date.now() };
+  } catch (error) {
+    if (!signal?.aborted) state.diagnosis = { error: error.message };
+  }
+  isDiagnosing = false;
+  state.changed();
+}
+
+export function renderSidebar(view) {
+  podCount = view.allPodCount;
+  if (!view.isLoading && !hasStartedDiagnosis) {
+    hasStartedDiagnosis = true;
+    repeat(new AbortController().signal, DIAGNOSIS_MILLIS, (signal) =>
+      podCount <= MAX_PODS_FOR_AUTOMATIC_DIAGNOSIS && diagnose(signal));
+  }
+  renderProblems(view);
+  renderActivity(state.entries.get('activity') ?? []);
+}
+
+function renderProblems({ problems, isLoading, cluster }) {
+  setText(byId('problems-title'), problems.length ? `Problems (${count(problems.length)})` : 'Problems');
+  reconcile(byId('problems'), showAll ? problems : problems.slice(0, FIRST_PROBLEMS), () => h('li'), (item, problem) => {
+    const { target, health, kind, namespace, name, others, text } = problem;
+    redraw(item, problem, () => h('button.row', { 'data-key': target }, icon(health), h('span.label', {},
+      h('span.name', {}, name, others > 0 && h('span.sub', {}, ` and ${count(others)} more`)),
+      h('span', {}, text),
+      h('span.sub', {}, [kind, namespace].filter(Boolean).join(' · ')))));
+  });
+  byId('more-problems').hidden = problems.length <= FIRST_PROBLEMS;
+  setText(byId('more-problems'), showAll ? 'Show fewer' : `Show all ${count(problems.length)}`);
+
+  const isCurrent = !isLoading && !state.offline && (cluster.leader || cluster.forbidden);
+  const { error, time, isComplete } = state.diagnosis ?? {};
+  const notes = [
+    !problems.length && (isCurrent ? 'No problem found.' : 'The state of the cluster is not known.'),
+    error ? `The check with why failed: ${error}` : time && `Last checked with why at ${clock(time)}.`,
+    isComplete === false && 'That check did not cover everything: choose a namespace with -n.',
+  ];
+  setText(byId('problems-note'), notes.filter(Boolean).join(' '));
+  byId('diagnose').setAttribute('aria-disabled', isDiagnosing);
+  setText(byId('diagnose'), isDiagnosing ? 'Checking…' : 'Check with why');
+}
+
+function renderActivity(entries) {
+  const items = entries.map((entry) => ({ ...entry, target: entry.key, key: `${entry.id} ${entry.time}` }));
+  reconcile(byId('activity'), items, ({ target, time, health, text }) => h('li', {},
+    h('button.row', { 'data-key': target }, h('time', {}, clock(time)), icon(health), h('span.label', {}, text))));
+  byId('no-activity').hidden = items.length > 0;
+
+  // Pods change too often for a screen reader.
+  const latest = items.find((item) => item.target.startsWith('Node/'));
+  if (announced !== null && latest && latest.key !== announced) setText(byId('announcer'), latest.text);
+  announced = latest?.key ?? '';
+}
