@@ -14,7 +14,7 @@ use trellis_proto::api::{
     self, ApplyOutcome, ApplyRequest, CreateRequest, DeleteRequest, EventType, GetRequest, ListRequest, PatchRequest,
     TableRow, UpdateRequest,
 };
-use trellis_proto::client::{Chan, Connection, Contexts, Expiring, MESSAGE_LIMIT_BYTES, request_id};
+use trellis_proto::client::{Chan, Connection, ContextEndpoints, Contexts, Expiring, MESSAGE_LIMIT_BYTES, request_id};
 
 use crate::cli::Global;
 use crate::error::CliError;
@@ -86,6 +86,8 @@ pub struct Session {
     kinds: Arc<OnceCell<Kinds>>,
     /// The context's certificate, until its renewal was tried.
     expiring: Arc<Mutex<Option<Expiring>>>,
+    /// The context's endpoints, until they were compared with the members.
+    endpoints: Arc<Mutex<Option<ContextEndpoints>>>,
 }
 
 fn client(chan: Chan) -> ResourcesClient<Chan> {
@@ -164,11 +166,13 @@ impl Session {
         let opened = Contexts::load(&path).and_then(|contexts| {
             let (name, context) = contexts.pick(global.context.as_deref().filter(|name| !name.is_empty()), &path)?;
             let expiring = Expiring::find(&contexts, &path, name, SystemTime::now());
-            Ok((context.connect(name)?, context.namespace.clone(), expiring))
+            let (conn, endpoints) = (context.connect(name)?, ContextEndpoints::new(&path, name, context));
+            endpoints.add_those_of_node(&conn, &crate::machine::services::config_dir());
+            Ok((conn, context.namespace.clone(), expiring, endpoints))
         });
-        let (conn, namespace, expiring) = match opened {
-            Ok((conn, namespace, expiring)) => (Ok(conn), namespace, expiring),
-            Err(why) => (Err(why.to_string()), String::new(), None),
+        let (conn, namespace, expiring, endpoints) = match opened {
+            Ok((conn, namespace, expiring, endpoints)) => (Ok(conn), namespace, expiring, Some(endpoints)),
+            Err(why) => (Err(why.to_string()), String::new(), None, None),
         };
         let asked = global.namespace.as_deref().unwrap_or_default();
         Session {
@@ -178,6 +182,7 @@ impl Session {
             consistency: api::Consistency::Linearizable,
             kinds: Arc::default(),
             expiring: Arc::new(Mutex::new(expiring)),
+            endpoints: Arc::new(Mutex::new(endpoints)),
         }
     }
 
@@ -190,6 +195,7 @@ impl Session {
             consistency: api::Consistency::Linearizable,
             kinds: Arc::default(),
             expiring: Arc::default(),
+            endpoints: Arc::default(),
         }
     }
 
@@ -253,6 +259,11 @@ impl Session {
         }
     }
 
+    /// Only the first caller gets them: a command updates its context at most once.
+    pub fn take_endpoints(&self) -> Option<ContextEndpoints> {
+        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
     /// Sends a request, again on another member where that is harmless.
     async fn ask<R, T, F, Fut>(&self, request: R, send: F) -> Result<T, CliError>
     where
@@ -262,6 +273,11 @@ impl Session {
     {
         let conn = self.conn()?;
         let (answer, ()) = tokio::join!(conn.call(|c| send(c, request.clone())), self.renew(conn));
+        if answer.is_ok()
+            && let Some(endpoints) = self.take_endpoints()
+        {
+            endpoints.refresh_after_failover(conn).await;
+        }
         Ok(answer?)
     }
 

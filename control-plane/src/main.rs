@@ -10,7 +10,7 @@ use trellis_control_plane::THREAD_STACK_BYTES;
 use trellis_control_plane::config::{Args, LogFormat, Settings};
 use trellis_control_plane::run::{self, RunError};
 use trellis_proto::service::{READY, STOPPING, notify};
-use trellis_proto::{monitoring, ports};
+use trellis_proto::{address, monitoring, ports};
 
 /// A write makes and frees some hundred small things: with glibc's allocator, a fifth of what the leader spends on it.
 #[global_allocator]
@@ -84,6 +84,12 @@ async fn serve(args: Args, metrics_address: monitoring::Address) -> anyhow::Resu
         settings = Settings::wait(&args) => settings,
         () = stop.cancelled() => return Ok(()),
     };
+    tokio::spawn(address::track(settings.config_dir.clone(), settings.data_dir.clone()));
+    let (config_dir, node, restart) = (settings.config_dir.clone(), settings.node.clone(), stop.clone());
+    tokio::spawn(async move {
+        address::changed(&config_dir, &node).await;
+        restart.cancel();
+    });
     let credentials = settings.credentials.clone();
     let running = match run::start(settings, stop.clone()).await {
         Ok(running) => running,

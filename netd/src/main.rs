@@ -19,6 +19,7 @@ use trellis_netd::relay::Relay;
 use trellis_netd::store::Store;
 use trellis_netd::withdraw::withdraw;
 use trellis_netd::{api, dns, drift, handoff, renew, serve, services};
+use trellis_proto::address;
 use trellis_proto::client::Connection;
 use trellis_proto::file::FileError;
 use trellis_proto::monitoring;
@@ -145,7 +146,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let gossip_thread = RuntimeThread::start("gossip", DEFAULT_STACK_BYTES).await?;
     let running = start_engine(&arguments, &node)?;
     let done = tokio::select! {
-        done = serve_node(&arguments, node, &key, &running, gossip_thread.handle()) => done,
+        done = serve_node(&arguments, node.clone(), &key, &running, gossip_thread.handle()) => done,
+        () = address::changed(&arguments.config_dir, &node) => {
+            stopping();
+            Ok(())
+        }
         () = &mut stop => {
             stopping();
             Ok(())
@@ -360,7 +365,7 @@ async fn tell_alive(events: mpsc::Sender<Event>) {
 /// Everything that needs the control plane; starts when the certificates are there.
 async fn follow_api(
     config_dir: PathBuf,
-    node: NodeConfig,
+    mut node: NodeConfig,
     outputs: engine::Outputs,
     mut view: watch::Receiver<Arc<View>>,
     events: mpsc::Sender<Event>,
@@ -378,7 +383,11 @@ async fn follow_api(
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
     tokio::spawn(relay.run(node.node_name.clone(), reports.clone(), watches.clone()));
     let mut known_dead = BTreeSet::new();
-    while view.changed().await.is_ok() {
+    loop {
+        tokio::select! {
+            changed = view.changed() => if changed.is_err() { return },
+            stored = address::wait_for(&config_dir, |stored| stored.members != node.members) => node = stored,
+        }
         let view = Arc::clone(&view.borrow_and_update());
         let dead = view.members.iter().filter(|member| member.liveness == Liveness::Dead);
         let dead: BTreeSet<String> =

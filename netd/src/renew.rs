@@ -11,5 +11,5 @@ use trellis_proto::tls::Credentials;
 /// Looks and renews for ever.
 pub async fn keep_valid(connection: Connection, credentials: Arc<Credentials>, pki_dir: PathBuf, node: String) {
     let files = Files::new(&pki_dir, "netd");
-    renewal::keep_valid(Identity::Netd(node), credentials, files, |csr| renewal::ask(&connection, csr)).await;
+    renewal::keep_node_valid(Identity::Netd(node), credentials, files, connection).await;
 }

@@ -33,6 +33,7 @@ use std::{
 use tokio::sync::{Notify, Semaphore, watch};
 use trellis_image::{ImageStore, Options, gc::Limits, unpack};
 use trellis_proto::{
+    address,
     client::Connection,
     monitoring,
     node_config::NodeConfig,
@@ -77,7 +78,7 @@ pub struct Settings {
     pub eviction: EvictionConfig,
 }
 
-/// Runs the agent until `stop` is done. Pods run on after it.
+/// Runs the agent until `stop` is done or the machine's address changes. Pods run on after it.
 pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     run_monitored(settings, monitoring::Address::Off, stop).await
 }
@@ -105,19 +106,26 @@ pub async fn run_monitored(
         machine: ctx.machine.clone(),
         pressure: ctx.pressure.clone(),
         network,
+        pki_dir: settings.config_dir.join("pki"),
     };
     tokio::spawn(reporter.run());
     let pki = settings.config_dir.join("pki");
     api::renew::start(ctx.conn.clone(), credentials.clone(), pki, config.node_name.clone());
     let (config_dir, run_dir) = (settings.config_dir.clone(), settings.run_dir.clone());
     tokio::spawn(api::members::follow(config_dir, run_dir, config.clone(), ctx.conn.clone()));
+    if !config.is_control_plane() {
+        tokio::spawn(address::track(settings.config_dir.clone(), settings.data_dir.clone()));
+    }
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
     tokio::spawn(ctx.csi.clone().run());
     tokio::spawn(manager::run(ctx, network_tx));
     notify(READY);
     tracing::info!(node = config.node_name, version = env!("CARGO_PKG_VERSION"), "node agent started");
-    stop.await;
+    tokio::select! {
+        () = stop => {}
+        () = address::changed(&settings.config_dir, &config) => {}
+    }
     notify(STOPPING);
     tracing::info!("node agent stopping; Pods keep running");
     Ok(())

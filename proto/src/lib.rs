@@ -27,6 +27,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// that applies this filter repeats the key in its response.
 pub const POLICY_PEERS_METADATA: &str = "trellis-policy-peers";
 
+pub mod address;
 pub mod backup;
 pub mod client;
 pub mod csi;

@@ -4,6 +4,8 @@
 //!
 //! How a request is signed is the caller's: a member holds the CA's key, the others ask a member.
 
+mod expired;
+
 use std::{
     future::Future,
     path::{Path, PathBuf},
@@ -23,12 +25,17 @@ use crate::{
     tls::{Credentials, TlsError},
 };
 
-/// The longest sleep: a clock that was set meanwhile is noticed so soon.
-const LOOK_EVERY: Duration = Duration::from_secs(300);
+pub use expired::{KeyHolder, ProofError, VALIDITY_ANNOTATION, Validity};
+use expired::{ask_as_node, is_valid_now};
+
+/// The longest sleep: a clock that was set meanwhile, or a machine that was suspended, is noticed so soon.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// The shortest: also for certificates that live for seconds, in tests.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// After a failure, unless the certificate ends before that.
 const RETRY_EVERY: Duration = Duration::from_secs(300);
+/// Once the certificate has expired, the pause between two tries grows by a second each time, up to this.
+const EXPIRED_RETRY_MAX: Duration = Duration::from_secs(15);
 /// Tries within what is left of a short life.
 const TRIES_LEFT: u32 = 10;
 /// A certificate that is good for longer is not replaced by one that is not valid yet.
@@ -86,17 +93,35 @@ where
     F: Fn(String) -> Fut,
     Fut: Future<Output = Result<String, String>>,
 {
+    let mut backoff = Duration::ZERO;
     loop {
         let wait = match renew_if_due(&identity, &credentials, &files, &sign).await {
-            Ok(wait) => wait,
+            Ok(wait) => {
+                backoff = Duration::ZERO;
+                wait
+            }
             Err(error) => {
-                let wait = retry_after(&files);
+                let wait = if is_valid_now(&credentials) {
+                    retry_after(&files)
+                } else {
+                    backoff = (backoff + PAUSE_MIN).min(EXPIRED_RETRY_MAX);
+                    backoff
+                };
                 tracing::warn!(%identity, %error, "cannot renew the certificate; trying again in {wait:?}");
                 wait
             }
         };
         tokio::time::sleep(wait).await;
     }
+}
+
+/// [`keep_valid`] for an agent or netd, which can also renew a certificate that has expired.
+pub async fn keep_node_valid(identity: Identity, credentials: Arc<Credentials>, files: Files, connection: Connection) {
+    let sign = |csr| {
+        let signing = ask_as_node(&connection, &credentials, csr);
+        async { signing.await.map_err(|status| status.message().to_owned()) }
+    };
+    keep_valid(identity, Arc::clone(&credentials), files, sign).await;
 }
 
 /// Asks the control plane to sign: for daemons that hold no CA key.
@@ -137,6 +162,10 @@ where
     let (now, (from, _), (_, until)) = (SystemTime::now(), pki::validity(&signed)?, pki::validity(&pem)?);
     if now < from && now + GOOD_ENOUGH < until {
         return Err(RenewalError::Refused(NOT_VALID_YET.to_owned()));
+    }
+    if *Files::read(&files.certificate)? != *pem {
+        // A rotation has replaced it meanwhile, and perhaps the key.
+        return Ok(PAUSE_MIN);
     }
     write_private(&files.certificate, signed.as_bytes())
         .map_err(|source| RenewalError::Io { path: files.certificate.clone(), source })?;

@@ -15,6 +15,12 @@ pub const POD_CGROUP: &str = "/trellis.slice/trellis-pods.slice";
 /// Where the units look for their configuration.
 pub const CONFIG_DIR: &str = "/etc/trellis";
 
+/// The node configuration of commands that have no `--config-dir`.
+#[must_use]
+pub fn config_dir() -> PathBuf {
+    std::env::var_os("TRELLIS_CONFIG_DIR").map_or_else(|| CONFIG_DIR.into(), PathBuf::from)
+}
+
 /// systemd runs this machine and knows our units.
 #[must_use]
 pub fn installed() -> bool {

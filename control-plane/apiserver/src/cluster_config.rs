@@ -87,6 +87,13 @@ pub struct MemberRecord {
     pub used: bool,
 }
 
+impl MemberRecord {
+    /// `None` if the stored value is corrupt.
+    pub fn decode(value: &[u8]) -> Option<Self> {
+        serde_json::from_slice(value).ok()
+    }
+}
+
 /// A name that a machine joined with, as the store keeps it under [`names::registration`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {

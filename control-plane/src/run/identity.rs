@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use trellis_proto::api::AddMemberRequest;
 use trellis_proto::client::Connection;
 use trellis_proto::file;
+use trellis_proto::node_config::NodeConfig;
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::{ClientTls, TlsError};
 use trellis_store::raft::LogStore;
@@ -95,18 +96,23 @@ fn beside_log(known: Option<Identity>, log: &Path) -> Option<Identity> {
 
 /// A connection to the other members; `None` when there are none.
 pub(super) fn others(settings: &Settings) -> Result<Option<Connection>, TlsError> {
-    let name = &settings.node.node_name;
-    let endpoints: Vec<_> = settings
-        .node
-        .members
-        .iter()
-        .filter(|m| m.name != *name)
-        .map(|m| format!("https://{}", m.api_address))
-        .collect();
+    let endpoints = endpoints_of_others(&settings.node);
     if endpoints.is_empty() {
         return Ok(None);
     }
     Ok(Some(Connection::new(endpoints, ClientTls::to_member(&settings.credentials)?)))
+}
+
+fn endpoints_of_others(node: &NodeConfig) -> Vec<String> {
+    let others = node.members.iter().filter(|member| member.name != node.node_name);
+    others.map(|member| format!("https://{}", member.api_address)).collect()
+}
+
+/// Takes the other members' addresses from `node.json` as it is now.
+pub(super) fn refresh_endpoints(settings: &Settings, others: &Connection) {
+    if let Ok(node) = NodeConfig::load(&settings.config_dir) {
+        others.set_endpoints(endpoints_of_others(&node));
+    }
 }
 
 /// What this member asks the others for.
@@ -128,6 +134,7 @@ pub(super) async fn ask(settings: &Settings, problem: Option<&str>) -> Result<u6
                      cluster. Put the data directory back, or run `sudo trellis cluster restore BACKUP` here"
                 .to_owned(),
             Some(others) => {
+                refresh_endpoints(settings, others);
                 let request = request(settings, true);
                 let answer = others
                     .call_within(stretched(ASK_WITHIN), |channel| {

@@ -7,6 +7,7 @@
 //!
 //! The API has the caller's runtime. Raft, applying the log, the nodes' heartbeats and the controllers each have a thread.
 
+mod addresses;
 mod apart;
 mod heartbeats;
 mod http_server;
@@ -42,6 +43,7 @@ use trellis_store::raft::disk::RealDisk;
 use trellis_store::raft::{Consensus, Member, Options, StartError, TlsDialer};
 use trellis_transport::backup::scheduled::Scheduler;
 use trellis_transport::backup::{self};
+use trellis_transport::cluster::locator::LocatorService;
 use trellis_transport::cluster::{ClusterConfig, seed};
 use trellis_transport::grpc::agents::Agents;
 use trellis_transport::grpc::metrics;
@@ -142,18 +144,24 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
         parsed.map(|a| SocketAddr::new(settings.listen, a.port()))
     };
     let peer_at = port(&me.peer_address)?;
-    peers::serve(&settings, peer_at, peers, &consensus, &ops, &servers, &mut tasks).await?;
+    let member = Member {
+        id: identity.id,
+        name: me.name.clone(),
+        api_address: me.api_address.clone(),
+        peer_address: me.peer_address.clone(),
+    };
+    let locator = LocatorService::new(member.clone(), consensus.clone(), settings.credentials.clone());
+    let services = peers::Services { raft: peers, locator: locator.clone() };
+    peers::serve(&settings, peer_at, services, &consensus, &ops, &servers, &mut tasks).await?;
+    let following = addresses::follow(settings.clone(), consensus.clone(), ops.clone(), locator);
+    tasks.spawn(servers.clone().run_until_cancelled_owned(following).map(drop));
     // Seeded, it has no bootstrap.json any more: an empty log is then a lost one.
-    if identity.bootstrap && settings.bootstrap.is_some() && !consensus.is_initialized().await {
-        let member = Member {
-            id: identity.id,
-            name: me.name.clone(),
-            api_address: me.api_address.clone(),
-            peer_address: me.peer_address.clone(),
-        };
-        if let Err(error) = consensus.bootstrap(member).await {
-            tracing::warn!(%error, "creating the cluster");
-        }
+    if identity.bootstrap
+        && settings.bootstrap.is_some()
+        && !consensus.is_initialized().await
+        && let Err(error) = consensus.bootstrap(member).await
+    {
+        tracing::warn!(%error, "creating the cluster");
     }
     negotiate_feature_level(&settings, identity, &consensus, &servers, &mut tasks).await;
     let api_at = port(&me.api_address)?;

@@ -14,9 +14,11 @@ use tower::ServiceExt as _;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::Ops;
 use trellis_proto::identity::Identity;
+use trellis_proto::peer::locator_server::LocatorServer;
 use trellis_proto::server::{Listen, PeerInfo, listen};
 use trellis_proto::tls::{ClientAuth, server_config};
 use trellis_store::raft::{Consensus, PeerServices};
+use trellis_transport::cluster::locator::LocatorService;
 use trellis_transport::cluster::refuse_replaced;
 use trellis_transport::limits::{caller, forbidden};
 
@@ -45,10 +47,15 @@ fn locked_out(consensus: &Consensus, request: &http::Request<Body>) -> Option<Pe
     matches!(&peer.identity, Some(Identity::Member(name)) if consensus.is_locked_out(name)).then(|| peer.clone())
 }
 
+pub(super) struct Services {
+    pub raft: PeerServices,
+    pub locator: LocatorService,
+}
+
 pub(super) async fn serve(
     settings: &Settings,
     at: SocketAddr,
-    peers: PeerServices,
+    Services { raft: peers, locator }: Services,
     consensus: &Consensus,
     ops: &Ops,
     stop: &CancellationToken,
@@ -60,6 +67,7 @@ pub(super) async fn serve(
     let routes = Routes::new(InterceptedService::new(peers.raft, members_only))
         .add_service(InterceptedService::new(peers.leader, members_only))
         .add_service(InterceptedService::new(peers.leases, members_only))
+        .add_service(InterceptedService::new(LocatorServer::new(locator), members_only))
         .prepare();
     let (member, ops) = (consensus.clone(), ops.clone());
     let service = tower::service_fn(move |request: http::Request<Body>| {

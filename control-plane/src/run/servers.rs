@@ -22,6 +22,7 @@ use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::ops::Ops;
 use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::backups_server::BackupsServer;
+use trellis_proto::api::certificates_server::CertificatesServer;
 use trellis_proto::api::cluster_server::ClusterServer;
 use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
@@ -303,6 +304,7 @@ fn api_routes(
     let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
     let backups = BackupsServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let recovery = RecoveryServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
+    let certificates = CertificatesServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
@@ -317,6 +319,7 @@ fn api_routes(
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
+        .add_service(certificates)
         .add_service(InterceptedService::new(access, require_identity))
         .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(evictions, require_identity))

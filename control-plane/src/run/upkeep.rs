@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tonic::Code;
 use trellis_apiserver::ops::Ops;
+use trellis_proto::address;
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::patience::stretched;
@@ -11,7 +12,7 @@ use trellis_proto::renewal::{self, Files};
 use trellis_store::raft::Consensus;
 use trellis_transport::cluster::{ClusterConfig, authority};
 
-use super::identity::{others, request};
+use super::identity::{others, refresh_endpoints, request};
 use super::serving_names;
 use crate::config::Settings;
 
@@ -62,7 +63,7 @@ pub(super) async fn keep_node_json(settings: &Settings, consensus: &Consensus) {
         members.sort_by_key(|m| m.id);
         // A member that was removed, or not yet added, keeps what it knows.
         let mine = members.iter().any(|m| m.name == node.node_name);
-        if mine && members != node.members {
+        if mine && members != node.members && may_replace_members(settings, consensus).await {
             match NodeConfig::store_members(&settings.config_dir, &members) {
                 Ok(()) => {
                     tracing::info!("wrote the new membership into node.json");
@@ -77,6 +78,12 @@ pub(super) async fn keep_node_json(settings: &Settings, consensus: &Consensus) {
         }
         tokio::time::sleep(LOOK_AT_MEMBERS).await;
     }
+}
+
+/// The file may have newer addresses than the membership: this machine's, or those that end a loss of quorum.
+async fn may_replace_members(settings: &Settings, consensus: &Consensus) -> bool {
+    let has_moved = |stored: NodeConfig| address::differs(&settings.node, &stored);
+    consensus.read_barrier().await.is_ok() && !NodeConfig::load(&settings.config_dir).is_ok_and(has_moved)
 }
 
 /// Asks the others again while this member is not among the voters, or has lost the others: whoever
@@ -100,6 +107,7 @@ pub(super) async fn stay_a_member(settings: &Settings, consensus: &Consensus) {
             said = false;
             continue;
         }
+        refresh_endpoints(settings, &connection);
         let request = request(settings, false);
         let answer = connection
             .call_within(stretched(ASK_WITHIN), |channel| {

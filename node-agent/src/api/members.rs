@@ -9,6 +9,7 @@ use std::{
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 use trellis_proto::{
+    address,
     api::{StatusRequest, cluster_client::ClusterClient},
     client::Connection,
     netd::{Liveness, MembershipView, WatchRequest, membership_client::MembershipClient},
@@ -50,6 +51,12 @@ pub async fn follow(config_dir: PathBuf, run_dir: PathBuf, mut config: NodeConfi
     loop {
         tokio::select! {
             _ = ask.tick() => ask_members(&config_dir, (&mut config, &mut stored), &conn).await,
+            // `trellis node set-address`, or this machine's member.
+            edited = address::wait_for(&config_dir, |edited| edited.members != stored) => {
+                stored.clone_from(&edited.members);
+                config.members = edited.members;
+                ask.reset_after(SETTLED);
+            }
             changed = gossiped.changed() => {
                 if changed.is_err() {
                     return;
@@ -70,7 +77,12 @@ async fn ask_members(
     let call = conn.call(|chan| async move { ClusterClient::new(chan).status(StatusRequest {}).await });
     // Nobody answers: what is known stays.
     let Ok(reply) = call.await else { return };
-    let members = reply.into_inner().members.into_iter().filter(|m| !m.api_address.is_empty());
+    let reply = reply.into_inner();
+    // Without a leader the member's addresses of the others may be older than ours.
+    if reply.leader_id == 0 {
+        return;
+    }
+    let members = reply.members.into_iter().filter(|m| !m.api_address.is_empty());
     let mut members: Vec<MemberAddress> = members
         .map(|m| MemberAddress { id: m.id, name: m.name, api_address: m.api_address, peer_address: m.peer_address })
         .collect();

@@ -1,6 +1,6 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
-use super::{ApiError, create, get, key, refused, update};
+use super::{ApiError, create, get, key, refused, renew::validity_annotation, update};
 use crate::pod::eviction::{Condition, Conditions, Pressure};
 use crate::pod::status::time;
 use k8s_openapi::{
@@ -10,7 +10,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
 };
-use std::{collections::BTreeMap, fs, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_model::{capabilities::Capabilities, node_labels};
 use trellis_proto::{
@@ -18,6 +18,7 @@ use trellis_proto::{
     client::Connection,
     node_config::NodeConfig,
     ports,
+    renewal::VALIDITY_ANNOTATION,
 };
 
 /// Without a change the status is written this often (Kubernetes: nodeStatusReportFrequency, 5 min).
@@ -92,6 +93,8 @@ pub struct NodeReporter {
     pub pressure: Arc<Pressure>,
     /// netd's word.
     pub network: NetworkReady,
+    /// Holds the certificates whose validity is published.
+    pub pki_dir: PathBuf,
 }
 
 impl NodeReporter {
@@ -103,8 +106,11 @@ impl NodeReporter {
         let mut pressure = self.pressure.subscribe();
         // A report that failed may have registered the Node again, which then has no status.
         let mut failed = false;
+        let mut certificates = String::new();
         loop {
-            let reported = self.report(written.as_ref(), failed || last_write.elapsed() >= REPORT_EVERY).await;
+            let previous = std::mem::replace(&mut certificates, validity_annotation(&self.pki_dir));
+            let force = failed || certificates != previous || last_write.elapsed() >= REPORT_EVERY;
+            let reported = self.report(written.as_ref(), force).await;
             failed = reported.is_err();
             match reported {
                 Ok(Some(status)) => {
@@ -197,6 +203,7 @@ impl NodeReporter {
             metadata: ObjectMeta {
                 name: Some(self.config.node_name.clone()),
                 labels: Some(self.own_labels().into_iter().chain(self.configured_labels()).collect()),
+                annotations: Some([(VALIDITY_ANNOTATION.to_owned(), validity_annotation(&self.pki_dir))].into()),
                 ..Default::default()
             },
             spec: Some(NodeSpec { taints: (!taints.is_empty()).then_some(taints), ..Default::default() }),
@@ -253,12 +260,15 @@ impl NodeReporter {
         }
     }
 
-    /// Puts right what the labels say of the machine itself. All others are the cluster's, also those that the node was
-    /// registered with: who changes one means it.
+    /// Corrects the labels and the annotation that describe the machine itself. All others are the cluster's, also those
+    /// that the node was registered with.
     async fn labelled(&self, key: &ObjectKey, mut node: Node) -> Result<Node, ApiError> {
+        let certificates = validity_annotation(&self.pki_dir);
+        let annotations = node.metadata.annotations.get_or_insert_default();
+        let published = annotations.insert(VALIDITY_ANNOTATION.to_owned(), certificates.clone());
         let have = node.metadata.labels.get_or_insert_default();
         let wanted = self.own_labels();
-        if wanted.iter().all(|(k, v)| have.get(k) == Some(v)) {
+        if published == Some(certificates) && wanted.iter().all(|(k, v)| have.get(k) == Some(v)) {
             return Ok(node);
         }
         have.extend(wanted);

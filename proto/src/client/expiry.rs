@@ -121,7 +121,7 @@ impl Expiring {
 }
 
 /// Under sudo, say, the file would become root's by being written, and its owner's no more.
-fn is_ours(path: &Path) -> bool {
+pub(super) fn is_ours(path: &Path) -> bool {
     let owner = |path: &Path| fs::metadata(path).map(|m| m.uid()).ok();
     owner(path).is_some_and(|uid| owner(Path::new("/proc/self")) == Some(uid))
 }

@@ -39,7 +39,7 @@ pub(super) fn text(error: &io::Error) -> Option<String> {
     match error {
         rustls::Error::AlertReceived(alert @ AlertDescription::CertificateExpired) => Some(format!(
             "the control plane refuses this certificate ({alert:?}): it has expired. An administrator gets a \
-             new one with `sudo trellis cluster context` on a member; a node must be reset and joined again"
+             new one with `sudo trellis cluster context` on a member; a node renews its own automatically"
         )),
         rustls::Error::AlertReceived(alert) => Some(format!(
             "the control plane refuses this certificate ({alert:?}): is it of this cluster's CA, and not expired?"

@@ -1,19 +1,22 @@
 //! `cluster status --check`: the cluster's health as an exit code.
 
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
 use serde_json::Value;
 use trellis_proto::api::StatusReply;
 
 use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::session::{Query, Session};
+use crate::verbs::why::certificates::{self, ControlPlane};
 
-/// Fails with every problem of the control plane and the nodes.
+/// Fails with every problem of the control plane, the nodes and their certificates.
 pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError> {
     let mut problems = of_members(status);
-    if status.leader_id != 0 {
-        let (nodes, _) = session.list(Kind::NODE, &Query::default()).await?;
-        problems.extend(nodes.iter().filter_map(of_node));
-    }
+    let nodes = if status.leader_id == 0 { Vec::new() } else { session.list(Kind::NODE, &Query::default()).await?.0 };
+    problems.extend(nodes.iter().filter_map(of_node));
+    problems.extend(of_certificates(&ControlPlane::fetch(session).await?, &nodes));
     if problems.is_empty() {
         return Ok(());
     }
@@ -23,6 +26,15 @@ pub async fn run(session: &Session, status: &StatusReply) -> Result<(), CliError
 /// What is wrong with the members of the control plane.
 pub async fn member_problems(session: &Session) -> Result<Vec<String>, CliError> {
     Ok(of_members(&super::members::ask(session).await?))
+}
+
+/// A set, because a member's certificate is also in its Node.
+fn of_certificates(control_plane: &ControlPlane, nodes: &[Value]) -> BTreeSet<String> {
+    let now = Timestamp::now();
+    let of_nodes = nodes.iter().flat_map(|node| certificates::of_node(node, now));
+    let of_daemons = control_plane.of_members(now).chain(of_nodes).map(|finding| finding.cause);
+    let of_authorities = control_plane.of_authorities(now).map(|ca| format!("{}: {}", ca.cause, ca.fix));
+    of_daemons.chain(of_authorities).collect()
 }
 
 fn of_members(status: &StatusReply) -> Vec<String> {

@@ -69,6 +69,14 @@ pub enum Token {
 /// The leader's view. A member that finds none may be the one that is cut off: the others are asked as well, each
 /// once, before its own view is taken.
 pub(crate) async fn ask(session: &Session) -> Result<StatusReply, CliError> {
+    let status = ask_any(session).await?;
+    if let Some(endpoints) = session.take_endpoints() {
+        endpoints.update(session.conn()?, &status).await;
+    }
+    Ok(status)
+}
+
+async fn ask_any(session: &Session) -> Result<StatusReply, CliError> {
     let conn = session.conn()?;
     let status = || conn.call(|c| async move { ClusterClient::new(c).status(StatusRequest {}).await });
     let first = status().await?.into_inner();

@@ -22,7 +22,7 @@ mod staging;
 pub(super) use self::check::member_problems;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use trellis_model::names;
@@ -119,15 +119,7 @@ enum Action {
 }
 
 /// An address for documents (TEST-NET-1): the default route leads there.
-const TEST_NET: &str = "192.0.2.1:9";
-
-/// The address that the kernel would send from to `peer` (`IP:PORT`). Connecting a UDP socket sends nothing.
-fn sent_from(peer: &str) -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect(peer).ok()?;
-    let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified() && !ip.is_loopback()).then_some(ip)
-}
+pub const TEST_NET: &str = "192.0.2.1:9";
 
 /// What `init` and `join` ask about this machine.
 #[derive(clap::Args, Debug, Clone)]
@@ -205,7 +197,7 @@ impl Machine {
         }
         let endpoints: Vec<String> = servers.iter().map(|s| join::endpoint(s)).collect();
         let peers = endpoints.iter().filter_map(|e| e.strip_prefix("https://"));
-        peers.chain([TEST_NET]).find_map(sent_from).ok_or_else(|| {
+        peers.chain([TEST_NET]).find_map(trellis_proto::address::source_for).ok_or_else(|| {
             CliError::Usage(
                 "cannot detect this machine's address because it has no route; specify --advertise-address".into(),
             )

@@ -2,12 +2,14 @@
 
 mod check;
 mod reset;
+mod set_address;
 
 use crate::error::CliError;
 
 pub const EXAMPLES: &str = "Examples:
   trellis node check
   sudo trellis node check         # also tests the firewall and cluster DNS
+  sudo trellis node set-address --member n1=10.1.0.11    # after all machines have moved
   sudo trellis node reset         # undo `cluster init` or `cluster join` here";
 
 /// Arguments of `node`.
@@ -23,6 +25,8 @@ enum Action {
     Check(check::Args),
     /// Stop this machine's Pods and remove its configuration, keys, network setup and data
     Reset(reset::Args),
+    /// Set this machine's address, or tell it the members' new ones, keeping its Pods and volumes
+    SetAddress(set_address::Args),
 }
 
 /// Does what was asked.
@@ -30,5 +34,6 @@ pub async fn run(args: Args) -> Result<(), CliError> {
     match args.action {
         Action::Check(a) => check::run(&a).await,
         Action::Reset(a) => reset::run(&a),
+        Action::SetAddress(a) => set_address::run(&a),
     }
 }

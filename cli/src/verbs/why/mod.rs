@@ -5,6 +5,7 @@
 mod admission;
 mod autoscaler;
 mod cache;
+pub mod certificates;
 mod claim;
 mod containers;
 mod csi;
@@ -73,7 +74,12 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         _ => return Err(CliError::Usage("name one object, such as deployment/web".into())),
     };
     let object = session.get(kind, &session.namespace, &name).await?;
-    print(&args, &examine(&session, kind, &object).await?)
+    let mut report = examine(&session, kind, &object).await?;
+    if kind == Kind::NODE {
+        let control_plane = certificates::ControlPlane::fetch(&session).await?;
+        report.findings.extend(control_plane.of_authorities(jiff::Timestamp::now()));
+    }
+    print(&args, &report)
 }
 
 fn print(args: &Args, result: &(impl serde::Serialize + std::fmt::Display)) -> Result<(), CliError> {

@@ -1,7 +1,9 @@
 //! Why a Node is not Ready or takes no Pods.
 
+use jiff::Timestamp;
 use serde_json::Value;
 
+use super::certificates;
 use super::lookup::{items, text};
 use super::report::{Finding, Reason, Report};
 use crate::session::identity;
@@ -55,6 +57,7 @@ pub fn examine(node: &Value) -> Report {
         let cause = format!("node {name} has the condition {}", text(&problem["type"]));
         findings.push(Finding::new(Reason::NodeUnhealthy, cause, fix).with(said(problem)));
     }
+    findings.extend(certificates::of_node(node, Timestamp::now()));
     if node["spec"]["unschedulable"] == true {
         let cause = format!("node {name} is cordoned, so it takes no new Pods");
         findings.push(Finding::new(Reason::Cordoned, cause, format!("run `trellis uncordon {name}`")));

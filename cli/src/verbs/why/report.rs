@@ -43,6 +43,8 @@ pub enum Reason {
     NodeLost,
     NodeUnhealthy,
     Cordoned,
+    CertificateExpired,
+    CertificateExpiring,
     InitNotFinished,
     SidecarRunning,
     NotListening,

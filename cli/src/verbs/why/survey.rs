@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trellis_proto::patience::stretched;
 
 use super::cache::{Cache, Extent, Key, Objects, is_forbidden};
+use super::certificates::ControlPlane;
 use super::lookup::{Lookup, Scope, items, text};
 use super::report::{Finding, Reason, Report};
 use super::summary::Survey;
@@ -167,5 +168,7 @@ async fn control_plane(session: &Session) -> Result<Report, CliError> {
     let fix = "start the member or repair its network; `trellis cluster status` shows the members";
     let problems = cluster::member_problems(session).await?;
     let findings = problems.into_iter().map(|problem| Finding::new(Reason::MemberUnhealthy, problem, fix));
+    let (certificates, now) = (ControlPlane::fetch(session).await?, jiff::Timestamp::now());
+    let findings = findings.chain(certificates.of_authorities(now)).chain(certificates.of_members(now));
     Ok(Report::named("control plane", "degraded", findings))
 }

@@ -163,7 +163,6 @@ fn observe(raft: &RaftHandle, id: u64, applied: Applied) -> Leadership {
         leader_id: leader,
         // An applied entry of its own term proves that all earlier ones are applied too.
         is_leader: leader == Some(id) && applied.term == term,
-        leader_peer_address: member.as_ref().map(|m| m.peer_address.clone()),
         leader_api_address: member.map(|m| m.api_address),
     }
 }

@@ -1,7 +1,7 @@
 //! Membership changes, run on the leader, one at a time: a new member first learns, and votes
 //! only when it has caught up; nobody is removed whom the cluster needs to go on writing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -250,6 +250,23 @@ pub(super) async fn remove(inner: &Inner, id: u64) -> Result<(), MemberError> {
     let change = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
     inner.raft.change_membership(change, false).await.map_err(map)?;
     tracing::info!(member = id, "a member was removed");
+    Ok(())
+}
+
+/// Replaces the addresses of those of `members` that are still in the membership.
+pub(super) async fn set_addresses(inner: &Inner, members: &[Member]) -> Result<(), MemberError> {
+    let _one_at_a_time = turn(inner).await?;
+    finish(inner).await?;
+    let recorded = known(inner);
+    let has_moved = |new: &&Member| recorded.iter().any(|old| old.id == new.id && old != *new);
+    let moved: BTreeMap<_, _> = members.iter().filter(has_moved).map(|member| (member.id, member.clone())).collect();
+    if moved.is_empty() {
+        return Ok(());
+    }
+    inner.raft.change_membership(ChangeMembers::SetNodes(moved.clone()), false).await.map_err(map)?;
+    for member in moved.values() {
+        tracing::info!(%member, "recorded a member's new address");
+    }
     Ok(())
 }
 

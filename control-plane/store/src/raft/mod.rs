@@ -7,7 +7,7 @@
 //! ```
 //! Owners: [`log`] what is durable, [`snapshots`] and [`machine`] the state, [`network`] and
 //! [`server`] what members say to each other, [`notices`] when commit notices are delayed,
-//! [`membership`] who they are, [`version`] which feature level they support,
+//! [`membership`] who they are, [`addresses`] where, [`version`] which feature level they support,
 //! [`upkeep`] that log and disk stay bounded, [`space`] a full disk, [`offline`] and [`lockout`] rebuilding a
 //! cluster, [`threads`] what runs where, [`election`] the timers, [`leases`] nodes' heartbeats; [`Consensus`] is all
 //! that others hold.
@@ -16,6 +16,7 @@
 //! cluster. Elections are preceded by a pre-vote, so that a member returning from a partition
 //! disturbs nobody.
 
+mod addresses;
 mod config;
 mod consensus;
 pub mod disk;

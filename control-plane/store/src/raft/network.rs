@@ -5,18 +5,19 @@
 //! neither waits behind a large append. The dialer's timeouts end a stream whose peer lost power.
 
 mod acks;
+mod dialer;
 mod heartbeats;
 mod requests;
 mod transfer;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use acks::{Acks, Reads};
+pub use dialer::{Dialer, TlsDialer};
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
@@ -31,13 +32,13 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
-use trellis_proto::client;
 use trellis_proto::peer::RaftMessage;
 use trellis_proto::peer::raft_client::RaftClient;
 
+use super::addresses::AddressBook;
 use super::config::TypeConfig;
 use super::notices::{self, Wanted};
-use super::types::Member;
+use super::types::{Leadership, Member};
 use super::wire;
 
 /// An unreachable member is tried again this often: it costs a connect, and one that returns
@@ -45,31 +46,6 @@ use super::wire;
 const RETRY: Duration = Duration::from_millis(100);
 /// The time for opening an append stream doubles with each failure, so that a slow member still gets one.
 const MAX_DOUBLINGS: u32 = 3;
-
-/// Makes channels to members; must not block, connects lazily, and sets HTTP/2 keepalive.
-pub trait Dialer: Send + Sync + fmt::Debug + 'static {
-    /// A channel to "ip:port".
-    fn channel(&self, peer_address: &str) -> Result<Channel, String>;
-
-    /// One for a snapshot: on a slow line the answer to a keepalive waits behind what is sent.
-    fn bulk_channel(&self, peer_address: &str) -> Result<Channel, String> {
-        self.channel(peer_address)
-    }
-}
-
-/// Dials members with mutual TLS.
-#[derive(Debug, Clone)]
-pub struct TlsDialer(pub trellis_proto::tls::ClientTls);
-
-impl Dialer for TlsDialer {
-    fn channel(&self, peer_address: &str) -> Result<Channel, String> {
-        client::peer_channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
-    }
-
-    fn bulk_channel(&self, peer_address: &str) -> Result<Channel, String> {
-        client::bulk_channel(&format!("https://{peer_address}"), &self.0).map_err(|e| e.message().to_string())
-    }
-}
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -80,13 +56,14 @@ pub(super) enum Purpose {
     Leader,
 }
 
-/// The connections of this member, made once per address and purpose.
+/// The connections of this member, made once per member, address and purpose.
 #[derive(Debug, Clone)]
 pub(super) struct Peers {
     dialer: Arc<dyn Dialer>,
     /// Runs the connections, whichever thread first asks for one.
     runtime: Handle,
-    channels: Arc<Mutex<HashMap<(String, Purpose), Channel>>>,
+    channels: Arc<Mutex<HashMap<(Member, Purpose), Channel>>>,
+    pub(super) addresses: AddressBook,
     /// What followers' callers wait for.
     pub(super) wanted: Wanted,
     /// The reads that wait for followers' replies.
@@ -112,6 +89,7 @@ impl Peers {
             dialer,
             runtime: Handle::current(),
             channels: Arc::default(),
+            addresses: AddressBook::default(),
             wanted: Wanted::default(),
             reads: Reads::default(),
             withhold_replies: true,
@@ -122,16 +100,31 @@ impl Peers {
         }
     }
 
-    pub(super) fn channel(&self, address: &str, purpose: Purpose) -> Result<Channel, Status> {
+    /// To where the member is now. Its own address counts only while it is not in the membership.
+    pub(super) fn channel(&self, member: &Member, purpose: Purpose) -> Result<Channel, Status> {
+        self.dial(self.addresses.get(member.id).unwrap_or_else(|| member.clone()), purpose)
+    }
+
+    pub(super) fn leader_channel(&self, leadership: &Leadership) -> Result<Channel, Status> {
+        match leadership.leader_id.and_then(|id| self.addresses.get(id)) {
+            Some(leader) => self.dial(leader, Purpose::Leader),
+            None => Err(wire::not_leader("the leader's address is unknown")),
+        }
+    }
+
+    fn dial(&self, member: Member, purpose: Purpose) -> Result<Channel, Status> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (address.to_string(), purpose);
+        let key = (member, purpose);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
         let _runtime = self.runtime.enter();
+        let Member { name, peer_address: address, .. } = &key.0;
+        let verifying = self.dialer.only_member(name);
+        let dialer = verifying.as_deref().unwrap_or(&*self.dialer);
         let made = match purpose {
-            Purpose::Snapshot => self.dialer.bulk_channel(address),
-            _ => self.dialer.channel(address),
+            Purpose::Snapshot => dialer.bulk_channel(address),
+            _ => dialer.channel(address),
         };
         let channel = made.map_err(|e| Status::unavailable(format!("member at {address}: {e}")))?;
         if channels.len() >= Self::LIMIT {
@@ -150,7 +143,7 @@ pub(super) struct Network {
 
 impl Network {
     fn link(&self, node: &Member, purpose: Purpose) -> Link {
-        Link { peers: self.peers.clone(), address: node.peer_address.clone(), purpose, failures: 0, idle: None }
+        Link { peers: self.peers.clone(), member: node.clone(), purpose, failures: 0, idle: None }
     }
 }
 
@@ -173,7 +166,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// The way to one member for one purpose.
 pub(super) struct Link {
     peers: Peers,
-    address: String,
+    member: Member,
     purpose: Purpose,
     /// How often in a row an append stream could not be opened.
     failures: u32,
@@ -189,8 +182,12 @@ fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
 }
 
 impl Link {
+    fn address(&self) -> String {
+        self.peers.addresses.get(self.member.id).unwrap_or_else(|| self.member.clone()).peer_address
+    }
+
     fn client(&self) -> Result<RaftClient<Channel>, Status> {
-        let channel = self.peers.channel(&self.address, self.purpose)?;
+        let channel = self.peers.channel(&self.member, self.purpose)?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(wire::MAX_MESSAGE)
             .max_encoding_message_size(wire::MAX_MESSAGE))
@@ -202,7 +199,7 @@ impl Link {
     async fn pause_after(&mut self, status: &Status) {
         self.failures = self.failures.saturating_add(1);
         if self.failures == 1 {
-            tracing::warn!(member = self.address, error = status.message(), "cannot replicate to a member");
+            tracing::warn!(member = self.address(), error = status.message(), "cannot replicate to a member");
             self.peers.failed.notify_one();
         }
         tokio::time::sleep(RETRY).await;
@@ -234,7 +231,7 @@ impl Link {
 
     /// Runs a call for at most `limit`.
     async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-        let late = |_| Status::unavailable(format!("member at {} did not answer within {limit:?}", self.address));
+        let late = |_| Status::unavailable(format!("member at {} did not answer within {limit:?}", self.address()));
         tokio::time::timeout(limit, call).await.map_err(late)?
     }
 }
@@ -289,7 +286,7 @@ impl NetStreamAppend<TypeConfig> for Link {
                 }
             };
             if std::mem::take(&mut self.failures) > 0 {
-                tracing::info!(member = self.address, "replication to a member resumed");
+                tracing::info!(member = self.address(), "replication to a member resumed");
             }
             let let_go = self.peers.let_go.subscribe();
             let results: BoxStream<'s, _> = Box::pin(results(replies.into_inner(), sent, acks, lease, let_go));

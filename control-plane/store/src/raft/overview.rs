@@ -33,7 +33,7 @@ impl Inner {
             let matched = metrics.replication.as_ref().and_then(|r| r.get(id).copied()).flatten();
             let heard = metrics.heartbeat.as_ref().and_then(|h| h.get(id).cloned()).flatten();
             MemberStatus {
-                member: member.clone(),
+                member: self.peers.addresses.corrected(member),
                 voter: voters.contains(id),
                 leader: metrics.current_leader == Some(*id),
                 matched_index: if own { metrics.last_log_index } else { matched.map(|m| m.index) },

@@ -19,7 +19,6 @@ use trellis_proto::peer::leader_client::LeaderClient;
 
 use super::consensus::Inner;
 use super::leader::{Unanswered, Written, cut_off_text};
-use super::network::Purpose;
 use super::types::{Leadership, ProposeError};
 use super::{reads, wire};
 use crate::Outcome;
@@ -314,10 +313,7 @@ async fn send(inner: &Arc<Inner>, leadership: &Leadership, commands: Vec<Bytes>)
     if leadership.leader_id == Some(inner.id) {
         return inner.write_as_leader(commands).await;
     }
-    let Some(address) = &leadership.leader_peer_address else {
-        return Err(wire::not_leader("the leader's address is unknown"));
-    };
-    let channel = inner.peers.channel(address, Purpose::Leader)?;
+    let channel = inner.peers.leader_channel(leadership)?;
     let mut client = LeaderClient::new(channel)
         .max_decoding_message_size(wire::MAX_MESSAGE)
         .max_encoding_message_size(wire::MAX_MESSAGE);

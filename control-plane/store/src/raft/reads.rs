@@ -12,10 +12,8 @@ use trellis_proto::peer::leader_client::LeaderClient;
 
 use super::consensus::Inner;
 use super::leader::cut_off_text;
-use super::network::Purpose;
 use super::proposer::PAUSE;
 use super::types::{LeaderError, Leadership};
-use super::wire;
 
 /// Barriers waiting for a round; more wait in their callers.
 pub(super) const QUEUE: usize = 4096;
@@ -64,10 +62,7 @@ async fn round(inner: &Inner) -> Result<(), LeaderError> {
 
 /// The channel to the present leader.
 pub(super) fn leader_channel(inner: &Inner, leadership: &Leadership) -> Result<tonic::transport::Channel, Status> {
-    match &leadership.leader_peer_address {
-        Some(address) => inner.peers.channel(address, Purpose::Leader),
-        None => Err(wire::not_leader("the leader's address is unknown")),
-    }
+    inner.peers.leader_channel(leadership)
 }
 
 /// Ends when this member has been without a quorum for too long, and says for how long.

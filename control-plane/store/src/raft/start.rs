@@ -21,7 +21,7 @@ use super::server::{self, PeerServices};
 use super::snapshots::Snapshots;
 use super::threads::{Runtimes, Threads};
 use super::types::{LeaderHooks, Leadership};
-use super::{leader, membership, proposer, reads, space, upkeep};
+use super::{addresses, leader, membership, proposer, reads, space, upkeep};
 use crate::Store;
 
 /// What a member is started with.
@@ -162,6 +162,7 @@ async fn start_on_raft_thread(
     let stop = inner.stopped.clone();
     let (proposals, proposed) = proposer::queue();
     let (barriers, asked) = mpsc::channel(reads::QUEUE);
+    run(&stop, Box::pin(addresses::follow_membership(inner.clone())));
     run(&stop, Box::pin(proposer::run(inner.clone(), proposed)));
     run(&stop, Box::pin(reads::run(inner.clone(), asked)));
     run(&stop, Box::pin(leader::hear_news(inner.clone())));

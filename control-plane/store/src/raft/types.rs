@@ -61,8 +61,6 @@ pub struct Leadership {
     pub leader_id: Option<u64>,
     /// This member leads, and has applied an entry of its own term: its store is complete.
     pub is_leader: bool,
-    /// Where members reach the leader.
-    pub leader_peer_address: Option<String>,
     /// Where clients reach the leader.
     pub leader_api_address: Option<String>,
 }

@@ -73,7 +73,7 @@ pub(super) async fn ask(inner: &Inner, member: &Member) -> Option<VersionReply> 
 
 async fn call_version(inner: &Inner, member: &Member) -> Option<VersionReply> {
     // The channel that votes use, so that an election needs no TLS handshake.
-    let client = RaftClient::new(inner.peers.channel(&member.peer_address, Purpose::Append).ok()?);
+    let client = RaftClient::new(inner.peers.channel(member, Purpose::Append).ok()?);
     let twice = async {
         // The channel may report the failure of an earlier dial, or of a connection to the member's previous process.
         match client.clone().version(VersionRequest {}).await {

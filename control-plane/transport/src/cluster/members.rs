@@ -74,7 +74,7 @@ impl ClusterService {
         }
         Err(ApiError::Precondition(format!(
             "{name:?} is a member already, with API address {api_address} and peer address {peer_address}: to give \
-             it others, remove it first (`trellis cluster remove {name}`), then join its machine again"
+             it another IP address, run `sudo trellis node set-address` on its machine"
         )))
     }
 
@@ -209,7 +209,7 @@ fn removed(result: Result<(), MemberError>) -> Result<(), MemberError> {
 
 fn record_of(ops: &Ops, name: &str) -> Option<(MemberRecord, SysValue)> {
     let found = ops.store().sys_get(&names::member(name))?;
-    let record = serde_json::from_slice(&found.value).ok()?;
+    let record = MemberRecord::decode(&found.value)?;
     Some((record, found))
 }
 

@@ -2,7 +2,9 @@
 
 mod administrators;
 mod backups;
+mod certificates;
 mod join;
+pub mod locator;
 mod members;
 mod recovery;
 mod replaced;

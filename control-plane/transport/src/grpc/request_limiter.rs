@@ -1,6 +1,6 @@
 //! Requests on their way in, before any service sees them: whose halves would fill the memory.
 //!
-//! Callers without a certificate are anybody who reaches the port. They may join, and do nothing else; what they send is
+//! Callers without a certificate are anybody who reaches the port. They may join or renew an expired certificate; what they send is
 //! read when they have one of a few places, and for a few seconds. Of callers with one, a worker that was broken into
 //! among them, each has so many bytes under way. Calls then take turns with those of other clients.
 
@@ -28,8 +28,9 @@ use super::response_buffer::until_sent;
 use super::status::status;
 use crate::limits::{Access, Class, Client, Limits, Permit, Room, identity, source};
 
-/// The one call that goes without a certificate.
+/// The two calls that go without a certificate.
 const JOIN: &str = "/trellis.api.v1.Cluster/Join";
+const RENEW_EXPIRED: &str = "/trellis.api.v1.Certificates/RenewExpired";
 const WATCH: &str = "/trellis.api.v1.Resources/Watch";
 /// gRPC's flag and length before a message.
 const HEAD_BYTES: usize = 5;
@@ -100,7 +101,7 @@ fn caller_of(request: &http::Request<Body>) -> Option<Caller> {
 /// its bytes, as they come. Members pass as they are: they send what others gave them.
 ///
 /// # Errors
-/// UNAUTHENTICATED for another call than Join, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED.
+/// UNAUTHENTICATED for another call than Join or RenewExpired, RESOURCE_EXHAUSTED, DEADLINE_EXCEEDED.
 pub async fn take_in(limits: &Limits, request: http::Request<Body>) -> Result<(http::Request<Body>, Held), Status> {
     match caller_of(&request) {
         Some(Caller::Peer(Identity::Member(_))) => Ok((request, Held::default())),
@@ -118,7 +119,7 @@ pub async fn take_in(limits: &Limits, request: http::Request<Body>) -> Result<(h
 }
 
 async fn take_in_whole(limits: &Limits, request: http::Request<Body>) -> Result<(http::Request<Body>, Permit), Status> {
-    if request.uri().path() != JOIN {
+    if ![JOIN, RENEW_EXPIRED].contains(&request.uri().path()) {
         identity(request.extensions())?;
     }
     let place = limits.anonymous()?;

@@ -87,7 +87,7 @@ impl NetSnapshot<TypeConfig> for Link {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             result = call => result,
             why = overdue(taken, STALLED, option.soft_ttl()) => {
-                Err(Status::unavailable(format!("member at {} {why}", self.address)))
+                Err(Status::unavailable(format!("member at {} {why}", self.address())))
             }
         };
         // A failed read ended the stream early, and the receiver refused it; its cause is here.
@@ -98,7 +98,7 @@ impl NetSnapshot<TypeConfig> for Link {
         result.map_err(|status| {
             if status.code() == Code::DataLoss {
                 tracing::error!(
-                    member = self.address,
+                    member = self.address(),
                     error = status.message(),
                     "a new snapshot replaces a damaged one"
                 );
