@@ -8,11 +8,11 @@ use ipnetwork::Ipv4Network;
 use trellis_model::tunnel::Device;
 
 use crate::kernel::KernelError;
-use crate::kernel::nft::Nft;
 use crate::kernel::rtnl::{Link, LinkAddress, ROUTE_PROTOCOL, Route, Rtnl};
 use crate::kernel::short;
 use crate::links::is_host_interface;
 use crate::store::Store;
+use crate::{masquerade, policy, services, tunnel};
 
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,13 +52,8 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
     for link in rtnl.links()? {
         short::detach(&link.name)?;
     }
-    for mut nft in [Nft::open()?, Nft::open_masquerade()?] {
-        if nft.read()?.is_some() {
-            nft.delete_table()?;
-            done.tables += 1;
-        }
-    }
-    for mut table in [crate::services::open_table()?, crate::tunnel::open_table()?] {
+    for open in [policy::open_table, masquerade::open_table, services::open_table, tunnel::open_table] {
+        let mut table = open()?;
         if table.exists()? {
             table.delete()?;
             done.tables += 1;

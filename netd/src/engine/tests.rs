@@ -45,7 +45,7 @@ fn connections_are_judged_again_when_somebody_changed_the_table() {
         // Caution puts off the judgement, so that it is seen to be due.
         engine.listed.clear();
         assert!(look(&mut engine), "nobody changed anything");
-        engine.policy.nft.delete_table().unwrap();
+        engine.policy.nft.delete().unwrap();
         assert!(!look(&mut engine));
         assert!(engine.policy.nft.read().unwrap().is_some(), "repaired");
         assert!(!look(&mut engine), "still due");
@@ -189,7 +189,7 @@ fn while_pods_are_attached_only_a_changed_filter_is_looked_at_before_the_tick() 
         assert!(looks_after(&mut engine, Event::KernelChanged), "in quiet times");
         engine.resync_at_tick = true;
         assert!(!looks_after(&mut engine, Event::KernelChanged));
-        engine.policy.nft.delete_table().unwrap();
+        engine.policy.nft.delete().unwrap();
         assert!(looks_after(&mut engine, Event::KernelChanged));
         assert!(looks_after(&mut engine, Event::Tick));
         assert!(!looks_after(&mut engine, Event::Tick), "once");

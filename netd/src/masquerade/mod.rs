@@ -17,13 +17,14 @@ mod sync;
 
 pub(crate) use sync::Masquerader;
 
-use std::collections::BTreeMap;
 use std::iter;
 
 use ipnetwork::Ipv4Network;
 
 use crate::cluster::NodeRecord;
-use crate::policy::{ActualTable, AddressRanges, Rule, SetContent};
+use crate::kernel::KernelError;
+use crate::kernel::table::{Chain, Expr, Family, Field, Hook, Snapshot, Table, Update};
+use crate::policy::AddressRanges;
 
 /// The table's name.
 pub const TABLE: &str = "trellis-nat";
@@ -31,6 +32,11 @@ pub const TABLE: &str = "trellis-nat";
 pub const POSTROUTING: &str = "postrouting";
 /// The set of addresses that see the Pods' own.
 pub const CLUSTER: &str = "cluster";
+
+/// Opens a handle for the masquerade table in the calling thread's network namespace.
+pub fn open_table() -> Result<Table, KernelError> {
+    Table::open(Family::Inet, TABLE)
+}
 
 /// What should be in the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,24 +66,25 @@ impl Masquerade {
 
     /// With the nodes that the kernel's table has besides.
     #[must_use]
-    pub fn keeping(mut self, found: Option<&ActualTable>) -> Self {
-        if let Some(SetContent::Addresses(ranges)) = found.and_then(|found| found.sets.get(CLUSTER)) {
-            self.cluster = self.cluster.union(ranges);
+    pub fn keeping(mut self, found: Option<&Snapshot>) -> Self {
+        if let Some(found) = found.filter(|found| !found.restored) {
+            self.cluster = self.cluster.union(&AddressRanges::of_set(found, CLUSTER));
         }
         self
     }
 
-    /// How the kernel's table looks then.
-    pub fn table(&self) -> ActualTable {
-        ActualTable {
-            chains: BTreeMap::from([(POSTROUTING.into(), vec![self.rule().tag()])]),
-            sets: BTreeMap::from([(CLUSTER.into(), SetContent::Addresses(self.cluster.clone()))]),
-        }
-    }
-
-    /// The chain's only rule.
-    pub fn rule(&self) -> Rule {
-        Rule::Masquerade(self.pods)
+    /// The transaction that replaces the table.
+    pub fn update(&self) -> Update {
+        let rule = vec![
+            Expr::Ipv4,
+            Expr::In(Field::Source, self.pods),
+            Expr::NotMember(vec![Field::Destination], CLUSTER.into()),
+            Expr::Masquerade,
+        ];
+        let hook = Some(Hook { number: 4, priority: 100, nat: true });
+        let chain = Chain { name: POSTROUTING.into(), hook, rules: vec![rule] };
+        let (set, elements) = self.cluster.to_set(CLUSTER);
+        Update { reset: true, add_sets: vec![set], write_chains: vec![chain], add: elements, ..Update::default() }
     }
 }
 
@@ -102,8 +109,12 @@ mod tests {
         );
         // What is known may be older than the kernel's table.
         let fewer = Masquerade::new(masquerade.pods, &nodes[..1], None);
-        assert_ne!(fewer.table(), masquerade.table());
-        assert_eq!(fewer.keeping(Some(&masquerade.table())).table(), masquerade.table());
+        assert_ne!(fewer, masquerade);
+        let (set, elements) = masquerade.cluster.to_set(CLUSTER);
+        let found =
+            Snapshot { sets: [set.summary()].into(), elements: elements.into_iter().collect(), ..Snapshot::default() };
+        assert_eq!(fewer.clone().keeping(Some(&found)), masquerade);
+        assert_eq!(fewer.clone().keeping(Some(&Snapshot { restored: true, ..found })), fewer);
         let routed = Masquerade::new(masquerade.pods, &nodes, Some("172.30.0.10/31".parse().unwrap()));
         assert_eq!(
             routed.cluster.to_string(),

@@ -7,7 +7,7 @@ use crate::cluster::NodeRecord;
 use crate::engine::Inputs;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
-use crate::kernel::nft::Nft;
+use crate::kernel::table::Table;
 use crate::tunnel::Tunnel;
 
 /// The delay after a refusal. Each try makes the kernel search for modules.
@@ -17,7 +17,7 @@ const BACKOFF: Duration = Duration::from_secs(60);
 pub(crate) struct Masquerader {
     /// Nodes or the pod CIDR may have changed.
     pub(crate) dirty: bool,
-    pub(crate) nft: Nft,
+    pub(crate) nft: Table,
     /// What the last pass tried to write.
     attempted: Option<Masquerade>,
     /// The error that was logged last.
@@ -27,7 +27,7 @@ pub(crate) struct Masquerader {
 
 impl Masquerader {
     pub(crate) fn open() -> Result<Self, KernelError> {
-        let nft = Nft::open_masquerade()?;
+        let nft = super::open_table()?;
         Ok(Self { dirty: true, nft, attempted: None, error: None, retry_at: None })
     }
 
@@ -93,11 +93,11 @@ impl Masquerader {
     ) -> Result<bool, KernelError> {
         let found = self.nft.read()?;
         // The kernel may know more nodes than the saved state.
-        let wanted = desired.clone().keeping(found.as_ref().filter(|_| !inputs.synced));
-        if found.as_ref() == Some(&wanted.table()) {
+        let wanted = desired.clone().keeping(found.as_ref().filter(|_| !inputs.synced)).update();
+        if found.as_ref().is_some_and(|found| found.matches(&wanted)) {
             return Ok(false);
         }
-        self.nft.masquerade(&wanted)?;
+        self.nft.commit(&wanted)?;
         if found.is_some() {
             delete_masqueraded_pod_connections(inputs, desired, conntrack)?;
         }

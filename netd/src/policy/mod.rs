@@ -36,20 +36,20 @@
 mod plan;
 mod ranges;
 mod sync;
+mod table;
 
 pub use plan::{ActualTable, SetContent, Step, after, plan, plan_keeping, rebuild};
 pub use ranges::AddressRanges;
 pub(crate) use sync::Enforcer;
+pub use table::{open_table, read_table};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnetwork::Ipv4Network;
 use sha2::{Digest, Sha256};
 use trellis_model::policy::{Allow, Peers, PodPolicy, PortRange, Protocol, Rules};
 
-use crate::masquerade;
 use crate::services::HAIRPIN_MARK;
 
 /// The table's name.
@@ -124,8 +124,6 @@ pub enum Rule {
     },
     /// Everything else may not.
     Deny,
-    /// What these send to somebody outside of the cluster carries the node's address: see [`masquerade`].
-    Masquerade(Ipv4Network),
 }
 
 impl fmt::Display for Rule {
@@ -149,7 +147,6 @@ impl fmt::Display for Rule {
                 f.write_str("return")
             }
             Self::Deny => f.write_str("drop"),
-            Self::Masquerade(pods) => write!(f, "ip saddr {pods} ip daddr != @{} masquerade", masquerade::CLUSTER),
         }
     }
 }
@@ -157,7 +154,7 @@ impl fmt::Display for Rule {
 impl Rule {
     /// A short name of the rule's content, kept in the kernel beside it.
     pub fn tag(&self) -> String {
-        short_hash(&self.to_string())
+        crate::kernel::table::tag(&table::expressions(self))
     }
 }
 

@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnetwork::{IpNetwork, Ipv4Network};
 use trellis_model::policy::Block;
 
+use crate::kernel::table::{Contents, Element, Name, Set, Snapshot, Value};
+
 /// Sorted, disjoint, not adjacent, both ends inclusive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressRanges {
@@ -55,6 +57,38 @@ impl AddressRanges {
     /// These and those.
     pub fn union(&self, other: &Self) -> Self {
         Self { ranges: merge([self.ranges(), other.ranges()].concat()), single: false }
+    }
+
+    /// What a set in the kernel holds; nothing if there is no such set.
+    pub(crate) fn of_set(table: &Snapshot, set: &str) -> Self {
+        let keys = table.elements_of(set).filter_map(|element| Some((element.address()?.to_bits(), &element.value)));
+        if !table.sets.get(set).is_some_and(|flags| flags.has_intervals()) {
+            return Self::from_ranges(keys.map(|(key, _)| (key, key)).collect(), true);
+        }
+        let (mut ranges, mut open) = (Vec::new(), None);
+        for (key, value) in keys {
+            match value {
+                Value::IntervalEnd => ranges.extend(open.take().map(|first| (first, key.saturating_sub(1)))),
+                _ => open = Some(key),
+            }
+        }
+        ranges.extend(open.map(|first| (first, u32::MAX)));
+        Self::from_ranges(ranges, false)
+    }
+
+    /// The set that holds these addresses, and its elements.
+    pub(crate) fn to_set(&self, name: impl Into<Name>) -> (Set, Vec<Element>) {
+        let name = name.into();
+        let element = |key: u32, value| Element::of_address(name.clone(), key.into(), value);
+        let mut elements = Vec::new();
+        for (first, last) in &self.ranges {
+            elements.push(element(*first, Value::None));
+            if !self.single {
+                elements.extend(last.checked_add(1).map(|end| element(end, Value::IntervalEnd)));
+            }
+        }
+        let contents = if self.single { Contents::Keys } else { Contents::Intervals };
+        (Set::of_addresses(name, contents), elements)
     }
 
     /// The ranges.

@@ -13,7 +13,7 @@ use crate::engine::{Host, Inputs};
 use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
-use crate::kernel::nft::Nft;
+use crate::kernel::table::Table;
 
 /// The policy of each local Pod, and the table that enforces it.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ struct Cache {
 pub(crate) struct Enforcer {
     /// Policies, Namespaces, Pods or the DNS address may have changed.
     pub(crate) dirty: bool,
-    pub(crate) nft: Nft,
+    pub(crate) nft: Table,
     /// The kernel's table, as last read or written.
     table: Option<ActualTable>,
     cache: Option<Cache>,
@@ -45,7 +45,14 @@ pub(crate) struct Enforcer {
 
 impl Enforcer {
     pub(crate) fn open() -> Result<Self, KernelError> {
-        Ok(Self { dirty: true, nft: Nft::open()?, table: None, cache: None, applied: None, connections_checked: false })
+        Ok(Self {
+            dirty: true,
+            nft: super::open_table()?,
+            table: None,
+            cache: None,
+            applied: None,
+            connections_checked: false,
+        })
     }
 
     /// Whether the compiled policies differ from the applied ones. Does not ask the kernel.
@@ -56,7 +63,7 @@ impl Enforcer {
 
     /// Whether the kernel's table is still the one that was last written.
     pub(crate) fn is_intact(&mut self) -> bool {
-        self.nft.read().is_ok_and(|found| found == self.table)
+        super::read_table(&mut self.nft).is_ok_and(|found| found == self.table)
     }
 
     /// Makes the next pass read the table from the kernel.
@@ -76,7 +83,7 @@ impl Enforcer {
     ) -> Result<u64, KernelError> {
         let compiled = self.compiled(inputs);
         if resync || self.table.is_none() {
-            let found = self.nft.read()?;
+            let found = super::read_table(&mut self.nft)?;
             self.connections_checked &= found == self.table;
             self.table = found;
         }
@@ -109,11 +116,11 @@ impl Enforcer {
         for step in &steps {
             tracing::debug!(%step, "policy");
         }
-        if let Err(error) = self.nft.commit(&steps) {
+        if let Err(error) = self.nft.commit(&super::table::update(&steps)) {
             tracing::warn!(%error, "policy update refused; rebuilding the table");
             self.connections_checked = false;
             steps = super::rebuild(desired, self.table.as_ref(), preserved);
-            self.nft.commit(&steps)?;
+            self.nft.commit(&super::table::update(&steps))?;
         }
         self.table = Some(super::after(&steps, desired, self.table.as_ref(), preserved));
         Ok(planned)

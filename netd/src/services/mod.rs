@@ -24,7 +24,7 @@ pub use ruleset::TABLE;
 pub(crate) use sync::Proxy;
 
 use crate::kernel::KernelError;
-use crate::kernel::table::Table;
+use crate::kernel::table::{Family, Table};
 
 /// The port of the cluster DNS address.
 pub const DNS_PORT: u16 = 53;
@@ -37,5 +37,5 @@ const UDP: u8 = 17;
 
 /// Opens a handle for the Service table in the calling thread's network namespace.
 pub fn open_table() -> Result<Table, KernelError> {
-    Table::open(TABLE, ruleset::SETS)
+    Table::open(Family::Ip, TABLE)
 }

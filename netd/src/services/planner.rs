@@ -119,10 +119,13 @@ impl Planner {
         let chains: Vec<Chain> = self.base.iter().cloned().chain(self.chains.keys().map(SharedChain::chain)).collect();
         let usable = found.filter(|found| {
             let hook_fits = |chain: &Chain| found.chains.get(&chain.name).is_none_or(|(hook, _)| *hook == chain.hook);
-            found.well_formed && chains.iter().all(hook_fits)
+            found.has_layout(ruleset::SETS) && chains.iter().all(hook_fits)
         });
         let empty = Snapshot::default();
-        let mut update = Update { reset: usable.is_none(), ..Update::default() };
+        let mut update = match usable {
+            Some(_) => Update::default(),
+            None => Update { reset: true, add_sets: ruleset::SETS.into(), ..Update::default() },
+        };
         let found = usable.unwrap_or(&empty);
         let names: BTreeSet<&String> = chains.iter().map(|chain| &chain.name).collect();
         update.delete_chains = found.chains.keys().filter(|name| !names.contains(name)).cloned().collect();

@@ -23,10 +23,11 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnetwork::Ipv4Network;
+use trellis_model::policy::Protocol;
 
 use super::frontends::{Action, Frontend, Target};
 use super::{DNS_SERVER_PORT, HAIRPIN_MARK, TCP};
-use crate::kernel::table::{Chain, Contents, Element, Expr, Field, Hook, Set, Type, Value, Verdict};
+use crate::kernel::table::{Chain, Contents, Element, Expr, Field, Hook, Set, Type, Value, Verdict, ct_state};
 use crate::policy::short_hash;
 
 /// The name of the table, in the `ip` family.
@@ -48,14 +49,14 @@ const SLOT: &[Type] = &[Type::Address, Type::Protocol, Type::Port, Type::Number]
 const CLIENT: &[Type] = &[Type::Address, Type::Address, Type::Protocol, Type::Port];
 const ENDPOINT: &[Type] = &[Type::Address, Type::Port];
 pub(super) const SETS: &[Set] = &[
-    Set { name: Scope::Any.frontends(), key: FRONTEND, contents: Contents::Verdicts },
-    Set { name: Scope::Any.endpoints(), key: SLOT, contents: Contents::Data(ENDPOINT) },
-    Set { name: Scope::Internal.frontends(), key: FRONTEND, contents: Contents::Verdicts },
-    Set { name: Scope::Internal.endpoints(), key: SLOT, contents: Contents::Data(ENDPOINT) },
-    Set { name: SOURCE_RANGES, key: FRONTEND, contents: Contents::Verdicts },
-    Set { name: AFFINITY_TIMEOUTS, key: FRONTEND, contents: Contents::Verdicts },
-    Set { name: AFFINITY, key: CLIENT, contents: Contents::Dynamic(ENDPOINT, AFFINITY_ENTRIES) },
-    Set { name: HAIRPIN, key: &[Type::Address, Type::Address], contents: Contents::Keys },
+    Set::new(Scope::Any.frontends(), FRONTEND, Contents::Verdicts),
+    Set::new(Scope::Any.endpoints(), SLOT, Contents::Data(ENDPOINT)),
+    Set::new(Scope::Internal.frontends(), FRONTEND, Contents::Verdicts),
+    Set::new(Scope::Internal.endpoints(), SLOT, Contents::Data(ENDPOINT)),
+    Set::new(SOURCE_RANGES, FRONTEND, Contents::Verdicts),
+    Set::new(AFFINITY_TIMEOUTS, FRONTEND, Contents::Verdicts),
+    Set::new(AFFINITY, CLIENT, Contents::Dynamic(ENDPOINT, AFFINITY_ENTRIES)),
+    Set::new(HAIRPIN, &[Type::Address, Type::Address], Contents::Keys),
 ];
 
 const KEY: [Field; 3] = [Field::Destination, Field::Protocol, Field::Port];
@@ -124,18 +125,23 @@ impl SharedChain {
             }
             Self::Remember { seconds } => {
                 let key = [&[Field::Source], &ORIGINAL_KEY[..]].concat();
-                rules.push(vec![Expr::RememberDestination(key, AFFINITY, *seconds)]);
+                rules.extend(for_each_protocol(&Expr::RememberDestination(key, AFFINITY, *seconds)));
             }
         }
         Chain { name: self.name(), hook: None, rules }
     }
 }
 
+/// The rules for a statement that reads [`Field::OriginalPort`].
+fn for_each_protocol(statement: &Expr) -> [Vec<Expr>; 3] {
+    Protocol::ALL.map(|protocol| vec![Expr::ProtocolIs(protocol.number()), statement.clone()])
+}
+
 /// The chains that do not depend on individual Services.
 pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, cluster_ip_ranges: &[Ipv4Network]) -> Vec<Chain> {
     let goto = |chain: &str| Expr::Verdict(Verdict::Goto(chain.into()));
     let dispatch = |map| Expr::VerdictMap(KEY.into(), map);
-    let is_hairpin = Expr::Member(vec![Field::Source, Field::Destination], HAIRPIN);
+    let is_hairpin = Expr::Member(vec![Field::Source, Field::Destination], HAIRPIN.into());
     let prerouting = vec![
         // Direct queries would bypass egress policy, or come from outside the cluster.
         vec![Expr::In(Field::Destination, gateway.into()), Expr::PortIs(DNS_SERVER_PORT), goto(NO_ENDPOINTS)],
@@ -148,14 +154,17 @@ pub(super) fn base_chains(pods: Ipv4Network, gateway: Ipv4Addr, cluster_ip_range
     services
         .extend(cluster_ip_ranges.iter().map(|range| vec![Expr::In(Field::Destination, *range), goto(NO_ENDPOINTS)]));
     // The endpoint is the node itself.
-    let input = vec![
-        vec![Expr::MarkUnset(SERVICE_MARK), Expr::Verdict(Verdict::Accept)],
-        vec![Expr::ClearMark(SERVICE_MARK), Expr::VerdictMap(ORIGINAL_KEY.into(), AFFINITY_TIMEOUTS)],
-    ];
+    let mut input =
+        vec![vec![Expr::MarkUnset(SERVICE_MARK), Expr::Verdict(Verdict::Accept)], vec![Expr::ClearMark(SERVICE_MARK)]];
+    input.extend(for_each_protocol(&Expr::VerdictMap(ORIGINAL_KEY.into(), AFFINITY_TIMEOUTS)));
     let mut postrouting = input.clone();
     postrouting.push(vec![is_hairpin.clone(), Expr::Snat(gateway)]);
-    postrouting.push(vec![Expr::NotIn(Field::Source, pods), Expr::NotIn(Field::Destination, pods), Expr::Masquerade]);
-    let forward = vec![vec![Expr::NewConnection, is_hairpin, Expr::SetMark(HAIRPIN_MARK)]];
+    postrouting.push(vec![
+        Expr::NotIn(Field::Source, pods),
+        Expr::NotIn(Field::Destination, pods),
+        Expr::MasqueradeRandom,
+    ]);
+    let forward = vec![vec![Expr::State(ct_state::NEW), is_hairpin, Expr::SetMark(HAIRPIN_MARK)]];
     let no_endpoints = vec![vec![Expr::ProtocolIs(TCP), Expr::RejectTcp], vec![Expr::RejectIcmp]];
     let chain = |name: &str, hook, rules| Chain { name: name.into(), hook, rules };
     let nat = |number, priority| Some(Hook { number, priority, nat: true });
@@ -181,7 +190,7 @@ pub(super) struct Rendered {
 
 impl Rendered {
     fn verdict(&mut self, set: &'static str, key: &[u8], verdict: Verdict) {
-        self.elements.push(Element { set, key: key.to_vec(), value: Value::Verdict(verdict) });
+        self.elements.push(Element { set: set.into(), key: key.to_vec(), value: Value::Verdict(verdict) });
     }
 
     fn uses(&mut self, chain: SharedChain) -> String {
@@ -202,7 +211,7 @@ pub(super) fn render(frontend: Frontend, target: &Target) -> Rendered {
             Some(Action::Drop) => Verdict::Drop,
             Some(Action::Forward(endpoints)) => {
                 out.elements.extend(endpoints.iter().zip(0_u32..).map(|(endpoint, slot)| Element {
-                    set: scope.endpoints(),
+                    set: scope.endpoints().into(),
                     key: [&key[..], &slot.to_ne_bytes()[..]].concat(),
                     value: Value::Data([endpoint.ip().octets(), padded(endpoint.port())].concat()),
                 }));
@@ -225,7 +234,7 @@ pub(super) fn render(frontend: Frontend, target: &Target) -> Rendered {
 
 /// nftables cannot compare two fields, so each local Pod has its pair of addresses in a set.
 pub(super) fn hairpin(pod: Ipv4Addr) -> Element {
-    Element { set: HAIRPIN, key: [pod.octets(); 2].concat(), value: Value::None }
+    Element { set: HAIRPIN.into(), key: [pod.octets(); 2].concat(), value: Value::None }
 }
 
 /// The frontend that an element of [`render`] belongs to.

@@ -227,7 +227,7 @@ impl Proxy {
         match self.kernel {
             Kernel::InSync if !self.verify => return Ok(0),
             Kernel::Absent if !is_needed => return Ok(0),
-            Kernel::Unknown if in_grace && self.table.exists()? => return Ok(0),
+            Kernel::Unknown if in_grace && self.table.exists()? && !self.table.is_restored()? => return Ok(0),
             _ => self.verify = false,
         }
         let found = self.table.read()?;

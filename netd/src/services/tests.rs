@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::frontends::{self, Action, Claim, Exposure, Frontend, Target, Topology};
 use super::planner::{Owner, Planner};
 use super::*;
-use crate::kernel::table::{Snapshot, Update};
+use crate::kernel::table::{Set, Snapshot, Update};
 
 const KEY: &str = "default/web";
 
@@ -132,7 +132,7 @@ fn apply(table: &mut Snapshot, update: Update) {
     table.chains.extend(update.write_chains.iter().map(|chain| (chain.name.clone(), (chain.hook, chain.tags()))));
     assert!(update.remove.iter().all(|element| table.elements.remove(element)));
     for element in update.add {
-        assert!(!table.elements.iter().any(|other| (other.set, &other.key) == (element.set, &element.key)));
+        assert!(!table.elements.iter().any(|other| (&other.set, &other.key) == (&element.set, &element.key)));
         table.elements.insert(element);
     }
     assert!(update.delete_chains.iter().all(|name| table.chains.remove(name).is_some()));
@@ -151,7 +151,8 @@ proptest! {
         )
     ) {
         let mut planner = Planner::default();
-        let mut table = Snapshot { well_formed: true, ..Snapshot::default() };
+        let sets = ruleset::SETS.iter().map(Set::summary).collect();
+        let mut table = Snapshot { well_formed: true, sets, ..Snapshot::default() };
         for (n, port, endpoints, [sticky, internal, restricted, commit]) in changes {
             let mut claims = Vec::from_iter(port.map(|port| claim(port, (Exposure::ExternalIp, n), endpoints)));
             for Claim { target, .. } in &mut claims {

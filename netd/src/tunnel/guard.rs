@@ -3,16 +3,15 @@
 //! ```text
 //! table ip trellis-tunnel {
 //!   chain prerouting { udp dport PORT ip daddr <own> ip saddr @nodes notrack    so no host port can divert it
-//!                      iif <underlay> ip saddr & MASK @encrypted drop }         WireGuard only
+//!                      iifname <underlay> ip saddr @encrypted drop }            WireGuard only
 //!   chain input      { udp dport PORT ct state new drop                         a Service translated it to this port
 //!                      udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop }
 //!   chain forward    { udp dport PORT ip daddr @peers drop }                    it would be masqueraded as this node
 //!   chain output     { udp dport PORT ip daddr @nodes notrack }
-//!   chain postrouting { oif <tunnel> ip saddr <own> snat to <gateway> }         so the reply takes the tunnel
+//!   chain postrouting { oifname <tunnel> ip saddr <own> snat to <gateway> }     so the reply takes the tunnel
 //! }
 //! ```
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use trellis_model::policy::Protocol;
@@ -20,70 +19,69 @@ use trellis_model::tunnel::Device;
 
 use super::Plan;
 use crate::kernel::KernelError;
-use crate::kernel::table::{Chain, Contents, Element, Expr, Field, Hook, Set, Table, Type, Update, Value, Verdict};
+use crate::kernel::table::{
+    Chain, Contents, Element, Expr, Family, Field, Hook, Set, Table, Update, Value, Verdict, ct_state,
+};
+use crate::policy::AddressRanges;
 
 const TABLE: &str = "trellis-tunnel";
 const NODES: &str = "nodes";
 const PEERS: &str = "peers";
 const ENCRYPTED: &str = "encrypted";
-const SETS: &[Set] = &[
-    Set { name: NODES, key: &[Type::Address], contents: Contents::Keys },
-    Set { name: PEERS, key: &[Type::Address], contents: Contents::Keys },
-    Set { name: ENCRYPTED, key: &[Type::Address], contents: Contents::Keys },
-];
 /// Before connection tracking, and after defragmentation.
 const RAW_PRIORITY: i32 = -300;
 
 pub(crate) fn open_table() -> Result<Table, KernelError> {
-    Table::open(TABLE, SETS)
+    Table::open(Family::Ip, TABLE)
 }
 
 /// This node's end of the tunnel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Local {
     pub(super) address: Ipv4Addr,
     pub(super) gateway: Ipv4Addr,
-    pub(super) underlay_index: u32,
+    /// The name of the interface that has `address`.
+    pub(super) underlay: String,
 }
 
-/// Makes the table match the plan. `index` is the tunnel's interface, if it exists yet.
-pub(super) fn sync(
-    table: &mut Table,
-    device: Device,
-    index: Option<u32>,
-    local: Local,
-    plan: &Plan,
-) -> Result<(), KernelError> {
-    let chains = chains(device, index, local, plan);
-    let element = |set, address: Ipv4Addr| Element { set, key: address.octets().to_vec(), value: Value::None };
-    let nodes = plan.endpoints.keys().map(|address| element(NODES, *address));
-    let peers = plan.peers.iter().map(|address| element(PEERS, *address));
-    let elements: BTreeSet<Element> =
-        nodes.chain(peers).chain(plan.encrypted.iter().map(|n| element(ENCRYPTED, n.network()))).collect();
-    let tags = chains.iter().map(|chain| (chain.name.clone(), (chain.hook, chain.tags()))).collect();
-    if table.read()?.is_some_and(|found| found.well_formed && found.chains == tags && found.elements == elements) {
+/// Makes the table match the plan.
+pub(super) fn sync(table: &mut Table, device: Device, local: &Local, plan: &Plan) -> Result<(), KernelError> {
+    let mut update = Update { reset: true, write_chains: chains(device, local), ..Update::default() };
+    let mut add_set = |name: &'static str, addresses: Vec<Ipv4Addr>| {
+        update.add_sets.push(Set::of_addresses(name, Contents::Keys));
+        update.add.extend(addresses.into_iter().map(|address| Element::of_address(name, address, Value::None)));
+    };
+    add_set(NODES, plan.endpoints.keys().copied().collect());
+    add_set(PEERS, plan.peers.iter().copied().collect());
+    let (set, elements) = AddressRanges::of_networks(plan.encrypted.iter().copied()).to_set(ENCRYPTED);
+    update.add_sets.push(set);
+    update.add.extend(elements);
+    if table.read()?.is_some_and(|found| found.matches(&update)) {
         return Ok(());
     }
-    table.commit(&Update { reset: true, write_chains: chains, add: Vec::from_iter(elements), ..Update::default() })
+    table.commit(&update)
 }
 
-fn chains(device: Device, index: Option<u32>, local: Local, plan: &Plan) -> Vec<Chain> {
+fn chains(device: Device, local: &Local) -> Vec<Chain> {
+    let member = |field, set: &'static str| Expr::Member(vec![field], set.into());
     let on_port =
         |rest: &[Expr]| [&[Expr::ProtocolIs(Protocol::Udp.number()), Expr::PortIs(device.port())], rest].concat();
-    let from_node = |action| {
-        on_port(&[Expr::In(Field::Destination, local.address.into()), Expr::Member(vec![Field::Source], NODES), action])
-    };
-    let to_node = |set, action| on_port(&[Expr::Member(vec![Field::Destination], set), action]);
+    let from_node =
+        |action| on_port(&[Expr::In(Field::Destination, local.address.into()), member(Field::Source, NODES), action]);
+    let to_node = |set, action| on_port(&[member(Field::Destination, set), action]);
     let deny = || Expr::Verdict(Verdict::Drop);
 
-    let masks: BTreeSet<Ipv4Addr> = plan.encrypted.iter().map(|cidr| cidr.mask()).collect();
     let mut prerouting = vec![from_node(Expr::NoTrack)];
-    let unencrypted = |mask| vec![Expr::InputIs(local.underlay_index), Expr::SourceNetworkIn(mask, ENCRYPTED), deny()];
-    prerouting.extend(masks.into_iter().map(unencrypted));
+    if device == Device::Wireguard {
+        prerouting.push(vec![Expr::InputIs(local.underlay.clone()), member(Field::Source, ENCRYPTED), deny()]);
+    }
     // Real tunnel packets are untracked. A Pod's packet to a node port has its node's source address too.
-    let translated = on_port(&[Expr::NewConnection, deny()]);
-    let own_source =
-        |index| vec![Expr::OutputIs(index), Expr::In(Field::Source, local.address.into()), Expr::Snat(local.gateway)];
+    let translated = on_port(&[Expr::State(ct_state::NEW), deny()]);
+    let own_source = vec![
+        Expr::OutputIs(device.interface().into()),
+        Expr::In(Field::Source, local.address.into()),
+        Expr::Snat(local.gateway),
+    ];
 
     let chain = |name: &str, number, priority, nat, rules| Chain {
         name: name.into(),
@@ -96,7 +94,7 @@ fn chains(device: Device, index: Option<u32>, local: Local, plan: &Plan) -> Vec<
         chain("forward", 2, 0, false, vec![to_node(PEERS, deny())]),
         chain("output", 3, RAW_PRIORITY, false, vec![to_node(NODES, Expr::NoTrack)]),
         // After the Service table, whose own translation must come first.
-        chain("postrouting", 4, 101, true, index.map(own_source).into_iter().collect()),
+        chain("postrouting", 4, 101, true, vec![own_source]),
     ]
 }
 
@@ -106,12 +104,15 @@ mod tests {
 
     #[test]
     fn a_translated_packet_is_dropped_before_its_source_is_trusted() {
-        let local =
-            Local { address: Ipv4Addr::new(172, 30, 0, 11), gateway: Ipv4Addr::new(10, 244, 1, 1), underlay_index: 2 };
-        let chains = chains(Device::Vxlan, Some(3), local, &Plan::default());
+        let local = Local {
+            address: Ipv4Addr::new(172, 30, 0, 11),
+            gateway: Ipv4Addr::new(10, 244, 1, 1),
+            underlay: "eth0".into(),
+        };
+        let chains = chains(Device::Vxlan, &local);
         let first = chains.iter().find(|chain| chain.name == "input").and_then(|chain| chain.rules.first());
         let expected =
-            vec![Expr::ProtocolIs(17), Expr::PortIs(4789), Expr::NewConnection, Expr::Verdict(Verdict::Drop)];
+            vec![Expr::ProtocolIs(17), Expr::PortIs(4789), Expr::State(ct_state::NEW), Expr::Verdict(Verdict::Drop)];
         assert_eq!(first, Some(&expected));
     }
 }

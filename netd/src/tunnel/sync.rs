@@ -145,10 +145,10 @@ impl Tunnel {
             }
             self.gateway = inputs.ipam.map(|ipam| ipam.gateway());
             let removed = self.remove_unused(&plan, host, rtnl);
-            if let (Some(device), Some(gateway), Some((underlay_index, _))) = (plan.device, self.gateway, host.underlay)
-            {
-                let local = Local { address: inputs.config.advertise, gateway, underlay_index };
-                self.try_set_up(device, local, &plan, host, rtnl);
+            let underlay = host.underlay.and_then(|(index, _)| host.links.iter().find(|link| link.index == index));
+            if let (Some(device), Some(gateway), Some(underlay)) = (plan.device, self.gateway, underlay) {
+                let local = Local { address: inputs.config.advertise, gateway, underlay: underlay.name.clone() };
+                self.try_set_up(device, &local, &plan, host, rtnl);
             }
             self.plan = Some(plan);
             self.dirty = false;
@@ -172,7 +172,7 @@ impl Tunnel {
         Ok(())
     }
 
-    fn try_set_up(&mut self, device: Device, local: Local, plan: &Plan, host: &Host, rtnl: &mut Rtnl) {
+    fn try_set_up(&mut self, device: Device, local: &Local, plan: &Plan, host: &Host, rtnl: &mut Rtnl) {
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
         }
@@ -192,7 +192,7 @@ impl Tunnel {
     fn set_up(
         &mut self,
         device: Device,
-        local: Local,
+        local: &Local,
         plan: &Plan,
         host: &Host,
         rtnl: &mut Rtnl,
@@ -203,16 +203,15 @@ impl Tunnel {
         if link.take_if(|link| device == Device::Vxlan && link.mac != Some(vxlan::mac_of(local.address))).is_some() {
             rtnl.delete_link(name)?;
         }
+        guard::sync(&mut self.table, device, local, plan)?;
         let link = match link {
             Some(link) => link,
             None => {
-                guard::sync(&mut self.table, device, None, local, plan)?;
                 create(device, local.address, rtnl)?;
                 rtnl.link(name)?.ok_or_else(|| KernelError::NoInterface { verb: "create", name: name.into() })?
             }
         };
         let index = link.index;
-        guard::sync(&mut self.table, device, Some(index), local, plan)?;
 
         // Masquerading uses the device's address, which the other nodes route through the tunnel.
         let address = Ipv4Network::from(local.gateway);

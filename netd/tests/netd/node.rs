@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::{self, TestNode, cannot_run, eventually, node_object, pod_object, policy_object, round_trip};
+use crate::support::{
+    self, TestNode, cannot_run, eventually, node_object, pod_object, policy_object, policy_table, round_trip,
+};
 use trellis_netd::cluster::Kind;
 use trellis_netd::engine::{EngineError, Event};
-use trellis_netd::kernel::nft::Nft;
 use trellis_netd::kernel::rtnl::{Route, Target};
 use trellis_netd::links::host_interface;
 
@@ -367,7 +368,7 @@ fn a_detached_pod_leaves_nothing_and_its_address_rests() {
     assert!(!links.iter().any(|link| link.name == host_interface("a")));
     let routes = n1.netns.rtnl(|rtnl| rtnl.routes().unwrap());
     assert!(!routes.iter().any(|route| route.destination.ip() == a_ip && route.destination.prefix() == 32));
-    let table = n1.netns.run(|| format!("{:?}", Nft::open().unwrap().read().unwrap()));
+    let table = n1.netns.run(|| format!("{:?}", policy_table()));
     assert!(!table.contains(&u32::from(a_ip).to_string()) && table.contains(&u32::from(b_ip).to_string()));
     let (_c, c_ip) = n1.attach("c", json!({}));
     assert!(c_ip != a_ip && c_ip != b_ip);

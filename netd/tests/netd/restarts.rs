@@ -16,11 +16,10 @@ use serde_json::json;
 
 use crate::support::{
     self, Netns, OUTSIDE, TestNode, cannot_masquerade, cannot_run, eventually, node_object, pod_object, policy_object,
-    round_trip,
+    policy_table, round_trip,
 };
 use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::{Event, TICK_PERIOD};
-use trellis_netd::kernel::nft::Nft;
 use trellis_netd::kernel::rtnl::Link;
 use trellis_netd::links::host_interface;
 
@@ -49,7 +48,7 @@ fn a_restart_adopts_everything_and_breaks_no_connection() {
     let mut open = b.connect(a_ip, 80).unwrap();
     round_trip(&mut open).unwrap();
     let links = links_of(&n1);
-    let table = n1.netns.run(|| Nft::open().unwrap().read().unwrap().unwrap());
+    let table = n1.netns.run(|| policy_table().unwrap());
 
     n1.stop();
     round_trip(&mut open).expect("without netd");
@@ -62,7 +61,7 @@ fn a_restart_adopts_everything_and_breaks_no_connection() {
     assert!(status.attached.iter().all(|pod| !pod.netns_held));
     assert_eq!(status.pod_cidr.unwrap().to_string(), "10.244.1.0/24");
     assert_eq!(links_of(&n1), links, "no link was touched");
-    assert_eq!(n1.netns.run(|| Nft::open().unwrap().read().unwrap().unwrap()), table);
+    assert_eq!(n1.netns.run(|| policy_table().unwrap()), table);
     assert_eq!(status.repairs, 0);
     n1.hand_over("a", &a);
     n1.hand_over("c", &c);
@@ -263,7 +262,7 @@ fn a_death_before_the_disk_takes_no_policy_out_of_the_kernel() {
     n1.change(Kind::NetworkPolicy, 10, deny());
     n1.settled(10);
     assert!(!client.reaches(ip, 80) && !client.reaches(late_ip, 80));
-    let table = |n1: &TestNode| n1.netns.run(|| Nft::open().unwrap().read().unwrap().unwrap());
+    let table = |n1: &TestNode| n1.netns.run(|| policy_table().unwrap());
     let before = table(&n1);
 
     n1.die();

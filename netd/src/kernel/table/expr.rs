@@ -4,19 +4,24 @@ use std::net::Ipv4Addr;
 
 use ipnetwork::Ipv4Network;
 
-use super::attributes::{Reader, Writer};
+use super::Name;
+use crate::kernel::attributes::{Reader, Writer};
 
 const VERDICT_REGISTER: u32 = 0;
 /// NFT_REG32_00. A concatenation fills consecutive registers.
 const REGISTER: u32 = 8;
 const META_MARK: u32 = 3;
-const META_IIF: u32 = 4;
-const META_OIF: u32 = 5;
+const META_IIFNAME: u32 = 6;
+const META_OIFNAME: u32 = 7;
+const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
+const CT_PROTO_SRC: u32 = 11;
 const CT_PROTO_DST: u32 = 12;
+const CT_SRC_IP: u32 = 19;
 const CT_DST_IP: u32 = 20;
-const CT_STATE_NEW: u32 = 8;
+const CT_ORIGINAL: u8 = 0;
+const CT_REPLY: u8 = 1;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const NFPROTO_IPV4: u32 = 2;
@@ -28,6 +33,32 @@ const DYNSET_UPDATE: u32 = 1;
 const REJECT_ICMP: u32 = 0;
 const REJECT_TCP_RESET: u32 = 1;
 const ICMP_PORT_UNREACHABLE: u8 = 3;
+const LOOKUP_INVERTED: u32 = 1;
+const TCP_OPTIONS: u32 = 1;
+const TCP_OPTION_MSS: u8 = 2;
+const INTERFACE_NAME_BYTES: usize = 16;
+
+/// The bits of [`Expr::State`].
+pub mod ct_state {
+    pub(crate) const INVALID: u32 = 1;
+    pub(crate) const ESTABLISHED: u32 = 2;
+    pub(crate) const RELATED: u32 = 4;
+    pub(crate) const NEW: u32 = 8;
+}
+
+/// The bits of [`Expr::TcpFlags`].
+pub mod tcp_flag {
+    pub(crate) const SYN: u8 = 0x02;
+}
+
+/// `enum nft_cmp_ops`
+#[derive(Clone, Copy)]
+enum Comparison {
+    Equal = 0,
+    NotEqual = 1,
+    AtMost = 3,
+    AtLeast = 5,
+}
 
 /// What happens to a packet next.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,8 +119,12 @@ pub enum Field {
     Port,
     /// `ct original ip daddr`
     OriginalDestination,
-    /// `ct original proto-dst`
+    /// `ct original proto-dst`. nft parses it only after an [`Expr::ProtocolIs`], as it does [`Field::ReplyPort`].
     OriginalPort,
+    /// `ct reply ip saddr`: the destination after DNAT.
+    ReplySource,
+    /// `ct reply proto-src`
+    ReplyPort,
     /// `numgen random mod N`
     Random(u32),
 }
@@ -97,6 +132,8 @@ pub enum Field {
 /// A match, which ends the rule when it fails, or a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expr {
+    /// `meta nfproto ipv4`
+    Ipv4,
     /// The address is in the network.
     In(Field, Ipv4Network),
     /// The address is not in the network.
@@ -105,20 +142,33 @@ pub enum Expr {
     ProtocolIs(u8),
     /// `th dport N`
     PortIs(u16),
-    /// `iif INDEX`
-    InputIs(u32),
-    /// `oif INDEX`
-    OutputIs(u32),
-    /// `ip saddr & MASK @SET`
-    SourceNetworkIn(Ipv4Addr, &'static str),
+    /// `th dport FIRST-LAST`
+    PortBetween(u16, u16),
+    /// `tcp flags & MASK == VALUE`, after an [`Expr::ProtocolIs`].
+    TcpFlags {
+        /// The flags that are compared.
+        mask: u8,
+        /// Those of them that must be set.
+        value: u8,
+    },
+    /// `iifname NAME`
+    InputIs(String),
+    /// `oifname NAME`
+    OutputIs(String),
     /// `notrack`
     NoTrack,
-    /// `ct state new`
-    NewConnection,
+    /// The connection is in one of these states.
+    State(u32),
+    /// One of these bits of the packet mark is set.
+    MarkSet(u32),
     /// None of these bits of the packet mark is set.
     MarkUnset(u32),
     /// `FIELDS @SET`
-    Member(Vec<Field>, &'static str),
+    Member(Vec<Field>, Name),
+    /// `FIELDS != @SET`
+    NotMember(Vec<Field>, Name),
+    /// `tcp option maxseg size set BYTES`. The kernel never raises the value.
+    ClampMss(u16),
     /// Sets bits of the packet mark.
     SetMark(u32),
     /// Clears bits of the packet mark.
@@ -127,12 +177,15 @@ pub enum Expr {
     VerdictMap(Vec<Field>, &'static str),
     /// `dnat to FIELDS map @MAP`, where the map holds an address and a port. A miss ends the rule.
     Dnat(Vec<Field>, &'static str),
-    /// `update @MAP { FIELDS timeout SECONDS : ip daddr . th dport }`
+    /// `update @MAP { FIELDS timeout SECONDS : ct reply ip saddr . ct reply proto-src }`. With fields of the packet
+    /// as the value, nft 1.0 would omit the protocol match that it needs to parse the key.
     RememberDestination(Vec<Field>, &'static str, u32),
     /// `snat to ADDRESS`
     Snat(Ipv4Addr),
-    /// `masquerade fully-random`. Random ports keep concurrent connections from racing for one.
+    /// `masquerade`
     Masquerade,
+    /// `masquerade fully-random`. Random ports keep concurrent connections from racing for one.
+    MasqueradeRandom,
     /// `reject with tcp reset`
     RejectTcp,
     /// `reject with icmp port-unreachable`
@@ -144,53 +197,67 @@ pub enum Expr {
 impl Expr {
     pub(super) fn encode(&self, list: &mut Writer) {
         match self {
-            Self::In(field, network) | Self::NotIn(field, network) => {
-                load(list, &[*field], REGISTER);
-                bitwise(list, network.mask().octets(), [0; 4]);
-                compare(list, matches!(self, Self::In(..)), &network.network().octets());
+            Self::Ipv4 => {
+                meta(list, META_NFPROTO);
+                compare(list, Comparison::Equal, &[NFPROTO_IPV4 as u8]);
             }
+            Self::In(field, network) => in_network(list, *field, Comparison::Equal, *network),
+            Self::NotIn(field, network) => in_network(list, *field, Comparison::NotEqual, *network),
             Self::ProtocolIs(protocol) => {
-                load(list, &[Field::Protocol], REGISTER);
-                compare(list, true, &[*protocol]);
+                meta(list, META_L4PROTO);
+                compare(list, Comparison::Equal, &[*protocol]);
             }
             Self::PortIs(port) => {
                 load(list, &[Field::Port], REGISTER);
-                compare(list, true, &port.to_be_bytes());
+                compare(list, Comparison::Equal, &port.to_be_bytes());
             }
-            Self::InputIs(index) | Self::OutputIs(index) => {
-                let key = if matches!(self, Self::InputIs(_)) { META_IIF } else { META_OIF };
-                simple(list, "meta", &[(1, REGISTER), (2, key)]);
-                compare(list, true, &index.to_ne_bytes());
+            Self::PortBetween(first, last) => {
+                load(list, &[Field::Port], REGISTER);
+                compare(list, Comparison::AtLeast, &first.to_be_bytes());
+                compare(list, Comparison::AtMost, &last.to_be_bytes());
             }
-            Self::SourceNetworkIn(mask, set) => {
-                load(list, &[Field::Source], REGISTER);
-                bitwise(list, mask.octets(), [0; 4]);
-                lookup(list, &[], set, None);
+            Self::TcpFlags { mask, value } => {
+                simple(list, "payload", &[(1, REGISTER), (2, TRANSPORT_HEADER), (3, 13), (4, 1)]);
+                bitwise(list, [*mask], [0]);
+                compare(list, Comparison::Equal, &[*value]);
             }
+            Self::InputIs(name) => interface_is(list, META_IIFNAME, name),
+            Self::OutputIs(name) => interface_is(list, META_OIFNAME, name),
             Self::NoTrack => simple(list, "notrack", &[]),
-            Self::NewConnection => {
+            Self::State(bits) => {
                 simple(list, "ct", &[(1, REGISTER), (2, CT_STATE)]);
-                bitwise(list, CT_STATE_NEW.to_ne_bytes(), [0; 4]);
-                compare(list, false, &[0; 4]);
+                compare_bits_to_zero(list, *bits, Comparison::NotEqual);
+            }
+            Self::MarkSet(bits) => {
+                meta(list, META_MARK);
+                compare_bits_to_zero(list, *bits, Comparison::NotEqual);
             }
             Self::MarkUnset(bits) => {
-                simple(list, "meta", &[(1, REGISTER), (2, META_MARK)]);
-                bitwise(list, bits.to_ne_bytes(), [0; 4]);
-                compare(list, true, &[0; 4]);
+                meta(list, META_MARK);
+                compare_bits_to_zero(list, *bits, Comparison::Equal);
             }
             Self::SetMark(bits) => change_mark(list, *bits, *bits),
             Self::ClearMark(bits) => change_mark(list, *bits, 0),
-            Self::Member(key, set) => lookup(list, key, set, None),
-            Self::VerdictMap(key, map) => lookup(list, key, map, Some(VERDICT_REGISTER)),
+            Self::Member(key, set) => lookup(list, key, set, &[]),
+            Self::NotMember(key, set) => lookup(list, key, set, &[(5, LOOKUP_INVERTED)]),
+            Self::ClampMss(bytes) => {
+                immediate(list, REGISTER, |data| data.bytes(1, &bytes.to_be_bytes()));
+                // NFTA_EXTHDR_*: option 2, offset 3, length 4, operation 6, source register 7.
+                expression(list, "exthdr", |out| {
+                    out.bytes(2, &[TCP_OPTION_MSS]);
+                    out.numbers(&[(3, 2), (4, 2), (6, TCP_OPTIONS), (7, REGISTER)]);
+                });
+            }
+            Self::VerdictMap(key, map) => lookup(list, key, map, &[(3, VERDICT_REGISTER)]),
             Self::Dnat(key, map) => {
-                lookup(list, key, map, Some(REGISTER));
+                lookup(list, key, map, &[(3, REGISTER)]);
                 // NFTA_NAT_*: type 1, family 2, address register 3, port register 5.
                 simple(list, "nat", &[(1, DNAT), (2, NFPROTO_IPV4), (3, REGISTER), (5, REGISTER + 1)]);
             }
             Self::RememberDestination(key, map, seconds) => {
                 let data = REGISTER + key.len() as u32;
                 load(list, key, REGISTER);
-                load(list, &[Field::Destination, Field::Port], data);
+                load(list, &[Field::ReplySource, Field::ReplyPort], data);
                 // NFTA_DYNSET_*: set 1, operation 3, key register 4, data register 5, timeout in milliseconds 6.
                 expression(list, "dynset", |out| {
                     out.string(1, map);
@@ -202,7 +269,8 @@ impl Expr {
                 immediate(list, REGISTER, |data| data.bytes(1, &address.octets()));
                 simple(list, "nat", &[(1, SNAT), (2, NFPROTO_IPV4), (3, REGISTER)]);
             }
-            Self::Masquerade => simple(list, "masq", &[(1, NAT_FULLY_RANDOM)]),
+            Self::Masquerade => simple(list, "masq", &[]),
+            Self::MasqueradeRandom => simple(list, "masq", &[(1, NAT_FULLY_RANDOM)]),
             Self::RejectTcp => simple(list, "reject", &[(1, REJECT_TCP_RESET)]),
             Self::RejectIcmp => expression(list, "reject", |out| {
                 out.numbers(&[(1, REJECT_ICMP)]);
@@ -236,45 +304,73 @@ fn load(list: &mut Writer, fields: &[Field], first_register: u32) {
             Field::Port => simple(list, "payload", &payload(TRANSPORT_HEADER, 2, 2)),
             Field::Protocol => simple(list, "meta", &[(1, register), (2, META_L4PROTO)]),
             Field::Random(modulus) => simple(list, "numgen", &[(1, register), (2, *modulus), (3, NUMGEN_RANDOM)]),
-            Field::OriginalDestination | Field::OriginalPort => expression(list, "ct", |out| {
-                let key = if *field == Field::OriginalPort { CT_PROTO_DST } else { CT_DST_IP };
-                out.numbers(&[(1, register), (2, key)]);
-                // NFTA_CT_DIRECTION: IP_CT_DIR_ORIGINAL.
-                out.bytes(3, &[0]);
-            }),
+            Field::OriginalDestination => connection(list, register, CT_ORIGINAL, CT_DST_IP),
+            Field::OriginalPort => connection(list, register, CT_ORIGINAL, CT_PROTO_DST),
+            Field::ReplySource => connection(list, register, CT_REPLY, CT_SRC_IP),
+            Field::ReplyPort => connection(list, register, CT_REPLY, CT_PROTO_SRC),
         }
     }
 }
 
-fn bitwise(list: &mut Writer, mask: [u8; 4], xor: [u8; 4]) {
+fn meta(list: &mut Writer, key: u32) {
+    simple(list, "meta", &[(1, REGISTER), (2, key)]);
+}
+
+fn connection(list: &mut Writer, register: u32, direction: u8, key: u32) {
+    expression(list, "ct", |out| {
+        out.numbers(&[(1, register), (2, key)]);
+        out.bytes(3, &[direction]);
+    });
+}
+
+fn bitwise<const N: usize>(list: &mut Writer, mask: [u8; N], xor: [u8; N]) {
     expression(list, "bitwise", |out| {
-        out.numbers(&[(1, REGISTER), (2, REGISTER), (3, 4)]);
+        out.numbers(&[(1, REGISTER), (2, REGISTER), (3, N as u32)]);
         out.value(4, &mask);
         out.value(5, &xor);
     });
 }
 
-fn compare(list: &mut Writer, equal: bool, value: &[u8]) {
+fn compare(list: &mut Writer, comparison: Comparison, value: &[u8]) {
     expression(list, "cmp", |out| {
-        out.numbers(&[(1, REGISTER), (2, u32::from(!equal))]);
+        out.numbers(&[(1, REGISTER), (2, comparison as u32)]);
         out.value(3, value);
     });
 }
 
+fn compare_bits_to_zero(list: &mut Writer, bits: u32, comparison: Comparison) {
+    bitwise(list, bits.to_ne_bytes(), [0; 4]);
+    compare(list, comparison, &[0; 4]);
+}
+
+fn in_network(list: &mut Writer, field: Field, comparison: Comparison, network: Ipv4Network) {
+    load(list, &[field], REGISTER);
+    if network.prefix() < 32 {
+        bitwise(list, network.mask().octets(), [0; 4]);
+    }
+    compare(list, comparison, &network.network().octets());
+}
+
+fn interface_is(list: &mut Writer, key: u32, name: &str) {
+    let mut padded = name.as_bytes().to_vec();
+    padded.resize(INTERFACE_NAME_BYTES, 0);
+    meta(list, key);
+    compare(list, Comparison::Equal, &padded);
+}
+
 fn change_mark(list: &mut Writer, bits: u32, value: u32) {
-    simple(list, "meta", &[(1, REGISTER), (2, META_MARK)]);
+    meta(list, META_MARK);
     bitwise(list, (!bits).to_ne_bytes(), value.to_ne_bytes());
     simple(list, "meta", &[(2, META_MARK), (3, REGISTER)]);
 }
 
-fn lookup(list: &mut Writer, key: &[Field], set: &str, result: Option<u32>) {
+/// `NFTA_LOOKUP_*`: set 1 and key register 2. `options` may have the result register 3 and the flags 5.
+fn lookup(list: &mut Writer, key: &[Field], set: &str, options: &[(u16, u32)]) {
     load(list, key, REGISTER);
     expression(list, "lookup", |out| {
         out.string(1, set);
         out.numbers(&[(2, REGISTER)]);
-        if let Some(register) = result {
-            out.numbers(&[(3, register)]);
-        }
+        out.numbers(options);
     });
 }
 

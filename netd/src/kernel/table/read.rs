@@ -1,17 +1,16 @@
 //! Reads a table back from the kernel. The attribute numbers are explained where they are written.
 
-use std::collections::BTreeSet;
-
 use nix::errno::Errno;
 
-use super::attributes::{Reader, Writer};
-use super::{
-    Contents, Element, HEADER, Hook, Message, NLM_F_ACK, POLICY_ACCEPT, Snapshot, Table, Value, Verdict, message,
-};
+use super::batch::{ELEMENT_INTERVAL_END, Message, NLM_F_ACK, POLICY_ACCEPT, message};
+use super::{Element, Hook, Name, SetFlags, Snapshot, Table, Value, Verdict, userdata};
 use crate::kernel::KernelError;
+use crate::kernel::attributes::{Reader, Writer};
 use crate::kernel::socket::Reply;
 
 const NLM_F_DUMP: u16 = 0x300;
+/// The size of `nfgenmsg`.
+const HEADER_BYTES: usize = 4;
 
 impl Table {
     /// Whether the table is in the kernel.
@@ -19,16 +18,31 @@ impl Table {
         Ok(self.flags()?.is_some())
     }
 
-    /// Reads everything except dynamic sets; `None` if there is no table.
+    /// Whether the table was loaded from the output of `nft list`. Such a copy can be months old, so unlike a table
+    /// that an earlier netd left behind, it is no evidence of the cluster's state.
+    pub fn is_restored(&mut self) -> Result<bool, KernelError> {
+        let rules = self.dump(Message::GetRule, |_| {})?;
+        Ok(self.are_from_nft(&rules))
+    }
+
+    fn are_from_nft(&self, rules: &[Reply]) -> bool {
+        let mut rules = self.own(rules).peekable();
+        rules.peek().is_some() && rules.all(|rule| userdata::is_from_nft(rule.get(7).unwrap_or_default()))
+    }
+
+    /// The generation of the namespace's whole ruleset, which every transaction advances.
+    pub fn generation(&mut self) -> Result<u32, KernelError> {
+        let verb = "get the generation of";
+        let mut request = message(self.id, Message::GetGeneration, NLM_F_ACK, |_| {});
+        let replies = self.socket.request(&mut request, false).map_err(|error| self.refused(verb, error))?;
+        let generation = replies.iter().filter_map(attributes).find_map(|reply| reply.number(1));
+        generation.ok_or_else(|| KernelError::Decode { verb, what: "no generation ID".into() })
+    }
+
+    /// Reads everything except the elements of dynamic sets; `None` if there is no table.
     pub fn read(&mut self) -> Result<Option<Snapshot>, KernelError> {
         let Some(flags) = self.flags()? else { return Ok(None) };
-        let sets = self.dump(Message::GetSet, |_| {})?;
-        let names: BTreeSet<&str> = self.own(&sets).filter_map(|set| set.string(2)).collect();
-        let expected: BTreeSet<&str> = self.sets.iter().map(|set| set.name).collect();
-        let mut snapshot = Snapshot { well_formed: flags == 0 && names == expected, ..Snapshot::default() };
-        if !snapshot.well_formed {
-            return Ok(Some(snapshot));
-        }
+        let mut snapshot = Snapshot { well_formed: flags == 0, ..Snapshot::default() };
         let chains = self.dump(Message::GetChain, |_| {})?;
         for chain in self.own(&chains) {
             let hook = chain.nested(4).and_then(|hook| {
@@ -38,34 +52,39 @@ impl Table {
             snapshot.chains.insert(chain.string(3).unwrap_or_default().into(), (hook, Vec::new()));
         }
         let rules = self.dump(Message::GetRule, |_| {})?;
+        snapshot.restored = self.are_from_nft(&rules);
         for rule in self.own(&rules) {
-            let comment = rule.get(7).and_then(|data| data.get(2..)?.strip_suffix(&[0])).unwrap_or_default();
             let (_, tags) = snapshot.chains.entry(rule.string(2).unwrap_or_default().into()).or_default();
-            tags.push(String::from_utf8_lossy(comment).into_owned());
+            tags.push(rule.get(7).and_then(userdata::tag).unwrap_or_default().into());
         }
-        let sets = self.sets;
-        for set in sets.iter().filter(|set| !matches!(set.contents, Contents::Dynamic(..))) {
-            snapshot.elements.extend(self.elements(set.name)?);
+        let sets = self.dump(Message::GetSet, |_| {})?;
+        for set in self.own(&sets) {
+            let (name, flags) = (set.string(2).unwrap_or_default(), set.number(3).unwrap_or(0));
+            if flags & SetFlags::ANONYMOUS != 0 {
+                continue;
+            }
+            snapshot.sets.insert(name.into(), SetFlags(flags));
+            if flags & SetFlags::DYNAMIC == 0 {
+                snapshot.elements.extend(self.elements(name.to_owned())?);
+            }
         }
         Ok(Some(snapshot))
     }
 
     /// The elements of one set.
-    pub fn elements(&mut self, set: &'static str) -> Result<Vec<Element>, KernelError> {
-        let replies = self.dump(Message::GetElements, |out| out.string(2, set))?;
+    pub fn elements(&mut self, set: impl Into<Name>) -> Result<Vec<Element>, KernelError> {
+        let set = set.into();
+        let replies = self.dump(Message::GetElements, |out| out.string(2, &set))?;
         let elements = self.own(&replies).filter_map(|reply| reply.nested(3)).flatten();
         let decode = |(_, element): (u16, &[u8])| {
             let element = Reader(element);
-            let data = element.nested(2);
-            let value = data.and_then(|data| data.get(1)).map(|bytes| Value::Data(bytes.to_vec()));
-            let value = value.or_else(|| Verdict::decode(data?).map(Value::Verdict)).unwrap_or(Value::None);
-            Some(Element { set, key: element.nested(1)?.get(1)?.to_vec(), value })
+            Some(Element { set: set.clone(), key: element.nested(1)?.get(1)?.to_vec(), value: value(element) })
         };
         Ok(elements.filter_map(decode).collect())
     }
 
     fn flags(&mut self) -> Result<Option<u32>, KernelError> {
-        match self.socket.request(&mut message(self.name, Message::GetTable, NLM_F_ACK, |_| {}), false) {
+        match self.socket.request(&mut message(self.id, Message::GetTable, NLM_F_ACK, |_| {}), false) {
             Ok(replies) => Ok(self.own(&replies).next().map(|table| table.number(2).unwrap_or(0))),
             Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => Ok(None),
             Err(error) => Err(self.refused("get", error)),
@@ -73,14 +92,28 @@ impl Table {
     }
 
     fn dump(&mut self, kind: Message, attributes: impl FnOnce(&mut Writer)) -> Result<Vec<Reply>, KernelError> {
-        let mut request = message(self.name, kind, NLM_F_DUMP, attributes);
+        let mut request = message(self.id, kind, NLM_F_DUMP, attributes);
         self.socket.request(&mut request, true).map_err(|error| self.refused("list", error))
     }
 
     /// The replies about this table. The kernel does not filter every dump by table.
     fn own<'a>(&self, replies: &'a [Reply]) -> impl Iterator<Item = Reader<'a>> + use<'a> {
-        let name = self.name;
-        let readers = replies.iter().filter_map(|reply| reply.payload.get(HEADER.len()..)).map(Reader);
-        readers.filter(move |reader| reader.string(1) == Some(name))
+        let name = self.id.name;
+        replies.iter().filter_map(attributes).filter(move |reader| reader.string(1) == Some(name))
+    }
+}
+
+fn attributes(reply: &Reply) -> Option<Reader<'_>> {
+    reply.payload.get(HEADER_BYTES..).map(Reader)
+}
+
+fn value(element: Reader<'_>) -> Value {
+    if element.number(3).is_some_and(|flags| flags & ELEMENT_INTERVAL_END != 0) {
+        return Value::IntervalEnd;
+    }
+    let Some(data) = element.nested(2) else { return Value::None };
+    match data.get(1) {
+        Some(bytes) => Value::Data(bytes.to_vec()),
+        None => Verdict::decode(data).map_or(Value::None, Value::Verdict),
     }
 }

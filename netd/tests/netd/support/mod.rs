@@ -14,9 +14,9 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::{Attachment, Config, Engine, EngineError, Event, Outputs, Status};
-use trellis_netd::kernel::nft::Nft;
 use trellis_netd::kernel::rtnl::Rtnl;
 use trellis_netd::masquerade::Masquerade;
+use trellis_netd::policy;
 use trellis_netd::store::Store;
 
 /// Prints why and answers true when root tests cannot run here.
@@ -39,7 +39,8 @@ pub fn cannot_masquerade(test: &str) -> bool {
         return true;
     }
     let wanted = Masquerade::new("10.244.1.0/24".parse().unwrap(), [], None);
-    let can = Netns::new().run(move || Nft::open_masquerade().unwrap().masquerade(&wanted).is_ok());
+    let can =
+        Netns::new().run(move || trellis_netd::masquerade::open_table().unwrap().commit(&wanted.update()).is_ok());
     if !can {
         eprintln!("SKIPPED: {test}: the kernel has no nft_chain_nat or no nft_masq");
     }
@@ -143,6 +144,11 @@ impl Netns {
     pub fn rtnl<T: Send + 'static>(&self, act: impl FnOnce(&mut Rtnl) -> T + Send + 'static) -> T {
         self.run(move || act(&mut Rtnl::open().unwrap()))
     }
+}
+
+/// The policy table of the calling thread's network namespace.
+pub fn policy_table() -> Option<policy::ActualTable> {
+    policy::read_table(&mut policy::open_table().unwrap()).unwrap()
 }
 
 pub fn round_trip(stream: &mut TcpStream) -> std::io::Result<()> {
