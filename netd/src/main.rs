@@ -209,7 +209,7 @@ fn start_engine(arguments: &Arguments, node: &NodeConfig) -> anyhow::Result<Runn
     let config = Config { node_name: node.node_name.clone(), advertise, short_path };
     let (engine, outputs) = Engine::start(config, store.clone())?;
     drift::watch(&events)?;
-    let resolvers = dns::Resolvers::File("/etc/resolv.conf".into());
+    let resolvers = dns::Resolvers::of_node();
     dns::start(outputs.zone.clone(), resolvers, outputs.pod_cidr.clone()).context("cannot start the DNS server")?;
     let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run(queue))?;
     Ok(Running { advertise, store, events, outputs, thread, ending: watch::Sender::new(false) })

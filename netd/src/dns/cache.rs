@@ -7,6 +7,7 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, Record};
 
 use super::respond::Question;
+use super::wire;
 
 /// The most answers kept.
 pub const MAX_ENTRIES: usize = 2048;
@@ -38,7 +39,7 @@ impl Cache {
     pub fn get(&self, question: &Question, now: Instant) -> Option<Message> {
         let entry = self.entries.get(question).filter(|entry| now < entry.expiry.0)?;
         let age = u32::try_from(now.saturating_duration_since(entry.stored).as_secs()).ok()?;
-        let mut message = Message::from_vec(&entry.bytes).ok()?;
+        let mut message = wire::decode(&entry.bytes)?;
         for record in message.answers.iter_mut().chain(&mut message.authorities).chain(&mut message.additionals) {
             record.ttl = record.ttl.saturating_sub(age);
         }

@@ -1,43 +1,40 @@
 //! Asks the node's resolvers about names outside the cluster.
+//!
+//! Every question goes to the resolvers in their configured order, because the first may know names that the others
+//! deny. An earlier failure only shortens the wait before the next one is asked as well.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::watch;
-use tokio::time::timeout;
+use hickory_proto::op::{Message, ResponseCode};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout_at;
 
+use super::Resolvers;
 use super::cache::Cache;
-use super::respond::{Question, edns};
+use super::respond::Question;
+use super::upstream::{self, Answer};
+use super::wire;
 
-/// The most distinct questions that wait for a resolver. Each holds a socket.
+/// The most distinct questions that wait for a resolver. Each holds a socket for every resolver that it asked.
 const MAX_IN_FLIGHT: usize = 512;
-/// How long one resolver may take.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most answered questions that still wait for an earlier resolver, to learn whether it is back.
+const MAX_LINGERING: usize = 64;
+/// How long a resolver may take before the next one is asked too.
+const HEAD_START: Duration = Duration::from_secs(2);
+/// The same for a resolver that exceeded its head start and has not responded since.
+const UNRESPONSIVE_HEAD_START: Duration = Duration::from_millis(250);
 /// How long all attempts may take: less than the 5 s after which a Pod's resolver gives up.
 const TOTAL_TIMEOUT: Duration = Duration::from_millis(4500);
 /// How often resolv.conf is read at most.
 const RELOAD_PERIOD: Duration = Duration::from_secs(2);
-/// As in resolv.conf(5).
-const MAX_RESOLVERS: usize = 3;
-/// Some resolvers ignore the advertised size.
-const RECEIVE_BYTES: usize = 4096;
 
-/// Where the resolvers come from.
-#[derive(Clone, Debug)]
-pub enum Resolvers {
-    /// The `nameserver` lines of this file, which may change.
-    File(PathBuf),
-    /// These.
-    Fixed(Vec<SocketAddr>),
-}
-
+/// The exchanges of one question, each with its resolver.
+type Attempts = JoinSet<(SocketAddr, io::Result<Answer>)>;
 /// `None` until the exchange has succeeded. The sender is dropped when it fails.
 type Pending = watch::Receiver<Option<Message>>;
 
@@ -47,20 +44,20 @@ struct State {
     in_flight: HashMap<Question, Pending>,
     resolvers: Vec<SocketAddr>,
     loaded: Option<Instant>,
-    /// The resolver that answered last is asked first.
-    preferred: Option<SocketAddr>,
+    unresponsive: BTreeSet<SocketAddr>,
 }
 
 /// A caching forwarder. Concurrent identical questions share one exchange, which also ends a forwarding loop.
 pub struct Forwarder {
     source: Resolvers,
     state: Mutex<State>,
+    lingering: Semaphore,
 }
 
 impl Forwarder {
     /// With an empty cache.
     pub fn new(source: Resolvers) -> Arc<Self> {
-        Arc::new(Self { source, state: Mutex::default() })
+        Arc::new(Self { source, state: Mutex::default(), lingering: Semaphore::new(MAX_LINGERING) })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -72,7 +69,8 @@ impl Forwarder {
         self.state().cache.get(question, Instant::now())
     }
 
-    /// The answer of the first resolver that has one. `own` is the cluster's DNS address, which is never asked.
+    /// The answer of the first resolver that has one, or else an error response. `own` is the cluster's DNS address,
+    /// which is never asked.
     pub async fn resolve(self: &Arc<Self>, question: Question, own: Option<Ipv4Addr>) -> Option<Message> {
         let mut pending = self.start(question, own)?;
         pending.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone())
@@ -86,34 +84,86 @@ impl Forwarder {
         self.reload(&mut state);
         let mut resolvers = state.resolvers.clone();
         resolvers.retain(|resolver| Some(resolver.ip().to_canonical()) != own.map(IpAddr::V4));
-        resolvers.sort_by_key(|resolver| Some(*resolver) != state.preferred);
         if resolvers.is_empty() || state.in_flight.len() >= MAX_IN_FLIGHT {
             return None;
         }
         let (done, pending) = watch::channel(None);
         state.in_flight.insert(question.clone(), pending.clone());
-        let this = Arc::clone(self);
-        tokio::spawn(async move {
-            let answer = timeout(TOTAL_TIMEOUT, ask_all(&resolvers, &question)).await;
-            let mut state = this.state();
-            state.in_flight.remove(&question);
-            if let Ok(Some((resolver, message, bytes))) = answer {
-                state.preferred = Some(resolver);
-                state.cache.insert(&question, &message, &bytes, Instant::now());
-                done.send_replace(Some(message));
-            }
-        });
+        tokio::spawn(Arc::clone(self).forward(question, resolvers, done));
         Some(pending)
+    }
+
+    async fn forward(
+        self: Arc<Self>,
+        question: Question,
+        resolvers: Vec<SocketAddr>,
+        done: watch::Sender<Option<Message>>,
+    ) {
+        let deadline = tokio::time::Instant::now() + TOTAL_TIMEOUT;
+        let (mut attempts, mut error) = (Attempts::new(), None);
+        let answer = timeout_at(deadline, self.ask_in_order(&question, &resolvers, &mut attempts, &mut error)).await;
+        let response = match answer {
+            Ok(Some(Answer { message, bytes })) => {
+                // A resolver that has not responded yet may know the name.
+                if attempts.is_empty() || message.response_code != ResponseCode::NXDomain {
+                    self.state().cache.insert(&question, &message, &bytes, Instant::now());
+                }
+                Some(message)
+            }
+            Ok(None) | Err(_) => error,
+        };
+        self.state().in_flight.remove(&question);
+        done.send_replace(response);
+        drop(done);
+        if let Ok(_permit) = self.lingering.try_acquire() {
+            while let Ok(Some(_)) = timeout_at(deadline, self.next_response(&mut attempts)).await {}
+        }
+    }
+
+    /// Returns the first answer, and leaves the last error response in `error`.
+    async fn ask_in_order(
+        &self,
+        question: &Question,
+        resolvers: &[SocketAddr],
+        attempts: &mut Attempts,
+        error: &mut Option<Message>,
+    ) -> Option<Answer> {
+        for &resolver in resolvers {
+            let question = question.clone();
+            attempts.spawn(async move { (resolver, upstream::ask(resolver, &question).await) });
+            let is_unresponsive = self.state().unresponsive.contains(&resolver);
+            let head_start = if is_unresponsive { UNRESPONSIVE_HEAD_START } else { HEAD_START };
+            match tokio::time::timeout(head_start, self.next_response(attempts)).await {
+                Ok(Some(Ok(answer))) if wire::is_answer(&answer.message) => return Some(answer),
+                Ok(Some(Ok(answer))) => *error = Some(answer.message),
+                Ok(_) => {}
+                Err(_) => drop(self.state().unresponsive.insert(resolver)),
+            }
+        }
+        loop {
+            match self.next_response(attempts).await? {
+                Ok(answer) if wire::is_answer(&answer.message) => return Some(answer),
+                Ok(answer) => *error = Some(answer.message),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The result of the attempt that ends next; `None` if none is left.
+    async fn next_response(&self, attempts: &mut Attempts) -> Option<io::Result<Answer>> {
+        let (resolver, result) = attempts.join_next().await?.ok()?;
+        match &result {
+            Ok(_) => drop(self.state().unresponsive.remove(&resolver)),
+            Err(error) => tracing::debug!(%resolver, %error, "cannot ask a resolver"),
+        }
+        Some(result)
     }
 
     fn reload(&self, state: &mut State) {
         if state.loaded.is_some_and(|loaded| loaded.elapsed() < RELOAD_PERIOD) {
             return;
         }
-        let resolvers = match &self.source {
-            Resolvers::File(path) => nameservers(&std::fs::read_to_string(path).unwrap_or_default()),
-            Resolvers::Fixed(resolvers) => resolvers.clone(),
-        };
+        let resolvers = self.source.read();
         if state.loaded.is_none() || resolvers != state.resolvers {
             if resolvers.is_empty() {
                 tracing::warn!(source = ?self.source, "no nameserver; Pods cannot resolve names outside the cluster");
@@ -121,103 +171,9 @@ impl Forwarder {
                 tracing::info!(?resolvers, "forwarding names outside the cluster");
             }
             state.cache = Cache::default();
+            state.unresponsive.clear();
             state.resolvers = resolvers;
         }
         state.loaded = Some(Instant::now());
     }
-}
-
-/// The resolvers of a resolv.conf. Those on loopback count: netd runs in the node's network namespace.
-pub fn nameservers(text: &str) -> Vec<SocketAddr> {
-    let address = |line: &str| {
-        let mut words = line.split_ascii_whitespace();
-        let text = words.next().filter(|word| *word == "nameserver").and(words.next())?;
-        match text.split_once('%') {
-            None => Some(SocketAddr::new(text.parse().ok()?, 53)),
-            Some((address, scope)) => {
-                let scope = scope.parse().ok().or_else(|| nix::net::if_::if_nametoindex(scope).ok())?;
-                Some(std::net::SocketAddrV6::new(address.parse().ok()?, 53, 0, scope).into())
-            }
-        }
-    };
-    text.lines().filter_map(address).take(MAX_RESOLVERS).collect()
-}
-
-/// Asks each resolver in turn. Those that time out are asked once more, since a datagram may have been lost.
-async fn ask_all(resolvers: &[SocketAddr], question: &Question) -> Option<(SocketAddr, Message, Vec<u8>)> {
-    let mut queue: std::collections::VecDeque<_> = resolvers.iter().copied().collect();
-    while let Some(resolver) = queue.pop_front() {
-        match timeout(ATTEMPT_TIMEOUT, ask(resolver, question)).await {
-            Ok(Ok((message, bytes))) => match message.response_code {
-                ResponseCode::NoError | ResponseCode::NXDomain => return Some((resolver, message, bytes)),
-                code => tracing::debug!(%resolver, %code, "a resolver returned an error"),
-            },
-            Ok(Err(error)) => tracing::debug!(%resolver, %error, "cannot ask a resolver"),
-            Err(_) => queue.push_back(resolver),
-        }
-    }
-    None
-}
-
-/// One exchange with a random id: over UDP, and again over TCP if the answer is truncated.
-async fn ask(resolver: SocketAddr, question: &Question) -> io::Result<(Message, Vec<u8>)> {
-    let mut query = Message::query();
-    query.metadata.id = rand::random();
-    query.metadata.recursion_desired = true;
-    query.metadata.checking_disabled = question.checking_disabled;
-    query.add_query(Query::query(question.name.clone(), question.record_type));
-    query.set_edns(edns(question.dnssec_ok));
-    let mut answer = over_udp(resolver, &query).await?;
-    if answer.0.response_code == ResponseCode::FormErr {
-        // The resolver does not know EDNS.
-        query.edns = None;
-        answer = over_udp(resolver, &query).await?;
-    }
-    if answer.0.truncation { over_tcp(resolver, &query).await } else { Ok(answer) }
-}
-
-/// The kernel gives each new socket a random port, and a connected socket receives only from its peer.
-async fn over_udp(resolver: SocketAddr, query: &Message) -> io::Result<(Message, Vec<u8>)> {
-    let any = if resolver.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    socket.connect(resolver).await?;
-    socket.send(&query.to_vec().map_err(io::Error::other)?).await?;
-    loop {
-        // The buffer is allocated only when there is something to read.
-        if socket.ready(Interest::READABLE | Interest::ERROR).await?.is_error() {
-            return Err(socket.take_error()?.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()));
-        }
-        let mut bytes = vec![0; RECEIVE_BYTES];
-        match socket.try_recv(&mut bytes) {
-            Ok(length) => bytes.truncate(length),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-            Err(error) => return Err(error),
-        }
-        if let Some(message) = answer_to(query, &bytes) {
-            return Ok((message, bytes));
-        }
-    }
-}
-
-async fn over_tcp(resolver: SocketAddr, query: &Message) -> io::Result<(Message, Vec<u8>)> {
-    let mut stream = TcpStream::connect(resolver).await?;
-    stream.write_all(&framed(&query.to_vec().map_err(io::Error::other)?)?).await?;
-    let mut bytes = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut bytes).await?;
-    let message = answer_to(query, &bytes).ok_or_else(|| io::Error::other("the response does not match the query"))?;
-    Ok((message, bytes))
-}
-
-/// A message with the length prefix of DNS over TCP.
-pub fn framed(message: &[u8]) -> io::Result<Vec<u8>> {
-    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    Ok([&length.to_be_bytes(), message].concat())
-}
-
-fn answer_to(query: &Message, bytes: &[u8]) -> Option<Message> {
-    let message = Message::from_vec(bytes).ok()?;
-    // An error may come without the question. It is neither cached nor passed on.
-    let is_error = !matches!(message.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
-    let same_question = message.queries == query.queries || (is_error && message.queries.is_empty());
-    (message.id == query.id && message.message_type == MessageType::Response && same_question).then_some(message)
 }

@@ -8,6 +8,9 @@
 mod cache;
 mod clients;
 mod forward;
+#[cfg(test)]
+mod forward_tests;
+mod resolvers;
 mod respond;
 mod server;
 #[cfg(test)]
@@ -15,6 +18,8 @@ mod server_tests;
 mod sync;
 #[cfg(test)]
 mod tests;
+mod upstream;
+mod wire;
 pub mod zone;
 
 use std::io;
@@ -25,7 +30,7 @@ use std::time::Duration;
 use ipnetwork::Ipv4Network;
 use tokio::sync::watch;
 
-pub use self::forward::Resolvers;
+pub use self::resolvers::Resolvers;
 use self::server::{Server, Sockets};
 use self::zone::{Service, Zone};
 use crate::ipam::Ipam;

@@ -52,6 +52,8 @@ pub enum Outcome {
 pub struct Response {
     message: Message,
     max_bytes: u16,
+    /// The query has the AD or the DO bit (RFC 6840, section 5.8).
+    wants_authentic_data: bool,
 }
 
 impl Response {
@@ -64,6 +66,9 @@ impl Response {
     /// Appends the answer of the node's resolvers; without one the result is SERVFAIL.
     pub fn complete(mut self, upstream: Option<Message>) -> Self {
         let Some(upstream) = upstream else { return self.with_code(ResponseCode::ServFail) };
+        // The zone is not signed, so an answer that begins with one of its aliases is not authenticated.
+        self.message.metadata.authentic_data =
+            upstream.authentic_data && self.wants_authentic_data && self.message.answers.is_empty();
         self.message.answers.extend(upstream.answers);
         self.message.authorities = upstream.authorities;
         self.message.additionals = upstream.additionals;
@@ -99,7 +104,7 @@ pub fn respond(zone: &Zone, bytes: &[u8], transport: Transport, allowed: bool) -
     let mut message = Message::response(header.id, header.op_code);
     message.metadata = Metadata::response_from_request(&header.metadata);
     message.metadata.recursion_available = allowed;
-    let mut response = Response { message, max_bytes: u16::MAX };
+    let mut response = Response { message, max_bytes: u16::MAX, wants_authentic_data: header.authentic_data };
     let fail = |response: Response, code| Outcome::Respond(response.with_code(code));
     if header.op_code != OpCode::Query {
         return fail(response, ResponseCode::NotImp);
@@ -112,6 +117,7 @@ pub fn respond(zone: &Zone, bytes: &[u8], transport: Transport, allowed: bool) -
         response.max_bytes = request.max_payload().clamp(512, MAX_UDP_BYTES);
     }
     let dnssec_ok = request.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok);
+    response.wants_authentic_data |= dnssec_ok;
     response.message.edns = request.edns.as_ref().map(|_| edns(dnssec_ok));
     let edns_version = request.version();
     response.message.queries = request.queries;

@@ -12,10 +12,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::SharedZone;
 use super::clients::{AllowList, Limiter};
-use super::forward::{Forwarder, Resolvers, framed};
+use super::forward::Forwarder;
 use super::respond::{MAX_QUERY_BYTES, Outcome, Question, Response, Transport, respond};
+use super::wire::framed;
+use super::{Resolvers, SharedZone};
 
 /// Queries that wait for the node's resolvers, in total and per client. Further ones get SERVFAIL.
 const MAX_FORWARDED: (usize, usize) = (1024, 256);

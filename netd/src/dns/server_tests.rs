@@ -14,15 +14,15 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::clients::AllowList;
-use super::forward::{framed, nameservers};
 use super::server::{MAX_CONNECTIONS, Server, Sockets};
 use super::tests::{cluster_ip, external, large, query, summary};
+use super::wire::framed;
 use super::{Resolvers, SharedZone};
 
-const DEADLINE: Duration = Duration::from_secs(30);
+pub const DEADLINE: Duration = Duration::from_secs(30);
 
 /// UDP and TCP on the same free port.
-async fn sockets() -> (Sockets, SocketAddr) {
+pub async fn sockets() -> (Sockets, SocketAddr) {
     loop {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
@@ -39,7 +39,7 @@ fn serve(sockets: Sockets, resolvers: &[SocketAddr]) -> SharedZone {
     zone
 }
 
-async fn server(resolvers: &[SocketAddr]) -> (SocketAddr, SharedZone) {
+pub async fn server(resolvers: &[SocketAddr]) -> (SocketAddr, SharedZone) {
     let (sockets, address) = sockets().await;
     (address, serve(sockets, resolvers))
 }
@@ -70,8 +70,8 @@ fn answer(query: &Message, addresses: std::ops::Range<u8>) -> Message {
     response
 }
 
-/// The source port and id of each UDP query.
-type Seen = Arc<Mutex<Vec<(u16, u16)>>>;
+/// The source port and id of each UDP query; a retransmission has the same.
+type Seen = Arc<Mutex<BTreeSet<(u16, u16)>>>;
 
 /// A resolver that sends `respond`'s messages over UDP, and 200 records over TCP.
 async fn resolver(respond: fn(&Message) -> Vec<Message>) -> (SocketAddr, Seen) {
@@ -82,7 +82,7 @@ async fn resolver(respond: fn(&Message) -> Vec<Message>) -> (SocketAddr, Seen) {
         let mut bytes = [0; 4096];
         while let Ok((length, client)) = udp.recv_from(&mut bytes).await {
             let query = Message::from_vec(&bytes[..length]).unwrap();
-            log.lock().unwrap().push((client.port(), query.id));
+            log.lock().unwrap().insert((client.port(), query.id));
             for response in respond(&query) {
                 udp.send_to(&response.to_vec().unwrap(), client).await.unwrap();
             }
@@ -163,7 +163,7 @@ async fn failing_resolvers_are_passed_over() {
     for name in ["a.example", "b.example"] {
         assert_eq!(summary(&udp(address, name).await), "192.0.2.1");
     }
-    assert_eq!(asked.lock().unwrap().len(), 1, "the resolver that answered is asked first");
+    assert_eq!(asked.lock().unwrap().len(), 2, "the first resolver gets every question");
 }
 
 #[tokio::test]
@@ -200,12 +200,4 @@ fn only_the_node_and_its_pods_may_ask() {
     let allowed =
         ["10.244.1.7", "127.0.0.1", "10.244.2.7", "203.0.113.77"].map(|ip| clients.allows(ip.parse().unwrap()));
     assert_eq!(allowed, [true, true, false, false]);
-}
-
-#[test]
-fn resolv_conf_gives_three_nameservers_at_most() {
-    let text = "# nameserver 192.0.2.9\nsearch lan\nnameserver 127.0.0.53\nnameserver bad\n\
-                nameserver\tfe80::1%lo # link\nnameserver 2001:db8::1\nnameserver 192.0.2.4\n";
-    let found: Vec<String> = nameservers(text).iter().map(ToString::to_string).collect();
-    assert_eq!(found, ["127.0.0.53:53", "[fe80::1%1]:53", "[2001:db8::1]:53"]);
 }

@@ -25,8 +25,8 @@ fn service(catalog: &Catalog, key: &str) -> Option<Service> {
         None => Target::ClusterIp(record.cluster_ip?),
     };
     let slices = catalog.slices(key).filter_map(|slice| {
-        let named = slice.endpoints.iter().filter(|found| found.ready && (record.headless || found.hostname.is_some()));
-        let endpoints: Vec<Endpoint> = named
+        let ready = slice.endpoints.iter().filter(|found| found.ready);
+        let endpoints: Vec<Endpoint> = ready
             .map(|found| Endpoint { address: found.address, hostname: found.hostname.as_deref().map(Into::into) })
             .collect();
         (!endpoints.is_empty()).then(|| Slice { ports: ports(&slice.ports), endpoints })
@@ -68,6 +68,8 @@ mod tests {
             catalog.set_service("shop/db", Some(&from_value(json!({"spec": {"clusterIP": cluster_ip}})).unwrap()));
             assert_eq!(lookup(&mut catalog, "db"), addresses);
             assert_eq!(lookup(&mut catalog, "db-0.db"), "10.244.1.7");
+            assert_eq!(lookup(&mut catalog, "10-244-1-8.db"), "10.244.1.8");
+            assert_eq!(lookup(&mut catalog, "10-244-1-9.db"), "NXDomain");
         }
         catalog.set_service("shop/db", None);
         assert_eq!(lookup(&mut catalog, "db"), "NXDomain");

@@ -30,7 +30,7 @@ pub struct Service {
     pub target: Target,
     /// The Service's own ports. A headless Service publishes those of its slices instead.
     pub ports: Vec<Port>,
-    /// Its ready endpoints. With a ClusterIP, only those that have a hostname get a record.
+    /// Its ready endpoints.
     pub slices: Vec<Slice>,
 }
 
@@ -271,7 +271,7 @@ impl Service {
                 self.srv(key, question, |found| has_protocol(found) && port.strip_prefix('_') == Some(&*found.name))
             }
             (_, ("", label)) => {
-                let dashed = dashed_address(label).filter(|_| self.target == Target::Headless);
+                let dashed = dashed_address(label);
                 let named = self.endpoints().filter(|endpoint| match &endpoint.hostname {
                     Some(hostname) => **hostname == *label,
                     None => dashed == Some(endpoint.address),
