@@ -4,8 +4,8 @@
 //! health     Ready             NetworkUnavailable   taints
 //! Healthy    the agent's word  False, or by `reach`  not-ready:NoSchedule while not Ready
 //! Cut        the agent's word  True                 network-unavailable:NoSchedule
-//! Silent     False             –                    not-ready:NoSchedule, after 40 s :NoExecute
-//! Dead       Unknown           –                    unreachable:NoSchedule and :NoExecute
+//! Silent     False             Unknown if was Cut   not-ready:NoSchedule, after 40 s :NoExecute
+//! Dead       Unknown           Unknown if was True  unreachable:NoSchedule and :NoExecute
 //! ```
 //!
 //! A NoExecute taint makes the node lost: `lost_pods` marks its Pods, and [`evict`] deletes them later.
@@ -180,8 +180,13 @@ fn network_condition(node: &mut Node, input: &Input<'_>, now: &Now) {
         return;
     }
     let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
-    let ours = conditions::find(list, NETWORK_UNAVAILABLE).is_some_and(|c| c.reason.as_deref() == Some(CUT_REASON));
+    let reason = conditions::find(list, NETWORK_UNAVAILABLE).and_then(|c| c.reason.as_deref());
+    let ours = matches!(reason, Some(CUT_REASON | DEAD_REASON));
     if input.health != NodeHealth::Healthy {
+        // A node that loses power is Cut until its lease expires too. That must not remain as the cause.
+        if reason == Some(CUT_REASON) || (input.health == NodeHealth::Dead && reach::is_cut_off(node)) {
+            set_condition(node, NETWORK_UNAVAILABLE, "Unknown", DEAD_REASON, "The node has stopped reporting.", now);
+        }
         return;
     }
     if let Some((status, reason, message)) = reach::condition(node, input.reach) {

@@ -122,6 +122,11 @@ pub(super) fn news(before: &Node, after: &Node) -> Option<(bool, &'static str, S
     }
 }
 
+/// Whether the Node's condition says that it is on the smaller side.
+pub(crate) fn is_cut_off(node: &Node) -> bool {
+    current(node).is_some_and(|condition| condition.status == "True" && condition.reason.as_deref() == Some(NO_ROUTE))
+}
+
 fn current(node: &Node) -> Option<&NodeCondition> {
     conditions::find(node.status.as_ref().and_then(|s| s.conditions.as_ref()), NETWORK_UNAVAILABLE)
 }

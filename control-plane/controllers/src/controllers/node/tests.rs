@@ -61,6 +61,24 @@ fn the_table() {
 }
 
 #[test]
+fn a_node_that_stops_reporting_does_not_keep_network_unavailable() {
+    let network = |node: &Node| {
+        let list = node.status.as_ref().and_then(|s| s.conditions.as_ref());
+        conditions::find(list, NETWORK_UNAVAILABLE).unwrap().status.clone()
+    };
+    let cut = next(&item(node("a", "4", "8Gi")), NodeHealth::Cut, None, false);
+    let mut unrouted = cut.clone();
+    unrouted.status.as_mut().unwrap().conditions.as_mut().unwrap().last_mut().unwrap().reason =
+        Some(reach::NO_ROUTE.into());
+    for (before, health) in [(&cut, NodeHealth::Dead), (&cut, NodeHealth::Silent), (&unrouted, NodeHealth::Dead)] {
+        let lost = next(&item(before.clone()), health, Some(Duration::ZERO), false);
+        assert_eq!(network(&lost), "Unknown");
+        assert!(!taints_of(&lost).iter().any(|taint| taint.starts_with("network-unavailable")));
+        assert_eq!(network(&next(&item(lost), NodeHealth::Healthy, None, false)), "False");
+    }
+}
+
+#[test]
 fn what_the_agent_said_is_restored() {
     let mut n = node("a", "4", "8Gi");
     n.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = "False".into();
