@@ -6,7 +6,8 @@
 //! Cluster IPs come from the range of `cluster init`, and then from the ServiceCIDRs. An IPAddress that a user has
 //! created reserves its address.
 
-use std::collections::BTreeSet;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
@@ -15,6 +16,7 @@ use rand::RngExt as _;
 use trellis_model::field::Path;
 use trellis_model::k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use trellis_model::k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::service::{
     NODE_PORTS, ServiceType, allocates_node_ports, cluster_ip, ipv4_range, is_allocator_record, is_headless,
     needs_health_check,
@@ -115,13 +117,34 @@ fn allocate_ip(store: &Store, namespace: &str, name: &str) -> Result<Ipv4Addr, A
     found.map(Ipv4Addr::from).ok_or_else(full)
 }
 
-fn allocate_ports(store: &Store, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+/// The ports of the other LoadBalancer Services, each with its Service. They are served on the nodes' addresses too,
+/// where a node port of the same number would take their traffic.
+fn load_balancer_ports(store: &Store, own: &ObjectMeta) -> BTreeMap<i32, String> {
+    let page = store.list((Resource::Service.group(), Resource::Service.name()), None, None, 0, None);
+    let mut ports = BTreeMap::new();
+    for found in page.iter().flat_map(|page| &page.items) {
+        // Most Services need not be decoded.
+        if !std::str::from_utf8(&found.object.json).is_ok_and(|json| json.contains("\"LoadBalancer\"")) {
+            continue;
+        }
+        let Ok(Service { metadata, spec: Some(spec), .. }) = parse(&found.object.json) else { continue };
+        let is_own = (&metadata.namespace, &metadata.name) == (&own.namespace, &own.name);
+        if !is_own && ServiceType::of(&spec) == ServiceType::LoadBalancer && spec.load_balancer_class.is_none() {
+            let holder = format!("{}/{}", found.key.namespace, found.key.name);
+            ports.extend(spec.ports.iter().flatten().map(|port| (port.port, holder.clone())));
+        }
+    }
+    ports
+}
+
+fn allocate_ports(store: &Store, metadata: &ObjectMeta, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let balanced = LazyCell::new(|| load_balancer_ports(store, metadata));
     let (first, last) = NODE_PORTS.into_inner();
     let mut own = claims(Some(spec));
     let mut next = || {
         let is_free = |port: u32| {
             let claim = Claim::NodePort(port.cast_signed());
-            !own.contains(&claim) && claim.holder(store).is_none()
+            !own.contains(&claim) && claim.holder(store).is_none() && !balanced.contains_key(&port.cast_signed())
         };
         let full = || ApiError::Precondition(format!("cannot allocate a node port: the range {first}-{last} is full"));
         let port = pick(first.into()..=last.into(), is_free).ok_or_else(full)?.cast_signed();
@@ -167,12 +190,13 @@ fn ip_problem(store: &Store, service: &AnyObject, text: &str) -> Result<Option<S
     Ok(for_another.map(|(namespace, name, _)| format!("provided IP is reserved for Service {namespace}/{name}")))
 }
 
-fn port_problem(store: &Store, port: i32) -> Option<String> {
+fn port_problem(store: &Store, port: i32, balanced: &BTreeMap<i32, String>) -> Option<String> {
     if !u16::try_from(port).is_ok_and(|port| NODE_PORTS.contains(&port)) {
         let (first, last) = NODE_PORTS.into_inner();
         return Some(format!("provided port is not in the valid range. The range of valid ports is {first}-{last}"));
     }
-    Claim::NodePort(port).holder(store).map(|holder| format!("provided port is already allocated to Service {holder}"))
+    let holder = Claim::NodePort(port).holder(store).or_else(|| balanced.get(&port).cloned());
+    holder.map(|holder| format!("provided port is already allocated to Service {holder}"))
 }
 
 fn spec_of(object: &AnyObject) -> Option<&ServiceSpec> {
@@ -194,7 +218,7 @@ impl Plugin for ServiceAllocation {
             spec.cluster_ips = Some(vec![ip.clone()]);
             spec.cluster_ip = Some(ip);
         }
-        allocate_ports(request.store, spec)
+        allocate_ports(request.store, &service.metadata, spec)
     }
 
     fn validate(&self, request: &Request<'_>, object: &AnyObject, _: &mut Vec<String>) -> Result<(), ApiError> {
@@ -217,11 +241,13 @@ impl Plugin for ServiceAllocation {
             let why = format!("failed to allocate IP {text}: {why}");
             causes.push(FieldError::invalid(&path.child("clusterIPs"), vec![text], &why));
         }
+        let balanced = LazyCell::new(|| load_balancer_ports(request.store, object.meta()));
         let ports = spec.ports.iter().flatten().enumerate();
         let ports = ports.map(|(i, port)| (path.child("ports").index(i).child("nodePort"), port.node_port));
         for (path, port) in ports.chain([(path.child("healthCheckNodePort"), spec.health_check_node_port)]) {
             let Some(port) = port.filter(|port| !held.contains(&Claim::NodePort(*port))) else { continue };
-            causes.extend(port_problem(request.store, port).map(|why| FieldError::invalid(&path, port, &why)));
+            causes
+                .extend(port_problem(request.store, port, &balanced).map(|why| FieldError::invalid(&path, port, &why)));
         }
         if causes.is_empty() {
             return Ok(());

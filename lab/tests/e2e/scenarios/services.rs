@@ -92,6 +92,15 @@ pub fn every_address(cluster: &mut Cluster) -> Outcome {
     wait_served_by(cluster, &pods[0].node, &ip, LOAD_BALANCER_PORT, &pods);
     let page = cluster.ask_from_pod("default", &pods[0].name, &format!("http://{ip}:{LOAD_BALANCER_PORT}/")).ok();
     assert!(page.contains(&pods[0].name), "{page}");
+
+    cluster.trellis(&["patch", "service", "web", "-p", r#"{"spec":{"externalTrafficPolicy":"Local"}}"#]).ok();
+    let address = node_address(cluster, &pods[0].node);
+    let listed = wait::until("only the address of the Pod's node", LIMIT, || {
+        let ingress = service.get()["status"]["loadBalancer"]["ingress"].clone();
+        if ingress == json!([{"ip": address, "ipMode": "VIP"}]) { Ok(()) } else { Err(ingress.to_string()) }
+    });
+    listed.unwrap_or_else(|e| panic!("{e}"));
+    wait_served_by(cluster, &client, &address, LOAD_BALANCER_PORT, &pods);
     Outcome::Passed
 }
 

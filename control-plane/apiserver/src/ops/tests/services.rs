@@ -75,6 +75,19 @@ async fn a_requested_value_that_is_taken_or_out_of_range_is_refused_by_name() {
 }
 
 #[tokio::test]
+async fn a_node_port_cannot_take_the_port_of_a_load_balancer() {
+    let bed = upgraded().await;
+    let spec = |kind: &str, port: u16| json!({"type": kind, "ports": [{"port": port, "nodePort": 30080}]});
+    let shop = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 30080}]});
+    bed.create(Resource::Service, &service("shop", shop)).await.unwrap();
+    let error = bed.create(Resource::Service, &service("blog", spec("NodePort", 80))).await.unwrap_err().to_string();
+    assert!(error.contains("provided port is already allocated to Service default/shop"), "{error}");
+    let own = service("shop", spec("LoadBalancer", 30080)).to_string();
+    let shop = target(Resource::Service, "shop");
+    bed.ops.apply(&admin(), &shop, own.as_bytes(), &WriteOptions::default()).await.unwrap();
+}
+
+#[tokio::test]
 async fn retries_dry_runs_and_repeated_applies_allocate_nothing_more() {
     let bed = upgraded().await;
     let web = target(Resource::Service, "web");

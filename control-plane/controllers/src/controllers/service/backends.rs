@@ -16,7 +16,7 @@ use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Cache, Item};
 
 pub(super) const IPV4: &str = "IPv4";
-const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// Endpoints that can share a slice or a subset.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,7 +3,7 @@
 //! ```text
 //!   Service with a selector + Pods ──> EndpointSlices, Endpoints
 //!   Service without one + Endpoints ──> EndpointSlices (mirrored)
-//!   LoadBalancer Service + Nodes ──> status.loadBalancer
+//!   LoadBalancer Service + Nodes, EndpointSlices, host ports ──> status.loadBalancer
 //! ```
 //!
 //! netd reads only Services and EndpointSlices.

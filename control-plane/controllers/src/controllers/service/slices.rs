@@ -32,9 +32,14 @@ pub(super) fn watches() -> [Watch; 2] {
     [by_label, Watch::indexed(&BY_SERVICE)]
 }
 
+/// All slices of a Service, whoever maintains them.
+pub(super) fn of_service<'a>(cache: &'a Cache, service: &ObjectKey) -> impl Iterator<Item = &'a Slice> + use<'a> {
+    cache.indexed(&BY_SERVICE, &format!("{}/{}", service.namespace, service.name))
+}
+
 /// The slices that `manager` maintains for a Service.
 pub(super) fn existing<'a>(cache: &'a Cache, service: &ObjectKey, manager: &str) -> Vec<&'a Slice> {
-    let all = cache.indexed(&BY_SERVICE, &format!("{}/{}", service.namespace, service.name));
+    let all = of_service(cache, service);
     all.filter(|slice| slice.label(MANAGED_BY) == Some(manager) && !slice.deleting()).collect()
 }
 

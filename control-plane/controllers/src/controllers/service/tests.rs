@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
@@ -309,43 +309,6 @@ fn the_indexes_agree_with_a_scan() {
     }
     assert!(expected.len() > 50);
     assert_eq!((&from_pods, &from_services), (&expected, &expected));
-}
-
-#[test]
-fn load_balancers_get_the_ready_nodes_addresses_unless_a_port_is_taken() {
-    let mut sim = Sim::with_nodes(3);
-    for i in 0..3 {
-        let addresses =
-            json!([{"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": format!("192.0.2.{i}")}]);
-        let addresses = serde_json::from_value(addresses).unwrap();
-        sim.update::<Node>("", &format!("n{i}"), |node| node.status.as_mut().unwrap().addresses = addresses);
-    }
-    let balancer = |name, port: u16, class: Option<&str>| {
-        service(name, json!({"type": "LoadBalancer", "ports": [{"port": port}], "loadBalancerClass": class}))
-    };
-    sim.create(balancer("first", 80, None));
-    sim.create(balancer("second", 80, None));
-    sim.create(balancer("api", 6443, None));
-    sim.create(balancer("foreign", 81, Some("example.com/lb")));
-    sim.run();
-    let ips = |sim: &Sim, name: &str| -> Vec<String> {
-        let status = sim.find::<Service>("default", name).unwrap().status.unwrap().load_balancer.unwrap();
-        status.ingress.into_iter().flatten().filter_map(|ingress| ingress.ip).collect()
-    };
-    assert_eq!(ips(&sim, "first"), ["192.0.2.0", "192.0.2.1", "192.0.2.2"]);
-    assert!(["second", "api", "foreign"].iter().all(|name| ips(&sim, name).is_empty()));
-    let messages: Vec<String> = sim.list::<Event>().into_iter().filter_map(|event| event.message).collect();
-    assert!(
-        messages.iter().any(|m| m.contains("80/TCP of the nodes is used by Service default/first")),
-        "{messages:?}"
-    );
-
-    sim.kill_node("n1");
-    sim.settle();
-    assert_eq!(ips(&sim, "first"), ["192.0.2.0", "192.0.2.2"]);
-    sim.delete(&key(Resource::Service, "first"));
-    sim.settle();
-    assert_eq!(ips(&sim, "second"), ["192.0.2.0", "192.0.2.2"]);
 }
 
 #[test]

@@ -1,0 +1,116 @@
+//! Chooses the node addresses that lead to a LoadBalancer Service's Pods.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, Service};
+use trellis_model::resources::is_finished;
+
+use super::{ingress, ports};
+use crate::controllers::node::{AGENT_READY, reach};
+use crate::controllers::service::backends::{HEADLESS_LABEL, is_routable};
+use crate::controllers::service::slices;
+use crate::reconcile::builtin::{is_dead, node_of, ready_status};
+use crate::reconcile::{Cache, Index, Item};
+
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+pub(super) const BY_HOST_PORT: Index<Pod> = Index::new("host-port", host_ports);
+
+/// What the choice depends on, of a node that is neither dead nor excluded.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Candidate {
+    address: Ipv4Addr,
+    /// It is Ready, or was when its agent last reported. Forwarding does not need the agent.
+    reported_ready: bool,
+    /// It has no route to most other nodes' Pods.
+    cut_off: bool,
+}
+
+impl Candidate {
+    pub(super) fn of(node: &Item<Node>) -> Option<Self> {
+        let object = &node.object;
+        if is_dead(object) || node.label(EXCLUDED).is_some() {
+            return None;
+        }
+        let internal = object.status.as_ref()?.addresses.iter().flatten().filter(|a| a.type_ == "InternalIP");
+        let last_report = object.metadata.annotations.as_ref().and_then(|all| all.get(AGENT_READY));
+        Some(Self {
+            address: internal.filter_map(|a| a.address.parse().ok()).find(|ip| is_routable(*ip))?,
+            reported_ready: last_report.map(String::as_str).or(ready_status(object)) == Some("True"),
+            cut_off: reach::is_cut_off(object),
+        })
+    }
+}
+
+pub(super) fn addresses(service: &Item<Service>, cache: &Cache) -> BTreeSet<Ipv4Addr> {
+    let is_local =
+        service.object.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
+    let listed: BTreeSet<Ipv4Addr> =
+        ingress(&service.object).iter().filter_map(|entry| entry.ip.as_ref()?.parse().ok()).collect();
+    let with_endpoints = nodes_with_endpoints(service, cache);
+    let mut addresses = BTreeSet::new();
+    for node in cache.all::<Node>() {
+        let Some(Candidate { address, reported_ready, cut_off }) = Candidate::of(node) else { continue };
+        // The rules stay in the kernel while a node is not Ready, as when its netd restarts.
+        let forwards = reported_ready || listed.contains(&address);
+        let reaches_pods = !(is_local || cut_off) || with_endpoints.contains(node.name());
+        if forwards && reaches_pods {
+            addresses.insert(address);
+        }
+    }
+    for address in taken_by_host_ports(service, cache) {
+        addresses.remove(&address);
+    }
+    addresses
+}
+
+/// A terminating endpoint counts while it serves, so that its flows can finish.
+fn nodes_with_endpoints<'a>(service: &Item<Service>, cache: &'a Cache) -> BTreeSet<&'a str> {
+    let slices = slices::of_service(cache, &service.key()).filter(|slice| slice.label(HEADLESS_LABEL).is_none());
+    let serving = slices.flat_map(|slice| &slice.object.endpoints).filter(|endpoint| {
+        endpoint.conditions.as_ref().is_none_or(|state| state.ready != Some(false) || state.serving == Some(true))
+    });
+    serving.filter_map(|endpoint| endpoint.node_name.as_deref()).collect()
+}
+
+/// The node addresses on which one of the Service's ports leads to another Pod: a host port takes precedence.
+fn taken_by_host_ports(service: &Item<Service>, cache: &Cache) -> Vec<Ipv4Addr> {
+    let mut taken = Vec::new();
+    for port in ports::wanted(service) {
+        for pod in cache.indexed(&BY_HOST_PORT, &port).filter(|pod| !selects(service, pod)) {
+            let node = node_of(pod).and_then(|name| cache.get::<Node>("", name));
+            let Some(Candidate { address, .. }) = node.and_then(|node| Candidate::of(node)) else { continue };
+            let is_on_address = |published: &ContainerPort| match published.host_ip.as_deref() {
+                None | Some("" | "0.0.0.0") => true,
+                Some(host_ip) => host_ip.parse() == Ok(address),
+            };
+            if published_ports(&pod.object).any(|(name, published)| name == port && is_on_address(published)) {
+                taken.push(address);
+            }
+        }
+    }
+    taken
+}
+
+fn selects(service: &Item<Service>, pod: &Item<Pod>) -> bool {
+    let selector = service.object.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    let Some(selector) = selector.filter(|selector| !selector.is_empty()) else { return false };
+    pod.namespace() == service.namespace() && selector.iter().all(|(key, value)| pod.label(key) == Some(value))
+}
+
+pub(super) fn host_ports(pod: &Item<Pod>) -> Vec<String> {
+    let unique: BTreeSet<String> = published_ports(&pod.object).map(|(name, _)| name).collect();
+    unique.into_iter().collect()
+}
+
+/// The host ports that netd forwards to a Pod. A hostNetwork Pod has none.
+fn published_ports(pod: &Pod) -> impl Iterator<Item = (String, &ContainerPort)> {
+    let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true) && !is_finished(pod));
+    let containers = spec.into_iter().flat_map(|spec| {
+        let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
+        spec.containers.iter().chain(sidecars)
+    });
+    let declared = containers.flat_map(|container| container.ports.iter().flatten());
+    declared.filter_map(|port| Some((ports::name(port.host_port.filter(|n| *n != 0)?, port.protocol.as_deref()), port)))
+}

@@ -1,0 +1,109 @@
+//! Assigns the nodes' ports, written like `80/TCP`, to LoadBalancer Services.
+//!
+//! The assignment is recorded in a condition, so that it depends neither on the spec, which an edit can change to
+//! another Service's port, nor on the addresses, of which there may be none for a while.
+
+use k8s_openapi::api::core::v1::{Service, ServiceStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use trellis_model::service::ServiceType;
+
+use super::ingress;
+use crate::reconcile::{Cache, Index, Item};
+
+/// Its message is the list of ports. netd serves only these.
+const PORTS_ASSIGNED: &str = "trellis.dev/LoadBalancerPortsAssigned";
+const SEPARATOR: &str = ", ";
+/// The default ports of the API, Raft, the node agent and gossip. netd does not forward them, whatever the protocol.
+const RESERVED: [&str; 4] = ["6443/", "2380/", "10250/", "7946/"];
+
+pub(super) const BY_PORT: Index<Service> = Index::new("load-balancer-port", on_nodes);
+
+pub(super) struct Assignment {
+    pub ports: Vec<String>,
+    /// Why the Service cannot have all of its ports.
+    pub conflict: Option<String>,
+}
+
+pub(super) fn name(port: i32, protocol: Option<&str>) -> String {
+    format!("{port}/{}", protocol.unwrap_or("TCP"))
+}
+
+/// Every port on the nodes that a Service uses or asks for.
+pub(super) fn on_nodes(service: &Item<Service>) -> Vec<String> {
+    let mut ports = [wanted(service), assigned(service), node_ports(service)].concat();
+    ports.sort();
+    ports.dedup();
+    ports
+}
+
+/// Empty unless it is a LoadBalancer Service without a class, which would name another implementation.
+pub(super) fn wanted(service: &Item<Service>) -> Vec<String> {
+    let Some(spec) = &service.object.spec else { return Vec::new() };
+    if ServiceType::of(spec) != ServiceType::LoadBalancer || spec.load_balancer_class.is_some() {
+        return Vec::new();
+    }
+    spec.ports.iter().flatten().map(|port| name(port.port, port.protocol.as_deref())).collect()
+}
+
+pub(super) fn assigned(service: &Item<Service>) -> Vec<String> {
+    let mut conditions = service.object.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    match conditions.find(|condition| condition.type_ == PORTS_ASSIGNED) {
+        Some(condition) => condition.message.split(SEPARATOR).map(str::to_owned).collect(),
+        // An earlier release published the addresses.
+        None if !ingress(&service.object).is_empty() => wanted(service),
+        None => Vec::new(),
+    }
+}
+
+fn node_ports(service: &Item<Service>) -> Vec<String> {
+    let Some(spec) = &service.object.spec else { return Vec::new() };
+    let ports = spec.ports.iter().flatten().filter_map(|port| Some(name(port.node_port?, port.protocol.as_deref())));
+    ports.chain(spec.health_check_node_port.map(|port| name(port, None))).collect()
+}
+
+/// A Service gets new ports only if it can have all of them. Otherwise it keeps those that it has and still wants.
+pub(super) fn assign(service: &Item<Service>, cache: &Cache) -> Assignment {
+    let held = assigned(service);
+    let mut assignment = Assignment { ports: Vec::new(), conflict: None };
+    for port in wanted(service) {
+        match conflict(service, &port, held.contains(&port), cache) {
+            Some(message) => assignment.conflict = assignment.conflict.or(Some(message)),
+            None => assignment.ports.push(port),
+        }
+    }
+    if assignment.conflict.is_some() {
+        assignment.ports.retain(|port| held.contains(port));
+    }
+    assignment
+}
+
+fn conflict(service: &Item<Service>, port: &String, is_held: bool, cache: &Cache) -> Option<String> {
+    if RESERVED.iter().any(|number| port.starts_with(number)) {
+        return Some(format!("Port {port} of the nodes is reserved for Trellis; choose another port"));
+    }
+    let age = |service: &Item<Service>| (cache.meta(&service.key()).map(|meta| meta.created), service.key());
+    let holder = cache.indexed(&BY_PORT, port).filter(|other| other.uid() != service.uid()).find(|other| {
+        // Two transactions in flight can assign the same free port. The older Service then keeps it.
+        let has_priority = !is_held || age(other) < age(service);
+        node_ports(other).contains(port) || (has_priority && assigned(other).contains(port))
+    })?;
+    Some(format!("Port {port} of the nodes is used by {}; choose another port", holder.key()))
+}
+
+pub(super) fn record(status: &mut ServiceStatus, ports: &[String], now: Time) {
+    let message = ports.join(SEPARATOR);
+    let mut conditions = status.conditions.take().unwrap_or_default();
+    match conditions.iter_mut().find(|condition| condition.type_ == PORTS_ASSIGNED) {
+        _ if ports.is_empty() => conditions.retain(|condition| condition.type_ != PORTS_ASSIGNED),
+        Some(condition) => condition.message = message,
+        None => conditions.push(Condition {
+            type_: PORTS_ASSIGNED.into(),
+            status: "True".into(),
+            reason: "Assigned".into(),
+            message,
+            last_transition_time: now,
+            observed_generation: None,
+        }),
+    }
+    status.conditions = (!conditions.is_empty()).then_some(conditions);
+}

@@ -1,0 +1,167 @@
+#![allow(clippy::unwrap_used)]
+
+use k8s_openapi::api::core::v1::{Event, NodeCondition};
+use serde_json::{Value, json};
+use trellis_model::Resource;
+
+use super::*;
+use crate::controllers::node::AGENT_READY;
+use crate::reconcile::Item;
+use crate::simulation::{Sim, World, node};
+
+const ALL: [&str; 3] = ["192.0.2.0", "192.0.2.1", "192.0.2.2"];
+
+fn set_address(node: &mut Node, address: &str) {
+    let addresses = json!([{"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": address}]);
+    node.status.as_mut().unwrap().addresses = serde_json::from_value(addresses).unwrap();
+}
+
+fn cluster() -> Sim {
+    let mut sim = Sim::with_nodes(3);
+    for (i, address) in ALL.into_iter().enumerate() {
+        sim.update::<Node>("", &format!("n{i}"), |node| set_address(node, address));
+    }
+    sim
+}
+
+fn balancer(name: &str, port: u16, extra: Value) -> Value {
+    let mut spec = json!({"type": "LoadBalancer", "selector": {"app": name}, "ports": [{"name": "a", "port": port}]});
+    spec.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "default", "name": name}, "spec": spec})
+}
+
+fn pod(app: &str, node: &str, ports: Value) -> Value {
+    let metadata = json!({"namespace": "default", "name": format!("{app}-{node}"), "labels": {"app": app}});
+    let spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "web", "ports": ports}]});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+}
+
+fn set_ports(sim: &mut Sim, name: &str, ports: &[u16]) {
+    let ports: Vec<Value> = ports.iter().map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+    let ports = serde_json::from_value(ports.into()).unwrap();
+    sim.update::<Service>("default", name, |service| service.spec.as_mut().unwrap().ports = ports);
+}
+
+fn ips(sim: &Sim, name: &str) -> Vec<String> {
+    ingress(&sim.find("default", name).unwrap()).iter().filter_map(|entry| entry.ip.clone()).collect()
+}
+
+fn assigned(sim: &Sim, name: &str) -> String {
+    let conditions = sim.find::<Service>("default", name).unwrap().status.unwrap().conditions;
+    conditions.into_iter().flatten().map(|condition| condition.message).collect()
+}
+
+#[test]
+fn a_service_gets_the_live_nodes_addresses_unless_a_port_is_taken() {
+    let mut sim = cluster();
+    sim.apply(balancer("first", 80, json!({})));
+    sim.apply(balancer("second", 80, json!({})));
+    sim.apply(balancer("api", 6443, json!({})));
+    sim.apply(balancer("foreign", 81, json!({"loadBalancerClass": "example.com/lb"})));
+    sim.apply(balancer("plain", 82, json!({"type": "NodePort", "ports": [{"port": 82, "nodePort": 30082}]})));
+    sim.apply(balancer("high", 30082, json!({})));
+    sim.run();
+    assert_eq!(ips(&sim, "first"), ALL);
+    assert!(["second", "api", "foreign", "high"].iter().all(|name| ips(&sim, name).is_empty()));
+    let messages: Vec<String> = sim.list::<Event>().into_iter().filter_map(|event| event.message).collect();
+    for (port, holder) in [(80, "first"), (30082, "plain")] {
+        let expected = format!("{port}/TCP of the nodes is used by Service default/{holder}");
+        assert!(messages.iter().any(|message| message.contains(&expected)), "{messages:?}");
+    }
+
+    sim.kill_node("n1");
+    sim.settle();
+    assert_eq!(ips(&sim, "first"), [ALL[0], ALL[2]]);
+    sim.delete(&ObjectKey::new(Resource::Service, "default", "first"));
+    sim.settle();
+    assert_eq!(ips(&sim, "second"), [ALL[0], ALL[2]]);
+}
+
+#[test]
+fn an_edit_never_takes_the_port_of_another_service() {
+    for seed in 0..6 {
+        let mut sim = cluster();
+        sim.apply(balancer("blog", 81, json!({})));
+        // Under the Local policy it has the port but, without Pods, no address.
+        let policy = if seed % 2 == 0 { "Cluster" } else { "Local" };
+        sim.apply(balancer("shop", 80, json!({"externalTrafficPolicy": policy})));
+        sim.run();
+        set_ports(&mut sim, "blog", &[81, 80, 82]);
+        sim.apply(balancer("late", 81, json!({})));
+        let owners = |sim: &Sim| ["blog", "shop", "late"].map(|name| assigned(sim, name));
+        sim.chaos(seed, 40, |sim| assert_eq!(owners(sim), ["81/TCP", "80/TCP", ""]));
+        sim.run();
+        assert_eq!(owners(&sim), ["81/TCP", "80/TCP", ""]);
+        assert!(ips(&sim, "blog").is_empty(), "its port 80 would lead to the shop");
+
+        sim.update::<Service>("default", "shop", |shop| shop.spec.as_mut().unwrap().type_ = Some("NodePort".into()));
+        sim.run();
+        assert_eq!(owners(&sim), ["81/TCP, 80/TCP, 82/TCP", "", ""]);
+        assert!(!ips(&sim, "blog").is_empty());
+    }
+}
+
+#[test]
+fn a_service_that_an_earlier_release_published_keeps_its_port() {
+    let mut sim = cluster();
+    sim.apply(balancer("older", 80, json!({})));
+    sim.apply(balancer("published", 80, json!({})));
+    let status = serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": ALL[0]}]}})).unwrap();
+    sim.update::<Service>("default", "published", |service| service.status = status);
+    sim.run();
+    assert_eq!(["older", "published"].map(|name| assigned(&sim, name)), ["", "80/TCP"]);
+}
+
+#[test]
+fn only_addresses_that_lead_to_the_services_pods_are_listed() {
+    let mut sim = cluster();
+    sim.apply(balancer("local", 80, json!({"externalTrafficPolicy": "Local"})));
+    sim.apply(balancer("web", 81, json!({})));
+    sim.run();
+    assert!(ips(&sim, "local").is_empty());
+    let host_port = |ip: &str| json!([{"containerPort": 8080, "hostPort": 81, "hostIP": ip}]);
+    sim.apply(pod("local", "n1", host_port("")));
+    sim.apply(pod("web", "n0", host_port("")));
+    sim.apply(pod("other", "n2", host_port("127.0.0.1")));
+    sim.converge();
+    assert_eq!(ips(&sim, "local"), [ALL[1]]);
+    assert_eq!(ips(&sim, "web"), [ALL[0], ALL[2]]);
+    sim.delete(&ObjectKey::new(Resource::Pod, "default", "local-n1"));
+    sim.converge();
+    assert!(ips(&sim, "local").is_empty());
+    assert_eq!(ips(&sim, "web"), ALL);
+}
+
+#[test]
+fn a_node_is_listed_for_as_long_as_it_forwards() {
+    let condition = |type_: &str, status: &str, reason: &str| NodeCondition {
+        type_: type_.into(),
+        status: status.into(),
+        reason: Some(reason.into()),
+        ..NodeCondition::default()
+    };
+    let ready = |status, reason| condition("Ready", status, reason);
+    let unavailable = |reason| vec![ready("True", ""), condition("NetworkUnavailable", "True", reason)];
+    // The conditions and the agent's last report; then whether a new and a published Service list the node.
+    for (conditions, last_report, expected) in [
+        (vec![ready("False", "AgentLeaseExpired")], Some("True"), [true, true]),
+        (vec![ready("False", "NetworkNotReady")], None, [false, true]),
+        (vec![ready("Unknown", "NodeStatusUnknown")], Some("True"), [false, false]),
+        (unavailable("GossipUnreachable"), None, [true, true]),
+        (unavailable("NoRouteCreated"), None, [false, false]),
+    ] {
+        let mut object = node("n0", "4", "8Gi");
+        set_address(&mut object, ALL[0]);
+        object.status.as_mut().unwrap().conditions = Some(conditions.clone());
+        object.metadata.annotations = last_report.map(|status: &str| [(AGENT_READY.into(), status.into())].into());
+        let mut world = World::new();
+        world.create(object);
+        let listed = [json!([]), json!([{"ip": ALL[0]}])].map(|published| {
+            let mut service = balancer("web", 80, json!({}));
+            service["status"] = json!({"loadBalancer": {"ingress": published}});
+            let service = Item { object: serde_json::from_value(service).unwrap(), revision: 1 };
+            !nodes::addresses(&service, &world.cache).is_empty()
+        });
+        assert_eq!(listed, expected, "{conditions:?}");
+    }
+}
