@@ -10,12 +10,17 @@ use std::sync::Arc;
 use ipnetwork::Ipv4Network;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use trellis_model::policy::Protocol;
 
 /// The Service whose ClusterIP is the address of the DNS server on every node.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// The condition in whose message the load balancer controller lists a Service's ports, such as `80/TCP, 53/UDP`.
+const PORTS_ASSIGNED: &str = "trellis.dev/LoadBalancerPortsAssigned";
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
@@ -51,6 +56,10 @@ pub struct ServiceRecord {
     pub external_ips: Vec<Ipv4Addr>,
     /// `status.loadBalancer.ingress`
     pub load_balancer_ips: Vec<Ipv4Addr>,
+    /// The protocols and ports that the control plane has not assigned to it on those addresses. After an edit, the
+    /// addresses are still listed for a moment although a new port may be another Service's.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unassigned_ports: Vec<(u8, u16)>,
     /// Clients that may use the load balancer addresses; `None` allows all.
     pub source_ranges: Option<Vec<Ipv4Network>>,
     /// The timeout of ClientIP session affinity, if that is enabled.
@@ -61,6 +70,9 @@ pub struct ServiceRecord {
     pub external_local: bool,
     /// `spec.healthCheckNodePort`
     pub health_check_port: Option<u16>,
+    /// It has the label `service.kubernetes.io/service-proxy-name`, so netd provides only its DNS records.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub other_proxy: bool,
 }
 
 /// One endpoint of a slice, with Kubernetes' defaults for absent conditions.
@@ -89,6 +101,9 @@ pub struct SliceRecord {
     pub ports: Vec<PortRecord>,
     /// In the order of the slice.
     pub endpoints: Vec<EndpointRecord>,
+    /// It has the label `service.kubernetes.io/headless`, so its endpoints get DNS records but no traffic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub headless: bool,
 }
 
 /// All Services and their slices.
@@ -133,6 +148,11 @@ impl Catalog {
     /// The slices of the Service with this key. An endpoint may appear in more than one.
     pub fn slices(&self, key: &str) -> impl Iterator<Item = &SliceRecord> {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
+    }
+
+    /// Those of [`Catalog::slices`] whose endpoints may get the Service's traffic.
+    pub(super) fn proxied_slices(&self, key: &str) -> impl Iterator<Item = &SliceRecord> {
+        self.slices(key).filter(|slice| !slice.headless)
     }
 
     /// The ClusterIP of [`DNS_SERVICE`].
@@ -266,12 +286,33 @@ fn service_record(service: &Service) -> ServiceRecord {
         ports: ports.collect(),
         external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
         load_balancer_ips: ingress.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect(),
+        unassigned_ports: unassigned_ports(service).unwrap_or_default(),
         source_ranges: source_ranges(service),
         affinity_seconds: is(&spec.session_affinity, "ClientIP").then(|| timeout.unwrap_or(DEFAULT_AFFINITY_SECONDS)),
         internal_local: is(&spec.internal_traffic_policy, "Local"),
         external_local: is(&spec.external_traffic_policy, "Local"),
         health_check_port: port_number(spec.health_check_node_port),
+        other_proxy: has_label(&service.metadata, PROXY_NAME_LABEL),
     }
+}
+
+fn has_label(metadata: &ObjectMeta, label: &str) -> bool {
+    metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(label))
+}
+
+/// `None` if the addresses come from another controller, or from a release that assigned no ports.
+fn unassigned_ports(service: &Service) -> Option<Vec<(u8, u16)>> {
+    let conditions = service.status.as_ref()?.conditions.as_ref()?;
+    let condition = conditions.iter().find(|condition| condition.type_ == PORTS_ASSIGNED)?;
+    let assigned: BTreeSet<&str> = condition.message.split(", ").collect();
+    let mut unassigned = Vec::new();
+    for port in service.spec.as_ref()?.ports.iter().flatten() {
+        let protocol = port.protocol.as_deref();
+        if !assigned.contains(format!("{}/{}", port.port, protocol.unwrap_or("TCP")).as_str()) {
+            unassigned.extend(port_record(None, protocol, Some(port.port)).map(|port| (port.protocol, port.port)));
+        }
+    }
+    Some(unassigned)
 }
 
 /// A list that has no IPv4 range admits no client.
@@ -303,5 +344,6 @@ fn slice_record(slice: &EndpointSlice) -> SliceRecord {
     SliceRecord {
         ports: ports.filter_map(|p| port_record(p.name.as_deref(), p.protocol.as_deref(), p.port)).collect(),
         endpoints: endpoints.collect(),
+        headless: has_label(&slice.metadata, HEADLESS_LABEL),
     }
 }

@@ -28,6 +28,8 @@ pub(super) enum Action {
     Reject,
     /// The traffic policy is Local, and only other nodes have endpoints.
     Drop,
+    /// Another proxy implements the Service, so its packets are neither translated nor rejected.
+    Pass,
     /// To one of these, at random. Never empty.
     Forward(Vec<SocketAddrV4>),
 }
@@ -41,6 +43,8 @@ pub(super) struct Target {
     pub(super) internal: Option<Action>,
     pub(super) source_ranges: Option<Vec<Ipv4Network>>,
     pub(super) affinity_seconds: Option<u32>,
+    /// For UDP, the endpoints that keep their flows whether or not they get new ones.
+    pub(super) serving: BTreeSet<SocketAddrV4>,
 }
 
 /// How a frontend is exposed. When several claim the same one, the earlier variant wins.
@@ -94,6 +98,11 @@ impl Topology {
         endpoint.node.as_ref() == Some(&self.name)
     }
 
+    fn is_serving(&self, endpoint: &EndpointRecord) -> bool {
+        let is_lost = endpoint.node.as_ref().and_then(|node| self.dead.get(node)) == Some(&false);
+        (endpoint.serving || endpoint.ready) && !is_lost
+    }
+
     /// Only the endpoints with the lowest value get traffic, and those with `None` never do.
     fn preference(&self, endpoint: &EndpointRecord) -> Option<u8> {
         match endpoint.node.as_ref().and_then(|node| self.dead.get(node)) {
@@ -118,6 +127,13 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
             target,
         });
     };
+    if service.other_proxy {
+        for port in &service.ports {
+            let target = Target { any: Some(Action::Pass), ..Target::default() };
+            claim(Exposure::ClusterIp, cluster_ip, port.protocol, port.port, target);
+        }
+        return claims;
+    }
     if key == DNS_SERVICE {
         let server = Action::Forward(vec![SocketAddrV4::new(topology.gateway, DNS_SERVER_PORT)]);
         for protocol in [TCP, UDP] {
@@ -126,7 +142,7 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         }
     }
     for port in service.ports.iter().filter(|port| key != DNS_SERVICE || port.port != DNS_PORT) {
-        let (internal, external) = targets(service, &endpoints(key, port, catalog), topology);
+        let (internal, external) = targets(service, port, &endpoints(key, port, catalog), topology);
         claim(Exposure::ClusterIp, cluster_ip, port.protocol, port.port, internal);
         if let Some(node_port) = port.node_port {
             for address in &topology.addresses {
@@ -135,6 +151,9 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         }
         for address in &service.external_ips {
             claim(Exposure::ExternalIp, *address, port.protocol, port.port, external.clone());
+        }
+        if service.unassigned_ports.contains(&(port.protocol, port.port)) {
+            continue;
         }
         for address in &service.load_balancer_ips {
             // Another node serves its own address, unless its policy is Local: clients in the cluster are exempt from that.
@@ -167,8 +186,8 @@ pub(super) fn of_pod(pod: Ipv4Addr, ports: &[HostPort], topology: &Topology) -> 
 
 /// The answer of the Service's `healthCheckNodePort`, if it has one.
 pub(super) fn health_check(key: &str, catalog: &Catalog, topology: &Topology) -> Option<HealthCheck> {
-    let port = catalog.service(key)?.health_check_port?;
-    let endpoints = catalog.slices(key).flat_map(|slice| &slice.endpoints);
+    let port = catalog.service(key).filter(|service| !service.other_proxy)?.health_check_port?;
+    let endpoints = catalog.proxied_slices(key).flat_map(|slice| &slice.endpoints);
     let ready = endpoints.filter(|endpoint| endpoint.ready && topology.is_local(endpoint));
     let addresses: BTreeSet<Ipv4Addr> = ready.map(|endpoint| endpoint.address).collect();
     Some(HealthCheck { port, local_endpoints: addresses.len() })
@@ -177,7 +196,7 @@ pub(super) fn health_check(key: &str, catalog: &Catalog, topology: &Topology) ->
 /// All endpoints of a Service port, each with its target port.
 fn endpoints<'a>(key: &str, port: &PortRecord, catalog: &'a Catalog) -> Vec<(&'a EndpointRecord, u16)> {
     let mut endpoints = Vec::new();
-    for slice in catalog.slices(key) {
+    for slice in catalog.proxied_slices(key) {
         if let Some(target) = slice.ports.iter().find(|p| p.name == port.name && p.protocol == port.protocol) {
             endpoints.extend(slice.endpoints.iter().map(|endpoint| (endpoint, target.port)));
         }
@@ -186,7 +205,12 @@ fn endpoints<'a>(key: &str, port: &PortRecord, catalog: &'a Catalog) -> Vec<(&'a
 }
 
 /// The targets of the ClusterIP and of the external frontends.
-fn targets(service: &ServiceRecord, endpoints: &[(&EndpointRecord, u16)], topology: &Topology) -> (Target, Target) {
+fn targets(
+    service: &ServiceRecord,
+    port: &PortRecord,
+    endpoints: &[(&EndpointRecord, u16)],
+    topology: &Topology,
+) -> (Target, Target) {
     let select = |local_only: bool| {
         let candidates = endpoints.iter().filter(|(endpoint, _)| !local_only || topology.is_local(endpoint));
         let best = candidates.clone().filter_map(|(endpoint, _)| topology.preference(endpoint)).min()?;
@@ -199,7 +223,11 @@ fn targets(service: &ServiceRecord, endpoints: &[(&EndpointRecord, u16)], topolo
         Action::Forward(_) if local_only => select(true).unwrap_or(Action::Drop),
         action => action.clone(),
     };
-    let base = Target { affinity_seconds: service.affinity_seconds, ..Target::default() };
+    let mut base = Target { affinity_seconds: service.affinity_seconds, ..Target::default() };
+    if port.protocol == UDP {
+        let serving = endpoints.iter().filter(|(endpoint, _)| topology.is_serving(endpoint));
+        base.serving = serving.map(|(endpoint, port)| SocketAddrV4::new(endpoint.address, *port)).collect();
+    }
     let internal = Target { any: Some(action(service.internal_local)), ..base.clone() };
     let exempt = service.external_local.then(|| cluster.clone());
     (internal, Target { any: Some(action(service.external_local)), internal: exempt, ..base })

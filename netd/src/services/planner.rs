@@ -31,6 +31,8 @@ pub(super) struct Planner {
     changed: BTreeSet<Frontend>,
     /// The winning target of each frontend, with its endpoints in slot order.
     active: BTreeMap<Frontend, Target>,
+    /// Frontends that lost a serving endpoint. If it got no new flows, that changes nothing in the table.
+    drained: BTreeSet<Frontend>,
     /// How many frontends use each chain.
     chains: BTreeMap<SharedChain, usize>,
     base: Vec<Chain>,
@@ -78,6 +80,9 @@ impl Planner {
         for frontend in std::mem::take(&mut self.changed) {
             let old = self.active.remove(&frontend);
             let new = self.winner(frontend).map(|target| in_slot_order(target, old.as_ref()));
+            if old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| !old.serving.is_subset(&new.serving)) {
+                self.drained.insert(frontend);
+            }
             if old != new {
                 let [before, after] = [&old, &new]
                     .map(|target| target.as_ref().map_or_else(Rendered::default, |t| ruleset::render(frontend, t)));
@@ -102,6 +107,11 @@ impl Planner {
             }
         }
         update
+    }
+
+    /// The frontends that lost a serving endpoint since the last call.
+    pub(super) fn take_drained(&mut self) -> BTreeSet<Frontend> {
+        std::mem::take(&mut self.drained)
     }
 
     fn winner(&mut self, frontend: Frontend) -> Option<Target> {
@@ -137,8 +147,14 @@ impl Planner {
         update
     }
 
+    /// Without those of another proxy, whose flows are not netd's to delete.
     pub(super) fn frontends(&self) -> impl Iterator<Item = Frontend> {
-        self.active.keys().copied()
+        self.active.iter().filter(|(_, target)| target.any != Some(Action::Pass)).map(|(frontend, _)| *frontend)
+    }
+
+    /// Whether a UDP flow may stay with this endpoint.
+    pub(super) fn is_serving(&self, frontend: Frontend, endpoint: SocketAddrV4) -> bool {
+        self.active.get(&frontend).is_some_and(|target| target.serving.contains(&endpoint))
     }
 
     pub(super) fn is_sticky(&self, frontend: Frontend) -> bool {
@@ -151,6 +167,7 @@ impl Planner {
         match target.internal.as_ref().filter(|_| internal_client).or(target.any.as_ref())? {
             Action::Forward(endpoints) => Some(endpoints),
             Action::Reject | Action::Drop => Some(&[]),
+            Action::Pass => None,
         }
     }
 }

@@ -6,7 +6,7 @@
 //! chain prerouting, output {                            NAT chains see only a connection's first packet
 //!   KEY vmap @source-ranges                             jump allow-<hash>
 //!   KEY vmap @internal-frontends                        only from this node and its Pods
-//!   KEY vmap @frontends                                 goto pick-<N> | goto no-endpoints | drop
+//!   KEY vmap @frontends                                 goto pick-<N> | goto no-endpoints | drop | accept
 //!   ip daddr <ClusterIP range> goto no-endpoints
 //! }
 //! chain pick-<N> {                                      shared by all frontends with N endpoints
@@ -209,6 +209,7 @@ pub(super) fn render(frontend: Frontend, target: &Target) -> Rendered {
             None => continue,
             Some(Action::Reject) => Verdict::Goto(NO_ENDPOINTS.into()),
             Some(Action::Drop) => Verdict::Drop,
+            Some(Action::Pass) => Verdict::Accept,
             Some(Action::Forward(endpoints)) => {
                 out.elements.extend(endpoints.iter().zip(0_u32..).map(|(endpoint, slot)| Element {
                     set: scope.endpoints().into(),

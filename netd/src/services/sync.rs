@@ -257,6 +257,7 @@ impl Proxy {
     fn remove_stale_state(&mut self, update: &Update, all: bool, conntrack: &mut Conntrack) -> Result<(), KernelError> {
         let mut touched: BTreeSet<Frontend> =
             update.remove.iter().chain(&update.add).filter_map(ruleset::frontend_of).collect();
+        touched.append(&mut self.planner.take_drained());
         if all {
             touched.extend(self.planner.frontends());
         }
@@ -290,13 +291,17 @@ impl Proxy {
     }
 
     /// A UDP flow never ends while its client keeps sending, so it would stay with an endpoint that is
-    /// gone, or stay untranslated if it began before its Service.
+    /// gone, or stay untranslated if it began before its Service. Like a TCP connection, it stays with an endpoint that
+    /// still serves.
     fn remove_stale_flows(&self, frontends: &BTreeSet<Frontend>, conntrack: &mut Conntrack) -> Result<(), KernelError> {
         for tracked in conntrack.list()? {
             let (connection, original) = (tracked.connection, tracked.original_destination);
             let frontend = Frontend { address: *original.ip(), protocol: connection.protocol, port: original.port() };
             let actual = SocketAddrV4::new(connection.destination, connection.port);
-            let is_valid = || self.endpoints(connection.source, frontend).unwrap_or(&[original]).contains(&actual);
+            let is_valid = || {
+                self.planner.is_serving(frontend, actual)
+                    || self.endpoints(connection.source, frontend).unwrap_or(&[original]).contains(&actual)
+            };
             if frontends.contains(&frontend) && !is_valid() {
                 conntrack.delete(&tracked)?;
             }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use trellis_model::policy::{PodView, Protocol};
 use trellis_proto::api::ProbeOutcome;
 
+use super::endpoints::{self, Endpoint};
 use super::policies::{Direction, Policies, Remote, typed};
 use super::ports::protocol_name;
 use super::probe;
@@ -241,7 +242,7 @@ impl Check<'_> {
         Ok(verdict)
     }
 
-    /// Policy applies to the endpoint that a connection is sent to, and that may be any ready one.
+    /// Policy applies to the endpoint that a connection is sent to, and that may be any of the selected ones.
     async fn endpoints(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
         let (namespace, name) = identity(service);
         let (port_name, to) = service_port(service, port, self.protocol)?;
@@ -261,38 +262,38 @@ impl Check<'_> {
             self.session.list(Kind::ENDPOINT_SLICE, &of_service),
             self.session.list(Kind::POD, &here)
         )?;
-        let (mut results, mut first) = (Vec::new(), None);
-        for slice in &slices.0 {
-            let target = items(&slice["ports"]).find(|p| p["name"].as_str().unwrap_or_default() == port_name);
-            let Some(target) = target.and_then(|p| u16::try_from(p["port"].as_u64()?).ok()) else { continue };
-            for endpoint in items(&slice["endpoints"]).filter(|e| e["conditions"]["ready"] != false) {
-                let Some(address) = endpoint["addresses"][0].as_str().and_then(|a| a.parse().ok()) else { continue };
-                let pod = pods.0.iter().filter(|pod| pod["status"]["podIP"] == endpoint["addresses"][0]);
-                let pod = pod.filter_map(|pod| Running::of(pod).ok()).next();
-                let remote = Remote { address, pod: pod.as_ref().map(|pod| &pod.view) };
-                let (allowed, lines) = self.explain(remote, pod.as_ref(), (to.0, target));
-                results.push((allowed, format!("endpoint {address}:{target}\n    {}", lines.join("\n    "))));
-                first = first.or(Some((address, (to.0, target))));
-            }
+        let selection = endpoints::select(service, &slices.0, &port_name, &self.from.node);
+        let mut results = Vec::new();
+        for &Endpoint { address, port } in &selection.endpoints {
+            let pod = pods.0.iter().filter(|pod| pod["status"]["podIP"] == address.to_string());
+            let pod = pod.filter_map(|pod| Running::of(pod).ok()).next();
+            let remote = Remote { address, pod: pod.as_ref().map(|pod| &pod.view) };
+            let (allowed, lines) = self.explain(remote, pod.as_ref(), (to.0, port));
+            results.push((allowed, format!("endpoint {address}:{port}\n    {}", lines.join("\n    "))));
         }
         results.sort();
         let open = results.iter().filter(|(allowed, _)| *allowed).count();
-        self.lines.push(match results.len() {
+        let state = if selection.terminating { "terminating" } else { "ready" };
+        let summary = match results.len() {
+            0 if !selection.notes.is_empty() => "no endpoint is left for this client".to_owned(),
             0 => format!("the Service has no ready endpoint; see `trellis why -n {namespace} service/{name}`"),
-            all => format!("{open} of {all} ready endpoints are allowed"),
-        });
+            all => format!("{open} of {all} {state} endpoints are allowed"),
+        };
+        self.lines.extend(selection.notes);
+        self.lines.push(summary);
         let allowed = open > 0 && open == results.len();
         self.lines.extend(results.into_iter().take(MAX_SHOWN).map(|(_, text)| text));
+        let first = selection.endpoints.first().map(|endpoint| (endpoint.address, (to.0, endpoint.port)));
         let target = cluster_ip(service).map(|address| (address, to)).or(first);
         Ok(Verdict { allowed, to: with_port(&format!("service {namespace}/{name}"), to), target })
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn cluster_ip(service: &Value) -> Option<IpAddr> {
+pub(super) fn cluster_ip(service: &Value) -> Option<IpAddr> {
     service["spec"]["clusterIP"].as_str()?.parse().ok()
 }
 

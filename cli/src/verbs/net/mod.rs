@@ -2,6 +2,7 @@
 
 mod can_reach;
 mod diff;
+mod endpoints;
 mod graph;
 pub(super) mod policies;
 pub(super) mod ports;

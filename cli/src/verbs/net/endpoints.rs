@@ -1,0 +1,94 @@
+//! The endpoints that a Pod's new connection to a Service can go to, chosen as netd chooses them.
+
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use super::can_reach::{cluster_ip, items};
+
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+
+#[derive(Clone, Copy, Debug)]
+pub struct Endpoint {
+    pub address: IpAddr,
+    pub port: u16,
+}
+
+#[derive(Debug, Default)]
+pub struct Selection {
+    pub endpoints: Vec<Endpoint>,
+    /// None is ready, so these are the terminating ones that still serve.
+    pub terminating: bool,
+    /// Why some endpoints are not considered.
+    pub notes: Vec<String>,
+}
+
+/// `node` is the client's. A client of a headless Service connects to any ready address that it finds in DNS.
+pub fn select(service: &Value, slices: &[Value], port_name: &str, node: &str) -> Selection {
+    let mut selection = Selection::default();
+    let is_proxied = cluster_ip(service).is_some();
+    if is_proxied && let Some(proxy) = service["metadata"]["labels"].get(PROXY_NAME_LABEL) {
+        selection.notes.push(format!("the label {PROXY_NAME_LABEL} leaves this Service to the proxy {proxy}"));
+        return selection;
+    }
+    let is_local = is_proxied && service["spec"]["internalTrafficPolicy"] == "Local";
+    if is_local {
+        selection.notes.push(format!("internalTrafficPolicy is Local, so only endpoints on node {node} are used"));
+    }
+    let mut terminating = Vec::new();
+    for slice in slices {
+        if is_proxied && slice["metadata"]["labels"].get(HEADLESS_LABEL).is_some() {
+            let name = &slice["metadata"]["name"];
+            selection.notes.push(format!("EndpointSlice {name} has the label {HEADLESS_LABEL}, so it gets no traffic"));
+            continue;
+        }
+        let target = items(&slice["ports"]).find(|port| port["name"].as_str().unwrap_or_default() == port_name);
+        let Some(port) = target.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else { continue };
+        for endpoint in items(&slice["endpoints"]).filter(|endpoint| !is_local || endpoint["nodeName"] == node) {
+            let Some(address) = endpoint["addresses"][0].as_str().and_then(|text| text.parse().ok()) else { continue };
+            let conditions = &endpoint["conditions"];
+            if conditions["ready"] != false {
+                selection.endpoints.push(Endpoint { address, port });
+            } else if is_proxied && conditions["terminating"] == true && conditions["serving"] != false {
+                terminating.push(Endpoint { address, port });
+            }
+        }
+    }
+    if selection.endpoints.is_empty() {
+        (selection.endpoints, selection.terminating) = (terminating, true);
+    }
+    selection
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_traffic_policy_and_the_labels_narrow_the_endpoints() {
+        let leaving = json!({"ready": false, "serving": true, "terminating": true});
+        let slice = json!({"ports": [{"port": 8080}], "endpoints": [
+            {"addresses": ["10.244.1.2"], "nodeName": "n1"},
+            {"addresses": ["10.244.2.2"], "nodeName": "n2"},
+            {"addresses": ["10.244.3.2"], "nodeName": "n3", "conditions": leaving},
+        ]});
+        let selected = |service: &Value, slice: &Value, node: &str| {
+            let endpoints = select(service, std::slice::from_ref(slice), "", node).endpoints;
+            endpoints.iter().map(|endpoint| endpoint.address.to_string()).collect::<Vec<_>>().join(" ")
+        };
+        let service = |ip: &str, policy: &str| json!({"spec": {"clusterIP": ip, "internalTrafficPolicy": policy}});
+        let (mut cluster, local) = (service("10.96.0.5", "Cluster"), service("10.96.0.5", "Local"));
+        assert_eq!(selected(&cluster, &slice, "n4"), "10.244.1.2 10.244.2.2");
+        assert_eq!(["n1", "n3", "n4"].map(|node| selected(&local, &slice, node)), ["10.244.1.2", "10.244.3.2", ""]);
+
+        let mut headless = slice.clone();
+        headless["metadata"]["labels"][HEADLESS_LABEL] = json!("");
+        assert_eq!(selected(&service("None", "Local"), &headless, "n4"), "10.244.1.2 10.244.2.2");
+        assert_eq!(selected(&cluster, &headless, "n1"), "");
+        cluster["metadata"]["labels"][PROXY_NAME_LABEL] = json!("other");
+        assert_eq!(selected(&cluster, &slice, "n1"), "");
+    }
+}
