@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ipnetwork::Ipv4Network;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
@@ -9,9 +10,14 @@ use trellis_model::tunnel::{MODE_NAMESPACE, Mode, NodeTunnel};
 
 use super::Cluster;
 
+/// Under WireGuard, the control plane lists the cluster's Pod ranges here, separated by commas.
+const POD_CIDRS_ANNOTATION: &str = "trellis.dev/pod-cidrs";
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Tunnels {
     mode: Mode,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pod_network: Vec<Ipv4Network>,
     pub(super) nodes: BTreeMap<String, NodeTunnel>,
     #[serde(skip)]
     mode_changed: bool,
@@ -24,6 +30,11 @@ impl Cluster {
     /// How Pod traffic must travel between nodes.
     pub fn mode(&self) -> Mode {
         self.tunnels.mode
+    }
+
+    /// The ranges from which nodes get their Pod CIDRs; empty until the cluster has used WireGuard.
+    pub(crate) fn pod_network(&self) -> &[Ipv4Network] {
+        &self.tunnels.pod_network
     }
 
     /// What a Node has published.
@@ -51,13 +62,21 @@ impl Cluster {
 
     /// A missing or unknown mode leaves the previous one in force, so replacing the Namespace never ends encryption.
     pub(super) fn set_mode(&mut self, namespace: &str, metadata: &ObjectMeta) {
-        if namespace == MODE_NAMESPACE
-            && let Some(mode) = Mode::of(metadata)
-            && std::mem::replace(&mut self.tunnels.mode, mode) != mode
-        {
-            self.tunnels.mode_changed = true;
-            self.changes += 1;
+        if namespace != MODE_NAMESPACE {
+            return;
         }
+        let mut changed = false;
+        if let Some(mode) = Mode::of(metadata) {
+            changed |= std::mem::replace(&mut self.tunnels.mode, mode) != mode;
+        }
+        if let Some(text) = metadata.annotations.as_ref().and_then(|all| all.get(POD_CIDRS_ANNOTATION)) {
+            let ranges = text.split(',').filter_map(|range| range.parse::<Ipv4Network>().ok());
+            let ranges: Vec<_> = ranges.filter(|range| range.ip() == range.network()).collect();
+            changed |= self.tunnels.pod_network != ranges;
+            self.tunnels.pod_network = ranges;
+        }
+        self.tunnels.mode_changed |= changed;
+        self.changes += u64::from(changed);
     }
 
     pub(super) fn set_tunnel(&mut self, node: &str, metadata: Option<&ObjectMeta>) {

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::thread::JoinHandle;
 
 use nix::errno::Errno;
+use trellis_model::tunnel::Device;
 
 use crate::kernel::rtnl::Link;
 use crate::kernel::short::{self, ShortPath};
@@ -138,7 +139,7 @@ impl Short {
         let due = std::mem::take(&mut self.due);
         let mut repairs = 0;
         self.attached.retain(|index| links.iter().any(|link| link.index == *index));
-        for link in able(links, underlay).filter(|link| Some(link.index) == underlay || is_busy(link)) {
+        for link in able(links, underlay).filter(|link| !is_host_interface(&link.name) || is_busy(link)) {
             let known = self.attached.contains(&link.index);
             if known && !due {
                 continue;
@@ -148,7 +149,9 @@ impl Short {
                 // It went meanwhile.
                 Err(error) if error.errno() == Some(Errno::ENODEV as i32) => continue,
                 Err(error) if Some(link.index) == underlay => return Err(error),
-                Err(error) if !known => tracing::warn!(%error, "this Pod does not use the eBPF fast path"),
+                Err(error) if !known => {
+                    tracing::warn!(%error, link.name, "an interface does not use the eBPF fast path")
+                }
                 Err(_) => {}
             }
             self.attached.insert(link.index);
@@ -157,10 +160,11 @@ impl Short {
     }
 }
 
-/// Pods' interfaces and the underlay's; what has no Ethernet header the programs cannot read.
+/// Pods' interfaces, the underlay's and the VXLAN device; what has no Ethernet header the programs cannot read.
 fn able(links: &[Link], underlay: Option<u32>) -> impl Iterator<Item = &Link> {
     links.iter().filter(move |link| {
-        link.up && link.mac.is_some() && (Some(link.index) == underlay || is_host_interface(&link.name))
+        let is_uplink = Some(link.index) == underlay || link.name == Device::Vxlan.interface();
+        link.up && link.mac.is_some() && (is_uplink || is_host_interface(&link.name))
     })
 }
 

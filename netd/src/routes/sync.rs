@@ -125,6 +125,7 @@ fn desired(
 ) -> (DesiredRoutes, BTreeMap<Ipv4Network, Ipv4Addr>) {
     let ranges = inputs.cluster.services.cluster_ip_ranges();
     let mut routes: BTreeMap<_, _> = ranges.into_iter().map(|range| (range, Hop::Services)).collect();
+    routes.extend(tunnel.confined().iter().map(|range| (*range, Hop::Nowhere)));
     let mut pathless = BTreeMap::new();
     for (cidr, mut hop) in inputs.cluster.node_routes(&inputs.config.node_name, inputs.view, inputs.api_is_fresh) {
         if let Hop::Node(address) = hop {

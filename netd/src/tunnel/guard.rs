@@ -5,13 +5,15 @@
 //!   chain prerouting { udp dport PORT ip daddr <own> ip saddr @nodes notrack    so no host port can divert it
 //!                      iifname <underlay> ip saddr @encrypted drop }            WireGuard only
 //!   chain input      { udp dport PORT ct state new drop                         a Service translated it to this port
-//!                      udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop }
+//!                      udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop
+//!                      iifname <tunnel> SYN-ACK ct original ip daddr @own clamp the MSS }     VXLAN only
 //!   chain forward    { udp dport PORT ip daddr @peers drop }                    it would be masqueraded as this node
 //!   chain output     { udp dport PORT ip daddr @nodes notrack }
 //!   chain postrouting { oifname <tunnel> ip saddr <own> snat to <gateway> }     so the reply takes the tunnel
 //! }
 //! ```
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use trellis_model::policy::Protocol;
@@ -20,7 +22,7 @@ use trellis_model::tunnel::Device;
 use super::Plan;
 use crate::kernel::KernelError;
 use crate::kernel::table::{
-    Chain, Contents, Element, Expr, Family, Field, Hook, Set, Table, Update, Value, Verdict, ct_state,
+    Chain, Contents, Element, Expr, Family, Field, Hook, Set, Table, Update, Value, Verdict, ct_state, tcp_flag,
 };
 use crate::policy::AddressRanges;
 
@@ -28,6 +30,11 @@ const TABLE: &str = "trellis-tunnel";
 const NODES: &str = "nodes";
 const PEERS: &str = "peers";
 const ENCRYPTED: &str = "encrypted";
+const OWN: &str = "own";
+/// For the node's connections to a port on its own address that lead into the tunnel. Linux ignores path MTU updates
+/// for a socket with a local route, so these would hang once VXLAN learns that the path to a node is narrower than its
+/// own MTU. One large datagram to that node's node port is enough for that. This fits a path of 1,280 bytes.
+const OWN_PORT_MSS: u16 = 1280 - 50 - 40;
 /// Before connection tracking, and after defragmentation.
 const RAW_PRIORITY: i32 = -300;
 
@@ -42,6 +49,8 @@ pub(super) struct Local {
     pub(super) gateway: Ipv4Addr,
     /// The name of the interface that has `address`.
     pub(super) underlay: String,
+    /// The addresses that serve node ports.
+    pub(super) addresses: BTreeSet<Ipv4Addr>,
 }
 
 /// Makes the table match the plan.
@@ -52,6 +61,7 @@ pub(super) fn sync(table: &mut Table, device: Device, local: &Local, plan: &Plan
         update.add.extend(addresses.into_iter().map(|address| Element::of_address(name, address, Value::None)));
     };
     add_set(NODES, plan.endpoints.keys().copied().collect());
+    add_set(OWN, local.addresses.iter().copied().collect());
     add_set(PEERS, plan.peers.iter().copied().collect());
     let (set, elements) = AddressRanges::of_networks(plan.encrypted.iter().copied()).to_set(ENCRYPTED);
     update.add_sets.push(set);
@@ -77,6 +87,17 @@ fn chains(device: Device, local: &Local) -> Vec<Chain> {
     }
     // Real tunnel packets are untracked. A Pod's packet to a node port has its node's source address too.
     let translated = on_port(&[Expr::State(ct_state::NEW), deny()]);
+    let mut input = vec![translated, from_node(Expr::Verdict(Verdict::Accept)), on_port(&[deny()])];
+    if device == Device::Vxlan {
+        let syn_ack = tcp_flag::SYN | tcp_flag::ACK;
+        input.push(vec![
+            Expr::InputIs(device.interface().into()),
+            Expr::ProtocolIs(Protocol::Tcp.number()),
+            Expr::TcpFlags { mask: syn_ack, value: syn_ack },
+            member(Field::OriginalDestination, OWN),
+            Expr::ClampMss(OWN_PORT_MSS),
+        ]);
+    }
     let own_source = vec![
         Expr::OutputIs(device.interface().into()),
         Expr::In(Field::Source, local.address.into()),
@@ -90,7 +111,7 @@ fn chains(device: Device, local: &Local) -> Vec<Chain> {
     };
     vec![
         chain("prerouting", 0, RAW_PRIORITY, false, prerouting),
-        chain("input", 1, 0, false, vec![translated, from_node(Expr::Verdict(Verdict::Accept)), on_port(&[deny()])]),
+        chain("input", 1, 0, false, input),
         chain("forward", 2, 0, false, vec![to_node(PEERS, deny())]),
         chain("output", 3, RAW_PRIORITY, false, vec![to_node(NODES, Expr::NoTrack)]),
         // After the Service table, whose own translation must come first.
@@ -108,6 +129,7 @@ mod tests {
             address: Ipv4Addr::new(172, 30, 0, 11),
             gateway: Ipv4Addr::new(10, 244, 1, 1),
             underlay: "eth0".into(),
+            addresses: BTreeSet::new(),
         };
         let chains = chains(Device::Vxlan, &local);
         let first = chains.iter().find(|chain| chain.name == "input").and_then(|chain| chain.rules.first());

@@ -86,6 +86,8 @@ pub struct Plan {
     pub direct: BTreeSet<Ipv4Addr>,
     /// The Pod CIDRs from which no unencrypted packet may arrive.
     pub encrypted: BTreeSet<Ipv4Network>,
+    /// Ranges that no default route may carry, so that packets for a deleted or unknown node do not leave unencrypted.
+    pub confined: Vec<Ipv4Network>,
 }
 
 impl Plan {
@@ -122,6 +124,18 @@ impl Plan {
             }
         }
         plan
+    }
+
+    /// Under WireGuard, confines the ranges from which nodes get their Pod CIDRs. A range that contains a node's
+    /// address is left out, because the nodes would be cut off from each other.
+    #[must_use]
+    pub fn with_pod_network(mut self, ranges: &[Ipv4Network], own: Ipv4Addr) -> Self {
+        if self.device == Some(Device::Wireguard) {
+            let has_node = |range: &Ipv4Network| self.peers.iter().chain([&own]).any(|node| range.contains(*node));
+            self.confined = ranges.iter().copied().filter(|range| !has_node(range)).collect();
+            self.encrypted.extend(&self.confined);
+        }
+        self
     }
 }
 

@@ -105,6 +105,11 @@ impl Tunnel {
         })
     }
 
+    /// See [`Plan::confined`].
+    pub(crate) fn confined(&self) -> &[Ipv4Network] {
+        self.plan.as_ref().map_or(&[], |plan| &plan.confined)
+    }
+
     fn desired(&self, inputs: &Inputs<'_>) -> Plan {
         let cluster = inputs.cluster;
         let others = cluster.nodes.iter().filter(|(name, _)| **name != inputs.config.node_name);
@@ -114,7 +119,7 @@ impl Tunnel {
             })
             .collect();
         let mode = if self.found_wireguard && !inputs.synced { Mode::Wireguard } else { cluster.mode() };
-        Plan::new(mode, &peers, &self.on_link)
+        Plan::new(mode, &peers, &self.on_link).with_pod_network(cluster.pod_network(), inputs.config.advertise)
     }
 
     /// Whether the plan changed since the last pass. Does not ask the kernel.
@@ -147,7 +152,10 @@ impl Tunnel {
             let removed = self.remove_unused(&plan, host, rtnl);
             let underlay = host.underlay.and_then(|(index, _)| host.links.iter().find(|link| link.index == index));
             if let (Some(device), Some(gateway), Some(underlay)) = (plan.device, self.gateway, underlay) {
-                let local = Local { address: inputs.config.advertise, gateway, underlay: underlay.name.clone() };
+                let addresses = host.addresses.iter().map(|address| address.network.ip());
+                let addresses = addresses.filter(|address| !address.is_loopback() && *address != gateway).collect();
+                let local =
+                    Local { address: inputs.config.advertise, gateway, underlay: underlay.name.clone(), addresses };
                 self.try_set_up(device, &local, &plan, host, rtnl);
             }
             self.plan = Some(plan);

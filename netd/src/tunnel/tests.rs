@@ -96,3 +96,12 @@ fn a_node_is_guarded_before_it_publishes_its_device() {
     let plan = plan(Mode::Vxlan, &[(NEAR, with(None))]);
     assert!(plan.endpoints.is_empty() && plan.peers.contains(&NEAR));
 }
+
+#[test]
+fn wireguard_confines_the_pod_network_unless_it_contains_a_node() {
+    let ranges = ["10.244.0.0/16", "172.31.0.0/16", "172.30.0.0/16"].map(|range| range.parse().unwrap());
+    let with_ranges = |mode| plan(mode, &[(FAR, with_key(1))]).with_pod_network(&ranges, NEAR);
+    assert_eq!(with_ranges(Mode::Wireguard).confined, ranges[..1]);
+    assert!(with_ranges(Mode::Wireguard).encrypted.contains(&ranges[0]));
+    assert!(with_ranges(Mode::Vxlan).confined.is_empty());
+}

@@ -9,7 +9,11 @@ use trellis_model::node_loss::MONITOR_GRACE_PERIOD;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, POD_NETWORK, Settings};
 use trellis_model::tunnel::{MODE_ANNOTATION, MODE_NAMESPACE, Mode};
 
+use super::node::PodRanges;
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Priority, Watch, Write};
+
+/// Lists the Pod ranges under WireGuard, so that netd can drop packets for the parts that no known node has.
+const POD_CIDRS_ANNOTATION: &str = "trellis.dev/pod-cidrs";
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -18,6 +22,8 @@ pub struct PodNetworkController {
     mode: Option<Mode>,
     grace_period: Duration,
     settings_read: bool,
+    /// The value of [`POD_CIDRS_ANNOTATION`]; `None` until the ranges are read.
+    pod_cidrs: Option<String>,
 }
 
 fn key() -> ObjectKey {
@@ -44,6 +50,14 @@ impl Controller for PodNetworkController {
     }
 
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
+        if let Some(input) = input.downcast_ref::<PodRanges>() {
+            let cidrs = input.ranges().iter().map(|range| format!("{}/{}", range.cidr.network(), range.cidr.prefix()));
+            let pod_cidrs = Some(cidrs.collect::<Vec<_>>().join(","));
+            if self.pod_cidrs != pod_cidrs {
+                self.pod_cidrs = pod_cidrs;
+                cx.enqueue(key());
+            }
+        }
         let Some(settings) = input.downcast_ref::<Settings>() else { return };
         let mode = settings.text(POD_NETWORK.name).map(|_| settings.get(&POD_NETWORK));
         let grace_period = settings.get(&NODE_MONITOR_GRACE_PERIOD);
@@ -64,6 +78,11 @@ impl Controller for PodNetworkController {
         let mut annotations = before.clone();
         if let Some(mode) = wanted {
             annotations.insert(MODE_ANNOTATION.into(), mode.to_string());
+        }
+        if wanted != Some(Mode::Wireguard) {
+            annotations.remove(POD_CIDRS_ANNOTATION);
+        } else if let Some(pod_cidrs) = &self.pod_cidrs {
+            annotations.insert(POD_CIDRS_ANNOTATION.into(), pod_cidrs.clone());
         }
         match self.grace_period.as_secs() {
             0 => annotations.remove(MONITOR_GRACE_PERIOD),

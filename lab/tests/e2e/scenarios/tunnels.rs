@@ -119,6 +119,8 @@ pub fn wireguard(cluster: &mut Cluster) -> Outcome {
             == "yes\n";
     let mode = Mode(cluster);
     mode.set("wireguard");
+    let routes = || on_node(cluster, "n4", "ip route show proto 84");
+    until("a route for unknown nodes' Pods", |routes| routes.contains("unreachable 10.244.0.0/16"), routes);
     if supported {
         await_path(cluster, &pods, "trellis-wg", 1440);
     } else {
@@ -128,7 +130,6 @@ pub fn wireguard(cluster: &mut Cluster) -> Outcome {
             |table| table.matches("the kernel does not support WireGuard").count() == 5,
             table,
         );
-        let routes = || on_node(cluster, "n4", "ip route show proto 84");
         until("no route to other nodes", |routes| !routes.contains(" via "), routes);
         assert_ne!(cluster.ask_from_pod("default", "client", &format!("http://{}:8080/large", pods.1.address)).code, 0);
         until(

@@ -49,6 +49,7 @@ pub mod ct_state {
 /// The bits of [`Expr::TcpFlags`].
 pub mod tcp_flag {
     pub(crate) const SYN: u8 = 0x02;
+    pub(crate) const ACK: u8 = 0x10;
 }
 
 /// `enum nft_cmp_ops`

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use trellis_netd::cluster::{Incoming, Kind};
 use trellis_netd::engine::Event;
 
-use crate::support::{Netns, TestNode, cannot_masquerade, pod_object};
+use crate::support::{NODES, Netns, TestNode, cannot_masquerade, namespace_object, node_object, pod_object};
 
 pub const LIMIT: Duration = Duration::from_secs(15);
 pub const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 3, 7);
@@ -70,6 +70,18 @@ impl Pair {
         self.put(Kind::Service, &service("default", "web", VIP, spec));
     }
 
+    /// Sets `pod-network`, and makes both nodes publish the VXLAN device.
+    pub fn pod_network(&self, mode: &str) {
+        let annotations = json!({"trellis.dev/pod-network": mode, "trellis.dev/pod-cidrs": "10.244.0.0/16"});
+        let namespace = namespace_object("kube-system");
+        self.put(Kind::Namespace, &edited(namespace, |json| json["metadata"]["annotations"] = annotations));
+        for (name, address, cidr) in NODES {
+            let annotations = json!({"trellis.dev/tunnel": r#"{"device":"vxlan"}"#});
+            let node = node_object(name, address, cidr);
+            self.put(Kind::Node, &edited(node, |json| json["metadata"]["annotations"] = annotations));
+        }
+    }
+
     pub fn endpoints(&self, pods: &[&Pod]) {
         let endpoints = pods.iter().map(|pod| json!({"addresses": [pod.ip], "nodeName": pod.node}));
         self.put(Kind::EndpointSlice, &slice("web", endpoints.collect()));
@@ -79,6 +91,13 @@ impl Pair {
 pub fn incoming(json: &Value) -> Incoming {
     let text = |field: &str| json["metadata"][field].as_str().unwrap().to_owned();
     Incoming { namespace: text("namespace"), name: text("name"), json: serde_json::to_vec(json).unwrap() }
+}
+
+pub fn edited(mut object: Incoming, edit: impl FnOnce(&mut Value)) -> Incoming {
+    let mut json = serde_json::from_slice(&object.json).unwrap();
+    edit(&mut json);
+    object.json = serde_json::to_vec(&json).unwrap();
+    object
 }
 
 /// Port 80 and node port 30080 for TCP and UDP. A LoadBalancer gets the addresses in `extra["ingress"]`.
@@ -173,8 +192,15 @@ pub fn is_dropped(from: &Netns, to: Ipv4Addr, port: u16) -> bool {
     from.connect(to, port).is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
 }
 
-pub fn nft(node: &TestNode, command: &'static str) -> String {
-    let output = node.netns.run(move || Command::new("nft").arg(command).output().expect("nft is installed"));
-    assert!(output.status.success(), "nft {command}: {output:?}");
+pub fn nft(node: &TestNode, command: &str) -> String {
+    nft_in(&node.netns, command)
+}
+
+pub fn nft_in(netns: &Netns, command: &str) -> String {
+    let script = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&script, format!("{command}\n")).unwrap();
+    let output = netns.run(move || Command::new("nft").arg("-f").arg(script.path()).output());
+    let output = output.expect("nft is installed");
+    assert!(output.status.success(), "nft {command}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into()
 }

@@ -1,6 +1,9 @@
 //! Services and host ports, with real packets between network namespaces.
 
 mod fixture;
+mod saved_ruleset;
+mod selection;
+mod tunnels;
 
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;

@@ -35,6 +35,10 @@ impl PodRanges {
     pub fn read(store: &Store, ranges: Vec<PodRange>) -> Self {
         Self { ranges, allocated: store.sys_get(NEXT).map_or(0, |v| count_of(&v.value)) }
     }
+
+    pub(crate) fn ranges(&self) -> &[PodRange] {
+        &self.ranges
+    }
 }
 
 /// Writes Nodes' conditions, taints and Pod CIDRs, and evicts Pods.

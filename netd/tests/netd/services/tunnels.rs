@@ -1,0 +1,84 @@
+//! Services and Pod traffic when the nodes use a tunnel.
+
+use std::io::{ErrorKind, Write};
+use std::net::Ipv4Addr;
+
+use serde_json::json;
+use trellis_netd::cluster::Kind;
+use trellis_netd::engine::Event;
+use trellis_netd::kernel::rtnl::{Route, Target};
+
+use super::fixture::*;
+use super::forwarded_datagrams;
+use crate::support::{NODES, OUTSIDE, eventually, node_object, policy_object};
+
+#[test]
+fn an_upload_to_the_own_node_port_survives_a_narrower_vxlan_path() {
+    let Some(pair) = Pair::new("an_upload_to_the_own_node_port_survives_a_narrower_vxlan_path") else { return };
+    let (n1, n2) = (&pair.n1, &pair.n2);
+    pair.pod_network("vxlan");
+    let web = pair.pod(n2, "web");
+    pair.service(json!({}));
+    pair.endpoints(&[&web]);
+    // The datagram fits the underlay but not the Pod, so n2 reports a smaller path MTU for its own address.
+    let flow = udp_flow(&n1.netns, n2.address, 30080);
+    flow.send(&[0; 1470]).unwrap();
+    let error = flow.recv(&mut [0; 64]).unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(nix::libc::EMSGSIZE));
+    for (address, port) in [(n1.address, 30080), (VIP, 80)] {
+        let mut stream = n1.netns.connect_within(LIMIT, address, port).unwrap();
+        stream.set_write_timeout(Some(LIMIT)).unwrap();
+        stream.write_all(&vec![b'x'; 200_000]).unwrap();
+        assert_eq!(ask(&stream).unwrap(), "web 10.244.1.1", "{address}");
+    }
+}
+
+#[test]
+fn connections_over_vxlan_use_the_fast_path_until_a_policy_forbids_them() {
+    let Some(pair) = Pair::new("connections_over_vxlan_use_the_fast_path_until_a_policy_forbids_them") else { return };
+    pair.pod_network("vxlan");
+    let (client, web) = (pair.pod(&pair.n1, "client"), pair.pod(&pair.n2, "web"));
+    let stream = client.netns.connect_within(LIMIT, web.ip, TARGET_PORT).unwrap();
+    let forwarded = || forwarded_datagrams(&pair.n1) + forwarded_datagrams(&pair.n2);
+    let tunneled = || pair.n1.netns.rtnl(|rtnl| rtnl.link("trellis-vxlan").unwrap().unwrap().packets);
+    eventually("the fast path is on", LIMIT * 4, || {
+        let before = (forwarded(), tunneled());
+        (0..300).for_each(|_| assert_eq!(ask(&stream).unwrap(), format!("web {}", client.ip)));
+        forwarded() - before.0 < 150 && tunneled() - before.1 >= 600
+    });
+    pair.put(Kind::NetworkPolicy, &policy_object("deny", json!({"podSelector": {"matchLabels": {"app": "web"}}})));
+    assert_eq!(ask(&stream).unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn under_wireguard_packets_for_an_unknown_node_do_not_take_the_default_route() {
+    let Some(mut pair) = Pair::new("under_wireguard_packets_for_an_unknown_node_do_not_take_the_default_route") else {
+        return;
+    };
+    let client = pair.pod(&pair.n1, "client");
+    let outside = pair.n1.outside();
+    pair.n1.netns.rtnl(|rtnl| {
+        let (destination, target) = ("0.0.0.0/0".parse().unwrap(), Target::Gateway(OUTSIDE, 0));
+        rtnl.set_route(&Route { destination, target, source: None, metric: 0, protocol: 4 }).unwrap();
+    });
+    // The router accepts whatever is sent to these addresses.
+    let [unknown, deleted] = [Ipv4Addr::new(10, 244, 9, 2), Ipv4Addr::new(10, 244, 2, 2)];
+    for address in [unknown, deleted] {
+        outside.rtnl(move |rtnl| rtnl.add_address(1, address.into()).unwrap());
+    }
+    serve(&outside, "router", 80);
+    assert!(tcp(&client.netns, unknown, 80).starts_with("router "), "the positive control");
+
+    pair.pod_network("wireguard");
+    let (name, address, cidr) = NODES[1];
+    pair.send(|revision| Event::Removed { kind: Kind::Node, revision, object: node_object(name, address, cidr) });
+    pair.n1.stop();
+    pair.n1.start();
+    pair.n1.status();
+    for address in [unknown, deleted] {
+        let error = pair.n1.netns.connect_within(LIMIT, address, 80).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::HostUnreachable, "{address}");
+        assert!(client.netns.connect(address, 80).is_err(), "{address}");
+    }
+    assert!(tcp(&client.netns, OUTSIDE, 80).starts_with("router "));
+}
