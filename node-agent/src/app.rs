@@ -202,6 +202,9 @@ async fn context(
         image_min_age: settings.image_limits.min_age,
     };
     let heartbeat = api::lease::start(conn.clone(), config.node_name.clone(), &settings.run_dir).await?;
+    if let Some(millis) = crate::confinement::cpu_limit_millis() {
+        crate::runtime::spec::resources::cap_cpu_limits(millis);
+    }
     Ok(Arc::new(Context {
         heartbeat,
         pressure: Arc::new(Pressure::new(settings.eviction.clone(), &node)),

@@ -18,6 +18,7 @@
 
 pub mod api;
 pub mod app;
+mod confinement;
 pub mod end;
 #[cfg(test)]
 mod fixture_tests;

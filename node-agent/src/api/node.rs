@@ -49,7 +49,8 @@ pub type NetworkReady = watch::Receiver<Result<(), String>>;
 impl Machine {
     /// Asks the kernel; `data` is where Pods write.
     pub fn measure(data: &std::path::Path) -> Self {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let of_machine = || std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
+        let cpus = crate::confinement::cpu_limit_millis().map_or_else(of_machine, |millis| (millis / 1000).max(1));
         let disk = rustix::fs::statvfs(data).map_or(0, |s| s.f_blocks * s.f_frsize);
         Self { cpus: i64::try_from(cpus).unwrap_or(1), disk_bytes: disk, pods: PODS_MAX }
     }

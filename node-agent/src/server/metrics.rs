@@ -116,8 +116,8 @@ fn node_sample(ctx: &Context, usage: impl Fn(&Subject) -> Option<ResourceUsage>)
 
 fn read_all(ctx: &Context) -> Result<HashMap<Subject, Reading>, String> {
     let file = |path: &str| std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"));
-    let machine = machine(&file("/proc/stat")?, &file("/proc/meminfo")?).ok_or("unexpected format in /proc")?;
-    let mut readings = HashMap::from([(Subject::default(), machine)]);
+    let node = node(&file("/proc/stat")?, &file("/proc/meminfo")?).ok_or("unexpected format in /proc")?;
+    let mut readings = HashMap::from([(Subject::default(), node)]);
     let cgroups = Cgroups::detect(&CgroupRoot::parse(&ctx.cgroup_root)).map_err(|error| error.to_string())?;
     for view in ctx.registry.all() {
         let pod = cgroups.group(&cgroup_path(view.uid()));
@@ -133,7 +133,16 @@ fn read_all(ctx: &Context) -> Result<HashMap<Subject, Reading>, String> {
     Ok(readings)
 }
 
-pub(super) fn machine(stat: &str, meminfo: &str) -> Option<Reading> {
+/// The usage of the node's cgroup if it is confined to one, where /proc describes the host; else the machine's.
+pub(super) fn node(stat: &str, meminfo: &str) -> Option<Reading> {
+    let confined = crate::confinement::cgroup().and_then(|group| {
+        let (cpu_nanoseconds, memory_bytes) = (group.cpu_nanoseconds()?, group.working_set_bytes()?);
+        Some(Reading { at: Instant::now(), cpu_nanoseconds, memory_bytes })
+    });
+    confined.or_else(|| machine(stat, meminfo))
+}
+
+fn machine(stat: &str, meminfo: &str) -> Option<Reading> {
     let numbers = |text: &str, key: &str| -> Option<Vec<u64>> {
         let line = text.lines().find_map(|line| line.strip_prefix(key))?;
         Some(line.split_whitespace().map_while(|word| word.parse().ok()).collect())

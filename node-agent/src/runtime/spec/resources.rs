@@ -1,4 +1,6 @@
 //! Requests and limits as cgroup figures.
+use std::sync::OnceLock;
+
 use k8s_openapi::api::core::v1::{Container, Pod};
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxPids, Spec};
 use trellis_model::resources::{Amounts, pod_limits, pod_requests, qos_class};
@@ -17,6 +19,14 @@ pub const PIDS_LIMIT: i64 = 16_384;
 /// Shim and runtime work within the limits, and were seen to need up to half of this.
 const START_BYTES: i64 = 4 << 20;
 
+/// The CPU limit of the node itself, if it has one.
+static NODE_CPU_MILLIS: OnceLock<u64> = OnceLock::new();
+
+/// Lowers all CPU limits to the node's own, because cgroup v1 refuses a quota above that of a parent.
+pub(crate) fn cap_cpu_limits(node_millis: u64) {
+    NODE_CPU_MILLIS.get_or_init(|| node_millis);
+}
+
 fn shares(milli: i64) -> u64 {
     let milli = u64::try_from(milli).unwrap_or(0);
     (milli * SHARES_PER_CPU / 1000).clamp(SHARES_RANGE.0, SHARES_RANGE.1)
@@ -24,6 +34,7 @@ fn shares(milli: i64) -> u64 {
 
 fn quota(milli: i64) -> Option<u64> {
     let milli = u64::try_from(milli).ok().filter(|m| *m > 0)?;
+    let milli = NODE_CPU_MILLIS.get().map_or(milli, |node| milli.min(*node));
     Some((milli * PERIOD_MICROS / 1000).max(QUOTA_MIN_MICROS))
 }
 

@@ -108,7 +108,7 @@ impl Collector {
 fn node(ctx: &Context) -> Result<NodeStats, Error> {
     let read = |path: &str| fs::read_to_string(path).map_err(|error| Error::Measure(format!("{path}: {error}")));
     let stat = read("/proc/stat")?;
-    let machine = metrics::machine(&stat, &read("/proc/meminfo")?);
+    let machine = metrics::node(&stat, &read("/proc/meminfo")?);
     let machine = machine.ok_or_else(|| Error::measure("unexpected format in /proc"))?;
     let booted = stat.lines().find_map(|line| Timestamp::from_second(line.strip_prefix("btime ")?.parse().ok()?).ok());
     let cgroups = Cgroups::detect(&CgroupRoot::parse(&ctx.cgroup_root)).map_err(Error::measure)?;
