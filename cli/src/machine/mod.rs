@@ -2,6 +2,7 @@
 //! of the configuration, and the services that an installation brings.
 
 pub mod facts;
+pub mod lab_node;
 pub mod owners;
 pub mod pod_dns;
 pub mod ports;

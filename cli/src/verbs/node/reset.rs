@@ -10,7 +10,7 @@ use trellis_proto::node_config::NodeConfig;
 use trellis_proto::recovery::{ACCEPTED_FILE, REPORT_FILE, REQUEST_FILE, SNAPSHOT_FILE};
 
 use crate::error::CliError;
-use crate::machine::services;
+use crate::machine::{lab_node, services};
 use crate::output;
 
 /// What lies in the configuration folder; anything else in it is not ours.
@@ -72,6 +72,9 @@ pub fn run(args: &Args) -> Result<(), CliError> {
     if services::installed() {
         services::stop()?;
         output::print("stopped the services\n")?;
+    } else if lab_node::is_this_machine() {
+        lab_node::stop_daemons()?;
+        output::print("stopped the daemons\n")?;
     }
     end_pods(args)?;
     withdraw_network(args)?;
@@ -86,10 +89,20 @@ pub fn run(args: &Args) -> Result<(), CliError> {
         output::print(&format!("kept the data in {}\n", args.data_dir.display()))?;
     } else {
         DATA.iter().try_for_each(|name| remove(&args.data_dir.join(name)))?;
+        // Or a power cut could bring it back, without the configuration that it belongs to.
+        if let Ok(directory) = fs::File::open(&args.data_dir) {
+            rustix::fs::syncfs(directory).map_err(|e| CliError::Local(format!("{}: {e}", args.data_dir.display())))?;
+        }
         output::print(&format!("removed the data in {}\n", args.data_dir.display()))?;
     }
     if let Some(node) = node {
         eprintln!("{}", afterwards(&node));
+        if lab_node::is_this_machine() {
+            let name = &node.node_name;
+            eprintln!(
+                "`trellis-lab start {name}` joins it again; `trellis-lab remove {name}` takes it out of the lab."
+            );
+        }
     }
     Ok(())
 }
@@ -143,6 +156,8 @@ fn end_pods(args: &Args) -> Result<(), CliError> {
     // Pods are looked for below the root that the service gives the agent.
     if services::installed() {
         command.args(["--cgroup-root", services::POD_CGROUP]);
+    } else if lab_node::is_this_machine() {
+        command.args(["--cgroup-root", lab_node::POD_CGROUP]);
     }
     command.args(["end-pods", "--remove", "--grace-seconds", &args.grace_period.to_string()]);
     told(command)
