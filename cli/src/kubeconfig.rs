@@ -1,7 +1,6 @@
 //! A context as a kubeconfig, for kubectl and other Kubernetes clients.
 
 use std::net::{TcpStream, ToSocketAddrs as _};
-use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -44,7 +43,7 @@ pub fn parse_server(text: &str) -> Result<String, String> {
 /// The one server that a kubeconfig can name: a lab's API port, or else the first member that accepts a connection.
 pub fn server(endpoints: &[String]) -> Result<String, CliError> {
     let members = || endpoints.iter().filter(|endpoint| endpoint.starts_with("https://"));
-    let lab = endpoints.iter().find_map(|endpoint| lab_url(Path::new(endpoint.strip_prefix("unix://")?)));
+    let lab = endpoints.iter().find_map(|endpoint| lab_url(endpoint));
     lab.or_else(|| members().find(|url| accepts(url)).or(members().next()).cloned()).ok_or_else(|| {
         CliError::Local(
             "the context has only unix socket endpoints, which kubectl cannot use: pass --server https://HOST:6443, \
@@ -54,10 +53,10 @@ pub fn server(endpoints: &[String]) -> Result<String, CliError> {
     })
 }
 
-/// A lab has its sockets in `LAB/nodes/NODE/run/`, and the URL of its API port in `LAB/api-port.url`.
-fn lab_url(socket: &Path) -> Option<String> {
-    let nodes = socket.ancestors().nth(3).filter(|directory| directory.ends_with("nodes"))?;
-    parse_server(std::fs::read_to_string(nodes.with_file_name("api-port.url")).ok()?.trim()).ok()
+/// The URL of a lab's API port.
+fn lab_url(endpoint: &str) -> Option<String> {
+    let file = crate::lab::directory_of(endpoint)?.join("api-port.url");
+    parse_server(std::fs::read_to_string(file).ok()?.trim()).ok()
 }
 
 fn accepts(url: &str) -> bool {

@@ -20,6 +20,7 @@ mod duration;
 mod error;
 mod kinds;
 mod kubeconfig;
+mod lab;
 mod machine;
 mod manifest;
 mod output;

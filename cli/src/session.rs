@@ -19,6 +19,7 @@ use trellis_proto::client::{Chan, Connection, ContextEndpoints, Contexts, Expiri
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::kinds::{Kind, Kinds, builtin};
+use crate::lab::Lab;
 
 /// Objects per page of a list.
 const PAGE: u32 = 500;
@@ -76,6 +77,8 @@ pub struct Written {
 pub struct Session {
     /// The connection, or why there is none.
     conn: Result<Connection, String>,
+    /// The lab that the context leads to, if any.
+    lab: Option<Lab>,
     /// The namespace of calls that name none.
     pub namespace: String,
     /// Whether the namespace was asked for with -n.
@@ -163,8 +166,10 @@ impl Session {
     /// [`Session::conn`]: arguments that do not fit together are wrong whatever the context, and come first.
     pub fn open(global: &Global) -> Session {
         let path = global.config.clone().unwrap_or_else(Contexts::default_path);
+        let mut lab = None;
         let opened = Contexts::load(&path).and_then(|contexts| {
             let (name, context) = contexts.pick(global.context.as_deref().filter(|name| !name.is_empty()), &path)?;
+            lab = Lab::of(&context.endpoints);
             let expiring = Expiring::find(&contexts, &path, name, SystemTime::now());
             let (conn, endpoints) = (context.connect(name)?, ContextEndpoints::new(&path, name, context));
             endpoints.add_those_of_node(&conn, &crate::machine::services::config_dir());
@@ -177,6 +182,7 @@ impl Session {
         let asked = global.namespace.as_deref().unwrap_or_default();
         Session {
             conn,
+            lab,
             namespace: namespace_of(asked, &namespace).to_owned(),
             namespace_given: !asked.is_empty(),
             consistency: api::Consistency::Linearizable,
@@ -190,6 +196,7 @@ impl Session {
     pub fn with_connection(conn: Connection) -> Session {
         Session {
             conn: Ok(conn),
+            lab: None,
             namespace: "default".to_owned(),
             namespace_given: false,
             consistency: api::Consistency::Linearizable,
@@ -247,6 +254,9 @@ impl Session {
     /// The connection. To be asked for before a loop that goes on after errors: without a context each
     /// call has the same.
     pub fn conn(&self) -> Result<&Connection, CliError> {
+        if let Some(why) = self.lab.as_ref().and_then(Lab::why_off) {
+            return Err(Status::unavailable(why).into());
+        }
         self.conn.as_ref().map_err(|why| CliError::Local(why.clone()))
     }
 
