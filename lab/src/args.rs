@@ -17,8 +17,8 @@ pub struct Args {
     /// Name of the lab [default: "lab"; for `up -f`, the `name` in the file]
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
-    /// Act on the Vagrant VMs (up, down, status, kill, start, pause, resume, wipe, partition, loss, delay,
-    /// heal, exec, daemon, demo, chaos)
+    /// Act on the Vagrant VMs (up, down, stop, list, snapshot, status, kill, start, pause, resume, wipe, partition,
+    /// loss, delay, heal, exec, daemon, demo, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
     /// Directory that contains the Vagrantfile [default: $VAGRANT_CWD, or the current one]
@@ -42,6 +42,9 @@ Examples:
   trellis-lab heal                            undo partitions, packet loss and delay
   trellis-lab exec n2 -- ip route             run a command on a node
   trellis-lab logs n1 control-plane -f        follow a daemon's log
+  trellis-lab add --control-plane             add a node
+  trellis-lab snapshot save before            save objects, volumes and images
+  trellis-lab stop                            switch the lab off; `start --all` starts it again
   trellis-lab --vagrant kill n4               cut the power of a Vagrant VM
   trellis-lab down                            remove the lab";
 
@@ -52,13 +55,15 @@ pub enum Command {
         after_help = "Examples:\n  trellis-lab up\n  trellis-lab up --egress\n  trellis-lab up -n big -f topology.toml"
     )]
     Up(Up),
-    /// Remove a lab, whatever state it is in
+    /// Remove a lab and its snapshots, whatever state it is in
     #[command(after_help = "Examples:\n  trellis-lab down\n  trellis-lab -n big down")]
     Down {
         /// Remove all labs on this machine
         #[arg(long)]
         all: bool,
     },
+    #[command(flatten)]
+    Lifecycle(crate::lifecycle_command::Command),
     /// Show each node's power state, Ready condition and daemons
     #[command(after_help = "Examples:\n  trellis-lab status\n  trellis-lab status -o json")]
     Status {
@@ -96,9 +101,15 @@ pub enum Command {
     /// Cut a node's power: disconnect it, kill its processes and drop its unsynced writes
     #[command(after_help = "Example:\n  trellis-lab kill n4")]
     Kill { node: String },
-    /// Power a node on; a wiped node joins the cluster again
-    #[command(after_help = "Example:\n  trellis-lab start n4")]
-    Start { node: String },
+    /// Power a node on, or the whole lab; a wiped node joins the cluster again
+    #[command(after_help = "Examples:\n  trellis-lab start n4\n  trellis-lab start --all")]
+    Start {
+        #[arg(required_unless_present = "all")]
+        node: Option<String>,
+        /// Start or resume every node, and wait until the cluster runs
+        #[arg(long, conflicts_with = "node")]
+        all: bool,
+    },
     /// Freeze all processes of a node
     #[command(after_help = "Example:\n  trellis-lab pause n2")]
     Pause { node: String },
@@ -183,7 +194,7 @@ pub enum Command {
         /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
         /// leader-memory, earlier-release, rest-api, pod-creates, unary-writes, api-writes, pod-start,
         /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
-        /// service-scale, volume-move, leader-failover, node-failover
+        /// service-scale, volume-move, snapshot, leader-failover, node-failover
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
         /// Leave out the groups whose name contains this (repeatable)
@@ -286,7 +297,7 @@ pub struct Up {
     /// [default: this program's directory, then the installation directories]
     #[arg(long)]
     pub bin_dir: Option<PathBuf>,
-    /// Reuse an existing lab, restarting it after a reboot; recreate one that was left incomplete
+    /// Reuse an existing lab, starting it if it is stopped; recreate one that was left incomplete
     #[arg(long)]
     pub if_missing: bool,
     /// Create the nodes without installing a cluster on them

@@ -32,7 +32,7 @@ use trellis_lab::{
 };
 
 use crate::args::{Args, Command, Expose, Up};
-use crate::{sudo, vms};
+use crate::{lifecycle_command, sudo, vms};
 
 const DEFAULT_NAME: &str = "lab";
 /// The bench's own lab.
@@ -79,7 +79,9 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Down { all } => down(name, *all),
         Command::Status { output } => show_status(name, output),
         Command::Kill { node } => kill(&open(name)?, node),
-        Command::Start { node } => {
+        Command::Lifecycle(command) => command.run(name),
+        Command::Start { node: None, .. } => lifecycle_command::start_all(&open(name)?),
+        Command::Start { node: Some(node), .. } => {
             let lab = open(name)?;
             up::restart(&lab, lab.layout(), node)
         }
@@ -137,7 +139,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
-fn open(name: &str) -> Result<Namespaces> {
+pub(crate) fn open(name: &str) -> Result<Namespaces> {
     Namespaces::open(name, own_exe()?)
 }
 
@@ -149,7 +151,7 @@ fn kill(lab: &Namespaces, node: &str) -> Result<()> {
     Ok(())
 }
 
-fn own_exe() -> Result<PathBuf> {
+pub(crate) fn own_exe() -> Result<PathBuf> {
     std::env::current_exe().map_err(Error::io("find this program"))
 }
 
@@ -225,23 +227,16 @@ fn is_there(layout: &Layout, exe: PathBuf, options: &Up) -> Result<()> {
     if lab.underlay().is_ok() {
         outside::restart_helpers(&lab)?;
     }
-    let restarting = layout.restarting();
     // Bare nodes may never have had any.
     let blind = layout.contexts().exists() && lab.has_lost_programs();
     if blind {
         println!("the programs of lab {} were deleted: restarting its nodes", layout.name);
         lab.topology().nodes.iter().try_for_each(|node| lab.power_off(&node.name))?;
     }
-    if lab.underlay().is_ok() && !restarting.exists() && !blind {
-        println!("lab {} is already running", layout.name);
+    if lab.needs_start()? {
+        lifecycle_command::start_all(&lab)?;
     } else {
-        std::fs::write(&restarting, "").map_err(Error::io(restarting.display().to_string()))?;
-        let progress = Progress::new();
-        let done = up::restart_all(&lab, layout, &progress);
-        progress.finish();
-        done?;
-        std::fs::remove_file(&restarting).map_err(Error::io(restarting.display().to_string()))?;
-        println!("lab {} is up again after {:.1} s", layout.name, progress.elapsed().as_secs_f64());
+        println!("lab {} is already running", layout.name);
     }
     // A lab of bare nodes has none.
     if layout.contexts().exists() {

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::{cluster::contexts, layout::Layout, outside::Outbound};
+use crate::{cluster::contexts, layout::Layout, outside::Outbound, topology::Limits};
 
 #[test]
 fn a_released_lab_opens() {
@@ -13,6 +13,8 @@ fn a_released_lab_opens() {
     assert_eq!(file.outbound, Outbound::Offline);
     assert_eq!(file.bin_dir, Path::new("/usr/local/bin"));
     assert!(file.cgroups.iter().any(|cgroup| cgroup.path == Path::new("/sys/fs/cgroup/pids/trellis-lab-fixtures")));
+    assert!(file.topology.nodes.iter().all(|node| node.limits == Limits::default()));
+    assert_eq!(file.topology.port("n3").unwrap(), 2);
     let members: Vec<_> =
         file.topology.control_planes().map(|node| format!("{} {}", node.name, node.address)).collect();
     assert_eq!(members, ["n1 172.30.0.11", "n2 172.30.0.12", "n3 172.30.0.13"]);

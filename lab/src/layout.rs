@@ -7,6 +7,8 @@
 //!   config.json              contexts with the administrator's certificate
 //!   underlay.pid             who holds the underlay's network namespace
 //!   relay.*, egress.*, expose-<port>.*   process IDs and logs of the helpers in [`crate::outside`]
+//!   snapshots/<name>/        see [`crate::lifecycle::snapshot`]
+//!   restoring/               a snapshot's copy, while it replaces `nodes`
 //!   nodes/<node>/etc         the node's /etc/trellis
 //!               /data        the node's /var/lib/trellis
 //!               /data.ext4   the node's disk, mounted on `data`; missing in a lab without disks
@@ -275,7 +277,7 @@ impl Layout {
         let text = serde_json::to_vec_pretty(file)
             .map_err(|e| Error::Format { what: shown(&self.file()), why: e.to_string() })?;
         let part = self.part();
-        fs::write(&part, text).map_err(Error::io(shown(&part)))?;
+        fs::write(&part, text).and_then(|()| File::open(&part)?.sync_all()).map_err(Error::io(shown(&part)))?;
         fs::rename(&part, self.file()).map_err(Error::io(shown(&self.file())))
     }
 

@@ -24,6 +24,7 @@ mod fixture_tests;
 pub mod flood;
 pub mod http;
 pub mod layout;
+pub mod lifecycle;
 mod netlink;
 pub mod netns;
 pub mod node;

@@ -8,6 +8,8 @@ mod dashboard;
 mod sudo;
 mod vms;
 
+mod lifecycle_command;
+
 use std::process::ExitCode;
 
 use clap::Parser;

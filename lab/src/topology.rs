@@ -9,7 +9,9 @@
 //! labels = { zone = "a" }
 //! ```
 //! Without `nodes`, `control_planes` and `workers` count them. The same file may be YAML. `memory` (MiB), `cpus` and
-//! `box`, of all nodes or of one, and `provider` are the Vagrantfile's: namespaces share this machine's.
+//! `box` apply to all nodes or to one. Only the Vagrantfile uses `box` and `provider`.
+
+mod change;
 
 use std::{collections::BTreeMap, collections::BTreeSet, net::Ipv4Addr, path::Path};
 
@@ -17,6 +19,7 @@ use ipnetwork::Ipv4Network;
 use serde::{Deserialize, Serialize};
 use trellis_proto::node_config::Role;
 
+pub use self::change::NewNode;
 use crate::{Error, Result, router::Routing};
 
 /// The address of node n1 is this far into the subnet; below it there is room for routers.
@@ -83,7 +86,10 @@ pub struct Topology {
     /// Registries that nodes speak plain HTTP to.
     #[serde(default)]
     pub insecure_registries: Vec<String>,
-    /// At least one, the first of which carries the control plane.
+    /// For nodes that are added without limits of their own.
+    #[serde(default)]
+    pub default_limits: Limits,
+    /// At least one of them carries the control plane; in a new lab, the first does.
     pub nodes: Vec<Node>,
 }
 
@@ -99,6 +105,27 @@ pub struct Node {
     /// Labels of its Node.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// How much of this machine it may use.
+    #[serde(default)]
+    pub limits: Limits,
+    /// See [`Topology::port`]. Absent until a node is added or removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    port: Option<usize>,
+}
+
+/// The size of a node. `None` is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Whole CPUs.
+    pub cpus: Option<u32>,
+    /// Memory for the daemons and the Pods together.
+    pub memory_mib: Option<u32>,
+}
+
+impl Limits {
+    fn or(self, defaults: Self) -> Self {
+        Self { cpus: self.cpus.or(defaults.cpus), memory_mib: self.memory_mib.or(defaults.memory_mib) }
+    }
 }
 
 impl Node {
@@ -187,6 +214,7 @@ impl Topology {
         if listed.len() > MAX_NODES {
             return Err(Error::Topology(format!("{} nodes; the limit is {MAX_NODES}", listed.len())));
         }
+        let default_limits = Limits { cpus: file.cpus, memory_mib: file.memory };
         let mut nodes = Vec::with_capacity(listed.len());
         for (i, node) in listed.into_iter().enumerate() {
             check_name("node name", &node.name)?;
@@ -198,7 +226,8 @@ impl Topology {
                 return Err(Error::Topology(format!("node {}: no address for it in {subnet}", node.name)));
             };
             let roles = node.roles.unwrap_or_else(|| vec![Role::Worker]);
-            nodes.push(Node { name: node.name, roles, address, labels: node.labels });
+            let limits = Limits { cpus: node.cpus, memory_mib: node.memory }.or(default_limits);
+            nodes.push(Node { name: node.name, roles, address, labels: node.labels, limits, port: None });
         }
         let topology = Self {
             name,
@@ -207,6 +236,7 @@ impl Topology {
             pod_cidr: file.pod_cidr,
             certificate_lifetime: file.certificate_lifetime,
             insecure_registries: file.insecure_registries,
+            default_limits,
             nodes,
         };
         topology.check()?;
@@ -238,7 +268,13 @@ impl Topology {
         })
     }
 
-    /// Its place in the list, which names its port on the underlay.
+    /// The number of its port on the underlay, by which network faults name it. Unlike [`Topology::index`], it stays
+    /// the same when another node is removed.
+    pub fn port(&self, name: &str) -> Result<usize> {
+        self.node(name)?.port.map_or_else(|| self.index(name), Ok)
+    }
+
+    /// Its place in the list.
     pub fn index(&self, name: &str) -> Result<usize> {
         self.node(name)?;
         Ok(self.nodes.iter().position(|n| n.name == name).unwrap_or_default())
@@ -325,13 +361,16 @@ mod tests {
     }
 
     #[test]
-    fn what_only_vms_have_is_accepted_and_changes_nothing_here() {
+    fn a_nodes_limits_override_the_files_and_vm_fields_are_accepted() {
         let plain = "nodes:\n- name: a\n  roles: [control-plane]\n";
         let vms = format!(
-            "memory: 768\ncpus: 2\nbox: debian/bookworm64\nprovider: libvirt\n{plain}  memory: 640\n  cpus: 1\n  box: b\n"
+            "memory: 768\ncpus: 2\nbox: debian/bookworm64\nprovider: libvirt\n{plain}  memory: 640\n  box: b\n- name: b\n"
         );
         let parse = |text: &str| Topology::parse(text, false, "t", &Options::default()).unwrap();
-        assert_eq!(parse(&vms), parse(plain));
+        let limits =
+            |text: &str| parse(text).nodes.iter().map(|n| (n.limits.cpus, n.limits.memory_mib)).collect::<Vec<_>>();
+        assert_eq!(limits(&vms), [(Some(2), Some(640)), (Some(2), Some(768))]);
+        assert_eq!(limits(plain), [(None, None)]);
     }
 
     #[test]

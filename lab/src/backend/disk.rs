@@ -14,7 +14,10 @@ use nix::{
     errno::Errno,
     mount::{MntFlags, MsFlags, umount2},
 };
-use trellis_sandbox::{faults::shut_down_file_system, loop_device::LoopDevice};
+use trellis_sandbox::{
+    faults::{freeze_file_system, shut_down_file_system, thaw_file_system},
+    loop_device::LoopDevice,
+};
 
 use crate::{Error, Result, layout::NodeLayout, node::NODE_PATH};
 
@@ -41,8 +44,16 @@ const FORMAT_OPTIONS: &[&str] = &[
 /// `discard` returns the space of deleted files to this machine.
 const MOUNT_OPTIONS: &str = "noinit_itable,discard";
 
+/// The image's name in the node's directory.
+pub(super) const IMAGE: &str = "data.ext4";
+
 fn image(node: &NodeLayout) -> PathBuf {
-    node.path("data.ext4")
+    node.path(IMAGE)
+}
+
+/// `None` if the node has no disk of its own.
+pub(super) fn size_bytes(node: &NodeLayout) -> Option<u64> {
+    fs::metadata(image(node)).ok().map(|metadata| metadata.len())
 }
 
 /// Exists from a power cut until the dead file system is unmounted, so that an interrupted `kill` can be finished.
@@ -110,6 +121,8 @@ pub(super) fn mount(node: &NodeLayout) -> Result<()> {
         fs::remove_file(cut_marker(node)).map_err(Error::io(cut_marker(node).display().to_string()))?;
     }
     if is_mounted(node) {
+        // A snapshot that was killed may have left it frozen.
+        thaw_unlocked(node);
         return Ok(());
     }
     let (device, data) = (LoopDevice::open(&image(node))?, node.path("data"));
@@ -128,6 +141,7 @@ pub(super) fn cut_power(node: &NodeLayout) -> Result<()> {
 /// keeps it from writing to the image after that is mounted again.
 fn shut_down(node: &NodeLayout) -> Result<()> {
     let Some(device) = LoopDevice::find(&image(node))? else { return Ok(()) };
+    thaw_unlocked(node);
     match shut_down_file_system(&node.path("data"), &device) {
         Err(error) if error.errno() != Some(Errno::EIO as i32) => Err(error.into()),
         _ => Ok(device.fence()?),
@@ -148,8 +162,49 @@ pub(super) fn unmount(node: &NodeLayout) -> Result<()> {
     if !exists(node) || !is_mounted(node) {
         return Ok(());
     }
+    // A frozen file system would outlive its mount.
+    thaw_unlocked(node);
     let data = node.path("data");
     umount2(&data, MntFlags::MNT_DETACH).map_err(Error::errno(format!("unmount {}", data.display())))
+}
+
+/// A disk whose image is complete and does not change until this is dropped.
+pub(super) struct Frozen {
+    node: NodeLayout,
+    _lock: File,
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        thaw_unlocked(&self.node);
+    }
+}
+
+/// `None` if the node has no image.
+pub(super) fn freeze(node: &NodeLayout) -> Result<Option<Frozen>> {
+    // The image may be mounted in another mount namespace only.
+    mount(node)?;
+    let Some(lock) = lock(node)? else { return Ok(None) };
+    let frozen = Frozen { node: node.clone(), _lock: lock };
+    if let Some(device) = LoopDevice::find(&image(node))? {
+        freeze_file_system(&node.path("data"), &device)?;
+    }
+    Ok(Some(frozen))
+}
+
+/// Waits for a running snapshot to release the disk, and thaws what a killed one has left frozen.
+pub(super) fn thaw(node: &NodeLayout) -> Result<()> {
+    if let Some(_lock) = lock(node)? {
+        thaw_unlocked(node);
+    }
+    Ok(())
+}
+
+fn thaw_unlocked(node: &NodeLayout) {
+    if let Ok(Some(device)) = LoopDevice::find(&image(node)) {
+        // It fails only for a file system that was shut down.
+        let _ = thaw_file_system(&node.path("data"), &device);
+    }
 }
 
 /// Serializes the commands that act on one disk. `None` if the node has no image.

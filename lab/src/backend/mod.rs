@@ -3,8 +3,11 @@
 
 mod chaos;
 mod disk;
+mod lifecycle;
 mod namespaces;
+mod nodes;
 mod power;
+mod snapshot;
 mod vagrant;
 mod wires;
 
@@ -14,6 +17,7 @@ use serde::Serialize;
 
 pub use chaos::ChaosBackend;
 pub use disk::DEFAULT_DISK_BYTES;
+pub use lifecycle::Lifecycle;
 pub use namespaces::Namespaces;
 pub use vagrant::Vagrant;
 

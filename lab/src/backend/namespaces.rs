@@ -83,6 +83,11 @@ impl Namespaces {
         Ok(Self { topology: file.topology, layout, bin_dir: file.bin_dir, lab_exe, cgroups, outbound: file.outbound })
     }
 
+    /// The lab as it is now: nodes may have been added or removed since it was opened.
+    pub fn reload(&self) -> Result<Self> {
+        Self::open(&self.layout.name, self.lab_exe.clone())
+    }
+
     /// Where it lies.
     #[must_use]
     pub fn layout(&self) -> &Layout {
@@ -124,6 +129,10 @@ impl Namespaces {
         cgroup::of_node(&self.cgroups, name)
     }
 
+    pub(super) fn all_cgroups(&self) -> &[CgroupDir] {
+        &self.cgroups
+    }
+
     pub(super) fn init(&self, node: &str) -> Result<Option<Process>> {
         self.topology.node(node)?;
         Ok(Process::load(&self.layout.node(node).path("init.pid")))
@@ -140,12 +149,8 @@ impl Namespaces {
     /// The network between the nodes.
     pub fn underlay(&self) -> Result<Underlay> {
         let holder = Process::load(&self.layout.underlay_pid()).ok_or_else(|| Error::Lacking {
-            what: format!("the network of lab {} no longer exists", self.topology.name),
-            how: format!(
-                "after a reboot `trellis-lab up --if-missing --name {0}` restarts it; otherwise run `trellis-lab \
-                 down --name {0}`, then `up --name {0}`",
-                self.topology.name
-            ),
+            what: format!("the network of lab {} is not running", self.topology.name),
+            how: format!("run `{0} start --all`; if some nodes are still on, run `{0} stop` first", self.command()),
         })?;
         Ok(Underlay::held_by(holder.pid))
     }
@@ -192,7 +197,7 @@ impl Namespaces {
         }
         // An error while somebody makes it.
         self.layout.made()?;
-        self.layout.store(&self.file())?;
+        self.layout.store(&LabFile { cgroups: self.cgroups.clone(), ..self.layout.load()? })?;
         self.make_shared()
     }
 
@@ -204,7 +209,7 @@ impl Namespaces {
     fn plug(&self, node: &str) -> Result<Plug> {
         let spec = self.topology.node(node)?;
         let prefix = self.topology.routing.node_prefix(self.topology.subnet);
-        let index = self.topology.index(node)?;
+        let index = self.topology.port(node)?;
         Ok(Plug { index, address: spec.address, prefix, group: self.wires()?.group_of(index) })
     }
 
@@ -251,6 +256,7 @@ impl Backend for Namespaces {
     }
 
     fn start(&self, node: &str) -> Result<()> {
+        self.refuse_during_restore()?;
         if self.underlay().is_err() {
             self.revive()?;
         }
@@ -262,6 +268,9 @@ impl Backend for Namespaces {
         // Of the life before: nothing runs in them any more, or the kill would not have answered.
         cgroup::destroy(&cgroups)?;
         cgroup::create(&cgroups)?;
+        crate::node::limits::apply(self.topology.node(node)?, &cgroups);
+        // An interrupted `add` or `remove` leaves a node without its directories.
+        layout.create()?;
         disk::mount(&layout)?;
         empty(&layout.path("run"))?;
         let _ = fs::remove_file(layout.path("lab").join(CONTROL_SOCKET));
@@ -306,6 +315,7 @@ impl Backend for Namespaces {
 
     fn resume(&self, node: &str) -> Result<()> {
         self.init_of(node)?;
+        disk::thaw(&self.layout.node(node))?;
         cgroup::freeze(&self.cgroups_of(node)?, false)
     }
 

@@ -6,9 +6,10 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use rustix::fs::{Mode, OFlags};
 
 use super::{Backend, Namespaces, disk};
-use crate::{Result, cgroup, cgroup::CgroupDir, fault::delay_line};
+use crate::{Error, Result, cgroup, cgroup::CgroupDir, fault::delay_line};
 
 impl Namespaces {
     /// Gives each node a file system of its own. Call it before the nodes are started. A node for which that fails
@@ -25,15 +26,33 @@ impl Namespaces {
     /// Like [`Backend::kill`], but what the node has written stays.
     pub fn power_off(&self, node: &str) -> Result<()> {
         cgroup::begin_freezing(&self.cgroups_of(node)?);
-        let synced = disk::sync(&self.layout().node(node));
+        let synced = self.flush(node);
         self.kill(node).and(synced)
+    }
+
+    /// Writes everything that the node has written to its disk. Size-limited volumes come first: they are file systems
+    /// of their own, in images on that disk.
+    pub(super) fn flush(&self, node: &str) -> Result<()> {
+        if let Some(init) = self.init(node)? {
+            let mountinfo = fs::read_to_string(format!("/proc/{}/mountinfo", init.pid)).unwrap_or_default();
+            for volume in volume_mounts(&mountinfo) {
+                let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+                let Ok(root) = rustix::fs::open(format!("/proc/{}/root{volume}", init.pid), flags, Mode::empty())
+                else {
+                    continue;
+                };
+                rustix::fs::syncfs(root)
+                    .map_err(|errno| Error::io(format!("sync {volume} on {node}"))(errno.into()))?;
+            }
+        }
+        disk::sync(&self.layout().node(node))
     }
 
     /// Stops the node's network, processes and disk. The disk needs `disk::mount` afterwards.
     pub(super) fn cut_power(&self, node: &str) -> Result<()> {
-        let index = self.topology().index(node)?;
+        let port = self.topology().port(node)?;
         if let Ok(underlay) = self.underlay() {
-            underlay.silence(index)?;
+            underlay.silence(port)?;
         }
         // It would keep the node's network namespace alive.
         delay_line::stop(self, node)?;
@@ -52,6 +71,18 @@ impl Namespaces {
         let _ = fs::remove_file(layout.path("init.pid"));
         cut
     }
+}
+
+/// The mount points of whole file systems on loop devices, below the node's data directories.
+fn volume_mounts(mountinfo: &str) -> impl Iterator<Item = &str> {
+    mountinfo.lines().filter_map(|line| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let mut fields = mount.split(' ').skip(3);
+        let (root, mount_point) = (fields.next()?, fields.next()?);
+        let is_on_loop_device = file_system.split(' ').nth(1)?.starts_with("/dev/loop");
+        let is_volume = ["/var/lib/trellis/", "/var/lib/kubelet/"].iter().any(|data| mount_point.starts_with(data));
+        (is_on_loop_device && is_volume && root == "/").then_some(mount_point)
+    })
 }
 
 /// Spares `trellis-lab exec`, which is in the node's cgroups but not in its PID namespace, and reports how its command

@@ -20,12 +20,12 @@ impl Namespaces {
         Wires::load(&self.wires_file())
     }
 
-    fn indices(&self, nodes: &[String]) -> Result<Vec<usize>> {
-        nodes.iter().map(|n| self.topology().index(n)).collect()
+    fn ports(&self, nodes: &[String]) -> Result<Vec<usize>> {
+        nodes.iter().map(|n| self.topology().port(n)).collect()
     }
 
     pub(super) fn split(&self, groups: &[Vec<String>]) -> Result<()> {
-        let groups = groups.iter().map(|g| self.indices(g)).collect::<Result<Vec<_>>>()?;
+        let groups = groups.iter().map(|g| self.ports(g)).collect::<Result<Vec<_>>>()?;
         self.rejoin()?;
         // Remembered first: a node that starts meanwhile comes to its own side.
         self.change(|wires| wires.groups = groups.iter().map(|g| g.iter().copied().collect()).collect())?;
@@ -33,19 +33,19 @@ impl Namespaces {
     }
 
     pub(super) fn cut(&self, from: &[String], to: &[String]) -> Result<()> {
-        let (from, to) = (self.indices(from)?, self.indices(to)?);
+        let (from, to) = (self.ports(from)?, self.ports(to)?);
         self.rejoin()?;
         self.change(|wires| wires.cut(&from, &to))
     }
 
     pub(super) fn lose_packets(&self, node: &str, share: u32) -> Result<()> {
-        let index = self.topology().index(node)?;
+        let index = self.topology().port(node)?;
         self.change(|wires| wires.lose(index, share))
     }
 
     /// Tried before it is remembered: a kernel may be unable to.
     pub(super) fn hold_up(&self, node: &str, by: Duration) -> Result<()> {
-        let index = self.topology().index(node)?;
+        let index = self.topology().port(node)?;
         let init = self.init(node)?.map(|init| init.pid);
         delay_line::stop(self, node)?;
         match self.underlay()?.delay(index, init, by) {
@@ -60,7 +60,7 @@ impl Namespaces {
     /// A node that was just plugged in has a new port: its delay is made anew. Its rules are the
     /// switch's, and hold by its port's name.
     pub(super) fn delay_again(&self, node: &str) -> Result<()> {
-        let index = self.topology().index(node)?;
+        let index = self.topology().port(node)?;
         match self.wires()?.delay_millis.get(&index) {
             Some(millis) => self.hold_up(node, Duration::from_millis((*millis).into())),
             None => Ok(()),
@@ -75,7 +75,7 @@ impl Namespaces {
         let mut on = Vec::new();
         for node in &self.topology().nodes {
             if self.init(&node.name)?.is_some() {
-                on.push(self.topology().index(&node.name)?);
+                on.push(self.topology().port(&node.name)?);
             }
         }
         self.underlay()?.heal(on)
@@ -83,11 +83,25 @@ impl Namespaces {
 
     pub(super) fn mend_all(&self) -> Result<()> {
         self.rejoin()?;
-        for index in self.wires()?.delay_millis.into_keys() {
-            let node = self.topology().nodes.get(index).map(|n| n.name.clone());
-            if let Some(node) = node {
-                self.hold_up(&node, Duration::ZERO)?;
+        let delayed = self.wires()?.delay_millis;
+        for node in &self.topology().nodes {
+            if delayed.contains_key(&self.topology().port(&node.name)?) {
+                self.hold_up(&node.name, Duration::ZERO)?;
             }
+        }
+        self.change(|wires| *wires = Wires::default())
+    }
+
+    /// Ends the faults of a node that is being removed, so that the next node on its port does not inherit them.
+    pub(super) fn forget_faults_of(&self, node: &str) -> Result<()> {
+        let port = self.topology().port(node)?;
+        self.change(|wires| wires.forget(port))
+    }
+
+    /// Ends all network faults while every node is off.
+    pub(super) fn forget_faults(&self) -> Result<()> {
+        if let Ok(underlay) = self.underlay() {
+            underlay.heal(Vec::new())?;
         }
         self.change(|wires| *wires = Wires::default())
     }
@@ -100,7 +114,12 @@ impl Namespaces {
             return Ok(());
         }
         if wires.rules() != before.rules() {
-            self.underlay()?.filter(wires.rules())?;
+            match self.underlay() {
+                Ok(underlay) => underlay.filter(wires.rules())?,
+                // The rules ended with the underlay.
+                Err(_) if wires.rules().is_empty() => {}
+                Err(error) => return Err(error),
+            }
         }
         wires.store(&self.wires_file())
     }

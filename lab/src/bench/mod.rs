@@ -22,6 +22,7 @@ mod report;
 mod rest;
 pub mod scale;
 mod services;
+mod snapshot;
 mod starts;
 mod traffic;
 mod volume_move;
@@ -116,6 +117,7 @@ const GROUPS: &[Group] = &[
     ("dns", dns::run),
     ("service-scale", services::scale),
     ("volume-move", volume_move::run),
+    ("snapshot", snapshot::run),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
 ];
@@ -206,7 +208,7 @@ fn with_members<T>(
 
 /// Removes the labs that an abandoned group has made.
 fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
-    for name in ["new", "old"].map(|suffix| format!("{name}-{suffix}")) {
+    for name in ["new", "old", "demo"].map(|suffix| format!("{name}-{suffix}")) {
         if let Ok(lab) = Namespaces::open(&name, exe.to_owned()) {
             lab.destroy().and(contexts::remove_from_users(&name))?;
         }

@@ -38,6 +38,8 @@ mod traffic;
 pub use faults::helper::serve as serve_faults;
 pub use recording::Targeting;
 pub use report::{Report, Verdict};
+pub(crate) use runner::lock;
 pub use runner::restore_timing;
 pub use runner::{Options, run};
+pub(crate) use timing::SAVED_FILE as TIMING_FILE;
 pub use timing::Timing;

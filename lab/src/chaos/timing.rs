@@ -38,7 +38,7 @@ const KUBERNETES: [(&str, Duration); 5] = [
 
 /// The leader reads the settings every five seconds, and may have to be elected first.
 const EFFECT_LIMIT: Duration = Duration::from_secs(60);
-const SAVED_FILE: &str = "chaos-timing.json";
+pub(crate) const SAVED_FILE: &str = "chaos-timing.json";
 const SAVED_VERSION: u32 = 1;
 
 /// The value of `--timing`.

@@ -7,12 +7,13 @@ use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
 use clap::{Args, Subcommand};
 use trellis_lab::{
     Error, Result,
-    backend::ChaosBackend,
+    backend::Lifecycle,
     chaos::{
         Options, Report, Timing,
         scenario::{KillNodes, Request, Scenario, data_table, parse_duration},
         series::{self, FreshLab, Venue},
     },
+    lifecycle::snapshot::Snapshot,
 };
 
 use self::repeat::{Replay, Shrink};
@@ -55,7 +56,8 @@ pub enum Chaos {
     },
     /// Run a scenario file: manifests, checks, faults and expectations
     #[command(after_help = "Examples:\n  trellis-lab chaos run examples/chaos/leader-kill.toml --seed 7\n  \
-                            trellis-lab chaos run --fresh --seeds 3 examples/chaos/redis-sentinel.toml")]
+                            trellis-lab chaos run --fresh --seeds 3 examples/chaos/redis-sentinel.toml\n  \
+                            trellis-lab chaos run --from-snapshot loaded --seeds 10 test.toml")]
     Run {
         #[arg(value_name = "SCENARIO.toml")]
         scenario: PathBuf,
@@ -94,9 +96,12 @@ pub struct Common {
     timing: Timing,
 }
 
-/// The options of `--fresh`.
+/// The options that give each run a known starting state.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Fresh {
+    /// Return the lab to this snapshot before each run; its current state is lost
+    #[arg(long, value_name = "NAME", conflicts_with = "fresh")]
+    from_snapshot: Option<String>,
     /// Create a lab for each run, and remove it afterwards
     #[arg(long)]
     fresh: bool,
@@ -112,13 +117,16 @@ pub struct Fresh {
 }
 
 impl Fresh {
-    fn venue<'a>(&self, lab: Option<&'a dyn ChaosBackend>) -> Result<Venue<'a>> {
+    fn venue<'a>(&self, lab: Option<&'a dyn Lifecycle>) -> Result<Venue<'a>> {
         match lab {
             Some(_) if self.fresh => Err(Error::Lacking {
                 what: "--fresh is not available with --vagrant".to_owned(),
                 how: "create the VMs with `trellis-lab --vagrant up`".to_owned(),
             }),
-            Some(lab) => Ok(Venue::Existing(lab)),
+            Some(lab) => match &self.from_snapshot {
+                Some(name) => Ok(Venue::Restored(lab, Box::new(Snapshot::open(lab.lab_layout(), name)?))),
+                None => Ok(Venue::Existing(lab)),
+            },
             None => {
                 let exe = std::env::current_exe().map_err(Error::io("find this program"))?;
                 let lab = FreshLab::new(exe, self.topology.clone(), self.control_planes, self.workers)?;
@@ -148,7 +156,7 @@ impl Chaos {
     }
 
     /// `lab` is `None` only if the command [is fresh](Self::is_fresh).
-    pub fn run(&self, lab: Option<&dyn ChaosBackend>) -> Result<ExitCode> {
+    pub fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<ExitCode> {
         let verdict = match self {
             Self::Replay(replay) => replay.run(lab)?,
             Self::Shrink(shrink) => return shrink.run(lab),

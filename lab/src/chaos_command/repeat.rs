@@ -5,7 +5,7 @@ use std::{io::Write, path::PathBuf, process::ExitCode};
 use clap::{Args, value_parser};
 use trellis_lab::{
     Result,
-    backend::ChaosBackend,
+    backend::Lifecycle,
     chaos::{
         Targeting, Verdict,
         series::{self, EarlierRun, Venue},
@@ -68,7 +68,7 @@ pub struct Shrink {
 
 impl Source {
     /// A fresh lab has as many nodes as the earlier run's, unless a flag says otherwise.
-    fn open<'a>(&self, lab: Option<&'a dyn ChaosBackend>) -> Result<(EarlierRun, Venue<'a>)> {
+    fn open<'a>(&self, lab: Option<&'a dyn Lifecycle>) -> Result<(EarlierRun, Venue<'a>)> {
         let mut earlier = EarlierRun::load(&self.earlier)?;
         if let Some(directory) = &self.directory {
             earlier.relocate(directory)?;
@@ -84,7 +84,7 @@ impl Source {
 }
 
 impl Replay {
-    pub(super) fn run(&self, lab: Option<&dyn ChaosBackend>) -> Result<Verdict> {
+    pub(super) fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<Verdict> {
         let (earlier, venue) = self.source.open(lab)?;
         let targeting = if self.by_role { Targeting::ByRole } else { Targeting::ByNode };
         let scenario = earlier.scenario(venue.topology(), targeting)?;
@@ -100,7 +100,7 @@ impl Replay {
 }
 
 impl Shrink {
-    pub(super) fn run(&self, lab: Option<&dyn ChaosBackend>) -> Result<ExitCode> {
+    pub(super) fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<ExitCode> {
         let (earlier, venue) = self.source.open(lab)?;
         let search = series::Shrink {
             check: self.check.clone(),

@@ -8,7 +8,7 @@ use std::{
 use nix::unistd::{Uid, User};
 use trellis_proto::client::{ClusterContext, ContextError, Contexts};
 
-use crate::{Error, Result};
+use crate::{Error, Result, layout::Layout};
 
 /// The name of a lab's context.
 #[must_use]
@@ -93,6 +93,48 @@ pub fn remove_from_users(lab: &str) -> Result<()> {
         let _ = remove(&theirs, lab);
     }
     remove(&Contexts::default_path(), lab)
+}
+
+/// Gives every context that leads to the lab these endpoints, without changing which context is current.
+pub(crate) fn set_endpoints(layout: &Layout, endpoints: &[String]) -> Result<()> {
+    let set = |_: &str, context: &mut ClusterContext| context.endpoints = endpoints.to_vec();
+    update(&layout.contexts(), layout, &set)?;
+    update_users(layout, &set)
+}
+
+/// Makes the caller's contexts follow the lab's own, after that was restored from a snapshot.
+pub(crate) fn follow_restored(layout: &Layout) -> Result<()> {
+    let restored = read(&layout.contexts())?;
+    update_users(layout, &|name, context| {
+        context.endpoints.clone_from(&restored.endpoints);
+        if name == name_of(&layout.name) {
+            *context = ClusterContext { namespace: context.namespace.clone(), ..restored.clone() };
+        }
+    })
+}
+
+type Update<'a> = &'a dyn Fn(&str, &mut ClusterContext);
+
+fn update_users(layout: &Layout, how: Update<'_>) -> Result<()> {
+    if let Some(theirs) = callers_file() {
+        let _ = update(&theirs, layout, how);
+    }
+    update(&Contexts::default_path(), layout, how)
+}
+
+fn update(path: &Path, layout: &Layout, how: Update<'_>) -> Result<()> {
+    let prefix = format!("unix://{}/", layout.root.display());
+    let is_of_lab = |context: &ClusterContext| {
+        !context.endpoints.is_empty() && context.endpoints.iter().all(|endpoint| endpoint.starts_with(&prefix))
+    };
+    if !Contexts::load(path).map_err(bad(path))?.contexts.values().any(is_of_lab) {
+        return Ok(());
+    }
+    change(path, |contexts| {
+        for (name, context) in contexts.contexts.iter_mut().filter(|(_, context)| is_of_lab(context)) {
+            how(name, context);
+        }
+    })
 }
 
 fn sudo_id(name: &str) -> Option<u32> {

@@ -97,7 +97,7 @@ pub fn bring_up_from(
     staged.restore_volumes(&api, layout, topology)
 }
 
-fn wait_for_agents(api: &Api, topology: &Topology) -> Result<()> {
+pub(crate) fn wait_for_agents(api: &Api, topology: &Topology) -> Result<()> {
     topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker)).try_for_each(|node| {
         let what = format!("the agent of {}", node.name);
         wait::until(&what, stretched(READY_LIMIT), || api.reach_agent(&node.name).map_err(|e| e.to_string()))
@@ -113,24 +113,25 @@ pub fn power_on(backend: &dyn Backend, progress: &Progress) -> Result<()> {
     Ok(())
 }
 
-/// Powers all nodes on again, after a reboot of this machine.
+/// Powers all nodes on again, and starts the daemons that do not run.
 pub fn restart_all(backend: &dyn Backend, layout: &Layout, progress: &Progress) -> Result<()> {
     let topology = backend.topology();
-    progress.now(&format!("starting {} nodes again", topology.nodes.len()));
+    progress.now(&format!("starting {} nodes", topology.nodes.len()));
     let (joined, others): (Vec<&Node>, Vec<&Node>) =
         topology.nodes.iter().partition(|node| has_joined(layout, &node.name));
+    // All are on before the first daemon starts, so that a leader does not miss the slower ones.
+    in_parallel(&joined, |node| backend.start(&node.name))?;
     in_parallel(&joined, |node| restart(backend, layout, &node.name))?;
-    let api = if layout.contexts().exists() { Some(Api::open(&layout.contexts())?) } else { None };
-    if let Some(api) = &api {
-        wait_for_answer(api)?;
+    if !others.is_empty() && layout.contexts().exists() {
+        wait_for_answer(&Api::open(&layout.contexts())?)?;
     }
     // Wiped ones join anew, which needs the cluster; bare ones have none.
     others.iter().try_for_each(|node| restart(backend, layout, &node.name))?;
-    progress.done(&format!("{} nodes restarted", topology.nodes.len()));
-    api.map_or(Ok(()), |api| wait_ready(&api, topology, progress))
+    progress.done(&format!("{} nodes started", topology.nodes.len()));
+    Ok(())
 }
 
-fn has_joined(layout: &Layout, node: &str) -> bool {
+pub(crate) fn has_joined(layout: &Layout, node: &str) -> bool {
     layout.node(node).path("etc").join("node.json").exists()
 }
 
@@ -181,7 +182,7 @@ fn init(backend: &dyn Backend, node: &Node) -> Result<()> {
     trellis(backend, node, &argv)
 }
 
-fn join(backend: &dyn Backend, api: &Api, node: &Node) -> Result<()> {
+pub(crate) fn join(backend: &dyn Backend, api: &Api, node: &Node) -> Result<()> {
     let topology = backend.topology();
     let token = api.token(node.is_control_plane())?;
     let mut argv: Vec<String> = ["cluster", "join", "--token", &token].map(str::to_owned).to_vec();
@@ -306,7 +307,7 @@ pub fn wait_ready(api: &Api, topology: &Topology, progress: &Progress) -> Result
 }
 
 /// Does `work` for each node on a thread of its own; the first error wins.
-fn in_parallel(nodes: &[&Node], work: impl Fn(&Node) -> Result<()> + Sync) -> Result<()> {
+pub(crate) fn in_parallel(nodes: &[&Node], work: impl Fn(&Node) -> Result<()> + Sync) -> Result<()> {
     let work = &work;
     thread::scope(|scope| {
         let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || work(node))).collect();

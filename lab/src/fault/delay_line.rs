@@ -46,7 +46,7 @@ pub fn main(lab: &Namespaces, node: &str, by: Duration) -> Result<()> {
             move || async move { Shaper::start(&interface, &[Packets::All], Shape::Delay(by)).await },
         )
     };
-    let _to_node = delay(lab.underlay()?.pid(), port_name(lab.topology().index(node)?))?;
+    let _to_node = delay(lab.underlay()?.pid(), port_name(lab.topology().port(node)?))?;
     let _from_node = delay(lab.init_of(node)?.pid, NODE_INTERFACE.to_owned())?;
     let ready = helper(lab, node).file("ready");
     fs::write(&ready, "").map_err(Error::io(ready.display().to_string()))?;

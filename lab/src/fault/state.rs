@@ -15,7 +15,7 @@ use crate::{Error, Result};
 /// A share of packets, in hundredths of a percent: what `loss` takes has two decimals at most.
 pub const WHOLE: u32 = 10_000;
 
-/// Everything that is wrong with the wires. Nodes are named by their index in the topology.
+/// Everything that is wrong with the wires. Nodes are named by their [port](crate::topology::Topology::port).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Wires {
@@ -100,6 +100,21 @@ impl Wires {
             0 => drop(self.delay_millis.remove(&node)),
             millis => drop(self.delay_millis.insert(node, millis)),
         }
+    }
+
+    /// Whether packets between some nodes are dropped or delayed.
+    pub(crate) fn is_faulty(&self) -> bool {
+        self.groups.iter().any(|group| !group.is_empty()) || !self.rules().is_empty() || !self.delay_millis.is_empty()
+    }
+
+    /// Ends every fault of one node.
+    pub(crate) fn forget(&mut self, node: usize) {
+        for group in &mut self.groups {
+            group.remove(&node);
+        }
+        self.one_way.retain(|(from, to)| ![*from, *to].contains(&node));
+        self.loss.remove(&node);
+        self.delay_millis.remove(&node);
     }
 
     /// The switch's rules.

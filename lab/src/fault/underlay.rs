@@ -37,7 +37,7 @@ pub struct Underlay {
 /// One node's place at the switch.
 #[derive(Clone, Copy, Debug)]
 pub struct Plug {
-    /// The node's index in the topology, which names its port.
+    /// The number of the node's port.
     pub index: usize,
     /// The node's address.
     pub address: Ipv4Addr,

@@ -12,6 +12,7 @@
 pub mod control;
 pub mod enter;
 pub mod init;
+pub(crate) mod limits;
 pub mod rootfs;
 pub mod spawn;
 mod supervisor;

@@ -99,12 +99,14 @@ struct Balancer {
 impl Balancer {
     /// Closes the connection if no member runs.
     async fn forward(&self, mut client: TcpStream) {
-        let Some((member, mut upstream)) = self.connect().await else { return };
+        // Members may have been added or removed.
+        let Ok(lab) = self.lab.reload() else { return };
+        let Some((member, mut upstream)) = self.connect(&lab).await else { return };
         // A failure only costs latency.
         let _ = client.set_nodelay(true);
         // A paused member would hold its clients until it resumes.
         let stopped = async {
-            while self.lab.awake(&member).is_ok() {
+            while lab.awake(&member).is_ok() {
                 tokio::time::sleep(NODE_POLL_PERIOD).await;
             }
         };
@@ -115,11 +117,11 @@ impl Balancer {
     }
 
     /// Without a quorum, any running member will do: it tells the client what is wrong.
-    async fn connect(&self) -> Option<(String, UnixStream)> {
-        let ready = self.ready_member().await;
-        for member in ready.into_iter().chain(self.members()) {
-            if self.lab.awake(&member).is_ok()
-                && let Ok(stream) = UnixStream::connect(self.lab.layout().node(&member).api_socket()).await
+    async fn connect(&self, lab: &Namespaces) -> Option<(String, UnixStream)> {
+        let ready = self.ready_member(lab).await;
+        for member in ready.into_iter().chain(members(lab)) {
+            if lab.awake(&member).is_ok()
+                && let Ok(stream) = UnixStream::connect(lab.layout().node(&member).api_socket()).await
             {
                 return Some((member, stream));
             }
@@ -127,28 +129,24 @@ impl Balancer {
         None
     }
 
-    fn members(&self) -> Vec<String> {
-        self.lab.topology().control_planes().map(|node| node.name.clone()).collect()
-    }
-
-    async fn ready_member(&self) -> Option<String> {
+    async fn ready_member(&self, lab: &Namespaces) -> Option<String> {
         let mut chosen = self.chosen.lock().await;
         if chosen.as_ref().is_none_or(|(_, at)| at.elapsed() > PROBE_VALIDITY) {
-            let member = tokio::time::timeout(stretched(PROBE_TIMEOUT), self.probe()).await.ok().flatten();
+            let member = tokio::time::timeout(stretched(PROBE_TIMEOUT), self.probe(lab)).await.ok().flatten();
             *chosen = Some((member, Instant::now()));
         }
         chosen.as_ref()?.0.clone()
     }
 
     /// The first member that completes a linearizable read.
-    async fn probe(&self) -> Option<String> {
+    async fn probe(&self, lab: &Namespaces) -> Option<String> {
         let context = &contexts::read(&self.lab.layout().contexts()).ok()?;
         let read = |member: String| async move {
             let context = ClusterContext { endpoints: vec![self.lab.api_endpoint(&member)], ..context.clone() };
             let request = GetRequest { key: Some(key("Namespace", "", "default")), ..GetRequest::default() };
             context.connect("lab").ok()?.resources().get(request).await.ok().map(|_| member)
         };
-        let mut reads: FuturesUnordered<_> = self.members().into_iter().map(read).collect();
+        let mut reads: FuturesUnordered<_> = members(lab).into_iter().map(read).collect();
         while let Some(result) = reads.next().await {
             if result.is_some() {
                 return result;
@@ -156,4 +154,8 @@ impl Balancer {
         }
         None
     }
+}
+
+fn members(lab: &Namespaces) -> Vec<String> {
+    lab.topology().control_planes().map(|node| node.name.clone()).collect()
 }

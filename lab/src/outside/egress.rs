@@ -42,7 +42,7 @@ fn program() -> Result<PathBuf> {
 }
 
 /// The nodes' default gateway: the first address of their subnet that no node has.
-fn gateway(topology: &Topology) -> Result<Ipv4Addr> {
+pub(crate) fn gateway(topology: &Topology) -> Result<Ipv4Addr> {
     let subnet = topology.subnet;
     let is_free = |a: &Ipv4Addr| *a != subnet.broadcast() && topology.nodes.iter().all(|node| node.address != *a);
     let free = subnet.iter().skip(1).find(is_free);

@@ -61,6 +61,15 @@ pub fn restart_helpers(lab: &Namespaces) -> Result<()> {
     start_helpers(lab, lab.underlay()?.pid())
 }
 
+/// Restarts the helpers that keep something for each node, after nodes were added, removed or restored.
+pub(crate) fn follow_nodes(lab: &Namespaces) -> Result<()> {
+    let _lock = lab.layout().lock()?;
+    if lab.underlay().is_ok() && relay::is_needed(lab) {
+        relay::start(lab)?;
+    }
+    Ok(())
+}
+
 /// The caller holds the lab's lock, or is creating the lab.
 pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
     api_port::start(lab)?;

@@ -5,6 +5,7 @@
 //! Vagrant tells once. The daemons are systemd's there.
 
 mod chaos;
+mod lifecycle;
 mod provider;
 mod wires;
 
@@ -112,7 +113,7 @@ impl Vagrant {
         }))
     }
 
-    fn act(&self, node: &str, act: Act) -> Result<String> {
+    fn act(&self, node: &str, act: Act<'_>) -> Result<String> {
         let made = self.machine(node)?;
         let (provider, id) = made.ok_or_else(|| off(node))?;
         let argv = provider.command(act, &id);
@@ -289,6 +290,7 @@ impl Backend for Vagrant {
     }
 
     fn start(&self, node: &str) -> Result<()> {
+        self.refuse_during_restore()?;
         match self.machine(node)? {
             None => drop(self.vagrant(&["up", node])?),
             Some(_) if self.power(node)? == Power::Off => drop(self.act(node, Act::On)?),

@@ -125,7 +125,7 @@ pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
 }
 
 /// Two tests on one lab would heal each other's faults.
-fn lock(lab: &dyn ChaosBackend) -> Result<File> {
+pub(crate) fn lock(lab: &dyn ChaosBackend) -> Result<File> {
     let path = lab.lab_layout().root.join("chaos.lock");
     let file = File::create(&path).map_err(Error::io(path.display().to_string()))?;
     match file.try_lock() {

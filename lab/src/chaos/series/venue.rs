@@ -1,4 +1,4 @@
-//! Where tests run: in the user's lab, or each in a new lab that is removed afterwards.
+//! Where tests run: in the user's lab, each from a snapshot of it, or each in a new lab that is removed afterwards.
 
 use std::{
     ffi::OsString,
@@ -9,9 +9,11 @@ use std::{
 
 use crate::{
     Error, Result,
-    backend::{ChaosBackend, Namespaces},
+    backend::{ChaosBackend, Lifecycle, Namespaces},
     chaos::{self, Options, Report, interrupt, report::ReportDirectory, scenario::Scenario},
     layout::Layout,
+    lifecycle::snapshot::{self, Snapshot},
+    progress::Progress,
     topology::{self, Topology},
 };
 
@@ -21,6 +23,8 @@ pub enum Venue<'a> {
     Existing(&'a dyn ChaosBackend),
     /// A new lab for each run.
     Fresh(Box<FreshLab>),
+    /// A lab that returns to a snapshot before each run.
+    Restored(&'a dyn Lifecycle, Box<Snapshot>),
 }
 
 impl Venue<'_> {
@@ -30,6 +34,7 @@ impl Venue<'_> {
         match self {
             Self::Existing(lab) => lab.topology(),
             Self::Fresh(fresh) => &fresh.topology,
+            Self::Restored(_, snapshot) => snapshot.topology(),
         }
     }
 
@@ -38,8 +43,19 @@ impl Venue<'_> {
         match self {
             Self::Existing(lab) => chaos::run(*lab, scenario, options),
             Self::Fresh(fresh) => fresh.run(scenario, options),
+            Self::Restored(lab, snapshot) => run_restored(*lab, snapshot.name(), scenario, options),
         }
     }
+}
+
+fn run_restored(lab: &dyn Lifecycle, name: &str, scenario: &Scenario, options: &Options) -> Result<Report> {
+    interrupt::check()?;
+    // If the restore fails, no earlier verdict may remain.
+    ReportDirectory::create(&options.report)?;
+    let progress = Progress::quiet();
+    let lab = snapshot::restore(lab, name, &progress)?;
+    super::say(&format!("restored snapshot {name} in {:.1} s", progress.elapsed().as_secs_f64()));
+    chaos::run(lab.as_ref(), scenario, options)
 }
 
 /// The plan of a namespace lab that lives for one run.

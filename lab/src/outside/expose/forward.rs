@@ -121,7 +121,9 @@ impl Forwarder {
 
     /// A connection to the Service, and the init process of the node that it goes through.
     fn connect(&self) -> Result<(net::TcpStream, Process)> {
-        let nodes = &self.lab.topology().nodes;
+        // Nodes may have been added or removed.
+        let lab = self.lab.reload()?;
+        let nodes = &lab.topology().nodes;
         let mut next = self.entry_node.load(Ordering::Relaxed);
         let what = format!("a connection to service/{}", self.exposed.service);
         wait::until(&what, stretched(CONNECT_TIMEOUT), || {
@@ -129,7 +131,7 @@ impl Forwarder {
             let address = SocketAddr::from((ip, self.exposed.port));
             let mut candidates = (next..next + nodes.len()).map(|index| index % nodes.len());
             let (index, init) = candidates
-                .find_map(|index| Some((index, self.lab.awake(&nodes[index].name).ok()?)))
+                .find_map(|index| Some((index, lab.awake(&nodes[index].name).ok()?)))
                 .ok_or("no node is running")?;
             next = index + 1;
             let failed = Error::io(format!("connect to {address} from {}", nodes[index].name));

@@ -75,6 +75,13 @@ impl Exposed {
     fn helper<'a>(&self, lab: &'a Namespaces) -> Helper<'a> {
         helper(lab, self.local_port)
     }
+
+    fn remove_files(&self, lab: &Namespaces) {
+        for extension in ["pid", "json", "ready", "log"] {
+            // What remains goes with the lab.
+            let _ = fs::remove_file(self.helper(lab).file(extension));
+        }
+    }
 }
 
 impl fmt::Display for Exposed {
@@ -141,13 +148,32 @@ fn load(lab: &Namespaces, local_port: u16) -> Result<Exposed> {
 
 /// The published ports, in order.
 pub fn list(lab: &Namespaces) -> Result<Vec<Exposed>> {
+    let mut all = recorded(lab)?;
+    all.retain(|exposed| exposed.helper(lab).process().is_some());
+    Ok(all)
+}
+
+/// Publishes again what was published when the lab stopped. Returns why each of the others could not be.
+pub(crate) fn resume(lab: &Namespaces) -> Result<Vec<String>> {
+    let mut failures = Vec::new();
+    for exposed in recorded(lab)?.into_iter().filter(|exposed| exposed.helper(lab).process().is_none()) {
+        let ports = Ports { local: exposed.local_port, service: Some(exposed.port.to_string()) };
+        if let Err(error) = start(lab, &exposed.namespace, &exposed.service, &ports) {
+            failures.push(format!("{} is no longer published: {error}", exposed.url()));
+            exposed.remove_files(lab);
+        }
+    }
+    Ok(failures)
+}
+
+/// Including the ports whose process has ended.
+fn recorded(lab: &Namespaces) -> Result<Vec<Exposed>> {
     let root = &lab.layout().root;
     let entries = fs::read_dir(root).map_err(Error::io(root.display().to_string()))?;
     let mut ports: Vec<u16> = entries
         .filter_map(|entry| {
             entry.ok()?.file_name().to_str()?.strip_prefix("expose-")?.strip_suffix(".pid")?.parse().ok()
         })
-        .filter(|port| helper(lab, *port).process().is_some())
         .collect();
     ports.sort_unstable();
     ports.into_iter().map(|port| load(lab, port)).collect()
@@ -156,15 +182,11 @@ pub fn list(lab: &Namespaces) -> Result<Vec<Exposed>> {
 /// Stops publishing a Service: on `local_port`, or on all its ports if that is 0. Returns what was stopped.
 pub fn stop(lab: &Namespaces, namespace: &str, name: &str, local_port: u16) -> Result<Vec<Exposed>> {
     let _lock = lab.layout().lock()?;
-    let mut matching = list(lab)?;
+    let mut matching = recorded(lab)?;
     matching.retain(|e| e.namespace == namespace && e.service == name && [0, e.local_port].contains(&local_port));
     for exposed in &matching {
-        let helper = exposed.helper(lab);
-        helper.stop()?;
-        for extension in ["pid", "json", "ready", "log"] {
-            // What remains goes with the lab.
-            let _ = fs::remove_file(helper.file(extension));
-        }
+        exposed.helper(lab).stop()?;
+        exposed.remove_files(lab);
     }
     Ok(matching)
 }

@@ -1,0 +1,129 @@
+//! Operations on all machines of a lab at once. [`crate::lifecycle`] serializes them.
+
+use std::{collections::BTreeMap, fs, process::Command, time::Duration};
+
+use super::{Backend, ChaosBackend, Namespaces, Power, disk};
+use crate::{
+    Error, Result, cgroup,
+    cluster::up::{self, in_parallel},
+    lifecycle::snapshot::Snapshot,
+    node::NODE_BIN,
+    outside::{expose, registry},
+    progress::Progress,
+    topology::Node,
+};
+
+/// A backend whose machines can be stopped, started, saved and restored together.
+pub trait Lifecycle: ChaosBackend {
+    /// The lab as it is now, after completing a restore that was interrupted.
+    fn reopen(&self) -> Result<Box<dyn Lifecycle>>;
+
+    /// A command that runs `trellis-lab` for these machines.
+    fn own_command(&self) -> Result<Command>;
+
+    /// Shuts all machines down. Containers get `grace` after their stop signal.
+    fn stop_machines(&self, grace: Duration, progress: &Progress) -> Result<()>;
+
+    /// Starts or resumes all machines and their daemons.
+    fn start_machines(&self, progress: &Progress) -> Result<()>;
+
+    /// Completes a start once the API server answers.
+    fn finish_start(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Saves all machines as of one instant. The `running` ones are paused meanwhile.
+    fn save_machines(&self, snapshot: &mut Snapshot, running: &[&Node]) -> Result<()>;
+
+    /// Replaces all machines with the snapshot's, and ends all network faults. [`Lifecycle::reopen`] must follow.
+    fn restore_machines(&self, snapshot: &Snapshot, progress: &Progress) -> Result<()>;
+
+    /// Deletes what the snapshot keeps outside its directory.
+    fn discard_machines(&self, _snapshot: &Snapshot) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Namespaces {
+    /// Whether the lab is stopped, has no running member, or was interrupted while it started.
+    pub fn needs_start(&self) -> Result<bool> {
+        let is_interrupted = self.layout().restarting().exists() || self.is_restoring();
+        Ok(is_interrupted || self.underlay().is_err() || !self.has_running_member()?)
+    }
+
+    pub(crate) fn has_running_member(&self) -> Result<bool> {
+        for member in self.topology().control_planes() {
+            if self.init(&member.name)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Does what systemd does for Pods when a machine shuts down.
+    fn end_pods(&self, node: &str, grace: Duration) -> Result<()> {
+        if !self.daemons(node)?.iter().any(|daemon| daemon.name == "node-agent") {
+            return Ok(());
+        }
+        self.stop_daemon(node, "node-agent")?;
+        let (agent, seconds) = (format!("{NODE_BIN}/trellis-node-agent"), grace.as_secs().to_string());
+        let argv = [agent.as_str(), "--cgroup-root", "/", "end-pods", "--grace-seconds", &seconds];
+        up::succeeded(&format!("stopping the Pods of {node}"), &self.run(node, &argv, &BTreeMap::new())?)
+    }
+}
+
+impl Lifecycle for Namespaces {
+    fn reopen(&self) -> Result<Box<dyn Lifecycle>> {
+        self.finish_restore()?;
+        Ok(Box::new(self.reload()?))
+    }
+
+    fn own_command(&self) -> Result<Command> {
+        let mut command = Command::new(self.exe());
+        command.args(["--name", &self.layout().name]);
+        Ok(command)
+    }
+
+    fn stop_machines(&self, grace: Duration, progress: &Progress) -> Result<()> {
+        let running = crate::lifecycle::nodes_with(self, Power::On)?;
+        // The control plane goes first, so that it does not see the other nodes fail.
+        progress.now("stopping the control plane");
+        let members_stopped = in_parallel(&running, |node| self.stop_daemon(&node.name, "control-plane"));
+        progress.now("stopping the Pods");
+        let pods_ended = in_parallel(&running, |node| self.end_pods(&node.name, grace));
+        if let Err(error) = members_stopped.and(pods_ended) {
+            progress.done(&format!("Warning: {error}"));
+        }
+        progress.now("powering off");
+        let nodes: Vec<&Node> = self.topology().nodes.iter().collect();
+        in_parallel(&nodes, |node| self.power_off(&node.name))?;
+        // What remains is what a reboot of this machine leaves.
+        cgroup::destroy(self.all_cgroups())?;
+        nodes.iter().try_for_each(|node| disk::unmount(&self.layout().node(&node.name)))
+    }
+
+    fn start_machines(&self, progress: &Progress) -> Result<()> {
+        let marker = self.layout().restarting();
+        fs::write(&marker, "").map_err(Error::io(marker.display().to_string()))?;
+        let paused = crate::lifecycle::nodes_with(self, Power::Paused)?;
+        in_parallel(&paused, |node| self.resume(&node.name))?;
+        up::restart_all(self, self.layout(), progress)?;
+        fs::remove_file(&marker).map_err(Error::io(marker.display().to_string()))
+    }
+
+    fn finish_start(&self) -> Result<()> {
+        for failure in expose::resume(self)? {
+            eprintln!("Warning: {failure}");
+        }
+        // A snapshot may be older than the registry.
+        registry::publish(self)
+    }
+
+    fn save_machines(&self, snapshot: &mut Snapshot, running: &[&Node]) -> Result<()> {
+        self.save(snapshot, running)
+    }
+
+    fn restore_machines(&self, snapshot: &Snapshot, progress: &Progress) -> Result<()> {
+        self.restore(snapshot, progress)
+    }
+}

@@ -1,0 +1,71 @@
+//! `trellis-lab add`.
+
+use std::time::Duration;
+
+use trellis_proto::patience::stretched;
+
+use super::{Exclusive, open_cluster, update_contexts};
+use crate::{
+    Error, Result,
+    backend::{Backend, Namespaces},
+    cluster::{Api, up},
+    progress::Progress,
+    topology::{NewNode, Node, Topology},
+    wait,
+};
+
+/// A new member copies the whole store first.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Creates a node, joins it to the cluster, and waits until it is Ready and, as a member, votes.
+pub fn add_node(lab: &Namespaces, new: &NewNode, progress: &Progress) -> Result<Node> {
+    let _exclusive = Exclusive::acquire(lab, progress)?;
+    let lab = lab.reload()?;
+    let mut topology = lab.topology().clone();
+    let node = topology.add(new, lab.gateway())?;
+    let api = open_cluster(&lab)?;
+    if let Some(api) = &api {
+        refuse_name_in_use(api, &node.name)?;
+    }
+    progress.now(&format!("starting {}", node.name));
+    let added = lab.create_node(topology, &node).and_then(|lab| {
+        lab.start(&node.name)?;
+        api.map_or(Ok(()), |api| join(&lab, &api, &node, progress))
+    });
+    if let Err(error) = added {
+        let (command, name) = (lab.command(), &node.name);
+        let how = format!("`{command} start {name}` tries again, and `{command} remove {name}` removes the node");
+        return Err(Error::Lacking { what: format!("cannot add node {name}: {error}"), how });
+    }
+    Ok(node)
+}
+
+fn refuse_name_in_use(api: &Api, name: &str) -> Result<()> {
+    let is_member = api.status()?.members.iter().any(|member| member.name == name);
+    if !is_member && api.get("Node", "", name)?.is_none() {
+        return Ok(());
+    }
+    Err(Error::Lacking {
+        what: format!("the cluster already has a node {name}, which is not one of the lab's"),
+        how: "choose another name".to_owned(),
+    })
+}
+
+fn join(lab: &Namespaces, api: &Api, node: &Node, progress: &Progress) -> Result<()> {
+    // Before the join, so that `start` has nothing else to complete after an interruption.
+    update_contexts(lab)?;
+    up::join(lab, api, node)?;
+    progress.done(&format!("{} joined", node.name));
+    if node.is_control_plane() {
+        wait::until(&format!("{} to become a voter", node.name), stretched(PROMOTION_TIMEOUT), || {
+            let status = api.status().map_err(|error| error.to_string())?;
+            let member = status.members.into_iter().find(|member| member.name == node.name);
+            let role = member.map_or_else(|| "not a member".to_owned(), |member| member.role);
+            if ["leader", "follower"].contains(&role.as_str()) { Ok(()) } else { Err(role) }
+        })?;
+        progress.done(&format!("{} is a voting member", node.name));
+    }
+    // Other nodes may be off.
+    let alone = Topology { nodes: vec![node.clone()], ..lab.topology().clone() };
+    up::wait_ready(api, &alone, &Progress::quiet())
+}

@@ -1,0 +1,155 @@
+//! File operations that are atomic, and durable when they return.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use crate::{Error, Result};
+
+/// Marks what only an interrupted command leaves behind.
+const TEMPORARY_PREFIX: &str = ".tmp-";
+
+fn io_error(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    Error::io(format!("{verb} {}", path.display()))
+}
+
+/// The name is unique, because the `cp` of a killed command may still be writing to the previous one.
+pub(super) fn temporary_path(parent: &Path) -> PathBuf {
+    parent.join(format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()))
+}
+
+/// A private directory that is removed on drop, unless it was renamed.
+pub(crate) struct Temporary(PathBuf);
+
+impl Temporary {
+    pub(crate) fn create(parent: &Path) -> Result<Self> {
+        let path = temporary_path(parent);
+        create_private(&path).map(|()| Self(path))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        // The next command tries again.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// For directories that hold the cluster's keys.
+pub(super) fn create_private(directory: &Path) -> Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io_error("create", directory))
+}
+
+pub(super) fn leftovers(parent: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+    let temporary = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX));
+    temporary.map(|entry| entry.path()).collect()
+}
+
+pub(super) fn remove_leftovers(parent: &Path) {
+    leftovers(parent).into_iter().map(Temporary).for_each(drop);
+}
+
+/// Keeps owners, modes, hard links, holes, devices and extended attributes, all of which image layers have. File
+/// systems that can share blocks between files copy nothing.
+pub(crate) fn copy_into(sources: impl IntoIterator<Item = PathBuf>, directory: &Path) -> Result<()> {
+    fs::create_dir_all(directory).map_err(io_error("create", directory))?;
+    let sources: Vec<PathBuf> = sources.into_iter().collect();
+    if sources.is_empty() {
+        return Ok(());
+    }
+    let mut command = Command::new("cp");
+    command.args(["--archive", "--reflink=auto", "--target-directory"]).arg(directory).arg("--").args(sources);
+    let output = command.stdin(Stdio::null()).output().map_err(Error::io("run cp"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let printed = String::from_utf8_lossy(&output.stderr);
+    Err(Error::Command {
+        what: format!("copying to {}", directory.display()),
+        status: output.status.to_string(),
+        output: printed.lines().take(3).map(|line| format!("\n    {line}")).collect(),
+    })
+}
+
+/// Calls `visit` for the path and everything below it, children first, until it fails.
+fn walk(path: &Path, visit: &mut dyn FnMut(&Path, &fs::Metadata) -> io::Result<()>) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path)? {
+            walk(&entry?.path(), visit)?;
+        }
+    }
+    visit(path, &metadata)
+}
+
+pub(crate) fn sync_tree(directory: &Path) -> Result<()> {
+    /// Beyond this, syncing the whole file system is likely to be faster than syncing each file.
+    const MAX_FILES: usize = 1000;
+    let sync = || {
+        let mut paths = Vec::new();
+        walk(directory, &mut |path, metadata| {
+            if paths.len() <= MAX_FILES && (metadata.is_file() || metadata.is_dir()) {
+                paths.push(path.to_owned());
+            }
+            Ok(())
+        })?;
+        if paths.len() > MAX_FILES {
+            return Ok(rustix::fs::syncfs(File::open(directory)?)?);
+        }
+        paths.iter().try_for_each(|path| File::open(path)?.sync_all())
+    };
+    sync().map_err(io_error("sync", directory))
+}
+
+/// Blocks that are shared with other files count too.
+pub(super) fn allocated_bytes(directory: &Path) -> Result<u64> {
+    let mut bytes = 0;
+    let walked = walk(directory, &mut |_, metadata| {
+        bytes += metadata.blocks() * 512;
+        Ok(())
+    });
+    walked.map(|()| bytes).map_err(io_error("read", directory))
+}
+
+pub(super) fn sync_parent(path: &Path) -> Result<()> {
+    let parent = path.parent().unwrap_or(path);
+    File::open(parent).and_then(|directory| directory.sync_all()).map_err(io_error("sync", parent))
+}
+
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
+    fs::rename(from, to).map_err(io_error("rename", from))?;
+    sync_parent(to)
+}
+
+/// The file is readable by its owner only.
+pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
+    trellis_proto::node_config::write_private(path, bytes).map_err(io_error("write", path))
+}
+
+/// Makes `target` a copy of `source`, or removes it if `source` does not exist.
+pub(crate) fn replace_or_remove(source: &Path, target: &Path) -> Result<()> {
+    match fs::read(source) {
+        Ok(bytes) => write_atomically(target, &bytes),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("read", source)(error)),
+        Err(_) if target.exists() => fs::remove_file(target).map_err(io_error("remove", target)),
+        Err(_) => Ok(()),
+    }
+}
+
+/// An interruption leaves the directory whole, or a leftover under another name.
+pub(crate) fn remove_atomically(directory: &Path) -> Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let trash = Temporary(temporary_path(directory.parent().unwrap_or(directory)));
+    rename(directory, trash.path())
+}

@@ -1,0 +1,90 @@
+//! The persistent data that would be lost with a node.
+
+use std::{fs, io::ErrorKind};
+
+use serde_json::Value;
+use trellis_model::{
+    Typed,
+    k8s_openapi::api::core::v1::{Node, PersistentVolume},
+    node_affinity::selector_matches,
+    storage,
+};
+
+use crate::{Error, Result, cluster::Api, layout::NodeLayout};
+
+/// Describes each volume that only this node has, and each retained directory whose volume object is gone.
+pub(super) fn on_node(api: &Api, layout: &NodeLayout, node: &str) -> Result<Vec<String>> {
+    let volumes: Vec<PersistentVolume> = list(api, "PersistentVolume")?;
+    let nodes: Vec<Node> = list(api, "Node")?;
+    let mut found = Vec::new();
+    for volume in volumes.iter().filter(|volume| is_only_on(volume, node, &nodes)) {
+        if !storage::awaits_deletion(volume) && !is_ephemeral(api, volume)? {
+            found.push(describe(volume));
+        }
+    }
+    for directory in directories(layout)? {
+        // One that belongs to another node's volume is the stale copy of a move.
+        if !volumes.iter().any(|volume| volume.metadata.name.as_ref() == Some(&directory)) {
+            found.push(format!("the retained directory {}", directory.escape_debug()));
+        }
+    }
+    Ok(found)
+}
+
+fn list<T: Typed>(api: &Api, kind: &str) -> Result<Vec<T>> {
+    let decode = |object: &Value| {
+        T::from_json(object.to_string().as_bytes())
+            .map_err(|error| Error::Format { what: format!("a {kind}"), why: error.to_string() })
+    };
+    api.list(kind, "", "")?.iter().map(decode).collect()
+}
+
+fn is_only_on(volume: &PersistentVolume, node: &str, nodes: &[Node]) -> bool {
+    if let Some(owner) = storage::provisioned_on(volume) {
+        return owner == node;
+    }
+    let Some(spec) = &volume.spec else { return false };
+    let Some(selector) = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) else {
+        return false;
+    };
+    let mut reaching = nodes.iter().filter_map(|candidate| {
+        let name = candidate.metadata.name.as_deref()?;
+        selector_matches(selector, name, &candidate.metadata.labels.clone().unwrap_or_default()).then_some(name)
+    });
+    // Each node that a local path matches has data of its own there.
+    let is_path = spec.local.is_some() || spec.host_path.is_some();
+    if is_path { reaching.any(|name| name == node) } else { reaching.eq([node]) }
+}
+
+/// The claim's namespace and name.
+fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some((claim.namespace.as_deref()?, claim.name.as_deref()?))
+}
+
+/// Whether the volume is deleted with its Pod anyway.
+fn is_ephemeral(api: &Api, volume: &PersistentVolume) -> Result<bool> {
+    let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    let Some((namespace, name)) = claim_of(volume).filter(|_| policy == Some("Delete")) else { return Ok(false) };
+    let claim = api.get("PersistentVolumeClaim", namespace, name)?.unwrap_or_default();
+    let mut owners = claim["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    Ok(owners.any(|owner| owner["kind"] == "Pod" && owner["controller"] == true))
+}
+
+fn describe(volume: &PersistentVolume) -> String {
+    match claim_of(volume).filter(|_| storage::volume_phase(volume) == "Bound") {
+        Some((namespace, name)) => format!("claim {namespace}/{name}"),
+        None => format!("volume {}", volume.metadata.name.as_deref().unwrap_or_default()),
+    }
+}
+
+/// The entries of the provisioner's directory, without its own hidden ones.
+fn directories(node: &NodeLayout) -> Result<Vec<String>> {
+    let path = node.path("data").join("node-agent").join(storage::LOCAL_DIRECTORY);
+    let entries = match fs::read_dir(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(Error::io(path.display().to_string()))?,
+    };
+    let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    Ok(names.filter(|name| !name.starts_with('.')).collect())
+}
