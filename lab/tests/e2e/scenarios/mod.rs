@@ -22,6 +22,7 @@ mod dns;
 mod ecosystem;
 mod faults;
 mod guestbook;
+mod hosts;
 mod kubectl;
 mod kubectl_verbs;
 mod lab_verbs;
@@ -44,7 +45,9 @@ mod reboot;
 mod recovery;
 mod registry;
 mod renewal;
+mod salvage;
 mod services;
+mod shared_images;
 mod slice;
 mod storage;
 mod streams;
@@ -72,6 +75,9 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
     (volume_backup::SCENARIOS, volume_backup::LONG),
     (csi::SCENARIOS, csi::LONG),
+    (shared_images::SCENARIOS, &[]),
+    (hosts::SCENARIOS, &[]),
+    (salvage::SCENARIOS, &[]),
     (pressure::SCENARIOS, pressure::LONG),
     (chaos_reports::SCENARIOS, chaos_reports::LONG),
     (chaos_faults::SCENARIOS, chaos_faults::LONG),

@@ -24,10 +24,10 @@ use crate::{
     web_server::{Answer, Request, WebServer},
 };
 
-const USER: &str = "puller";
-const PASSWORD: &str = "s3same-open";
+pub const USER: &str = "puller";
+pub const PASSWORD: &str = "s3same-open";
 /// bcrypt of the password, as `htpasswd -B` writes it.
-const HTPASSWD: &str = "puller:$2y$05$abcdefghijklmnopqrstuuTO4QB1vKzy3Xc2wh5Ui7kVvIKB/GOKC\n";
+pub const HTPASSWD: &str = "puller:$2y$05$abcdefghijklmnopqrstuuTO4QB1vKzy3Xc2wh5Ui7kVvIKB/GOKC\n";
 /// What a slow registry takes for a layer: longer than an agent keeps quiet about a pull.
 const SLOW: Duration = Duration::from_secs(6);
 const ISSUER: &str = "trellis test tokens";
@@ -38,7 +38,7 @@ fn basic(user: &str, password: &str) -> String {
 }
 
 /// A Secret as `kubectl create secret docker-registry` makes it.
-fn pull_secret(name: &str, registry: &str, user: &str, password: &str) -> Value {
+pub fn pull_secret(name: &str, registry: &str, user: &str, password: &str) -> Value {
     let config = json!({"auths": {registry: {"username": user, "password": password, "auth": basic(user, password)}}});
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": "kubernetes.io/dockerconfigjson",
         "stringData": {".dockerconfigjson": config.to_string()}})

@@ -35,37 +35,37 @@ fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
 }
 
 #[track_caller]
-fn refused(ran: Ran, why: &str) {
+pub fn refused(ran: Ran, why: &str) {
     assert!(ran.code > 0 && ran.stderr.contains(why), "expected {why:?}: {ran:?}");
 }
 
-fn shell(cluster: &Cluster, node: &str, script: &str) -> Ran {
+pub fn shell(cluster: &Cluster, node: &str, script: &str) -> Ran {
     let env = BTreeMap::from([(PASSPHRASE.0.to_owned(), PASSPHRASE.1.to_owned())]);
     let script = format!("PATH={NODE_BIN}:$PATH; {script}");
     let output = cluster.lab.run(node, &["sh", "-ec", &script], &env).unwrap();
     Ran { code: output.code, stdout: output.stdout, stderr: output.stderr }
 }
 
-fn control_plane(cluster: &Cluster, action: &str, node: &str) {
+pub fn control_plane(cluster: &Cluster, action: &str, node: &str) {
     cluster.lab_command(&["daemon", action, node, "control-plane"]).ok();
 }
 
-fn data_dir(cluster: &Cluster, node: &str) -> PathBuf {
+pub fn data_dir(cluster: &Cluster, node: &str) -> PathBuf {
     cluster.lab.layout().node(node).path("data").join("control-plane")
 }
 
 /// The lines that a member logs from now on.
-struct Log(PathBuf, usize);
+pub struct Log(PathBuf, usize);
 
 impl Log {
-    fn of(cluster: &Cluster, node: &str) -> Self {
+    pub fn of(cluster: &Cluster, node: &str) -> Self {
         let path = cluster.lab.log(node, "control-plane");
         let length = fs::read(&path).unwrap().len();
         Self(path, length)
     }
 
     #[track_caller]
-    fn wait_for(&self, text: &str) -> String {
+    pub fn wait_for(&self, text: &str) -> String {
         until(text, || {
             let new = String::from_utf8_lossy(&fs::read(&self.0).unwrap()[self.1..]).into_owned();
             new.lines().find(|line| line.contains(text)).map(str::to_owned).ok_or(new)
@@ -91,7 +91,7 @@ fn wait_until_it_serves(cluster: &Cluster, member: &str, config_map: &str) {
     });
 }
 
-fn config_map(name: &str) -> Value {
+pub fn config_map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}})
 }
 
@@ -107,13 +107,13 @@ fn processes(cluster: &Cluster, node: &str, name: &str) -> Vec<String> {
     found.ok().lines().map(str::to_owned).collect()
 }
 
-fn flip_a_bit(path: &Path, at: usize) {
+pub fn flip_a_bit(path: &Path, at: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[at] ^= 1;
     fs::write(path, bytes).unwrap();
 }
 
-fn oldest_file(cluster: &Cluster, node: &str, dir: &str) -> PathBuf {
+pub fn oldest_file(cluster: &Cluster, node: &str, dir: &str) -> PathBuf {
     let files = fs::read_dir(data_dir(cluster, node).join("raft").join(dir)).unwrap();
     files.map(|entry| entry.unwrap().path()).min().unwrap()
 }

@@ -1,0 +1,128 @@
+//! What ordinary hosts have and a lab's nodes lack: a firewall, and NSS modules.
+
+use std::{collections::BTreeMap, fs, path::Path, process::Command};
+
+use serde_json::json;
+use trellis_lab::{backend::Backend, node::NODE_BIN, wait, workload::web};
+
+use crate::{
+    cluster::{Cluster, LIMIT, Ran, run},
+    harness::{Outcome, Scenario},
+    internet::{find_program, repository},
+};
+
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "hosts_with_the_documented_ufw_rules_work_and_node_check_names_a_missing_one", body: ufw },
+    Scenario { name: "hosts_nss_modules_stay_out_of_static_programs", body: nss },
+];
+
+fn shell(cluster: &Cluster, node: &str, script: &str) -> Ran {
+    let script = format!("PATH={NODE_BIN}:/usr/sbin:/sbin:$PATH\n{script}");
+    let output = cluster.lab.run(node, &["sh", "-ec", &script], &BTreeMap::new()).unwrap();
+    Ran { code: output.code, stdout: output.stdout, stderr: output.stderr }
+}
+
+/// Repeats `trellis node check` until a line begins with `wanted`, and returns the output.
+#[track_caller]
+fn node_check(cluster: &Cluster, node: &str, wanted: &str) -> Ran {
+    let found = wait::until(wanted, LIMIT, || {
+        let ran = shell(cluster, node, "trellis node check");
+        if ran.stdout.lines().any(|line| line.starts_with(wanted)) { Ok(ran) } else { Err(format!("{ran:?}")) }
+    });
+    found.unwrap_or_else(|error| panic!("{error}"))
+}
+
+fn ufw(_: &mut Cluster) -> Outcome {
+    if find_program("ufw").is_none() {
+        return Outcome::Skipped("ufw is not installed (make test installs it where it may)".to_owned());
+    }
+    let page = fs::read_to_string(repository().join("docs/install.md")).unwrap();
+    let lines = page.lines().filter_map(|line| line.strip_prefix("sudo ").filter(|line| line.starts_with("ufw ")));
+    let rules: Vec<&str> = lines.map(|line| line.split('#').next().unwrap().trim()).collect();
+    let (dns, others): (Vec<&str>, Vec<&str>) = rules.iter().partition(|rule| rule.ends_with("port 553"));
+    let vagrantfile = fs::read_to_string(repository().join("Vagrantfile")).unwrap().replace("#{pods}", "10.244.0.0/16");
+    assert!(dns.len() == 1 && rules.iter().all(|rule| vagrantfile.contains(rule)), "{rules:?}");
+
+    // Each node has its own /etc and its own tables.
+    let cluster = Cluster::up_named("u", &["--control-planes", "1", "--workers", "1"], &[]).unwrap();
+    for node in ["n1", "n2"] {
+        // Without the rules that the machine itself may have.
+        let reset =
+            "sed -i s/^ENABLED=.*/ENABLED=no/ /etc/ufw/ufw.conf; cp /usr/share/ufw/iptables/user*.rules /etc/ufw";
+        shell(&cluster, node, &format!("{reset}\nufw logging off\n{}\nufw --force enable", others.join("\n"))).ok();
+        // Connections that are older than the firewall would prove nothing.
+        cluster.lab_command(&["daemon", "restart", node, "node-agent"]).ok();
+    }
+    cluster.wait_all_nodes_ready();
+    let idle = node_check(&cluster, "n2", "warn  cluster DNS was not tested: no Pod");
+    assert!(idle.stdout.contains(&format!("ufw has no rule for cluster DNS: run `sudo {}`", dns[0])), "{idle:?}");
+
+    let image = web::write_archive(cluster.folder()).unwrap();
+    let imported = wait::until("an import through the firewall", LIMIT, || {
+        let ran = cluster.trellis(&["image", "import", image.to_str().unwrap(), "--all-nodes"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    imported.unwrap();
+    for (name, node) in [("server", "n1"), ("client", "n2")] {
+        let mut deployment = web::deployment(name, 1);
+        deployment["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
+        cluster.api.apply(&deployment).unwrap();
+    }
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "server"}, "spec": {
+        "type": "NodePort", "selector": {"app": "server"},
+        "ports": [{"port": 80, "targetPort": web::PORT, "nodePort": 30080}]}});
+    cluster.api.apply(&service).unwrap();
+    let client = cluster.wait_ready("default", "app=client", 1).remove(0);
+    let broken = node_check(&cluster, "n2", "FAIL  cluster DNS");
+    assert!(broken.code == 1 && broken.stdout.contains(&format!("(with ufw: `sudo {}`)", dns[0])), "{broken:?}");
+
+    for node in ["n1", "n2"] {
+        shell(&cluster, node, dns[0]).ok();
+    }
+    let healthy = node_check(&cluster, "n2", "ok    cluster DNS answers");
+    assert!(healthy.stdout.contains("ok    ufw allows"), "{healthy:?}");
+    let other_node = cluster.lab.topology().node("n2").unwrap().address.to_string();
+    let reaches_the_server = || {
+        let answer = wait::until("an answer by name and by node port", LIMIT, || {
+            let by_name = cluster.ask_from_pod("default", &client.name, "http://server");
+            let by_node_port = cluster.ask("n1", &other_node, 30080)?;
+            let both = [&by_name.stdout, &by_node_port.body].iter().all(|body| body.contains("pod server-"));
+            if both { Ok(()) } else { Err(format!("{by_name:?}")) }
+        });
+        answer.unwrap_or_else(|error| panic!("{error}"));
+    };
+    reaches_the_server();
+    cluster.api.set_setting("pod-network", Some("vxlan")).unwrap();
+    let is_tunneled = |node| shell(&cluster, node, "cat /proc/net/route").ok().contains("trellis-vxlan");
+    wait::until_true("routes through the tunnel", LIMIT, || ["n1", "n2"].into_iter().all(is_tunneled)).unwrap();
+    reaches_the_server();
+    Outcome::Passed
+}
+
+fn nss(cluster: &mut Cluster) -> Outcome {
+    // n1 sees it as /run/lab.
+    let dir = cluster.lab.layout().node("n1").path("lab");
+    let compile = |output: &str, flags: &str, sources: &[&Path]| {
+        run(Command::new("cc").arg(flags).args(sources).arg("-o").arg(dir.join(output)), LIMIT).ok();
+    };
+    // Stands for a module that crashes a static program.
+    let module = cluster.folder().join("module.c");
+    fs::write(&module, "__attribute__((constructor)) static void crash(void) { __builtin_trap(); }\n").unwrap();
+    compile("libnss_crash.so.2", "-shared", &[&module]);
+    let lookup = repository().join("lab/tests/e2e/scenarios/lookup.c");
+    compile("plain", "-static", &[&lookup]);
+    compile("release", "-static", &[&lookup, &repository().join("packaging/static/builtin-nss.c")]);
+    fs::write(dir.join("nsswitch.conf"), "hosts: crash files\n").unwrap();
+    let resolve = |program: &str| {
+        let configure = "mount --bind /run/lab/nsswitch.conf /etc/nsswitch.conf";
+        shell(
+            cluster,
+            "n1",
+            &format!("unshare -m sh -ec '{configure}; LD_LIBRARY_PATH=/run/lab /run/lab/{program} n2'"),
+        )
+    };
+    let plain = resolve("plain");
+    assert!(plain.code > 128, "the test's own module is not loaded: {plain:?}");
+    assert_eq!(resolve("release").ok().trim(), cluster.lab.topology().node("n2").unwrap().address.to_string());
+    Outcome::Passed
+}
