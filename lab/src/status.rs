@@ -44,7 +44,8 @@ pub struct NodeStatus {
 pub fn collect(backend: &dyn Backend, layout: &Layout) -> Result<LabStatus> {
     let topology = backend.topology();
     // A lab whose API is down has a status all the same.
-    let api = Api::open(&layout.contexts()).ok();
+    let has_member = topology.control_planes().any(|node| backend.power(&node.name).is_ok_and(|p| p == Power::On));
+    let api = Api::open(&layout.contexts()).ok().filter(|_| has_member);
     let status = api.as_ref().and_then(|a| a.status().ok());
     let cluster_nodes = match (&api, &status) {
         (Some(api), Some(_)) => api.list("Node", "", "").unwrap_or_default(),

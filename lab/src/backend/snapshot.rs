@@ -150,7 +150,7 @@ impl Namespaces {
         {
             eprintln!("Warning: cannot update your context: {error}");
         }
-        files::remove_atomically(&staged)
+        files::discard(&staged).map(drop)
     }
 }
 

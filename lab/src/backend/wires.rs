@@ -82,6 +82,9 @@ impl Namespaces {
     }
 
     pub(super) fn mend_all(&self) -> Result<()> {
+        if self.underlay().is_err() {
+            return self.forget_faults();
+        }
         self.rejoin()?;
         let delayed = self.wires()?.delay_millis;
         for node in &self.topology().nodes {

@@ -95,46 +95,49 @@ pub fn remove_from_users(lab: &str) -> Result<()> {
     remove(&Contexts::default_path(), lab)
 }
 
-/// Gives every context that leads to the lab these endpoints, without changing which context is current.
+/// Gives every context that leads to the lab these endpoints.
 pub(crate) fn set_endpoints(layout: &Layout, endpoints: &[String]) -> Result<()> {
-    let set = |_: &str, context: &mut ClusterContext| context.endpoints = endpoints.to_vec();
-    update(&layout.contexts(), layout, &set)?;
-    update_users(layout, &set)
+    let prefix = format!("unix://{}/", layout.root.display());
+    let set = |contexts: &mut Contexts| {
+        for context in contexts.contexts.values_mut().filter(|context| !context.endpoints.is_empty()) {
+            if context.endpoints.iter().all(|endpoint| endpoint.starts_with(&prefix)) {
+                context.endpoints = endpoints.to_vec();
+            }
+        }
+    };
+    update(&layout.contexts(), &set)?;
+    update_users(&set)
+}
+
+/// Replaces the caller's context of that name, if there is one. It keeps its namespace, and does not become current.
+pub(crate) fn replace_in_users(name: &str, new: &ClusterContext) -> Result<()> {
+    update_users(&|contexts| {
+        if let Some(context) = contexts.contexts.get_mut(name) {
+            *context = ClusterContext { namespace: context.namespace.clone(), ..new.clone() };
+        }
+    })
 }
 
 /// Makes the caller's contexts follow the lab's own, after that was restored from a snapshot.
 pub(crate) fn follow_restored(layout: &Layout) -> Result<()> {
     let restored = read(&layout.contexts())?;
-    update_users(layout, &|name, context| {
-        context.endpoints.clone_from(&restored.endpoints);
-        if name == name_of(&layout.name) {
-            *context = ClusterContext { namespace: context.namespace.clone(), ..restored.clone() };
-        }
-    })
+    set_endpoints(layout, &restored.endpoints)?;
+    replace_in_users(&name_of(&layout.name), &restored)
 }
 
-type Update<'a> = &'a dyn Fn(&str, &mut ClusterContext);
-
-fn update_users(layout: &Layout, how: Update<'_>) -> Result<()> {
+fn update_users(how: &dyn Fn(&mut Contexts)) -> Result<()> {
     if let Some(theirs) = callers_file() {
-        let _ = update(&theirs, layout, how);
+        let _ = update(&theirs, how);
     }
-    update(&Contexts::default_path(), layout, how)
+    update(&Contexts::default_path(), how)
 }
 
-fn update(path: &Path, layout: &Layout, how: Update<'_>) -> Result<()> {
-    let prefix = format!("unix://{}/", layout.root.display());
-    let is_of_lab = |context: &ClusterContext| {
-        !context.endpoints.is_empty() && context.endpoints.iter().all(|endpoint| endpoint.starts_with(&prefix))
-    };
-    if !Contexts::load(path).map_err(bad(path))?.contexts.values().any(is_of_lab) {
-        return Ok(());
-    }
-    change(path, |contexts| {
-        for (name, context) in contexts.contexts.iter_mut().filter(|(_, context)| is_of_lab(context)) {
-            how(name, context);
-        }
-    })
+/// Like [`change`], but it neither creates nor rewrites a file that stays the same.
+fn update(path: &Path, how: &dyn Fn(&mut Contexts)) -> Result<()> {
+    let before = Contexts::load(path).map_err(bad(path))?;
+    let mut after = before.clone();
+    how(&mut after);
+    if after == before { Ok(()) } else { change(path, how) }
 }
 
 fn sudo_id(name: &str) -> Option<u32> {

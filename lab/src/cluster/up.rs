@@ -98,7 +98,8 @@ pub fn bring_up_from(
 }
 
 pub(crate) fn wait_for_agents(api: &Api, topology: &Topology) -> Result<()> {
-    topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker)).try_for_each(|node| {
+    let workers: Vec<&Node> = topology.nodes.iter().filter(|node| node.roles.contains(&Role::Worker)).collect();
+    in_parallel(&workers, |node| {
         let what = format!("the agent of {}", node.name);
         wait::until(&what, stretched(READY_LIMIT), || api.reach_agent(&node.name).map_err(|e| e.to_string()))
     })

@@ -4,8 +4,10 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt},
+    panic::resume_unwind,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    thread,
 };
 
 use crate::{Error, Result};
@@ -94,6 +96,8 @@ fn walk(path: &Path, visit: &mut dyn FnMut(&Path, &fs::Metadata) -> io::Result<(
 pub(crate) fn sync_tree(directory: &Path) -> Result<()> {
     /// Beyond this, syncing the whole file system is likely to be faster than syncing each file.
     const MAX_FILES: usize = 1000;
+    /// Concurrent syncs share the journal's commits.
+    const THREADS: usize = 32;
     let sync = || {
         let mut paths = Vec::new();
         walk(directory, &mut |path, metadata| {
@@ -105,7 +109,12 @@ pub(crate) fn sync_tree(directory: &Path) -> Result<()> {
         if paths.len() > MAX_FILES {
             return Ok(rustix::fs::syncfs(File::open(directory)?)?);
         }
-        paths.iter().try_for_each(|path| File::open(path)?.sync_all())
+        let sync_all = |paths: &[PathBuf]| paths.iter().try_for_each(|path| File::open(path)?.sync_all());
+        thread::scope(|scope| {
+            let shares = paths.chunks(paths.len().div_ceil(THREADS).max(1));
+            let threads: Vec<_> = shares.map(|share| scope.spawn(move || sync_all(share))).collect();
+            threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        })
     };
     sync().map_err(io_error("sync", directory))
 }
@@ -150,6 +159,11 @@ pub(crate) fn remove_atomically(directory: &Path) -> Result<()> {
     if !directory.exists() {
         return Ok(());
     }
-    let trash = Temporary(temporary_path(directory.parent().unwrap_or(directory)));
-    rename(directory, trash.path())
+    discard(directory).map(Temporary).map(drop)
+}
+
+/// Turns the directory into a leftover, for [`remove_leftovers`]. Returns its new path.
+pub(crate) fn discard(directory: &Path) -> Result<PathBuf> {
+    let trash = temporary_path(directory.parent().unwrap_or(directory));
+    rename(directory, &trash).map(|()| trash)
 }

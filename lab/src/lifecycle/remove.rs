@@ -52,6 +52,10 @@ pub fn remove_node(lab: &Namespaces, name: &str, removal: Removal, progress: &Pr
         }
         return lab.delete_node(node).map(|_| Vec::new());
     };
+    if lab.power(name)? == Power::Off {
+        // This mounts its disk, which may hold retained directories.
+        lab.kill(name)?;
+    }
     let remover = Remover { lab: &lab, api: &api, node, removal, progress };
     let deleted = remover.evacuate()?;
     remover.leave_cluster()?;
@@ -197,7 +201,7 @@ fn quorum_shortfall(members: &[Member], leaving: &str, is_on: impl Fn(&str) -> b
     let unreachable: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
     Some(match unreachable.as_slice() {
         [] => "no voting member would remain".to_owned(),
-        names => format!("{} of the remaining {} members unreachable", names.join(", "), up.len() + down.len()),
+        names => format!("{} members would remain; unreachable: {}", up.len() + down.len(), names.join(", ")),
     })
 }
 

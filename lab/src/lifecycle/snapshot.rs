@@ -9,6 +9,7 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Stdio},
+    thread,
 };
 
 use jiff::Timestamp;
@@ -233,15 +234,18 @@ pub fn restore(lab: &dyn Lifecycle, name: &str, progress: &Progress) -> Result<B
     exclusive.lab.restore_machines(&snapshot, progress)?;
     progress.done(&format!("{} nodes restored", snapshot.topology().nodes.len()));
     let restored = exclusive.lab.reopen()?;
-    super::start(restored.as_ref(), progress)?;
+    thread::scope(|scope| {
+        // The replaced disks are deleted while the cluster elects its leader.
+        scope.spawn(|| files::remove_leftovers(&lab.lab_layout().root));
+        super::start(restored.as_ref(), progress)
+    })?;
     Ok(restored)
 }
 
 /// Also deletes a damaged snapshot.
 pub fn delete(lab: &dyn Lifecycle, name: &str, progress: &Progress) -> Result<()> {
     let exclusive = Exclusive::acquire(lab, progress)?;
-    let layout = lab.lab_layout();
-    files::rename(&find(layout, name)?, &files::temporary_path(&root(layout)))?;
+    files::discard(&find(lab.lab_layout(), name)?)?;
     discard_leftovers(exclusive.lab.as_ref())
 }
 

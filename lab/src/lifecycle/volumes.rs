@@ -66,7 +66,10 @@ fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
 fn is_ephemeral(api: &Api, volume: &PersistentVolume) -> Result<bool> {
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let Some((namespace, name)) = claim_of(volume).filter(|_| policy == Some("Delete")) else { return Ok(false) };
-    let claim = api.get("PersistentVolumeClaim", namespace, name)?.unwrap_or_default();
+    let Some(claim) = api.get("PersistentVolumeClaim", namespace, name)? else {
+        // The claim has just gone with its Pod, and the volume is about to be released.
+        return Ok(storage::volume_phase(volume) == "Bound");
+    };
     let mut owners = claim["metadata"]["ownerReferences"].as_array().into_iter().flatten();
     Ok(owners.any(|owner| owner["kind"] == "Pod" && owner["controller"] == true))
 }

@@ -52,7 +52,10 @@ impl Vagrant {
         let Ok(tag) = fs::read_to_string(&marker) else { return Ok(()) };
         let nodes = self.nodes();
         in_parallel(&nodes, |node| self.kill(&node.name))?;
-        self.act_on(&nodes, Act::Revert(&tag))?;
+        self.act_on(&nodes, Act::Revert(&tag)).map_err(|error| Error::Lacking {
+            what: format!("cannot finish the restore: {error}"),
+            how: format!("`{} start --all` tries again; to give up, delete {}", self.command(), marker.display()),
+        })?;
         self.act_on(&nodes_with(self, Power::Off)?, Act::On)?;
         self.resume_all(&nodes_with(self, Power::Paused)?)?;
         fs::remove_file(&marker).map_err(Error::io(marker.display().to_string()))?;
@@ -119,7 +122,9 @@ impl Lifecycle for Vagrant {
             self.as_root(&member.name, "systemctl start --no-block trellis-control-plane")?;
         }
         self.apply_wires()?;
-        self.fetch_context()?;
+        if let Err(error) = self.fetch_context() {
+            progress.done(&format!("Warning: the VMs have no cluster to wait for: {error}"));
+        }
         progress.done(&format!("{} nodes started", self.topology.nodes.len()));
         Ok(())
     }
@@ -157,8 +162,10 @@ impl Lifecycle for Vagrant {
         files::write_atomically(&self.restoring(), tag.as_bytes())?;
         self.finish_restore()?;
         // The certificate may have been renewed since, or the CA replaced.
-        self.fetch_context()?;
-        contexts::add_to_users(&self.context(), &contexts::read(&self.layout.contexts())?)
+        if self.fetch_context().is_ok() {
+            contexts::replace_in_users(&self.context(), &contexts::read(&self.layout.contexts())?)?;
+        }
+        Ok(())
     }
 
     fn discard_machines(&self, snapshot: &Snapshot) -> Result<()> {
