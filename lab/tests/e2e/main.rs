@@ -14,6 +14,7 @@ mod groups;
 mod harness;
 mod images;
 mod internet;
+mod own_lab;
 mod postgres;
 mod pty;
 mod scenarios;

@@ -3,4 +3,5 @@
 
 mod namespaces;
 mod scripts;
+mod vagrant;
 mod wires;

@@ -25,6 +25,8 @@ mod guestbook;
 mod hosts;
 mod kubectl;
 mod kubectl_verbs;
+mod lab_lifecycle;
+mod lab_snapshots;
 mod lab_verbs;
 mod logs;
 mod manual;
@@ -71,6 +73,8 @@ pub use upgrade::SCENARIOS as UPGRADE;
 /// The modules that list their own scenarios: those of `make test`, and those of `make test-long`.
 const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (addons::SCENARIOS, &[]),
+    (lab_lifecycle::SCENARIOS, lab_lifecycle::LONG),
+    (lab_snapshots::SCENARIOS, lab_snapshots::LONG),
     (volume_binding::SCENARIOS, volume_binding::LONG),
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
     (volume_backup::SCENARIOS, volume_backup::LONG),

@@ -1,0 +1,153 @@
+//! `trellis-lab --vagrant` against stand-ins for vagrant, virsh and ssh, which keep each VM's state in files and log
+//! their calls. The VM tests in `packaging/vm` run the same commands on real VMs.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    process::{Command, Stdio},
+};
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// A file `fail-VERB-VM` makes that call fail.
+const VIRSH: &str = r#"verb=$3 vm=$4 snapshot=$4.snapshot-$5
+[ "$verb" != domstate ] || exec cat $vm.state
+echo "$verb $vm" >> calls
+[ ! -e fail-$verb-$vm ] || exit 1
+case $verb in
+start | resume) echo running > $vm.state ;;
+suspend) echo paused > $vm.state ;;
+destroy) echo shut off > $vm.state ;;
+snapshot-create-as) cp $vm.disk $snapshot ;;
+snapshot-revert) cp $snapshot $vm.disk; echo paused > $vm.state ;;
+snapshot-info) test -e $snapshot ;;
+snapshot-delete) rm $snapshot ;;
+*) exit 2 ;;
+esac"#;
+
+const VAGRANT: &str = r#"echo "vagrant-$1 all" >> calls
+for vm in n1 n2 n3; do
+    case $1 in
+    up) echo running > $vm.state ;;
+    halt) echo shut off > $vm.state ;;
+    ssh-config) echo "Host $vm" ;;
+    esac
+done"#;
+
+/// The VMs have no cluster, so nothing connects to their addresses.
+const SSH: &str = r#"shift $(($# - 2))
+case $2 in
+*config.json*) exit 1 ;;
+*"systemctl stop"*) echo "stop-member $1" >> calls ;;
+*"date -s"*) echo "set-clock $1" >> calls ;;
+esac"#;
+
+struct Vms(tempfile::TempDir);
+
+impl Vms {
+    fn new() -> Self {
+        let vms = Self(tempfile::tempdir().unwrap());
+        let root = vms.0.path();
+        vms.write("Vagrantfile", "");
+        for (name, body) in [("virsh", VIRSH), ("vagrant", VAGRANT), ("ssh", SSH)] {
+            // Copied by another process: a child of another test could inherit our descriptor, and exec would fail.
+            vms.write(&format!("{name}.sh"), &format!("#!/bin/sh -e\ncd {}\n{body}\n", root.display()));
+            let copied = Command::new("cp").arg(root.join(format!("{name}.sh"))).arg(root.join(name)).status();
+            assert!(copied.unwrap().success());
+            fs::set_permissions(root.join(name), fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        for node in NODES {
+            fs::create_dir_all(root.join(format!(".vagrant/machines/{node}/libvirt"))).unwrap();
+            vms.write(&format!(".vagrant/machines/{node}/libvirt/id"), node);
+            vms.write(&format!("{node}.state"), "running\n");
+            vms.write(&format!("{node}.disk"), "saved");
+        }
+        vms
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.0.path().join(name), text).unwrap();
+    }
+
+    fn each(&self, extension: &str) -> [String; 3] {
+        NODES.map(|node| fs::read_to_string(self.0.path().join(format!("{node}.{extension}"))).unwrap().trim().into())
+    }
+
+    fn provider_snapshots(&self) -> usize {
+        let names = fs::read_dir(self.0.path()).unwrap().map(|entry| entry.unwrap().file_name());
+        names.filter(|name| name.to_string_lossy().contains(".snapshot-")).count()
+    }
+
+    /// The standard output, or after a failure the standard error.
+    fn run(&self, line: &str) -> Result<String, String> {
+        let root = self.0.path();
+        self.write("calls", "");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_trellis-lab"));
+        command.args(["--vagrant", "--vagrant-dir"]).arg(root).args(line.split(' ')).stdin(Stdio::null());
+        command.env_clear().env("PATH", format!("{}:/usr/bin:/bin", root.display())).env("HOME", root);
+        let output = command.env("TRELLIS_CONTROL_PLANES", "1").env("TRELLIS_WORKERS", "2").output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    /// Asserts that the last command made all calls of each verb before any of the next, and how many.
+    #[track_caller]
+    fn assert_phases(&self, phases: &[(&str, usize)]) {
+        let log = fs::read_to_string(self.0.path().join("calls")).unwrap();
+        let verbs = log.lines().filter_map(|line| line.split(' ').next());
+        let made: Vec<&str> = verbs.filter(|verb| phases.iter().any(|(phase, _)| phase == verb)).collect();
+        let expected: Vec<&str> = phases.iter().flat_map(|(verb, count)| [*verb].repeat(*count)).collect();
+        assert_eq!(made, expected, "{log}");
+    }
+}
+
+#[test]
+fn vms_stop_after_their_control_plane_and_start_again() {
+    let vms = Vms::new();
+    vms.write("n2.state", "paused\n");
+    vms.run("stop").unwrap();
+    vms.assert_phases(&[("resume", 1), ("stop-member", 1), ("vagrant-halt", 1)]);
+    assert!(vms.run("list").unwrap().contains("stopped   0/3"));
+    vms.run("start --all").unwrap();
+    assert_eq!(vms.each("state"), ["running"; 3]);
+    assert!(vms.run("add").unwrap_err().contains("not available with --vagrant"));
+}
+
+#[test]
+fn vms_are_saved_and_restored_as_of_one_instant() {
+    let vms = Vms::new();
+    vms.run("snapshot save a").unwrap();
+    vms.assert_phases(&[("suspend", 3), ("snapshot-create-as", 3), ("resume", 3), ("set-clock", 3)]);
+    vms.write("n2.disk", "later");
+    vms.run("snapshot restore a").unwrap();
+    vms.assert_phases(&[("destroy", 3), ("snapshot-revert", 3), ("resume", 3), ("set-clock", 3)]);
+    assert_eq!((vms.each("disk"), vms.each("state")), (["saved"; 3].map(Into::into), ["running"; 3].map(Into::into)));
+    vms.run("snapshot save a --replace").unwrap();
+    assert_eq!(vms.provider_snapshots(), 3);
+    vms.run("snapshot delete a").unwrap();
+    assert_eq!((vms.provider_snapshots(), vms.run("snapshot list -o json").unwrap()), (0, "[]\n".to_owned()));
+}
+
+#[test]
+fn a_failed_save_or_restore_leaves_no_mix_of_states() {
+    let vms = Vms::new();
+    let remove = |name: &str| fs::remove_file(vms.0.path().join(name)).unwrap();
+    vms.run("snapshot save a").unwrap();
+    vms.write("n3.disk", "later");
+    vms.write("fail-snapshot-create-as-n2", "");
+    vms.run("snapshot save a --replace").unwrap_err();
+    assert_eq!((vms.provider_snapshots(), vms.each("state")), (3, ["running"; 3].map(Into::into)));
+
+    // As after `vagrant destroy n1`.
+    vms.write("fail-snapshot-info-n1", "");
+    assert!(vms.run("snapshot restore a").unwrap_err().contains("the VMs were not changed"));
+    vms.assert_phases(&[("destroy", 0)]);
+    remove("fail-snapshot-info-n1");
+
+    vms.write("fail-snapshot-revert-n3", "");
+    vms.run("snapshot restore a").unwrap_err();
+    assert!(vms.run("start n3").unwrap_err().contains("has not finished"));
+    remove("fail-snapshot-revert-n3");
+    vms.run("start --all").unwrap();
+    assert_eq!(vms.each("disk"), ["saved"; 3]);
+}
