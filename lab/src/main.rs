@@ -5,10 +5,9 @@ mod args;
 mod chaos_command;
 mod commands;
 mod dashboard;
+mod lifecycle_command;
 mod sudo;
 mod vms;
-
-mod lifecycle_command;
 
 use std::process::ExitCode;
 

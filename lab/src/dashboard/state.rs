@@ -29,7 +29,7 @@ pub(super) fn read(lab: &dyn ChaosBackend) -> Result<LabState> {
     let wires = Wires::load(&lab.lab_layout().root.join("wires.json"))?;
     let mut nodes = Vec::new();
     for node in &topology.nodes {
-        let port = topology.index(&node.name)?;
+        let port = topology.port(&node.name)?;
         let group = wires.group_of(port);
         nodes.push(NodeState {
             name: node.name.clone(),
