@@ -111,6 +111,7 @@ const NO_FAULTS: &[&str] = &[
     "can_reach_agrees_with_packets_under_each_random_policy",
     "can_reach_explains_a_service_and_blocked_dns",
     "access_of_a_user_follows_its_bindings",
+    "dashboard_checks_token_host_and_origin_and_hides_secrets",
     "daemons_keys_open_only_their_own_doors",
     "every_port_is_documented_and_closed_to_strangers",
     "secrets_lie_on_no_disk_in_the_clear",

@@ -7,6 +7,7 @@
 //! With `--upgrade` it runs the upgrade scenarios instead, each on a lab of its own.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod browser;
 mod clients;
 mod cluster;
 mod csi_driver;

@@ -16,6 +16,7 @@ mod containers;
 mod csi;
 mod custom_resources;
 mod daemons;
+mod dashboard;
 mod debug;
 mod disruption;
 mod dns;
@@ -78,6 +79,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (volume_binding::SCENARIOS, volume_binding::LONG),
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
     (volume_backup::SCENARIOS, volume_backup::LONG),
+    (dashboard::SCENARIOS, dashboard::LONG),
     (csi::SCENARIOS, csi::LONG),
     (shared_images::SCENARIOS, &[]),
     (hosts::SCENARIOS, &[]),
