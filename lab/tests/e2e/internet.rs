@@ -143,14 +143,18 @@ impl Internet {
     }
 
     fn push_images(&self) {
-        // Every tag that the tutorial and examples/*.yaml name.
+        // Every tag that examples/tutorial and examples/*.yaml name.
         for name in ["nginx:latest", "busybox:latest", "busybox:1.37"] {
-            let image = if name.starts_with("nginx") { images::nginx(name) } else { Builder::new(name) };
-            let archive = image.write(self.dir.path());
-            let (from, to) = (archive.display(), format!("{ADDRESS}:443/library/{name}"));
-            self.sh(&format!("skopeo copy --insecure-policy --dest-tls-verify=false oci-archive:{from} docker://{to}"))
-                .ok();
+            self.push(name, &if name.starts_with("nginx") { images::nginx(name) } else { Builder::new(name) });
         }
+    }
+
+    /// Serves an image as one of Docker Hub's official ones.
+    pub fn push(&self, name: &str, image: &Builder) {
+        let archive = image.write(self.dir.path());
+        let (from, to) = (archive.display(), format!("{ADDRESS}:443/library/{name}"));
+        self.sh(&format!("skopeo copy --insecure-policy --dest-tls-verify=false oci-archive:{from} docker://{to}"))
+            .ok();
     }
 }
 

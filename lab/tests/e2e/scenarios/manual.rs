@@ -6,8 +6,13 @@ use crate::{
     clients,
     cluster::Cluster,
     harness::Outcome,
+    images,
     internet::{Internet, repository},
 };
+
+const DASHBOARD: &str = "trellis-lab dashboard";
+const CHAOS: &str = "trellis-lab chaos ";
+const REDIS_IMAGE: &str = "redis:7.0";
 
 /// The `$ ` lines of a page's `console` blocks, each with the output shown below it.
 fn commands(page: &str) -> Vec<(&str, Vec<&str>)> {
@@ -44,21 +49,34 @@ pub fn tutorial_with_kubectl(_: &mut Cluster) -> Outcome {
     clients::find("kubectl").map_or_else(Outcome::Skipped, |kubectl| run_tutorial(Some(&kubectl)))
 }
 
-/// With `kubectl`, that program takes the place of `trellis`.
+/// With `kubectl`, that program takes the place of `trellis`, and the steps that use neither are left out.
 fn run_tutorial(kubectl: Option<&Path>) -> Outcome {
-    let internet = match Internet::start() {
+    let mut internet = match Internet::start() {
         Ok(internet) => internet,
         Err(why) => return Outcome::Skipped(why),
     };
     let page = fs::read_to_string(repository().join("docs/tutorial.md")).unwrap();
-    let commands = commands(&page);
+    let mut commands = commands(&page);
     assert!(commands.len() > 20, "{commands:?}");
-    internet.sh("trellis-lab up").ok();
+    let has_disks = !internet.sh("trellis-lab up").ok().contains("unsynced writes survive");
+    let mut unsupported = None;
     if kubectl.is_some() {
         internet.sh("mkdir $HOME/.kube && trellis config kubeconfig >$HOME/.kube/config").ok();
+        commands.retain(|(command, _)| *command != DASHBOARD && !command.starts_with(CHAOS));
+    } else {
+        let no_disks = (!has_disks).then(|| "the nodes have no disks of their own".to_owned());
+        unsupported = images::missing(&images::REDIS).or(no_disks);
+        match unsupported {
+            Some(_) => commands.retain(|(command, _)| !command.starts_with(CHAOS)),
+            None => internet.push(REDIS_IMAGE, &images::redis(REDIS_IMAGE)),
+        }
     }
     let compared = if kubectl.is_some() { without_details } else { str::trim };
     for (command, shown) in commands {
+        if command == DASHBOARD {
+            check_dashboard(&mut internet);
+            continue;
+        }
         let ran = match kubectl.zip(command.strip_prefix("trellis ")) {
             Some((kubectl, arguments)) => internet.sh(&format!("'{}' {arguments}", kubectl.display())),
             None => internet.sh(command),
@@ -73,7 +91,16 @@ fn run_tutorial(kubectl: Option<&Path>) -> Outcome {
             internet.eventually(&format!("curl -sS --max-time 15 {}", ran.stdout.trim()), "from hello-");
         }
     }
-    Outcome::Passed
+    unsupported.map_or(Outcome::Passed, |why| Outcome::Skipped(format!("the data check did not run: {why}")))
+}
+
+/// It keeps running, as in a second terminal. The dashboard's own scenarios click its buttons.
+fn check_dashboard(internet: &mut Internet) {
+    internet.spawn(&format!("{DASHBOARD} >$DIR/dashboard-url"));
+    internet.eventually("cat $DIR/dashboard-url", "http://127.0.0.1:");
+    internet.eventually("curl -fsS --max-time 15 $(cat $DIR/dashboard-url)", "<title>Trellis</title>");
+    let state = "curl -fsSN --max-time 1 $(cat $DIR/dashboard-url)api/state";
+    internet.eventually(state, "Pod/default/hello-");
 }
 
 /// What the examples' comments promise: a command and a part of its output.
