@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/peer.proto",
         "proto/settings.proto",
         "proto/recovery.proto",
+        "proto/rotation.proto",
         "proto/volumes.proto",
     ];
     let fds = protox::compile(files, ["proto"])?;

@@ -132,6 +132,11 @@ impl Gossip {
         self.seal.epoch()
     }
 
+    /// From now on packets are encrypted with `primary`, and accepted with it or one of `secondary`.
+    pub fn set_keys(&mut self, primary: &GossipKey, secondary: &[GossipKey]) {
+        self.seal.set_keys(primary, secondary);
+    }
+
     /// How far each other node was heard; to be kept over a restart.
     pub fn heard(&self) -> Vec<Heard> {
         self.seal.heard()

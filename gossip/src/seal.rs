@@ -25,7 +25,7 @@
 //! never heard, opens once more, until the source itself is heard. Inside, SWIM takes then only
 //! announcements: everything else is addressed to an identity, and ours has another epoch by then.
 //!
-//! Left out on purpose: key rotation (the version byte leaves room for a key id).
+//! During a key rotation a packet is tried with each key, so the format needs no key id.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -66,6 +66,10 @@ impl GossipKey {
     /// Takes the raw key.
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(Zeroizing::new(bytes))
+    }
+
+    fn cipher(&self) -> XChaCha20Poly1305 {
+        XChaCha20Poly1305::new(self.0.as_slice().into())
     }
 }
 
@@ -158,6 +162,8 @@ pub(crate) struct Opened {
 /// Seals what is sent, opens what arrives.
 pub(crate) struct Seal {
     cipher: XChaCha20Poly1305,
+    /// Keys that only decrypt.
+    secondary: Vec<XChaCha20Poly1305>,
     own: SocketAddr,
     instance: u64,
     epoch: u64,
@@ -192,7 +198,8 @@ pub struct Heard {
 impl Seal {
     pub fn new(key: &GossipKey, own: SocketAddr, instance: u64, epoch: u64) -> Self {
         let mut seal = Self {
-            cipher: XChaCha20Poly1305::new(key.0.as_slice().into()),
+            cipher: key.cipher(),
+            secondary: Vec::new(),
             own,
             instance,
             epoch,
@@ -204,6 +211,11 @@ impl Seal {
         };
         seal.set_clock(epoch);
         seal
+    }
+
+    pub fn set_keys(&mut self, primary: &GossipKey, secondary: &[GossipKey]) {
+        self.cipher = primary.cipher();
+        self.secondary = secondary.iter().map(GossipKey::cipher).collect();
     }
 
     /// The epoch packets are sealed with.
@@ -265,10 +277,10 @@ impl Seal {
             return Err(malformed);
         }
         let (nonce, sealed) = packet[1..].split_at(NONCE_BYTES);
-        let plain = self
-            .cipher
-            .decrypt(XNonce::from_slice(nonce), Payload { msg: sealed, aad: &[VERSION] })
-            .map_err(|_| SealError::Forged { from })?;
+        let plain = std::iter::once(&self.cipher)
+            .chain(&self.secondary)
+            .find_map(|cipher| cipher.decrypt(XNonce::from_slice(nonce), Payload { msg: sealed, aad: &[VERSION] }).ok())
+            .ok_or(SealError::Forged { from })?;
         let (envelope, payload) = postcard::take_from_bytes::<Envelope>(&plain).map_err(|_| malformed)?;
         if envelope.destination != self.own || envelope.source == self.own {
             return Err(SealError::Misdirected { source_address: envelope.source, destination: envelope.destination });

@@ -161,3 +161,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn nodes_one_rotation_step_apart_hear_each_other() {
+    let (old, new) = (GossipKey::new([1; 32]), GossipKey::new([2; 32]));
+    let steps = [vec![old.clone()], vec![old.clone(), new.clone()], vec![new.clone(), old], vec![new]];
+    let (from, to): (SocketAddr, SocketAddr) = (([10, 0, 0, 1], 1).into(), ([10, 0, 0, 2], 1).into());
+    let is_heard = |sender: usize, receiver: usize| {
+        let [mut sender, mut receiver] = [(sender, from), (receiver, to)].map(|(step, address)| {
+            let mut seal = Seal::new(&steps[0][0], address, 1, 1);
+            seal.set_keys(&steps[step][0], &steps[step][1..]);
+            seal
+        });
+        sender.seal(to, Kind::Swim, b"ping").and_then(|packet| receiver.open(from, &packet)).is_ok()
+    };
+    for step in 0..3 {
+        assert!(is_heard(step, step + 1) && is_heard(step + 1, step), "step {step}");
+    }
+    assert!(!is_heard(0, 3), "the old key is refused");
+}

@@ -40,6 +40,7 @@ pub mod patience;
 mod quota;
 pub mod recovery;
 pub mod renewal;
+pub mod rotation;
 pub mod server;
 pub mod service;
 pub mod status;

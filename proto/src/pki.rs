@@ -18,13 +18,15 @@ use crate::identity::Identity;
 mod access;
 mod seal;
 mod signing_request;
+mod successor;
 
 pub use access::{USERS, UserSubject, server_names, token_key};
 use seal::ENVELOPE_VERSION;
 pub use seal::{Key, base64, from_base64, hex, open, seal};
 pub use signing_request::{SigningRequest, check_certificates};
+pub use successor::{first_der, is_issued_by};
 
-/// Ten years: the CA is replaced by making it anew, not by renewal.
+/// Ten years. `trellis cluster rotate ca` replaces it.
 pub const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// One year for daemons and administrators, unless the cluster was made with another; daemons
 /// renew at two thirds of it.
@@ -36,7 +38,7 @@ pub const ADMIN_LIFETIME_MIN: Duration = Duration::from_secs(7 * 86_400);
 pub const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 /// Ties a sealed CA key to its purpose.
-const CA_KEY_CONTEXT: &[u8] = b"trellis ca key";
+pub const CA_KEY_CONTEXT: &[u8] = b"trellis ca key";
 
 /// What can go wrong with keys and certificates.
 #[derive(Debug, thiserror::Error)]
@@ -120,6 +122,20 @@ fn params(identity: &Identity, until: SystemTime) -> Result<CertificateParams, P
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
     Ok(params)
+}
+
+fn ca_params(common_name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    let now = SystemTime::now();
+    params.not_before = (now - CLOCK_SKEW).into();
+    params.not_after = (now + CA_LIFETIME).into();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, "trellis");
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // The only CAs below it are its successors.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(successor::MAX_CROSS_CERTIFICATES));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
 }
 
 /// How far back a certificate's validity begins. A short one keeps most of its life ahead, or it
@@ -208,6 +224,7 @@ pub struct CertificateAuthority {
     pem: String,
     key_pem: Zeroizing<String>,
     issuer: Issuer<'static, KeyPair>,
+    cross_certificates: String,
 }
 
 impl std::fmt::Debug for CertificateAuthority {
@@ -224,16 +241,7 @@ impl CertificateAuthority {
     pub fn create(cluster_name: &str) -> Result<Self, PkiError> {
         let what = || format!("the CA of cluster {cluster_name}");
         let key = KeyPair::generate().map_err(crypto(what()))?;
-        let mut params = CertificateParams::default();
-        let now = SystemTime::now();
-        params.not_before = (now - CLOCK_SKEW).into();
-        params.not_after = (now + CA_LIFETIME).into();
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::OrganizationName, "trellis");
-        params.distinguished_name.push(DnType::CommonName, format!("{cluster_name} CA"));
-        // It signs daemons directly: no CA below it is wanted.
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let params = ca_params(&format!("{cluster_name} CA"));
         let pem = params.self_signed(&key).map_err(crypto(what()))?.pem();
         Self::from_pem(&pem, &key.serialize_pem())
     }
@@ -245,7 +253,8 @@ impl CertificateAuthority {
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(crypto("the CA's key"))?;
         let issuer = Issuer::from_ca_cert_pem(certificate_pem, key).map_err(crypto("the CA's certificate"))?;
-        Ok(Self { pem: certificate_pem.to_owned(), key_pem: Zeroizing::new(key_pem.to_owned()), issuer })
+        let (pem, key_pem) = (certificate_pem.to_owned(), Zeroizing::new(key_pem.to_owned()));
+        Ok(Self { pem, key_pem, issuer, cross_certificates: String::new() })
     }
 
     /// Opens a CA whose key was sealed by [`CertificateAuthority::seal_key`].

@@ -147,6 +147,10 @@ where
     F: Fn(String) -> Fut,
     Fut: Future<Output = Result<String, String>>,
 {
+    let _writing = credentials.lock_files().await;
+    if let Some(files) = credentials.files() {
+        files.finish_replacement()?;
+    }
     let pem = Files::read(&files.certificate)?;
     if let Some(left) = time_left(&pem, credentials.ca_pem(), SystemTime::now())? {
         // Renewed already, but it could not be loaded then.

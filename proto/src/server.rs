@@ -88,9 +88,23 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Fails all reads and writes once `event` has happened, which ends every stream on the connection.
+    /// Fails all reads and writes once `event`, or that of an earlier call, has happened. That ends every stream on the
+    /// connection.
     pub fn close_when(&mut self, event: impl Future<Output = ()> + Send + 'static) {
-        self.closing = Some(event.boxed().fuse());
+        let event = match self.closing.take() {
+            Some(earlier) => futures::future::select(earlier, event.boxed()).map(drop).boxed(),
+            None => event.boxed(),
+        };
+        self.closing = Some(event.fuse());
+    }
+
+    /// Closes the connection when `credentials` no longer trust the CA of the peer's certificate.
+    #[must_use]
+    pub fn while_trusted(mut self, credentials: &crate::tls::Credentials) -> Self {
+        if let Some(certificate) = self.peer.certificate.clone() {
+            self.close_when(credentials.distrusted(certificate));
+        }
+        self
     }
 
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {

@@ -4,25 +4,30 @@
 //! listeners and later connections use the new one at once.
 
 mod ciphers;
+mod files;
+mod trust;
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Once, RwLock},
+    sync::{Arc, Once, PoisonError, RwLock},
 };
 
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     client::{
-        ResolvesClientCert, WebPkiServerVerifier,
+        ResolvesClientCert, Resumption, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
-    server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier},
+    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert},
     sign::CertifiedKey,
 };
 use sha2::{Digest, Sha256};
+use tokio::sync::{Mutex, MutexGuard, watch};
 
 use crate::pki::hex;
+use files::{Contents, Files};
+pub(crate) use trust::Trust;
 
 /// Why credentials cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -78,44 +83,87 @@ fn roots(ca_pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(store))
 }
 
-/// A key pair whose certificate may be replaced while in use, and the CA.
+/// A certificate with its key, and the trusted CAs. All of them may be replaced while in use.
 #[derive(Debug)]
 pub struct Credentials {
-    ca_pem: String,
+    first_ca_pem: String,
+    /// Leaked, because [`Credentials::ca_pem`] lends it out for good: a few kilobytes for each CA rotation.
+    later_ca_pem: RwLock<Option<&'static str>>,
+    trust: watch::Sender<Trust>,
     current: RwLock<Arc<CertifiedKey>>,
-    files: Option<[PathBuf; 2]>,
+    files: Option<Files>,
+    writing: Mutex<()>,
 }
 
 impl Credentials {
     /// From PEM texts.
     pub fn from_pem(ca: &str, certificate: &str, key: &str) -> Result<Arc<Self>, TlsError> {
-        install_crypto();
-        let current = RwLock::new(Arc::new(certified_key(ca, certificate, key)?));
-        Ok(Arc::new(Self { ca_pem: ca.to_owned(), current, files: None }))
+        Self::new(ca, certificate, key, None)
     }
 
-    /// From `<pki>/ca.crt`, `<pki>/<name>.crt` and `<pki>/<name>.key`.
+    /// From `<pki>/<name>.crt`, `<pki>/<name>.key`, and `<pki>/<name>-ca.crt` or else `<pki>/ca.crt`.
     pub fn load(pki: &Path, name: &str) -> Result<Arc<Self>, TlsError> {
-        install_crypto();
-        let ca_pem = read(&pki.join("ca.crt"))?;
-        let files = [pki.join(format!("{name}.crt")), pki.join(format!("{name}.key"))];
-        let key = certified_key(&ca_pem, &read(&files[0])?, &read(&files[1])?)?;
-        Ok(Arc::new(Self { ca_pem, current: RwLock::new(Arc::new(key)), files: Some(files) }))
+        let files = Files::new(pki, name);
+        let Contents { ca, certificate, key } = files.read()?;
+        Self::new(&ca, &certificate, &key, Some(files))
     }
 
-    /// Reads the files again; running listeners use what is found from their next handshake on.
+    fn new(ca: &str, certificate: &str, key: &str, files: Option<Files>) -> Result<Arc<Self>, TlsError> {
+        install_crypto();
+        Ok(Arc::new(Self {
+            current: RwLock::new(Arc::new(certified_key(ca, certificate, key)?)),
+            trust: watch::Sender::new(Trust::new(ca)?),
+            first_ca_pem: ca.to_owned(),
+            later_ca_pem: RwLock::default(),
+            files,
+            writing: Mutex::default(),
+        }))
+    }
+
+    /// Reads the files again; running listeners and clients use what is found from their next handshake on.
     pub fn reload(&self) -> Result<(), TlsError> {
-        if let Some([certificate, key]) = &self.files {
-            let new = Arc::new(certified_key(&self.ca_pem, &read(certificate)?, &read(key)?)?);
-            *self.current.write().unwrap_or_else(std::sync::PoisonError::into_inner) = new;
+        let Some(files) = &self.files else { return Ok(()) };
+        let Contents { ca, certificate, key } = files.read()?;
+        let new = Arc::new(certified_key(&ca, &certificate, &key)?);
+        if ca != self.ca_pem() {
+            let trust = Trust::new(&ca)?;
+            *self.later_ca_pem.write().unwrap_or_else(PoisonError::into_inner) = Some(ca.leak());
+            self.trust.send_replace(trust);
         }
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = new;
         Ok(())
     }
 
-    /// The CA's certificate, PEM.
+    /// To be held from reading the key until its new certificate is written, because a CA rotation replaces the key.
+    pub async fn lock_files(&self) -> MutexGuard<'_, ()> {
+        self.writing.lock().await
+    }
+
+    pub(crate) fn files(&self) -> Option<&Files> {
+        self.files.as_ref()
+    }
+
+    /// The CAs that are trusted now, PEM. During a rotation there are two, and the first one signs.
     #[must_use]
     pub fn ca_pem(&self) -> &str {
-        &self.ca_pem
+        self.later_ca_pem.read().unwrap_or_else(PoisonError::into_inner).unwrap_or(self.first_ca_pem.as_str())
+    }
+
+    /// Ends when the CA of a peer's certificate (DER) is no longer trusted.
+    pub(crate) fn distrusted(&self, certificate: Arc<[u8]>) -> impl Future<Output = ()> + Send + use<> {
+        let mut trust = self.trust.subscribe();
+        if self.later_ca_pem.read().unwrap_or_else(PoisonError::into_inner).is_some() {
+            // The last change may have come after the peer's handshake.
+            trust.mark_changed();
+        }
+        async move {
+            while trust.changed().await.is_ok() {
+                if !trust.borrow_and_update().has_issued(&certificate) {
+                    return;
+                }
+            }
+            std::future::pending().await
+        }
     }
 
     /// The certificate now in use, DER.
@@ -125,12 +173,8 @@ impl Credentials {
     }
 
     fn key(&self) -> Arc<CertifiedKey> {
-        self.current.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
-}
-
-fn read(path: &Path) -> Result<String, TlsError> {
-    std::fs::read_to_string(path).map_err(|source| TlsError::Io { path: path.to_owned(), source })
 }
 
 /// The chain sent holds the CA too, so that a joining machine can check the pinned hash.
@@ -181,16 +225,14 @@ pub enum ClientAuth {
 
 /// A server that presents `credentials` and believes certificates of the cluster's CA.
 pub fn server_config(credentials: &Arc<Credentials>, auth: ClientAuth) -> Result<Arc<ServerConfig>, TlsError> {
-    let builder = WebPkiClientVerifier::builder(roots(&credentials.ca_pem)?);
-    let builder = match auth {
-        ClientAuth::Required => builder,
-        ClientAuth::Optional => builder.allow_unauthenticated(),
-    };
-    let verifier = builder.build().map_err(|e| TlsError::Verifier(e.to_string()))?;
+    let verifier = Arc::new(trust::Clients { trust: credentials.trust.subscribe(), auth });
     let mut config = ServerConfig::builder()
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(Resolver(Arc::clone(credentials))));
     config.alpn_protocols = vec![b"h2".to_vec()];
+    // A resumed session is not verified again, so it would outlive its certificate and its CA.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
     ciphers::choose(&mut config, ciphers::has_aes());
     Ok(Arc::new(config))
 }
@@ -206,7 +248,8 @@ impl ClientTls {
     /// Presents `credentials`, expects `server_name` signed by the cluster's CA.
     pub fn new(credentials: &Arc<Credentials>, server_name: &str) -> Result<Self, TlsError> {
         let config = ClientConfig::builder()
-            .with_root_certificates(roots(&credentials.ca_pem)?)
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(trust::Servers(credentials.trust.subscribe())))
             .with_client_cert_resolver(Arc::new(Resolver(Arc::clone(credentials))));
         Self::to(server_name, config)
     }
@@ -214,6 +257,8 @@ impl ClientTls {
     /// HTTP/2 to whoever has this name.
     fn to(server_name: &str, mut config: ClientConfig) -> Result<Self, TlsError> {
         config.alpn_protocols = vec![b"h2".to_vec()];
+        // A resumed session would keep the certificate that it began with.
+        config.resumption = Resumption::disabled();
         Ok(Self { config: Arc::new(config), server_name: parse_name(server_name)? })
     }
 
@@ -277,8 +322,8 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let ca = intermediates.iter().find(|c| hex(&Sha256::digest(c)) == self.fingerprint).ok_or_else(|| {
             rustls::Error::General(format!(
-                "the server's CA is not the one the join token pins (sha256 {}): wrong cluster or address, or \
-                 an intercepted connection",
+                "the server's CA is not the one the join token pins (sha256 {}): wrong cluster or address, a \
+                 token from before a CA rotation, or an intercepted connection",
                 self.fingerprint
             ))
         })?;

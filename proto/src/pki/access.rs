@@ -114,7 +114,8 @@ impl CertificateAuthority {
     }
 
     /// Signs a certificate for the key of the request that is also valid for `names`, each a DNS name or an IP address.
-    /// It has the validity period of `current_pem`, so a wrong clock cannot spoil it.
+    /// It has the validity period of `current_pem`, so a wrong clock cannot spoil it. The CA's cross-certificates
+    /// follow it.
     ///
     /// # Errors
     /// [`PkiError::Crypto`] and [`PkiError::Malformed`] for a malformed request, certificate or name.
@@ -135,7 +136,8 @@ impl CertificateAuthority {
                 Err(_) => SanType::DnsName(name.as_str().try_into().map_err(crypto(what()))?),
             });
         }
-        Ok(params.signed_by(&parse_request(csr_pem)?.public_key, &self.issuer).map_err(crypto(what()))?.pem())
+        let signed = params.signed_by(&parse_request(csr_pem)?.public_key, &self.issuer).map_err(crypto(what()))?;
+        Ok(signed.pem() + self.cross_certificates())
     }
 }
 

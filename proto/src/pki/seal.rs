@@ -66,8 +66,13 @@ impl Key {
         &self.0
     }
 
+    /// Whether the envelope of [`seal`] names this key.
+    pub fn has_sealed(&self, sealed: &[u8]) -> bool {
+        sealed.get(1..=KEY_ID_LEN) == Some(&self.id())
+    }
+
     /// Names the key without telling anything about it.
-    fn id(&self) -> [u8; KEY_ID_LEN] {
+    pub fn id(&self) -> [u8; KEY_ID_LEN] {
         let digest = Sha256::new().chain_update(b"trellis key id").chain_update(*self.0).finalize();
         let mut id = [0; KEY_ID_LEN];
         id.copy_from_slice(&digest[..KEY_ID_LEN]);
