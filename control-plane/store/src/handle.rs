@@ -30,6 +30,7 @@ struct Inner {
     /// Each watcher holds a clone.
     watchers: Arc<()>,
     feature_level: watch::Sender<u32>,
+    key_state: watch::Sender<u64>,
 }
 
 /// Why this release cannot apply a command or a snapshot. Skipping it would make the replica diverge.
@@ -80,8 +81,8 @@ impl Store {
     pub fn new(limits: HistoryLimits) -> Self {
         let state = State::new(limits);
         let feature_level = watch::Sender::new(state.feature_level());
-        let (change_logs, watchers) = Default::default();
-        Self { inner: Arc::new(Inner { state: RwLock::new(state), change_logs, watchers, feature_level }) }
+        let (change_logs, watchers, key_state) = Default::default();
+        Self { inner: Arc::new(Inner { state: RwLock::new(state), change_logs, watchers, feature_level, key_state }) }
     }
 
     pub(super) fn change_logs(&self) -> &ChangeLogs {
@@ -133,10 +134,10 @@ impl Store {
         let mut state = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
         let before = state.revision();
         let outcomes = commands.into_iter().map(|(term, command)| state.apply(term, command)).collect();
-        let feature_level = state.feature_level();
+        let (feature_level, key_state) = (state.feature_level(), state.key_state_revision());
         let changed = self.inner.change_logs.record(state.history(), before);
         drop(state);
-        self.publish_feature_level(feature_level);
+        self.publish(feature_level, key_state);
         changed.iter().for_each(|log| log.changed.notify_waiters());
         outcomes
     }
@@ -144,7 +145,7 @@ impl Store {
     /// Replaces everything by a restored state. Watchers go on where they are, when the new
     /// history reaches back to there.
     pub fn replace(&self, state: State) {
-        let feature_level = state.feature_level();
+        let (feature_level, key_state) = (state.feature_level(), state.key_state_revision());
         let (old, logs) = {
             let mut guard = self.inner.state.write().unwrap_or_else(PoisonError::into_inner);
             let old = std::mem::replace(&mut *guard, state);
@@ -152,12 +153,18 @@ impl Store {
         };
         // Freed outside the lock: it may be hundreds of megabytes.
         drop(old);
-        self.publish_feature_level(feature_level);
+        self.publish(feature_level, key_state);
         logs.iter().for_each(|log| log.changed.notify_waiters());
     }
 
-    fn publish_feature_level(&self, level: u32) {
+    fn publish(&self, level: u32, key_state: u64) {
+        self.inner.key_state.send_if_modified(|published| std::mem::replace(published, key_state) != key_state);
         self.inner.feature_level.send_if_modified(|published| std::mem::replace(published, level) != level);
+    }
+
+    /// Changes whenever the record [`KEY_STATE`](crate::keys::KEY_STATE) does.
+    pub fn watch_key_state(&self) -> watch::Receiver<u64> {
+        self.inner.key_state.subscribe()
     }
 
     /// How much history this store keeps.

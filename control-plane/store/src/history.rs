@@ -110,6 +110,16 @@ impl History {
         }
     }
 
+    /// Drops everything up to the end of the last transaction that has such an event.
+    pub(super) fn compact_through(&mut self, matches: impl Fn(&Event) -> bool) {
+        let Some(end) = self.events.iter().rev().find(|event| matches(event)).map(|event| event.txn_end) else {
+            return;
+        };
+        while self.events.front().is_some_and(|event| event.revision <= end) {
+            self.drop_first();
+        }
+    }
+
     fn drop_first(&mut self) {
         let Some(event) = self.events.pop_front() else {
             return;

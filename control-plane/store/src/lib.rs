@@ -25,6 +25,7 @@ mod group_kind;
 mod handle;
 mod history;
 mod index;
+pub mod keys;
 mod ordered;
 mod page;
 pub mod raft;

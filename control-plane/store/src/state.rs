@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::history::{Event, History, HistoryLimits};
 use super::index::Objects;
+use super::keys::{self, COMPACT_SEALED_HISTORY, SEALING_KEY_IDS};
 use super::requests::{Remembered, Requests};
 use super::{Command, Current, Key, Op, OpError, Outcome, Stored, SysValue, SysWhen, Versioned, When};
 
@@ -90,6 +91,12 @@ impl State {
                 return Err((i, OpError::Duplicate, None));
             }
             let verdict = match op {
+                // Like any conflict, it is resolved by encoding the object again.
+                Op::Put { object, .. }
+                    if object.sealed && !keys::is_accepted(self.system.get(SEALING_KEY_IDS), object) =>
+                {
+                    Err(OpError::RevisionMismatch)
+                }
                 Op::Put { key, when, .. } | Op::Check { key, when } => holds(self.objects.get(key), when),
                 Op::Delete { key, when } => match self.objects.get(key) {
                     None => Err(OpError::NotFound),
@@ -122,6 +129,7 @@ impl State {
 
     fn perform(&mut self, ops: Vec<Op>) -> Vec<u64> {
         let mut events = Vec::with_capacity(ops.len());
+        let compacts = ops.iter().any(|op| matches!(op, Op::SysPut { key, .. } if key == COMPACT_SEALED_HISTORY));
         let revisions = ops
             .into_iter()
             .map(|op| match op {
@@ -150,6 +158,10 @@ impl State {
             self.history.push(event);
         }
         self.history.trim();
+        if compacts {
+            let ids = self.system.get(SEALING_KEY_IDS);
+            self.history.compact_through(|event| keys::needs_retired_key(ids, event));
+        }
         revisions
     }
 
@@ -191,6 +203,11 @@ impl State {
     /// The feature level agreed on.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// The system revision of [`keys::KEY_STATE`]; 0 without one.
+    pub(super) fn key_state_revision(&self) -> u64 {
+        self.system.get(keys::KEY_STATE).map_or(0, |record| record.revision)
     }
 
     /// Newest time of any command, Unix milliseconds.

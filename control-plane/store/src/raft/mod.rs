@@ -17,6 +17,7 @@
 //! disturbs nobody.
 
 mod addresses;
+mod compaction;
 mod config;
 mod consensus;
 pub mod disk;
@@ -46,6 +47,7 @@ mod upkeep;
 mod version;
 mod wire;
 
+pub use compaction::CompactionError;
 pub use config::{Payload, Tuning, TypeConfig};
 pub use consensus::Consensus;
 pub use leases::LeasesService;

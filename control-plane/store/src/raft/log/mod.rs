@@ -133,6 +133,11 @@ impl LogStore {
         told.await.map_err(|_| io::Error::other("the log's writer has stopped"))?
     }
 
+    /// Later entries go into a new segment.
+    pub(super) async fn begin_segment(&self) -> io::Result<()> {
+        self.durable(|done| Job::Rotate { done }).await
+    }
+
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let found = lock(&self.memory).look(start, end, max_bytes);
         let cold = found.iter().any(|(_, l)| matches!(l, Looked::OnDisk(_)));

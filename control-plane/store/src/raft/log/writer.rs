@@ -46,10 +46,27 @@ impl Done {
 
 /// Work for the writer.
 pub(super) enum Job {
-    Append { append: u64, entries: Vec<Entry>, done: Done },
-    Vote { vote: Vote, done: Done },
-    Truncate { keep: Option<u64>, done: Done },
-    Purge { upto: LogId, done: Done },
+    Append {
+        append: u64,
+        entries: Vec<Entry>,
+        done: Done,
+    },
+    Vote {
+        vote: Vote,
+        done: Done,
+    },
+    Truncate {
+        keep: Option<u64>,
+        done: Done,
+    },
+    Purge {
+        upto: LogId,
+        done: Done,
+    },
+    /// Begins a new segment, so that a purge can remove the current one.
+    Rotate {
+        done: Done,
+    },
 }
 
 impl Job {
@@ -57,7 +74,7 @@ impl Job {
     fn max_bytes(&self) -> u64 {
         match self {
             Job::Append { entries, .. } => entries.iter().map(max_entry_bytes).sum(),
-            Job::Vote { .. } | Job::Truncate { .. } | Job::Purge { .. } => RECORD_BYTES,
+            Job::Vote { .. } | Job::Truncate { .. } | Job::Purge { .. } | Job::Rotate { .. } => RECORD_BYTES,
         }
     }
 
@@ -198,11 +215,11 @@ impl Writer {
             }
             let mut batch = Batch { committed, ..Batch::default() };
             // Staged even when preparing failed: the job's owner must be told.
-            let prepared = self.prepare(first.max_bytes(), space);
+            let prepared = self.prepare(&first, space);
             let mut result = prepared.and(self.stage(first, &mut batch));
             while self.buffer.len() < BATCH_BYTES && result.is_ok() && deferred.is_none() {
                 let Ok((job, committed)) = jobs.try_recv() else { break };
-                if !self.fits(job.max_bytes()) {
+                if !self.fits(job.max_bytes()) || matches!(job, Job::Rotate { .. }) {
                     deferred = Some((job, committed));
                     break;
                 }
@@ -228,12 +245,13 @@ impl Writer {
     }
 
     /// Finds space for a job before it is encoded: a record's checksum ties it to its segment.
-    fn prepare(&mut self, job_bytes: u64, space: &Weak<Space>) -> io::Result<()> {
+    fn prepare(&mut self, job: &Job, space: &Weak<Space>) -> io::Result<()> {
+        let job_bytes = job.max_bytes();
         if let Some(why) = &self.broken {
             // After a failed fsync nobody knows what is on disk: never write on.
             return Err(io::Error::other(format!("the log failed before: {why}")));
         }
-        if self.offset >= self.segment_bytes {
+        if self.offset >= self.segment_bytes || matches!(job, Job::Rotate { .. }) {
             self.rotate(job_bytes, space)?;
         } else if self.offset >= self.segment_bytes / 4 {
             self.spares.begin();
@@ -271,6 +289,7 @@ impl Writer {
                 self.head.vote = Some(vote);
                 record::encode(&mut self.buffer, segment, &Record::Vote(vote))?;
             }
+            Job::Rotate { done } => batch.done.push(done),
             Job::Truncate { keep, done } => {
                 batch.done.push(done);
                 record::encode(&mut self.buffer, segment, &Record::Truncate(keep))?;
