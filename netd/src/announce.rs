@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use ring::hmac;
@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use trellis_proto::ports::GOSSIP;
 
 use crate::engine::Event;
+use crate::keys::GossipKeys;
 
 /// The first byte of each message. A gossip packet starts with its version, which is far lower.
 const ANNOUNCEMENT: u8 = 0xa1;
@@ -33,16 +34,27 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Sends and receives announcements.
 #[derive(Clone, Debug)]
 pub struct Announcer {
-    key: hmac::Key,
+    /// The first one signs. Clones share them.
+    keys: Arc<RwLock<Vec<hmac::Key>>>,
     address: Ipv4Addr,
     events: mpsc::Sender<Event>,
+}
+
+fn derive(gossip_key: &[u8; 32]) -> hmac::Key {
+    let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, gossip_key), b"trellis pod announcement 1");
+    hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
 }
 
 impl Announcer {
     /// `address` is this node's underlay address.
     pub fn new(gossip_key: &[u8; 32], address: Ipv4Addr, events: mpsc::Sender<Event>) -> Self {
-        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, gossip_key), b"trellis pod announcement 1");
-        Self { key: hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()), address, events }
+        Self { keys: Arc::new(RwLock::new(vec![derive(gossip_key)])), address, events }
+    }
+
+    /// Follows a rotation of the gossip key.
+    pub fn set_keys(&self, keys: &GossipKeys) {
+        let derived = keys.all().map(|key| derive(key.as_bytes())).collect();
+        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = derived;
     }
 
     /// Returns when all `nodes` have acknowledged the Pod's address, or after a second.
@@ -104,14 +116,17 @@ impl Announcer {
     /// Type, Pod address, uid, tag. The tag also covers the sender's address.
     fn seal(&self, kind: u8, uid: &str, pod: Ipv4Addr) -> Vec<u8> {
         let body = [&[kind][..], &pod.octets()[..], uid.as_bytes()].concat();
-        let tag = hmac::sign(&self.key, &[&self.address.octets()[..], &body[..]].concat());
+        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
+        let tag = hmac::sign(&keys[0], &[&self.address.octets()[..], &body[..]].concat());
         [&body[..], tag.as_ref()].concat()
     }
 
     fn open<'a>(&self, kind: u8, sender: Ipv4Addr, datagram: &'a [u8]) -> Option<(&'a str, Ipv4Addr)> {
         let (body, tag) = datagram.split_last_chunk::<TAG_BYTES>()?;
         let (pod, uid) = body.strip_prefix(&[kind])?.split_first_chunk::<4>()?;
-        hmac::verify(&self.key, &[&sender.octets()[..], body].concat(), tag).ok()?;
+        let signed = [&sender.octets()[..], body].concat();
+        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
+        keys.iter().find(|key| hmac::verify(key, &signed, tag).is_ok())?;
         Some((std::str::from_utf8(uid).ok()?, Ipv4Addr::from(*pod)))
     }
 }

@@ -18,6 +18,7 @@ pub mod engine;
 mod fixture_tests;
 pub mod handoff;
 pub mod kernel;
+pub mod keys;
 pub mod masquerade;
 pub mod member;
 pub mod monitoring;

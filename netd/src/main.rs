@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use trellis_gossip::{Gossip, GossipKey, Liveness, NodeIdentity, View};
 use trellis_netd::announce::Announcer;
 use trellis_netd::engine::{self, Config, Engine, Event, gossip_seeds};
+use trellis_netd::keys::{GossipKeys, KeyChange, KeyUpdater};
 use trellis_netd::member::Member;
 use trellis_netd::monitoring::Monitor;
 use trellis_netd::relay::Relay;
@@ -21,11 +22,9 @@ use trellis_netd::withdraw::withdraw;
 use trellis_netd::{api, dns, drift, handoff, renew, serve, services};
 use trellis_proto::address;
 use trellis_proto::client::Connection;
-use trellis_proto::file::FileError;
 use trellis_proto::monitoring;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::patience;
-use trellis_proto::pki::Key;
 use trellis_proto::service::{ALIVE, READY, STOPPING, Watchdog, notify};
 use trellis_proto::thread::{DEFAULT_STACK_BYTES, RuntimeThread};
 use trellis_proto::tls::{ClientTls, Credentials};
@@ -124,12 +123,6 @@ async fn wait_for<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut()
     }
 }
 
-fn gossip_key(config_dir: &Path) -> anyhow::Result<Key> {
-    let path = config_dir.join("keys/gossip");
-    let text = std::fs::read_to_string(&path).map_err(FileError::io(&path))?;
-    Key::from_hex(&text).with_context(|| format!("{}: expected 64 hexadecimal digits", path.display()))
-}
-
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut stop = std::pin::pin!(stop_signal()?);
     let stopping = || {
@@ -161,9 +154,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
 }
 
 /// What must be there before anything can be done.
-async fn configuration(config_dir: &Path) -> (NodeConfig, Key) {
+async fn configuration(config_dir: &Path) -> (NodeConfig, GossipKeys) {
     let node = wait_for("node.json", || NodeConfig::load(config_dir)).await;
-    let key = wait_for("the gossip key", || gossip_key(config_dir).map_err(|error| format!("{error:#}"))).await;
+    let key = wait_for("the gossip key", || GossipKeys::load(config_dir)).await;
     (node, key)
 }
 
@@ -230,7 +223,7 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
 async fn serve_node(
     arguments: &Arguments,
     node: NodeConfig,
-    key: &Key,
+    keys: &GossipKeys,
     running: &Running,
     gossip_thread: &tokio::runtime::Handle,
 ) -> anyhow::Result<()> {
@@ -246,15 +239,17 @@ async fn serve_node(
     let membership = arguments.run_dir.join("netd-public/membership.sock");
     let membership =
         serve::bind_membership(&membership, config_dir).with_context(|| membership.display().to_string())?;
-    let announcer = Announcer::new(key.as_bytes(), running.advertise, events.clone());
+    let announcer = Announcer::new(keys.primary.as_bytes(), running.advertise, events.clone());
+    announcer.set_keys(keys);
     let relay = Relay::new(outputs, events.clone());
     let pod_network = tokio::spawn(serve::pod_network(pod_network, events.clone(), announcer.clone(), relay.clone()));
     tokio::spawn(services::serve_health_checks(outputs.health_checks.clone()));
     tokio::spawn(services::serve_loopback_ports(outputs.loopback_ports.clone()));
     let membership = tokio::spawn(serve::membership(membership, view.clone()));
 
-    let key = GossipKey::new(*key.as_bytes());
-    let member = member(&node, &key, announcer, running, view_out, gossip_thread).await?;
+    let (changes, key_changes) = mpsc::channel(1);
+    let updater = KeyUpdater { config_dir: config_dir.clone(), current: keys.clone(), changes };
+    let member = member(&node, keys, key_changes, announcer, running, view_out, gossip_thread).await?;
     let seeds: Vec<IpAddr> = node
         .members
         .iter()
@@ -264,7 +259,7 @@ async fn serve_node(
     let gossip = gossip_thread.spawn(member.run(gossip_seeds(&seeds)));
     tokio::spawn(pass_views(view.clone(), events.clone()));
     tokio::spawn(tick(events.clone()));
-    tokio::spawn(follow_api(config_dir.clone(), node, outputs.clone(), view, events.clone(), relay));
+    tokio::spawn(follow_api(config_dir.clone(), node, outputs.clone(), view, events.clone(), relay, updater));
     notify(READY);
     tokio::spawn(tell_alive(events.clone()));
     tokio::select! {
@@ -276,7 +271,8 @@ async fn serve_node(
 
 async fn member(
     node: &NodeConfig,
-    key: &GossipKey,
+    keys: &GossipKeys,
+    key_changes: mpsc::Receiver<KeyChange>,
     announcer: Announcer,
     running: &Running,
     views: watch::Sender<Arc<View>>,
@@ -303,7 +299,9 @@ async fn member(
     };
     let started = Instant::now();
     let timing = trellis_gossip::Config::default().stretched(patience::factor());
-    let mut machine = Gossip::new(identity, key, timing, rand::random(), Duration::ZERO)?;
+    let key = GossipKey::new(*keys.primary.as_bytes());
+    let mut machine = Gossip::new(identity, &key, timing, rand::random(), Duration::ZERO)?;
+    keys.install(&mut machine);
     machine.set_clock(clock);
     machine.remember(store.load_heard()?);
     views.send_replace(machine.view());
@@ -322,6 +320,7 @@ async fn member(
         started,
         socket: Arc::new(socket),
         announcer,
+        key_changes,
         pod_cidr: outputs.pod_cidr.clone(),
         nodes: outputs.nodes.clone(),
         api_addresses,
@@ -370,6 +369,7 @@ async fn follow_api(
     mut view: watch::Receiver<Arc<View>>,
     events: mpsc::Sender<Event>,
     relay: Relay,
+    keys: KeyUpdater,
 ) {
     let pki = config_dir.join("pki");
     let credentials = wait_for("netd's certificate", || Credentials::load(&pki, "netd")).await;
@@ -379,6 +379,7 @@ async fn follow_api(
     let watches = Connection::for_daemon(known.clone(), tls.clone());
     let reports = Connection::for_daemon(known, tls);
     tokio::spawn(api::follow_for(watches.clone(), Some(node.node_name.clone()), events.clone()));
+    tokio::spawn(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
     tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
     tokio::spawn(relay.run(node.node_name.clone(), reports.clone(), watches.clone()));

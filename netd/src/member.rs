@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::Ipv4Network;
 use tokio::net::UdpSocket;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use trellis_gossip::{Effect, Gossip, MAX_PACKET_BYTES, View};
 
 use crate::announce::Announcer;
 use crate::engine::gossip_seeds;
+use crate::keys::KeyChange;
 use crate::store::Store;
 
 /// Packets read before the timer is looked at again.
@@ -31,6 +32,8 @@ pub struct Member {
     pub socket: Arc<UdpSocket>,
     /// Handles the Pod announcements that arrive on the same socket.
     pub announcer: Announcer,
+    /// Steps of a gossip key rotation.
+    pub key_changes: mpsc::Receiver<KeyChange>,
     /// The node's pod CIDR.
     pub pod_cidr: watch::Receiver<Option<Ipv4Network>>,
     /// Where other machines may be found.
@@ -75,6 +78,12 @@ impl Member {
                     Err(error) => tracing::trace!(%error, "gossip receive"),
                 },
                 Ok(()) = self.ending.changed() => {}
+                Some((keys, applied)) = self.key_changes.recv() => {
+                    keys.install(&mut self.machine);
+                    self.announcer.set_keys(&keys);
+                    // netd may be stopping.
+                    let _ = applied.send(());
+                }
                 Ok(()) = self.pod_cidr.changed() => self.say(&mut timer).await,
                 Ok(()) = self.nodes.changed() => {
                     let seeds = gossip_seeds(&self.nodes.borrow_and_update());

@@ -111,6 +111,8 @@ pub async fn run_monitored(
     tokio::spawn(reporter.run());
     let pki = settings.config_dir.join("pki");
     api::renew::start(ctx.conn.clone(), credentials.clone(), pki, config.node_name.clone());
+    let projected = ctx.projected.clone();
+    tokio::spawn(api::keys::follow(ctx.conn.clone(), credentials.clone(), config.node_name.clone(), projected));
     let (config_dir, run_dir) = (settings.config_dir.clone(), settings.run_dir.clone());
     tokio::spawn(api::members::follow(config_dir, run_dir, config.clone(), ctx.conn.clone()));
     if !config.is_control_plane() {
@@ -220,7 +222,7 @@ async fn context(
         services: ServiceCache::start(conn.clone(), &settings.data_dir),
         recorder: Recorder::start(conn.clone(), config.node_name.clone()),
         registry: Arc::new(Registry::default()),
-        root_ca: credentials.ca_pem().to_owned(),
+        projected: api::keys::channel(credentials),
         node_name: config.node_name.clone(),
         host_ip: config.advertise_address.to_string(),
         machine: Machine::measure(&settings.data_dir),

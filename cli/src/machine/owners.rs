@@ -45,6 +45,7 @@ const RULES: &[Rule] = &[
     ("pki/agent.key", User::Root, 0o600),
     ("keys", User::ControlPlane, 0o750),
     ("keys/kek", User::ControlPlane, 0o600),
+    (trellis_proto::rotation::SNAPSHOT_KEY_FILE, User::ControlPlane, 0o600),
     ("keys/gossip", User::ControlPlane, 0o640),
 ];
 

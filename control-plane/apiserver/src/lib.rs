@@ -16,6 +16,7 @@ pub mod crd;
 pub mod disruption;
 mod formats;
 pub mod front_proxy;
+pub mod keys;
 pub mod names;
 pub mod ops;
 pub mod outbound;

@@ -5,6 +5,12 @@
 //! | `cluster/config` | [`ClusterConfig`](crate::cluster_config::ClusterConfig), JSON |
 //! | `cluster/ca-key` | the CA's key, sealed |
 //! | `cluster/token-keys` | the keys that sign ServiceAccount tokens, JSON, sealed |
+//! | `cluster/keys` | [`KeyState`](crate::keys::KeyState), JSON |
+//! | `cluster/next-ca-key` | during a CA rotation, the new CA's key, sealed |
+//! | `cluster/front-proxy-ca` | the front-proxy CA and its sealed key, JSON |
+//! | `cluster/gossip-keys` | after a rotation, the gossip keys, sealed |
+//! | `cluster/previous-encryption-key` | during its rotation, the old encryption key, sealed with the new one |
+//! | `key-reports/<role>:<name>` | which generation of `cluster/keys` a daemon has applied, JSON |
 //! | `tokens/<id>` | a join token's hash, expiry and use, JSON |
 //! | `names/<node>` | a node name that was joined with, and the machine's keys, JSON |
 //! | `departed/<node>` | the same of the machine that had a name last, once it is free |
@@ -17,6 +23,7 @@
 //! | `administrators/<name>` | when an administrator was revoked and the keys issued since, JSON |
 //! | `revoked-users/<name>` | the digests of the keys or certificates issued to a user since the last revocation, one per line |
 
+use trellis_proto::identity::Identity;
 use trellis_store::{Op, Store, SysWhen};
 
 /// The cluster's own facts.
@@ -25,6 +32,14 @@ pub const CLUSTER_CONFIG: &str = "cluster/config";
 pub const CA_KEY: &str = "cluster/ca-key";
 /// The keys that sign ServiceAccount tokens, sealed with the key-encryption key.
 pub const TOKEN_KEYS: &str = "cluster/token-keys";
+/// The key of the CA that a rotation introduces, sealed.
+pub const NEXT_CA_KEY: &str = "cluster/next-ca-key";
+/// See [`crate::front_proxy`].
+pub const FRONT_PROXY_CA: &str = "cluster/front-proxy-ca";
+/// The gossip keys, sealed. Absent until their first rotation.
+pub const GOSSIP_KEYS: &str = "cluster/gossip-keys";
+/// The encryption key that a rotation replaces, sealed with the new one.
+pub const PREVIOUS_ENCRYPTION_KEY: &str = "cluster/previous-encryption-key";
 /// Join tokens.
 pub const TOKENS: &str = "tokens/";
 const DEPARTED: &str = "departed/";
@@ -59,9 +74,23 @@ pub fn freed(store: &Store, node: &str) -> Vec<Op> {
     // One that is written anew makes no more of them.
     let known = store.sys_list(DEPARTED);
     if known.len() >= MAX_DEPARTED && known.iter().all(|(key, _)| *key != departed(node)) {
-        ops.extend(known.into_iter().min_by_key(|(_, value)| value.revision).map(|(key, _)| delete(key)));
+        if let Some((oldest, _)) = known.into_iter().min_by_key(|(_, value)| value.revision) {
+            ops.extend(forget_key_reports(store, &oldest[DEPARTED.len()..]));
+            ops.push(delete(oldest));
+        }
     }
     ops
+}
+
+/// What a daemon has applied of the cluster's keys.
+pub fn key_report(daemon: &Identity) -> String {
+    format!("key-reports/{daemon}")
+}
+
+/// Deletes the reports of a machine's daemons.
+pub fn forget_key_reports(store: &Store, node: &str) -> Vec<Op> {
+    let daemons = [Identity::Member, Identity::Agent, Identity::Netd].map(|role| role(node.to_owned()));
+    daemons.iter().filter_map(|daemon| crate::keys::delete(store, &key_report(daemon))).collect()
 }
 
 /// A member that joined.

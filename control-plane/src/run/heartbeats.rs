@@ -3,6 +3,8 @@
 //! It also accepts the API's connections, and passes on all that are not for heartbeats. It is separate from the Raft
 //! thread because a thousand nodes may reconnect at once, each with a TLS handshake.
 
+use std::sync::Arc;
+
 use futures::StreamExt as _;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -13,6 +15,7 @@ use trellis_proto::api::heartbeats_server::HeartbeatsServer;
 use trellis_proto::identity::Identity;
 use trellis_proto::server::Incoming;
 use trellis_proto::thread::{DEFAULT_STACK_BYTES, Lag, RuntimeThread};
+use trellis_proto::tls::Credentials;
 use trellis_store::raft::Consensus;
 use trellis_transport::heartbeats::{HeartbeatService, MAX_HEARTBEAT_BYTES};
 
@@ -27,15 +30,21 @@ const STREAMS_PER_CONNECTION: u32 = 2;
 pub(super) struct Heartbeats {
     thread: RuntimeThread,
     service: HeartbeatService,
+    credentials: Arc<Credentials>,
     stop: CancellationToken,
 }
 
 impl Heartbeats {
-    pub(super) async fn start(consensus: &Consensus, ops: &Ops, stop: &CancellationToken) -> Result<Self, RunError> {
+    pub(super) async fn start(
+        settings: &Settings,
+        consensus: &Consensus,
+        ops: &Ops,
+        stop: &CancellationToken,
+    ) -> Result<Self, RunError> {
         let thread = RuntimeThread::start("heartbeats", DEFAULT_STACK_BYTES).await.map_err(RunError::Thread)?;
         let service = HeartbeatService::new(consensus.clone(), ops.clone(), stop.clone());
         thread.handle().spawn(service.clone().forward_to_leader());
-        Ok(Self { thread, service, stop: stop.clone() })
+        Ok(Self { thread, service, credentials: settings.credentials.clone(), stop: stop.clone() })
     }
 
     pub(super) fn runtime(&self) -> &Handle {
@@ -60,6 +69,8 @@ impl Heartbeats {
 
     /// Closes the connections of everybody but node agents.
     pub(super) fn serve(&self, incoming: Incoming) {
+        let credentials = Arc::clone(&self.credentials);
+        let incoming = incoming.map(move |connection| connection.map(|c| c.while_trusted(&credentials)));
         let agents = incoming.filter(|connection| {
             let identity = connection.as_ref().ok().and_then(|connection| connection.connect_info().identity);
             std::future::ready(matches!(identity, Some(Identity::Agent(_))))

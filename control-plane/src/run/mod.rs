@@ -12,6 +12,7 @@ mod apart;
 mod heartbeats;
 mod http_server;
 mod identity;
+mod keys;
 mod monitor;
 mod peers;
 mod rebuild;
@@ -28,7 +29,7 @@ use futures::FutureExt as _;
 use ipnetwork::IpNetwork;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use trellis_apiserver::ops::{Ops, Sealer};
+use trellis_apiserver::ops::Ops;
 use trellis_controllers::controllers::api_service::ApiServerSource;
 use trellis_controllers::controllers::root_ca::RootCaSource;
 use trellis_controllers::controllers::{self, PodRange};
@@ -73,6 +74,9 @@ pub enum RunError {
     /// Its certificates.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// Its encryption keys.
+    #[error(transparent)]
+    Keys(#[from] trellis_proto::rotation::KeyFileError),
     /// Raft.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -135,7 +139,7 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
     };
     let started = stop.run_until_cancelled(startup::start_raft(&mut settings, options)).await;
     let (identity, consensus, peers) = started.ok_or(RunError::Stopped)??;
-    let ops = Ops::new(Arc::new(consensus.clone()), Sealer::new(settings.kek.clone()));
+    let ops = Ops::new(Arc::new(consensus.clone()), keys::sealer(&settings)?);
     let servers = CancellationToken::new();
     outbound::connect_webhooks(&ops, outbound::Dialer::new(settings.credentials.clone(), servers.clone()));
     let mut tasks = JoinSet::new();
@@ -165,7 +169,7 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
     }
     negotiate_feature_level(&settings, identity, &consensus, &servers, &mut tasks).await;
     let api_at = port(&me.api_address)?;
-    let heartbeats = heartbeats::Heartbeats::start(&consensus, &ops, &servers).await?;
+    let heartbeats = heartbeats::Heartbeats::start(&settings, &consensus, &ops, &servers).await?;
     heartbeats.observe_nodes(&settings, &consensus, &registry, &gossip);
     servers::serve_api(&settings, api_at, &consensus, &ops, &heartbeats, &servers, &mut tasks).await?;
     let controllers = beside(&settings, &consensus, &ops, registry, gossip, &servers, &mut tasks)?;
@@ -249,10 +253,11 @@ fn beside(
     tasks.spawn(async move {
         let seeding = seed_when_leading(&s, &c, &o);
         let renewing = upkeep::renew_certificate(&s, &o);
+        let rotating = keys::follow(&s, &c, &o);
         let telling = upkeep::keep_node_json(&s, &c);
         let asking = upkeep::stay_a_member(&s, &c);
         tokio::select! {
-            _ = async { tokio::join!(seeding, renewing, telling, asking) } => {}
+            _ = async { tokio::join!(seeding, renewing, rotating, telling, asking) } => {}
             () = all.cancelled() => {}
         }
     });

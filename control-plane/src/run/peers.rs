@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 
+use futures::StreamExt as _;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -64,6 +65,8 @@ pub(super) async fn serve(
     let tls = server_config(&settings.credentials, ClientAuth::Required)?;
     let listening = consensus.runtime().spawn(async move { listen(&Listen::Tcp(at), tls).await });
     let incoming = listening.await.map_err(|_| RunError::Stopped)?.map_err(|e| listen_error(&Listen::Tcp(at), e))?;
+    let credentials = settings.credentials.clone();
+    let incoming = incoming.map(move |connection| connection.map(|c| c.while_trusted(&credentials)));
     let routes = Routes::new(InterceptedService::new(peers.raft, members_only))
         .add_service(InterceptedService::new(peers.leader, members_only))
         .add_service(InterceptedService::new(peers.leases, members_only))

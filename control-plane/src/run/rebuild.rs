@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use trellis_apiserver::names;
-use trellis_apiserver::ops::{Sealer, now_millis};
+use trellis_apiserver::ops::now_millis;
 use trellis_proto::file::{self, FileError};
 use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::pki::CertificateAuthority;
@@ -22,12 +22,14 @@ use trellis_proto::recovery::{
     ACCEPTED_FILE, LOSS_FILE, Loss, REPORT_FILE, REQUEST_FILE, Rebuilt, Report, RequestFile, SNAPSHOT_FILE, Source,
     VERSION,
 };
+use trellis_proto::rotation::{SNAPSHOT_KEY_FILE, read_keys};
 use trellis_store::raft::disk::{Disk, RealDisk};
 use trellis_store::raft::{Member, offline, salvage};
 use trellis_store::snapshot::read_from;
 use trellis_store::{ApplyError, Store};
 use trellis_transport::backup::restored;
 use trellis_transport::cluster::make_sole_member;
+use trellis_transport::cluster::rotation::saved;
 
 use super::startup::LOCKED_OUT_FILE;
 use super::{RunError, identity};
@@ -85,9 +87,12 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         Source::LocalData => read_local(settings, file).await.context("cannot read this member's data")?,
         Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0, None),
     };
+    let sealer = super::keys::sealer(settings)?;
     // A salvaged state is older than the nodes' data, as a backup is.
     if request.source == Source::Backup || loss.is_some() {
-        restored::prepare(&old, &Sealer::new(settings.kek.clone()), &file.pending_volumes)?;
+        let backup_key = read_keys(&settings.config_dir.join(SNAPSHOT_KEY_FILE))?.pop();
+        saved::adopt(&settings.config_dir, &old, &sealer, backup_key)?;
+        restored::prepare(&old, &sealer, &file.pending_volumes)?;
     }
     let store = old.renumbered(now_millis() * 1_000);
     drop(old);
@@ -97,7 +102,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         Member { id: highest_id, name: me.name, api_address: me.api_address, peer_address: me.peer_address };
     let locked_out = make_sole_member(&store, &mut member, request)?;
     let sealed = store.sys_get(names::CA_KEY).context("the data has no CA key")?;
-    CertificateAuthority::open(settings.credentials.ca_pem(), &sealed.value, &settings.kek)
+    CertificateAuthority::open(settings.credentials.ca_pem(), &sealed.value, &sealer.key_of(&sealed.value))
         .context("the data belongs to another cluster")?;
 
     let building = data.join(BUILDING);
@@ -178,6 +183,7 @@ fn conclude(settings: &Settings, report: &Report) -> Result<(), FileError> {
     let dir = &settings.config_dir;
     // First, because it may be what fills the disk.
     remove(&dir.join(SNAPSHOT_FILE)).map_err(FileError::io(dir))?;
+    remove(&dir.join(SNAPSHOT_KEY_FILE)).map_err(FileError::io(dir))?;
     file::write_public(&dir.join(REPORT_FILE), report)?;
     remove(&dir.join(ACCEPTED_FILE)).and_then(|()| sync(dir)).map_err(FileError::io(dir))
 }

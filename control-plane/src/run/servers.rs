@@ -28,6 +28,7 @@ use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
 use trellis_proto::api::evictions_server::EvictionsServer;
 use trellis_proto::api::images_server::ImagesServer;
+use trellis_proto::api::key_rotation_server::KeyRotationServer;
 use trellis_proto::api::metrics_server::MetricsServer;
 use trellis_proto::api::nodes_server::NodesServer;
 use trellis_proto::api::pods_server::PodsServer;
@@ -39,7 +40,7 @@ use trellis_proto::api::volumes_server::VolumesServer;
 use trellis_proto::identity::Identity;
 use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen_split};
-use trellis_proto::tls::{ClientAuth, server_config};
+use trellis_proto::tls::{ClientAuth, Credentials, server_config};
 use trellis_store::raft::Consensus;
 use trellis_transport::aggregation::Aggregator;
 use trellis_transport::cluster::{ClusterService, close_on_revocation, refuse_replaced, signer};
@@ -161,13 +162,13 @@ fn is_grpc(request: &http::Request<Body>) -> bool {
 }
 
 /// Sorts connections by the keepalive that they need: administrators' gRPC clients, machines, and all others.
-fn parted(mut incoming: Incoming, ops: Ops) -> [Incoming; 3] {
+fn parted(mut incoming: Incoming, ops: Ops, credentials: Arc<Credentials>) -> [Incoming; 3] {
     let [(people, of_people), (machines, of_machines), (others, of_others)] = [(); 3].map(|()| mpsc::channel(1));
     tokio::spawn(async move {
         loop {
             let mut connection = tokio::select! {
                 next = incoming.next() => match next {
-                    Some(connection) => connection,
+                    Some(connection) => connection.map(|connection| connection.while_trusted(&credentials)),
                     None => return,
                 },
                 // The port is free again at once when the server stops.
@@ -191,8 +192,14 @@ fn parted(mut incoming: Incoming, ops: Ops) -> [Incoming; 3] {
 }
 
 /// On the API's ports.
-fn serve_all(handler: &Handler, incoming: Incoming, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
-    let [people, machines, others] = parted(incoming, handler.0.ops.clone());
+fn serve_all(
+    settings: &Settings,
+    handler: &Handler,
+    incoming: Incoming,
+    stop: &CancellationToken,
+    tasks: &mut JoinSet<()>,
+) {
+    let [people, machines, others] = parted(incoming, handler.0.ops.clone(), settings.credentials.clone());
     let interval = Some(stretched(KEEPALIVE_INTERVAL_OF_PEOPLE));
     serve(handler.clone(), people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE).http2_keepalive_interval(interval), stop, tasks);
     serve(handler.clone(), machines, server(KEEPALIVE_TIMEOUT), stop, tasks);
@@ -241,9 +248,9 @@ pub(super) async fn serve_api(
     let handler = Handler::new(routes, Some(rest), ops, limits, observer);
     let mut tls = server_config(&settings.credentials, ClientAuth::Optional)?;
     Arc::make_mut(&mut tls).alpn_protocols.push(b"http/1.1".to_vec());
-    serve_all(&handler, open(&Listen::Tcp(at), tls.clone(), heartbeats).await?, stop, tasks);
+    serve_all(settings, &handler, open(&Listen::Tcp(at), tls.clone(), heartbeats).await?, stop, tasks);
     if let Some(path) = &settings.node.api_unix_socket {
-        serve_all(&handler, open(&Listen::Unix(path.clone()), tls, heartbeats).await?, stop, tasks);
+        serve_all(settings, &handler, open(&Listen::Unix(path.clone()), tls, heartbeats).await?, stop, tasks);
     }
     Ok(())
 }
@@ -305,6 +312,7 @@ fn api_routes(
     let backups = BackupsServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let recovery = RecoveryServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let certificates = CertificatesServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
+    let rotation = KeyRotationServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
@@ -325,6 +333,7 @@ fn api_routes(
         .add_service(InterceptedService::new(evictions, require_identity))
         .add_service(InterceptedService::new(backups, require_identity))
         .add_service(InterceptedService::new(recovery, require_identity))
+        .add_service(InterceptedService::new(rotation, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
         .add_service(InterceptedService::new(cluster_settings, require_identity))
         .add_service(InterceptedService::new(pods, require_identity))

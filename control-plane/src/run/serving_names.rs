@@ -8,7 +8,7 @@ use trellis_apiserver::ops::Ops;
 use trellis_proto::identity::Identity;
 use trellis_proto::node_config::write_private;
 use trellis_proto::pki;
-use trellis_transport::cluster::{ClusterConfig, authority};
+use trellis_transport::cluster::{ClusterConfig, authority_for};
 use zeroize::Zeroizing;
 
 use crate::config::Settings;
@@ -37,7 +37,8 @@ pub(super) fn complete(settings: &Settings, ops: &Ops, identity: &Identity) -> R
         return Ok(());
     }
     let csr = pki::request_with(identity, &Zeroizing::new(std::fs::read_to_string(key)?))?;
-    let signed = authority(ops, &settings.credentials)?.sign_with_names(&csr, identity, &current, &names)?;
+    let issuer = authority_for(ops, &settings.credentials, &settings.credentials.certificate_der())?;
+    let signed = issuer.sign_with_names(&csr, identity, &current, &names)?;
     write_private(&certificate, signed.as_bytes())?;
     settings.credentials.reload()?;
     tracing::info!(?names, "added the API server's names to the certificate");

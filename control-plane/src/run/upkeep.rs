@@ -10,7 +10,7 @@ use trellis_proto::node_config::{MemberAddress, NodeConfig};
 use trellis_proto::patience::stretched;
 use trellis_proto::renewal::{self, Files};
 use trellis_store::raft::Consensus;
-use trellis_transport::cluster::{ClusterConfig, authority};
+use trellis_transport::cluster::{ClusterConfig, authority_for};
 
 use super::identity::{others, refresh_endpoints, request};
 use super::serving_names;
@@ -33,7 +33,8 @@ pub(super) async fn renew_certificate(settings: &Settings, ops: &Ops) {
         tracing::error!(%error, "cannot add the API server's names to the certificate; Pods will not trust this member");
     }
     let sign = |csr: String| {
-        let signed = authority(ops, &settings.credentials).map_err(|e| e.to_string()).and_then(|ca| {
+        let issuer = authority_for(ops, &settings.credentials, &settings.credentials.certificate_der());
+        let signed = issuer.map_err(|e| e.to_string()).and_then(|ca| {
             let lifetime = ClusterConfig::certificate_lifetime(ops.store());
             let renewed = ca.sign(&csr, &identity, lifetime).map_err(|e| e.to_string())?;
             ca.sign_with_names(&csr, &identity, &renewed, &serving_names::wanted(settings, ops))

@@ -3,6 +3,7 @@
 //! [`status`], [`node`], [`lease`], [`events`] and [`renew`] write.
 pub mod events;
 pub mod kept;
+pub mod keys;
 pub mod lease;
 pub mod members;
 pub mod node;

@@ -32,6 +32,8 @@ const RETRY: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 /// Writing to disk waits this long, so that it does not slow the Pod's start.
 const SAVE_AFTER: Duration = Duration::from_secs(1);
+/// A token of another key is replaced at this age, because the member or the agent may be a moment behind a rotation.
+const OTHER_KEY_SECONDS: i64 = 2;
 const MAX_AGE_SECONDS: i64 = 24 * 3600;
 
 /// The name of the Secret that holds a Pod's tokens. No object of the API can have it.
@@ -78,6 +80,8 @@ pub struct Tokens {
     kept: Arc<Kept>,
     pod: Arc<Pod>,
     by_key: BTreeMap<String, Token>,
+    /// See [`Tokens::require_header`].
+    header: String,
     unsaved: bool,
     failed: bool,
 }
@@ -91,7 +95,8 @@ impl std::fmt::Debug for Tokens {
 impl Tokens {
     /// The tokens that the disk cache has for the Pod.
     pub async fn cached(conn: Connection, kept: Arc<Kept>, pod: Arc<Pod>) -> Self {
-        let mut tokens = Self { conn, kept, pod, by_key: BTreeMap::new(), unsaved: false, failed: false };
+        let mut tokens =
+            Self { conn, kept, pod, by_key: BTreeMap::new(), header: String::new(), unsaved: false, failed: false };
         if are_needed(&tokens.pod) {
             let (kept, id) = (Arc::clone(&tokens.kept), tokens.id());
             match tokio::task::spawn_blocking(move || kept.load(&id)).await {
@@ -114,8 +119,24 @@ impl Tokens {
     }
 
     fn due_in(&self, source: &ServiceAccountTokenProjection) -> i64 {
-        let token = self.by_key.get(&secret_key(source));
-        token.map_or(0, |token| token.due_in(lifetime(source), Timestamp::now().as_second()))
+        let Some(token) = self.by_key.get(&secret_key(source)) else { return 0 };
+        let now = Timestamp::now().as_second();
+        let due_in = token.due_in(lifetime(source), now);
+        if self.has_header(token) { due_in } else { due_in.min((token.received + OTHER_KEY_SECONDS - now).max(0)) }
+    }
+
+    fn has_header(&self, token: &Token) -> bool {
+        token.token.starts_with(&self.header)
+    }
+
+    /// Makes every token due that another key has signed. An empty header accepts all.
+    pub fn require_header(&mut self, header: &str) {
+        header.clone_into(&mut self.header);
+    }
+
+    /// Whether no token has to be replaced because of its key.
+    pub fn have_required_header(&self) -> bool {
+        self.by_key.values().all(|token| self.has_header(token))
     }
 
     /// Requests the tokens that are missing or due, and waits a few seconds at most.

@@ -38,7 +38,7 @@ use trellis_proto::{
     patience::stretched,
     ports,
     server::{Incoming, Listen, listen, peer},
-    tls::{ClientAuth, server_config},
+    tls::{ClientAuth, Credentials, server_config},
 };
 
 /// Messages of one stream on their way to a slow reader.
@@ -67,6 +67,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
         }
     };
     Arc::make_mut(&mut tls).alpn_protocols.push(b"http/1.1".to_vec());
+    let credentials = Arc::clone(&monitor.credentials);
     tokio::spawn(async move {
         images::tidy(&ctx.data_dir).await;
         let (service, usage) = (Service { ctx: ctx.clone() }, metrics::Service::new(ctx.clone()));
@@ -81,7 +82,9 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
         loop {
             match listen(&Listen::Tcp(address), tls.clone()).await {
                 Ok(incoming) => {
-                    if let Err(error) = serve(incoming, routes.clone(), Arc::clone(&kubelet)).await {
+                    if let Err(error) =
+                        serve(incoming, Arc::clone(&credentials), routes.clone(), Arc::clone(&kubelet)).await
+                    {
                         tracing::error!(%error, "the server on port 10250 ended: starting it again");
                     }
                 }
@@ -96,8 +99,14 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
 }
 
 /// Only gRPC clients with a role's certificate get to `routes`. Every other connection has just the kubelet's paths.
-async fn serve(incoming: Incoming, routes: Routes, kubelet: Arc<Kubelet>) -> Result<(), tonic::transport::Error> {
+async fn serve(
+    incoming: Incoming,
+    credentials: Arc<Credentials>,
+    routes: Routes,
+    kubelet: Arc<Kubelet>,
+) -> Result<(), tonic::transport::Error> {
     let for_others = Arc::clone(&kubelet);
+    let incoming = incoming.map(move |accepted| accepted.map(|connection| connection.while_trusted(&credentials)));
     let grpc_clients = incoming.filter_map(move |accepted| match accepted {
         Ok(connection) if connection.offered_http1() || connection.connect_info().identity.is_none() => {
             tokio::spawn(kubelet::serve_connection(Arc::clone(&for_others), connection));

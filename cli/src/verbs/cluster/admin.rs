@@ -7,7 +7,7 @@ use trellis_proto::api::recovery_client::RecoveryClient;
 use trellis_proto::api::{
     Administrator, IssueAdministratorRequest, ListAdministratorsRequest, RevokeAdministratorRequest,
 };
-use trellis_proto::client::{ClusterContext, Contexts};
+use trellis_proto::client::{ClusterContext, Connection, Contexts};
 use trellis_proto::identity::Identity;
 use trellis_proto::pki;
 
@@ -37,18 +37,15 @@ pub enum Action {
 }
 
 /// The context in use.
-struct Current {
+pub(super) struct Current {
     path: PathBuf,
-    name: String,
-    context: ClusterContext,
+    pub name: String,
+    pub context: ClusterContext,
 }
 
 /// Does what was asked.
 pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
-    let path = global.config.clone().unwrap_or_else(Contexts::default_path);
-    let contexts = Contexts::load(&path)?;
-    let (name, context) = contexts.pick(global.context.as_deref().filter(|name| !name.is_empty()), &path)?;
-    let current = Current { name: name.to_owned(), context: context.clone(), path };
+    let current = Current::load(global)?;
     match action {
         Action::List => output::print(&render(&current.administrators().await?)),
         Action::Create { name, context_out } => current.create(&name, &context_out).await,
@@ -71,6 +68,30 @@ fn render(administrators: &[Administrator]) -> String {
 }
 
 impl Current {
+    pub(super) fn load(global: &Global) -> Result<Self, CliError> {
+        let path = global.config.clone().unwrap_or_else(Contexts::default_path);
+        let contexts = Contexts::load(&path)?;
+        let (name, context) = contexts.pick(global.context.as_deref().filter(|name| !name.is_empty()), &path)?;
+        Ok(Self { name: name.to_owned(), context: context.clone(), path })
+    }
+
+    pub(super) fn connect(&self) -> Result<Connection, CliError> {
+        Ok(self.context.connect(&self.name)?)
+    }
+
+    /// Saves new credentials in every context of the file that has the current key.
+    pub(super) fn replace(&mut self, new: ClusterContext) -> Result<(), CliError> {
+        Contexts::change(&self.path, |all| -> Result<(), CliError> {
+            for context in all.contexts.values_mut().filter(|context| context.key == self.context.key) {
+                (context.ca, context.certificate, context.key) =
+                    (new.ca.clone(), new.certificate.clone(), new.key.clone());
+            }
+            Ok(())
+        })?;
+        self.context = new;
+        Ok(())
+    }
+
     async fn administrators(&self) -> Result<Vec<Administrator>, CliError> {
         let conn = self.context.connect(&self.name)?;
         let call =
@@ -79,7 +100,7 @@ impl Current {
     }
 
     /// This context with a new key, certified for `administrator`.
-    async fn issue(&self, administrator: &str) -> Result<ClusterContext, CliError> {
+    pub(super) async fn issue(&self, administrator: &str) -> Result<ClusterContext, CliError> {
         let asked = pki::request(&Identity::Admin(administrator.to_owned())).map_err(CliError::local)?;
         let conn = self.context.connect(&self.name)?;
         let call = conn.call(|c| {
@@ -107,13 +128,7 @@ impl Current {
             // The key that asks stays valid, and the lost copy may be of this very context. The new key is saved before
             // the old one is revoked, so no failure locks the caller out.
             let new = self.issue(administrator).await?;
-            Contexts::change(&self.path, |all| -> Result<(), CliError> {
-                for context in all.contexts.values_mut().filter(|context| context.key == self.context.key) {
-                    (context.certificate, context.key) = (new.certificate.clone(), new.key.clone());
-                }
-                Ok(())
-            })?;
-            self.context = new;
+            self.replace(new)?;
             eprintln!(
                 "Context {:?} has a new certificate. Export any kubeconfig that you made from it again.",
                 self.name

@@ -145,12 +145,13 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
     let session = Session::open(global);
     let r = ask(&session).await?;
     tell(&r.note);
+    let rotations = super::rotate::Summary::get(session.conn()?).await;
     // A member that predates feature levels reports 0.
     let feature_level = r.feature_level.max(1);
     let all = || {
         json!({"clusterName": r.cluster_name, "version": r.version, "term": r.term, "leaderId": r.leader_id,
             "revision": r.revision, "lastLogIndex": r.last_log_index, "appliedLogIndex": r.applied_log_index,
-            "featureLevel": feature_level,
+            "featureLevel": feature_level, "keyRotation": rotations.to_json(),
             "members": r.members.iter().map(value).collect::<Vec<_>>()})
     };
     let leader = r.members.iter().find(|m| m.id == r.leader_id).map_or("none", |m| m.name.as_str());
@@ -158,13 +159,14 @@ pub async fn status(global: &Global, args: &Status) -> Result<(), CliError> {
         Some(Format::Json) => output::json_text(&all()),
         Some(Format::Yaml) => yaml::write(&all()),
         _ => format!(
-            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n\n{}",
+            "Cluster:   {}\nVersion:   {} (feature level {feature_level})\nLeader:    {leader} (term {})\nRevision:  {}\nLog:       {} applied of {}\n{}\n{}",
             r.cluster_name,
             r.version,
             r.term,
             r.revision,
             r.applied_log_index,
             r.last_log_index,
+            rotations.to_lines(),
             members_table(&r.members)
         ),
     })?;

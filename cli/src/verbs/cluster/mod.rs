@@ -15,6 +15,7 @@ mod recover;
 mod replace;
 mod restore;
 mod restore_volumes;
+mod rotate;
 mod salvage;
 mod settings;
 mod staging;
@@ -55,6 +56,7 @@ pub const EXAMPLES: &str = "Examples:
   trellis cluster admin list
   trellis cluster admin create backup-job --context-out backup-job.json
   trellis cluster admin revoke admin   # after a certificate was lost; replaces your own
+  trellis cluster rotate ca            # or gossip-key, encryption-key, token-key
   sudo trellis cluster context         # on a member, to recover administrator access";
 
 /// Label of Nodes that carry the control plane, as kubeadm sets it.
@@ -111,6 +113,8 @@ enum Action {
         /// Name of the node
         node: String,
     },
+    /// Replace one of the cluster's keys without stopping Pods, or resume doing so
+    Rotate(rotate::Args),
     /// Manage administrators' certificates
     Admin {
         #[command(subcommand)]
@@ -168,6 +172,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Action::Restore(a) => restore::run(global, &a).await,
         Action::Recover(a) => recover::run(&a).await,
         Action::Replace { node } => replace::run(global, &node).await,
+        Action::Rotate(a) => rotate::run(global, &a).await,
         Action::Admin { action } => admin::run(global, action).await,
     }
 }

@@ -79,6 +79,7 @@ pub fn withdraw(config_dir: &Path) -> bool {
     let withdrawn = fs::remove_file(config_dir.join(REQUEST_FILE)).is_ok();
     if withdrawn {
         drop(fs::remove_file(config_dir.join(SNAPSHOT_FILE)));
+        drop(fs::remove_file(config_dir.join(trellis_proto::rotation::SNAPSHOT_KEY_FILE)));
     }
     withdrawn
 }

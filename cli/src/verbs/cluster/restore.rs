@@ -16,6 +16,7 @@ use trellis_proto::identity::Identity;
 use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key};
 use trellis_proto::recovery::{Manifest, SNAPSHOT_FILE, Source};
+use trellis_proto::rotation::{self, SNAPSHOT_KEY_FILE};
 
 use super::backup::about;
 use super::context::{self, Place};
@@ -139,6 +140,10 @@ impl Backup {
             self.reader.copy_snapshot(&mut snapshot).map_err(about(&path))?;
             fchown(snapshot, Some(owner.uid()), None).map_err(about(&path))
         })?;
+        // The member may have rotated its own key since.
+        staging.write(SNAPSHOT_KEY_FILE, self.manifest.key_encryption_key.as_bytes())?;
+        let key = dir.join(SNAPSHOT_KEY_FILE);
+        std::os::unix::fs::lchown(&key, Some(owner.uid()), None).map_err(about(&key))?;
         rebuild::submit(dir, &file)
     }
 }
@@ -207,10 +212,19 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     Ok(())
 }
 
+/// Whether the backup's CA is this member's, or one that a rotation has replaced since.
+fn is_of_this_cluster(config_dir: &Path, trusted: &str, manifest: &Manifest) -> Result<bool, CliError> {
+    if !manifest.ca_certificate.is_empty() && trusted.contains(&manifest.ca_certificate) {
+        return Ok(true);
+    }
+    let known = rotation::known_cas(config_dir).map_err(CliError::local)?;
+    Ok(pki::fingerprint(&manifest.ca_certificate).is_ok_and(|fingerprint| known.contains(&fingerprint)))
+}
+
 fn confirm_on_member(args: &Args, backup: &Backup) -> Result<(), CliError> {
     let m = &args.machine;
     let (config, credentials) = context::member(&m.config_dir)?;
-    if credentials.ca_pem() != backup.manifest.ca_certificate {
+    if !is_of_this_cluster(&m.config_dir, credentials.ca_pem(), &backup.manifest)? {
         return Err(CliError::Local(format!(
             "this machine is node {:?} of a different cluster than the backup's; nothing was changed. Run `trellis node \
              reset` first, or use another machine",

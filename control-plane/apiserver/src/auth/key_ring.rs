@@ -12,12 +12,13 @@ use ring::signature::{self, EcdsaKeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use trellis_proto::pki::{self, Key};
+use trellis_proto::pki;
 use trellis_store::{Command, Op, SysWhen};
 
 use super::token::Claims;
+use crate::keys::Step;
 use crate::names;
-use crate::ops::{ApiError, Ops, now_millis};
+use crate::ops::{ApiError, Ops, Sealer, now_millis};
 
 /// Members below this level verify only HS256.
 const FEATURE_LEVEL: u32 = 3;
@@ -56,6 +57,29 @@ struct Record {
     version: u32,
     /// PKCS #8 in base64. The last one signs, and all verify.
     keys: Vec<String>,
+    /// Set by the first rotation.
+    #[serde(default)]
+    hs256_retired: bool,
+}
+
+impl Record {
+    fn generate_key() -> Result<String, KeyRingError> {
+        let key = EcdsaKeyPair::generate_pkcs8(ALGORITHM, &SystemRandom::new()).map_err(|_| KeyRingError::Random)?;
+        Ok(pki::base64(key.as_ref()))
+    }
+
+    fn open(sealer: &Sealer, sealed: &[u8]) -> Result<Self, KeyRingError> {
+        let plain = pki::open(&sealer.key_of(sealed), names::TOKEN_KEYS.as_bytes(), sealed)?;
+        let record: Self = serde_json::from_slice(&plain)?;
+        if record.version != FORMAT_VERSION {
+            return Err(KeyRingError::Version(record.version));
+        }
+        Ok(record)
+    }
+
+    fn seal(&self, sealer: &Sealer) -> Result<Vec<u8>, KeyRingError> {
+        Ok(pki::seal(&sealer.key(), names::TOKEN_KEYS.as_bytes(), &serde_json::to_vec(self)?))
+    }
 }
 
 struct SigningKey {
@@ -85,25 +109,20 @@ impl SigningKey {
 
 pub(crate) struct KeyRing {
     keys: Vec<SigningKey>,
+    pub(super) hs256_retired: bool,
     /// By the SHA-256 of the token. Expiry and bound objects are not part of what is remembered.
     verified: Mutex<HashMap<[u8; 32], Arc<Claims>>>,
 }
 
 impl KeyRing {
-    /// The sealed record of a ring with one new key.
-    fn generate(kek: &Key) -> Result<Vec<u8>, KeyRingError> {
-        let key = EcdsaKeyPair::generate_pkcs8(ALGORITHM, &SystemRandom::new()).map_err(|_| KeyRingError::Random)?;
-        let record = Record { version: FORMAT_VERSION, keys: vec![pki::base64(key.as_ref())] };
-        Ok(pki::seal(kek, names::TOKEN_KEYS.as_bytes(), &serde_json::to_vec(&record)?))
-    }
-
-    fn open(kek: &Key, sealed: &[u8]) -> Result<Self, KeyRingError> {
-        let record: Record = serde_json::from_slice(&pki::open(kek, names::TOKEN_KEYS.as_bytes(), sealed)?)?;
-        if record.version != FORMAT_VERSION {
-            return Err(KeyRingError::Version(record.version));
-        }
+    fn open(sealer: &Sealer, sealed: &[u8]) -> Result<Self, KeyRingError> {
+        let record = Record::open(sealer, sealed)?;
         let keys = record.keys.iter().map(|key| SigningKey::from_pkcs8(&pki::from_base64(key)?));
-        Ok(Self { keys: keys.collect::<Result<_, _>>()?, verified: Mutex::default() })
+        Ok(Self {
+            keys: keys.collect::<Result<_, _>>()?,
+            hs256_retired: record.hs256_retired,
+            verified: Mutex::default(),
+        })
     }
 
     /// A token with this encoded payload.
@@ -149,7 +168,7 @@ impl Ops {
         if let Some((_, ring)) = cached.as_ref().filter(|(revision, _)| *revision == record.revision) {
             return Ok(Some(Arc::clone(ring)));
         }
-        let ring = Arc::new(KeyRing::open(self.admission().sealer().key(), &record.value)?);
+        let ring = Arc::new(KeyRing::open(self.admission().sealer(), &record.value)?);
         *cached = Some((record.revision, Arc::clone(&ring)));
         Ok(Some(ring))
     }
@@ -160,13 +179,42 @@ impl Ops {
         if ring.is_some() || self.store().feature_level() < FEATURE_LEVEL {
             return Ok(ring);
         }
-        let value = KeyRing::generate(self.admission().sealer().key())?.into();
+        let record = Record { version: FORMAT_VERSION, keys: vec![Record::generate_key()?], hs256_retired: false };
+        let value = record.seal(self.admission().sealer())?.into();
         let put = Op::SysPut { key: names::TOKEN_KEYS.to_owned(), when: SysWhen::Absent, value };
         // If another member was faster, the put fails, and that member's ring has been applied here too.
         let outcome = self.backend().propose(Command::new(now_millis(), vec![put])).await?;
         let ring = self.key_ring()?;
         let failed = || ApiError::Internal(format!("cannot store the token signing keys: {outcome:?}"));
         ring.ok_or_else(failed).map(Some)
+    }
+
+    /// The write that begins a step of the token key's rotation.
+    ///
+    /// # Errors
+    /// [`ApiError::Internal`] if the ring is missing or cannot be decrypted.
+    pub fn rotate_key_ring(&self, step: Step) -> Result<Op, ApiError> {
+        let sealer = self.admission().sealer();
+        let stored = self.store().sys_get(names::TOKEN_KEYS).ok_or(KeyRingError::Key)?;
+        let mut record = Record::open(sealer, &stored.value)?;
+        match step {
+            Step::Distribute => record.keys.insert(0, Record::generate_key()?),
+            Step::Switch => record.keys.reverse(),
+            Step::Reencrypt | Step::Retire => {
+                record.keys = record.keys.pop().into_iter().collect();
+                record.hs256_retired = true;
+            }
+        }
+        let when = SysWhen::Revision(stored.revision);
+        Ok(Op::SysPut { key: names::TOKEN_KEYS.to_owned(), when, value: record.seal(sealer)?.into() })
+    }
+
+    /// The encoded header of the tokens that are signed now; `None` without a ring.
+    ///
+    /// # Errors
+    /// [`ApiError::Internal`] if the ring cannot be decrypted.
+    pub fn token_header(&self) -> Result<Option<String>, ApiError> {
+        Ok(self.key_ring()?.and_then(|ring| Some(ring.keys.last()?.header.clone())))
     }
 
     /// The public keys of ServiceAccount tokens as a JSON Web Key Set; `None` below feature level 3.

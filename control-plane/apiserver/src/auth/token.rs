@@ -1,7 +1,7 @@
 //! ServiceAccount tokens: JSON Web Tokens with Kubernetes' claims, signed with ES256 by the [key ring](super::key_ring).
 //!
 //! Below feature level 3 they are signed with HS256, under a key derived from the CA's. Such tokens stay valid until they
-//! expire.
+//! expire, or the token key or the CA is rotated.
 
 use std::sync::Arc;
 
@@ -180,7 +180,7 @@ impl Ops {
             why: "this member cannot sign or verify tokens yet; try again".into(),
             leader: None,
         })?;
-        let key = pki::token_key(&sealed.value, self.admission().sealer().key())
+        let key = pki::token_key(&sealed.value, &self.admission().sealer().key_of(&sealed.value))
             .map_err(|e| ApiError::Internal(format!("the CA's key: {e}")))?;
         Ok(hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()))
     }
@@ -223,6 +223,9 @@ impl Ops {
             return Ok(None);
         };
         if header == HS256_HEADER {
+            if self.key_ring()?.is_some_and(|ring| ring.hs256_retired) {
+                return Ok(None);
+            }
             return Ok(verify_hs256(&self.hs256_key()?, token).map(Arc::new));
         }
         let mut ring = self.key_ring()?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_model::Resource;
 use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, ROOT_CA_KEY};
@@ -33,19 +34,21 @@ fn data(pem: &str) -> Option<BTreeMap<String, String>> {
 pub struct RootCaSource {
     /// Where the copies are.
     pub store: Store,
-    /// The CA's certificate.
+    /// The CA's certificate, until the first rotation.
     pub pem: Arc<str>,
 }
 
 impl InputSource for RootCaSource {
     fn read(&self, cache: &Cache) -> Box<dyn Any + Send> {
-        let wanted = data(&self.pem);
+        let Ok(keys) = KeyState::read(&self.store) else { return Box::new(()) };
+        let pem: Arc<str> = keys.ca_bundle(&self.pem).into();
+        let wanted = data(&pem);
         let changed = cache.all::<Namespace>().filter_map(|namespace| {
             let stored = self.store.get(&key_of(Resource::ConfigMap, namespace.name(), ROOT_CA_CONFIG_MAP))?;
             let copy: ConfigMap = serde_json::from_slice(&stored.object.json).ok()?;
             (copy.data != wanted).then(|| (namespace.name().to_owned(), (stored.revision, copy)))
         });
-        Box::new(RootCa { pem: Arc::clone(&self.pem), changed: changed.collect() })
+        Box::new(RootCa { pem, changed: changed.collect() })
     }
 }
 

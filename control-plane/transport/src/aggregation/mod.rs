@@ -52,6 +52,8 @@ struct Remote {
     target: Target,
     server: Arc<Server>,
     created_at: Instant,
+    /// Of the front-proxy CA that issued its client certificate.
+    ca_revision: u64,
     documents: Option<Arc<Documents>>,
 }
 
@@ -92,8 +94,9 @@ impl Aggregator {
     pub(crate) fn server(&self, registration: &Registration) -> Result<Arc<Server>, ApiError> {
         let mut remotes = self.remotes();
         let known = remotes.get(&registration.name);
-        if let Some(remote) = known.filter(|r| r.target == registration.target && r.created_at.elapsed() < RENEW_AFTER)
-        {
+        let ca_revision = front_proxy::revision(self.0.ops.store());
+        let is_fresh = |remote: &Remote| remote.ca_revision == ca_revision && remote.created_at.elapsed() < RENEW_AFTER;
+        if let Some(remote) = known.filter(|remote| remote.target == registration.target && is_fresh(remote)) {
             return Ok(Arc::clone(&remote.server));
         }
         let (documents, target) = (known.and_then(|remote| remote.documents.clone()), registration.target.clone());
@@ -102,7 +105,7 @@ impl Aggregator {
         let server = outbound::tls_config(&target.trust, Some(client))
             .and_then(|tls| Server::of_service(&self.0.dialer, target.service.clone(), tls))
             .map_err(|error| ApiError::Unreachable(error.to_string()))?;
-        let remote = Remote { target, server: Arc::clone(&server), created_at: Instant::now(), documents };
+        let remote = Remote { target, server: Arc::clone(&server), created_at: Instant::now(), ca_revision, documents };
         remotes.insert(registration.name.clone(), remote);
         Ok(server)
     }

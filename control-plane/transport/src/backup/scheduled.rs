@@ -143,7 +143,7 @@ impl Scheduler {
         let directory = settings.get(&BACKUP_DIRECTORY).unwrap_or_else(|| self.data_dir.join(DEFAULT_DIRECTORY));
         let job = FileJob {
             directory: directory.clone(),
-            ca_pem: self.source.credentials.ca_pem().to_owned(),
+            ca_pem: self.source.first_ca(),
             passphrase: self.passphrase(&settings.get(&BACKUP_PASSPHRASE_SECRET))?,
             started,
             with_volumes: settings.get(&BACKUP_VOLUMES),

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::sync::mpsc;
 use tonic::Status;
-use trellis_apiserver::names;
+use trellis_apiserver::keys::{self, KeyState};
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{ApiError, Ops, now_millis};
 use trellis_model::{Resource, storage};
@@ -95,20 +95,36 @@ impl Source {
                 "backing up volumes needs feature level {FEATURE_LEVEL}; upgrade all control-plane members first"
             )));
         }
+        let keys = KeyState::read(store)?;
         let capture = store.capture().without_history();
         let kind = (Resource::PersistentVolume.group(), Resource::PersistentVolume.name());
         let volumes = store.list(kind, None, None, 0, Some(capture.revision()));
         let volumes = volumes.map_err(|error| ApiError::Internal(format!("cannot list the volumes: {error}")))?;
-        Ok(Snapshot { manifest: self.manifest(&capture)?, capture, volumes: volumes.items })
+        let manifest = self.manifest(&capture, &keys)?;
+        if KeyState::read(store)?.generation != keys.generation {
+            return Err(ApiError::Unavailable { why: "a key rotation took a step; try again".into(), leader: None });
+        }
+        Ok(Snapshot { manifest, capture, volumes: volumes.items })
     }
 
-    fn manifest(&self, capture: &Capture) -> Result<Manifest, ApiError> {
+    /// The CA from `cluster init`. It identifies the cluster across rotations.
+    pub(super) fn first_ca(&self) -> String {
+        let cas = KeyState::read(self.ops.store()).ok().and_then(|state| state.cas);
+        cas.map_or_else(|| self.credentials.ca_pem().to_owned(), |cas| cas.first)
+    }
+
+    fn manifest(&self, capture: &Capture, state: &KeyState) -> Result<Manifest, ApiError> {
         let store = self.ops.store();
-        let (Some(config), Some(ca_key)) = (ClusterConfig::read(store), store.sys_get(names::CA_KEY)) else {
+        let Some(config) = ClusterConfig::read(store) else {
             return Err(ApiError::Precondition("the cluster is not initialized yet".into()));
         };
         // A backup whose keys do not fit together must fail now, not when it is needed.
-        authority(&self.ops, &self.credentials)?;
+        let ca = authority(&self.ops, &self.credentials)?;
+        let sealer = self.ops.admission().sealer();
+        let kek = state.encryption_keys.first().map_or_else(|| Some(sealer.key()), |id| sealer.find(*id));
+        let why = "this member does not have the current encryption key yet; try again".into();
+        let kek = kek.ok_or(ApiError::Unavailable { why, leader: None })?;
+        let (gossip_key, _) = keys::gossip_keys(&self.ops, &self.gossip_key)?;
         Ok(Manifest {
             version: recovery::VERSION,
             release: env!("CARGO_PKG_VERSION").into(),
@@ -119,10 +135,10 @@ impl Source {
             pod_cidrs: config.pod_cidrs,
             service_cidr: config.service_cidr,
             certificate_lifetime_seconds: ClusterConfig::certificate_lifetime(store).as_secs(),
-            ca_certificate: self.credentials.ca_pem().to_owned(),
-            ca_key_sealed: pki::base64(&ca_key.value),
-            key_encryption_key: self.ops.admission().sealer().key().to_hex().to_string(),
-            gossip_key: self.gossip_key.to_hex().to_string(),
+            ca_certificate: ca.certificate_pem().to_owned(),
+            ca_key_sealed: pki::base64(&ca.seal_key(&kek)),
+            key_encryption_key: kek.to_hex().to_string(),
+            gossip_key: gossip_key.to_hex().to_string(),
         })
     }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tonic::Status;
+use trellis_apiserver::keys::{self, KeyState};
 use trellis_apiserver::names;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{ApiError, now_millis};
@@ -47,7 +48,8 @@ impl ClusterService {
         };
         let presented = Presented::parse(&r.token).ok_or_else(|| refused(TokenError::Unknown))?;
         self.ops.backend().read_barrier().await.map_err(status)?;
-        let pin = pki::fingerprint(self.credentials.ca_pem()).map_err(|e| status(ApiError::Internal(e.to_string())))?;
+        let pin = pki::fingerprint(&self.ca_bundle().map_err(status)?)
+            .map_err(|e| status(ApiError::Internal(e.to_string())))?;
         let purpose = purpose_of(&r);
         let member = !r.member_csr.is_empty();
         for _ in 0..ATTEMPTS {
@@ -98,6 +100,11 @@ impl ClusterService {
                  and a new token"
             ),
         })
+    }
+
+    /// The trusted CAs in the replica, which this member's files follow a moment later.
+    pub(super) fn ca_bundle(&self) -> Result<String, ApiError> {
+        Ok(KeyState::read(self.ops.store())?.ca_bundle(self.credentials.ca_pem()))
     }
 
     fn registration(&self, node: &str) -> Option<Registration> {
@@ -182,6 +189,7 @@ impl ClusterService {
             let key = names::locked_out(&r.node_name);
             all.extend(store.sys_get(&key).map(|_| Op::SysDelete { key, when: SysWhen::Always }));
         }
+        all.extend(names::forget_key_reports(store, &r.node_name));
         match self.ops.backend().propose(Command::new(now_millis(), all)).await? {
             Outcome::Done { .. } => Ok(Some(id)),
             Outcome::Failed { op: 0 | 1 | 4, why: OpError::AlreadyExists, .. } => {
@@ -219,16 +227,21 @@ impl ClusterService {
                 feature_level: None,
             });
         }
-        let kek = self.ops.admission().sealer().key().as_bytes();
+        let kek = self.ops.admission().sealer().key();
+        let (gossip_key, _) = keys::gossip_keys(&self.ops, &self.gossip_key)?;
         Ok(api::JoinReply {
-            ca_certificate: self.credentials.ca_pem().to_owned(),
+            ca_certificate: self.ca_bundle()?,
             agent_certificate: signed.agent,
             netd_certificate: signed.netd,
             member_certificate: signed.member,
             cluster_name: config.cluster_name,
             members,
-            gossip_key: bytes::Bytes::copy_from_slice(self.gossip_key.as_bytes()),
-            key_encryption_key: if member { bytes::Bytes::copy_from_slice(kek) } else { bytes::Bytes::new() },
+            gossip_key: bytes::Bytes::copy_from_slice(gossip_key.as_bytes()),
+            key_encryption_key: if member {
+                bytes::Bytes::copy_from_slice(kek.as_bytes())
+            } else {
+                bytes::Bytes::new()
+            },
             member_id,
         })
     }

@@ -9,6 +9,7 @@ mod members;
 mod recovery;
 mod replaced;
 mod revoked;
+pub mod rotation;
 pub mod signer;
 mod sole_member;
 pub mod token;
@@ -26,7 +27,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::cluster_config as config;
-use trellis_apiserver::names;
+use trellis_apiserver::keys;
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_proto::api;
 use trellis_proto::api::cluster_server::Cluster;
@@ -90,19 +91,25 @@ impl ClusterService {
     }
 }
 
-/// The CA, its key opened with the key-encryption key.
+/// The CA that signs now, its key opened with the key-encryption key.
 ///
 /// # Errors
-/// [`ApiError::Precondition`] before the cluster is seeded, [`ApiError::Internal`] when the key
-/// cannot be opened.
+/// Those of [`keys::authority`].
 pub fn authority(ops: &Ops, credentials: &Credentials) -> Result<CertificateAuthority, ApiError> {
-    let sealed = ops
-        .store()
-        .sys_get(names::CA_KEY)
-        .ok_or_else(|| ApiError::Precondition("the cluster has no CA key yet; it is still being initialized".into()))?;
-    let kek = ops.admission().sealer().key();
-    CertificateAuthority::open(credentials.ca_pem(), &sealed.value, kek)
-        .map_err(|e| ApiError::Internal(format!("the CA's key: {e}")))
+    keys::authority(ops, credentials.ca_pem(), None)
+}
+
+/// The CA that renews a certificate (DER): the one that issued it. During a rotation the new CA must not certify an old
+/// key, which may have leaked, and the old CA must not undo a reissue.
+///
+/// # Errors
+/// Those of [`keys::authority`].
+pub fn authority_for(
+    ops: &Ops,
+    credentials: &Credentials,
+    certificate: &[u8],
+) -> Result<CertificateAuthority, ApiError> {
+    keys::authority(ops, credentials.ca_pem(), Some(certificate))
 }
 
 /// Whose certificate is signed on this request: the caller's own, or an administrator's where a member asks for one.
@@ -234,12 +241,16 @@ impl Cluster for ClusterService {
         let caller_key = peer(&request).and_then(|peer| peer.key.clone()).unwrap_or_default();
         let renewer =
             matches!(identity, Identity::Admin(_)).then(|| Holder { name: identity.name(), key: &caller_key });
+        let presented = peer(&request).and_then(|peer| peer.certificate.clone()).unwrap_or_default();
         let csr = request.into_inner().csr;
         if let Err(error) = self.still_joined(identity, &csr).await {
             tracing::warn!(%caller, %error, "refused to renew a certificate");
             return Err(status(error));
         }
-        let ca = self.authority().map_err(status)?;
+        // A connection outlives the reissue of its certificate, so only the same key stays with the same CA.
+        let is_same_key = pki::request_key(&csr).is_ok_and(|key| *key == *caller_key);
+        let ca = if is_same_key { authority_for(&self.ops, &self.credentials, &presented) } else { self.authority() };
+        let ca = ca.map_err(status)?;
         let identity = signed_for(identity, &csr);
         let lifetime = pki::lifetime_of(&identity, ClusterConfig::certificate_lifetime(self.ops.store()));
         let signed = ca.sign(&csr, &identity, lifetime).map_err(|e| {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
+use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::{ApiError, Ops, now_millis};
 use trellis_proto::identity::Identity;
@@ -89,10 +90,21 @@ fn refusal(store: &Store, peer: &PeerInfo) -> Option<ApiError> {
     }
 }
 
+/// Ends when a key that verified tokens is retired.
+fn token_key_retired(store: Store) -> impl Future<Output = ()> {
+    let retirements = |store: &Store| KeyState::read(store).map_or(0, |state| state.token_key_retirements);
+    let (mut changes, before) = (store.watch_key_state(), retirements(&store));
+    async move { while changes.changed().await.is_ok() && retirements(&store) == before {} }
+}
+
 /// Closes an administrator's or user's connection when its certificate is revoked, which ends its watches and exec sessions.
+/// A connection without a certificate is closed when its tokens may have lost their key.
 pub fn close_on_revocation(ops: &Ops, connection: &mut Connection) {
     let peer = tonic::transport::server::Connected::connect_info(connection);
-    if peer.certificate.is_none() || !matches!(peer.identity, None | Some(Identity::Admin(_))) {
+    if peer.certificate.is_none() {
+        return connection.close_when(token_key_retired(ops.store().clone()));
+    }
+    if !matches!(peer.identity, None | Some(Identity::Admin(_))) {
         return;
     }
     let store = ops.store().clone();

@@ -94,7 +94,7 @@ pub enum TokenError {
     )]
     WrongSecret,
     /// It pins another CA.
-    #[error("the join token is of another cluster: it pins another CA")]
+    #[error("the join token is of another cluster, or from before a CA rotation: it pins another CA")]
     OtherCa,
     /// Too late.
     #[error("the join token has expired: make a new one with `trellis cluster token create`")]

@@ -26,6 +26,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Access/RequestToken",
     "Cluster/Status",
     "Cluster/Join",
+    "KeyRotation/Get",
 ];
 
 fn is_self_authorizing(path: &str) -> bool {

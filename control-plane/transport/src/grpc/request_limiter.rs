@@ -85,6 +85,8 @@ fn access_of(path: &str) -> Option<Access> {
     match path.strip_prefix("/trellis.api.v1.")?.split_once('/')? {
         // Leases must never be late, and the messages of a stream of writes take turns one by one.
         ("Nodes", _) | ("Resources", "Write") => None,
+        // It waits for minutes, and costs nothing meanwhile.
+        ("KeyRotation", "Sync") => None,
         // These only relay, and a client could not send its input again.
         ("Pods", _) | ("Images" | "Volumes", "Import") => None,
         ("Resources", "Get" | "List" | "Watch") | ("Discovery" | "Metrics", _) => Some(Access::Read),

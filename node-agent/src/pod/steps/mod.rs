@@ -63,8 +63,8 @@ pub struct Context {
     pub recorder: Recorder,
     /// For the server.
     pub registry: Arc<Registry>,
-    /// The cluster's CA certificate, PEM.
-    pub root_ca: String,
+    /// The CAs and the token key that Pods' volumes must show.
+    pub projected: tokio::sync::watch::Sender<Arc<crate::api::keys::Projected>>,
     /// The node's name.
     pub node_name: String,
     /// The node's address.

@@ -2,6 +2,7 @@
 use super::Step;
 use crate::{
     api::{
+        keys::Projected,
         refs::Held,
         tokens::{self, Tokens},
     },
@@ -24,14 +25,16 @@ const AGAIN: Duration = Duration::from_secs(60);
 pub struct Sources {
     held: Held,
     tokens: Tokens,
+    /// What the volumes show; `None` if that is not known. A rotation waits until it is dropped.
+    shown: Option<Arc<Projected>>,
 }
 
 /// Adds what the node itself provides: the tokens and the CA certificate.
-fn with_tokens(mut refs: Refs, step: &Step, tokens: &Tokens) -> Refs {
+fn with_tokens(mut refs: Refs, step: &Step, tokens: &Tokens, projected: &Projected) -> Refs {
     if tokens::are_needed(&step.pod) {
         refs.secrets.insert(tokens::secret_name(&step.pod), Arc::new(tokens.secret()));
         refs.config_maps.entry(ROOT_CA_CONFIG_MAP.to_owned()).or_insert_with(|| {
-            let data = Some([(ROOT_CA_KEY.to_owned(), step.ctx.root_ca.clone())].into());
+            let data = Some([(ROOT_CA_KEY.to_owned(), projected.ca_bundle.clone())].into());
             Arc::new(ConfigMap { data, ..ConfigMap::default() })
         });
     }
@@ -56,15 +59,16 @@ pub async fn prepare(step: &Step) -> Result<Held, String> {
 /// [`keep_sources_fresh`] with the tokens in the disk cache.
 pub async fn keep_fresh(step: Step, held: Held, object: watch::Receiver<Arc<Pod>>) {
     let tokens = cached_tokens(&step).await;
-    keep_sources_fresh(step, Sources { held, tokens }, object).await;
+    keep_sources_fresh(step, Sources { held, tokens, shown: None }, object).await;
 }
 
 /// Makes all volumes ready; what it answers is to be held for [`keep_sources_fresh`].
 pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let mut held = step.ctx.refs.hold(step.namespace(), volume::references(&step.pod));
     let mut tokens = cached_tokens(step).await;
+    let projected = Arc::clone(&step.ctx.projected.borrow());
     renew(step, &mut tokens).await;
-    let refs = with_tokens(held.get().await?, step, &tokens);
+    let refs = with_tokens(held.get().await?, step, &tokens, &projected);
     let (ctx, links) = (&step.ctx, step.dir.volumes());
     let claims =
         Resolver { conn: &ctx.conn, node: &ctx.node_name, data_dir: &ctx.data_dir, links: &links, pod: &step.pod };
@@ -76,10 +80,10 @@ pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
         ctx.recorder.note(&step.pod, warning);
     }
     mount_csi(step, &csi_volumes).await?;
-    let copy = step.clone();
+    let (copy, tokens_needed) = (step.clone(), tokens::are_needed(&step.pod));
     let done = tokio::task::spawn_blocking(move || make_all(&copy, &refs));
     done.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-    Ok(Sources { held, tokens })
+    Ok(Sources { held, tokens, shown: tokens_needed.then_some(projected) })
 }
 
 /// Mounts the CSI volumes again that are not mounted any more, so that no container starts on an empty directory.
@@ -108,26 +112,48 @@ pub async fn keep_sources_fresh(step: Step, sources: Sources, object: watch::Rec
 }
 
 async fn rewrite_on_change(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
-    let Sources { mut held, mut tokens } = sources;
+    let Sources { mut held, mut tokens, mut shown } = sources;
     if held.is_empty() && !volume::show_pod(&step.pod) && !tokens::are_needed(&step.pod) {
         return;
     }
+    let mut rotations = step.ctx.projected.subscribe();
+    let mut wanted = Arc::clone(&rotations.borrow_and_update());
+    if shown.as_ref().is_none_or(|shown| shown.ca_bundle != wanted.ca_bundle) {
+        rotations.mark_changed();
+    }
+    let needs_tokens = tokens::are_needed(&step.pod);
     let mut failed = false;
     loop {
+        tokens.require_header(&wanted.token_header);
+        let has_bundle = shown.as_ref().is_some_and(|shown| shown.ca_bundle == wanted.ca_bundle);
+        if has_bundle && tokens.have_required_header() {
+            shown = Some(Arc::clone(&wanted));
+        }
         let refs = tokio::select! {
             refs = changed(&mut step.pod, &mut held, &mut object) => refs,
             () = tokio::time::sleep(AGAIN), if failed => Some(held.snapshot()),
+            Ok(()) = rotations.changed() => {
+                wanted = Arc::clone(&rotations.borrow_and_update());
+                if !needs_tokens {
+                    continue;
+                }
+                tokens.require_header(&wanted.token_header);
+                Some(held.snapshot())
+            }
             () = tokens.due() => {
                 renew(&step, &mut tokens).await;
                 Some(held.snapshot())
             }
         };
         let Some(refs) = refs else { return };
-        let refs = with_tokens(refs, &step, &tokens);
+        let refs = with_tokens(refs, &step, &tokens, &wanted);
         let copy = step.clone();
         let done = tokio::task::spawn_blocking(move || refresh(&copy, &refs)).await;
         let errors = done.unwrap_or_default();
         failed = !errors.is_empty();
+        if needs_tokens && tokens.have_required_header() {
+            shown = Some(Arc::clone(&wanted));
+        }
         for error in errors {
             // The old content stays, as in Kubernetes: better than none.
             step.note(true, "FailedMount", error.to_string(), None);
