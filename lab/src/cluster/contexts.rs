@@ -7,6 +7,8 @@ use std::{
 
 use nix::unistd::{Uid, User};
 use trellis_proto::client::{ClusterContext, ContextError, Contexts};
+use trellis_proto::identity::Identity;
+use trellis_proto::pki;
 
 use crate::{Error, Result, layout::Layout};
 
@@ -21,8 +23,33 @@ fn bad(path: &Path) -> impl FnOnce(ContextError) -> Error {
     move |e| Error::Format { what, why: e.to_string() }
 }
 
-/// Reads the only (or the current) context of a file.
+/// Reads the only (or the current) context of a lab's own file. If the caller has rotated the CA with their copy of that
+/// context, the file gets the copy's credentials.
 pub fn read(path: &Path) -> Result<ClusterContext> {
+    let own = read_as_is(path)?;
+    let Some(copy) = rotated_copy(&own) else { return Ok(own) };
+    let updated: Result<(), ContextError> = Contexts::change(path, |contexts| {
+        contexts.contexts.values_mut().filter(|context| context.key == own.key).for_each(|old| old.clone_from(&copy));
+        Ok(())
+    });
+    // Only root can write the lab's file.
+    drop(updated);
+    Ok(copy)
+}
+
+/// A context of the caller for the same lab and administrator, from a later CA.
+fn rotated_copy(own: &ClusterContext) -> Option<ClusterContext> {
+    let ca_start = |context: &ClusterContext| pki::validity(&context.ca).ok().map(|(from, _)| from);
+    let holder = |context: &ClusterContext| Identity::from_der(&pki::first_der(&context.certificate)?).ok();
+    let files = callers_file().into_iter().chain([Contexts::default_path()]);
+    let contexts = files.filter_map(|file| Contexts::load(&file).ok()).flat_map(|file| file.contexts);
+    let of_labs = contexts.filter(|(name, _)| name.starts_with("lab-")).map(|(_, context)| context);
+    let copies = of_labs.filter(|copy| copy.endpoints == own.endpoints && holder(copy) == holder(own));
+    let newest = copies.filter(|copy| ca_start(copy) > ca_start(own)).max_by_key(ca_start)?;
+    Some(ClusterContext { namespace: own.namespace.clone(), ..newest })
+}
+
+fn read_as_is(path: &Path) -> Result<ClusterContext> {
     let contexts = Contexts::load(path).map_err(bad(path))?;
     let only = contexts.contexts.values().next().filter(|_| contexts.contexts.len() == 1).cloned();
     match only {
