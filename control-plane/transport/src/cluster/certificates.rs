@@ -69,7 +69,8 @@ impl ClusterService {
             )));
         }
         let lifetime = ClusterConfig::certificate_lifetime(self.ops.store());
-        let certificate = self.authority()?.sign(&request.csr, &holder.identity, lifetime).map_err(refusal)?;
+        let ca = super::authority_for(&self.ops, &self.credentials, &request.certificate)?;
+        let certificate = ca.sign(&request.csr, &holder.identity, lifetime).map_err(refusal)?;
         tracing::info!(identity = %holder.identity, "renewed an expired certificate");
         Ok(certificate)
     }
