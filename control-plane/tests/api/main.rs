@@ -18,6 +18,7 @@ mod recovery;
 mod rest;
 mod rest_client;
 mod rest_streams;
+mod rotation;
 mod secrets;
 mod trust;
 mod writes;

@@ -28,7 +28,7 @@ fn recovery(client: &Connection) -> RecoveryClient<Chan> {
     RecoveryClient::new(client.chan())
 }
 
-async fn backup(client: &Connection) -> Result<(Manifest, Vec<u8>), Status> {
+pub async fn backup(client: &Connection) -> Result<(Manifest, Vec<u8>), Status> {
     let mut chunks = recovery(client).backup(api::BackupRequest::default()).await?.into_inner();
     let manifest = serde_json::from_slice(&chunks.message().await?.unwrap().manifest).unwrap();
     let mut snapshot = Vec::new();
@@ -49,7 +49,7 @@ fn submit(bed: &Bed, snapshot: Option<&[u8]>) {
 }
 
 /// Does what the CLI and the service manager do.
-async fn rebuild(bed: &mut Bed, snapshot: Option<&[u8]>) -> Result<Rebuilt, String> {
+pub async fn rebuild(bed: &mut Bed, snapshot: Option<&[u8]>) -> Result<Rebuilt, String> {
     submit(bed, snapshot);
     timeout(LIMIT, bed.running.as_ref().unwrap().restart_needed()).await.unwrap();
     bed.stop().await;

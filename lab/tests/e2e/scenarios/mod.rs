@@ -48,6 +48,7 @@ mod reboot;
 mod recovery;
 mod registry;
 mod renewal;
+mod rotation;
 mod salvage;
 mod services;
 mod shared_images;
@@ -91,6 +92,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (chaos_data::SCENARIOS, chaos_data::LONG),
     (node_timing::SCENARIOS, node_timing::LONG),
     (overload::SCENARIOS, &[]),
+    (&[], rotation::LONG),
 ];
 
 /// It removes the lab.
