@@ -36,6 +36,9 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches;
 use tokio::runtime::{Builder, Runtime};
+use trellis_completion::{Position, Values};
+
+use crate::verbs::completion;
 
 /// One thread beside the main one: the server's keepalive is answered while stdout waits for its reader.
 fn runtime() -> std::io::Result<Runtime> {
@@ -44,12 +47,23 @@ fn runtime() -> std::io::Result<Runtime> {
 
 fn main() -> ExitCode {
     trellis_proto::tls::install_crypto();
+    let values = |at: &Position<'_>| {
+        let Ok(runtime) = runtime() else { return Values::NONE };
+        let values = runtime.block_on(completion::values(at));
+        // A name lookup cannot be cancelled.
+        runtime.shutdown_background();
+        values
+    };
+    if trellis_completion::answer(cli::command, values) {
+        return ExitCode::SUCCESS;
+    }
     let command = cli::command();
     let words = switches::plain(&command, std::env::args_os().collect());
     let parsed = command.try_get_matches_from(words).and_then(|m| cli::Cli::from_arg_matches(&m));
     let cli = match parsed {
         Ok(cli) => cli,
         Err(e) => {
+            let e = trellis_completion::with_suggestion(e, cli::command(), std::env::args_os(), completion::suggestion);
             // Nothing better can be done when the terminal is gone.
             let _ = e.print();
             return if e.use_stderr() { ExitCode::from(error::USAGE) } else { ExitCode::SUCCESS };

@@ -252,6 +252,12 @@ pub enum Command {
         node: String,
         daemon: String,
     },
+    /// Print a shell completion script
+    #[command(after_help = "Example:\n  source <(trellis-lab completion bash)")]
+    Completion {
+        #[arg(value_enum)]
+        shell: trellis_completion::Shell,
+    },
     #[command(hide = true)]
     Relay,
     #[command(name = "delay-line", hide = true)]

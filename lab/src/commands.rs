@@ -34,7 +34,7 @@ use trellis_lab::{
 use crate::args::{Args, Command, Expose, Up};
 use crate::{lifecycle_command, sudo, vms};
 
-const DEFAULT_NAME: &str = "lab";
+pub const DEFAULT_NAME: &str = "lab";
 /// The bench's own lab.
 const BENCH_NAME: &str = "bench";
 /// What was on its way into a lab that is gone needs moments to end.
@@ -60,6 +60,8 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::UnderlayHold { .. } => spawn::hold_main(),
         Command::NodeInit { spec } => init::main(spec),
         Command::Peer { spec, command } => peer::main(spec, command),
+        // `main` has printed it, without root.
+        Command::Completion { .. } => Ok(()),
         Command::ChaosClient { faults: false } => chaos::client::main(),
         Command::ChaosClient { faults: true } => chaos::serve_faults(),
         Command::Chaos(command) if command.is_fresh() => return command.run(None),

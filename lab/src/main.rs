@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod args;
+mod autocomplete;
 mod chaos_command;
 mod commands;
 mod dashboard;
@@ -11,10 +12,19 @@ mod vms;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
 fn main() -> ExitCode {
-    let args = args::Args::parse();
+    if trellis_completion::answer(args::Args::command, autocomplete::values) {
+        return ExitCode::SUCCESS;
+    }
+    let args = args::Args::try_parse().unwrap_or_else(|error| {
+        let command = args::Args::command();
+        trellis_completion::with_suggestion(error, command, std::env::args_os(), autocomplete::suggestion).exit()
+    });
+    if let args::Command::Completion { shell } = args.command {
+        return autocomplete::print_script(shell);
+    }
     // For a chaos test, 1 means a violated expectation.
     let failure = if matches!(args.command, args::Command::Chaos(_)) { 2 } else { 1 };
     match commands::dispatch(args) {

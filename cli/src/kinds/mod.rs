@@ -294,7 +294,13 @@ impl Kinds {
     pub fn named(&self, word: &str) -> Result<Kind, CliError> {
         let lower = word.to_ascii_lowercase();
         self.find(|k| k.is_called(&lower)).ok_or_else(|| {
-            CliError::Usage(format!("the server doesn't have a resource type {word:?}; see `trellis api-resources`"))
+            let plurals = self.iter().map(|kind| kind.plural().to_owned());
+            let singulars = self.iter().map(|kind| kind.name().to_ascii_lowercase());
+            let advice = match trellis_completion::closest(word, plurals.chain(singulars)) {
+                Some(meant) => format!("did you mean {meant:?}?"),
+                None => "see `trellis api-resources`".to_owned(),
+            };
+            CliError::Usage(format!("the server doesn't have a resource type {word:?}; {advice}"))
         })
     }
 

@@ -6,6 +6,8 @@ use super::lookup::{containers, items, text};
 
 /// The most names of one Pod that are looked up.
 const MAX_HOSTS: usize = 64;
+/// A lower number without a scheme is more likely a version, as in `postgres:17`.
+const LOWEST_BARE_PORT: u16 = 50;
 /// What common programs and libraries print just before a name that they cannot resolve.
 const LOOKUP_FAILURES: [&str; 11] = [
     "bad address ",
@@ -53,7 +55,8 @@ fn parse(token: &str) -> Option<Host> {
     let name = name.trim_end_matches('.');
     let is_name = name.starts_with(|c: char| c.is_ascii_lowercase())
         && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '.'));
-    if !is_name || name == "localhost" || name.len() > 253 {
+    let is_image_tag = after_scheme.is_none() && port.is_some_and(|port| port < LOWEST_BARE_PORT);
+    if !is_name || is_image_tag || name == "localhost" || name.len() > 253 {
         return None;
     }
     let is_address = after_scheme.is_some() || port.is_some() || ServiceName::qualified(name).is_some();
@@ -148,7 +151,7 @@ mod tests {
         ] {
             assert_eq!(found(json!({"args": [value]}), &[]), [(name.to_owned(), port)], "{value}");
         }
-        for value in ["web", "http://localhost:80", "10.0.0.1:53", "/etc/web", "a:b", ":", "@", "http://"] {
+        for value in ["web", "http://localhost:80", "10.0.0.1:53", "/etc/web", "a:b", "redis:7", ":", "@", "http://"] {
             assert_eq!(found(json!({"args": [value]}), &[]), [], "{value}");
         }
         let variables = json!({"env": [{"name": "PGHOST", "value": "db"}, {"name": "APP", "value": "web"}]});
