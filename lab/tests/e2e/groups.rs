@@ -87,6 +87,8 @@ const NO_FAULTS: &[&str] = &[
     "a_terminal_reaches_a_node_of_the_lab",
     "colour_is_for_terminals_alone",
     "what_does_not_run_says_why",
+    "why_finds_mistakes_between_objects",
+    "shells_complete_kinds_and_names",
     "containers_that_share_processes_see_each_other_and_no_way_out",
     "a_pod_on_the_nodes_network_has_its_address",
     "rollouts_scale_and_conditions_are_as_in_kubernetes",

@@ -12,6 +12,7 @@ mod chaos_faults;
 mod chaos_network;
 mod chaos_reports;
 mod cli;
+mod completion;
 mod containers;
 mod csi;
 mod custom_resources;
@@ -191,6 +192,8 @@ const GENERAL: &[Scenario] = &[
     Scenario { name: "can_reach_agrees_with_packets_under_each_random_policy", body: reachability::random_policies },
     Scenario { name: "can_reach_explains_a_service_and_blocked_dns", body: reachability::services },
     Scenario { name: "why_names_the_cause_of_planted_faults", body: why::planted_faults },
+    Scenario { name: "why_finds_mistakes_between_objects", body: why::mistakes },
+    Scenario { name: "shells_complete_kinds_and_names", body: completion::shells },
     Scenario { name: "a_kopf_operator_admits_pods_across_a_leader_kill", body: webhooks::kopf_operator },
     Scenario { name: "the_leaders_death_stops_writes_for_moments_only", body: faults::leader_dies },
     Scenario { name: "a_partitioned_node_is_replaced_and_returns_without_doubles", body: faults::partitioned },

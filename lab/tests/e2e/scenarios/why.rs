@@ -8,6 +8,10 @@ use crate::{
     harness::Outcome,
 };
 
+mod mistakes;
+
+pub use mistakes::run as mistakes;
+
 const NAMESPACE: &str = "why";
 /// The node that is killed. Only one Pod runs there.
 const LOST: &str = "n5";
@@ -158,9 +162,14 @@ fn faults() -> Vec<(Value, &'static str, &'static str)> {
 
 #[track_caller]
 fn expect(cluster: &Cluster, name: &str, reason: &str, words: &str) {
+    expect_in(cluster, NAMESPACE, name, reason, words);
+}
+
+#[track_caller]
+fn expect_in(cluster: &Cluster, namespace: &str, name: &str, reason: &str, words: &str) {
     let explained = wait::until(&format!("why {name} says {reason} and {words:?}"), LIMIT, || {
-        let ran = cluster.trellis(&["why", "-n", NAMESPACE, name]);
-        let report = cluster.trellis(&["why", "-n", NAMESPACE, name, "-o", "json"]).stdout;
+        let ran = cluster.trellis(&["why", "-n", namespace, name]);
+        let report = cluster.trellis(&["why", "-n", namespace, name, "-o", "json"]).stdout;
         let named = report.contains(&format!("\"reason\": \"{reason}\""));
         if named && ran.stdout.contains(words) && ran.stdout.contains("Fix:") {
             Ok(ran.stdout)
@@ -201,6 +210,15 @@ pub fn planted_faults(cluster: &mut Cluster) -> Outcome {
     cluster.lab.kill(LOST).unwrap();
     expect(cluster, "node/n5", "NodeLost", "node n5 is lost");
     expect(cluster, "pod/stranded", "NodeLost", "-> node/n5");
+    wait::until("why -A folds the Pod into its node", LIMIT, || {
+        let survey = cluster.trellis(&["why", "-A", "-o", "json"]).stdout;
+        let survey: Value = serde_json::from_str(&survey).map_err(|e| e.to_string())?;
+        let problems = survey["problems"].as_array().into_iter().flatten();
+        let mut of_node =
+            problems.filter(|problem| problem["object"] == "node/n5").filter_map(|p| p["affects"].as_array());
+        of_node.any(|affects| affects.contains(&json!("why/pod/stranded"))).then_some(()).ok_or(survey.to_string())
+    })
+    .unwrap();
     cluster.api.delete("Namespace", "", NAMESPACE, None).unwrap();
     Outcome::Passed
 }
