@@ -1,4 +1,4 @@
-//! What shell completion offers: labs, nodes, daemons, Services and namespaces.
+//! What shell completion offers: labs, nodes, snapshots, daemons, Services and namespaces.
 //!
 //! It runs as the user and never through sudo, so it reads only what every user may read.
 
@@ -8,6 +8,7 @@ use trellis_completion::{Position, Shell, Values};
 use trellis_lab::{
     cluster::{api, contexts},
     layout::Layout,
+    lifecycle::snapshot,
 };
 use trellis_proto::{
     api::{Consistency, ListRequest, resources_client::ResourcesClient},
@@ -31,7 +32,8 @@ pub fn values(at: &Position<'_>) -> Values {
     let lab = at.option("name").or(from_environment.as_deref()).unwrap_or(DEFAULT_NAME);
     let names = match (&at.path[..], at.id()) {
         (_, "name") if at.arg.is_global_set() => Layout::all().ok(),
-        (["add"], _) => None,
+        (["add"], _) | (["snapshot", "save"], _) => None,
+        (_, "snapshot" | "from_snapshot") => Some(snapshot::names(&Layout::of(lab))),
         (_, "node" | "nodes") => nodes(at, lab),
         (["partition"], "groups") => {
             let before = at.partial.rfind([',', '/']).map_or("", |separator| &at.partial[..=separator]);

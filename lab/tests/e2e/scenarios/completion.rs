@@ -97,9 +97,10 @@ fn check_shell(cluster: &Cluster, shell: &str, flags: &[&str], setup: &str) {
     let mut pty = Pty::spawn(command(cluster, shell).args(flags), 50, 200);
     pty.type_in(&format!("cd; {setup}; printf 'set%s\\n' up\r"));
     pty.expect("setup");
+    let quoted = format!("<{ODD_NAME}>");
     for (keys, output) in [
         ("trellis get roles -o name --namespace=compl\t", "k8s.io/odd"),
-        ("trellis -n compl\t get roles od\t -o 'jsonpath=<{.metadata.name}>'", &format!("<{ODD_NAME}>")),
+        ("trellis -n compl\t get roles od\t -o 'jsonpath=<{.metadata.name}>'", quoted.as_str()),
         ("trellis -n completed get deployment/sh\t -o name", "deployment.apps/shop"),
         ("trellis apply --dry-run=server -f manif\t", "configmap/from-file"),
         ("trellis-lab complet\t fi\t", "# fish completion"),
@@ -122,7 +123,7 @@ pub fn shells(cluster: &mut Cluster) -> Outcome {
         object["metadata"]["namespace"] = NAMESPACE.into();
         cluster.apply("completion.json", &object.to_string());
     }
-    // Completion reads a member's own state, which may lag.
+    // Completion reads a member's own state. A linearizable read makes that catch up.
     for member in ["n1", "n2", "n3"] {
         let endpoint = format!("unix://{}", cluster.lab.layout().node(member).api_socket().display());
         let mut contexts: serde_json::Value =
