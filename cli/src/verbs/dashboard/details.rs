@@ -76,7 +76,7 @@ async fn read(dashboard: &Dashboard, view: View, subject: &Subject) -> Result<Va
         View::Usage => return usage(&session, object).await,
         View::Status => status(object),
         View::Events => events(&session, *kind, object).await?,
-        View::Why => json!(why::examine(&session, *kind, object).await?),
+        View::Why => diagnose(dashboard, &session, *kind, object).await?,
     };
     dashboard.secrets.refresh(&session, object).await?;
     dashboard.secrets.with(namespace, |redactor| redactor.redact_json(&mut free_text));
@@ -87,6 +87,17 @@ async fn read(dashboard: &Dashboard, view: View, subject: &Subject) -> Result<Va
         free_text["labels"] = object["metadata"]["labels"].clone();
     }
     Ok(free_text)
+}
+
+/// The answer of `why`. It may quote a Pod in another namespace, whose Secrets the caller does not mask.
+async fn diagnose(dashboard: &Dashboard, session: &Session, kind: Kind, object: &Value) -> Result<Value, CliError> {
+    let report = why::examine(session, kind, object).await?;
+    let mut answer = json!(report);
+    for namespace in report.other_namespaces() {
+        dashboard.secrets.refresh(session, &json!({"metadata": {"namespace": namespace}})).await?;
+        dashboard.secrets.with(&namespace, |redactor| redactor.redact_json(&mut answer));
+    }
+    Ok(answer)
 }
 
 fn status(object: &Value) -> Value {

@@ -24,17 +24,26 @@ async fn read(dashboard: &Dashboard) -> Result<Value, CliError> {
     let session = &dashboard.session;
     let sees_all_pods = |source: &Value| source["state"] == "live" && source["namespace"].is_null();
     let all_namespaces = dashboard.store.borrow().get("source/Pod").is_some_and(sees_all_pods);
-    let survey = json!(why::survey(session, all_namespaces).await?);
+    let found = why::survey(session, all_namespaces).await?;
+    let survey = json!(found);
+    // A cause may have been found in another namespace than the object's.
+    let origins = found.problems.iter().map(|problem| problem.finding.origin.namespace.as_str());
 
     let (mut problems, mut refreshed) = (Vec::new(), BTreeSet::new());
-    for problem in items(&survey["problems"]).filter(|problem| !TRANSIENT.contains(&text(&problem["reason"]))) {
+    for (problem, origin) in items(&survey["problems"]).zip(origins) {
+        if TRANSIENT.contains(&text(&problem["reason"])) {
+            continue;
+        }
         let namespace = text(&problem["namespace"]);
         let Some((kind, name)) = text(&problem["object"]).split_once('/') else { continue };
         let Some(kind) = builtin::all().iter().find(|known| known.name().eq_ignore_ascii_case(kind)) else { continue };
-        if refreshed.insert(namespace) {
-            dashboard.secrets.refresh(session, &json!({"metadata": {"namespace": namespace}})).await?;
+        let mut cause = text(&problem["cause"]).to_owned();
+        for quoted in BTreeSet::from([namespace, origin]) {
+            if refreshed.insert(quoted) {
+                dashboard.secrets.refresh(session, &json!({"metadata": {"namespace": quoted}})).await?;
+            }
+            cause = dashboard.secrets.with(quoted, |redactor| redactor.redact(&cause).into_owned());
         }
-        let cause = dashboard.secrets.with(namespace, |redactor| redactor.redact(text(&problem["cause"])));
         problems.push(json!({"key": format!("{kind}/{namespace}/{name}"), "cause": cause, "fix": problem["fix"]}));
     }
     Ok(json!({"problems": problems, "isComplete": survey["omitted"] == 0 && survey["unexamined"] == 0}))

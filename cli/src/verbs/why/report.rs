@@ -1,5 +1,6 @@
 //! The result of a diagnosis.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
@@ -150,6 +151,12 @@ impl Report {
         let (checked, skipped, namespace) = Default::default();
         let findings = findings.into_iter().collect();
         Self { object: object.into(), symptom: symptom.into(), findings, checked, skipped, namespace }
+    }
+
+    /// The namespaces besides its own in which causes were found, and whose logs the findings may quote.
+    pub fn other_namespaces(&self) -> BTreeSet<String> {
+        let origins = self.findings.iter().map(|finding| finding.origin.namespace.clone());
+        origins.filter(|namespace| !namespace.is_empty() && *namespace != self.namespace).collect()
     }
 
     /// The findings, as seen from an object that depends on this one.

@@ -210,6 +210,14 @@ mod tests {
     }
 
     #[test]
+    fn a_report_knows_the_other_namespaces_that_it_quotes() {
+        let causes = |object| report(object, [finding(Reason::Crash)]).into_causes();
+        let service = report("b/service/db", causes("b/pod/db")).into_causes();
+        let client = report("a/pod/web", [service, causes("a/pod/cache"), causes("/node/n1")].concat());
+        assert_eq!(Vec::from_iter(client.other_namespaces()), ["b"]);
+    }
+
+    #[test]
     fn a_lost_node_takes_in_its_pods_and_volumes() {
         let node = || report("/node/n4", [finding(Reason::NodeLost)]);
         let volume = Finding { role: Role::OnDownNode("n4".into()), ..finding(Reason::VolumeLost) };
