@@ -32,6 +32,10 @@ fn node_in(directory: &Path, name: &str) -> NodeLayout {
 
 impl Namespaces {
     pub(super) fn save(&self, snapshot: &mut Snapshot, running: &[&Node]) -> Result<()> {
+        if self.layout().contexts().exists() {
+            // After a CA rotation, this brings the file up to date.
+            contexts::read(&self.layout().contexts())?;
+        }
         let copied = self.copy_paused(snapshot.directory(), running);
         let resumed = in_parallel(running, |node| match self.resume(&node.name) {
             Err(Error::Off { .. }) => Ok(()),
@@ -139,17 +143,17 @@ impl Namespaces {
             // Logs are not part of a snapshot. A node that had been removed has none.
             let _ = fs::rename(replaced.join(&node.name).join("logs"), self.layout().node(&node.name).path("logs"));
         }
+        if staged.join(CONTEXTS).exists()
+            && let Err(error) = contexts::follow_restored(self.layout(), &staged.join(CONTEXTS))
+        {
+            eprintln!("Warning: cannot update your context: {error}");
+        }
         for name in CLUSTER_FILES {
             files::replace_or_remove(&staged.join(name), &root.join(name))?;
         }
         let lab = self.store_topology(topology)?;
         lab.forget_faults()?;
         outside::follow_nodes(&lab)?;
-        if self.layout().contexts().exists()
-            && let Err(error) = contexts::follow_restored(self.layout())
-        {
-            eprintln!("Warning: cannot update your context: {error}");
-        }
         files::discard(&staged).map(drop)
     }
 }

@@ -145,9 +145,10 @@ pub(crate) fn replace_in_users(name: &str, new: &ClusterContext) -> Result<()> {
     })
 }
 
-/// Makes the caller's contexts follow the lab's own, after that was restored from a snapshot.
-pub(crate) fn follow_restored(layout: &Layout) -> Result<()> {
-    let restored = read(&layout.contexts())?;
+/// Makes the caller's contexts follow the `saved` one of a snapshot. Call it before that replaces the lab's own, or
+/// [`read`] would prefer the credentials of a CA rotation that the restore has undone.
+pub(crate) fn follow_restored(layout: &Layout, saved: &Path) -> Result<()> {
+    let restored = read_as_is(saved)?;
     set_endpoints(layout, &restored.endpoints)?;
     replace_in_users(&name_of(&layout.name), &restored)
 }
