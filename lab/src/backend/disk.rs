@@ -5,7 +5,7 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -83,7 +83,13 @@ pub(super) fn create(node: &NodeLayout, size_bytes: u64) -> Result<()> {
     }
     let partial = node.path("data.ext4.part");
     let io = || Error::io(partial.display().to_string());
-    let created = File::create(&partial)
+    // Whoever can read the image can read every file of the node, whatever its mode.
+    let created = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&partial)
         .and_then(|file| file.set_len(size_bytes))
         .map_err(io())
         .and_then(|()| format(node, &partial))

@@ -199,7 +199,10 @@ pub fn save(lab: &dyn Lifecycle, name: &str, if_exists: IfExists, progress: &Pro
 
 fn save_to(exclusive: &Exclusive, target: &Path, progress: &Progress) -> Result<()> {
     let lab = exclusive.lab.as_ref();
-    let directory = files::temporary_path(&root(lab.lab_layout()));
+    // Only the contents are private: shell completion reads the names without root.
+    let parent = root(lab.lab_layout());
+    fs::create_dir_all(&parent).map_err(Error::io(format!("create {}", parent.display())))?;
+    let directory = files::temporary_path(&parent);
     files::create_private(&directory)?;
     let manifest = Manifest {
         version: VERSION,
