@@ -45,7 +45,7 @@ pub trait Lifecycle: ChaosBackend {
 }
 
 impl Namespaces {
-    /// Whether the lab is stopped, has no running member, or was interrupted while it started.
+    /// Whether the lab is stopped, has no running member, or was interrupted while it started or stopped.
     pub fn needs_start(&self) -> Result<bool> {
         let is_interrupted = self.layout().restarting().exists() || self.is_restoring();
         Ok(is_interrupted || self.underlay().is_err() || !self.has_running_member()?)
@@ -86,6 +86,8 @@ impl Lifecycle for Namespaces {
 
     fn stop_machines(&self, grace: Duration, progress: &Progress) -> Result<()> {
         let running = crate::lifecycle::nodes_with(self, Power::On)?;
+        // An interruption leaves nodes on without their daemons. A full disk must not prevent the stop.
+        let _ = fs::write(self.layout().restarting(), "");
         // The control plane goes first, so that it does not see the other nodes fail.
         progress.now("stopping the control plane");
         let members_stopped = in_parallel(&running, |node| self.stop_daemon(&node.name, "control-plane"));
