@@ -127,6 +127,7 @@ where
 /// Applies every change of the cluster's keys and reports it. Never returns.
 pub async fn follow(connection: &Connection, credentials: &Credentials, identity: &Identity, mut own: impl ApplyKeys) {
     let mut report = SyncKeysRequest::default();
+    let mut applied: Option<NodeKeys> = None;
     loop {
         let keys = match sync(connection, &report).await {
             Ok(keys) => keys,
@@ -137,7 +138,8 @@ pub async fn follow(connection: &Connection, credentials: &Credentials, identity
                 continue;
             }
         };
-        if report.applied_generation == Some(keys.generation) {
+        // Restoring a backup can change the token key without changing the generation.
+        if applied.as_ref() == Some(&keys) {
             continue;
         }
         let adopted = adopt_cas(credentials, identity, &keys.ca_bundle, |csr| reissue(connection, csr)).await;
@@ -147,6 +149,7 @@ pub async fn follow(connection: &Connection, credentials: &Credentials, identity
         };
         let Some(problem) = problem else {
             report = SyncKeysRequest { applied_generation: Some(keys.generation), problem: String::new() };
+            applied = Some(keys);
             continue;
         };
         if problem != report.problem {

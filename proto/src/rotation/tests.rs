@@ -120,3 +120,18 @@ async fn an_interrupted_replacement_leaves_usable_files() {
     assert_eq!(fs::read_to_string(path("m.crt")).unwrap(), certificate);
     assert!(!path("m.next.crt").exists());
 }
+
+#[tokio::test]
+async fn files_that_the_daemon_did_not_write_are_ignored() {
+    let old = CertificateAuthority::create("c").unwrap();
+    let (dir, credentials) = installed(&old);
+    let (other, foreign) = installed(&CertificateAuthority::create("other").unwrap());
+    for (target, name) in [("ca.crt", "m-ca.crt"), ("m.crt", "m.next.crt"), ("m.key", "m.next.key")] {
+        std::os::unix::fs::symlink(other.path().join(target), dir.path().join(name)).unwrap();
+        let loaded = Credentials::load(dir.path(), "m").unwrap();
+        assert_eq!(loaded.ca_pem(), old.certificate_pem(), "{name}");
+        assert_eq!(loaded.certificate_der(), credentials.certificate_der(), "{name}");
+    }
+    adopt(&credentials, &[&old.successor("c").unwrap(), &old]).await;
+    assert_ne!(pki::certificate_key(&credentials.certificate_der()), pki::certificate_key(&foreign.certificate_der()));
+}

@@ -6,9 +6,13 @@
 //! | `NAME-ca.crt` | The trusted CAs after a rotation; overrides `ca.crt` |
 //! | `NAME.crt`, `NAME.key` | The certificate and its key |
 //! | `NAME.next.crt`, `NAME.next.key` | Their replacements, during a CA rotation |
+//!
+//! The directory is sticky and shared by several users, so any of them can create a name that does not exist yet. The
+//! optional files therefore count only if they belong to root or to the owner of `NAME.key`.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
@@ -43,13 +47,6 @@ fn read(path: &Path) -> Result<String, TlsError> {
     fs::read_to_string(path).map_err(about(path))
 }
 
-fn read_optional(path: &Path) -> Result<Option<String>, TlsError> {
-    match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some).map_err(about(path)),
-    }
-}
-
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     write_atomically(path, text.as_bytes(), mode).map_err(about(path))
 }
@@ -63,17 +60,36 @@ impl Files {
         self.directory.join(format!("{}{suffix}", self.name))
     }
 
+    /// Whether an optional file exists, and is not another user's or a link.
+    fn has_own(&self, suffix: &str) -> Result<bool, TlsError> {
+        let (path, key) = (self.path(suffix), self.path(KEY));
+        let found = match fs::symlink_metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            result => result.map_err(about(&path))?,
+        };
+        let owner = fs::metadata(&key).map_err(about(&key))?.uid();
+        let is_own = found.is_file() && [0, owner].contains(&found.uid());
+        if !is_own {
+            tracing::warn!(path = %path.display(), "ignoring a file that this daemon did not write; remove it");
+        }
+        Ok(is_own)
+    }
+
+    fn read_optional(&self, suffix: &str) -> Result<Option<String>, TlsError> {
+        self.has_own(suffix)?.then(|| read(&self.path(suffix))).transpose()
+    }
+
     /// Whether the new key is in place and its certificate is not.
-    fn is_half_replaced(&self) -> bool {
-        self.path(NEXT_CERTIFICATE).exists() && !self.path(NEXT_KEY).exists()
+    fn is_half_replaced(&self) -> Result<bool, TlsError> {
+        Ok(self.has_own(NEXT_CERTIFICATE)? && !self.has_own(NEXT_KEY)?)
     }
 
     pub(super) fn read(&self) -> Result<Contents, TlsError> {
-        let ca = match read_optional(&self.path(OWN_CA))? {
+        let ca = match self.read_optional(OWN_CA)? {
             Some(own) => own,
             None => read(&self.directory.join(SHARED_CA))?,
         };
-        let certificate = read(&self.path(if self.is_half_replaced() { NEXT_CERTIFICATE } else { CERTIFICATE }))?;
+        let certificate = read(&self.path(if self.is_half_replaced()? { NEXT_CERTIFICATE } else { CERTIFICATE }))?;
         Ok(Contents { ca, certificate, key: Zeroizing::new(read(&self.path(KEY))?) })
     }
 
@@ -87,7 +103,7 @@ impl Files {
     }
 
     pub(crate) fn next_key(&self) -> Result<Option<Zeroizing<String>>, TlsError> {
-        Ok(read_optional(&self.path(NEXT_KEY))?.map(Zeroizing::new))
+        Ok(self.read_optional(NEXT_KEY)?.map(Zeroizing::new))
     }
 
     pub(crate) fn write_next_key(&self, key: &str) -> Result<(), TlsError> {
@@ -103,7 +119,7 @@ impl Files {
 
     /// Completes a [`Files::replace`] that was interrupted between its renames.
     pub(crate) fn finish_replacement(&self) -> Result<(), TlsError> {
-        if self.is_half_replaced() { self.rename(NEXT_CERTIFICATE, CERTIFICATE) } else { Ok(()) }
+        if self.is_half_replaced()? { self.rename(NEXT_CERTIFICATE, CERTIFICATE) } else { Ok(()) }
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), TlsError> {
