@@ -4,6 +4,7 @@
 mod access;
 mod bed;
 mod custom_resources;
+mod expired;
 mod extension;
 mod fixtures;
 mod heartbeats;

@@ -48,6 +48,7 @@ mod reachability;
 mod reboot;
 mod recovery;
 mod registry;
+mod rejoin;
 mod renewal;
 mod rotation;
 mod salvage;
@@ -92,6 +93,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (chaos_network::SCENARIOS, chaos_network::LONG),
     (chaos_data::SCENARIOS, chaos_data::LONG),
     (node_timing::SCENARIOS, node_timing::LONG),
+    (rejoin::SCENARIOS, rejoin::LONG),
     (overload::SCENARIOS, &[]),
     (&[], rotation::LONG),
 ];
