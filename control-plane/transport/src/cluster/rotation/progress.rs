@@ -26,13 +26,19 @@ fn objects(store: &Store, kind: Resource) -> Vec<std::sync::Arc<Versioned>> {
     store.list_kinds(&[(kind.group(), kind.name())]).0.into_iter().flatten().collect()
 }
 
+/// Whether a machine has had this name. One that joined after the backup that was restored has only its reports.
+pub(super) fn is_machine(store: &Store, name: &str) -> bool {
+    let daemons = [Identity::Agent(name.to_owned()), Identity::Netd(name.to_owned())];
+    Registration::last(store, name).is_some() || daemons.iter().any(|daemon| Report::read(store, daemon).0.is_some())
+}
+
 /// The daemons that hold the key or depend on it. A Node that no machine ever joined as has none.
 pub(super) fn participants(store: &Store, kind: Kind) -> Vec<Identity> {
     let members = names_under(store, &names::member(""));
     let locked_out = names_under(store, &names::locked_out(""));
     let nodes: BTreeSet<String> = objects(store, Resource::Node).iter().map(|node| node.key.name.clone()).collect();
     let mut machines = names_under(store, &names::registration(""));
-    machines.extend(nodes.iter().filter(|node| Registration::last(store, node).is_some()).cloned());
+    machines.extend(nodes.iter().filter(|node| is_machine(store, node)).cloned());
     machines.extend(members.iter().cloned());
 
     let mut daemons = Vec::new();
@@ -113,4 +119,24 @@ fn stale_config_maps(store: &Store, state: &KeyState) -> usize {
     let copies = namespaces.iter().filter(|namespace| lacks(&namespace.key.name, ROOT_CA_CONFIG_MAP, &bundle));
     let front_proxy = front_proxy::certificate(store).unwrap_or_default();
     copies.count() + usize::from(lacks("kube-system", "extension-apiserver-authentication", &front_proxy))
+}
+
+#[cfg(test)]
+mod tests {
+    use trellis_apiserver::keys::put;
+    use trellis_store::{Command, Index, Op, Stored, When};
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_a_restored_backup_does_not_know_takes_part() {
+        let (store, agent) = (Store::default(), Identity::Agent("late".into()));
+        let node = |name: &str| {
+            let object = Stored { json: "{}".into(), splice_at: 0, index: Index::default(), sealed: false };
+            Op::Put { key: key_of(Resource::Node, "", name), when: When::Always, object }
+        };
+        let writes = vec![node("late"), node("without-machine"), put(&names::key_report(&agent), "{}")];
+        store.apply_commands(vec![(1, Command::new(1, writes))]);
+        assert_eq!(participants(&store, Kind::Ca), [agent, Identity::Netd("late".into())]);
+    }
 }

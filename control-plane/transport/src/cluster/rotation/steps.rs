@@ -98,7 +98,7 @@ impl ClusterService {
         if skip.len() > MAX_SKIPPED {
             return Err(ApiError::BadRequest(format!("a rotation can skip at most {MAX_SKIPPED} nodes")));
         }
-        match skip.iter().find(|node| Registration::last(self.ops.store(), node).is_none()) {
+        match skip.iter().find(|node| !progress::is_machine(self.ops.store(), node)) {
             Some(node) => Err(ApiError::NotFound { plural: "nodes".into(), name: node.chars().take(253).collect() }),
             None => Ok(skip.into_iter().collect()),
         }
