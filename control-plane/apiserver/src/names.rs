@@ -73,11 +73,10 @@ pub fn freed(store: &Store, node: &str) -> Vec<Op> {
     ops.extend(store.sys_get(&replaceable(node)).map(|_| delete(replaceable(node))));
     // One that is written anew makes no more of them.
     let known = store.sys_list(DEPARTED);
-    if known.len() >= MAX_DEPARTED && known.iter().all(|(key, _)| *key != departed(node)) {
-        if let Some((oldest, _)) = known.into_iter().min_by_key(|(_, value)| value.revision) {
-            ops.extend(forget_key_reports(store, &oldest[DEPARTED.len()..]));
-            ops.push(delete(oldest));
-        }
+    let is_full = known.len() >= MAX_DEPARTED && known.iter().all(|(key, _)| *key != departed(node));
+    if is_full && let Some((oldest, _)) = known.into_iter().min_by_key(|(_, value)| value.revision) {
+        ops.extend(forget_key_reports(store, &oldest[DEPARTED.len()..]));
+        ops.push(delete(oldest));
     }
     ops
 }

@@ -5,7 +5,7 @@
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -121,6 +121,8 @@ fn format(node: &NodeLayout, image: &Path) -> Result<()> {
 /// Mounts the node's image, if it has one that is not mounted, as after a power cut or a reboot of this machine.
 pub(super) fn mount(node: &NodeLayout) -> Result<()> {
     let Some(_lock) = lock(node)? else { return Ok(()) };
+    let private = fs::set_permissions(image(node), fs::Permissions::from_mode(0o600));
+    private.map_err(Error::io(image(node).display().to_string()))?;
     if cut_marker(node).exists() {
         shut_down(node)?;
         unmount(node)?;
