@@ -438,6 +438,7 @@ impl WatchStream {
     ) -> Result<(), ApiError> {
         // What is pending was read with the old topics.
         self.pending.clear();
+        self.batch_until = None;
         self.watcher = self.ops.store().watch_topics(topics(&self.sights, self.peers.as_ref()), revision)?;
         let bound = |pod: &Arc<Versioned>| pod.object.index.field("spec.nodeName").is_some();
         let added = peers.added.into_iter().filter(bound).map(|pod| (WatchKind::Added, pod));
