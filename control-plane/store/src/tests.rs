@@ -367,6 +367,10 @@ fn a_damaged_snapshot_is_refused_everywhere() {
         assert!(snapshot::check(&mut &whole[..at]).is_err(), "cut at {at}, by checksum");
     }
     whole[8] = 2;
+    let damaged = snapshot::read_from(&mut &whole[..], HistoryLimits::default()).unwrap_err();
+    assert!(damaged.to_string().contains("the version byte before it is invalid"), "{damaged}");
+    // A newer format has other checksums.
+    whole[17] ^= 0x10;
     let newer = snapshot::read_from(&mut &whole[..], HistoryLimits::default()).unwrap_err();
     assert!(newer.to_string().contains("update this member"), "{newer}");
 }

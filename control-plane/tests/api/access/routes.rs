@@ -241,12 +241,12 @@ async fn no_grpc_method_is_open_to_invalid_or_unprivileged_credentials() {
             if (service, method) == ("Cluster", "Join") {
                 continue;
             }
+            // Its proof is in the message, whatever the caller's credential.
+            let has_own_proof = (service, method) == ("Certificates", "RenewExpired");
+            let refusal = if has_own_proof { Code::PermissionDenied } else { Code::Unauthenticated };
             for (i, token) in invalid.iter().enumerate() {
-                assert_eq!(
-                    client.grpc(&path, token, &messages[0]).await,
-                    Code::Unauthenticated,
-                    "{path}, credential {i}"
-                );
+                let code = client.grpc(&path, token, &messages[0]).await;
+                assert!(code == refusal || code == Code::Unauthenticated, "{path}, credential {i}: {code:?}");
             }
             let is_open = matches!((service, method), ("Cluster", "Status") | ("Discovery", "Discover" | "GetSchema"));
             for message in messages {

@@ -56,7 +56,7 @@ async fn nothing_that_the_old_encryption_key_opens_stays_on_a_member() {
     admin.resources().delete(delete).await.unwrap();
     assert!(contains(&bed.data(), &old_versions[1].object.json), "the search finds it before");
 
-    advance_until(&admin, KEY, |status| status.waiting_for.is_empty()).await.unwrap();
+    distribute(&admin, KEY).await;
     third.shutdown().await;
     let is_waiting = |status: &RotationStatus| waits_only_for(status, "n3 (control plane)");
     assert_eq!(advance_until(&admin, KEY, is_waiting).await.unwrap().step(), RotationStep::Switch);

@@ -55,6 +55,16 @@ async fn advance_until(
     Ok(status)
 }
 
+/// Starts a rotation, and waits until its first step is complete, without taking the next.
+async fn distribute(admin: &Connection, key: RotatedKey) {
+    start_skipping(admin, key, &[]).await.unwrap();
+    eventually("the new key is distributed", || async {
+        let status = client(admin).get(api::GetRotationRequest::default()).await;
+        status.is_ok_and(|status| status.get_ref().waiting_for.is_empty())
+    })
+    .await;
+}
+
 async fn reach(admin: &Connection, key: RotatedKey, step: RotationStep) -> RotationStatus {
     advance_until(admin, key, |status| status.step() == step).await.unwrap()
 }
@@ -162,7 +172,7 @@ async fn a_gossip_key_rotation_waits_for_every_netd_unless_it_is_skipped() {
     assert!(refused.message().contains("w1 (netd) cannot take part"), "{refused}");
 
     let netd = Daemon::start(&bed, &credentials);
-    advance_until(&admin, key, |status| status.waiting_for.is_empty()).await.unwrap();
+    distribute(&admin, key).await;
     let both = netd.keys.borrow().gossip_keys.clone();
     assert_eq!((both.len(), &*both[0]), (2, &bed.gossip.as_bytes()[..]));
     drop(netd);
