@@ -300,7 +300,8 @@ fn api_routes(
     let agents = Agents::new(ops.clone(), credentials.clone());
     let access = AccessServer::new(AccessService::new(ops.clone(), limits.clone(), credentials.clone()));
     let cluster =
-        ClusterService::new(ops.clone(), consensus.clone(), limits.clone(), credentials, settings.gossip_key.clone());
+        ClusterService::new(ops.clone(), consensus.clone(), limits.clone(), credentials, settings.gossip_key.clone())
+            .until(stop.clone());
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(trellis_proto::DESCRIPTORS)
         .build_v1()

@@ -248,7 +248,10 @@ async fn no_grpc_method_is_open_to_invalid_or_unprivileged_credentials() {
                 let code = client.grpc(&path, token, &messages[0]).await;
                 assert!(code == refusal || code == Code::Unauthenticated, "{path}, credential {i}: {code:?}");
             }
-            let is_open = matches!((service, method), ("Cluster", "Status") | ("Discovery", "Discover" | "GetSchema"));
+            let is_open = matches!(
+                (service, method),
+                ("Cluster", "Status") | ("KeyRotation", "Get") | ("Discovery", "Discover" | "GetSchema")
+            );
             for message in messages {
                 let expected = if is_open { Code::Ok } else { Code::PermissionDenied };
                 assert_eq!(client.grpc(&path, &unprivileged, &message).await, expected, "{path} {message:?}");

@@ -24,6 +24,7 @@ pub(crate) use revoked::enroll_user;
 pub use revoked::{close_on_revocation, refuse_revoked};
 pub use sole_member::make_sole_member;
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::cluster_config as config;
@@ -55,6 +56,7 @@ pub struct ClusterService {
     backups: Arc<Semaphore>,
     /// Ids of members that this one is adding because they asked.
     being_added: Arc<Mutex<BTreeSet<u64>>>,
+    stop: CancellationToken,
 }
 
 impl std::fmt::Debug for ClusterService {
@@ -68,7 +70,14 @@ impl ClusterService {
     pub fn new(ops: Ops, consensus: Consensus, limits: Limits, credentials: Arc<Credentials>, gossip_key: Key) -> Self {
         let adding = Arc::new(Semaphore::new(ADDING_AT_ONCE));
         let backups = Arc::new(Semaphore::new(recovery::BACKUPS_AT_ONCE));
-        Self { ops, consensus, limits, credentials, gossip_key, adding, backups, being_added: Arc::default() }
+        let (being_added, stop) = Default::default();
+        Self { ops, consensus, limits, credentials, gossip_key, adding, backups, being_added, stop }
+    }
+
+    /// Ends long polls when `stop` is cancelled.
+    #[must_use]
+    pub fn until(self, stop: CancellationToken) -> Self {
+        Self { stop, ..self }
     }
 
     /// The CA, its key opened.

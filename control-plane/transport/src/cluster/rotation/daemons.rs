@@ -68,6 +68,7 @@ impl ClusterService {
                 // The daemon asks again at once, and then its report is stored.
                 _ = levels.changed(), if !can_record => {}
                 () = tokio::time::sleep(SYNC_WAIT) => {}
+                () = self.stop.cancelled() => return Err(try_again("this member is stopping")),
             }
             state = self.state_for(daemon).await?;
         }
