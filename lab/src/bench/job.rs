@@ -21,8 +21,9 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
     let podman = Podman::start(bench.lab, bench.exe.to_path_buf())?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for round in 1..=ROUNDS {
-        bench.progress.now(&format!("a Job of {COMPLETIONS} Pods, round {round} of {ROUNDS}"));
+    let rounds = bench.rounds(ROUNDS);
+    for round in 1..=rounds {
+        bench.progress.now(&format!("a Job of {COMPLETIONS} Pods, round {round} of {rounds}"));
         ours.push(job(bench, &format!("job{round}"))?);
         theirs.push(podman.batch(COMPLETIONS, PARALLELISM)?);
     }
