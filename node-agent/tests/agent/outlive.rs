@@ -144,10 +144,13 @@ async fn a_deletion_survives_the_agent() {
     let mut lingers = container("lingers", "trap '' TERM; while :; do sleep 0.1; done");
     lingers["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
     lingers["lifecycle"] = json!({"preStop": {"exec": {"command": ["sh", "-c", "echo hook >> /v/hooks"]}}});
-    let quits = container("quits", "trap 'exit 7' TERM; while :; do sleep 0.1; done");
+    let mut quits = container("quits", "trap 'exit 7' TERM; : > /v/trapped; while :; do sleep 0.1; done");
+    quits["volumeMounts"] = lingers["volumeMounts"].clone();
     let uid =
         node.api.bind("leaving", json!({"containers": [quits, lingers], "volumes": [{"name": "v", "emptyDir": {}}]}));
-    node.api.until("leaving", "running", running).await;
+    // Until the shell has set its trap, it ignores SIGTERM as PID 1.
+    let trapped = node.data().join("pods").join(&uid).join("volumes/v/trapped");
+    node.api.until("leaving", "running", |pod| running(pod) && trapped.exists()).await;
     let hooks = node.data().join("pods").join(&uid).join("volumes/v/hooks");
     let hooks = || std::fs::read_to_string(&hooks).unwrap_or_default().lines().count();
     let began = Instant::now();
