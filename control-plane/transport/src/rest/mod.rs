@@ -1,6 +1,6 @@
 //! The Kubernetes REST API, over the same operations, authorization and limits as gRPC.
 //!
-//! [`router`] authenticates a request, parses its path into a [`Route`], authorizes it and picks the handler. Handlers
+//! [`mod@router`] authenticates a request, parses its path into a [`Route`], authorizes it and picks the handler. Handlers
 //! decode options, call [`Ops`] and render the result through a [`view::View`]. Every failure is an [`Error`], which is
 //! sent as a `Status` object.
 
