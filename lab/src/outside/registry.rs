@@ -1,7 +1,7 @@
 //! `trellis-lab registry`: an image registry that the host pushes to and the nodes pull from under the same name.
 //!
 //! Debian's docker-registry listens on the host's 127.0.0.1 and stores its images in the lab's directory. The
-//! [relay](super::relay) sends the agents' requests for `localhost:PORT` there, so nodes need no configuration.
+//! [relay] sends the agents' requests for `localhost:PORT` there, so nodes need no configuration.
 
 use std::{
     fs,

@@ -1,7 +1,7 @@
 //! A member whose disk is full.
 //!
 //! A member refuses to create or enlarge objects as soon as the next log segment would not fit. What is
-//! [essential](super::essential) to recover continues in the rest of the current segment and then in the [`Reserve`]:
+//! [essential] to recover continues in the rest of the current segment and then in the [`Reserve`]:
 //! updates may use its first half, deletions all of it. If that runs out too, the log's writer waits for space.
 //! No state stops the member, and freed space rebuilds the reserve before other writes resume.
 
