@@ -170,7 +170,7 @@ pub(super) async fn follow(settings: Settings, consensus: Consensus, ops: Ops, l
 
 async fn record_moves(consensus: &Consensus, ops: &Ops) -> Result<(), ApiError> {
     let mut moved = consensus.moved_members();
-    // Nobody else verifies the leader's own address.
+    // No other member verifies the leader's own address.
     let is_local =
         |member: &Member| member.peer_address.parse().is_ok_and(|at: SocketAddr| address::is_assigned(at.ip()));
     moved.retain(|member| member.id != consensus.id() || is_local(member));

@@ -10,7 +10,7 @@ use super::{Stored, SysValue};
 pub const KEY_STATE: &str = "cluster/keys";
 /// The IDs of the keys that objects may be sealed with, concatenated. Without the record, any key is accepted.
 ///
-/// It stops a write that was sealed before a rotation and arrives after it, which nobody could read.
+/// It stops a write that was sealed before a rotation and arrives after it, which would be unreadable.
 pub const SEALING_KEY_IDS: &str = "cluster/sealing-key-ids";
 /// Writing this record compacts the history until only versions sealed with [`SEALING_KEY_IDS`] are left.
 pub const COMPACT_SEALED_HISTORY: &str = "cluster/compact-sealed-history";

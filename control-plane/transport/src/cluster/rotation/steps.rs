@@ -192,7 +192,7 @@ impl ClusterService {
         let ops = self.ops.clone();
         let writes = futures::stream::iter(secrets).map(Ok).try_for_each_concurrent(CONCURRENT_WRITES, move |secret| {
             let ops = ops.clone();
-            // If the condition fails, somebody else has rewritten or deleted the Secret.
+            // If the condition fails, the Secret was rewritten or deleted concurrently.
             async move { commit(&ops, vec![reseal::secret(ops.admission().sealer(), &secret)?]).await.map(drop) }
         });
         let writes: futures::future::BoxFuture<'static, Result<(), ApiError>> = Box::pin(writes);
@@ -200,7 +200,7 @@ impl ClusterService {
         Ok(reseal::stale_secrets(store, sealer).is_empty())
     }
 
-    /// Commits the beginning of `rotation`'s step. `false`: somebody else was faster.
+    /// Commits the beginning of `rotation`'s step. `false`: a concurrent write came first.
     async fn begin(&self, mut state: KeyState, rotation: Rotation) -> Result<bool, ApiError> {
         let Rotation { kind, step, .. } = rotation;
         let mut writes = match kind {
