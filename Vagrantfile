@@ -214,7 +214,9 @@ module Trellis
         machine = LOOKING_UP.synchronize { env.machine(member.name.to_sym, provider, true) }
         # Asked of the provider: Vagrant's own `state` locks the machine, and whoever else asks at that moment fails.
         next unless machine.provider.state.id == :running && machine.communicate.ready?
-        return machine if ask(machine, "test -e /etc/trellis/node.json -a -e #{CONTEXT} && #{PATIENCE}trellis cluster status")
+        # Its context may have expired, or be from before a CA rotation.
+        answers = "#{PATIENCE}trellis cluster status || #{PATIENCE}trellis cluster context"
+        return machine if ask(machine, "test -e /etc/trellis/node.json -a -e #{CONTEXT} && { #{answers}; }")
       end
       sleep 1 if tries > 1
     end

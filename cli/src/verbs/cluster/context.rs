@@ -58,7 +58,7 @@ impl Place {
                 // It may be all that its administrator has.
                 let free = (1..).map(|n| format!("{name}-old{n}")).find(|n| !all.contexts.contains_key(n));
                 let free = free.unwrap_or_default();
-                eprintln!("Context {name:?} belonged to another cluster and was renamed to {free:?}.");
+                eprintln!("Context {name:?} trusted another CA and was renamed to {free:?}.");
                 all.contexts.insert(free, other);
             }
             all.contexts.insert(name.clone(), context);

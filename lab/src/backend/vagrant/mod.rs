@@ -44,6 +44,10 @@ const STATE: &str = "trellis-lab";
 /// As on the VMs' private network by default; VirtualBox allows no other without a word to it.
 const SUBNET: &str = "192.168.56.0/24";
 
+/// Prints root's context on a member. Only a CA rotation replaces the member's key, and it invalidates older contexts.
+const PRINT_CONTEXT: &str = "file=/root/.config/trellis/config.json; \
+    [ ! /etc/trellis/pki/member.key -nt $file ] || trellis cluster context >&2; cat $file";
+
 /// What tells `trellis-lab` that these are meant.
 const OPTION: &str = "--vagrant";
 
@@ -83,8 +87,7 @@ impl Vagrant {
     pub fn fetch_context(&self) -> Result<()> {
         let mut last = Error::Topology("no control-plane node is running".to_owned());
         for member in self.topology.control_planes() {
-            // Only the machine of `cluster init` has it.
-            match self.run(&member.name, &["cat", "/root/.config/trellis/config.json"], &BTreeMap::new()) {
+            match self.run(&member.name, &["sh", "-c", PRINT_CONTEXT], &BTreeMap::new()) {
                 Ok(output) if output.code == 0 => return self.keep_context(&output.stdout),
                 Ok(output) => last = failed(&format!("the context on {}", member.name), &output),
                 Err(error) => last = error,
