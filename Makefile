@@ -2,11 +2,12 @@
 
 CARGO   ?= cargo
 NAME    ?= lab
-PROFILE ?= $(if $(filter chaos,$@),optimized,dev)
+PROFILE ?= $(if $(filter chaos,$@),optimized,$(if $(filter dist-static next test-arm64,$@),release,dev))
 # Exported, because cargo's own configuration may name another directory.
 export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 TARGET  := $(CARGO_TARGET_DIR)
-BIN      = $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
+OUTPUT   = $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
+BIN      = $(TARGET)/$(OUTPUT)
 # Builds run as the user; only the steps that create namespaces run as root. trellis-lab calls sudo itself.
 ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLIS_CONFIG,TRELLIS_LAB_DIR)
 # For downloads of Debian packages as root.
@@ -118,15 +119,15 @@ dist: ## Pack a release tarball into target/dist
 	@$(CARGO) build --release --bins
 	@scripts/dist $(TARGET)/release
 
-dist-static: ## The same, statically linked: runs whatever the target's glibc version (ARCH=amd64 or arm64)
+dist-static: ## The same, statically linked: runs whatever the target's glibc version (ARCH=amd64 or arm64, PROFILE=release)
 	@scripts/need build
 	@scripts/need dist-static
-	@CARGO="$(CARGO)" scripts/dist-static $(ARCH)
+	@CARGO="$(CARGO)" PROFILE=$(PROFILE) scripts/dist-static $(ARCH)
 
 test-arm64: ## Build the static arm64 release and run a cluster with Pods on three emulated arm64 VMs
 	@scripts/need test-arm64
 	@$(MAKE) --no-print-directory dist-static ARCH=arm64
-	@$(ROOT) packaging/vm/three $(TARGET)/aarch64-unknown-linux-gnu/release
+	@$(ROOT) packaging/vm/three $(TARGET)/aarch64-unknown-linux-gnu/$(OUTPUT)
 
 release: dist ## Alias for dist
 
@@ -135,7 +136,7 @@ deb: dist ## Build Debian packages into target/dist
 
 next: ## Pack these sources as the next patch version into target/next/dist, for upgrade tests
 	@scripts/need build
-	@scripts/next
+	@CARGO="$(CARGO)" PROFILE=$(PROFILE) scripts/next
 
 box: ## Build a Vagrant box for libvirt and VirtualBox from Debian's packages, in target/box
 	@scripts/need box
@@ -148,6 +149,7 @@ vagrant: ## Build the box and a release as needed, and start a cluster of VMs (s
 	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static
 	@vagrant up
 
-test-vm: dist deb next ## What namespaces cannot show, on VMs under emulation: an hour and more, resumable (see docs/testing.md)
+test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour and can be resumed (see docs/testing.md)
 	@scripts/need vm
+	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
 	@$(ROOT) packaging/vm/test
