@@ -25,7 +25,11 @@ snapshot-delete) rm $snapshot ;;
 *) exit 2 ;;
 esac"#;
 
+/// Like the real one, it fails while another is running.
 const VAGRANT: &str = r#"echo "vagrant-$1 all" >> calls
+mkdir vagrant-running
+trap 'rmdir vagrant-running' EXIT
+[ ! -e slow-vagrant ] || sleep 0.5
 for vm in n1 n2 n3; do
     case $1 in
     up) echo running > $vm.state ;;
@@ -111,6 +115,17 @@ fn vms_stop_after_their_control_plane_and_start_again() {
     vms.run("start --all").unwrap();
     assert_eq!(vms.each("state"), ["running"; 3]);
     assert!(vms.run("add").unwrap_err().contains("not available with --vagrant"));
+}
+
+#[test]
+fn concurrent_commands_take_turns_asking_vagrant() {
+    let vms = &Vms::new();
+    vms.write("slow-vagrant", "");
+    std::thread::scope(|scope| {
+        for node in NODES {
+            scope.spawn(move || vms.run(&format!("exec {node} -- true")).unwrap());
+        }
+    });
 }
 
 #[test]

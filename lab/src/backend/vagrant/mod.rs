@@ -26,6 +26,7 @@ use crate::{
     fault::state::Wires,
     http::{self, Response},
     layout::Layout,
+    lifecycle::files,
     node::control::{DaemonSpec, DaemonState},
     topology::{Options, Topology},
     wait,
@@ -140,12 +141,31 @@ impl Vagrant {
     /// Vagrant takes seconds to tell them; they change when a VM is made anew. It tells none if one of those that
     /// it is asked for does not run.
     fn learn_ssh(&self) -> Result<()> {
+        let _lock = self.lock_ssh_config()?;
+        self.write_ssh_config()
+    }
+
+    fn learn_ssh_if_unknown(&self, node: &str) -> Result<()> {
+        if self.ssh_known(node) {
+            return Ok(());
+        }
+        let _lock = self.lock_ssh_config()?;
+        if self.ssh_known(node) { Ok(()) } else { self.write_ssh_config() }
+    }
+
+    /// Vagrant fails instead of waiting when another of its processes reads the same VM.
+    fn lock_ssh_config(&self) -> Result<fs::File> {
+        let path = self.ssh_config().with_extension("lock");
+        let locked = fs::File::create(&path).and_then(|file| file.lock().map(|()| file));
+        locked.map_err(Error::io(path.display().to_string()))
+    }
+
+    fn write_ssh_config(&self) -> Result<()> {
         let running = self.running()?;
         let mut args = vec!["ssh-config"];
         args.extend(running.iter().map(String::as_str));
         let text = if running.is_empty() { String::new() } else { self.vagrant(&args)? };
-        let path = self.ssh_config();
-        fs::write(&path, text).map_err(Error::io(path.display().to_string()))
+        files::write_atomically(&self.ssh_config(), text.as_bytes())
     }
 
     /// Are the settings those of this VM, and not of one that had its name before?
@@ -175,9 +195,7 @@ impl Vagrant {
     }
 
     fn logged_in(&self, node: &str) -> Result<(), String> {
-        if !self.ssh_known(node) {
-            self.learn_ssh().map_err(|e| e.to_string())?;
-        }
+        self.learn_ssh_if_unknown(node).map_err(|e| e.to_string())?;
         let answer = self.ssh(node, "true").map_err(|e| e.to_string())?;
         if answer.code == 0 {
             return Ok(());
@@ -360,9 +378,7 @@ impl Backend for Vagrant {
             Power::Off => return Err(off(node)),
             Power::Paused => return Err(Error::Paused { node: node.to_owned(), lab: OPTION.to_owned() }),
         }
-        if !self.ssh_known(node) {
-            self.learn_ssh()?;
-        }
+        self.learn_ssh_if_unknown(node)?;
         let env = env.iter().map(|(k, v)| quoted(&format!("{k}={v}")));
         let words = ["sudo", "env"].map(str::to_owned).into_iter().chain(env).chain(argv.iter().map(|w| quoted(w)));
         self.ssh(node, &words.collect::<Vec<_>>().join(" "))
