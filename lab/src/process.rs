@@ -23,12 +23,11 @@ pub struct Process {
 }
 
 impl Process {
-    /// The process that has this number now; none when there is none, or only its corpse.
+    /// The process that has this PID now; `None` if there is none, or all its threads have exited.
     #[must_use]
     pub fn of(pid: i32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (state, start_ticks) = parse_stat(&stat)?;
-        (!matches!(state, 'Z' | 'X')).then_some(Self { pid, start_ticks })
+        let stat = Stat::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?;
+        (!stat.has_exited()).then_some(Self { pid, start_ticks: stat.start_ticks })
     }
 
     /// Reads what [`Process::store`] wrote; none when that process is gone.
@@ -65,17 +64,43 @@ impl Process {
     }
 }
 
-/// State and start time (fields 3 and 22 of proc(5)); the name between may hold anything.
-fn parse_stat(stat: &str) -> Option<(char, u64)> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    Some((state, fields.nth(18)?.parse().ok()?))
+/// Fields 3, 20 and 22 of `/proc/PID/stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct Stat {
+    /// The state of the main thread only.
+    state: char,
+    threads: u32,
+    start_ticks: u64,
+}
+
+impl Stat {
+    fn parse(text: &str) -> Option<Self> {
+        // The program's name may contain spaces and parentheses.
+        let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
+        Some(Self {
+            state: fields.next()?.chars().next()?,
+            threads: fields.nth(16)?.parse().ok()?,
+            start_ticks: fields.nth(1)?.parse().ok()?,
+        })
+    }
+
+    /// The main thread can be a zombie while other threads still hold the process's sockets and locks.
+    fn has_exited(&self) -> bool {
+        matches!(self.state, 'Z' | 'X') && self.threads <= 1
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::{
+        env,
+        os::unix::net::{UnixListener, UnixStream},
+        process::{Command, Stdio},
+        thread,
+        time::Instant,
+    };
+
     use super::*;
 
     #[test]
@@ -88,6 +113,43 @@ mod tests {
     #[test]
     fn names_with_parentheses_are_skipped() {
         let stat = "12 (a) b) (c) S 1 12 12 0 -1 0 1 2 3 4 5 6 7 8 20 0 1 0 4711 99 0";
-        assert_eq!(parse_stat(stat), Some(('S', 4711)));
+        assert_eq!(Stat::parse(stat), Some(Stat { state: 'S', threads: 1, start_ticks: 4711 }));
+    }
+
+    #[test]
+    fn a_process_has_exited_when_its_last_thread_has() {
+        for (state, threads, exited) in [('S', 1, false), ('Z', 2, false), ('Z', 1, true), ('X', 0, true)] {
+            let stat = format!("12 (a) {state} 1 12 12 0 -1 0 1 2 3 4 5 6 7 8 20 0 {threads} 0 4711 99 0");
+            assert_eq!(Stat::parse(&stat).unwrap().has_exited(), exited, "{stat}");
+        }
+    }
+
+    #[test]
+    fn a_killed_process_is_alive_until_its_sockets_are_closed() {
+        const SOCKET: &str = "TRELLIS_TEST_CHILD_SOCKET";
+        // The child is this same test, which then listens with several threads.
+        if let Some(path) = env::var_os(SOCKET) {
+            let _threads = [(); 8].map(|()| thread::spawn(|| thread::sleep(DEATH_LIMIT * 6)));
+            let _listener = UnixListener::bind(path).unwrap();
+            return thread::sleep(DEATH_LIMIT * 6);
+        }
+        let directory = tempfile::tempdir().unwrap();
+        for round in 0..20 {
+            let path = directory.path().join(round.to_string());
+            let mut command = Command::new(env::current_exe().unwrap());
+            command.arg("a_killed_process_is_alive_until_its_sockets_are_closed").env(SOCKET, &path);
+            let mut child = command.stdout(Stdio::null()).spawn().unwrap();
+            wait::until_true("the child's socket", DEATH_LIMIT * 3, || UnixStream::connect(&path).is_ok()).unwrap();
+            let process = Process::of(child.id().cast_signed()).unwrap();
+
+            child.kill().unwrap();
+            // No sleep: the threads exit within a millisecond of each other.
+            let deadline = Instant::now() + DEATH_LIMIT;
+            while process.alive() {
+                assert!(Instant::now() < deadline, "the child survived SIGKILL");
+            }
+            assert!(UnixStream::connect(&path).is_err(), "the socket is still open in round {round}");
+            child.wait().unwrap();
+        }
     }
 }
