@@ -130,20 +130,15 @@ pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> std::io::Resu
     let folder = folder_of(path);
     fs::create_dir_all(folder)?;
     let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}.tmp", std::process::id()));
-    let temporary = PathBuf::from(temporary);
-    // Several users write in pki/: what lies there under our name, a link perhaps, is not written
-    // through. It is a leftover of a process that had our number, or a trap.
-    match fs::remove_file(&temporary) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    // Random, so that no concurrent writer shares the name, and no other user of pki/ can take it in advance.
+    temporary.push(format!(".{:016x}.tmp", rand::random::<u64>()));
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     // A process's umask takes from what it makes: under a service's of 0077 nobody else could read.
-    file.set_permissions(fs::Permissions::from_mode(mode))?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
+    file.set_permissions(fs::Permissions::from_mode(mode))
+        .and_then(|()| file.write_all(content))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&temporary, path))
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
     fs::File::open(folder)?.sync_all()
 }
 
@@ -207,12 +202,39 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (secret, victim) = (dir.path().join("key"), dir.path().join("victim"));
         fs::write(&victim, "untouched").unwrap();
-        let temporary = dir.path().join(format!("key.{}.tmp", std::process::id()));
-        std::os::unix::fs::symlink(&victim, temporary).unwrap();
+        std::os::unix::fs::symlink(&victim, &secret).unwrap();
         write_private(&secret, b"k").unwrap();
         assert_eq!(fs::read(&victim).unwrap(), b"untouched");
         assert_eq!(fs::read(&secret).unwrap(), b"k");
         assert_eq!(fs::metadata(&secret).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn concurrent_writers_all_succeed_and_leave_a_whole_file() {
+        const BYTES: usize = 4096;
+        let dir = tempfile::tempdir().unwrap();
+        let path = &dir.path().join("key");
+        std::thread::scope(|scope| {
+            for byte in 0..4 {
+                scope.spawn(move || {
+                    for _ in 0..20 {
+                        write_private(path, &[byte; BYTES]).unwrap();
+                        let found = fs::read(path).unwrap();
+                        assert_eq!(found, [found[0]; BYTES]);
+                    }
+                });
+            }
+        });
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_failed_write_leaves_no_temporary_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        fs::create_dir(&path).unwrap();
+        assert_eq!(write_private(&path, b"k").unwrap_err().kind(), std::io::ErrorKind::IsADirectory);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]

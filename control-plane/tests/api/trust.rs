@@ -271,6 +271,8 @@ const LEFT: Duration = Duration::from_secs(15);
 #[tokio::test(flavor = "multi_thread")]
 async fn daemons_renew_their_certificates_and_go_on_with_the_new_ones() {
     let mut bed = Bed::start().await;
+    // A running member also writes its certificate.
+    bed.stop().await;
     let pki = bed.dir.path().join("etc/pki");
     let short = |name: &str, identity: &Identity| {
         let made = bed.ca.issue_for(identity, LEFT).unwrap();
@@ -290,7 +292,6 @@ async fn daemons_renew_their_certificates_and_go_on_with_the_new_ones() {
     .unwrap();
     short("member", &Identity::Member("n1".into()));
     let before = ["agent", "netd", "member"].map(|name| std::fs::read(pki.join(format!("{name}.crt"))).unwrap());
-    bed.stop().await;
     bed.run().await;
     let ends = tokio::time::Instant::now() + LEFT + Duration::from_secs(2);
     let connections = [bed.connect(&agents), bed.connect(&netds)];
