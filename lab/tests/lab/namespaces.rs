@@ -319,7 +319,10 @@ fn a_daemon_that_is_killed_comes_back_and_one_that_is_stopped_does_not() {
     let state = bare.lab.daemons("n1").unwrap().remove(0);
     assert_eq!((state.pid, state.wanted, state.restarts), (None, false, 1));
     // Orphans of the node end as zombies of nobody.
-    assert_eq!(bare.exec("n1", &["sh", "-c", "(sleep 0.05 &) ; exit 0"]).code, 0);
+    let orphan = bare.exec("n1", &["sh", "-c", "sleep 0.05 & echo $!"]).stdout;
+    let entry = format!("/proc/{}", orphan.trim().parse::<u32>().unwrap());
+    wait::until_true("the orphan to be reaped", LIMIT, || bare.exec("n1", &["test", "!", "-e", &entry]).code == 0)
+        .unwrap();
     let zombies = || bare.exec("n1", &["sh", "-c", "grep -l 'State:.Z' /proc/[0-9]*/status"]).stdout;
     wait::until_true("no zombie", LIMIT, || zombies().is_empty()).unwrap();
 }

@@ -491,9 +491,9 @@ fn a_shared_pid_namespace_is_seen_and_ends_with_its_container() {
     let name = "a_shared_pid_namespace_is_seen_and_ends_with_its_container";
     let Some(pod) = pod_with(name, |c| c.share_pid = true) else { return };
     pod.run("a", "exec sleep 1234");
-    pod.run("b", "(sleep 4321 &); sleep 0.2; ps | grep -c '[s]leep 1234'");
+    pod.run("b", "(sleep 4321 &); until ps -o args | grep '^sleep 1234'; do sleep 0.01; done");
     assert_eq!(wait(&pod, "b").code, 0);
-    assert_eq!(pod.lines("b", "stdout"), ["1"]);
+    assert_eq!(pod.lines("b", "stdout"), ["sleep 1234"]);
     let (exit, out, _) = exec(&pod, sh("a", "ps | grep -c '[s]leep 1234'"), "");
     assert_eq!((exit.code, out.as_str()), (0, "1\n"), "an exec sees the same processes");
     let cgroups = trellis_sandbox::cgroup::Cgroups::detect(&trellis_sandbox::cgroup::CgroupRoot::Own).unwrap();
@@ -507,10 +507,13 @@ fn a_shared_pid_namespace_shows_nothing_of_the_node_not_even_to_tracers() {
     let Some(pod) = pod_with(name, |c| c.share_pid = true) else { return };
     let mut request = pod.request(
         "a",
-        "(sleep 0 &); grep -E '^(Name|Uid|CapPrm|CapEff|NoNewPrivs)' /proc/1/status; \
+        // A zombie keeps its entry in /proc, so the script ends in time only if the first process reaps the orphan.
+        "orphan=$(sleep 1000 >/dev/null & echo $!); grep ^PPid /proc/$orphan/status; kill -9 $orphan; \
+         while [ -e /proc/$orphan ]; do sleep 0.01; done; \
+         grep -E '^(Name|Uid|CapPrm|CapEff|NoNewPrivs)' /proc/1/status; \
          echo root $(ls -A /proc/1/root | wc -l) fds $(ls -A /proc/1/fd | wc -l); readlink /proc/1/exe; \
          echo x 2>/dev/null > /proc/1/root/x && echo wrote; \
-         for s in /proc/[0-9]*/status; do grep -h '^State' $s; done | grep -c Z; grep -h '^Name' /proc/[0-9]*/status",
+         grep -h '^Name' /proc/[0-9]*/status",
     );
     for set in ["bounding", "effective", "permitted"] {
         let all = request.spec["process"]["capabilities"][set].as_array_mut().unwrap();
@@ -524,8 +527,7 @@ fn a_shared_pid_namespace_shows_nothing_of_the_node_not_even_to_tracers() {
     assert!(has("Uid:\t65534\t65534\t65534\t65534") && has("CapPrm:\t0000000000000000"), "{lines:#?}");
     assert!(has("NoNewPrivs:\t1") && !has("wrote"), "{lines:#?}");
     assert!(lines.iter().any(|l| l.starts_with("/memfd:")), "not a file of the node: {lines:#?}");
-    // It reaps: the orphan is no zombie. And the shim is not there.
-    assert!(has("0"), "{lines:#?}");
+    assert!(has("PPid:\t1"), "the first process adopts the orphan: {lines:#?}");
     assert!(has("Name:\ttrellis-pause") && !has("Name:\ttrellis-shim"), "{lines:#?}");
 }
 
