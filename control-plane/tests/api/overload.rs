@@ -36,7 +36,11 @@ fn bodies() -> Vec<Bytes> {
 
 /// `flood` yields, for each of [`bodies`], whether it was accepted.
 async fn check(bed: &Bed, flood: impl Future<Output = Vec<bool>>) {
-    let (admin, node) = (bed.admin(), bed.client(&Identity::Netd("n1".into())));
+    // The clients share the flooded thread, which can delay a handshake or a ping beyond the usual timeouts.
+    let (admin, node) = (bed.admin().for_bulk(), bed.client(&Identity::Netd("n1".into())).for_bulk());
+    for client in [&admin, &node] {
+        get(client, "", "Namespace", "", "default").await.unwrap();
+    }
     let bystanders = async {
         for number in 0.. {
             create(&admin, "ConfigMap", &config(&format!("bystander-{number}"))).await.unwrap();
