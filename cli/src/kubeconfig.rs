@@ -73,9 +73,8 @@ mod tests {
 
     #[test]
     fn the_server_is_a_member_that_is_up() {
-        let [up, down] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let endpoints = [&down, &up].map(|listener| format!("https://{}", listener.local_addr().unwrap()));
-        drop(down);
+        let (up, down) = (TcpListener::bind("127.0.0.1:0").unwrap(), trellis_test_ports::reserve().unwrap());
+        let endpoints = [down, up.local_addr().unwrap()].map(|address| format!("https://{address}"));
         assert_eq!(server(&endpoints).unwrap(), endpoints[1]);
         assert_eq!(server(&endpoints[..1]).unwrap(), endpoints[0]);
     }

@@ -50,7 +50,7 @@ impl Drop for Member {
 }
 
 fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    trellis_test_ports::reserve().unwrap()
 }
 
 async fn serve(ca: &CertificateAuthority, number: u64, auth: ClientAuth, unix: Option<&Path>) -> Member {

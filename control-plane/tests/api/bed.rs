@@ -1,7 +1,7 @@
 //! A cluster's files in a temporary folder, and members started in this process from them.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,10 +21,9 @@ use trellis_proto::tls::{ClientTls, Credentials, install_crypto};
 
 pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Two ports that are free now.
+/// Two ports that stay free for a member, also while it is stopped.
 pub fn free_ports() -> [u16; 2] {
-    let listeners = [(); 2].map(|()| TcpListener::bind((LOCALHOST, 0)).unwrap());
-    listeners.map(|l| l.local_addr().unwrap().port())
+    [(); 2].map(|()| trellis_test_ports::reserve().unwrap().port())
 }
 
 pub struct Bed {

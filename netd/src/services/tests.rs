@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
@@ -171,7 +171,7 @@ proptest! {
 
 #[test]
 fn the_health_check_port_reports_local_endpoints() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = trellis_test_ports::reserve().unwrap().port();
     let (checks, receiver) = tokio::sync::watch::channel(HealthChecks::new());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(serve_health_checks(receiver));
