@@ -148,6 +148,10 @@ pub(super) async fn run(inner: Arc<Inner>) {
             (metrics.state, metrics.vote.leader_id.term, metrics.current_leader, metrics.membership_config.clone())
         };
         last_leader = leader.or(last_leader);
+        if leader == Some(inner.id) {
+            // Otherwise its whole term would count as silence at the moment it steps down.
+            inner.hear();
+        }
         if state == ServerState::Leader {
             inner.election.timer().on_leader(term, now);
             continue;

@@ -4,6 +4,7 @@ mod faults;
 mod feature_levels;
 
 use std::sync::Arc;
+use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
 use trellis_store::raft::disk::SyncSite;
@@ -420,6 +421,24 @@ async fn leadership_is_handed_over() {
     }
     let error = cluster.node(1).transfer_leader(9).await.unwrap_err();
     assert!(matches!(error, MemberError::Unknown { id: 9, .. }), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_leader_that_hands_over_does_not_report_a_lost_quorum() {
+    let tuning = calm();
+    let cluster = Cluster::new(3, tuning.clone()).await;
+    let leader = cluster.leader(&[1, 2, 3]).await;
+    // It hears no other leader for longer than a follower may.
+    tokio::time::sleep(tuning.election_max * 5).await;
+    let member = cluster.node(leader).clone();
+    let (running, stop) = std::sync::mpsc::channel::<()>();
+    // A thread of its own, to see the moment at which the member steps down.
+    let observer = std::thread::spawn(move || {
+        std::iter::from_fn(|| (stop.try_recv() == Err(TryRecvError::Empty)).then(|| member.cut_off())).flatten().next()
+    });
+    within("the handover", SOON, cluster.node(leader).transfer_leader(leader % 3 + 1)).await.unwrap();
+    drop(running);
+    assert_eq!(observer.join().unwrap(), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
