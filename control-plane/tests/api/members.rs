@@ -191,7 +191,14 @@ async fn members_join_lose_their_log_come_back_and_leave() {
     let (removed, _) = tokio::join!(remove(&bed, "n2"), async {
         bed.admin().cluster().transfer_leader(api::TransferLeaderRequest { member: "n1".into() }).await
     });
-    removed.unwrap();
+    if let Err(unknown) = removed {
+        // The leader changed during the removal, so it has to be repeated.
+        assert_eq!(unknown.code(), tonic::Code::DeadlineExceeded, "{unknown}");
+        eventually("n2 is removed", || async {
+            remove(&bed, "n2").await.err().is_none_or(|error| error.message().contains("there is no member"))
+        })
+        .await;
+    }
     until_voters(&bed, &[(1, "n1")]).await;
     let refused = remove(&bed, "n1").await.unwrap_err();
     assert!(refused.message().contains("is the last voter"), "{refused}");
