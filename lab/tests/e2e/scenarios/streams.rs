@@ -189,6 +189,10 @@ pub fn caller_dies(cluster: &mut Cluster) -> Outcome {
             if now.contains(shown) { Ok(()) } else { Err(now) }
         })
         .unwrap_or_else(|e| panic!("{e}"));
+        if args.contains(&take) {
+            let arrived = || cluster.trellis(&["exec", &pod, "--", "test", "-s", "/tmp/part"]).code == 0;
+            wait::until_true("the first input", LIMIT, arrived).unwrap();
+        }
         child.0.kill().unwrap();
         child.0.wait().unwrap();
         wait::until("its end", LIMIT, || {
