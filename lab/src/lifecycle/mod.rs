@@ -15,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+use nix::fcntl::Flock;
+
 pub use self::{
     add::add_node,
     remove::{Removal, remove_node},
@@ -33,7 +35,7 @@ struct Exclusive {
     /// As it is now that nothing else can change it.
     lab: Box<dyn Lifecycle>,
     lock: File,
-    _chaos_lock: File,
+    _chaos_lock: Flock<File>,
 }
 
 impl Exclusive {

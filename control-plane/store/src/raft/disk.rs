@@ -9,6 +9,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
+
 /// Which promise an fsync makes. Real disks only count them; the test disk can break one kind,
 /// and then a test must notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -162,16 +165,17 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn Send + Sync>> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("lock"))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Box::new(file)),
-            Err(fs::TryLockError::WouldBlock) => {
-                let text = "another process is using this directory";
-                Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
-            }
-            Err(fs::TryLockError::Error(e)) => Err(e),
-        }
+        Ok(Box::new(lock_directory(dir)?))
     }
+}
+
+/// `Flock` unlocks when it is dropped. Closing is not enough: a child process shares the lock until it calls `exec`.
+fn lock_directory(dir: &Path) -> io::Result<Flock<File>> {
+    let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("lock"))?;
+    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+        Errno::EWOULDBLOCK => io::Error::new(io::ErrorKind::ResourceBusy, "another process is using this directory"),
+        other => other.into(),
+    })
 }
 
 struct RealFile(File);
@@ -206,5 +210,21 @@ impl DiskFile for RealFile {
     fn sync(&mut self, _site: SyncSite) -> io::Result<()> {
         // fdatasync: it includes the length when that changed, not the time stamps.
         self.0.sync_data()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_dropped_lock_is_free_although_its_descriptor_was_inherited() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = lock_directory(dir.path()).unwrap();
+        let _inherited = lock.try_clone().unwrap();
+        assert_eq!(lock_directory(dir.path()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+        drop(lock);
+        lock_directory(dir.path()).unwrap();
     }
 }

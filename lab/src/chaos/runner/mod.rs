@@ -9,12 +9,16 @@ mod scope;
 mod setup;
 
 use std::{
-    fs::{File, TryLockError},
+    fs::File,
     path::PathBuf,
     thread,
     time::{Duration, Instant},
 };
 
+use nix::{
+    errno::Errno,
+    fcntl::{Flock, FlockArg},
+};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use trellis_proto::api::Consistency;
@@ -125,16 +129,18 @@ pub fn restore_timing(lab: &dyn ChaosBackend) -> Result<()> {
 }
 
 /// Two tests on one lab would heal each other's faults.
-pub(crate) fn lock(lab: &dyn ChaosBackend) -> Result<File> {
+///
+/// `Flock` unlocks when it is dropped. Closing is not enough: a child process shares the lock until it calls `exec`.
+pub(crate) fn lock(lab: &dyn ChaosBackend) -> Result<Flock<File>> {
     let path = lab.lab_layout().root.join("chaos.lock");
     let file = File::create(&path).map_err(Error::io(path.display().to_string()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::Error(error)) => Err(Error::io(path.display().to_string())(error)),
-        Err(TryLockError::WouldBlock) => Err(Error::Lacking {
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => Ok(lock),
+        Err((_, Errno::EWOULDBLOCK)) => Err(Error::Lacking {
             what: format!("another chaos test is running on lab {}", lab.topology().name),
             how: "wait for it to finish".to_owned(),
         }),
+        Err((_, errno)) => Err(Error::errno(path.display().to_string())(errno)),
     }
 }
 
