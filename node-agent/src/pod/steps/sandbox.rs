@@ -514,8 +514,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(!listens(dir.path()).await);
         assert!(reported(dir.path(), false).await.is_none());
-        // The socket of one that was killed stays.
-        drop(std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap());
+        // A killed shim leaves its socket. This one never listens, because another test's child could inherit it.
+        tokio::net::UnixSocket::new_stream().unwrap().bind(dir.path().join(SOCKET)).unwrap();
         assert!(!listens(dir.path()).await);
         assert!(reported(dir.path(), false).await.is_none());
     }
