@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::{Stream, stream};
+use nix::fcntl::{Flock, FlockArg};
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
 
@@ -86,7 +87,8 @@ impl Reader {
 pub(super) struct Writer {
     store: Store,
     content: Content,
-    file: File,
+    /// Unlocks when it is dropped, even if a child process has inherited the descriptor.
+    file: Flock<File>,
     hash: Sha256,
     written: u64,
     finished: bool,
@@ -96,7 +98,7 @@ impl Writer {
     /// The caller holds the store's lock.
     pub fn create(store: Store, content: Content) -> io::Result<Self> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(store.partial_path(&content))?;
-        file.lock()?;
+        let file = Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
         Ok(Self { store, content, file, hash: Sha256::new(), written: 0, finished: false })
     }
 
@@ -145,7 +147,8 @@ impl Writer {
             remove(&partial)?;
         }
         self.finished = true;
-        Ok(())
+        // Before the store's lock is released, so that a finished file never counts as being written.
+        File::unlock(&self.file)
     }
 }
 
@@ -156,6 +159,31 @@ impl Drop for Writer {
             && let Err(error) = remove(&self.store.partial_path(&self.content))
         {
             eprintln!("cannot remove an unfinished download: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_finished_or_dropped_download_is_unlocked_although_its_descriptor_was_inherited() {
+        for finish in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::new(dir.path().to_owned(), 1);
+            let content = Content::parse(&format!("origin sha256:{:x} 1", Sha256::digest("a")), true).unwrap();
+            let mut writer = Writer::create(store.clone(), content.clone()).unwrap();
+            let _inherited = writer.file.try_clone().unwrap();
+            let reader = File::open(store.partial_path(&content)).unwrap();
+            assert!(is_being_written(&reader).unwrap());
+            if finish {
+                writer.append(b"a").unwrap();
+            } else {
+                drop(writer);
+            }
+            assert!(!is_being_written(&reader).unwrap(), "finish: {finish}");
         }
     }
 }
