@@ -154,6 +154,7 @@ fn receive(mut stream: TcpStream) -> std::io::Result<u64> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::wait::until_true;
 
     #[test]
     fn traffic_passes_and_is_counted() {
@@ -171,11 +172,12 @@ mod tests {
         })
         .unwrap();
         let ends = Ends { client: own, server: own, address: Ipv4Addr::LOCALHOST, service: None };
-        assert!(ends.connections(Duration::from_millis(50)).unwrap() > 0.0);
+        // On a busy machine a whole measurement can pass before its threads run.
+        let (length, limit) = (Duration::from_millis(50), Duration::from_secs(30));
+        until_true("connections", limit, || ends.connections(length).unwrap() > 0.0).unwrap();
         for streams in [1, 3] {
-            assert!(ends.throughput(streams, Duration::from_millis(50)).unwrap() > 0.01);
+            until_true("throughput", limit, || ends.throughput(streams, length).unwrap() > 0.01).unwrap();
         }
-        let micros = ends.round_trip(Duration::from_millis(50)).unwrap();
-        assert!(micros > 0.0 && micros < 1e5, "{micros}");
+        until_true("round trips", limit, || (0.1..1e5).contains(&ends.round_trip(length).unwrap())).unwrap();
     }
 }

@@ -308,6 +308,8 @@ mod tests {
 
     /// One byte at a time into a pipe, until nobody reads it.
     fn ticking(mut to: std::io::PipeWriter) {
+        // The thread may start after the reader has given up.
+        to.write_all(b"x").unwrap();
         std::thread::spawn(move || {
             while to.write_all(b"x").is_ok() {
                 std::thread::sleep(DRAIN / 4);
@@ -350,6 +352,7 @@ mod tests {
         let limit = Duration::from_secs(60);
         assert!(tokio::time::timeout(limit, all(from, Duration::ZERO)).await.expect("an end") >= 1);
         let (from, mut to) = std::io::pipe().unwrap();
+        to.write_all(b"x").unwrap();
         std::thread::spawn(move || while to.write_all(&[b'x'; 4096]).is_ok() {});
         let bytes = tokio::time::timeout(limit, all(from, Duration::ZERO)).await.expect("an end");
         assert!((1..DRAIN_BYTES + CHUNK_BYTES).contains(&bytes), "{bytes}");
