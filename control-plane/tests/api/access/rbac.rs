@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 use trellis_proto::api;
 use trellis_proto::api::access_client::AccessClient;
+use trellis_proto::api::upgrades_client::UpgradesClient;
 use trellis_proto::evidence::RefusalsRequest;
 use trellis_proto::evidence::refusals_client::RefusalsClient;
 use trellis_proto::identity::Identity;
@@ -279,6 +280,8 @@ async fn a_wildcard_url_grants_no_credentials_and_cannot_be_traded_for_them() {
     };
     assert_eq!(code(join_token().await), Code::PermissionDenied);
     assert_eq!(code(certificate().await), Code::PermissionDenied);
+    let upgrade_status = || async { UpgradesClient::new(grpc.chan()).get(api::GetUpgradeRequest {}).await };
+    assert_eq!(code(upgrade_status().await), Code::PermissionDenied);
 
     let role = |name: &str, url: &str| {
         rbac_object("ClusterRole", name, json!({"rules": [{"verbs": ["post"], "nonResourceURLs": [url]}]}))
@@ -297,6 +300,7 @@ async fn a_wildcard_url_grants_no_credentials_and_cannot_be_traded_for_them() {
         .expect(201);
     join_token().await.unwrap();
     certificate().await.unwrap();
+    upgrade_status().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

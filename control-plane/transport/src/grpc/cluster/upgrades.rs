@@ -33,7 +33,7 @@ impl Upgrades for UpgradesService {
     async fn get(&self, request: Request<GetUpgradeRequest>) -> Result<Response<UpgradeStatus>, Status> {
         let (caller, _permit) = self.service.limits.call(&request)?;
         let is_agent = matches!(caller, Caller::Peer(Identity::Agent(_)));
-        if !is_agent && !caller.is_trusted() {
+        if !is_agent && !caller.may_administer() {
             return Err(forbidden(&caller, "getting the status of an upgrade"));
         }
         let mut reply = self.upgrade.status().await.map_err(status)?;
