@@ -22,7 +22,7 @@ pub struct Args {
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
     /// Act on the Vagrant VMs (up, down, stop, list, snapshot, status, kill, start, pause, resume, wipe, partition,
-    /// loss, delay, heal, exec, daemon, demo, chaos)
+    /// loss, delay, heal, exec, daemon, demo, dashboard, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
     /// Directory that contains the Vagrantfile [default: $VAGRANT_CWD, or the current one]

@@ -46,7 +46,7 @@ struct Arguments {
     /// where a group that holds processes can hold no groups with limits), "/" or a path.
     #[arg(long, default_value = "own")]
     cgroup_root: String,
-    /// A registry that is spoken to over plain HTTP (HOST[:PORT]); may be given several times.
+    /// A registry that may be reached without verified TLS (HOST[:PORT]); may be given several times.
     #[arg(long = "insecure-registry", value_name = "HOST")]
     insecure_registries: Vec<String>,
     /// A nameserver for the Pods' resolv.conf instead of the built-in cluster DNS; may be given several times.
