@@ -15,7 +15,7 @@ pub(crate) trait Question: Clone + Eq + Hash + Send + Sync + 'static {
     const TOPIC: &'static str;
     /// Follows the topic if the user lacks the right.
     const FORBIDDEN: &'static str = "you may not read that";
-    /// Whether the diagnosis fails if nobody answers.
+    /// Whether the diagnosis fails without a response.
     const IS_ESSENTIAL: bool = false;
 
     fn fetch(&self, conn: &Connection) -> impl Future<Output = Result<Self::Answer, Status>> + Send;

@@ -48,7 +48,7 @@ async fn judge(args: &Args) -> Result<(RollbackVerdict, String), CliError> {
         let why = format!("this member is at feature level {level}, and that release only supports {ROLLBACK_LEVEL}");
         return Ok((Impossible, why));
     }
-    // The new control plane may be unable to start, and then nobody can be asked.
+    // The new control plane may be unable to start, and then cannot be queried.
     let is_only_member = config.members.iter().all(|member| member.name == config.node_name);
     if is_only_member && recorded_level == Some(ROLLBACK_LEVEL.into()) && member_dir.join(HOLD_REQUEST_FILE).exists() {
         return Ok((Possible, format!("the only member has stayed at feature level {ROLLBACK_LEVEL}")));

@@ -140,7 +140,7 @@ impl Job {
         expect_size: impl Fn(u64) -> io::Result<()>,
     ) -> Result<Contents, Error> {
         let mut writer = Writer::new(out, &self.passphrase, Cost::DEFAULT, self.with_volumes)?;
-        // If nobody waits, `parts` is closed too.
+        // If the receiver is gone, `parts` is closed too.
         let _ = input.ready.send(());
         while let Some(part) = input.parts.blocking_recv() {
             if let Part::Head(head) = &part {

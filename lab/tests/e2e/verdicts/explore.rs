@@ -1,4 +1,4 @@
-//! `make test-explore`: how many planted bugs `chaos explore` finds when it is told no faults.
+//! `make test-explore`: how many planted bugs `chaos explore` finds in scenarios without faults.
 
 use std::{
     fs,

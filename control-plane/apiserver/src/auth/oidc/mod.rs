@@ -97,7 +97,7 @@ fn issuer_ca(store: &Store, settings: &Settings) -> Result<Option<String>, ApiEr
     })
 }
 
-/// Refuses a combination of settings with which nobody could log in.
+/// Refuses a combination of settings with which no user could log in.
 ///
 /// # Errors
 /// [`ApiError::BadRequest`].

@@ -25,7 +25,7 @@ fn all(ops: &Ops, kind: Resource) -> Vec<Arc<Versioned>> {
     ops.store().list_kinds(&[(kind.group(), kind.name())]).0.pop().unwrap_or_default()
 }
 
-/// Every Node, without its report. One that is known to be down has an error, so that nobody waits for it.
+/// Every Node, without its report. One that is known to be down has an error, so that no request waits for it.
 pub(super) fn nodes(ops: &Ops) -> Vec<NodeReport> {
     let describe = |stored: &Arc<Versioned>| {
         let name = stored.key.name.clone();

@@ -70,7 +70,7 @@ fn receives(history: &History) -> impl Iterator<Item = &Operation> {
     history.operations.iter().filter(|operation| operation.kind == Kind::Read)
 }
 
-/// The messages in the order of their publishing, and the delivered values that nobody published.
+/// The messages in the order of their publishing, and the delivered values that were never published.
 fn match_deliveries(history: &History) -> (Vec<Message<'_>>, BTreeSet<&str>) {
     let undelivered =
         |(index, publish)| Message { index, publish, first_delivery: None, is_consumed: false, is_duplicated: false };
