@@ -13,6 +13,7 @@ use trellis_store::raft::Consensus;
 
 use crate::backup::Source;
 use crate::membership::ADDING_AT_ONCE;
+use crate::membership::token::ScanPace;
 
 /// Operations on the cluster's machines, certificates and keys; cheap to clone.
 #[derive(Clone)]
@@ -24,6 +25,7 @@ pub struct ClusterOps {
     pub(crate) adding: Arc<Semaphore>,
     /// IDs of members that this one is adding because they asked.
     pub(crate) being_added: Arc<Mutex<BTreeSet<u64>>>,
+    pub(crate) token_scans: Arc<ScanPace>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -31,8 +33,8 @@ impl ClusterOps {
     /// `gossip_key` is handed to machines that join.
     pub fn new(ops: Ops, consensus: Consensus, credentials: Arc<Credentials>, gossip_key: Key) -> Self {
         let adding = Arc::new(Semaphore::new(ADDING_AT_ONCE));
-        let (being_added, stop) = Default::default();
-        Self { ops, consensus, credentials, gossip_key, adding, being_added, stop }
+        let (being_added, token_scans, stop) = Default::default();
+        Self { ops, consensus, credentials, gossip_key, adding, being_added, token_scans, stop }
     }
 
     /// Ends long polls when `stop` is cancelled.

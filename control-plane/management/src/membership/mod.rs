@@ -14,7 +14,7 @@ use trellis_apiserver::ops::ApiError;
 use trellis_proto::api;
 
 pub use self::locate::{LocateError, locate};
-pub use self::replaced::refuse_replaced;
+pub use self::replaced::{RegistrationCheck, refuse_replaced};
 pub use self::sole_member::make_sole_member;
 use crate::ClusterOps;
 
@@ -99,6 +99,6 @@ impl ClusterOps {
 
     /// See [`token::create`].
     pub async fn create_token(&self, ttl_seconds: u64, control_plane: bool) -> Result<(String, u64), ApiError> {
-        token::create(&self.ops, self.credentials.ca_pem(), ttl_seconds, control_plane).await
+        token::create_paced(&self.ops, &self.token_scans, self.credentials.ca_pem(), ttl_seconds, control_plane).await
     }
 }

@@ -44,6 +44,49 @@ pub async fn refuse_replaced(ops: &Ops, peer: Option<&PeerInfo>) -> Result<(), A
     })
 }
 
+/// [`refuse_replaced`] for each message of a stream. It parses the node's registration only when that has changed.
+pub struct RegistrationCheck {
+    ops: Ops,
+    peer: PeerInfo,
+    accepted: Option<Accepted>,
+}
+
+/// A stored registration that includes the peer's key.
+struct Accepted {
+    key: String,
+    value: Bytes,
+}
+
+impl Accepted {
+    fn read(store: &Store, peer: &PeerInfo) -> Option<Self> {
+        let Some(Identity::Agent(name) | Identity::Netd(name)) = &peer.identity else { return None };
+        let key = names::registration(name);
+        let value = store.sys_get(&key)?.value;
+        let registration: Registration = serde_json::from_slice(&value).ok()?;
+        registration.has(peer.key.as_deref()?).then_some(Self { key, value })
+    }
+
+    fn is_current(&self, store: &Store) -> bool {
+        store.sys_get(&self.key).is_some_and(|stored| stored.value == self.value)
+    }
+}
+
+impl RegistrationCheck {
+    pub fn new(ops: Ops, peer: PeerInfo) -> Self {
+        Self { ops, peer, accepted: None }
+    }
+
+    /// # Errors
+    /// Those of [`refuse_replaced`].
+    pub async fn refuse_replaced(&mut self) -> Result<(), ApiError> {
+        if self.accepted.as_ref().is_some_and(|accepted| accepted.is_current(self.ops.store())) {
+            return Ok(());
+        }
+        self.accepted = Accepted::read(self.ops.store(), &self.peer);
+        refuse_replaced(&self.ops, Some(&self.peer)).await
+    }
+}
+
 impl ClusterOps {
     /// Lets the next machine that joins under this name take over the Node.
     pub async fn mark_replaceable(&self, node: &str) -> Result<(), ApiError> {
@@ -82,6 +125,23 @@ fn tell(name: &str, address: &str) {
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
+
+    #[test]
+    fn a_stream_trusts_a_registration_only_until_it_changes() {
+        let store = Store::default();
+        let register = |json: &'static str| {
+            let put = Op::SysPut { key: names::registration("n1"), when: SysWhen::Always, value: json.into() };
+            store.apply([(1, &Command::new(0, vec![put]).encode().unwrap()[..])]);
+        };
+        let (identity, key) = (Some(Identity::Agent("n1".into())), Some("first".into()));
+        let peer = PeerInfo { identity, address: String::new(), certificate: None, key };
+        register(r#"{"keys": ["first"]}"#);
+        let accepted = Accepted::read(&store, &peer).unwrap();
+        assert!(accepted.is_current(&store));
+        register(r#"{"keys": ["second"]}"#);
+        assert!(!accepted.is_current(&store));
+        assert!(Accepted::read(&store, &peer).is_none());
+    }
 
     #[test]
     fn a_machine_is_replaced_once_its_name_is_anothers_by_key() {

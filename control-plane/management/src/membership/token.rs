@@ -5,7 +5,8 @@
 //! clock was wrong), sends the same requests again and is answered again, until the token expires;
 //! anybody else is refused.
 
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -13,7 +14,8 @@ use trellis_apiserver::cluster_config::to_json;
 use trellis_apiserver::names;
 use trellis_apiserver::ops::{ApiError, Ops, now_millis};
 use trellis_proto::pki;
-use trellis_store::{Command, Op, Outcome, SysWhen};
+use trellis_store::raft::MAX_VOTERS;
+use trellis_store::{Command, Op, Outcome, Store, SysWhen};
 
 /// A token lives an hour unless told otherwise: it is for the machine at hand.
 const DEFAULT_TTL: Duration = Duration::from_secs(3_600);
@@ -23,8 +25,12 @@ const MAX_TTL: Duration = Duration::from_secs(7 * 86_400);
 const RETRY_MILLIS: u64 = 60_000;
 /// Tokens outstanding at once; as many used ones, and expired ones, are kept beside them.
 const MAX_TOKENS: usize = 1_000;
-/// Forgotten with each one that is made.
+/// Deleted after each scan.
 const SWEPT_AT_ONCE: usize = 100;
+/// A scan of this many tokens lets one more be created without a scan.
+const SCANNED_PER_SKIP: usize = 16;
+/// How long a scan's count is trusted, while other members may create tokens too.
+const SCAN_VALID: Duration = Duration::from_secs(2);
 const PREFIX: &str = "trellis.v1.";
 
 /// A token as the store keeps it.
@@ -146,11 +152,64 @@ pub fn hash(text: &str) -> String {
     pki::hex(&Sha256::digest(text.as_bytes()))
 }
 
+/// Spaces out the scans of all tokens in a burst of joins. Near the limit, every new token is preceded by one.
+#[derive(Debug, Default)]
+pub(crate) struct ScanPace(Mutex<Option<Skips>>);
+
+#[derive(Debug)]
+struct Skips {
+    left: usize,
+    until: Instant,
+}
+
+impl ScanPace {
+    fn skip(&self, now: Instant) -> bool {
+        let mut skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(skips) = skips.as_mut().filter(|skips| skips.left > 0 && now < skips.until) else { return false };
+        skips.left -= 1;
+        true
+    }
+
+    fn scanned(&self, stored: usize, outstanding: usize, now: Instant) {
+        let share_of_room = MAX_TOKENS.saturating_sub(outstanding + 1) / MAX_VOTERS;
+        // Sweeping must outpace creation.
+        let left = (stored / SCANNED_PER_SKIP).min(share_of_room).min(SWEPT_AT_ONCE / 2);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Skips { left, until: now + SCAN_VALID });
+    }
+}
+
+/// Checks the limit, and returns the keys of the tokens to delete.
+fn scan(store: &Store, pace: &ScanPace, now_millis: u64) -> Result<Vec<String>, ApiError> {
+    if pace.skip(Instant::now()) {
+        return Ok(Vec::new());
+    }
+    let stored = store.sys_list(names::TOKENS);
+    let count = stored.len();
+    let records = stored.into_iter().map(|(key, found)| (key, serde_json::from_slice(&found.value).ok()));
+    let (outstanding, gone) = sweep(records, now_millis);
+    pace.scanned(count, outstanding, Instant::now());
+    if outstanding >= MAX_TOKENS {
+        let message = format!("{MAX_TOKENS} join tokens are outstanding, which is the limit");
+        return Err(ApiError::Precondition(message));
+    }
+    Ok(gone)
+}
+
 /// Makes a token, and sweeps expired ones. Answers its text and when it expires.
 ///
 /// # Errors
 /// [`ApiError::BadRequest`] for a lifetime out of range, and those of proposing.
 pub async fn create(ops: &Ops, ca_pem: &str, ttl_seconds: u64, control_plane: bool) -> Result<(String, u64), ApiError> {
+    create_paced(ops, &ScanPace::default(), ca_pem, ttl_seconds, control_plane).await
+}
+
+pub(crate) async fn create_paced(
+    ops: &Ops,
+    pace: &ScanPace,
+    ca_pem: &str,
+    ttl_seconds: u64,
+    control_plane: bool,
+) -> Result<(String, u64), ApiError> {
     let ttl = if ttl_seconds == 0 { DEFAULT_TTL } else { Duration::from_secs(ttl_seconds) };
     if ttl > MAX_TTL {
         let message = format!("a token's TTL must be at most {} s, not {ttl_seconds}", MAX_TTL.as_secs());
@@ -162,14 +221,7 @@ pub async fn create(ops: &Ops, ca_pem: &str, ttl_seconds: u64, control_plane: bo
     let now = now_millis();
     let expires_millis = now + u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     let record = TokenRecord { version: 1, secret_sha256: hash(&secret), expires_millis, control_plane, used: None };
-    let kept = ops.store().sys_list(names::TOKENS).into_iter();
-    let kept = kept.map(|(key, found)| (key, serde_json::from_slice::<TokenRecord>(&found.value).ok()));
-    let (outstanding, gone) = sweep(kept, now);
-    let sweep = gone.into_iter().map(|key| Op::SysDelete { key, when: SysWhen::Always });
-    if outstanding >= MAX_TOKENS {
-        let message = format!("{MAX_TOKENS} join tokens are outstanding, which is the limit");
-        return Err(ApiError::Precondition(message));
-    }
+    let sweep = scan(ops.store(), pace, now)?.into_iter().map(|key| Op::SysDelete { key, when: SysWhen::Always });
     let put = Op::SysPut { key: names::token(&id), when: SysWhen::Absent, value: to_json(&record)? };
     let mut all: Vec<Op> = std::iter::once(put).chain(sweep).collect();
     loop {
@@ -276,6 +328,34 @@ mod tests {
         let used = |n: usize, at| (0..n).map(move |i| (i.to_string(), Some(record(now + DAY, Some(at)))));
         assert_eq!(sweep(used(MAX_TOKENS + 5, now - RETRY_MILLIS), now).1.len(), 5);
         assert_eq!(sweep(used(MAX_TOKENS + 5, now), now).1.len(), 0, "just used");
+    }
+
+    #[test]
+    fn a_burst_of_joins_reads_a_constant_number_of_tokens_for_each() {
+        let (pace, now, mut read) = (ScanPace::default(), Instant::now(), 0);
+        for stored in 0..MAX_TOKENS {
+            if !pace.skip(now) {
+                pace.scanned(stored, 0, now);
+                read += stored;
+            }
+        }
+        assert!(read < 20 * MAX_TOKENS, "{read}");
+        pace.scanned(MAX_TOKENS, 0, now);
+        assert!(!pace.skip(now + SCAN_VALID));
+    }
+
+    #[test]
+    fn no_scan_is_skipped_at_the_limit() {
+        for members in 1..=MAX_VOTERS {
+            let paces: Vec<_> = (0..members).map(|_| ScanPace::default()).collect();
+            let now = Instant::now();
+            for (outstanding, pace) in paces.iter().cycle().take(MAX_TOKENS).enumerate() {
+                if !pace.skip(now) {
+                    pace.scanned(outstanding, outstanding, now);
+                }
+            }
+            assert!(paces.iter().all(|pace| !pace.skip(now)), "{members} members");
+        }
     }
 
     #[test]
