@@ -16,6 +16,15 @@ const MAX_STRETCH: usize = 25;
 /// The TTL shrinks by this fraction of the time that passes, because agents learn it only with their next heartbeat.
 const SHRINK_RATE: u32 = 4;
 
+/// How long the news of a join may wait. An assessment reads every lease, so this keeps its share of the leader's time
+/// constant, however fast nodes join. It is a twelfth of the TTL.
+pub(crate) fn join_delay(nodes: usize) -> Duration {
+    if nodes <= SMALL_CLUSTER {
+        return Duration::ZERO;
+    }
+    Duration::from_millis(nodes.min(SMALL_CLUSTER * MAX_STRETCH) as u64)
+}
+
 /// The TTL of all leases.
 #[derive(Debug, Default)]
 pub(super) struct Ttl {

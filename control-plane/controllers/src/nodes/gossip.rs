@@ -32,6 +32,12 @@ pub struct GossipView {
 }
 
 impl GossipView {
+    /// Whether both views declare the same nodes dead, with the same confidence.
+    pub(super) fn has_same_verdicts(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|view| view.dead.iter().filter(|(_, dead)| **dead));
+        self.healthy == other.healthy && own.eq(others)
+    }
+
     /// What this view says of `node`.
     pub fn liveness(&self, node: &str) -> Liveness {
         match self.dead.get(node) {

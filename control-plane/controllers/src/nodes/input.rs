@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use super::health::Signals;
 use super::leases::Observation;
 use super::reach::Reports;
-use super::{NodeRegistry, SharedGossip};
+use super::{GossipView, NodeRegistry, SharedGossip};
 use crate::reconcile::{Cache, InputSource};
 
 /// What the leader knows about the nodes beyond their objects.
@@ -45,9 +45,16 @@ impl InputSource for NodeInputSource {
             registry.news().await;
             Some(((), registry))
         });
-        let gossip = stream::unfold(self.gossip.subscribe(), |mut views| async move {
-            views.changed().await.ok()?;
-            Some(((), views))
+        let state = (self.gossip.subscribe(), self.registry.clone(), None::<Arc<GossipView>>);
+        let gossip = stream::unfold(state, |(mut views, registry, announced)| async move {
+            loop {
+                views.changed().await.ok()?;
+                let view = views.borrow_and_update().view.clone();
+                let is_routine = matches!((&announced, &view), (Some(old), Some(new)) if old.has_same_verdicts(new));
+                if !is_routine || !registry.postpone() {
+                    return Some(((), (views, registry, view)));
+                }
+            }
         });
         Box::pin(stream::select(leases, gossip))
     }
@@ -58,5 +65,33 @@ impl InputSource for NodeInputSource {
 
     fn end(&self) {
         self.registry.end();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, StreamExt as _};
+
+    use super::*;
+
+    #[test]
+    fn only_a_large_cluster_postpones_a_view_and_never_one_with_a_new_verdict() {
+        for (count, is_large) in [(5, false), (500, true)] {
+            let source = NodeInputSource { registry: NodeRegistry::new(), gossip: SharedGossip::new() };
+            let names: Vec<Arc<str>> = (0..count).map(|number| format!("n{number}").into()).collect();
+            source.begin(1);
+            source.registry.adopt(names.iter());
+            let mut changes = source.changes();
+            let mut wakes = |dead: &[bool], healthy| {
+                let dead = names.iter().cloned().zip(dead.iter().copied()).collect();
+                source.gossip.publish(GossipView { dead, healthy });
+                changes.next().now_or_never().is_some()
+            };
+            assert!(wakes(&[false], true), "the first view");
+            assert_eq!(wakes(&[false, false], true), !is_large, "a join");
+            assert!(wakes(&[false, true], true), "a death");
+            assert!(wakes(&[false, false], true), "a return");
+            assert!(wakes(&[false, false], false), "the observer doubts itself");
+        }
     }
 }

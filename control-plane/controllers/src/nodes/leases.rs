@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use trellis_proto::patience::stretched;
 
-use super::expiry::{Listening, TICK, Ttl};
+use super::expiry::{Listening, TICK, Ttl, join_delay};
 use super::reach::{Reach, Reports};
 
 /// How often agents renew. Three fit into a lease, so that two may be lost.
@@ -92,6 +92,8 @@ struct Lease {
     alive_since: Instant,
     /// Its agent renewed it in this term; false: it was only granted.
     heard: bool,
+    /// The node is new in this term.
+    joined: bool,
     instance: String,
     applied_revision: Option<u64>,
     reach: Option<Arc<Reach>>,
@@ -103,6 +105,7 @@ impl Lease {
             renewed_at: now,
             alive_since: now,
             heard: false,
+            joined: false,
             instance: String::new(),
             applied_revision: None,
             reach: None,
@@ -128,6 +131,8 @@ pub struct LeaseTable {
     /// Since when heartbeats are recorded; `None`: since the first [`LeaseTable::adopt`], as far as is known.
     recording_since: Option<Instant>,
     floor: Option<CachedFloor>,
+    /// When [postponed](LeaseTable::postpone) news must be announced, unless the table is read before.
+    postponed_until: Option<Instant>,
     #[cfg(test)]
     pub(super) floor_scans: usize,
 }
@@ -167,6 +172,18 @@ impl LeaseTable {
 
     pub(super) fn is_stretched(&self) -> bool {
         !self.ttl.extension().is_zero()
+    }
+
+    /// For news that cannot mean a failure. Returns false in a small cluster, which announces everything at once.
+    pub(super) fn postpone(&mut self, now: Instant) -> bool {
+        if self.is_stretched() {
+            self.postponed_until.get_or_insert(now + join_delay(self.leases.len()));
+        }
+        self.is_stretched()
+    }
+
+    pub(super) fn take_due_news(&mut self, now: Instant) -> bool {
+        self.postponed_until.take_if(|until| *until <= now).is_some()
     }
 
     /// The leader is listening, and gossip suspects these nodes or declares them dead. Returns whether a probe began.
@@ -226,11 +243,11 @@ impl LeaseTable {
         self.skip_missed_time(now);
         self.ttl.adjust(nodes.clone().count(), now);
         self.floor = None;
-        self.adopted = true;
+        let joined = std::mem::replace(&mut self.adopted, true);
         let silent_leader = self.silent_leader.take();
         for node in nodes.clone() {
             if !self.leases.contains_key(node) && self.leases.len() < MAX_LEASES {
-                self.leases.insert(node.clone(), Lease::granted(now));
+                self.leases.insert(node.clone(), Lease { joined, ..Lease::granted(now) });
             }
         }
         if let Some((node, since)) = silent_leader
@@ -253,7 +270,8 @@ impl LeaseTable {
         let probed = self.probes.get(node).copied();
         if let Some(lease) = self.leases.get_mut(node) {
             let start = start_of_base_ttl(lease, self.ttl.extension(), probed);
-            let recovered = !lease.heard || now.saturating_duration_since(start) >= overdue_after();
+            let was_overdue = now.saturating_duration_since(start) >= overdue_after();
+            let (is_first, joined) = (!lease.heard, lease.joined);
             if now.saturating_duration_since(lease.renewed_at) >= ttl {
                 lease.alive_since = now;
                 self.floor = None;
@@ -264,10 +282,12 @@ impl LeaseTable {
             if lease.instance != instance {
                 lease.instance = instance.to_owned();
             }
+            let is_postponed = is_first && joined && self.postpone(now);
+            let recovered = was_overdue || (is_first && !is_postponed);
             return Ok(Grant { ttl, term, recovered });
         }
         self.insert(node, Lease { heard: true, instance: instance.to_owned(), ..Lease::granted(now) })?;
-        Ok(Grant { ttl, term, recovered: true })
+        Ok(Grant { ttl, term, recovered: !self.postpone(now) })
     }
 
     /// A netd says up to which revision it has acted. Answers the smallest such revision of all
@@ -359,6 +379,7 @@ impl LeaseTable {
     /// Call this before [`LeaseTable::renewals`]. O(nodes).
     pub(super) fn observe(&mut self, now: Instant) -> Observation {
         self.skip_missed_time(now);
+        self.postponed_until = None;
         Observation { at: Some(now), granted: self.starts(false) }
     }
 
@@ -371,7 +392,7 @@ impl LeaseTable {
         if self.leases.len() >= MAX_LEASES {
             return Err(LeaseError::Full { node: node.to_owned() });
         }
-        self.leases.insert(Arc::from(node), lease);
+        self.leases.insert(Arc::from(node), Lease { joined: self.adopted, ..lease });
         self.floor = None;
         Ok(())
     }

@@ -24,6 +24,7 @@ pub mod subscriber;
 #[cfg(test)]
 mod timing_tests;
 
+pub(crate) use expiry::join_delay;
 pub use gossip::{GossipView, Liveness, SharedGossip};
 pub use health::{HealthMonitor, NodeHealth};
 pub use input::{NodeInput, NodeInputSource};

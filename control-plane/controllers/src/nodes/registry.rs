@@ -1,7 +1,7 @@
 //! The lease table behind a lock, shared by the API's calls and the controllers.
 //!
 //! A renewal wakes the controllers only when it ends a gap, and a report only when it says something new about routes.
-//! They then read all leases, so in a large cluster they are woken once a tick at most.
+//! They then read all leases, so in a large cluster they are woken once a tick at most, and less often for joins.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,9 +64,15 @@ impl NodeRegistry {
 
     pub(super) fn tick(&self, suspects: &[Arc<str>]) {
         let probing = self.with(|t| t.tick(suspects, Instant::now()));
-        if self.inner.deferred.swap(false, Ordering::Relaxed) || probing {
+        let due = self.with(|t| t.take_due_news(Instant::now()));
+        if self.inner.deferred.swap(false, Ordering::Relaxed) || probing || due {
             self.inner.news.notify_one();
         }
+    }
+
+    /// See [`LeaseTable::postpone`].
+    pub(super) fn postpone(&self) -> bool {
+        self.with(|t| t.postpone(Instant::now()))
     }
 
     fn announce(&self, table: &LeaseTable) {
@@ -96,10 +102,11 @@ impl NodeRegistry {
     }
 
     fn report(&self, table: &mut LeaseTable, node: &str, report: NetworkReport) -> u64 {
+        let has_all_routes = report.unrouted.is_empty();
         let reach = (!report.network.is_empty())
             .then(|| Reach { network: report.network, unrouted: report.unrouted.into_iter().collect() });
         let floor = table.report(node, report.applied_revision, Instant::now());
-        if table.set_reach(node, reach) {
+        if table.set_reach(node, reach) && !(has_all_routes && table.postpone(Instant::now())) {
             self.announce(table);
         }
         floor.unwrap_or_else(|error| {

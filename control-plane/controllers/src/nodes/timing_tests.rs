@@ -236,3 +236,33 @@ fn reports_read_a_constant_number_of_leases_each() {
     };
     assert!(leases_read(2_000) <= leases_read(200) * 12);
 }
+
+#[test]
+fn joins_read_as_many_leases_each_in_a_large_cluster_as_in_a_smaller_one() {
+    const JOINS: usize = 100;
+    for size in [200, 2000] {
+        let Leader { mut table, mut nodes, mut now, .. } = Leader::elected(size, None);
+        let mut read = 0;
+        for number in 0..JOINS {
+            let name = format!("new{number}");
+            nodes.push(name.as_str().into());
+            now += ms(50);
+            table.tick(&[], now);
+            if table.take_due_news(now) {
+                table.adopt(nodes.iter(), now);
+                read += table.observe(now).granted.len() + table.renewals().len();
+            }
+            assert!(!table.renew(&name, "a", now).unwrap().recovered);
+        }
+        assert!((size..=55 * JOINS).contains(&read), "{read} leases read with {size} nodes");
+    }
+}
+
+#[test]
+fn a_node_that_may_be_held_for_lost_is_announced_at_once_in_a_large_cluster() {
+    let Leader { mut table, mut nodes, now, .. } = Leader::elected(500, None);
+    assert!(table.renew("n1", "a", now).unwrap().recovered, "it may have been lost before this term");
+    nodes.push("late".into());
+    table.adopt(nodes.iter(), now);
+    assert!(table.renew("late", "a", now + table.ttl()).unwrap().recovered);
+}

@@ -3,7 +3,7 @@
 //! Each Node has two reconcile keys: its own, and one for its Pods.
 
 use std::any::Any;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,7 +18,7 @@ use super::cidr::{CidrAllocator, NEXT, PodRange};
 use super::flapping::Flapping;
 use super::{COMPONENT, Input, Timing, evict, lost_pods, prior_health, reach, ready_status};
 use crate::nodes::reach::Reports;
-use crate::nodes::{HealthMonitor, NodeHealth, NodeInput};
+use crate::nodes::{HealthMonitor, NodeHealth, NodeInput, join_delay};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::writer::count_of;
 use crate::reconcile::{Change, Context, Controller, EventRecord, Item, ObjectKey, Plan, Priority, Watch, Write};
@@ -47,6 +47,7 @@ pub struct NodeController {
     monitor: HealthMonitor,
     assessment_due: bool,
     cidrs: CidrAllocator,
+    without_cidr: HashSet<Arc<str>>,
     /// `None` before the first [`PodRanges`].
     ranges: Option<Vec<PodRange>>,
     /// When this leader first saw each NoExecute taint, by node, then key and value.
@@ -161,10 +162,21 @@ impl NodeController {
         let now = cx.now.mono;
         if created {
             self.monitor.add(name, prior_health(&node.object), now);
-            self.request_assessment(cx);
+            let delay = join_delay(cx.cache.count::<Node>());
+            // A node that is lost already counts towards pausing evictions.
+            if delay.is_zero() || self.health(name) != NodeHealth::Healthy {
+                self.request_assessment(cx);
+            } else {
+                cx.request_input::<NodeInput>(now + delay);
+            }
         }
         let spec = node.object.spec.as_ref();
         let cidrs = spec.and_then(|s| s.pod_cidrs.as_deref()).unwrap_or_default();
+        if cidrs.is_empty() {
+            self.without_cidr.insert(name.clone());
+        } else {
+            self.without_cidr.remove(name);
+        }
         if let Some(other) = self.cidrs.set(name, cidrs) {
             tracing::error!(node = %name, %other, ?cidrs, "two nodes have overlapping pod CIDRs: delete one of them");
         }
@@ -205,6 +217,7 @@ impl NodeController {
         self.cidrs.release(name, cx.now.mono);
         self.taints_seen.remove(name);
         self.not_ready_since.remove(name);
+        self.without_cidr.remove(name);
         // Nodes without a CIDR can have this one's after its quarantine.
         cx.cache.all::<Node>().filter(|node| !has_cidrs(&node.object)).for_each(|node| cx.enqueue(node.key()));
     }
@@ -274,7 +287,7 @@ impl NodeController {
         let mut plan = super::plan_with(&input, timing, now);
         if let Some(above) = self.cidrs.given(name).filter(|_| needs_cidr) {
             // Enough for all waiting Nodes, so that their transactions do not compete for the counter.
-            let waiting = cache.all::<Node>().filter(|n| !has_cidrs(&n.object)).count();
+            let waiting = self.without_cidr.len();
             let to = above + waiting.max(1) as u64;
             plan.writes.push(Write::Raise { key: node.key(), counter: NEXT.to_owned(), above, to });
         }
