@@ -20,6 +20,7 @@ mod spool;
 mod tests;
 mod unpack;
 mod walk;
+mod writeback;
 
 use std::io;
 
