@@ -211,7 +211,8 @@ fn serve_all(
 ) {
     let [people, machines, others] = parted(incoming, handler.0.ops.clone(), settings.credentials.clone());
     let interval = Some(stretched(KEEPALIVE_INTERVAL_OF_PEOPLE));
-    serve(handler.clone(), people, server(KEEPALIVE_TIMEOUT_OF_PEOPLE).http2_keepalive_interval(interval), stop, tasks);
+    let for_people = server(KEEPALIVE_TIMEOUT_OF_PEOPLE).http2_keepalive_interval(interval);
+    serve(handler.clone(), people, for_people.max_frame_size(trellis_proto::BULK_FRAME_BYTES), stop, tasks);
     serve(handler.clone(), machines, server(KEEPALIVE_TIMEOUT), stop, tasks);
     tasks.spawn(http_server::serve(handler.clone(), others, stop.clone()));
 }

@@ -137,6 +137,7 @@ async fn serve(
         .http2_keepalive_interval(Some(stretched(KEEPALIVE)))
         .http2_keepalive_timeout(Some(stretched(KEEPALIVE_TIMEOUT)))
         .max_concurrent_streams(STREAMS_MAX)
+        .max_frame_size(trellis_proto::BULK_FRAME_BYTES)
         .serve_with_incoming(service, grpc_clients)
         .await
 }

@@ -33,6 +33,8 @@ pub(super) struct Keepalive {
     ack_timeout: Duration,
     /// When the kernel probes an idle connection.
     tcp_probe_after: Option<Duration>,
+    /// The largest HTTP/2 frame that the peer may send, and that a ping may wait for. 16 KiB by default.
+    max_frame_bytes: Option<u32>,
 }
 
 impl Keepalive {
@@ -42,16 +44,22 @@ impl Keepalive {
         ping_timeout: Duration::from_secs(2),
         ack_timeout: Duration::from_millis(800),
         tcp_probe_after: None,
+        max_frame_bytes: None,
     };
     /// A ping, or its answer, waits behind what was sent before it, and a slow line takes seconds for that.
-    pub(super) const BULK: Self =
-        Self { ping_timeout: Duration::from_secs(20), ack_timeout: Duration::from_secs(20), ..Self::CLIENT };
+    pub(super) const BULK: Self = Self {
+        ping_timeout: Duration::from_secs(20),
+        ack_timeout: Duration::from_secs(20),
+        max_frame_bytes: Some(crate::BULK_FRAME_BYTES),
+        ..Self::CLIENT
+    };
     /// For connections whose requests have timeouts of their own.
     pub(super) const PEER: Self = Self {
         ping_interval: Duration::from_secs(15),
         ping_timeout: Duration::from_secs(10),
         ack_timeout: Duration::from_secs(1),
         tcp_probe_after: None,
+        max_frame_bytes: None,
     };
     /// For watches, which may send nothing for a long time.
     pub(super) const DAEMON: Self = Self {
@@ -168,6 +176,7 @@ pub(super) fn watched_channel(endpoint: &str, tls: &ClientTls, dial: Dial) -> Re
         .keep_alive_timeout(stretched(keepalive.ping_timeout))
         .keep_alive_while_idle(true)
         .http2_max_header_list_size(MAX_HEADERS_BYTES)
+        .max_frame_size(keepalive.max_frame_bytes)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
         .connect_with_connector_lazy(service))
