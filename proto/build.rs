@@ -23,6 +23,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/rotation.proto",
         "proto/upgrades.proto",
         "proto/volumes.proto",
+        "proto/watches.proto",
     ];
     let fds = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);

@@ -23,7 +23,8 @@ use trellis_proto::POLICY_PEERS_METADATA;
 use trellis_proto::api::nodes_client::NodesClient;
 use trellis_proto::api::tunnels_client::TunnelsClient;
 use trellis_proto::api::{
-    EventType, Object, ObjectKey, Projection, PublishTunnelRequest, ReportNetworkRequest, UnroutedPeer, WatchRequest,
+    EventType, Object, ObjectKey, Projection, PublishTunnelRequest, ReportNetworkRequest, UnroutedPeer, WatchEvent,
+    WatchRequest,
 };
 use trellis_proto::client::Connection;
 use trellis_proto::patience::stretched;
@@ -139,7 +140,7 @@ async fn stream(
         request.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
     let silent = || Status::deadline_exceeded("the watch was silent for 12 s");
-    let opened = tokio::time::timeout(SILENCE, connection.resources().watch(request)).await;
+    let opened = tokio::time::timeout(SILENCE, connection.watch_batches(request)).await;
     let response = match opened {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => return End::Failed(status),
@@ -152,12 +153,16 @@ async fn stream(
     let mut stream = response.into_inner();
     // What there is, until the first bookmark says that it is everything.
     let mut there = (*heard == 0).then(BTreeMap::<Kind, Vec<Incoming>>::new);
+    let mut batch = Vec::<WatchEvent>::new().into_iter();
     loop {
-        let message = match tokio::time::timeout(SILENCE, stream.message()).await {
-            Ok(Ok(Some(message))) => message,
-            Ok(Ok(None)) => return End::Failed(Status::unavailable("the watch ended")),
-            Ok(Err(status)) => return End::Failed(status),
-            Err(_) => return End::Failed(silent()),
+        let Some(message) = batch.next() else {
+            batch = match tokio::time::timeout(SILENCE, stream.message()).await {
+                Ok(Ok(Some(batch))) => batch.into_iter(),
+                Ok(Ok(None)) => return End::Failed(Status::unavailable("the watch ended")),
+                Ok(Err(status)) => return End::Failed(status),
+                Err(_) => return End::Failed(silent()),
+            };
+            continue;
         };
         let revision = message.revision.max(message.object.as_ref().map_or(0, |object| object.revision));
         let event = match (message.r#type(), message.object.and_then(incoming)) {

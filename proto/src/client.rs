@@ -28,6 +28,7 @@ use crate::{
     tls::ClientTls,
 };
 
+mod batches;
 mod bearer;
 mod channel;
 mod context;
@@ -39,6 +40,7 @@ mod refusal;
 mod route;
 mod watch;
 mod writes;
+pub use batches::WatchBatches;
 pub use bearer::TokenSource;
 use channel::{Dial, Keepalive, watched_channel};
 pub use channel::{MAX_HEADERS_BYTES, bulk_channel, channel, peer_channel};

@@ -47,6 +47,7 @@ use trellis_proto::api::tunnels_server::TunnelsServer;
 use trellis_proto::api::upgrades_server::UpgradesServer;
 use trellis_proto::api::virtual_ips_server::VirtualIpsServer;
 use trellis_proto::api::volumes_server::VolumesServer;
+use trellis_proto::api::watches_server::WatchesServer;
 use trellis_proto::evidence::inspections_server::InspectionsServer;
 use trellis_proto::evidence::refusals_server::RefusalsServer;
 use trellis_proto::identity::Identity;
@@ -332,6 +333,7 @@ fn api_routes(
     let evidence = EvidenceService::new(&cluster, agents.clone(), limits.clone());
     let upgrades = UpgradesServer::new(UpgradesService::new(cluster.clone(), settings.run_dir.clone()));
     let evictions = EvictionsServer::new(EvictionsService::new(ops.clone(), limits.clone()));
+    let watches = WatchesServer::new(resources.clone()).max_decoding_message_size(MAX_REQUEST_BYTES);
     let resources = ResourcesServer::new(resources).max_decoding_message_size(MAX_REQUEST_BYTES);
     let nodes = NodesServer::new(NodesService::new(consensus.clone(), limits.clone()));
     let cluster_settings = ClusterSettingsServer::new(SettingsService::new(consensus.clone(), limits.clone()));
@@ -348,6 +350,7 @@ fn api_routes(
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
         .add_service(certificates)
+        .add_service(InterceptedService::new(watches, require_identity))
         .add_service(InterceptedService::new(access, require_identity))
         .add_service(InterceptedService::new(discovery, require_identity))
         .add_service(InterceptedService::new(evictions, require_identity))

@@ -50,7 +50,7 @@ use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::pki;
 use trellis_store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versioned};
-pub use watch::{WatchArgs, WatchItem, WatchKind, WatchStream};
+pub use watch::{WatchArgs, WatchBatches, WatchItem, WatchKind, WatchStream};
 
 use crate::admission::{AlternateVersion, Attributes, Notes, Operation};
 use crate::auth::key_ring::KeyRingCache;

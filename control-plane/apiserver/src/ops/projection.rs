@@ -4,6 +4,7 @@ mod node;
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use trellis_model::Resource;
 use trellis_store::{Versioned, splice_revision};
 
 use super::ApiError;
-use super::watch::PolicyTerms;
+use super::watch::{PolicyTerms, WatchKind};
 
 // Read borrowing from the Pod's JSON and written back as it stood: nothing is parsed twice.
 #[derive(Serialize, Deserialize)]
@@ -90,7 +91,8 @@ const RECENT: usize = 8_192;
 /// The network projections of the latest objects that were asked for, and the parsed policies that watches share.
 #[derive(Debug, Default)]
 pub(super) struct Projections {
-    recent: Mutex<Recent>,
+    views: Recent<u64>,
+    node_events: Recent<(WatchKind, u64)>,
     policies: Mutex<Policies>,
 }
 
@@ -100,10 +102,43 @@ struct Policies {
     sweep_at: usize,
 }
 
-#[derive(Debug, Default)]
-struct Recent {
-    by_revision: HashMap<u64, Bytes>,
-    order: VecDeque<u64>,
+/// The last [`RECENT`] values that were computed.
+#[derive(Debug)]
+struct Recent<K>(Mutex<Entries<K>>);
+
+#[derive(Debug)]
+struct Entries<K> {
+    values: HashMap<K, Bytes>,
+    order: VecDeque<K>,
+}
+
+impl<K> Default for Recent<K> {
+    fn default() -> Self {
+        Self(Mutex::new(Entries { values: HashMap::new(), order: VecDeque::new() }))
+    }
+}
+
+impl<K: Copy + Eq + Hash> Recent<K> {
+    fn get_or_insert(&self, key: K, compute: impl FnOnce() -> Result<Bytes, ApiError>) -> Result<Bytes, ApiError> {
+        if let Some(known) = self.lock().values.get(&key) {
+            return Ok(known.clone());
+        }
+        let value = compute()?;
+        let mut entries = self.lock();
+        if entries.values.insert(key, value.clone()).is_none() {
+            entries.order.push_back(key);
+        }
+        if entries.order.len() > RECENT
+            && let Some(oldest) = entries.order.pop_front()
+        {
+            entries.values.remove(&oldest);
+        }
+        Ok(value)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Entries<K>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Projections {
@@ -126,27 +161,26 @@ impl Projections {
 
     /// No two versions of objects have the same revision.
     fn of(&self, stored: &Versioned) -> Result<Bytes, ApiError> {
-        if let Some(known) = self.recent().by_revision.get(&stored.revision) {
-            return Ok(known.clone());
-        }
-        let broken = |e: serde_json::Error| ApiError::Internal(format!("{}: {e}", stored.key));
-        let view = if stored.key.kind == Resource::Node.name() {
-            node::project(&stored.object.json)
-        } else {
-            serde_json::from_slice::<PodView<'_>>(&stored.object.json).and_then(|view| serde_json::to_vec(&view))
-        };
-        // The copy has no spare capacity.
-        let json = Bytes::copy_from_slice(&view.map_err(broken)?);
-        let mut recent = self.recent();
-        if recent.by_revision.insert(stored.revision, json.clone()).is_none() {
-            recent.order.push_back(stored.revision);
-        }
-        if recent.order.len() > RECENT
-            && let Some(oldest) = recent.order.pop_front()
-        {
-            recent.by_revision.remove(&oldest);
-        }
-        Ok(json)
+        self.views.get_or_insert(stored.revision, || {
+            let broken = |e: serde_json::Error| ApiError::Internal(format!("{}: {e}", stored.key));
+            let view = if stored.key.kind == Resource::Node.name() {
+                node::project(&stored.object.json)
+            } else {
+                serde_json::from_slice::<PodView<'_>>(&stored.object.json).and_then(|view| serde_json::to_vec(&view))
+            };
+            // The copy has no spare capacity.
+            Ok(Bytes::copy_from_slice(&view.map_err(broken)?))
+        })
+    }
+
+    /// The encoded watch event of a projected Node, which is the same for every netd.
+    pub(super) fn node_event(
+        &self,
+        kind: WatchKind,
+        revision: u64,
+        encode: impl FnOnce() -> Result<Bytes, ApiError>,
+    ) -> Result<Bytes, ApiError> {
+        self.node_events.get_or_insert((kind, revision), encode)
     }
 
     /// The Pods that a stored NetworkPolicy mentions.
@@ -162,10 +196,6 @@ impl Projections {
         let terms = Arc::new(PolicyTerms::of(policy));
         policies.by_revision.insert(policy.revision, Arc::downgrade(&terms));
         terms
-    }
-
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -200,8 +230,8 @@ mod tests {
         for revision in 8..8 + RECENT as u64 {
             projections.network(&next(revision, "", ""), 5).unwrap();
         }
-        let recent = projections.recent();
-        assert_eq!((recent.by_revision.len(), recent.order.len()), (RECENT, RECENT));
+        let recent = projections.views.lock();
+        assert_eq!((recent.values.len(), recent.order.len()), (RECENT, RECENT));
         let pod: k8s_openapi::api::core::v1::Pod = serde_json::from_value(got).unwrap();
         let seen = trellis_model::policy::PodView::from_pod(&pod);
         let port = |name| seen.port_named(name, trellis_model::policy::Protocol::Tcp);

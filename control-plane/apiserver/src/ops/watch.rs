@@ -8,6 +8,7 @@
 //! One watch may follow several kinds: one cursor on the shared history, so that their changes come
 //! in the order of their revisions, and begin at one revision.
 
+mod batch;
 mod conversion;
 mod peers;
 
@@ -20,6 +21,7 @@ use trellis_model::Resource;
 use trellis_proto::identity::Identity;
 use trellis_store::{Compacted, Event, Key, Scope, Topic, Versioned, WatchBatch, Watcher};
 
+pub use self::batch::WatchBatches;
 pub(super) use self::peers::PolicyTerms;
 use self::peers::{PeerChange, PeerFilter};
 use super::encode::Selectors;
@@ -62,7 +64,7 @@ pub struct WatchArgs {
 }
 
 /// What happened to an object, as seen through the selectors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WatchKind {
     /// It is there, or begins to match.
     Added,
@@ -87,6 +89,26 @@ enum Pending {
     /// A message that a client must receive again if it resumes from the given revision.
     Provisional(WatchKind, Arc<Versioned>, u64),
     Bookmark(u64),
+}
+
+/// A [`WatchItem`] that still points into the store.
+enum Visible {
+    Change(Change),
+    Bookmark(u64),
+}
+
+struct Change {
+    kind: WatchKind,
+    object: Arc<Versioned>,
+    revision: u64,
+    /// See [`Pending::Provisional`].
+    resume_at: Option<u64>,
+}
+
+impl Change {
+    fn is_node(&self) -> bool {
+        self.object.key.group.is_empty() && self.object.key.kind == Resource::Node.name()
+    }
 }
 
 /// One kind as this caller sees it.
@@ -267,6 +289,11 @@ impl WatchStream {
     /// [`ApiError::Expired`] when the client has fallen behind the history,
     /// [`ApiError::Forbidden`] when it may no longer see what it watches.
     pub async fn next(&mut self) -> Result<WatchItem, ApiError> {
+        let item = self.next_visible().await?;
+        self.render(&item)
+    }
+
+    async fn next_visible(&mut self) -> Result<Visible, ApiError> {
         let item = self.follow().await?;
         self.told_at = Instant::now();
         Ok(item)
@@ -323,13 +350,15 @@ impl WatchStream {
         self.watcher.poll()
     }
 
-    async fn follow(&mut self) -> Result<WatchItem, ApiError> {
+    async fn follow(&mut self) -> Result<Visible, ApiError> {
         loop {
             while let Some(pending) = self.next_pending().await? {
                 if let Some(item) = self.item(pending)? {
                     return Ok(item);
                 }
             }
+            // Otherwise every netd's watch would keep room for a list of all Nodes.
+            self.pending.shrink_to_fit();
             if let Some(sight) = self.sights.iter().find(|sight| self.ops.is_withdrawn(sight.target.kind)) {
                 // The client first gets the deletions that preceded the definition's.
                 self.pending.extend(self.watcher.poll()?.events.into_iter().map(Pending::Change));
@@ -349,7 +378,7 @@ impl WatchStream {
             // Hidden changes that come without a pause must not put it off.
             if behind && Instant::now() >= until {
                 self.told = cursor;
-                return Ok(WatchItem::Bookmark(cursor));
+                return Ok(Visible::Bookmark(cursor));
             }
             let batch = match tokio::time::timeout_at(until, self.changes(behind)).await {
                 // Only hidden changes, for which a bookmark is due later.
@@ -366,32 +395,30 @@ impl WatchStream {
             };
             if batch.events.is_empty() {
                 self.told = batch.revision;
-                return Ok(WatchItem::Bookmark(batch.revision));
+                return Ok(Visible::Bookmark(batch.revision));
             }
             self.batch_until = self.batch_delay(cursor).map(|delay| Instant::now() + delay);
             self.pending.extend(batch.events.into_iter().map(Pending::Change));
         }
     }
 
-    fn item(&mut self, pending: Pending) -> Result<Option<WatchItem>, ApiError> {
+    fn item(&mut self, pending: Pending) -> Result<Option<Visible>, ApiError> {
         let event = match pending {
             Pending::Existing(object) => {
                 let is_hidden = |sight: &Sight| sight.target.kind.is_custom() && !sight.shows(&object, &self.ops);
                 if sight_of(&self.sights, &object.key).is_some_and(is_hidden) {
                     return Ok(None);
                 }
-                return self.change(WatchKind::Added, &object, object.revision);
+                let change = Change { kind: WatchKind::Added, revision: object.revision, object, resume_at: None };
+                return Ok(Some(Visible::Change(change)));
             }
-            Pending::Provisional(kind, object, revision) => {
-                let mut item = self.change(kind, &object, object.revision)?;
-                if let Some(WatchItem::Change(_, answer)) = &mut item {
-                    answer.revision = revision;
-                }
-                return Ok(item);
+            Pending::Provisional(kind, object, resume_at) => {
+                let change = Change { kind, revision: object.revision, object, resume_at: Some(resume_at) };
+                return Ok(Some(Visible::Change(change)));
             }
             Pending::Bookmark(revision) => {
                 self.told = revision;
-                return Ok(Some(WatchItem::Bookmark(revision)));
+                return Ok(Some(Visible::Bookmark(revision)));
             }
             Pending::Change(event) => event,
         };
@@ -406,7 +433,8 @@ impl WatchStream {
             self.change_peers(peer_change, visible, event.revision)?;
             return Ok(None);
         }
-        visible.map_or(Ok(None), |(kind, object)| self.change(kind, &object, event.revision))
+        let revision = event.revision;
+        Ok(visible.map(|(kind, object)| Visible::Change(Change { kind, object, revision, resume_at: None })))
     }
 
     fn visible_change(
@@ -449,13 +477,19 @@ impl WatchStream {
         Ok(())
     }
 
-    fn change(&self, kind: WatchKind, object: &Versioned, revision: u64) -> Result<Option<WatchItem>, ApiError> {
-        let Some(sight) = sight_of(&self.sights, &object.key) else { return Ok(None) };
+    fn render(&self, item: &Visible) -> Result<WatchItem, ApiError> {
+        let Change { kind, object, revision, resume_at } = match item {
+            Visible::Change(change) => change,
+            Visible::Bookmark(revision) => return Ok(WatchItem::Bookmark(*revision)),
+        };
+        let unwatched = || ApiError::Internal(format!("{} is not of a watched kind", object.key));
+        let sight = sight_of(&self.sights, &object.key).ok_or_else(unwatched)?;
         if matches!(sight.rule, Rule::ReferencedOn(_)) {
             // The Pod that referred to it may be gone by now.
             self.ops.rule(&self.caller, Verb::Watch, &sight.target)?;
         }
-        let answer = self.ops.shown(sight.target.kind, object, revision, sight.network)?;
-        Ok(Some(WatchItem::Change(kind, answer)))
+        let mut answer = self.ops.shown(sight.target.kind, object, *revision, sight.network)?;
+        answer.revision = resume_at.unwrap_or(*revision);
+        Ok(WatchItem::Change(*kind, answer))
     }
 }

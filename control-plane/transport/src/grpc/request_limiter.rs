@@ -31,7 +31,7 @@ use crate::limits::{Access, Class, Client, Limits, Permit, Room, identity, sourc
 /// The two calls that go without a certificate.
 const JOIN: &str = "/trellis.api.v1.Cluster/Join";
 const RENEW_EXPIRED: &str = "/trellis.api.v1.Certificates/RenewExpired";
-const WATCH: &str = "/trellis.api.v1.Resources/Watch";
+const WATCHES: [&str; 2] = ["/trellis.api.v1.Resources/Watch", "/trellis.api.v1.Watches/WatchBatches"];
 /// gRPC's flag and length before a message.
 const HEAD_BYTES: usize = 5;
 /// How long the 2 KiB of a join may take.
@@ -67,7 +67,7 @@ pub async fn serve(
     };
     let client = caller_of(&request).map_or_else(|| Client::unauthenticated(&address), |caller| Client::of(&caller));
     // A node's watches carry what every other client waits for.
-    let is_node_watch = client.class == Class::Nodes && request.uri().path() == WATCH;
+    let is_node_watch = client.class == Class::Nodes && WATCHES.contains(&request.uri().path());
     let mut ticket = limits.scheduler().ticket(&client);
     let Ok(response) = ticket.run(access, pin!(routes.clone().oneshot(request))).await?;
     let response = until_sent(response);
@@ -89,7 +89,7 @@ fn access_of(path: &str) -> Option<Access> {
         ("KeyRotation", "Sync") => None,
         // These only relay, and a client could not send its input again.
         ("Pods", _) | ("Images" | "Volumes", "Import") | ("Restores", "Stage") => None,
-        ("Resources", "Get" | "List" | "Watch") | ("Discovery" | "Metrics", _) => Some(Access::Read),
+        ("Resources", "Get" | "List" | "Watch") | ("Watches" | "Discovery" | "Metrics", _) => Some(Access::Read),
         _ => Some(Access::Write),
     }
 }
@@ -294,7 +294,10 @@ mod tests {
     fn leases_never_queue_and_only_reads_are_shed_halfway() {
         let of = |method: &str| access_of(&format!("/trellis.api.v1.{method}"));
         assert_eq!([of("Nodes/RenewLease"), access_of("/trellis.peer.v1.Raft/Append")], [None; 2]);
-        assert_eq!([of("Resources/List"), of("Discovery/ListRows")], [Some(Access::Read); 2]);
+        assert_eq!(
+            [of("Resources/List"), of("Discovery/ListRows"), of("Watches/WatchBatches")],
+            [Some(Access::Read); 3]
+        );
         assert_eq!([of("Resources/Patch"), of("Cluster/Join"), of("Future/Method")], [Some(Access::Write); 3]);
     }
 

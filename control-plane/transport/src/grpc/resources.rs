@@ -1,18 +1,21 @@
-//! The Resources service: decodes, calls the operation, maps the error.
+//! The Resources and Watches services: they decode, call the operation and map the error.
 
 use std::pin::Pin;
 
-use futures::Stream;
+use futures::{Stream, StreamExt as _};
+use prost::Message as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_apiserver::ops::{Answer, ApiError, ListArgs, Ops, Target, WatchArgs, WatchItem, WatchKind, WatchStream};
+use trellis_management::membership::RegistrationCheck;
 use trellis_proto::POLICY_PEERS_METADATA;
 use trellis_proto::api;
 use trellis_proto::api::resources_server::Resources;
+use trellis_proto::api::watches_server::Watches;
 use trellis_proto::identity::Identity;
-use trellis_proto::server::{PeerInfo, peer};
+use trellis_proto::server::peer;
 use trellis_store::raft::Leadership;
 
 use super::audited;
@@ -20,7 +23,6 @@ use super::login::authorized;
 use super::response_buffer::answer;
 use super::status::status;
 use super::writes::{self, Writes};
-use crate::cluster::refuse_replaced;
 use crate::limits::{Limits, Permit};
 
 /// The service.
@@ -37,6 +39,44 @@ impl ResourcesService {
     /// On these operations, counting calls in `limits`; streams of writes tell who leads and end with `stop`.
     pub fn new(ops: Ops, limits: Limits, leadership: watch::Receiver<Leadership>, stop: CancellationToken) -> Self {
         Self { writes: Writes::new(ops.clone()), ops, limits, leadership, stop }
+    }
+
+    async fn open_watch(
+        &self,
+        request: Request<api::WatchRequest>,
+    ) -> Result<Response<(WatchStream, WatchClient)>, Status> {
+        let (caller, permit) = self.limits.watch(&request)?;
+        // Netds are told of every Pod, and learn nothing from it that the next call would not refuse them.
+        let agent = peer(&request).filter(|p| matches!(p.identity, Some(Identity::Agent(_)))).cloned();
+        let peers_of = request.metadata().get(POLICY_PEERS_METADATA).cloned();
+        let r = request.into_inner();
+        audited::watch(&r);
+        if r.key.is_some() && !r.kinds.is_empty() {
+            return Err(status(ApiError::BadRequest("a watch takes either a key or a list of kinds, not both".into())));
+        }
+        let mut kinds = r.kinds.into_iter();
+        let first = target(&self.ops, r.key.or_else(|| kinds.next())).await?;
+        let mut also = Vec::new();
+        for key in kinds {
+            also.push(target(&self.ops, Some(key)).await?);
+        }
+        let args = WatchArgs {
+            label_selector: r.label_selector,
+            field_selector: r.field_selector,
+            from_revision: r.from_revision,
+            network: is_network(r.projection),
+            also,
+            pod_field_selector: r.pod_field_selector,
+            policy_peers_of: peers_of.as_ref().map(|node| String::from_utf8_lossy(node.as_bytes()).into_owned()),
+        };
+        let caller = authorized(&self.ops, &caller, "watch", &first, "").await?;
+        let watch = self.ops.watch(&caller, &first, &args).await.map_err(status)?;
+        let agent = agent.map(|agent| RegistrationCheck::new(self.ops.clone(), agent));
+        let mut response = Response::new((watch, WatchClient { _permit: permit, agent }));
+        if let Some(node) = peers_of {
+            response.metadata_mut().insert(POLICY_PEERS_METADATA, node);
+        }
+        Ok(response)
     }
 }
 
@@ -89,21 +129,36 @@ fn is_stale(consistency: i32) -> bool {
     consistency == i32::from(api::Consistency::Stale)
 }
 
-/// Turns a running watch into messages, holding its place among the client's watches; ends when the agent that watches
-/// is another machine's now.
-fn messages(
-    watch: WatchStream,
-    permit: Permit,
-    ops: Ops,
-    agent: Option<PeerInfo>,
-) -> impl Stream<Item = Result<api::WatchEvent, Status>> + Send {
-    futures::stream::unfold(Some((watch, permit, ops, agent)), |state| async move {
-        let (mut watch, permit, ops, agent) = state?;
-        let next = watch.next().await.map_err(status);
-        match (next, refuse_replaced(&ops, agent.as_ref()).await) {
-            (Ok(item), Ok(())) => Some((Ok(event(item)), Some((watch, permit, ops, agent)))),
-            (Err(error), _) | (_, Err(error)) => Some((Err(error), None)),
+/// What a watch holds for its client.
+struct WatchClient {
+    _permit: Permit,
+    agent: Option<RegistrationCheck>,
+}
+
+impl WatchClient {
+    /// Ends the watch of an agent whose machine was replaced.
+    async fn check(&mut self) -> Result<(), Status> {
+        match &mut self.agent {
+            Some(agent) => agent.refuse_replaced().await.map_err(status),
+            None => Ok(()),
         }
+    }
+}
+
+fn events(watch: WatchStream, client: WatchClient) -> impl Stream<Item = Result<api::WatchEvent, Status>> + Send {
+    futures::stream::try_unfold((watch, client), |(mut watch, mut client)| async move {
+        let item = watch.next().await.map_err(status)?;
+        client.check().await?;
+        Ok(Some((event(item), (watch, client))))
+    })
+}
+
+fn batches(watch: WatchStream, client: WatchClient) -> impl Stream<Item = Result<api::WatchBatch, Status>> + Send {
+    let watch = watch.into_batches(|item| event(item).encode_to_vec().into());
+    futures::stream::try_unfold((watch, client), |(mut watch, mut client)| async move {
+        let events = watch.next().await.map_err(status)?;
+        client.check().await?;
+        Ok(Some((api::WatchBatch { events }, (watch, client))))
     })
 }
 
@@ -189,37 +244,18 @@ impl Resources for ResourcesService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<api::WatchEvent, Status>> + Send>>;
 
     async fn watch(&self, request: Request<api::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (caller, permit) = self.limits.watch(&request)?;
-        // Netds are told of every Pod, and learn nothing from it that the next call would not refuse them.
-        let agent = peer(&request).filter(|p| matches!(p.identity, Some(Identity::Agent(_)))).cloned();
-        let peers_of = request.metadata().get(POLICY_PEERS_METADATA).cloned();
-        let r = request.into_inner();
-        audited::watch(&r);
-        if r.key.is_some() && !r.kinds.is_empty() {
-            return Err(status(ApiError::BadRequest("a watch takes either a key or a list of kinds, not both".into())));
-        }
-        let mut kinds = r.kinds.into_iter();
-        let first = target(&self.ops, r.key.or_else(|| kinds.next())).await?;
-        let mut also = Vec::new();
-        for key in kinds {
-            also.push(target(&self.ops, Some(key)).await?);
-        }
-        let args = WatchArgs {
-            label_selector: r.label_selector,
-            field_selector: r.field_selector,
-            from_revision: r.from_revision,
-            network: is_network(r.projection),
-            also,
-            pod_field_selector: r.pod_field_selector,
-            policy_peers_of: peers_of.as_ref().map(|node| String::from_utf8_lossy(node.as_bytes()).into_owned()),
-        };
-        let caller = authorized(&self.ops, &caller, "watch", &first, "").await?;
-        let watch = self.ops.watch(&caller, &first, &args).await.map_err(status)?;
-        let mut response =
-            Response::<Self::WatchStream>::new(Box::pin(messages(watch, permit, self.ops.clone(), agent)));
-        if let Some(node) = peers_of {
-            response.metadata_mut().insert(POLICY_PEERS_METADATA, node);
-        }
-        Ok(response)
+        Ok(self.open_watch(request).await?.map(|(watch, client)| events(watch, client).boxed()))
+    }
+}
+
+#[tonic::async_trait]
+impl Watches for ResourcesService {
+    type WatchBatchesStream = Pin<Box<dyn Stream<Item = Result<api::WatchBatch, Status>> + Send>>;
+
+    async fn watch_batches(
+        &self,
+        request: Request<api::WatchRequest>,
+    ) -> Result<Response<Self::WatchBatchesStream>, Status> {
+        Ok(self.open_watch(request).await?.map(|(watch, client)| batches(watch, client).boxed()))
     }
 }

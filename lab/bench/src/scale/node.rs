@@ -71,19 +71,19 @@ pub(super) async fn start(cluster: &Cluster, number: usize, fleet: &Arc<Fleet>) 
         projection: projection.into(),
         ..WatchRequest::default()
     };
-    tokio::spawn(watch(agent.clone(), of_kind("Node", format!("metadata.name={name}")), drop));
-    tokio::spawn(watch(agent.clone(), of_kind("Service", String::new()), drop));
-    tokio::spawn(watch(netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
+    tokio::spawn(watch(Daemon::Agent, agent.clone(), of_kind("Node", format!("metadata.name={name}")), drop));
+    tokio::spawn(watch(Daemon::Agent, agent.clone(), of_kind("Service", String::new()), drop));
+    tokio::spawn(watch(Daemon::Netd, netd.clone(), of_kinds(&["Service", "EndpointSlice"], Projection::Full), drop));
     let applied = Arc::new(AtomicU64::new(0));
     cluster.heartbeats.spawn(report(heartbeat, name.clone(), Arc::clone(&applied)));
     let mut required = Request::new(of_kinds(&["Node", "Namespace", "NetworkPolicy", "Pod"], Projection::Network));
     if let Some(node) = name.parse().ok().filter(|_| !cluster.all_pods) {
         required.metadata_mut().insert(POLICY_PEERS_METADATA, node);
     }
-    tokio::spawn(watch(netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
+    tokio::spawn(watch(Daemon::Netd, netd, required, move |event| applied.store(revision(&event), Ordering::Relaxed)));
 
     let (fleet, mut started) = (Arc::clone(fleet), 0);
-    tokio::spawn(watch(agent.clone(), of_kind("Pod", format!("spec.nodeName={name}")), move |event| {
+    tokio::spawn(watch(Daemon::Agent, agent.clone(), of_kind("Pod", format!("spec.nodeName={name}")), move |event| {
         let pod = event.object.and_then(|object| serde_json::from_slice::<Value>(&object.json).ok());
         let Some(pod) = pod.filter(|pod| fleet.note_bound(pod)) else { return };
         let (agent, counted, status) = (agent.clone(), Arc::clone(&fleet), fleet::running_status(number, started));
@@ -157,19 +157,43 @@ fn revision(event: &WatchEvent) -> u64 {
     event.revision.max(event.object.as_ref().map_or(0, |object| object.revision))
 }
 
+#[derive(Clone, Copy)]
+enum Daemon {
+    Agent,
+    Netd,
+}
+
 /// Resumes a broken watch as the daemons do, and lists again after a compaction.
-async fn watch(connection: Connection, request: impl IntoRequest<WatchRequest>, mut on_event: impl FnMut(WatchEvent)) {
+async fn watch(
+    daemon: Daemon,
+    connection: Connection,
+    request: impl IntoRequest<WatchRequest>,
+    mut on_event: impl FnMut(WatchEvent),
+) {
     let (metadata, _, mut request) = request.into_request().into_parts();
     loop {
         let follow = async {
             let call = Request::from_parts(metadata.clone(), Default::default(), request.clone());
-            let mut stream = connection.resources().watch(call).await?.into_inner();
-            while let Some(event) = stream.message().await? {
+            let mut deliver = |event: WatchEvent| {
                 // The initial objects are not in the order of their revisions.
                 if request.from_revision > 0 || event.r#type() == EventType::Bookmark {
                     request.from_revision = revision(&event);
                 }
                 on_event(event);
+            };
+            match daemon {
+                Daemon::Agent => {
+                    let mut stream = connection.resources().watch(call).await?.into_inner();
+                    while let Some(event) = stream.message().await? {
+                        deliver(event);
+                    }
+                }
+                Daemon::Netd => {
+                    let mut stream = connection.watch_batches(call).await?.into_inner();
+                    while let Some(batch) = stream.message().await? {
+                        batch.into_iter().for_each(&mut deliver);
+                    }
+                }
             }
             Ok::<_, Status>(())
         };

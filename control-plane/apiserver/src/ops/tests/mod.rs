@@ -9,6 +9,7 @@ mod policies;
 mod policy_peers;
 mod reads;
 mod services;
+mod watch_batches;
 mod watches;
 mod writes;
 
