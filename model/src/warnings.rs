@@ -193,8 +193,12 @@ impl Tree {
         match value {
             Value::Object(m) if !self.below.is_empty() => {
                 for (k, v) in m {
+                    let below = self.below.get(k.as_str());
+                    if below.is_some_and(|tree| tree.whole) {
+                        continue;
+                    }
                     let at = if path.is_empty() { k.clone() } else { format!("{path}.{k}") };
-                    match self.below.get(k.as_str()) {
+                    match below {
                         Some(t) => t.unacted(v, &at, out),
                         None if asks_nothing(&at, v) => {}
                         // An extended resource.

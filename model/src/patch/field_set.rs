@@ -22,7 +22,10 @@ pub(super) struct FieldSet {
 
 /// The step to a field.
 pub(super) fn field_step(name: &str) -> String {
-    ["f:", name].concat()
+    let mut step = String::with_capacity(2 + name.len());
+    step.push_str("f:");
+    step.push_str(name);
+    step
 }
 
 impl FieldSet {
@@ -54,6 +57,11 @@ impl FieldSet {
     /// Removes a field with everything below it.
     pub fn take_field(&mut self, name: &str) -> Self {
         self.children.remove(&field_step(name)).unwrap_or_default()
+    }
+
+    /// Removes these fields with everything below them.
+    pub fn remove_fields(&mut self, names: &[&str]) {
+        self.children.retain(|step, _| step.strip_prefix("f:").is_none_or(|name| !names.contains(&name)));
     }
 
     pub fn add(&mut self, other: Self) {

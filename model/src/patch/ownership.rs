@@ -290,8 +290,11 @@ impl Ownership {
             prune(schema, &mut merged, &previous.fields, &owned);
         }
 
-        let Difference { changed, removed } = difference(schema, live, &merged);
         let others = || self.entries.iter().filter(|entry| !is_own(entry));
+        // The difference decides only what other managers lose.
+        let is_alone = self.entries.len() <= 1 && others().next().is_none();
+        let Difference { changed, removed } =
+            if is_alone { Difference::default() } else { difference(schema, live, &merged) };
         let mut taken = FieldSet::default();
         others().for_each(|entry| taken.add(entry.fields.intersection(&changed)));
         if let Some(normalized) = (!taken.is_empty()).then(|| (apply.normalize)(&merged)).flatten() {
@@ -378,13 +381,10 @@ fn difference(schema: Schema<'_>, old: &Value, new: &Value) -> Difference {
 /// The set without an object's identity and the metadata that the server writes.
 fn ownable(mut set: FieldSet) -> FieldSet {
     set.member = false;
-    set.take_field("apiVersion");
-    set.take_field("kind");
+    set.remove_fields(&["apiVersion", "kind"]);
     let mut metadata = set.take_field("metadata");
     metadata.member = false;
-    for name in UNOWNED_METADATA {
-        metadata.take_field(name);
-    }
+    metadata.remove_fields(&UNOWNED_METADATA);
     set.insert(|| field_step("metadata"), metadata);
     set
 }

@@ -47,6 +47,7 @@ pub(super) fn ambiguous_item(schema: Schema<'_>, config: &Value) -> Option<Strin
         Shape::Leaf => None,
         Shape::Object(fields) => fields
             .iter()
+            .filter(|(_, value)| !is_scalar(value))
             .find_map(|(name, value)| Some(format!(".{name}{}", ambiguous_item(schema.field(name), value)?))),
         Shape::List(items) => {
             let mut seen = HashSet::new();
@@ -73,7 +74,7 @@ pub(super) fn fields_of(schema: Schema<'_>, config: &Value) -> FieldSet {
         Shape::Object(fields) => {
             set.member = fields.is_empty();
             for (name, value) in fields {
-                let mut child = fields_of(schema.field(name), value);
+                let mut child = if is_scalar(value) { FieldSet::LEAF } else { fields_of(schema.field(name), value) };
                 child.member |= !schema.declares(name);
                 set.insert(|| field_step(name), child);
             }
@@ -117,12 +118,9 @@ pub(super) fn compare(schema: Schema<'_>, old: Option<&Value>, new: Option<&Valu
     let [old, new] =
         shapes.each_ref().map(|shape| if let Shape::Object(fields) = shape { Some(*fields) } else { None });
     for (name, value) in new.into_iter().flatten() {
-        let before = old.and_then(|old| old.get(name));
-        if before.is_none() && !value.is_object() && !value.is_array() {
-            // Most fields of a new object, which need no schema.
-            difference.changed.insert(|| field_step(name), FieldSet::LEAF);
-        } else {
-            difference.insert(|| field_step(name), compare(schema.field(name), before, Some(value)));
+        match old.and_then(|old| old.get(name)) {
+            None => difference.changed.insert(|| field_step(name), added_field(schema, name, value)),
+            before => difference.insert(|| field_step(name), compare(schema.field(name), before, Some(value))),
         }
     }
     for (name, value) in old.into_iter().flatten().filter(|(name, _)| new.is_none_or(|new| !new.contains_key(*name))) {
@@ -150,6 +148,35 @@ pub(super) fn compare(schema: Schema<'_>, old: Option<&Value>, new: Option<&Valu
         difference.insert(|| step.to_owned(), child);
     }
     difference
+}
+
+/// Most fields are scalars, which need no lookup in the schema.
+fn is_scalar(value: &Value) -> bool {
+    !matches!(value, Value::Object(_) | Value::Array(_))
+}
+
+fn added_field(parent: Schema<'_>, name: &str, value: &Value) -> FieldSet {
+    if is_scalar(value) { FieldSet::LEAF } else { added(parent.field(name), value) }
+}
+
+/// The fields that [`compare`] reports for a value that was absent.
+fn added(schema: Schema<'_>, value: &Value) -> FieldSet {
+    let mut set = FieldSet::LEAF;
+    match shape(schema, value) {
+        Shape::Leaf => {}
+        Shape::Object(fields) => {
+            for (name, value) in fields {
+                set.insert(|| field_step(name), added_field(schema, name, value));
+            }
+        }
+        Shape::List(items) => {
+            for (step, item) in items {
+                let has_own_key = step.starts_with('k') && set.child(&step).is_none();
+                set.insert(|| step, if has_own_key { added(schema.item(), item) } else { FieldSet::LEAF });
+            }
+        }
+    }
+    set
 }
 
 /// `live` with everything in `config` set.
