@@ -48,6 +48,7 @@ pub mod service_account;
 pub mod settings;
 pub mod storage;
 pub mod strict;
+mod struct_fields;
 pub mod table;
 pub mod taints;
 pub mod tunnel;

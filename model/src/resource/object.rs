@@ -55,7 +55,8 @@ impl AnyObject {
 
     /// Rewrites a manifest of another accepted API version, such as autoscaling/v1, to the version that is stored.
     pub fn convert(manifest: &mut Value) {
-        if let Some(kind) = Resource::ALL.into_iter().find(|kind| manifest["kind"] == kind.name()) {
+        let Some(name) = manifest["kind"].as_str() else { return };
+        if let Some(kind) = Resource::ALL.iter().find(|kind| kind.name() == name) {
             (kind.descriptor().convert)(manifest);
         }
     }
@@ -73,6 +74,11 @@ impl AnyObject {
     pub fn encode(&self) -> Vec<u8> {
         // Serializing these types into memory cannot fail.
         self.strategy().encode().unwrap_or_default()
+    }
+
+    /// Like [`AnyObject::encode`], in the order that is stored: `metadata` directly follows `apiVersion` and `kind`.
+    pub fn encode_metadata_first(&self) -> Vec<u8> {
+        self.strategy().encode_metadata_first().unwrap_or_default()
     }
 
     /// The object as a JSON value, with `apiVersion` and `kind`.

@@ -52,6 +52,7 @@ pub(crate) trait DynStrategy {
     fn metadata(&self) -> &ObjectMeta;
     fn metadata_mut(&mut self) -> &mut ObjectMeta;
     fn encode(&self) -> serde_json::Result<Vec<u8>>;
+    fn encode_metadata_first(&self) -> serde_json::Result<Vec<u8>>;
     fn to_value(&self) -> serde_json::Result<Value>;
     fn set_defaults(&mut self);
     fn prepare_create(&mut self);
@@ -79,6 +80,9 @@ impl<T: Strategy> DynStrategy for T {
     }
     fn encode(&self) -> serde_json::Result<Vec<u8>> {
         serde_json::to_vec(self)
+    }
+    fn encode_metadata_first(&self) -> serde_json::Result<Vec<u8>> {
+        crate::struct_fields::encode_metadata_first(self)
     }
     fn to_value(&self) -> serde_json::Result<Value> {
         serde_json::to_value(self)

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Volume, VolumeProjection};
-use serde_json::Value;
 
-use super::{complain, env, one_of, shown};
+use super::{complain, env, one_of};
 use crate::field::{FieldError, Path};
-use crate::names;
 use crate::quantity::Quantity;
+use crate::{names, struct_fields};
 
 /// Fields of a Pod that a file of a volume may show.
 const DOWNWARD_FIELDS: &[&str] =
@@ -34,11 +33,7 @@ pub(crate) fn volumes(list: &[Volume], path: &Path, out: &mut Vec<FieldError>) -
 
 fn source(v: &Volume, path: &Path, out: &mut Vec<FieldError>) {
     // Each field beside the name is a source.
-    let sources = match shown(v) {
-        Value::Object(m) => m.keys().filter(|k| *k != "name").count(),
-        _ => 0,
-    };
-    match sources {
+    match struct_fields::count(v).saturating_sub(1) {
         0 => out.push(FieldError::required(path, "must specify a volume type")),
         1 => {}
         _ => out.push(FieldError::forbidden(path, "may not specify more than 1 volume type")),
@@ -113,7 +108,7 @@ fn source(v: &Volume, path: &Path, out: &mut Vec<FieldError>) {
 
 /// One of the sources that are laid over each other.
 fn projection(s: &VolumeProjection, path: &Path, out: &mut Vec<FieldError>) {
-    match shown(s).as_object().map_or(0, serde_json::Map::len) {
+    match struct_fields::count(s) {
         0 => out.push(FieldError::required(path, "must specify a volume type")),
         1 => {}
         _ => out.push(FieldError::forbidden(path, "may not specify more than 1 volume type per source")),

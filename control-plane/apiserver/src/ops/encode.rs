@@ -1,11 +1,8 @@
 //! From a typed object to what the store keeps: canonical JSON and the keys it is found by.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::Serializer as _;
-use serde_json::value::RawValue;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trellis_model::selector::{FieldSelector, LabelSelector, Op};
 use trellis_model::{AnyObject, Resource};
@@ -51,11 +48,7 @@ pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> 
     let key = key_of(kind, object.namespace(), object.name());
     let (api_version, name) = (object.api_version(), kind.name());
     let head = format!("{{\"apiVersion\":\"{api_version}\",\"kind\":\"{name}\",\"metadata\":{{");
-    let mut plain = object.encode();
-    if !plain.starts_with(head.as_bytes()) {
-        plain = metadata_first(&plain).map_err(|e| ApiError::Internal(format!("cannot encode {key}: {e}")))?;
-    }
-    let plain = Bytes::from(plain);
+    let plain = Bytes::from(object.encode_metadata_first());
     if !plain.starts_with(head.as_bytes()) || object.name().is_empty() {
         return Err(ApiError::Internal(format!("{key} is not encoded as expected")));
     }
@@ -64,16 +57,6 @@ pub fn encode(object: &AnyObject, sealer: &Sealer) -> Result<Encoded, ApiError> 
     let json = if sealed { sealer.seal(&key, &plain) } else { plain.clone() };
     let stored = Stored { json, splice_at, index: index(object), sealed };
     Ok(Encoded { key, stored, plain })
-}
-
-/// The JSON with apiVersion, kind and metadata first and the other fields in alphabetical order. The generated types
-/// write all fields after `kind` alphabetically, so `data` or `addressType` come before `metadata`.
-fn metadata_first(json: &[u8]) -> serde_json::Result<Vec<u8>> {
-    let mut fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(json)?;
-    let head = ["apiVersion", "kind", "metadata"].map(|name| fields.remove_entry(name));
-    let mut out = Vec::with_capacity(json.len());
-    serde_json::Serializer::new(&mut out).collect_map(head.into_iter().flatten().chain(fields))?;
-    Ok(out)
 }
 
 fn index(object: &AnyObject) -> Index {
@@ -260,7 +243,7 @@ mod tests {
             let (object, unknown) = AnyObject::from_value(kind, &value).unwrap();
             assert!(unknown.is_empty());
             // Byte for byte what release 0.1 stored: the store compares bytes to detect a change.
-            assert_eq!(String::from_utf8(metadata_first(&object.encode()).unwrap()).unwrap(), value.to_string());
+            assert_eq!(String::from_utf8(object.encode_metadata_first()).unwrap(), value.to_string());
         }
     }
 }

@@ -129,6 +129,10 @@ impl DynStrategy for CustomObject {
         serde_json::to_vec(self)
     }
 
+    fn encode_metadata_first(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
     fn to_value(&self) -> serde_json::Result<Value> {
         serde_json::to_value(self)
     }
