@@ -39,6 +39,10 @@ impl<T> Derived<T> {
     }
 
     fn is_current(&self, watcher: &mut Watcher) -> bool {
+        // The usual case needs no lock on the store: a change is in the topic's log before any reader can see it.
+        if !watcher.has_more() {
+            return true;
+        }
         while let Ok(batch) = watcher.poll() {
             if batch.events.is_empty() {
                 return true;

@@ -196,6 +196,12 @@ impl Store {
         self.read(|s| page::list(s, &query))
     }
 
+    /// The current objects of a group and kind in one Namespace, in key order. Cluster-scoped ones are in `""`.
+    /// Unlike [`Store::list`], it allocates nothing if there are none.
+    pub fn in_namespace(&self, kind: (&str, &str), namespace: &str) -> Vec<Arc<Versioned>> {
+        self.read(|s| s.objects().in_namespace(kind, namespace))
+    }
+
     /// All of a kind's objects, present ones, whose field of
     /// [`INDEXED_FIELDS`](super::INDEXED_FIELDS) has a value other than "", in key order. Costs
     /// O(answers); `None`: not an indexed field.

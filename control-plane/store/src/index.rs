@@ -87,6 +87,10 @@ impl Objects {
         any_group.filter(|o| kind.contains(&o.key)).cloned().collect()
     }
 
+    pub(super) fn in_namespace(&self, (group, kind): (&str, &str), namespace: &str) -> Vec<Arc<Versioned>> {
+        self.all.in_namespace(kind, namespace).filter(|o| o.key.group == group).cloned().collect()
+    }
+
     /// Puts a new version in place of the old one, which is answered.
     pub(super) fn put(&mut self, object: Arc<Versioned>) -> Option<Arc<Versioned>> {
         self.bytes += object.weight();

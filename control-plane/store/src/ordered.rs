@@ -134,6 +134,12 @@ impl Ordered {
         self.kinds.values().flat_map(BTreeMap::values).flatten().map(|o| &o.object)
     }
 
+    /// The objects of a kind in one Namespace, whatever their group.
+    pub(super) fn in_namespace(&self, kind: &str, namespace: &str) -> impl Iterator<Item = &Arc<Versioned>> {
+        let names = self.kinds.get(kind).and_then(|namespaces| namespaces.get(namespace));
+        names.into_iter().flatten().map(|o| &o.object)
+    }
+
     /// Objects after `from` in key order.
     pub(super) fn after(&self, from: Bound<&Key>) -> impl Iterator<Item = &Arc<Versioned>> {
         let first = match from {

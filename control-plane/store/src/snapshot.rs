@@ -192,7 +192,7 @@ impl<W: Write> Sink<'_, W> {
     fn put(&mut self, record: &RecordRef<'_>) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
-        let buffer = postcard::to_extend(record, buffer).map_err(io::Error::other)?;
+        let buffer = postcard::to_io(record, buffer).map_err(io::Error::other)?;
         let length = u32::try_from(buffer.len()).map_err(io::Error::other)?;
         self.out.write_all(&length.to_le_bytes())?;
         self.out.write_all(&crc32fast::hash(&buffer).to_le_bytes())?;

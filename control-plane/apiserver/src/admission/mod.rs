@@ -158,8 +158,11 @@ pub fn stored<T: trellis_model::Typed>(store: &Store, namespace: &str, name: &st
 /// [`ApiError::Internal`] if one cannot be decoded.
 pub fn stored_in<T: trellis_model::Typed>(store: &Store, namespace: &str) -> Result<Vec<(u64, T)>, ApiError> {
     let kind = (T::RESOURCE.group(), T::RESOURCE.name());
-    let page = store.list(kind, Some(namespace).filter(|name| !name.is_empty()), None, 0, None);
-    let items = page.map_err(|e| ApiError::Internal(e.to_string()))?.items;
+    let items = if namespace.is_empty() {
+        store.list(kind, None, None, 0, None).map_err(|e| ApiError::Internal(e.to_string()))?.items
+    } else {
+        store.in_namespace(kind, namespace)
+    };
     items.iter().map(|found| Ok((found.revision, parse(&found.object.json)?))).collect()
 }
 

@@ -1,10 +1,13 @@
 //! Resolves a Pod's `priorityClassName`, or the global default, to its priority and preemption policy.
 
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
 use serde_json::Value;
 use trellis_model::k8s_openapi::api::scheduling::v1::PriorityClass;
 use trellis_model::{AnyObject, Resource};
 
-use super::{Plugin, Request, stored, stored_in};
+use super::{Plugin, Request, parse, stored};
 use crate::ops::ApiError;
 
 const DEFAULT_PREEMPTION_POLICY: &str = "PreemptLowerPriority";
@@ -33,8 +36,13 @@ pub(super) fn remove_defaults(before: &AnyObject, mutated: &mut AnyObject) {
 }
 
 fn global_default(request: &Request<'_>) -> Result<Option<PriorityClass>, ApiError> {
-    let classes = stored_in::<PriorityClass>(request.store, "")?.into_iter().map(|(_, class)| class);
-    Ok(classes.filter(|class| class.global_default == Some(true)).min_by_key(|class| class.value))
+    // Every new Pod asks, and searching the JSON is much cheaper than decoding it.
+    static FIELD: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("\"globalDefault\""));
+    let kind = Resource::PriorityClass;
+    let all = request.store.in_namespace((kind.group(), kind.name()), "");
+    let candidates = all.iter().map(|class| &class.object.json).filter(|json| FIELD.find(json).is_some());
+    let classes: Vec<PriorityClass> = candidates.map(|json| parse(json)).collect::<Result<_, _>>()?;
+    Ok(classes.into_iter().filter(|class| class.global_default == Some(true)).min_by_key(|class| class.value))
 }
 
 impl Plugin for Priorities {

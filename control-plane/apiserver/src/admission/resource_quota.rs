@@ -193,6 +193,9 @@ impl Plugin for ResourceQuotas {
             }
         }
         namespaces.retain(|_, accounts| !accounts.is_empty());
+        if namespaces.is_empty() {
+            return Ok(());
+        }
         for op in ops.iter() {
             if let Op::Delete { key, .. } = op
                 && is_counted(key)

@@ -1,6 +1,8 @@
 //! A new Pod gets the name, the image pull Secrets and a token of its ServiceAccount.
 
-use memchr::memmem;
+use std::sync::LazyLock;
+
+use memchr::memmem::{self, Finder};
 use rand::RngExt as _;
 use trellis_model::capabilities::Capability;
 use trellis_model::k8s_openapi::api::core::v1::{
@@ -12,8 +14,9 @@ use trellis_model::service_account::{DEFAULT, ROOT_CA_CONFIG_MAP, ROOT_CA_KEY, n
 use trellis_model::{AnyObject, Resource, Subresource};
 use trellis_store::{Derived, Store, Versioned};
 
-use super::{Plugin, Request, stored};
+use super::{Plugin, Request, parse, stored};
 use crate::ops::ApiError;
+use crate::ops::encode::key_of;
 use crate::queries::ready_status;
 
 const VOLUME_PREFIX: &str = "kube-api-access-";
@@ -43,6 +46,15 @@ fn lacks_tokens(node: &Versioned) -> bool {
 fn has_agent(node: &Node) -> bool {
     let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
     info.is_some_and(|info| !info.kubelet_version.is_empty()) || ready_status(node) == Some("True")
+}
+
+/// The account, unless it sets nothing for its Pods. Most do not, and need not be decoded.
+fn account_with_pod_settings(store: &Store, namespace: &str, name: &str) -> Result<Option<ServiceAccount>, ApiError> {
+    static FIELDS: LazyLock<[Finder<'static>; 2]> =
+        LazyLock::new(|| ["\"automountServiceAccountToken\"", "\"imagePullSecrets\""].map(Finder::new));
+    let Some(account) = store.get(&key_of(Resource::ServiceAccount, namespace, name)) else { return Ok(None) };
+    let json = &account.object.json;
+    if FIELDS.iter().any(|field| field.find(json).is_some()) { parse(json).map(Some) } else { Ok(None) }
 }
 
 fn wants_token(spec: &PodSpec, account: Option<&ServiceAccount>) -> bool {
@@ -137,7 +149,7 @@ impl Plugin for ServiceAccounts {
         }
         let name = name_of(spec).to_owned();
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let account = stored::<ServiceAccount>(request.store, namespace, &name)?;
+        let account = account_with_pod_settings(request.store, namespace, &name)?;
         (spec.service_account_name, spec.service_account) = (Some(name.clone()), Some(name));
         if wants_token(spec, account.as_ref()) && request.node_without_tokens.get().is_none() {
             mount_token(spec);

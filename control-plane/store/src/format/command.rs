@@ -164,7 +164,7 @@ impl Command {
         let hint: usize = self.ops.iter().map(Op::len).sum();
         let mut out = Vec::with_capacity(hint + 64);
         out.push(FORMAT);
-        Ok(Bytes::from(postcard::to_extend(self, out)?))
+        Ok(Bytes::from(postcard::to_io(self, out)?))
     }
 
     /// Reads what [`Command::encode`] wrote.

@@ -21,7 +21,7 @@ pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, Status> {
 
 fn encode_into(message: &impl Serialize, mut out: Vec<u8>) -> Result<Bytes, Status> {
     out.push(FORMAT);
-    let out = postcard::to_extend(message, out)
+    let out = postcard::to_io(message, out)
         .map_err(|e| Status::internal(format!("a message to a member cannot be encoded: {e}")))?;
     Ok(Bytes::from(out))
 }

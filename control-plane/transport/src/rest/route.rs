@@ -29,6 +29,9 @@ fn split(path: &str) -> (&str, &str) {
 }
 
 fn decode(segment: &str) -> Result<String> {
+    if segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
+        return Ok(segment.to_owned());
+    }
     match percent_decode_str(segment).decode_utf8() {
         Ok(text) if !text.contains(['/', '%']) && !text.contains(char::is_control) && text != "." && text != ".." => {
             Ok(text.into_owned())

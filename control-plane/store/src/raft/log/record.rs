@@ -72,7 +72,7 @@ fn put(out: &mut Vec<u8>, segment: u64, kind: u8, body: &impl Serialize) -> io::
     let start = out.len();
     out.extend_from_slice(&[0; PREFIX]);
     out.push(kind);
-    let mut bytes = postcard::to_extend(body, std::mem::take(out)).map_err(io::Error::other)?;
+    let mut bytes = postcard::to_io(body, std::mem::take(out)).map_err(io::Error::other)?;
     let payload = start + PREFIX;
     let length = u32::try_from(bytes.len() - payload).map_err(io::Error::other)?;
     let crc = seeded(segment, &bytes[payload..]);
