@@ -3,13 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use trellis_model::k8s_openapi::api::core::v1::NamespaceStatus;
+use serde::Deserialize as _;
+use trellis_model::k8s_openapi::api::core::v1::{NamespaceStatus, Pod};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta, Time};
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use trellis_model::patch::Ownership;
 use trellis_model::{AnyObject, CRD_FINALIZER, FieldError, Resource, Subresource};
-use trellis_store::{Derived, Key, LimitExceeded, MAX_OBJECT_BYTES, Op, Store, Stored};
+use trellis_store::{Derived, Key, LimitExceeded, MAX_OBJECT_BYTES, Op, Store, Stored, Versioned};
 use uuid::Uuid;
 
 use super::{
@@ -20,8 +21,8 @@ use crate::auth::Caller;
 use crate::conversion::Conversions;
 use crate::crd::Catalog;
 use crate::ops::admit::is_status_report;
-use crate::ops::encode::{Encoded, encode};
-use crate::ops::ownership::record_controller_update;
+use crate::ops::encode::{Encoded, decode, encode};
+use crate::ops::ownership::{is_applied, record_controller_update};
 use crate::ops::{ApiError, Sealer};
 use crate::outbound::WebhookClient;
 
@@ -417,6 +418,18 @@ impl Admission {
         self.encode_change(Settled::new(old, new, None))
     }
 
+    /// Like [`Admission::prepare_trusted_update`], but decodes only as much of the stored version as the change needs.
+    ///
+    /// # Errors
+    /// [`ApiError::Internal`] if one version cannot be decoded or the other encoded.
+    pub fn prepare_trusted_replacement(&self, stored: &Versioned, new: AnyObject) -> Result<Change, ApiError> {
+        let old = match before_binding(stored, &new) {
+            Some(metadata) => Pod { metadata, ..Pod::default() }.into(),
+            None => decode(stored, &self.sealer)?,
+        };
+        self.prepare_trusted_update(&old, new)
+    }
+
     /// The object as it is once its deletion has begun: terminating from `deletion` on. `finalizer` is what else it stays for:
     /// until its dependents are gone ([`FOREGROUND`]) or have forgotten it ([`ORPHAN`]).
     ///
@@ -468,9 +481,23 @@ fn has_extension_servers(store: &Store) -> bool {
 /// A binding does not increase the Pod's generation.
 fn is_binding(old: &AnyObject, new: &AnyObject) -> bool {
     let (AnyObject::Pod(old), AnyObject::Pod(new)) = (old, new) else { return false };
-    let [was_bound, is_bound] =
-        [old, new].map(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()).is_some_and(|n| !n.is_empty()));
-    is_bound && !was_bound
+    is_bound(new) && !is_bound(old)
+}
+
+fn is_bound(pod: &Pod) -> bool {
+    pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()).is_some_and(|name| !name.is_empty())
+}
+
+/// The stored metadata, if `new` binds a Pod and nothing else of the stored version matters. A binding always is a
+/// change and keeps the generation, so only server-side apply's ownership needs the old spec.
+fn before_binding(stored: &Versioned, new: &AnyObject) -> Option<ObjectMeta> {
+    let Stored { json, splice_at, index, .. } = &stored.object;
+    if !is_bound(new.downcast_ref()?) || index.field("spec.nodeName").is_some() {
+        return None;
+    }
+    let from_brace = json.get((*splice_at as usize).checked_sub(1)?..)?;
+    let metadata = ObjectMeta::deserialize(&mut serde_json::Deserializer::from_slice(from_brace)).ok()?;
+    (!is_applied(&metadata)).then_some(metadata)
 }
 
 /// Leaves `finalizer` as the only one of [`ORPHAN`] and [`FOREGROUND`].

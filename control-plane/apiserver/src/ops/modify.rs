@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::Value;
+use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::patch::Manager;
 use trellis_model::{AnyObject, merge};
 use trellis_store::{Op, OpError, Versioned, When};
@@ -63,12 +64,20 @@ impl Edit for Replacement {
 
 struct MergePatch {
     patch: Value,
+    part: Part,
     revision: Option<u64>,
 }
 
 impl Edit for MergePatch {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
-        let mut value = old.to_value();
+        let mut value = match old {
+            // Agents send several of these for each Pod. The spec is its largest part, and is kept as stored.
+            AnyObject::Pod(pod) if self.part == Part::Status && self.patch.get("spec").is_none() => {
+                let without_spec = Pod { metadata: pod.metadata.clone(), spec: None, status: pod.status.clone() };
+                AnyObject::from(without_spec).to_value()
+            }
+            _ => old.to_value(),
+        };
         merge::rfc7386(&mut value, &self.patch);
         admit::read_patched(old.kind(), value, &self.patch)
     }
@@ -121,7 +130,7 @@ impl Ops {
             return Err(ApiError::BadRequest("a merge patch must be a JSON object".into()));
         }
         let revision = revision_of(patch["metadata"]["resourceVersion"].as_str())?;
-        let edit = MergePatch { patch, revision };
+        let edit = MergePatch { patch, part, revision };
         self.modify(&Call { caller, target, options }, part, &edit).await
     }
 

@@ -9,11 +9,14 @@
 //!
 //! Objects that controllers or gRPC clients create therefore cost nothing until somebody applies them server-side.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
+use memchr::memmem::Finder;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 use trellis_model::patch::{Manager, Ownership};
 use trellis_model::schema::Schema;
 use trellis_model::{AnyObject, Resource};
@@ -82,11 +85,15 @@ pub(super) fn record_update(old: &AnyObject, new: &mut AnyObject, part: Part, ma
     new.meta_mut().managed_fields = Some(updated(ownership, old, &written, part, manager));
 }
 
+/// Whether a manager has applied the object server-side.
+pub(crate) fn is_applied(meta: &ObjectMeta) -> bool {
+    meta.managed_fields.iter().flatten().any(|entry| entry.operation.as_deref() == Some("Apply"))
+}
+
 /// Gives `new`, which a controller wrote, the `managedFields` that follow from those of `old`.
 pub fn record_controller_update(old: &AnyObject, new: &mut AnyObject) {
-    let entries = &old.meta().managed_fields;
-    new.meta_mut().managed_fields.clone_from(entries);
-    if entries.iter().flatten().any(|entry| entry.operation.as_deref() == Some("Apply")) {
+    new.meta_mut().managed_fields.clone_from(&old.meta().managed_fields);
+    if is_applied(old.meta()) {
         let mut written = new.clone().with_status_of(old);
         written.meta_mut().resource_version.clone_from(&old.meta().resource_version);
         if written != *old {
@@ -107,6 +114,7 @@ fn updated(mut owners: Ownership, old: &AnyObject, new: &AnyObject, part: Part, 
 /// A stored object's JSON without `metadata.managedFields`. An object that has none is neither parsed nor copied.
 pub fn without_managed_fields(json: Bytes) -> Bytes {
     const KEY: &[u8] = b"\"managedFields\":";
+    static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(KEY));
     #[derive(Deserialize)]
     struct Object<'a> {
         #[serde(borrow)]
@@ -118,7 +126,7 @@ pub fn without_managed_fields(json: Bytes) -> Bytes {
         managed_fields: &'a RawValue,
     }
     let without = || {
-        memchr::memmem::find(&json, KEY)?;
+        FINDER.find(&json)?;
         let entries = serde_json::from_slice::<Object<'_>>(&json).ok()?.metadata.managed_fields.get();
         let start = entries.as_ptr().addr() - json.as_ptr().addr();
         // Stored JSON is compact, and `name` follows `managedFields`.

@@ -205,21 +205,11 @@ impl Plan {
         if self.writes.len() <= count.min(bytes / MAX_OBJECT_BYTES) {
             return;
         }
-        let (mut kept, mut used) = (0, 0);
-        let mut out = std::collections::BTreeSet::new();
-        self.writes.retain(|write| {
-            if write.is_check() {
-                return true;
-            }
-            used += if out.is_empty() { write.size() } else { 0 };
-            let fits = out.is_empty() && (kept == 0 || (kept < count && used <= bytes));
-            if fits {
-                kept += 1;
-            } else {
-                out.insert(write.key());
-            }
-            fits
-        });
+        let end = fitting_prefix(&mut self.writes, count, bytes);
+        let rest = self.writes.split_off(end);
+        let (checks, dropped): (Vec<_>, Vec<_>) = rest.into_iter().partition(Write::is_check);
+        self.writes.extend(checks);
+        let out: std::collections::BTreeSet<ObjectKey> = dropped.iter().map(Write::key).collect();
         if !out.is_empty() {
             let names: std::collections::BTreeSet<&str> = out.iter().map(|key| &*key.name).collect();
             self.events.retain(|event| {
@@ -232,5 +222,68 @@ impl Plan {
     /// Requeues the key at `at`, unless an earlier time is set.
     pub fn requeue(&mut self, at: Instant) {
         self.requeue_at = Some(self.requeue_at.map_or(at, |t| t.min(at)));
+    }
+}
+
+/// The index of the first write that does not fit. It leaves the writes as they were.
+fn fitting_prefix(writes: &mut [Write], count: usize, bytes: usize) -> usize {
+    let (mut kept, mut used, mut size) = (0, 0, 0);
+    for index in 0..writes.len() {
+        let (before, [write, ..]) = writes.split_at_mut(index) else { break };
+        if write.is_check() {
+            continue;
+        }
+        if !before.last_mut().is_some_and(|previous| are_replicas(previous, write)) {
+            size = write.size();
+        }
+        used += size;
+        if kept > 0 && (kept >= count || used > bytes) {
+            return index;
+        }
+        kept += 1;
+    }
+    writes.len()
+}
+
+/// Whether two creations differ only in their names, which are equally long. Comparing is much cheaper than encoding.
+fn are_replicas(a: &mut Write, b: &mut Write) -> bool {
+    let (Write::Create(a), Write::Create(b)) = (a, b) else { return false };
+    if a.name().len() != b.name().len() {
+        return false;
+    }
+    let names = (a.meta_mut().name.take(), b.meta_mut().name.take());
+    let equal = a == b;
+    (a.meta_mut().name, b.meta_mut().name) = names;
+    equal
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+
+    use super::*;
+
+    fn create(name: &str, bytes: usize) -> Write {
+        let metadata = ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() };
+        let data = Some([("k".to_owned(), "v".repeat(bytes))].into());
+        Write::Create(ConfigMap { metadata, data, ..ConfigMap::default() }.into())
+    }
+
+    #[test]
+    fn a_plan_is_truncated_at_the_exact_size_and_keeps_its_checks() {
+        let check = [Write::Check { key: ObjectKey::new(Resource::Namespace, "", "n"), revision: 1 }];
+        let creates = [create("a", 9), create("b", 9), create("cc", 9), create("dd", 900), create("ee", 900)];
+        let first = |count: usize| [&check[..], &creates[..count], &check[..]].concat();
+        let truncated = |count, bytes| {
+            let mut plan = Plan::new(first(creates.len()));
+            plan.truncate(count, bytes);
+            plan.writes
+        };
+        for count in 1..=creates.len() {
+            let bytes: usize = creates[..count].iter().map(Write::size).sum();
+            assert_eq!(truncated(100, bytes), first(count));
+            assert_eq!(truncated(100, bytes - 1), first((count - 1).max(1)));
+            assert_eq!(truncated(count, TRANSACTION_BYTES), first(count));
+        }
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Event, EventSource};
 use trellis_model::names::event_name;
 use trellis_model::{AnyObject, Resource};
 
-use crate::reconcile::{EventRecord, Now, ObjectKey, TRANSACTION_BYTES, Write};
+use crate::reconcile::{EventRecord, Now, ObjectKey, Write};
 
 /// Events that wait to be written; more are dropped and counted.
 const MAX_PENDING: usize = 4_096;
@@ -18,6 +18,7 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 1_024;
 /// Distinct Events remembered for counting.
 const MAX_REMEMBERED: usize = 2_048;
 /// Events in one transaction: a few hundred bytes each.
+/// Admission limits an Event to 8 KiB, so they always fit.
 const BATCH: usize = 200;
 
 type DedupKey = (String, String, &'static str, String);
@@ -71,9 +72,7 @@ impl Recorder {
     pub fn batch(&mut self, now: &Now, namespaces: impl Fn(&str) -> bool) -> Vec<Write> {
         let mut writes: Vec<Write> = Vec::new();
         let mut seen: std::collections::HashSet<ObjectKey> = std::collections::HashSet::new();
-        let mut bytes = 0;
         while writes.len() < BATCH
-            && bytes < TRANSACTION_BYTES
             && let Some(record) = self.pending.pop_front()
         {
             let namespace =
@@ -85,9 +84,7 @@ impl Recorder {
             let object = AnyObject::Event(Box::new(event));
             let key = ObjectKey::of(Resource::Event, object.meta());
             if seen.insert(key) {
-                let write = Write::Record(object);
-                bytes += write.size();
-                writes.push(write);
+                writes.push(Write::Record(object));
             }
         }
         writes

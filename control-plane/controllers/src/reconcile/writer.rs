@@ -8,7 +8,7 @@ use trellis_apiserver::ops::admit::{FOREGROUND, has_finalizers};
 use trellis_apiserver::ops::encode::{decode, decode_as, encode, key_of};
 use trellis_apiserver::ops::{Admission, ApiError, Backend, Change, Ops};
 use trellis_model::{AnyObject, Subresource};
-use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, When};
+use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, Versioned, When};
 
 use crate::reconcile::{MetaEdit, ObjectKey, Write, grandfathered, review};
 
@@ -120,43 +120,48 @@ impl AdmittedWriter {
     }
 
     /// The operation that does it; `None`: it was planned from a version that is no more.
-    fn prepare(&self, write: &Write, now: Timestamp) -> Result<Option<Op>, ApiError> {
+    fn prepare(&self, key: &ObjectKey, write: Write, now: Timestamp) -> Result<Option<Op>, ApiError> {
         match write {
             Write::Create(object) => {
-                let p = self.admission.prepare_create(object.clone(), now)?;
+                let p = self.admission.prepare_create(object, now)?;
                 Ok(Some(Op::Put { key: p.key, when: When::Absent, object: p.stored }))
             }
             Write::Record(object) => self.record(object, now),
-            Write::Update { object, revision } => self.change(&write.key(), *revision, |_| Ok(object.clone())),
-            Write::EditMeta { key, revision, edit } => self.change(key, *revision, |old| Ok(edited(old, edit))),
-            Write::Reindex { key, revision } => self.reindex(key, *revision),
-            Write::Terminate { key, revision, foreground } => self.terminate(key, *revision, *foreground, now),
-            Write::Delete { key, uid, revision } => {
+            Write::Update { object, revision } => {
+                self.change(key, revision, |stored| self.admission.prepare_trusted_replacement(stored, object))
+            }
+            Write::EditMeta { revision, edit, .. } => self.change(key, revision, |stored| {
+                let old = decode(stored, self.admission.sealer())?;
+                self.admission.prepare_trusted_update(&old, edited(&old, &edit))
+            }),
+            Write::Reindex { revision, .. } => self.reindex(key, revision),
+            Write::Terminate { revision, foreground, .. } => self.terminate(key, revision, foreground, now),
+            Write::Delete { uid, revision, .. } => {
                 let when = match (uid.as_str(), revision) {
                     ("", None) => When::Always,
-                    ("", Some(r)) => When::Revision(*r),
+                    ("", Some(r)) => When::Revision(r),
                     (u, None) => When::Uid(u.to_owned()),
-                    (u, Some(r)) => When::RevisionAndUid(*r, u.to_owned()),
+                    (u, Some(r)) => When::RevisionAndUid(r, u.to_owned()),
                 };
                 Ok(Some(Op::Delete { key: store_key(key), when }))
             }
-            Write::Check { key, revision } => {
-                Ok(Some(Op::Check { key: store_key(key), when: When::Revision(*revision) }))
+            Write::Check { revision, .. } => {
+                Ok(Some(Op::Check { key: store_key(key), when: When::Revision(revision) }))
             }
             // Not an object's: `raised` makes it, behind all others.
             Write::Raise { .. } => Ok(None),
         }
     }
 
-    fn record(&self, object: &AnyObject, now: Timestamp) -> Result<Option<Op>, ApiError> {
-        let key = store_key(&ObjectKey::of(object.kind(), object.meta()));
+    fn record(&self, object: AnyObject, now: Timestamp) -> Result<Option<Op>, ApiError> {
+        let key = key_of(object.kind(), object.namespace(), object.name());
         if let Some(old) = self.backend.store().get(&key) {
             let old = decode(&old, self.admission.sealer())?;
             if let Change::Put(p) = self.admission.prepare_trusted_update(&old, object.clone())? {
                 return Ok(Some(Op::Put { key, when: When::Always, object: p.stored }));
             }
         }
-        let p = self.admission.prepare_create(object.clone(), now)?;
+        let p = self.admission.prepare_create(object, now)?;
         Ok(Some(Op::Put { key: p.key, when: When::Always, object: p.stored }))
     }
 
@@ -164,12 +169,13 @@ impl AdmittedWriter {
         &self,
         key: &ObjectKey,
         revision: u64,
-        new: impl FnOnce(&AnyObject) -> Result<AnyObject, ApiError>,
+        change: impl FnOnce(&Versioned) -> Result<Change, ApiError>,
     ) -> Result<Option<Op>, ApiError> {
-        let when = When::Revision(revision);
-        let Some(old) = self.old(key, revision)? else { return Ok(None) };
-        let key = store_key(key);
-        Ok(match self.admission.prepare_trusted_update(&old, new(&old)?)? {
+        let (key, when) = (store_key(key), When::Revision(revision));
+        let Some(stored) = self.backend.store().get(&key).filter(|stored| stored.revision == revision) else {
+            return Ok(None);
+        };
+        Ok(match change(&stored)? {
             Change::Put(p) => Some(Op::Put { key, when, object: p.stored }),
             Change::Remove => Some(Op::Delete { key, when }),
             Change::None => Some(Op::Check { key, when }),
@@ -247,20 +253,21 @@ impl AdmittedWriter {
             }
         }
         let mut ops = Vec::with_capacity(count);
-        for (i, write) in writes.iter().enumerate() {
+        let keys: Vec<ObjectKey> = writes.iter().map(Write::key).collect();
+        for (i, (write, key)) in writes.into_iter().zip(&keys).enumerate() {
             if let Some(prepared) = admitted.get_mut(i).and_then(Option::take) {
                 ops.push(Op::Put { key: prepared.key, when: When::Absent, object: prepared.stored });
                 continue;
             }
-            if let Write::Update { object: object @ AnyObject::Custom(_), revision } = write
+            if let Write::Update { object: object @ AnyObject::Custom(_), revision } = &write
                 && let Err(source) = Box::pin(self.validate_custom(object, *revision)).await
             {
-                return Written::Failed(WriteError::Refused { key: write.key(), source });
+                return Written::Failed(WriteError::Refused { key: key.clone(), source });
             }
-            match self.prepare(write, now) {
+            match self.prepare(key, write, now) {
                 Ok(Some(op)) => ops.push(op),
                 Ok(None) => return Written::Conflict(i, OpError::RevisionMismatch),
-                Err(source) => return Written::Failed(WriteError::Refused { key: write.key(), source }),
+                Err(source) => return Written::Failed(WriteError::Refused { key: key.clone(), source }),
             }
         }
         if let Err(source) = self.admission.extend(&mut ops) {
@@ -268,10 +275,10 @@ impl AdmittedWriter {
                 let what = format!("{} {:?}", key.kind.qualified_plural(), key.name);
                 matches!(&source, ApiError::Forbidden { what: refused, .. } if *refused == what)
             };
-            let named = writes.iter().map(Write::key).find(is_named);
+            let named = keys.into_iter().find(is_named);
             return Written::Failed(WriteError::Refused { key: named.unwrap_or(first), source });
         }
-        ops.extend(warning.and_then(|event| self.record(&event.into(), now).ok().flatten()));
+        ops.extend(warning.and_then(|event| self.record(event.into(), now).ok().flatten()));
         ops.extend(raises.iter().filter_map(|w| self.raised(w)));
         if ops.is_empty() {
             return Written::Done(0);

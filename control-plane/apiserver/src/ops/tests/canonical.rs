@@ -32,7 +32,7 @@ fn as_go_client(kind: Resource, mut object: Value) -> Value {
 }
 
 impl Bed {
-    async fn at_latest_level() -> Self {
+    pub(super) async fn at_latest_level() -> Self {
         let bed = Self::new().await;
         bed.ops.commit(None, vec![Op::SetFeatureLevel(trellis_store::FEATURE_LEVEL)]).await.unwrap();
         bed

@@ -5,6 +5,7 @@ mod access;
 mod admission_policies;
 mod canonical;
 mod csi;
+mod fast_paths;
 mod policies;
 mod policy_peers;
 mod reads;
