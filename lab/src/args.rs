@@ -201,11 +201,12 @@ pub enum Command {
         #[arg(long)]
         faults: bool,
     },
-    /// Run benchmarks in a separate, offline lab, with etcd and podman for comparison
+    /// Run benchmarks in a separate, offline lab, with etcd, kube-apiserver, podman and Nomad for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {
         /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
-        /// data-clients, leader-memory, earlier-release, rest-api, pod-creates, unary-writes, api-writes, pod-start,
+        /// data-clients, single-node, leader-memory, earlier-release, rest-api, webhook, nomad,
+        /// pod-creates, unary-writes, api-writes, pod-start,
         /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
         /// service-scale, flow-recording, volume-move, backup, snapshot, leader-failover, node-failover, virtual-ip-failover
         #[arg(long, value_delimiter = ',')]
@@ -219,9 +220,9 @@ pub enum Command {
         /// Stop, and report the figures so far, if a group takes longer
         #[arg(long, default_value_t = 900, value_name = "SECONDS")]
         deadline: u32,
-        /// Programs of an earlier release, to compare Pod creates with [default: the first of TRELLIS_OLD_BIN_DIR]
+        /// Programs of an earlier release, to compare writes with (repeatable) [default: all of TRELLIS_OLD_BIN_DIR]
         #[arg(long, value_name = "DIR")]
-        old_bin_dir: Option<PathBuf>,
+        old_bin_dir: Vec<PathBuf>,
         /// File for the results in JSON
         #[arg(long, default_value = "target/bench/latest.json")]
         output: PathBuf,
@@ -241,6 +242,12 @@ pub enum Command {
         /// Pods on each node, up to 110
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=110))]
         pods_per_node: u8,
+        /// Replicas of each Deployment, up to 10,000; the number of Pods stays the same [default: the number of nodes]
+        #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+        replicas: Option<u16>,
+        /// Report the median of this many runs, up to 20 [default: 3 for up to 100 nodes, otherwise 1]
+        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=20))]
+        runs: Option<u8>,
         /// Which workloads to run
         #[arg(long, value_delimiter = ',', default_value = "plain,anti-affinity,services")]
         workloads: Vec<trellis_lab::bench::scale::Variant>,

@@ -108,14 +108,15 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         }
         Command::Bench { only, skip, quick, deadline, old_bin_dir, output, failovers, backup_size } => {
             let name = args.name.as_deref().unwrap_or(BENCH_NAME).to_owned();
-            let from_environment = || std::env::split_paths(&std::env::var_os("TRELLIS_OLD_BIN_DIR")?).next();
+            let listed = std::env::var_os("TRELLIS_OLD_BIN_DIR").unwrap_or_default();
+            let from_environment = std::env::split_paths(&listed).filter(|path| !path.as_os_str().is_empty());
             let request = bench::Request {
                 name,
                 only: only.clone(),
                 skip: skip.clone(),
                 quick: *quick,
                 deadline: Duration::from_secs(u64::from(*deadline)),
-                old_bin_dir: old_bin_dir.clone().or_else(from_environment),
+                old_bin_dirs: if old_bin_dir.is_empty() { from_environment.collect() } else { old_bin_dir.clone() },
                 output: output.clone(),
                 failovers: *failovers,
                 backup_mib: *backup_size,
@@ -124,13 +125,26 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
             let programs = Programs::of(&exe)?;
             bench::run(exe, &programs, &request)
         }
-        Command::BenchScale { nodes, pods_per_node, workloads, systems, deadline, anti_affinity, all_pods, output } => {
+        Command::BenchScale {
+            nodes,
+            pods_per_node,
+            replicas,
+            runs,
+            workloads,
+            systems,
+            deadline,
+            anti_affinity,
+            all_pods,
+            output,
+        } => {
             use bench::scale::Variant;
             let by_flag = anti_affinity.iter().map(|with| if *with { Variant::AntiAffinity } else { Variant::Plain });
             let request = bench::scale::Request {
                 name: args.name.as_deref().unwrap_or(BENCH_NAME).to_owned(),
                 nodes: nodes.iter().copied().map(usize::from).collect(),
                 pods_per_node: usize::from(*pods_per_node),
+                replicas: replicas.and_then(|count| std::num::NonZeroUsize::new(count.into())),
+                runs: runs.map(usize::from),
                 workloads: if anti_affinity.is_empty() { workloads.clone() } else { by_flag.collect() },
                 systems: systems.clone(),
                 deadline: Duration::from_secs(u64::from(*deadline)),

@@ -55,26 +55,36 @@ pub(super) fn node(bench: &mut Bench<'_>) -> Result<()> {
         let leader = leader_of(bench.api)?;
         let on_leader = round % 2 == 0;
         let victim = if on_leader { leader } else { other(bench, &leader)? };
-        bench.api.apply(&deployment())?;
-        wait::until("a Pod runs on the victim", LIMIT, || {
-            let nodes = running_nodes(bench.api)?;
-            if nodes.len() >= REPLICAS && nodes.contains(&victim) { Ok(()) } else { Err(format!("Pods on {nodes:?}")) }
-        })?;
-        let begin = Instant::now();
-        bench.lab.kill(&victim)?;
-        wait::until("as many Pods run on the others", LIMIT, || {
-            let nodes = running_nodes(bench.api)?;
-            let elsewhere = nodes.iter().filter(|n| **n != victim).count();
-            if elsewhere >= REPLICAS { Ok(()) } else { Err(format!("Pods on {nodes:?}")) }
-        })?;
-        if on_leader { &mut leading } else { &mut plain }.push(begin.elapsed().as_secs_f64());
-        revive(bench, &victim)?;
-        bench.api.delete("Deployment", "default", NAME, Some(0))?;
-        gone(bench.api)?;
+        if on_leader { &mut leading } else { &mut plain }.push(replacement_seconds(bench, &victim)?);
     }
     add(bench, "node killed to replacement Running", &plain, 3.0);
     add(bench, "leader's node killed to replacement Running", &leading, 2.0);
     Ok(())
+}
+
+/// Kills a node that runs a Pod, and restores the cluster afterwards.
+pub(super) fn replacement_seconds(bench: &Bench<'_>, victim: &str) -> Result<f64> {
+    bench.api.apply(&deployment())?;
+    wait::until("a Pod runs on the victim", LIMIT, || {
+        let nodes = running_nodes(bench.api)?;
+        if nodes.len() >= REPLICAS && nodes.iter().any(|n| n == victim) {
+            Ok(())
+        } else {
+            Err(format!("Pods on {nodes:?}"))
+        }
+    })?;
+    let begin = Instant::now();
+    bench.lab.kill(victim)?;
+    wait::until("as many Pods run on the others", LIMIT, || {
+        let nodes = running_nodes(bench.api)?;
+        let elsewhere = nodes.iter().filter(|n| **n != victim).count();
+        if elsewhere >= REPLICAS { Ok(()) } else { Err(format!("Pods on {nodes:?}")) }
+    })?;
+    let seconds = begin.elapsed().as_secs_f64();
+    revive(bench, victim)?;
+    bench.api.delete("Deployment", "default", NAME, Some(0))?;
+    gone(bench.api)?;
+    Ok(seconds)
 }
 
 /// Nodes that are killed in quick succession would be held back, and would get no Pod in the next round.
@@ -100,7 +110,7 @@ pub(super) fn leader_of(api: &Api) -> Result<String> {
     })
 }
 
-fn other(bench: &Bench<'_>, leader: &str) -> Result<String> {
+pub(super) fn other(bench: &Bench<'_>, leader: &str) -> Result<String> {
     let other = bench.lab.topology().nodes.iter().rev().find(|n| n.name != leader);
     other.map(|n| n.name.clone()).ok_or_else(|| Error::Topology("one node only".to_owned()))
 }

@@ -19,9 +19,12 @@ mod load;
 mod memory;
 mod netpath;
 mod network;
+mod nomad;
 mod podman;
 mod podns;
 mod pods;
+mod provenance;
+mod releases;
 mod report;
 mod rest;
 pub mod scale;
@@ -35,6 +38,7 @@ mod webhook;
 mod writes;
 
 use std::{
+    env,
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread,
@@ -52,6 +56,7 @@ use crate::{
     layout::Layout,
     programs::Programs,
     progress::Progress,
+    provenance::Provenance,
     topology::{Options, Topology},
 };
 
@@ -70,8 +75,8 @@ pub struct Request {
     pub quick: bool,
     /// The limit for one group.
     pub deadline: Duration,
-    /// The programs of an earlier release.
-    pub old_bin_dir: Option<PathBuf>,
+    /// The programs of earlier releases, one directory for each.
+    pub old_bin_dirs: Vec<PathBuf>,
     /// Where the JSON goes.
     pub output: PathBuf,
     /// How often a failure is repeated.
@@ -112,8 +117,9 @@ const GROUPS: &[Group] = &[
     // Before the loads, whose objects stay.
     ("memory-with-pods", memory::with_pods),
     ("data-checker", data_checker::run),
+    ("single-node", memory::single_node),
     ("leader-memory", rest::leader_memory),
-    ("earlier-release", pods::compare_with_release),
+    ("earlier-release", releases::run),
     ("rest-api", rest::run),
     ("webhook", webhook::run),
     ("pod-creates", pods::creates),
@@ -134,6 +140,7 @@ const GROUPS: &[Group] = &[
     ("snapshot", snapshot::run),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
+    ("nomad", nomad::run),
     ("virtual-ip-failover", virtual_ip::run),
 ];
 
@@ -143,10 +150,13 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
         Options { name: Some(request.name.clone()), control_planes: Some(3), workers: Some(2), ..Options::default() };
     let bin_dir = programs.bin_dir(&Layout::of(&request.name));
     let lab = Namespaces::new(Topology::load(None, &given)?, bin_dir, exe.clone())?;
+    let options = serde_json::json!({"only": request.only, "skip": request.skip, "quick": request.quick,
+        "failovers": request.failovers, "backup-size": request.backup_mib});
+    let mut report = Report::new(Provenance::collect(programs, options)?);
+    report.begin_group("startup");
     let progress = Arc::new(Progress::new());
     lab.create()?;
     programs.gather(lab.bin_dir())?;
-    let mut report = Report::default();
     let measured = up::bring_up(&lab, lab.layout(), &progress).and_then(|()| {
         report.add(Figure::limit(
             "lab up, 5 nodes Ready",
@@ -181,6 +191,7 @@ fn measure(
         |name: &str| (request.only.is_empty() || named_in(name, &request.only)) && !named_in(name, &request.skip);
     for &(name, group) in GROUPS.iter().filter(|(name, _)| wanted(name)) {
         progress.done(&format!("measuring {name}"));
+        report.begin_group(name);
         let (done, result) = mpsc::channel();
         let (lab, api, shown, mut figures) = (lab.clone(), Arc::clone(&api), Arc::clone(progress), report.clone());
         let (exe, programs, asked) = (exe.to_owned(), programs.clone(), request.clone());
@@ -203,7 +214,20 @@ fn measure(
             progress.done(&format!("{name} could not be measured: {error}"));
         }
     }
+    report.finish();
     Ok(())
+}
+
+/// Looks for a peer's program in `variable`, on `PATH`, and where `scripts/need bench` installs it.
+fn find_peer(program: &str, version: &str, variable: &str) -> Result<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let installed = env::home_dir().map(|home| home.join(format!(".cache/trellis/{program}-{version}/bin")));
+    let mut files = env::split_paths(&path).chain(installed).map(|directory| directory.join(program));
+    let found = env::var_os(variable).map(PathBuf::from).or_else(|| files.find(|file| file.is_file()));
+    found.filter(|file| file.is_file()).ok_or_else(|| Error::Lacking {
+        what: format!("no {program} on this machine"),
+        how: format!("install micromamba and run make bench again, or set {variable}"),
+    })
 }
 
 /// Calls `measure` with a new lab of three members that are not started yet, and removes that lab afterwards.
@@ -223,7 +247,7 @@ fn with_members<T>(
 
 /// Removes the labs that an abandoned group has made.
 fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
-    for name in ["new", "old", "demo"].map(|suffix| format!("{name}-{suffix}")) {
+    for name in ["new", "old", "demo", "nomad"].map(|suffix| format!("{name}-{suffix}")) {
         if let Ok(lab) = Namespaces::open(&name, exe.to_owned()) {
             lab.destroy().and(contexts::remove_from_users(&name))?;
         }

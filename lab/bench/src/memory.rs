@@ -1,6 +1,6 @@
 //! Memory of the daemons, as the kernel shares it out (PSS): `/proc/PID/smaps_rollup`.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{collections::BTreeMap, fs, io, os::unix::fs::PermissionsExt as _, path::Path, thread, time::Duration};
 
 use serde_json::json;
 
@@ -8,12 +8,23 @@ use super::{
     Bench, pods,
     report::{Aim, Figure},
 };
-use crate::{Result, backend::Namespaces, wait, workload};
+use crate::{
+    Error, Result,
+    backend::{Backend, Namespaces},
+    cluster::{contexts, up},
+    layout::Layout,
+    programs::Programs,
+    progress::Progress,
+    topology::Topology,
+    wait, workload,
+};
 
 /// The kernel's name of a member's process.
 const MEMBER: &str = "trellis-control";
 const PODS: usize = 100;
 const LIMIT: Duration = Duration::from_secs(120);
+/// How long a new cluster idles before it is measured.
+pub(super) const SETTLE: Duration = Duration::from_secs(15);
 
 pub(super) fn idle(bench: &mut Bench<'_>) -> Result<()> {
     measure(bench, "idle");
@@ -34,6 +45,44 @@ pub(super) fn with_pods(bench: &mut Bench<'_>) -> Result<()> {
     pods::remove_all(bench.api)
 }
 
+pub(super) fn single_node(bench: &mut Bench<'_>) -> Result<()> {
+    let all = of_new_cluster(bench, 1, 0)?;
+    let name = |what: &str| format!("PSS of {what}, idle on its own machine");
+    bench.report.add(Figure::limit(name("a control plane"), "MB", all.of(MEMBER), Aim::AtMost(30.0)));
+    let worker = all.together("trellis-node-ag", "trellis-netd");
+    bench.report.add(Figure::limit(name("agent and netd"), "MB", worker, Aim::AtMost(30.0)));
+    Ok(())
+}
+
+/// The idle daemons of a new cluster. It runs copies of the programs, so it shares none of their pages with other labs.
+pub(super) fn of_new_cluster(bench: &Bench<'_>, members: usize, workers: usize) -> Result<Found> {
+    let name = format!("{}-new", bench.request.name);
+    let bin_dir = Layout::of(&name).root.join("bin");
+    let lab = Namespaces::new(Topology::simple(&name, members, workers)?, bin_dir, bench.exe.to_owned())?;
+    lab.create()?;
+    let copied = copy_programs(bench.programs, lab.bin_dir()).map_err(Error::io("copy the programs"));
+    let measured = copied.and_then(|()| up::bring_up(&lab, lab.layout(), &Progress::quiet())).map(|()| {
+        thread::sleep(SETTLE);
+        pss_megabytes(&lab)
+    });
+    lab.destroy().and(contexts::remove_from_users(&name)).and(measured)
+}
+
+fn copy_programs(programs: &Programs, directory: &Path) -> io::Result<()> {
+    let public = || fs::Permissions::from_mode(0o755);
+    fs::create_dir_all(directory)?;
+    fs::set_permissions(directory, public())?;
+    for (name, path) in programs.iter() {
+        fs::copy(path, directory.join(name))?;
+        let copy = fs::File::open(directory.join(name))?;
+        copy.set_permissions(public())?;
+        // As after a boot. How much of a file a page fault maps depends on what is cached.
+        copy.sync_all()?;
+        rustix::fs::fadvise(&copy, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    Ok(())
+}
+
 fn measure(bench: &mut Bench<'_>, when: &str) {
     let all = pss_megabytes(bench.lab);
     let mut add = |name: &str, values: Vec<f64>, aim| {
@@ -46,9 +95,13 @@ fn measure(bench: &mut Bench<'_>, when: &str) {
 
 /// Megabytes of each process, by the kernel's name of it (15 bytes) and the node that it runs on.
 #[derive(Debug, Default)]
-struct Found(BTreeMap<(String, String), Vec<f64>>);
+pub(super) struct Found(BTreeMap<(String, String), Vec<f64>>);
 
 impl Found {
+    pub(super) fn total(&self) -> f64 {
+        self.0.values().flatten().sum()
+    }
+
     /// Of each process of that name.
     fn of(&self, name: &str) -> Vec<f64> {
         self.0.iter().filter(|((n, _), _)| n == name).flat_map(|(_, values)| values.iter().copied()).collect()

@@ -18,17 +18,13 @@ use trellis_proto::{
 };
 
 use super::{
-    Bench, load, memory,
+    Bench, load,
     report::{Aim, Figure},
-    with_members,
     writes::connections,
 };
 use crate::{
     Error, Result,
-    backend::Namespaces,
-    cluster::{Api, api::key, up},
-    programs::Programs,
-    progress::Progress,
+    cluster::{Api, api::key},
     wait, workload,
 };
 
@@ -60,42 +56,7 @@ pub(super) fn creates(bench: &mut Bench<'_>) -> Result<()> {
     remove_all(bench.api)
 }
 
-/// The same on two new clusters, of these programs and of an earlier release, in turn.
-pub(super) fn compare_with_release(bench: &mut Bench<'_>) -> Result<()> {
-    const CLIENTS: usize = 64;
-    const ROUNDS: usize = 9;
-    const LENGTH: Duration = Duration::from_secs(1);
-    let directory = bench.request.old_bin_dir.as_deref().ok_or_else(|| Error::Lacking {
-        what: "no programs of an earlier release".to_owned(),
-        how: "pass their directory with --old-bin-dir or TRELLIS_OLD_BIN_DIR".to_owned(),
-    })?;
-    let (old_programs, name) = (Programs::within(directory)?, &bench.lab.layout().name);
-    let measure = |labs: [&Namespaces; 2]| -> Result<[[Vec<f64>; 2]; 2]> {
-        let (runtime, serial) = (load::runtime()?, Arc::new(AtomicU64::new(0)));
-        labs.iter().try_for_each(|lab| up::bring_up(*lab, lab.layout(), &Progress::quiet()))?;
-        let connections = [connections(labs[0], CONNECTIONS)?, connections(labs[1], CONNECTIONS)?];
-        let (mut rates, mut cpu_micros): ([Vec<f64>; 2], [Vec<f64>; 2]) = Default::default();
-        for side in (0..ROUNDS).flat_map(|round| [round % 2, 1 - round % 2]) {
-            let (cpu_before, first) = (memory::cpu_seconds_of_members(labs[side]), serial.load(Ordering::Relaxed));
-            rates[side].push(runtime.block_on(create_pods(&connections[side], &serial, CLIENTS, LENGTH))?.per_second);
-            let created = serial.load(Ordering::Relaxed) - first;
-            cpu_micros[side].push((memory::cpu_seconds_of_members(labs[side]) - cpu_before) * 1e6 / created as f64);
-        }
-        Ok([rates, cpu_micros])
-    };
-    let [rates, cpu_micros] = with_members(bench.exe, bench.programs, &format!("{name}-new"), |new| {
-        with_members(bench.exe, &old_programs, &format!("{name}-old"), |old| measure([new, old]))
-    })?;
-    for (what, unit, [ours, theirs], aim) in
-        [("", "/s", rates, Aim::RatioAtLeast(1.0)), (", members' CPU for each", "µs", cpu_micros, Aim::None)]
-    {
-        let name = format!("Pod creates on a new cluster, {CLIENTS} clients{what}");
-        bench.report.add(Figure::beside(name, unit, ours, "the earlier release", theirs, aim).paired());
-    }
-    Ok(())
-}
-
-async fn create_pods(
+pub(super) async fn create_pods(
     connections: &Arc<[Connection]>,
     serial: &Arc<AtomicU64>,
     clients: usize,
@@ -143,6 +104,13 @@ pub(super) fn pod(name: &str, node_selector: &Value) -> Value {
             "containers": [{ "name": "web", "image": workload::web::IMAGE, "imagePullPolicy": "IfNotPresent" }],
         },
     })
+}
+
+/// For comparisons with a kube-apiserver that has no scheduler: Trellis must not place the Pod either.
+pub(super) fn gated(name: &str) -> String {
+    let mut pod = pod(name, &json!({}));
+    pod["spec"]["schedulingGates"] = json!([{"name": "trellis.dev/bench"}]);
+    pod.to_string()
 }
 
 /// Deletes the bench's Pods and waits until they are gone.

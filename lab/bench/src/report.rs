@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use crate::{Error, Result};
+use crate::{Error, Result, provenance::Provenance};
 
 /// What a figure should be.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -24,6 +24,8 @@ pub enum Aim {
 /// One line of the report.
 #[derive(Clone, Debug)]
 pub struct Figure {
+    /// Set by [`Report::add`].
+    group: &'static str,
     name: String,
     unit: &'static str,
     values: Vec<f64>,
@@ -39,7 +41,7 @@ impl Figure {
     /// A figure held against a fixed limit.
     #[must_use]
     pub fn limit(name: impl Into<String>, unit: &'static str, values: Vec<f64>, aim: Aim) -> Self {
-        Self { name: name.into(), unit, values, peer: None, aim, share: MEDIAN, paired: false }
+        Self { group: "", name: name.into(), unit, values, peer: None, aim, share: MEDIAN, paired: false }
     }
 
     /// A figure without a target.
@@ -59,6 +61,7 @@ impl Figure {
         aim: Aim,
     ) -> Self {
         Self {
+            group: "",
             name: name.into(),
             unit,
             values,
@@ -102,6 +105,7 @@ impl Figure {
             Aim::RatioAtMost(x) => (format!("ratio <= {}", plain(x)), ratio.map(|r| r <= x)),
         };
         Row {
+            group: self.group,
             name: self.name.clone(),
             value,
             unit: self.unit,
@@ -144,6 +148,7 @@ impl Spread {
 
 #[derive(Serialize)]
 struct Row {
+    group: &'static str,
     name: String,
     value: f64,
     unit: &'static str,
@@ -157,38 +162,61 @@ struct Row {
     met: Option<bool>,
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct Missing {
+    group: &'static str,
     name: String,
     why: String,
+    peer_timed_out: bool,
 }
 
 /// All figures of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
+    run: Option<Provenance>,
+    /// The group that is being measured.
+    group: &'static str,
     figures: Vec<Figure>,
-    missing: Vec<(String, String)>,
+    missing: Vec<Missing>,
 }
 
 impl Report {
+    pub(crate) fn new(run: Provenance) -> Self {
+        Self { run: Some(run), ..Self::default() }
+    }
+
+    pub(crate) fn begin_group(&mut self, group: &'static str) {
+        self.group = group;
+    }
+
+    /// Records that every selected group has had its turn.
+    pub(crate) fn finish(&mut self) {
+        if let Some(run) = &mut self.run {
+            run.finished = true;
+        }
+    }
+
     /// One more figure.
     pub fn add(&mut self, figure: Figure) {
         if !figure.values.is_empty() {
-            self.figures.push(figure);
+            self.figures.push(Figure { group: self.group, ..figure });
         }
     }
 
     /// A group that gave no figures, and why.
     pub fn missing(&mut self, name: &str, why: &str) {
-        self.missing.push((name.to_owned(), why.to_owned()));
+        self.missing.push(Missing { group: self.group, name: name.into(), why: why.into(), peer_timed_out: false });
+    }
+
+    /// A peer was too slow to give a figure. That is a result, so the run is still complete.
+    pub(crate) fn peer_timed_out(&mut self, name: &str, why: &str) {
+        self.missing.push(Missing { group: self.group, name: name.into(), why: why.into(), peer_timed_out: true });
     }
 
     /// The JSON document.
     pub fn json(&self) -> Result<String> {
-        let missing: Vec<_> =
-            self.missing.iter().map(|(name, why)| Missing { name: name.clone(), why: why.clone() }).collect();
         let rows: Vec<Row> = self.figures.iter().map(Figure::row).collect();
-        serde_json::to_string_pretty(&serde_json::json!({ "results": rows, "missing": missing }))
+        serde_json::to_string_pretty(&serde_json::json!({ "run": self.run, "results": rows, "missing": self.missing }))
             .map_err(|e| Error::Format { what: "the report".to_owned(), why: e.to_string() })
     }
 
@@ -219,7 +247,7 @@ impl Report {
         if self.figures.iter().any(|figure| figure.paired) {
             text.push_str("* the median of each round's ratio\n");
         }
-        for (name, why) in &self.missing {
+        for Missing { name, why, .. } in &self.missing {
             // Writing to a String cannot fail.
             let _ = writeln!(text, "not measured: {name}: {why}");
         }

@@ -23,7 +23,7 @@ use super::{
     report::{Aim, Figure},
     rest::{self, kubernetes, kubernetes::Kubernetes},
 };
-use crate::{Error, Result, backend::Backend, cluster::contexts, netns, wait};
+use crate::{Error, Result, backend::Backend, netns, wait};
 
 const PEER: &str = "kube-apiserver and etcd, 3 members";
 const PODS: usize = 3_000;
@@ -42,9 +42,7 @@ fn failed(why: impl ToString) -> Error {
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let runtime = load::runtime()?;
     let kubernetes = Kubernetes::start(bench.lab, bench.exe, &kubernetes::find()?)?;
-    let theirs =
-        wait::until("kube-apiserver is ready", START_LIMIT, || runtime.block_on(rest::ready(&kubernetes.context)))?;
-    let ours = runtime.block_on(rest::ready(&contexts::read(&bench.lab.layout().contexts())?)).map_err(failed)?;
+    let [ours, theirs] = rest::connect_both(bench, &runtime, &kubernetes)?;
 
     // One server listens on the loopback interface of the host, for the peer, and on that of each node.
     let (tls, ca_pem) = certificate().map_err(failed)?;
@@ -65,12 +63,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         json!({"url": format!("https://127.0.0.1:{port}/"), "caBundle": pki::base64(ca_pem.as_bytes())});
     let configuration = json!({"metadata": {"name": "bench"}, "webhooks": [{"name": "bench.trellis.dev", "rules": [rule],
         "clientConfig": client_config, "sideEffects": "None", "admissionReviewVersions": ["v1"]}]});
-    let pod = |n: usize| {
-        let mut pod = pods::pod(&format!("hooked{n}"), &json!({}));
-        // The peer has no scheduler, so Trellis' must not place the Pod either.
-        pod["spec"]["schedulingGates"] = json!([{"name": "trellis.dev/bench"}]);
-        pod.to_string()
-    };
+    let pod = |n: usize| pods::gated(&format!("hooked{n}"));
     let mut measure = || {
         let mut rates = [Vec::new(), Vec::new()];
         for client in [&ours, &theirs] {

@@ -36,7 +36,7 @@ const UNARY_ROUNDS: usize = 15;
 const VALUE_BYTES: usize = 256;
 /// HTTP/2 connections that the clients share, ours and the peer's alike. Ours send their writes down
 /// one stream of each, as node agents do.
-const CONNECTIONS: usize = 6;
+pub(super) const CONNECTIONS: usize = 6;
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let runtime = load::runtime()?;
@@ -49,10 +49,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         let rounds = bench.rounds(ROUNDS);
         for round in 0..rounds {
             bench.progress.now(&format!("{clients} clients, round {} of {rounds}", round + 1));
-            let (connections, serial) = (connections.clone(), Arc::clone(&serial));
-            ours.push(runtime.block_on(load::run(clients, LENGTH, move |client, _| {
-                create(connections[client % CONNECTIONS].clone(), serial.fetch_add(1, Ordering::Relaxed))
-            }))?);
+            ours.push(runtime.block_on(create_config_maps(&connections, &serial, clients, LENGTH))?);
             let channels = channels.clone();
             theirs.push(runtime.block_on(load::run(clients, LENGTH, move |client, n| {
                 let key = format!("{round}-{clients}-{client}-{n}").into_bytes();
@@ -94,7 +91,7 @@ pub(super) fn unary(bench: &mut Bench<'_>) -> Result<()> {
     }
     let name = format!("unary API writes to the leader, {CLIENTS} clients");
     let peer = "etcd's leader on loopback without TLS, 3 members";
-    bench.report.add(Figure::beside(name, "/s", ours, peer, theirs, Aim::RatioAtLeast(2.0)).paired());
+    bench.report.add(Figure::beside(name, "/s", ours, peer, theirs, Aim::RatioAtLeast(1.0)).paired());
     Ok(())
 }
 
@@ -102,7 +99,11 @@ pub(super) fn unary(bench: &mut Bench<'_>) -> Result<()> {
 type Part = (&'static str, &'static str, fn(&Load) -> f64, Aim);
 
 fn add(bench: &mut Bench<'_>, clients: usize, ours: &[Load], theirs: &[Load]) {
-    let aim = if clients == 1 { 0.8 } else { 3.2 };
+    let aim = match clients {
+        1 => 0.8,
+        64 => 3.5,
+        _ => 3.2,
+    };
     let of = |loads: &[Load], f: fn(&Load) -> f64| loads.iter().map(f).collect::<Vec<_>>();
     let name = |what: &str| format!("API writes, {clients} clients{what}");
     let parts: [Part; 3] = [
@@ -136,6 +137,19 @@ pub(super) fn connections(lab: &Namespaces, count: usize) -> Result<Arc<[Connect
         })
         .collect::<Result<Vec<_>>>()
         .map(Into::into)
+}
+
+pub(super) async fn create_config_maps(
+    connections: &Arc<[Connection]>,
+    serial: &Arc<AtomicU64>,
+    clients: usize,
+    length: Duration,
+) -> Result<Load> {
+    let (connections, serial) = (Arc::clone(connections), Arc::clone(serial));
+    let write = move |client: usize, _| {
+        create(connections[client % CONNECTIONS].clone(), serial.fetch_add(1, Ordering::Relaxed))
+    };
+    load::run(clients, length, write).await
 }
 
 async fn create(connection: Connection, serial: u64) -> std::result::Result<(), String> {

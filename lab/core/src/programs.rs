@@ -62,6 +62,11 @@ impl Programs {
         (open && folders.all(|f| f == Some(first))).then_some(first)
     }
 
+    /// The name and the path of each.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Path)> {
+        self.0.iter().map(|(name, path)| (name.as_str(), path.as_path()))
+    }
+
     /// The path of the CLI.
     #[must_use]
     pub fn trellis(&self) -> Option<&Path> {

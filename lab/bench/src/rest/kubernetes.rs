@@ -1,15 +1,17 @@
 //! The peer: one kube-apiserver for each of three etcd members, on loopback. The controllers and the scheduler are optional.
 
 use std::{
-    env, fs,
+    fs,
     io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     process::{Child, Stdio},
 };
 
+use hyper::Method;
 use trellis_proto::{client::ClusterContext, identity::Identity, pki::CertificateAuthority};
 
+use super::{client::Client, failed};
 use crate::{
     Error, Result,
     backend::Namespaces,
@@ -18,9 +20,6 @@ use crate::{
     memory::pss_of,
     peer,
 };
-
-/// Where `scripts/need bench` installs it, below the home directory.
-const INSTALLED: &str = ".cache/trellis/kube-apiserver-1.34/bin";
 
 /// Stopped when dropped.
 pub struct Kubernetes {
@@ -44,14 +43,13 @@ impl Drop for Kubernetes {
 
 /// The kube-apiserver program.
 pub fn find() -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let directories = env::split_paths(&path).chain(env::home_dir().map(|home| home.join(INSTALLED)));
-    let named = env::var_os("TRELLIS_KUBE_APISERVER").map(PathBuf::from);
-    let found = named.or_else(|| directories.map(|d| d.join("kube-apiserver")).find(|file| file.exists()));
-    found.filter(|file| file.exists()).ok_or_else(|| Error::Lacking {
-        what: "no kube-apiserver on this machine".to_owned(),
-        how: "install micromamba and run make bench again, or set TRELLIS_KUBE_APISERVER".to_owned(),
-    })
+    crate::find_peer("kube-apiserver", "1.34", "TRELLIS_KUBE_APISERVER")
+}
+
+/// Admission needs it for every Pod, and only a controller would create it.
+pub async fn create_default_account(client: &Client) -> Result<()> {
+    let (path, account) = ("/api/v1/namespaces/default/serviceaccounts", r#"{"metadata":{"name":"default"}}"#);
+    client.send(0, Method::POST, path, account.to_owned()).await.map(drop).map_err(failed)
 }
 
 impl Kubernetes {
@@ -83,9 +81,7 @@ impl Kubernetes {
                 // The same as for a member of system:masters.
                 .args(["--authorization-mode=AlwaysAllow", "--enable-priority-and-fairness=false"])
                 // Otherwise it answers a burst of status updates with 429.
-                .args(["--max-requests-inflight=0", "--max-mutating-requests-inflight=0"])
-                // It needs the ServiceAccounts that a controller would create.
-                .arg("--disable-admission-plugins=ServiceAccount");
+                .args(["--max-requests-inflight=0", "--max-mutating-requests-inflight=0"]);
             let server = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
             cluster.servers.push(server.map_err(Error::io("start kube-apiserver"))?);
             cluster.context.endpoints.push(format!("https://127.0.0.1:{port}"));

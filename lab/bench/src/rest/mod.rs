@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::json;
+use serde_json::Value;
 
 use super::{
     Bench, failover, load, memory, pods,
@@ -50,8 +50,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     bench.progress.now("starting kube-apiserver");
     let kubernetes = Kubernetes::start(bench.lab, bench.exe, &kubernetes::find()?)?;
     let rounds = bench.rounds(CREATE_ROUNDS);
-    let theirs = wait::until("kube-apiserver is ready", START_LIMIT, || runtime.block_on(ready(&kubernetes.context)))?;
-    let ours = runtime.block_on(ready(&contexts::read(&bench.lab.layout().contexts())?)).map_err(failed)?;
+    let [ours, theirs] = connect_both(bench, &runtime, &kubernetes)?;
     let clients = [&ours, &theirs];
     let add_memory = |bench: &mut Bench<'_>, when: &str| {
         let (name, members) = (format!("REST, PSS of a member, {when}"), memory::of_members(bench.lab));
@@ -77,7 +76,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
         }
     }
     for (name, unit, [ours, theirs], aim) in [
-        (format!("REST, Pod creates, {CLIENTS} clients"), "/s", rates, Aim::RatioAtLeast(3.0)),
+        (format!("REST, Pod creates, {CLIENTS} clients"), "/s", rates, Aim::RatioAtLeast(6.0)),
         (format!("REST, list of {count} Pods"), "ms", millis, Aim::RatioAtMost(0.333)),
     ] {
         bench.report.add(Figure::beside(name, unit, ours, PEER, theirs, aim));
@@ -103,10 +102,36 @@ pub(super) fn leader_memory(bench: &mut Bench<'_>) -> Result<()> {
         let followers = lab.topology().nodes.iter().filter(|node| node.name != leader);
         let followers = followers.flat_map(|node| memory::of_member(lab, &node.name)).collect();
         let name = |role: &str| format!("PSS of {role}, {PODS} Pods");
-        bench.report.add(Figure::limit(name("the leader"), "MB", memory::of_member(lab, &leader), Aim::AtMost(70.0)));
+        bench.report.add(Figure::limit(name("the leader"), "MB", memory::of_member(lab, &leader), Aim::AtMost(60.0)));
         bench.report.add(Figure::plain(name("a follower"), "MB", followers));
         Ok(())
     })
+}
+
+/// Clients of Trellis and of the peer. Fails unless admission adds the same to a Pod on both.
+pub(super) fn connect_both(
+    bench: &Bench<'_>,
+    runtime: &tokio::runtime::Runtime,
+    peer: &Kubernetes,
+) -> Result<[Client; 2]> {
+    let theirs = wait::until("kube-apiserver is ready", START_LIMIT, || runtime.block_on(ready(&peer.context)))?;
+    runtime.block_on(kubernetes::create_default_account(&theirs))?;
+    let ours = runtime.block_on(ready(&contexts::read(&bench.lab.layout().contexts())?)).map_err(failed)?;
+    let added = [runtime.block_on(added_by_admission(&ours))?, runtime.block_on(added_by_admission(&theirs))?];
+    if added[0] != added[1] {
+        let why = format!("Trellis adds {:?} to a Pod, and kube-apiserver {:?}", added[0], added[1]);
+        return Err(Error::Format { what: "the workloads differ".to_owned(), why });
+    }
+    Ok([ours, theirs])
+}
+
+/// The lengths of the lists that admission fills.
+async fn added_by_admission(client: &Client) -> Result<[(&'static str, usize); 4]> {
+    let body =
+        client.send(0, Method::POST, &format!("{PATH}?dryRun=All"), pods::gated("probe")).await.map_err(failed)?;
+    let pod: Value = serde_json::from_slice(&body).map_err(|error| failed(error.to_string()))?;
+    let lists = ["/volumes", "/volumes/0/projected/sources", "/containers/0/volumeMounts", "/tolerations"];
+    Ok(lists.map(|list| (list, pod["spec"].pointer(list).and_then(Value::as_array).map_or(0, Vec::len))))
 }
 
 /// A client whose every member is ready and has the default Namespace.
@@ -123,12 +148,8 @@ pub(super) async fn ready(context: &trellis_proto::client::ClusterContext) -> st
 /// Pods per second.
 async fn create(client: &Client, numbers: std::ops::Range<usize>) -> Result<f64> {
     let (count, begin) = (numbers.len(), Instant::now());
-    let create = |n| async move {
-        let mut pod = pods::pod(&format!("rest{n}"), &json!({}));
-        // The peer has no scheduler, so Trellis' must not place the Pod either.
-        pod["spec"]["schedulingGates"] = json!([{"name": "trellis.dev/bench"}]);
-        client.send(n, Method::POST, PATH, pod.to_string()).await.map(drop)
-    };
+    let create =
+        |n| async move { client.send(n, Method::POST, PATH, pods::gated(&format!("rest{n}"))).await.map(drop) };
     load::each(numbers, CLIENTS, create).await?;
     Ok(count as f64 / begin.elapsed().as_secs_f64())
 }

@@ -1,7 +1,7 @@
 //! `trellis-lab bench-scale`: the real control plane with many simulated nodes, compared with Kubernetes'.
 //!
-//! Every run gets a new cluster of three members. Each Deployment has as many replicas as there are nodes, so with
-//! anti-affinity it needs every node once.
+//! Every run gets a new cluster of three members. By default each Deployment has as many replicas as there are nodes,
+//! so with anti-affinity it needs every node once.
 
 mod fleet;
 mod kubelet;
@@ -10,6 +10,7 @@ mod readiness;
 mod workload;
 
 use std::{
+    num::NonZeroUsize,
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
@@ -25,7 +26,7 @@ pub use self::workload::Variant;
 use self::{fleet::Fleet, workload::Workload};
 use super::{
     load, memory,
-    report::{Aim, Figure, Report},
+    report::{Aim, Figure, Report, percentile},
     rest::{self, client::Client, kubernetes::Kubernetes},
     with_members,
 };
@@ -35,16 +36,22 @@ use crate::{
     cluster::{Api, contexts, up},
     programs::Programs,
     progress::Progress,
+    provenance::Provenance,
 };
 
 const PEER: &str = "Kubernetes, 3 API servers";
 /// Nodes that register at the same time.
 const JOINS_AT_ONCE: usize = 32;
+const CREATES_AT_ONCE: usize = 64;
+/// Up to this size a run is short, and is repeated by default.
+const SMALL_CLUSTER: usize = 100;
+const SMALL_CLUSTER_RUNS: usize = 3;
 const WHY_SECONDS_PER_1000_PODS: f64 = 3.0;
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// A control plane to measure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum System {
     /// Three members
     Trellis,
@@ -59,8 +66,12 @@ pub struct Request {
     pub name: String,
     /// The cluster sizes.
     pub nodes: Vec<usize>,
-    /// Also the number of Deployments.
+    /// On average.
     pub pods_per_node: usize,
+    /// Of each Deployment; by default the number of nodes.
+    pub replicas: Option<NonZeroUsize>,
+    /// How often each measurement is taken; by default that depends on the size.
+    pub runs: Option<usize>,
     /// Each size is measured once for each of these.
     pub workloads: Vec<Variant>,
     /// Each workload is measured on each of these.
@@ -91,41 +102,81 @@ struct Measured {
 
 /// Measures every size, prints the table and writes the JSON.
 pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
+    if let (Some(replicas), Some(&nodes)) = (request.replicas, request.nodes.iter().min())
+        && replicas.get() > nodes
+        && request.workloads.contains(&Variant::AntiAffinity)
+    {
+        return Err(Error::Lacking {
+            what: format!("{replicas} replicas with anti-affinity do not fit on {nodes} nodes"),
+            how: "lower --replicas, or select other --workloads".to_owned(),
+        });
+    }
     // Each simulated node has its own connections.
     let most = getrlimit(Resource::Nofile).maximum;
     let raised = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     raised.map_err(|errno| Error::io("raise the limit of open files")(errno.into()))?;
-    let (progress, mut report) = (Progress::new(), Report::default());
+    let options = serde_json::json!({"nodes": request.nodes, "pods-per-node": request.pods_per_node,
+        "replicas": request.replicas, "runs": request.runs, "systems": request.systems, "all-pods": request.all_pods});
+    let (progress, mut report) = (Progress::new(), Report::new(Provenance::collect(programs, options)?));
     for &variant in &request.workloads {
-        let mut smallest: Option<(Workload, Measured)> = None;
+        report.begin_group(variant.group());
+        let mut smallest: Option<(Workload, Vec<Measured>)> = None;
         for &nodes in &request.nodes {
-            let workload = Workload { nodes, deployments: request.pods_per_node, variant };
+            let replicas = request.replicas.map_or(nodes, NonZeroUsize::get);
+            let workload = Workload { nodes, pods_per_node: request.pods_per_node, replicas, variant };
             progress.done(&format!("measuring {}", workload.name()));
-            let [ours, theirs] = [System::Trellis, System::Kubernetes].map(|system| {
-                request.systems.contains(&system).then_some(())?;
-                let result = with_members(exe, programs, &request.name, |lab| {
-                    let run = Run::new(&progress, workload, request.deadline)?;
-                    match system {
-                        System::Trellis => run.trellis(lab, request.all_pods),
-                        System::Kubernetes => run.kubernetes(lab, exe),
-                    }
-                });
-                progress.done(&format!("{system:?}: {}", outcome(&result)));
-                let name = format!("{}, {system:?}", workload.name());
-                result.inspect_err(|error| report.missing(&name, &error.to_string())).ok()
-            });
-            add_figures(&mut report, workload, ours, theirs);
-            match (ours, smallest) {
-                (Some(ours), Some(small)) => growth(&mut report, small, (workload, ours)),
-                (Some(ours), None) => smallest = Some((workload, ours)),
-                (None, _) => {}
+            let [ours, theirs] = measure(exe, programs, request, workload, &progress, &mut report);
+            add_figures(&mut report, workload, &ours, &theirs);
+            match &smallest {
+                _ if ours.is_empty() => {}
+                Some((small, before)) => growth(&mut report, (*small, before), (workload, &ours)),
+                None => smallest = Some((workload, ours)),
             }
             super::write(&request.output, &report)?;
         }
     }
     progress.finish();
+    report.finish();
     print!("{}", report.table());
-    Ok(())
+    super::write(&request.output, &report)
+}
+
+/// The runs of Trellis and of Kubernetes, which take turns. A system that has failed is not tried again.
+fn measure(
+    exe: &Path,
+    programs: &Programs,
+    request: &Request,
+    workload: Workload,
+    progress: &Progress,
+    report: &mut Report,
+) -> [Vec<Measured>; 2] {
+    let mut measured = [Vec::new(), Vec::new()];
+    for round in 0..request.runs.unwrap_or(if workload.nodes <= SMALL_CLUSTER { SMALL_CLUSTER_RUNS } else { 1 }) {
+        for (system, runs) in [System::Trellis, System::Kubernetes].into_iter().zip(&mut measured) {
+            if !request.systems.contains(&system) || runs.len() < round {
+                continue;
+            }
+            let mut peer_too_slow = false;
+            let result = with_members(exe, programs, &request.name, |lab| {
+                let run = Run::new(progress, workload, request.deadline)?;
+                match system {
+                    System::Trellis => run.trellis(lab, request.all_pods),
+                    // A peer that has bound no Pod may be broken instead of slow.
+                    System::Kubernetes => run.kubernetes(lab, exe).inspect_err(|_| {
+                        peer_too_slow = run.begin.elapsed() >= run.deadline && run.fleet.bound() > 0;
+                    }),
+                }
+            });
+            progress.done(&format!("{system:?}: {}", outcome(&result)));
+            let name = format!("{}, {system:?}", workload.name());
+            match result {
+                Ok(run) => runs.push(run),
+                Err(error) if peer_too_slow => report.peer_timed_out(&name, &error.to_string()),
+                Err(error) => report.missing(&name, &error.to_string()),
+            }
+        }
+    }
+    measured
 }
 
 /// A large run takes minutes, so its result is shown at once.
@@ -138,38 +189,39 @@ fn outcome(result: &Result<Measured>) -> String {
     }
 }
 
-fn add_figures(report: &mut Report, workload: Workload, ours: Option<Measured>, theirs: Option<Measured>) {
-    let values = |run: Measured| {
+fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], theirs: &[Measured]) {
+    let values = |run: &Measured| {
         [workload.pods() as f64 / run.bound_seconds, run.megabytes, run.not_ready as f64, run.join_seconds]
     };
+    let (median, worst) = (0.5, 1.0);
     let rows = [
-        ("Pods bound", "/s", Aim::RatioAtLeast(30.0)),
-        ("control plane PSS", "MB", Aim::RatioAtMost(0.2)),
-        ("nodes that went NotReady", "", Aim::AtMost(0.0)),
-        ("all nodes joined", "s", Aim::None),
+        ("Pods bound", "/s", Aim::RatioAtLeast(30.0), median),
+        ("control plane PSS", "MB", Aim::RatioAtMost(0.2), median),
+        ("nodes that went NotReady", "", Aim::AtMost(0.0), worst),
+        ("all nodes joined", "s", Aim::None, median),
     ];
-    for (index, (what, unit, aim)) in rows.into_iter().enumerate() {
-        let name = format!("{}, {what}", workload.name());
-        match [ours, theirs].map(|run| run.map(|run| vec![values(run)[index]])) {
-            [Some(ours), Some(theirs)] => report.add(Figure::beside(name, unit, ours, PEER, theirs, aim)),
-            [Some(ours), None] => report.add(Figure::limit(name, unit, ours, aim)),
-            [None, Some(theirs)] => report.add(Figure::plain(format!("{name}, Kubernetes"), unit, theirs)),
-            [None, None] => {}
-        }
+    let name = |what: &str| format!("{}, {what}", workload.name());
+    for (index, (what, unit, aim, share)) in rows.into_iter().enumerate() {
+        let [ours, theirs] = [ours, theirs].map(|runs| runs.iter().map(|run| values(run)[index]).collect::<Vec<_>>());
+        let figure = match (ours.is_empty(), theirs.is_empty()) {
+            (false, false) => Figure::beside(name(what), unit, ours, PEER, theirs, aim),
+            (false, true) => Figure::limit(name(what), unit, ours, aim),
+            (true, _) => Figure::plain(format!("{}, Kubernetes", name(what)), unit, theirs),
+        };
+        report.add(figure.at(share));
     }
-    if let Some(run) = ours.filter(|_| workload.variant != Variant::Services) {
-        let name = format!("{}, why -A", workload.name());
+    if workload.variant != Variant::Services {
         let aim = Aim::AtMost(WHY_SECONDS_PER_1000_PODS * (workload.pods() as f64 / 1e3).max(1.0));
-        match run.why_seconds {
-            Some(seconds) => report.add(Figure::limit(name, "s", vec![seconds], aim)),
-            None => report.missing(&name, "it failed, or left objects unexamined"),
+        match ours.iter().map(|run| run.why_seconds).collect() {
+            Some(seconds) => report.add(Figure::limit(name("why -A"), "s", seconds, aim)),
+            None => report.missing(&name("why -A"), "it failed, or left objects unexamined"),
         }
     }
-    if let Some((elections, cpu_seconds)) = ours.and_then(|run| run.members) {
-        let name = |what: &str| format!("{}, {what}", workload.name());
-        report.add(Figure::limit(name("elections"), "", vec![elections as f64], Aim::AtMost(0.0)));
-        report.add(Figure::plain(name("members' CPU per Pod"), "ms", vec![cpu_seconds * 1e3 / workload.pods() as f64]));
-    }
+    let members = ours.iter().filter_map(|run| run.members);
+    let (elections, cpu_millis) =
+        members.map(|(elections, cpu)| (elections as f64, cpu * 1e3 / workload.pods() as f64)).unzip();
+    report.add(Figure::limit(name("elections"), "", elections, Aim::AtMost(0.0)).at(worst));
+    report.add(Figure::plain(name("members' CPU per Pod"), "ms", cpu_millis));
 }
 
 /// `None` unless the survey has examined everything.
@@ -184,11 +236,13 @@ fn why_seconds(lab: &Namespaces) -> Option<f64> {
 }
 
 /// Ten times the objects may cost twelve times as much.
-fn growth(report: &mut Report, (small, before): (Workload, Measured), (large, after): (Workload, Measured)) {
+fn growth(report: &mut Report, (small, before): (Workload, &[Measured]), (large, after): (Workload, &[Measured])) {
     let aim = Aim::AtMost(1.2 * large.nodes as f64 / small.nodes as f64);
-    for (what, factor) in
-        [("time", after.bound_seconds / before.bound_seconds), ("memory", after.megabytes / before.megabytes)]
-    {
+    let factor = |value: fn(&Measured) -> f64| {
+        let median = |runs: &[Measured]| percentile(&runs.iter().map(value).collect::<Vec<_>>(), 0.5);
+        median(after) / median(before)
+    };
+    for (what, factor) in [("time", factor(|run| run.bound_seconds)), ("memory", factor(|run| run.megabytes))] {
         let name = format!("{}, {what} relative to {} nodes", large.name(), small.nodes);
         report.add(Figure::limit(name, "x", vec![factor], aim));
     }
@@ -237,6 +291,7 @@ impl<'a> Run<'a> {
         let program = rest::kubernetes::find()?;
         let mut cluster = Kubernetes::start(lab, exe, &program)?;
         let client = self.connect(&cluster.context)?;
+        self.step("creating a ServiceAccount", rest::kubernetes::create_default_account(&client))?;
         cluster.start_controllers(lab, exe, &program)?;
         let join_seconds = self.join(|number| kubelet::start(&cluster.context, number, &self.fleet))?;
         let bound_seconds = self.schedule(&client)?;
@@ -281,7 +336,7 @@ impl<'a> Run<'a> {
             let (path, object) = &objects[number];
             async move { client.send(number, Method::POST, path, object.to_string()).await.map(drop) }
         };
-        self.step("creating the workload", load::each(0..objects.len(), objects.len(), create))?;
+        self.step("creating the workload", load::each(0..objects.len(), CREATES_AT_ONCE, create))?;
         self.step("starting Pods", self.until(|| self.fleet.running() >= self.workload.pods()))?;
         Ok(self.fleet.last_bound().map_or(0.0, |last| (last - begin).as_secs_f64()))
     }

@@ -9,21 +9,33 @@ const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpol
 const SERVICE_COUNT: usize = 10;
 const PODS_PER_SERVICE: usize = 10;
 
-/// What a run has besides one Deployment for each Pod of a node.
+/// What a run has besides its Deployments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Variant {
     /// Nothing
     Plain,
-    /// Each Deployment needs every node once
+    /// The replicas of a Deployment need different nodes
     AntiAffinity,
     /// Ten Services with ten Pods each, and a NetworkPolicy that selects a Pod on every node
     Services,
 }
 
+impl Variant {
+    pub(super) fn group(self) -> &'static str {
+        match self {
+            Self::Plain => "scale-plain",
+            Self::AntiAffinity => "scale-anti-affinity",
+            Self::Services => "scale-services",
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Workload {
     pub nodes: usize,
-    pub deployments: usize,
+    pub pods_per_node: usize,
+    /// Of each Deployment. The last one gets the remainder.
+    pub replicas: usize,
     pub variant: Variant,
 }
 
@@ -33,7 +45,7 @@ impl Workload {
     }
 
     pub fn pods(self) -> usize {
-        self.nodes * self.deployments + self.services() * PODS_PER_SERVICE
+        self.nodes * self.pods_per_node + self.services() * PODS_PER_SERVICE
     }
 
     pub fn name(self) -> String {
@@ -42,7 +54,9 @@ impl Workload {
             Variant::AntiAffinity => ", anti-affinity",
             Variant::Services => ", Services and a NetworkPolicy",
         };
-        format!("{} nodes, {} Pods{variant}", self.nodes, self.pods())
+        let shape =
+            if self.replicas == self.nodes { String::new() } else { format!(" in Deployments of {}", self.replicas) };
+        format!("{} nodes, {} Pods{shape}{variant}", self.nodes, self.pods())
     }
 
     /// Each object with the path that creates it.
@@ -61,8 +75,10 @@ impl Workload {
                 "spec": {"selector": {"app": app}, "ports": [{"port": 80}]}});
             objects.extend([(SERVICES, service), (DEPLOYMENTS, self.deployment(&app, PODS_PER_SERVICE))]);
         }
-        let apps = (0..self.deployments).map(|number| format!("app{number}"));
-        objects.extend(apps.map(|app| (DEPLOYMENTS, self.deployment(&app, self.nodes))));
+        let pods = self.nodes * self.pods_per_node;
+        for (number, first) in (0..pods).step_by(self.replicas).enumerate() {
+            objects.push((DEPLOYMENTS, self.deployment(&format!("app{number}"), self.replicas.min(pods - first))));
+        }
         objects
     }
 
@@ -79,5 +95,19 @@ impl Workload {
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": app},
             "spec": {"replicas": replicas, "selector": {"matchLabels": labels},
                 "template": {"metadata": {"labels": labels}, "spec": spec}}})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replica_count_changes_the_deployments_but_not_the_number_of_pods() {
+        for (replicas, expected) in [(10, vec![10, 10, 10]), (12, vec![12, 12, 6]), (99, vec![30])] {
+            let workload = Workload { nodes: 10, pods_per_node: 3, replicas, variant: Variant::Plain };
+            let found: Vec<_> = workload.objects().iter().filter_map(|(_, o)| o["spec"]["replicas"].as_u64()).collect();
+            assert_eq!((found, workload.pods()), (expected, 30));
+        }
     }
 }

@@ -1,0 +1,112 @@
+//! Writes compared with earlier releases. Each comparison gets two new clusters, which take turns.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use crate::{
+    Bench, Error, Result,
+    backend::Namespaces,
+    cluster::up,
+    load, memory, pods,
+    programs::Programs,
+    progress::Progress,
+    provenance::are_stripped,
+    report::{Aim, Figure},
+    with_members, writes,
+};
+
+const CLIENTS: usize = 64;
+const ROUNDS: usize = 9;
+const LENGTH: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    ConfigMap,
+    Pod,
+}
+
+pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
+    if bench.request.old_bin_dirs.is_empty() {
+        return Err(Error::Lacking {
+            what: "no programs of an earlier release".to_owned(),
+            how: "pass their directory with --old-bin-dir or TRELLIS_OLD_BIN_DIR".to_owned(),
+        });
+    }
+    for directory in &bench.request.old_bin_dirs {
+        if let Err(error) = compare(bench, directory) {
+            bench.report.missing(&format!("earlier-release {}", label(directory)), &error.to_string());
+        }
+    }
+    Ok(())
+}
+
+fn compare(bench: &mut Bench<'_>, directory: &Path) -> Result<()> {
+    let (old_programs, name) = (Programs::within(directory)?, &bench.request.name);
+    if are_stripped(&old_programs)? != are_stripped(bench.programs)? {
+        return Err(Error::Lacking {
+            what: format!("only one side is a release build: these programs, or those in {}", directory.display()),
+            how: "build both with the same profile; see `scripts/build-released COMMIT PROFILE`".to_owned(),
+        });
+    }
+    with_members(bench.exe, bench.programs, &format!("{name}-new"), |new| {
+        with_members(bench.exe, &old_programs, &format!("{name}-old"), |old| {
+            [new, old].into_iter().try_for_each(|lab| up::bring_up(lab, lab.layout(), &Progress::quiet()))?;
+            // Pods come last, because they keep the scheduler busy afterwards.
+            measure(bench, [new, old], Kind::ConfigMap, &label(directory))?;
+            measure(bench, [new, old], Kind::Pod, &label(directory))
+        })
+    })
+}
+
+fn measure(bench: &mut Bench<'_>, labs: [&Namespaces; 2], kind: Kind, release: &str) -> Result<()> {
+    bench.progress.now(&format!("{kind:?} creates, compared with {release}"));
+    let (runtime, serial) = (load::runtime()?, Arc::new(AtomicU64::new(0)));
+    let connect = |lab| writes::connections(lab, writes::CONNECTIONS);
+    let connections = [connect(labs[0])?, connect(labs[1])?];
+    let (mut rates, mut cpu_micros): ([Vec<f64>; 2], [Vec<f64>; 2]) = Default::default();
+    for side in (0..bench.rounds(ROUNDS)).flat_map(|round| [round % 2, 1 - round % 2]) {
+        let (cpu_before, first) = (memory::cpu_seconds_of_members(labs[side]), serial.load(Ordering::Relaxed));
+        let connections = &connections[side];
+        let load = match kind {
+            Kind::ConfigMap => runtime.block_on(writes::create_config_maps(connections, &serial, CLIENTS, LENGTH)),
+            Kind::Pod => runtime.block_on(pods::create_pods(connections, &serial, CLIENTS, LENGTH)),
+        };
+        rates[side].push(load?.per_second);
+        let created = serial.load(Ordering::Relaxed) - first;
+        cpu_micros[side].push((memory::cpu_seconds_of_members(labs[side]) - cpu_before) * 1e6 / created as f64);
+    }
+    for (what, unit, [ours, theirs], aim) in
+        [("", "/s", rates, Aim::RatioAtLeast(1.0)), (", members' CPU for each", "µs", cpu_micros, Aim::None)]
+    {
+        let name = format!("{kind:?} creates on a new cluster, {CLIENTS} clients{what}");
+        bench.report.add(Figure::beside(name, unit, ours, release, theirs, aim).paired());
+    }
+    Ok(())
+}
+
+/// Names a release after its directory, because all those before 0.4.0 report the same version.
+fn label(directory: &Path) -> String {
+    let mut names = directory.iter().rev().filter_map(|name| name.to_str());
+    let name = names.find(|name| !["bin", "debug", "optimized", "release", "target", ".", "..", "/"].contains(name));
+    name.unwrap_or("the earlier release").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_release_is_named_after_its_directory() {
+        for (directory, name) in [
+            ("target/released/9d31ef9/bin/", "9d31ef9"),
+            ("../v3/target/release", "v3"),
+            ("/bin", "the earlier release"),
+        ] {
+            assert_eq!(super::label(directory.as_ref()), name);
+        }
+    }
+}
