@@ -79,16 +79,42 @@ pub fn assess<'a>(
     pods: impl Iterator<Item = &'a Pod>,
     lookup: &dyn Lookup,
 ) -> Result<Assessment, String> {
-    let (Some(spec), Some(selector)) = (&budget.spec, selector(budget)) else { return Ok(Assessment::default()) };
-    let pods: Vec<&Pod> = pods.filter(|pod| selector.matches(&pod.metadata.labels)).collect();
-    let count = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
+    let Some(selector) = selector(budget) else { return Ok(Assessment::default()) };
+    let mut selected = Selected::default();
+    for pod in pods.filter(|pod| selector.matches(&pod.metadata.labels)) {
+        selected.total += 1;
+        selected.healthy += i32::from(is_healthy(pod, lookup));
+        selected.controllers.extend(controller_of(&pod.metadata).cloned());
+    }
+    assess_selected(budget, &selected, lookup)
+}
+
+/// The Pods that a budget selects.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Selected {
+    /// How many there are, in any state.
+    pub total: i32,
+    /// How many satisfy [`is_healthy`].
+    pub healthy: i32,
+    /// Their controllers, which may be repeated.
+    pub controllers: Vec<OwnerReference>,
+}
+
+/// Like [`assess`], with the same errors, for Pods that are already counted.
+pub fn assess_selected(
+    budget: &PodDisruptionBudget,
+    pods: &Selected,
+    lookup: &dyn Lookup,
+) -> Result<Assessment, String> {
+    let (Some(spec), Some(_)) = (&budget.spec, selector(budget)) else { return Ok(Assessment::default()) };
     let (expected, desired) = match (&spec.min_available, &spec.max_unavailable) {
-        (Some(IntOrString::Int(least)), _) => (count(pods.len()), *least),
-        (Some(share), _) => replicas(&pods, lookup).map(|all| (all, scaled(share, all)))?,
-        (None, Some(most)) => replicas(&pods, lookup).map(|all| (all, (all - scaled(most, all)).max(0)))?,
-        (None, None) => (count(pods.len()), 0),
+        (Some(IntOrString::Int(least)), _) => (pods.total, *least),
+        (Some(share), _) => replicas(pods, lookup).map(|all| (all, scaled(share, all)))?,
+        (None, Some(most)) => replicas(pods, lookup).map(|all| (all, (all - scaled(most, all)).max(0)))?,
+        (None, None) => (pods.total, 0),
     };
-    Ok(Assessment { expected, desired, healthy: count(pods.iter().filter(|pod| is_healthy(pod, lookup)).count()) })
+    Ok(Assessment { expected, desired, healthy: pods.healthy })
 }
 
 /// A number, or a percentage of `total` rounded up.
@@ -103,9 +129,8 @@ fn scaled(value: &IntOrString, total: i32) -> i32 {
 }
 
 /// The sum of `spec.replicas` of the Pods' workloads. A Deployment stands for all its ReplicaSets.
-fn replicas(pods: &[&Pod], lookup: &dyn Lookup) -> Result<i32, String> {
-    let owners: BTreeMap<&str, _> =
-        pods.iter().filter_map(|pod| controller_of(&pod.metadata)).map(|o| (o.uid.as_str(), o)).collect();
+fn replicas(pods: &Selected, lookup: &dyn Lookup) -> Result<i32, String> {
+    let owners: BTreeMap<&str, _> = pods.controllers.iter().map(|o| (o.uid.as_str(), o)).collect();
     let mut workloads = BTreeMap::new();
     for owner in owners.into_values() {
         let unknown = || format!("{} {:?} does not exist or has no number of replicas", owner.kind, owner.name);

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{Node, ReplicationController};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference};
 use trellis_apiserver::crd::CustomScale;
-use trellis_apiserver::disruption::{Lookup, assess};
+use trellis_apiserver::disruption::{Lookup, Selected, assess_selected, selector};
 use trellis_model::{AnyObject, Resource, Typed};
 
 use super::crd::{BY_KIND, definition_of};
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Watch};
+use crate::reconcile::{Cache, Cached, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Watch};
 
 /// How long an entry of `status.disruptedPods` stays if its Pod is not deleted.
 const DISRUPTION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -21,8 +21,22 @@ const DISRUPTION_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub struct DisruptionController;
 
-fn budgets_beside<T: Typed>(item: &Item<T>, cache: &Cache) -> Vec<ObjectKey> {
+fn budgets_beside<T: Cached>(item: &Item<T>, cache: &Cache) -> Vec<ObjectKey> {
     cache.in_namespace::<PodDisruptionBudget>(item.namespace()).map(|budget| budget.key()).collect()
+}
+
+/// O(distinct sets of Pod labels in the Namespace).
+fn selected(budget: &Item<PodDisruptionBudget>, cache: &Cache) -> Selected {
+    let mut selected = Selected::default();
+    let Some(selector) = selector(&budget.object) else { return selected };
+    for (uid, owner) in cache.pod_counts_by_owner(budget.namespace()) {
+        for (group, counts) in owner.groups.iter().filter(|(group, _)| selector.matches(&group.labels)) {
+            selected.total += counts.total;
+            selected.healthy += counts.healthy;
+            selected.controllers.extend(group.controller(uid));
+        }
+    }
+    selected
 }
 
 struct InCache<'a>(&'a Cache, &'a str);
@@ -63,7 +77,7 @@ impl Controller for DisruptionController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::primary::<PodDisruptionBudget>(),
-            Watch::mapped(budgets_beside::<Pod>),
+            Watch::mapped(budgets_beside::<PodSummary>),
             Watch::mapped(budgets_beside::<Deployment>),
             Watch::mapped(budgets_beside::<ReplicaSet>),
             Watch::mapped(budgets_beside::<ReplicationController>),
@@ -88,8 +102,7 @@ impl Controller for DisruptionController {
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let Some(budget) = cx.cache.by_key::<PodDisruptionBudget>(key) else { return Plan::default() };
-        let pods = cx.cache.in_namespace::<Pod>(&key.namespace).map(|pod| &pod.object);
-        let assessed = assess(&budget.object, pods, &InCache(cx.cache, &key.namespace));
+        let assessed = assess_selected(&budget.object, &selected(budget, cx.cache), &InCache(cx.cache, &key.namespace));
         let numbers = assessed.clone().unwrap_or_default();
         let (status, reason) = match (&assessed, numbers.allowed()) {
             (Err(_), _) => ("False", "SyncFailed"),
@@ -109,8 +122,9 @@ impl Controller for DisruptionController {
         // An eviction writes its entry together with the Pod's deletion. Only another client's entry can be pending.
         let mut disrupted = old.disrupted_pods.clone().unwrap_or_default();
         disrupted.retain(|name, since| {
-            let is_running = cx.cache.get::<Pod>(&key.namespace, name).is_some_and(|pod| !pod.deleting());
-            let is_recreated = |pod: &Arc<Item<Pod>>| pod.object.metadata.creation_timestamp.as_ref() > Some(since);
+            let is_running = cx.cache.get::<PodSummary>(&key.namespace, name).is_some_and(|pod| !pod.deleting());
+            let is_recreated =
+                |pod: &Arc<Item<PodSummary>>| pod.object.metadata.creation_timestamp.as_ref() > Some(since);
             is_running
                 && !cx.cache.get(&key.namespace, name).is_some_and(is_recreated)
                 && cx.now.since(since) < DISRUPTION_TIMEOUT

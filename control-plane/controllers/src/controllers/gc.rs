@@ -26,7 +26,6 @@ use std::any::Any;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::admission::set_propagation;
 use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
@@ -41,8 +40,8 @@ use super::pods;
 use crate::reconcile::cache::{Meta, Owner};
 use crate::reconcile::writer::count_of;
 use crate::reconcile::{
-    Cache, Change, Context, Controller, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, Priority, Watch, Write,
-    Written,
+    Cache, Change, Context, Controller, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, PodSummary, Priority, Watch,
+    Write, Written,
 };
 
 /// Dependents changed in one transaction.
@@ -375,7 +374,7 @@ pub fn delete(cache: &Cache, key: &ObjectKey, meta: &Meta, now: &Now) -> Option<
         return None;
     }
     if key.kind == Resource::Pod {
-        return cache.get::<Pod>(&key.namespace, &key.name).and_then(|p| pods::delete(p, now));
+        return cache.get::<PodSummary>(&key.namespace, &key.name).and_then(|p| pods::delete(p, now));
     }
     let (uid, revision) = (meta.uid.to_string(), Some(meta.revision));
     // An encrypted object's finalizers may be known to the writer alone; these two kinds have implicit ones.

@@ -7,14 +7,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use trellis_model::Resource;
-use trellis_model::resources::is_finished;
-use trellis_model::workload::awaits_stop;
 
 use super::pods;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Change, Context, Controller, Now, ObjectKey, Plan, Priority, Watch};
+use crate::reconcile::{Cache, Change, Context, Controller, Now, ObjectKey, Plan, PodSummary, Priority, Watch};
 
 /// A full look at all Pods, as Kubernetes' podgc does.
 pub const EVERY: Duration = Duration::from_secs(20);
@@ -54,7 +52,7 @@ impl Controller for PodGcController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::observed::<Pod>(), Watch::observed::<Node>()]
+        vec![Watch::observed::<PodSummary>(), Watch::observed::<Node>()]
     }
 
     fn priority(&self) -> Priority {
@@ -66,7 +64,7 @@ impl Controller for PodGcController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        let abandoned = change.after::<Pod>().is_some_and(|pod| match node_of(pod) {
+        let abandoned = change.after::<PodSummary>().is_some_and(|pod| match node_of(pod) {
             Some(node) => cx.cache.get::<Node>("", node).is_none(),
             None => pod.deleting(),
         });
@@ -96,9 +94,9 @@ impl PodGc {
             plan.writes
                 .extend(removals.map(|w| pods::as_disruption(w, "DeletionByPodGC", "its Node was deleted", now)));
         }
-        let never_bound = cache.all::<Pod>().filter(|p| p.deleting() && node_of(p).is_none());
+        let never_bound = cache.all::<PodSummary>().filter(|p| p.deleting() && node_of(p).is_none());
         plan.writes.extend(never_bound.filter_map(|p| pods::remove(p, now)));
-        let stopped = cache.all::<Pod>().filter(|p| is_finished(&p.object) && !awaits_stop(&p.object));
+        let stopped = cache.all::<PodSummary>().filter(|p| p.object.is_finished() && !p.object.awaits_stop);
         let mut finished: Vec<_> = stopped.filter(|p| !p.deleting()).collect();
         let excess = finished.len().saturating_sub(keep_finished);
         if excess > 0 {

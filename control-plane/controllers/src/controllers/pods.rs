@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, conditions, node_loss};
 
 pub use crate::reconcile::pod_deletion::{delete, remove};
-use crate::reconcile::{Item, Now, Write};
+use crate::reconcile::{Item, Now, PodSummary, Write};
 
 /// Whether it counts as a replica: neither finished, terminating, nor replaced on a lost node.
-pub fn active(pod: &Item<Pod>) -> bool {
-    !is_finished(&pod.object) && !pod.deleting() && !node_loss::is_replaced(&pod.object)
+pub fn active(pod: &Item<PodSummary>) -> bool {
+    pod.object.is_active()
 }
 
 /// Its phase; Pending before anybody said.
@@ -35,22 +34,16 @@ pub fn ready_since(pod: &Pod) -> Option<&Time> {
     condition(pod, "Ready").filter(|c| c.status == "True").and_then(|c| c.last_transition_time.as_ref())
 }
 
-/// Since when it is on its node; since it was made, where whoever made it chose the node.
-pub fn bound_since(pod: &Pod) -> Option<&Time> {
-    let bound = condition(pod, "PodScheduled").filter(|c| c.status == "True");
-    bound.and_then(|c| c.last_transition_time.as_ref()).or(pod.metadata.creation_timestamp.as_ref())
-}
-
 /// Whether a Pod counts as available, or how long until it will.
-pub fn availability(pod: &Pod, min_ready_seconds: i32, now: &Now) -> Result<(), Option<Duration>> {
-    if !ready(pod) {
+pub fn availability(pod: &PodSummary, min_ready_seconds: i32, now: &Now) -> Result<(), Option<Duration>> {
+    if !pod.ready {
         return Err(None);
     }
     let needed = Duration::from_secs(u64::try_from(min_ready_seconds).unwrap_or(0));
     if needed.is_zero() {
         return Ok(());
     }
-    let age = ready_since(pod).map_or(Duration::ZERO, |t| now.since(t));
+    let age = pod.ready_changed.as_ref().map_or(Duration::ZERO, |t| now.since(t));
     if age >= needed { Ok(()) } else { Err(Some(needed - age)) }
 }
 

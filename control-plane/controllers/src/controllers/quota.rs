@@ -3,13 +3,15 @@
 //! Admission adds to the usage in the transaction that creates an object, so it is never too low. This controller
 //! lowers it when objects are deleted or Pods finish. Both write at the quota's revision, so neither loses an update.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use trellis_apiserver::crd::{CustomResourceDefinition, is_established};
 use trellis_model::Resource;
 use trellis_model::quota::{self, Usage};
 
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Watch};
+use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Watch};
 
 /// See the module.
 #[derive(Debug)]
@@ -36,9 +38,9 @@ impl Controller for QuotaController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        if change.is::<CustomResourceDefinition>() {
+        if change.is::<CustomResourceDefinition>() || change.flips_node_lost() {
             self.start(cx);
-        } else if change.key.kind != Resource::Event {
+        } else if may_change_usage(change) {
             let cache = cx.cache;
             cache.in_namespace::<ResourceQuota>(&change.key.namespace).for_each(|quota| cx.enqueue(quota.key()));
         }
@@ -64,7 +66,31 @@ impl Controller for QuotaController {
     }
 }
 
-/// O(objects in the Namespace of the kinds that the quota limits).
+/// Whether a change can affect any quota's usage. Most updates cannot.
+fn may_change_usage(change: &Change) -> bool {
+    if let (Some(old), Some(new)) = (change.before::<PodSummary>(), change.after::<PodSummary>()) {
+        let state =
+            |pod: &Item<PodSummary>| (Arc::as_ptr(&pod.object.template), pod.object.is_finished(), pod.object.replaced);
+        return state(old) != state(new) || new.deleting();
+    }
+    let is_created_or_deleted = change.old_meta.is_some() != change.new_meta.is_some();
+    is_created_or_deleted || change.is::<Service>() || change.is::<PersistentVolumeClaim>()
+}
+
+/// Multiplies by doubling, because quantities can only be added.
+fn times(mut usage: Usage, mut count: i32) -> Usage {
+    let mut product = Usage::new();
+    while count > 0 {
+        if count % 2 == 1 {
+            quota::add(&mut product, usage.clone());
+        }
+        usage.values_mut().for_each(|amount| *amount = *amount + *amount);
+        count /= 2;
+    }
+    product
+}
+
+/// O(objects in the Namespace of the kinds that the quota limits). Pods with the same template count as one.
 fn usage(cache: &Cache, item: &Item<ResourceQuota>) -> Usage {
     let (namespace, mut total) = (item.namespace(), Usage::new());
     let kinds: std::collections::BTreeSet<Resource> =
@@ -73,15 +99,12 @@ fn usage(cache: &Cache, item: &Item<ResourceQuota>) -> Usage {
     for kind in kinds {
         match kind {
             Resource::Pod => {
-                // A replaced or terminating Pod on a lost node may stay for long, and must not block its replacement.
-                let is_lost = |pod: &Item<Pod>| {
-                    let on_lost_node =
-                        || crate::reconcile::builtin::node_of(pod).is_some_and(|node| cache.is_node_lost(node));
-                    trellis_model::node_loss::is_replaced(&pod.object) || (pod.deleting() && on_lost_node())
-                };
-                let pods = cache.in_namespace::<Pod>(namespace).filter(|pod| !is_lost(pod));
-                pods.filter(|pod| quota::applies(&item.object, Some(&pod.object)))
-                    .for_each(|pod| add(quota::of_pod(&pod.object)));
+                let templates = cache.pod_counts_by_template(namespace);
+                for counts in templates.filter(|counts| quota::applies(&item.object, Some(&*counts.template))) {
+                    add(times(quota::of_pod(&counts.template), counts.unfinished));
+                    // A finished Pod only counts as an object, like one without a spec.
+                    add(times(quota::of_pod(&Pod::default()), counts.finished));
+                }
                 continue;
             }
             Resource::PersistentVolumeClaim => {

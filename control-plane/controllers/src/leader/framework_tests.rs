@@ -8,7 +8,7 @@ use trellis_model::Resource;
 use trellis_store::{FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 
 use crate::controllers::pods;
-use crate::reconcile::{Context, Controller, Engine, Index, ObjectKey, Plan, Watch, Write};
+use crate::reconcile::{Context, Controller, Engine, Index, ObjectKey, Plan, PodSummary, Watch, Write};
 use crate::simulation::{Sim, deployment, latest_level, object, pod};
 
 const BY_DATA_KEY: Index<ConfigMap> =
@@ -28,10 +28,10 @@ impl Controller for Probe {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        let by_label = Watch::mapped::<Pod>(|pod, cache| {
+        let by_label = Watch::mapped::<PodSummary>(|pod, cache| {
             cache.indexed(&BY_DATA_KEY, pod.label("uses").unwrap_or_default()).map(|map| map.key()).collect()
         });
-        vec![Watch::primary::<ConfigMap>(), Watch::indexed(&BY_DATA_KEY), Watch::owned::<Pod>(), by_label]
+        vec![Watch::primary::<ConfigMap>(), Watch::indexed(&BY_DATA_KEY), Watch::owned::<PodSummary>(), by_label]
     }
 
     fn reconcile(&mut self, key: &ObjectKey, _: &mut Context<'_>) -> Plan {

@@ -1,6 +1,8 @@
 //! What only the leader runs: the controllers and the scheduler, on the [`reconcile`](crate::reconcile) framework.
 
 #[cfg(test)]
+mod counter_tests;
+#[cfg(test)]
 mod framework_tests;
 #[cfg(test)]
 mod sim_tests;

@@ -1,20 +1,19 @@
-//! Namespaces, Nodes and Pods, which the cache always holds decoded, and the queries on them that the controllers
+//! Namespaces, Nodes and Pods, which the cache always holds, and the queries on them that the controllers
 //! and the scheduler share.
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node};
 pub use trellis_apiserver::queries::{is_dead, ready_status};
-use trellis_model::resources::is_finished;
 
 use super::cache::Schema;
-use super::{Cache, Change, Index, Item};
+use super::{Cache, Change, Index, Item, PodSummary};
 
-const PODS_BY_NODE: Index<Pod> = Index::new("node", |pod| node_of(pod).map(str::to_owned).into_iter().collect());
+const PODS_BY_NODE: Index<PodSummary> = Index::new("node", |pod| node_of(pod).map(str::to_owned).into_iter().collect());
 
 /// Finished Pods are left out: there may be many, and nothing adopts them.
-const ORPHAN_PODS: Index<Pod> = Index::new("orphans", |pod| {
-    let orphan = pod.controller().is_none() && !pod.deleting() && !is_finished(&pod.object);
+const ORPHAN_PODS: Index<PodSummary> = Index::new("orphans", |pod| {
+    let orphan = pod.controller().is_none() && !pod.deleting() && !pod.object.is_finished();
     orphan.then(|| pod.namespace().to_owned()).into_iter().collect()
 });
 
@@ -24,7 +23,7 @@ pub(super) fn schemas() -> [Schema; 4] {
 
 impl Cache {
     /// The Pods bound to a node.
-    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &Arc<Item<Pod>>> + use<'_> {
+    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &Arc<Item<PodSummary>>> + use<'_> {
         self.indexed(&PODS_BY_NODE, node)
     }
 
@@ -34,7 +33,7 @@ impl Cache {
     }
 
     /// The active Pods of a namespace that have no controller.
-    pub fn orphan_pods(&self, namespace: &str) -> impl Iterator<Item = &Arc<Item<Pod>>> + use<'_> {
+    pub fn orphan_pods(&self, namespace: &str) -> impl Iterator<Item = &Arc<Item<PodSummary>>> + use<'_> {
         self.indexed(&ORPHAN_PODS, namespace)
     }
 
@@ -58,6 +57,6 @@ impl Change {
 }
 
 /// The node that a Pod is bound to.
-pub fn node_of(pod: &Item<Pod>) -> Option<&str> {
-    pod.object.spec.as_ref()?.node_name.as_deref().filter(|n| !n.is_empty())
+pub fn node_of(pod: &Item<PodSummary>) -> Option<&str> {
+    pod.object.node.as_deref()
 }

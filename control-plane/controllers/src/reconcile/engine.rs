@@ -13,7 +13,7 @@ use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 use super::cache::{CacheError, MetadataCache};
 use super::controller::{Request, Shared};
 use super::queue::Queue;
-use super::read_budget::{ReadBudget, is_node_loss, may_change_spec};
+use super::read_budget::{ReadBudget, is_node_loss, may_change_spec, write_surcharge};
 use super::recorder::Recorder;
 use super::watch::Route;
 use super::{
@@ -292,6 +292,11 @@ impl Engine {
 
     /// Reconciles a bounded number of due keys and returns the transactions to commit.
     pub fn poll(&mut self, now: &Now) -> Vec<Transaction> {
+        self.poll_while(now, &|| true)
+    }
+
+    /// Like [`Engine::poll`], but stops after the first reconcile that leaves no time.
+    pub(super) fn poll_while(&mut self, now: &Now, has_time: &dyn Fn() -> bool) -> Vec<Transaction> {
         let mut wake_at = None;
         self.each_started(now, &mut |entry, cx| wake_at = entry.controller.poll(cx).into_iter().chain(wake_at).min());
         (self.wake_at, self.wake_now) = (wake_at, wake_at.is_some_and(|at| at <= now.mono));
@@ -302,6 +307,9 @@ impl Engine {
             }
             let Some(request) = self.shared.queue.pop(now.mono) else { break };
             out.extend(self.reconcile(request, now));
+            if !has_time() {
+                break;
+            }
         }
         for (request, plan) in std::mem::take(&mut self.shared.submitted) {
             out.push(self.begin(Origin::Submitted(request), plan.writes, plan.events));
@@ -313,10 +321,12 @@ impl Engine {
     fn reconcile(&mut self, request: Request, now: &Now) -> Option<Transaction> {
         let entry = &mut self.controllers[request.controller];
         let mut cx = entry.context(&self.cache, &mut self.shared, now);
-        let read_before = self.cache.objects_read();
+        let (read_before, counted_before) = (self.cache.objects_read(), self.cache.pods_counted());
         let mut plan = entry.controller.reconcile(&request.key, &mut cx);
         if request.priority != Priority::Critical {
-            self.shared.read_budget.charge(&request, self.cache.objects_read() - read_before, now.mono);
+            let objects = self.cache.objects_read() - read_before;
+            let surcharge = write_surcharge(&plan, self.cache.pods_counted() - counted_before);
+            self.shared.read_budget.charge(&request, objects + surcharge, now.mono);
         }
         if let Some(at) = plan.requeue_at {
             self.shared.queue.add_at(request.clone(), at);
@@ -356,8 +366,7 @@ impl Engine {
         self.events_in_flight.then(|| self.begin(Origin::Recorder, writes, Vec::new()))
     }
 
-    fn begin(&mut self, origin: Origin, mut writes: Vec<Write>, events: Vec<EventRecord>) -> Transaction {
-        writes.iter_mut().for_each(|write| self.cache.restore_elided(write));
+    fn begin(&mut self, origin: Origin, writes: Vec<Write>, events: Vec<EventRecord>) -> Transaction {
         self.next_id += 1;
         let controller = match &origin {
             Origin::Queue(request) | Origin::Submitted(request) => {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use proptest::prelude::*;
 use serde_json::json;
@@ -16,7 +16,7 @@ use trellis_store::{Command, HistoryLimits, Index, Op, Stored, When};
 
 use super::*;
 use crate::controllers::Config;
-use crate::reconcile::Write;
+use crate::reconcile::{PodSummary, Write};
 use crate::simulation::{Sim, object, pod, stored};
 
 /// Generous: the machine may be busy.
@@ -75,7 +75,7 @@ fn told(engine: &Engine) -> String {
     let metas: Vec<_> = metas.map(|k| (cache.meta(&k).cloned(), k)).collect();
     let owned: Vec<Vec<_>> = names.map(|n| cache.dependents(&format!("u{n}")).collect()).collect();
     let on: Vec<Vec<_>> = (0..3).map(|n| cache.pods_on(&format!("n{n}")).map(|p| p.revision).collect()).collect();
-    let (pods, nodes) = (cache.count::<Pod>(), cache.count::<Node>());
+    let (pods, nodes) = (cache.count::<PodSummary>(), cache.count::<Node>());
     format!("{metas:?} {owned:?} {on:?} {pods} {nodes} {:?} {}", cache.metadata().events, cache.revision())
 }
 

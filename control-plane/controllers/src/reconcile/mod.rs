@@ -34,11 +34,12 @@ mod review;
 pub mod watch;
 pub mod writer;
 
-pub use cache::{Cache, Change, Index};
+pub(crate) use cache::summary::Phase;
+pub use cache::{Cache, Change, Index, PodSummary};
 pub use controller::{Context, Controller, Priority};
 pub use engine::{Engine, Transaction};
 pub use input::{InputSource, Polled};
-pub use object::{Item, Now, ObjectKey, controller_of, controller_ref};
+pub use object::{Cached, Item, Now, ObjectKey, controller_of, controller_ref};
 pub use plan::{EventRecord, MetaEdit, Plan, TRANSACTION_BYTES, Write};
 pub use watch::Watch;
 pub use writer::{AdmittedWriter, Author, ClusterWriter, WriteError, Written};

@@ -50,6 +50,37 @@ impl fmt::Display for ObjectKey {
     }
 }
 
+/// The form in which the cache holds a kind: the decoded object, or a [`PodSummary`](super::PodSummary).
+pub trait Cached: Send + Sync + 'static {
+    /// The API type.
+    type Object: Typed;
+    /// The kind of [`Cached::Object`].
+    const CACHED_KIND: Resource = <Self::Object as Typed>::RESOURCE;
+
+    /// The object's metadata.
+    fn object_meta(&self) -> &ObjectMeta;
+    /// The whole object, to change and write.
+    fn to_object(&self) -> Self::Object;
+    /// The inverse of [`Cached::to_object`].
+    fn from_object(object: Self::Object) -> Self;
+}
+
+impl<T: Typed> Cached for T {
+    type Object = T;
+
+    fn object_meta(&self) -> &ObjectMeta {
+        self.meta()
+    }
+
+    fn to_object(&self) -> T {
+        self.clone()
+    }
+
+    fn from_object(object: T) -> T {
+        object
+    }
+}
+
 /// One decoded version of an object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Item<T> {
@@ -59,37 +90,37 @@ pub struct Item<T> {
     pub object: T,
 }
 
-impl<T: Typed> Item<T> {
+impl<T: Cached> Item<T> {
     /// Its key.
     pub fn key(&self) -> ObjectKey {
-        ObjectKey::of(T::RESOURCE, self.object.meta())
+        ObjectKey::of(T::CACHED_KIND, self.object.object_meta())
     }
     /// metadata.name.
     pub fn name(&self) -> &str {
-        self.object.meta().name.as_deref().unwrap_or_default()
+        self.object.object_meta().name.as_deref().unwrap_or_default()
     }
     /// metadata.namespace.
     pub fn namespace(&self) -> &str {
-        self.object.meta().namespace.as_deref().unwrap_or_default()
+        self.object.object_meta().namespace.as_deref().unwrap_or_default()
     }
     /// metadata.uid.
     pub fn uid(&self) -> &str {
-        self.object.meta().uid.as_deref().unwrap_or_default()
+        self.object.object_meta().uid.as_deref().unwrap_or_default()
     }
     /// Whether its deletion was asked for.
     pub fn deleting(&self) -> bool {
-        self.object.meta().deletion_timestamp.is_some()
+        self.object.object_meta().deletion_timestamp.is_some()
     }
     /// The reference of the controller that manages it.
     pub fn controller(&self) -> Option<&OwnerReference> {
-        controller_of(self.object.meta())
+        controller_of(self.object.object_meta())
     }
     /// The value of a label.
     pub fn label(&self, name: &str) -> Option<&str> {
-        self.object.meta().labels.as_ref()?.get(name).map(String::as_str)
+        self.object.object_meta().labels.as_ref()?.get(name).map(String::as_str)
     }
     /// The write that replaces this version with `object`, status included.
-    pub fn update(&self, object: T) -> Write {
+    pub fn update(&self, object: T::Object) -> Write {
         Write::Update { object: object.into(), revision: self.revision }
     }
     /// The write that fails its transaction if this version is no longer current.

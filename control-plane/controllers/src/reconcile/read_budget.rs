@@ -1,17 +1,16 @@
 //! Limits the objects per second that reconciles read.
 //!
-//! A ReplicaSet reads all its Pods whenever one changes, which is quadratic while they all start. Once the budget is
-//! spent, a key that read many objects therefore waits, and handles the changes of that time together. Nothing waits
-//! in a cluster that stays within the budget, and urgent changes never do.
+//! A Service or a StatefulSet reads all its Pods whenever one changes, and a Job whenever one finishes, which is
+//! quadratic. Once the budget is spent, a key that read many objects therefore waits, and handles the changes of that
+//! time together. Nothing waits in a cluster that stays within the budget, and urgent changes never do.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use trellis_model::node_loss::{is_lost, is_replaced};
+use k8s_openapi::api::core::v1::Node;
 
-use super::Change;
 use super::controller::Request;
+use super::{Change, Plan, PodSummary};
 
 /// 100,000 objects a second.
 const COST_PER_OBJECT: Duration = Duration::from_micros(10);
@@ -20,6 +19,8 @@ const BURST: Duration = Duration::from_millis(500);
 const MAX_DELAY: Duration = Duration::from_secs(2);
 /// A reconcile that reads fewer objects is free.
 const MIN_OBJECTS: u64 = 64;
+/// At most 200 writes a second.
+const OBJECTS_PER_WRITE: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadBudget {
@@ -58,10 +59,16 @@ impl ReadBudget {
     }
 }
 
+/// Counters are cheap to read, but a large workload should not write its status once for each Pod that starts.
+pub(super) fn write_surcharge(plan: &Plan, pods_counted: u64) -> u64 {
+    let writes = plan.writes.iter().any(|write| !write.is_check());
+    if writes && pods_counted >= MIN_OBJECTS { OBJECTS_PER_WRITE } else { 0 }
+}
+
 /// Whether a change is part of a failover.
 pub(super) fn is_node_loss(change: &Change) -> bool {
     let node_flipped = change.before::<Node>().is_some() && change.flips_node_lost();
-    node_flipped || change.versions::<Pod>().any(|pod| is_lost(&pod.object) || is_replaced(&pod.object))
+    node_flipped || change.versions::<PodSummary>().any(|pod| pod.object.lost || pod.object.replaced)
 }
 
 /// Whether a change may be to more than the object's status.
@@ -89,35 +96,28 @@ mod tests {
         }
     }
 
-    /// A Deployment whose Pods become ready one by one, 1,000 a second. Returns the objects read.
-    fn start_pods(nodes: usize) -> (Sim, u64) {
-        let mut sim = Sim::with_nodes(nodes);
-        sim.create(deployment("web", i32::try_from(nodes * 20).unwrap(), "1m"));
+    #[test]
+    fn a_large_workloads_status_writes_are_paced_and_urgent_changes_do_not_wait() {
+        let mut sim = Sim::with_nodes(10);
+        sim.create(deployment("web", 200, "1m"));
         sim.settle();
-        let before = sim.engine.cache().objects_read();
+        let before = sim.commits;
         for pod in sim.agent_work() {
             sim.agent(&pod);
-            sim.pass(Duration::from_millis(1));
+            sim.pass(Duration::from_micros(10));
             step(&mut sim);
         }
-        let read = sim.engine.cache().objects_read() - before;
-        (sim, read)
-    }
-
-    #[test]
-    fn reads_are_linear_in_the_pods_and_urgent_changes_do_not_wait() {
-        let ((_, small), (mut sim, large)) = (start_pods(4), start_pods(40));
-        assert!(large <= 10 * small, "{small} and {large} objects read");
+        assert!(sim.commits - before <= 110, "{} commits; two for each Pod without the budget", sim.commits - before);
         assert!(sim.engine.delays_end(&sim.now).is_some(), "the budget is spent");
-        sim.update::<Deployment>("default", "web", |web| web.spec.as_mut().unwrap().replicas = Some(801));
+        sim.update::<Deployment>("default", "web", |web| web.spec.as_mut().unwrap().replicas = Some(201));
         step(&mut sim);
-        assert_eq!(sim.engine.cache().count::<Pod>(), 801, "a new spec does not wait");
+        assert_eq!(sim.engine.cache().count::<PodSummary>(), 201, "a new spec does not wait");
         // No time passes, so the delays are still in force.
         sim.delete(&ObjectKey::new(Resource::Node, "", "n0"));
         step(&mut sim);
         let ready = |sim: &Sim| sim.list::<k8s_openapi::api::apps::v1::ReplicaSet>()[0].status.clone()?.ready_replicas;
-        assert_eq!(ready(&sim), Some(780), "nor does a lost node");
+        assert_eq!(ready(&sim), Some(180), "nor does a lost node");
         sim.settle();
-        assert_eq!(sim.get_deployment("web").status.unwrap().ready_replicas, Some(780), "delayed keys catch up");
+        assert_eq!(sim.get_deployment("web").status.unwrap().ready_replicas, Some(180), "delayed keys catch up");
     }
 }

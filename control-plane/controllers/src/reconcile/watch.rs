@@ -1,15 +1,15 @@
 //! How a controller declares the kinds that it reads.
 
-use trellis_model::{Resource, Typed};
+use trellis_model::Resource;
 
 use super::cache::{Index, Schema};
-use super::{Cache, Change, Item, ObjectKey};
+use super::{Cache, Cached, Change, Item, ObjectKey};
 
 /// One kind that a controller reads. Every watch also delivers its changes to
 /// [`Controller::observe`](super::Controller::observe).
 ///
-/// The generic constructors make the cache hold `T` decoded. Secrets are encrypted in the store and can only be watched
-/// as metadata.
+/// The generic constructors make the cache hold `T` decoded; Pods are watched as [`PodSummary`](super::PodSummary).
+/// Secrets are encrypted in the store and can only be watched as metadata.
 pub struct Watch {
     /// `None`: every kind.
     pub(super) resource: Option<Resource>,
@@ -32,29 +32,29 @@ pub(super) enum Route {
 
 impl Watch {
     /// The kind that the controller manages: a change, including a deletion, enqueues the object's own key.
-    pub fn primary<T: Typed>() -> Self {
+    pub fn primary<T: Cached>() -> Self {
         Self::typed(Schema::of::<T>(), Route::Primary)
     }
 
     /// A kind that it creates: a change enqueues the object's old and new controller, if of a primary kind.
-    pub fn owned<T: Typed>() -> Self {
+    pub fn owned<T: Cached>() -> Self {
         Self::typed(Schema::of::<T>(), Route::Owner)
     }
 
     /// A change enqueues the keys that `map` returns for the old and for the new version.
-    pub fn mapped<T: Typed>(map: fn(&Item<T>, &Cache) -> Vec<ObjectKey>) -> Self {
+    pub fn mapped<T: Cached>(map: fn(&Item<T>, &Cache) -> Vec<ObjectKey>) -> Self {
         let both =
             move |change: &Change, cache: &Cache| change.versions::<T>().flat_map(|item| map(item, cache)).collect();
         Self::typed(Schema::of::<T>(), Route::Mapped(Box::new(both)))
     }
 
     /// A change enqueues nothing by itself.
-    pub fn observed<T: Typed>() -> Self {
+    pub fn observed<T: Cached>() -> Self {
         Self::typed(Schema::of::<T>(), Route::None)
     }
 
     /// Like [`Watch::observed`], and maintains `index` for [`Cache::indexed`].
-    pub fn indexed<T: Typed>(index: &Index<T>) -> Self {
+    pub fn indexed<T: Cached>(index: &Index<T>) -> Self {
         Self::typed(Schema::indexed(index), Route::None)
     }
 

@@ -3,16 +3,15 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use trellis_model::Resource;
-use trellis_model::storage::claims_of;
 
 use super::pod::{PodInfo, PodKey};
 use super::provisioning::{Provisioning, Selection};
 use super::{Decision, Scheduler, write};
 use crate::reconcile::{
-    Change, Context, Controller, ObjectKey, Plan, TRANSACTION_BYTES, Watch, Write, WriteError, Written,
+    Change, Context, Controller, ObjectKey, Plan, PodSummary, TRANSACTION_BYTES, Watch, Write, WriteError, Written,
 };
 use crate::storage::{CLAIMS_BY_VOLUME, Host, PODS_BY_CLAIM, Requirements, VOLUMES_BY_DIRECTORY, VOLUMES_BY_OFFER};
 
@@ -94,7 +93,7 @@ impl Controller for SchedulerController {
 
     fn watches(&self) -> Vec<Watch> {
         vec![
-            Watch::observed::<Pod>(),
+            Watch::observed::<PodSummary>(),
             Watch::observed::<Node>(),
             Watch::observed::<Namespace>(),
             Watch::indexed(&PODS_BY_CLAIM),
@@ -110,8 +109,8 @@ impl Controller for SchedulerController {
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         let ObjectKey { namespace, name, .. } = &change.key;
-        if change.is::<Pod>() {
-            self.storage_changed |= change.versions::<Pod>().any(|pod| claims_of(&pod.object).next().is_some());
+        if change.is::<PodSummary>() {
+            self.storage_changed |= change.versions::<PodSummary>().any(|pod| !pod.object.claims.is_empty());
             self.read_pod(&(namespace.clone(), name.clone()), cx);
         } else if change.is::<Node>() {
             self.storage_changed |= change.flips_node_lost();
@@ -205,7 +204,7 @@ impl SchedulerController {
     }
 
     fn read_pod(&mut self, key: &PodKey, cx: &Context<'_>) {
-        let mut info = cx.cache.get::<Pod>(&key.0, &key.1).map(PodInfo::new);
+        let mut info = cx.cache.get::<PodSummary>(&key.0, &key.1).map(PodInfo::of);
         if let Some(info) = info.as_mut().filter(|info| info.pending) {
             info.volumes = Requirements::of(cx.cache, &info.item);
         } else if let Some(info) = info.as_mut().filter(|info| info.counts) {
@@ -271,14 +270,14 @@ impl SchedulerController {
                 }
                 Decision::Bind { pod, node } => {
                     let (write, event) = write::bind(&pod, &node, cx.now);
-                    binding_bytes += write.size();
+                    binding_bytes += pod.item.object.stored_bytes();
                     bound.push((pod.key.clone(), pod.item.revision));
                     bindings.writes.push(write);
                     bindings.events.push(event);
                 }
                 Decision::Unschedulable { pod, message } => {
                     let Some((write, event)) = write::unschedulable(&pod.item, &message, cx.now) else { continue };
-                    condition_bytes += write.size();
+                    condition_bytes += pod.item.object.stored_bytes() + message.len();
                     waiting.push(pod.key.clone());
                     conditions.writes.push(write);
                     conditions.events.push(event);

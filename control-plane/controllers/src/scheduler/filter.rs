@@ -108,7 +108,7 @@ pub fn fits(pod: &PodInfo, node: &NodeInfo) -> bool {
 
 /// A Pod that is not BestEffort tolerates memory pressure without saying so.
 fn tolerates(pod: &PodInfo, taint: &Taint) -> bool {
-    if taint.key == taints::MEMORY_PRESSURE && pod.item.object.spec.as_ref().map(qos_class) != Some("BestEffort") {
+    if taint.key == taints::MEMORY_PRESSURE && pod.item.object.spec().map(qos_class) != Some("BestEffort") {
         return true;
     }
     pod.tolerations().iter().any(|toleration| taints::tolerates(toleration, taint))

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
 use trellis_model::capabilities::Capabilities;
-use trellis_model::resources::{Amounts, is_finished, pod_requests};
+use trellis_model::resources::{Amounts, pod_requests};
 use trellis_model::{node_affinity, node_loss};
 
 use super::rules::{Labels, Rules};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Item, controller_of};
+use crate::reconcile::{Item, PodSummary, controller_of};
 use crate::storage::Requirements;
 
 /// Names under which Pods ask for this scheduler.
@@ -48,7 +48,7 @@ pub struct PodInfo {
     /// metadata.uid
     pub uid: Arc<str>,
     /// The version this was read from.
-    pub item: Arc<Item<Pod>>,
+    pub item: Arc<Item<PodSummary>>,
     /// Sum of its requests.
     pub requests: Amounts,
     /// Ports that it takes of its node.
@@ -74,12 +74,16 @@ pub struct PodInfo {
 }
 
 impl PodInfo {
-    /// Reads a Pod.
+    /// Reads a Pod that does not come from the cache.
     pub fn new(item: &Arc<Item<Pod>>) -> Self {
+        Self::of(&Arc::new(Item { revision: item.revision, object: item.object.clone().into() }))
+    }
+
+    pub(super) fn of(item: &Arc<Item<PodSummary>>) -> Self {
         let pod = &item.object;
-        let spec = pod.spec.as_ref();
+        let spec = pod.spec();
         let node: Option<Arc<str>> = node_of(item).map(Arc::from);
-        let finished = is_finished(pod);
+        let finished = pod.is_finished();
         let ours = spec.and_then(|s| s.scheduler_name.as_deref()).is_none_or(|n| OWN_NAMES.contains(&n));
         let mut requests = spec.map(pod_requests).unwrap_or_default();
         requests.cap(MAX_REQUEST);
@@ -88,10 +92,10 @@ impl PodInfo {
             key: (Arc::from(item.namespace()), Arc::from(item.name())),
             uid: Arc::from(item.uid()),
             requests,
-            rules: Rules::of(pod),
+            rules: Rules::parse(&pod.metadata, spec),
             volumes: Requirements::default(),
             ports: spec.map(host_ports).unwrap_or_default(),
-            capabilities: Capabilities::required_by_pod(pod),
+            capabilities: pod.capabilities,
             replaces: node_loss::replaces(&pod.metadata).map(|name| (Arc::from(item.namespace()), Arc::from(name))),
             pending: node.is_none() && !finished && !item.deleting() && ours && !gated,
             counts: node.is_some() && !finished,
@@ -103,7 +107,7 @@ impl PodInfo {
     }
 
     fn spec(&self) -> Option<&PodSpec> {
-        self.item.object.spec.as_ref()
+        self.item.object.spec()
     }
 
     /// Each label that its node must have: spec.nodeSelector.
@@ -172,7 +176,7 @@ impl PodInfo {
         self.requests == other.requests
             && self.ports == other.ports
             && self.volumes == other.volumes
-            // The cache leaves some volumes out of a bound Pod, whose capabilities no longer matter.
+            // A bound Pod's capabilities no longer matter.
             && (self.capabilities == other.capabilities || other.node.is_some())
             && self.node_selector().eq(other.node_selector())
             && self.tolerations() == other.tolerations()

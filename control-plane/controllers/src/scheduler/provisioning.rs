@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 
 use super::pod::{PodInfo, PodKey};
-use crate::reconcile::Cache;
+use crate::reconcile::{Cache, PodSummary};
 use crate::storage::{Host, Requirements, is_provisioning};
 
 /// A Pod and the node that its claims select.
@@ -23,7 +23,7 @@ pub(super) struct Selection {
 impl Selection {
     /// The Pod as it is now, if it can be bound to the node.
     pub fn bindable(&self, cache: &Cache) -> Option<PodInfo> {
-        let mut pod = PodInfo::new(cache.get::<Pod>(&self.pod.0, &self.pod.1)?);
+        let mut pod = PodInfo::of(cache.get::<PodSummary>(&self.pod.0, &self.pod.1)?);
         let node = cache.get::<Node>("", &self.node).filter(|_| !cache.is_node_lost(&self.node))?;
         let is_cordoned = node.object.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
         pod.volumes = Requirements::of(cache, &pod.item);
@@ -45,7 +45,7 @@ impl Provisioning {
     /// Removes the Pods that need not wait any longer.
     pub fn take_finished(&mut self, cache: &Cache) -> Vec<Selection> {
         let finished = self.0.extract_if(.., |(namespace, name), (Selection { uid, node, .. }, revision)| {
-            let pod = cache.get::<Pod>(namespace, name).filter(|pod| pod.uid() == &**uid);
+            let pod = cache.get::<PodSummary>(namespace, name).filter(|pod| pod.uid() == &**uid);
             let waits = pod.is_some_and(|pod| is_provisioning(cache, pod, node)) && !cache.is_node_lost(node);
             cache.revision() >= *revision && !waits
         });

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as K8sSelector;
+use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, PodSpec, WeightedPodAffinityTerm};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector as K8sSelector, ObjectMeta};
 use trellis_model::selector::{LabelSelector, Op, Requirement};
 
 /// The labels of a Pod, Node or Namespace.
@@ -63,8 +63,12 @@ pub struct Rules {
 impl Rules {
     /// Parses a Pod's rules.
     pub fn of(pod: &Pod) -> Self {
+        Self::parse(&pod.metadata, pod.spec.as_ref())
+    }
+
+    pub(super) fn parse(pod: &ObjectMeta, spec: Option<&PodSpec>) -> Self {
         let mut rules = Self::default();
-        let Some(spec) = &pod.spec else { return rules };
+        let Some(spec) = spec else { return rules };
         let required = |terms: &Option<Vec<PodAffinityTerm>>| terms.iter().flatten().map(|t| term(pod, t)).collect();
         let preferred = |terms: &Option<Vec<WeightedPodAffinityTerm>>, sign: i64| -> Vec<(i64, Term)> {
             terms.iter().flatten().map(|t| (sign * i64::from(t.weight), term(pod, &t.pod_affinity_term))).collect()
@@ -107,13 +111,12 @@ impl Rules {
     }
 }
 
-fn term(pod: &Pod, term: &PodAffinityTerm) -> Term {
+fn term(pod: &ObjectMeta, term: &PodAffinityTerm) -> Term {
     let parse = |selector: &Option<K8sSelector>| LabelSelector::from_k8s(selector.as_ref()?).ok();
     let mut selector = parse(&term.label_selector);
     if let Some(selector) = &mut selector {
         for (keys, same) in [(&term.match_label_keys, true), (&term.mismatch_label_keys, false)] {
-            for (key, value) in keys.iter().flatten().filter_map(|key| pod.metadata.labels.as_ref()?.get_key_value(key))
-            {
+            for (key, value) in keys.iter().flatten().filter_map(|key| pod.labels.as_ref()?.get_key_value(key)) {
                 let op = if same { Op::In(vec![value.clone()]) } else { Op::NotIn(vec![value.clone()]) };
                 selector.requirements.push(Requirement { key: key.clone(), op });
             }
@@ -121,7 +124,7 @@ fn term(pod: &Pod, term: &PodAffinityTerm) -> Term {
     }
     let mut namespaces = term.namespaces.clone().unwrap_or_default();
     if namespaces.is_empty() && term.namespace_selector.is_none() {
-        namespaces.extend(pod.metadata.namespace.clone());
+        namespaces.extend(pod.namespace.clone());
     }
     Term {
         selector,

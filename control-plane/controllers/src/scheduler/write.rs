@@ -7,14 +7,14 @@ use trellis_model::Typed as _;
 use trellis_model::{AnyObject, Resource, conditions};
 
 use super::pod::PodInfo;
-use crate::reconcile::{EventRecord, Item, Now, Plan, Write, pod_deletion};
+use crate::reconcile::{EventRecord, Item, Now, Plan, PodSummary, Write, pod_deletion};
 
 const COMPONENT: &str = "default-scheduler";
 const SCHEDULED: &str = "PodScheduled";
 
 /// The binding: spec.nodeName and PodScheduled=True, only from the version that was scheduled.
 pub fn bind(pod: &PodInfo, node: &str, now: &Now) -> (Write, EventRecord) {
-    let mut bound = pod.item.object.clone();
+    let mut bound = pod.item.object.decode();
     bound.spec.get_or_insert_default().node_name = Some(node.to_owned());
     bound.status.get_or_insert_default().nominated_node_name = None;
     set(&mut bound, "True", None, None, now);
@@ -24,8 +24,8 @@ pub fn bind(pod: &PodInfo, node: &str, now: &Now) -> (Write, EventRecord) {
 }
 
 /// Why it is pending, as condition and Event; no write when the condition says so already.
-pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Write, EventRecord)> {
-    let mut told = item.object.clone();
+pub fn unschedulable(item: &Item<PodSummary>, message: &str, now: &Now) -> Option<(Write, EventRecord)> {
+    let mut told = item.object.decode();
     let list = told.status.as_ref().and_then(|s| s.conditions.as_ref());
     let same = conditions::find(list, SCHEDULED).is_some_and(|c| {
         c.status == "False"
@@ -43,25 +43,27 @@ pub fn unschedulable(item: &Item<Pod>, message: &str, now: &Now) -> Option<(Writ
 
 /// Nominates the node for the Pod and deletes the victims, each with its grace period.
 pub fn preempt(pod: &PodInfo, node: &str, victims: &[Arc<PodInfo>], now: &Now) -> Plan {
-    let mut nominated = pod.item.object.clone();
-    nominated.status.get_or_insert_default().nominated_node_name = Some(node.to_owned());
-    let mut plan = Plan::new((nominated != pod.item.object || !victims.is_empty()).then(|| pod.item.update(nominated)));
+    let mut nominated = pod.item.object.decode();
+    let previous = nominated.status.get_or_insert_default().nominated_node_name.replace(node.to_owned());
+    let mut plan =
+        Plan::new((previous.as_deref() != Some(node) || !victims.is_empty()).then(|| pod.item.update(nominated)));
     let message = format!("Preempted by pod {}/{} on node {node}", pod.key.0, pod.key.1);
     for victim in victims {
-        let mut victim = Item::clone(&victim.item);
+        let mut object = victim.item.object.decode();
         let disrupted = PodCondition {
             type_: "DisruptionTarget".to_owned(),
             status: "True".to_owned(),
             reason: Some("PreemptionByScheduler".to_owned()),
             message: Some(message.clone()),
-            observed_generation: victim.object.metadata.generation,
+            observed_generation: object.metadata.generation,
             ..PodCondition::default()
         };
-        conditions::set(&mut victim.object.status.get_or_insert_default().conditions, disrupted, now.time());
+        conditions::set(&mut object.status.get_or_insert_default().conditions, disrupted, now.time());
+        let victim = Item { revision: victim.item.revision, object: PodSummary::from(object) };
         plan.writes.extend(pod_deletion::delete(&victim, now));
         plan.events.push(EventRecord::new(
             Resource::Pod,
-            victim.object.meta(),
+            &victim.object.metadata,
             COMPONENT,
             "Preempted",
             message.clone(),

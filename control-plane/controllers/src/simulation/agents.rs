@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, PodIP};
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodIP};
 use trellis_model::node_loss::NODE_LOST;
 use trellis_model::resources::is_finished;
 use trellis_model::{Resource, conditions};
@@ -24,7 +24,7 @@ impl Sim {
 
     pub(super) fn renew_leases(&mut self) {
         let Some(dead_nodes) = &self.dead_nodes else { return };
-        let names = self.engine.cache().all::<Node>().map(|node| Arc::<str>::from(node.name()));
+        let names = self.engine.cache().meta_of_kind(Resource::Node).map(|(key, _)| key.name.clone());
         let nodes: Vec<(Arc<str>, bool)> = names.map(|name| (name.clone(), dead_nodes.contains(&*name))).collect();
         let renewed = nodes.iter().filter(|(_, dead)| !dead).map(|(name, _)| (name.clone(), self.now.mono)).collect();
         let gossip = Some(Arc::new(GossipView { dead: nodes.into_iter().collect(), healthy: true }));

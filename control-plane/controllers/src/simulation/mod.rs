@@ -149,6 +149,7 @@ impl Sim {
         self.engine.on_revision(store.revision());
         self.engine.start(store.feature_level(), &self.now);
         self.engine.complete(metadata, &self.now);
+        self.engine.cache().assert_counts_match_a_scan();
         self.watcher = watch_all(store);
         self.read_inputs();
     }
@@ -246,6 +247,9 @@ impl Sim {
             self.engine.on_event(event, &self.now).unwrap();
         }
         self.engine.on_revision(batch.revision);
+        if !batch.events.is_empty() {
+            self.engine.cache().assert_counts_match_a_scan();
+        }
         !batch.events.is_empty()
     }
 

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use trellis_model::Quantity;
 use trellis_model::selector::LabelSelector;
-use trellis_model::storage::{self, SELECTED_NODE, claims_of, csi};
+use trellis_model::storage::{self, SELECTED_NODE, csi};
 
 use super::{Claim, volume_of};
-use crate::reconcile::{Cache, Item};
+use crate::reconcile::{Cache, Item, PodSummary};
 
 /// A claim that counts against a driver's limit of volumes per node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,14 +23,15 @@ pub struct DriverClaim {
 pub type DriverClaims = HashMap<DriverClaim, u32>;
 
 /// The Pod's claims that have or will get a volume of a driver, without duplicates.
-pub(super) fn driver_claims(cache: &Cache, pod: &Item<Pod>) -> Vec<DriverClaim> {
-    let with_driver = claims_of(&pod.object).filter_map(|(_, name)| {
-        let claim = cache.get::<PersistentVolumeClaim>(pod.namespace(), &name)?;
+pub(super) fn driver_claims(cache: &Cache, pod: &Item<PodSummary>) -> Vec<DriverClaim> {
+    let with_driver = pod.object.claim_names().filter_map(|name| {
+        let claim = cache.get::<PersistentVolumeClaim>(pod.namespace(), name)?;
         let driver = match volume_of(cache, claim) {
             Some(volume) => &csi::source(&volume.object)?.driver,
             None => &cache.get::<StorageClass>("", storage::claim_class(&claim.object)?)?.object.provisioner,
         };
-        let claim = DriverClaim { driver: driver.clone(), namespace: pod.namespace().to_owned(), name };
+        let claim =
+            DriverClaim { driver: driver.clone(), namespace: pod.namespace().to_owned(), name: name.to_owned() };
         csi::is_external_provisioner(driver).then_some(claim)
     });
     let mut claims: Vec<_> = with_driver.collect();
@@ -94,8 +95,8 @@ pub(super) fn nodes_with_room(cache: &Cache, claim: &Claim, class: &Item<Storage
 
 /// Whether a volume of the Pod is still being provisioned for this node. A provisioner that gives up removes the
 /// claim's selected node.
-pub fn is_provisioning(cache: &Cache, pod: &Item<Pod>, node: &str) -> bool {
-    let mut claims = claims_of(&pod.object).filter_map(|(_, name)| cache.get(pod.namespace(), &name));
+pub fn is_provisioning(cache: &Cache, pod: &Item<PodSummary>, node: &str) -> bool {
+    let mut claims = pod.object.claim_names().filter_map(|name| cache.get(pod.namespace(), name));
     claims.any(|claim: &Claim| {
         let selected = claim.object.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));
         selected.is_some_and(|name| name == node)

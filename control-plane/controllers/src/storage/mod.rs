@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 pub use bind::{bind, bound_claim, mark_bound, provision, reference, request_provisioning};
 pub use csi::{DriverClaim, DriverClaims, is_provisioning};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 pub use matching::{Mismatch, Unbound};
 pub use requirements::{Requirements, Rival};
 pub use trellis_apiserver::queries::default_class;
 use trellis_model::capabilities::Capabilities;
-use trellis_model::storage::{self, BIND_COMPLETED, claims_of, volume_class};
+use trellis_model::storage::{self, BIND_COMPLETED, volume_class};
 
-use crate::reconcile::{Cache, Index, Item};
+use crate::reconcile::{Cache, Index, Item, PodSummary};
 
 /// What decides whether a node can have a volume.
 #[derive(Debug, Clone, Copy)]
@@ -48,9 +48,8 @@ pub type Claim = Arc<Item<PersistentVolumeClaim>>;
 pub type Volume = Arc<Item<PersistentVolume>>;
 
 /// Pods by `namespace/claim`.
-pub const PODS_BY_CLAIM: Index<Pod> = Index::new("claim", |pod| {
-    claims_of(&pod.object).map(|(_, claim)| format!("{}/{claim}", pod.namespace())).collect()
-});
+pub const PODS_BY_CLAIM: Index<PodSummary> =
+    Index::new("claim", |pod| pod.object.claim_names().map(|claim| format!("{}/{claim}", pod.namespace())).collect());
 
 /// Volumes by the `namespace/claim` in their `claimRef`, and by class if they have none.
 pub const VOLUMES_BY_OFFER: Index<PersistentVolume> = Index::new("offer", |volume| {
@@ -70,7 +69,7 @@ pub const CLAIMS_BY_VOLUME: Index<PersistentVolumeClaim> =
     Index::new("volume", |claim| storage::volume_name(&claim.object).map(str::to_owned).into_iter().collect());
 
 /// The Pods that refer to a claim.
-pub fn users<'a>(cache: &'a Cache, claim: &Claim) -> Vec<&'a Arc<Item<Pod>>> {
+pub fn users<'a>(cache: &'a Cache, claim: &Claim) -> Vec<&'a Arc<Item<PodSummary>>> {
     cache.indexed(&PODS_BY_CLAIM, &format!("{}/{}", claim.namespace(), claim.name())).collect()
 }
 

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use trellis_model::capabilities::Capabilities;
 use trellis_model::node_affinity::selector_matches;
-use trellis_model::resources::is_finished;
-use trellis_model::storage::{claims_of, csi, provisioned_on, requested};
+use trellis_model::storage::{csi, provisioned_on, requested};
 
 use super::csi::{Drivers, driver_claims};
 use super::{
     Claim, DriverClaim, DriverClaims, Host, Unbound, Volume, bind, provision, request_provisioning, users, volume_of,
     was_bound,
 };
-use crate::reconcile::{Cache, Item, Write};
+use crate::reconcile::cache::summary::PodClaim;
+use crate::reconcile::{Cache, Item, PodSummary, Write};
 
 /// A snapshot of a Pod's claims and their volumes. The default is that of a Pod without claims.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -42,11 +42,11 @@ pub struct Rival {
 
 impl Requirements {
     /// Reads the Pod's claims from the cache.
-    pub fn of(cache: &Cache, pod: &Item<Pod>) -> Self {
+    pub fn of(cache: &Cache, pod: &Item<PodSummary>) -> Self {
         let mut out = Self::default();
         let mut seen = BTreeSet::new();
-        for (volume, name) in claims_of(&pod.object).filter(|(_, name)| seen.insert(name.clone())) {
-            if let Err(why) = out.add(cache, pod, &name, volume.ephemeral.is_some()) {
+        for PodClaim { name, ephemeral } in pod.object.claims.iter().filter(|claim| seen.insert(claim.name.clone())) {
+            if let Err(why) = out.add(cache, pod, name, *ephemeral) {
                 return Self { blocked: Some(format!("persistentvolumeclaim {name:?} {why}")), ..Self::default() };
             }
         }
@@ -56,12 +56,12 @@ impl Requirements {
     }
 
     /// For a Pod that has a node: only what it takes of that node's limits.
-    pub fn placed(cache: &Cache, pod: &Item<Pod>) -> Self {
+    pub fn placed(cache: &Cache, pod: &Item<PodSummary>) -> Self {
         Self { driver_claims: driver_claims(cache, pod), ..Self::default() }
     }
 
-    fn add_drivers(&mut self, cache: &Cache, pod: &Item<Pod>) {
-        let volumes = pod.object.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    fn add_drivers(&mut self, cache: &Cache, pod: &Item<PodSummary>) {
+        let volumes = pod.object.spec().into_iter().flat_map(|spec| spec.volumes.iter().flatten());
         self.inline_drivers = volumes.filter_map(|volume| Some(volume.csi.as_ref()?.driver.clone())).collect();
         let candidates = self.unbound.iter().flat_map(|unbound| &unbound.candidates);
         let persistent = self.bound.iter().map(|(_, volume)| volume).chain(candidates);
@@ -75,7 +75,7 @@ impl Requirements {
         self.driver_claims = driver_claims(cache, pod);
     }
 
-    fn add(&mut self, cache: &Cache, pod: &Item<Pod>, name: &str, ephemeral: bool) -> Result<(), String> {
+    fn add(&mut self, cache: &Cache, pod: &Item<PodSummary>, name: &str, ephemeral: bool) -> Result<(), String> {
         let claim = cache.get::<PersistentVolumeClaim>(pod.namespace(), name).ok_or("not found")?;
         if claim.deleting() {
             return Err("is being deleted".to_owned());
@@ -204,13 +204,13 @@ fn check_capabilities(volume: &Volume, host: Host<'_>) -> Result<(), String> {
     }
 }
 
-fn rivals(cache: &Cache, pod: &Item<Pod>, claim: &Claim) -> Vec<Rival> {
+fn rivals(cache: &Cache, pod: &Item<PodSummary>, claim: &Claim) -> Vec<Rival> {
     let mut modes = claim.object.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
     if !modes.any(|mode| mode == "ReadWriteOncePod") {
         return Vec::new();
     }
     let others =
-        users(cache, claim).into_iter().filter(|other| other.name() != pod.name() && !is_finished(&other.object));
+        users(cache, claim).into_iter().filter(|other| other.name() != pod.name() && !other.object.is_finished());
     others
         .map(|other| Rival { pod: (other.namespace().into(), other.name().into()), claim: claim.name().to_owned() })
         .collect()

@@ -12,7 +12,7 @@ use super::query::{Query, QueryError, Reading};
 use super::replicas::{EPSILON, Group, Input, replicas};
 use super::target::Target;
 use crate::controllers::pods;
-use crate::reconcile::Cache;
+use crate::reconcile::{Cache, Phase};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MetricError {
@@ -82,7 +82,7 @@ fn per_pod(readings: &[Reading], goal: f64, input: &Input<'_>) -> Result<Proposa
     for pod in input.pods.iter().filter(|pod| pods::active(pod)) {
         let value = values.get(pod.name()).copied();
         let group = match value {
-            _ if pods::phase(&pod.object) == "Pending" => &mut unready,
+            _ if pod.object.phase == Phase::Pending => &mut unready,
             None => &mut missing,
             Some(_) => &mut measured,
         };
@@ -111,7 +111,7 @@ fn absolute(current: f64, goal: f64, input: &Input<'_>) -> Result<Proposal, Metr
     if input.pods.is_empty() {
         return Err(MetricError::NoPods);
     }
-    let ready = input.pods.iter().filter(|pod| pods::phase(&pod.object) == "Running" && pods::ready(&pod.object));
+    let ready = input.pods.iter().filter(|pod| pod.object.phase == Phase::Running && pod.object.ready);
     Ok(Proposal { replicas: round_up(current / goal * ready.count() as f64), current })
 }
 

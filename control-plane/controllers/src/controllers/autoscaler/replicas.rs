@@ -6,13 +6,13 @@ use std::time::Duration;
 use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, MetricStatus, MetricValueStatus, ResourceMetricStatus,
 };
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::Container;
 use trellis_model::Quantity;
 use trellis_model::autoscaling::ResourceMetric;
 
 use super::samples::{PodUsage, Samples};
 use crate::controllers::pods;
-use crate::reconcile::{Item, Now};
+use crate::reconcile::{Item, Now, Phase, PodSummary};
 
 /// For this long after its start, a Pod's CPU usage counts only if it was Ready throughout the sample.
 const CPU_INITIALIZATION: Duration = Duration::from_secs(300);
@@ -23,7 +23,7 @@ pub const EPSILON: f64 = 1e-9;
 
 #[derive(Debug)]
 pub struct Input<'a> {
-    pub pods: &'a [&'a Arc<Item<Pod>>],
+    pub pods: &'a [&'a Arc<Item<PodSummary>>],
     pub samples: &'a Samples,
     pub current: i32,
     /// For scaling up and down.
@@ -55,7 +55,7 @@ pub fn recommend(metric: ResourceMetric<'_>, input: &Input<'_>) -> Result<(i32, 
         let starting =
             sample.is_some_and(|sample| metric.resource == "cpu" && is_starting(&pod.object, sample, input.now));
         let group = match usage {
-            _ if pods::phase(&pod.object) == "Pending" => &mut unready,
+            _ if pod.object.phase == Phase::Pending => &mut unready,
             None => &mut missing,
             Some(_) if starting => &mut unready,
             Some(_) => &mut measured,
@@ -101,19 +101,17 @@ pub fn replicas(measured: Group, unready: Group, missing: Group, input: &Input<'
 }
 
 /// Whether the sample may show the cost of starting, not load.
-fn is_starting(pod: &Pod, sample: &PodUsage, now: &Now) -> bool {
-    let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-    let changed = pods::condition(pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
-    let (Some(started), Some(changed)) = (started, changed) else { return true };
+fn is_starting(pod: &PodSummary, sample: &PodUsage, now: &Now) -> bool {
+    let (Some(started), Some(changed)) = (&pod.start_time, &pod.ready_changed) else { return true };
     if now.since(started) < CPU_INITIALIZATION {
-        !pods::ready(pod) || sample.since < changed.0
+        !pod.ready || sample.since < changed.0
     } else {
-        !pods::ready(pod) && changed.0.as_second() < started.0.as_second() + INITIAL_READINESS_SECONDS
+        !pod.ready && changed.0.as_second() < started.0.as_second() + INITIAL_READINESS_SECONDS
     }
 }
 
 /// What the metric's containers request, sidecars included.
-fn requests(pod: &Item<Pod>, metric: ResourceMetric<'_>) -> Result<f64, String> {
+fn requests(pod: &Item<PodSummary>, metric: ResourceMetric<'_>) -> Result<f64, String> {
     let of_container = |container: &Container| {
         let request = container.resources.as_ref().and_then(|r| r.requests.as_ref()?.get(metric.resource));
         let request = request.and_then(|request| Quantity::parse(&request.0).ok());
@@ -121,7 +119,7 @@ fn requests(pod: &Item<Pod>, metric: ResourceMetric<'_>) -> Result<f64, String> 
             || format!("missing request for {} in container {} of Pod {}", metric.resource, container.name, pod.name());
         request.map(|request| request.nano() as f64 / 1e6).ok_or_else(missing)
     };
-    let all = pod.object.spec.iter().flat_map(|spec| {
+    let all = pod.object.spec().into_iter().flat_map(|spec| {
         let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
         spec.containers.iter().chain(sidecars)
     });

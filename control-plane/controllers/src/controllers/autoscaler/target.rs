@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler};
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use trellis_apiserver::crd::{CustomScale, ScaleError};
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, Subresource};
 
 use crate::controllers::crd::{BY_KIND, definition_of};
-use crate::reconcile::{Cache, Item, ObjectKey, Write};
+use crate::reconcile::{Cache, Item, ObjectKey, PodSummary, Write};
 
 #[derive(Debug)]
 pub struct Target {
@@ -84,9 +83,9 @@ impl Target {
         Ok(Self { key, revision, object, replicas_pointer, selector, replicas, observed })
     }
 
-    pub fn pods<'a>(&'a self, cache: &'a Cache) -> impl Iterator<Item = &'a Arc<Item<Pod>>> {
+    pub fn pods<'a>(&'a self, cache: &'a Cache) -> impl Iterator<Item = &'a Arc<Item<PodSummary>>> {
         cache
-            .in_namespace::<Pod>(&self.key.namespace)
+            .in_namespace::<PodSummary>(&self.key.namespace)
             .filter(|pod| self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.object.metadata.labels)))
     }
 

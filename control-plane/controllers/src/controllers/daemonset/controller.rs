@@ -1,17 +1,24 @@
 //! Connects the DaemonSet planner to the cache.
 
+use std::time::Duration;
+
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use trellis_model::selector::LabelSelector;
 
 use super::COMPONENT;
-use crate::controllers::workload::{Failures, Owner};
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Written};
+use crate::controllers::workload::settled::{Recount, Settled};
+use crate::controllers::workload::{Failures, Owner, nonzero};
+use crate::reconcile::cache::OwnerCounts;
+use crate::reconcile::{
+    Cache, Change, Context, Controller, Item, Now, ObjectKey, Plan, PodSummary, Priority, Watch, Written,
+};
 
 /// Keeps one Pod of each DaemonSet on every eligible node.
 #[derive(Debug, Default)]
 pub struct DaemonSetController {
     failures: Failures,
+    settled: Settled<DaemonSet>,
 }
 
 impl Controller for DaemonSetController {
@@ -22,7 +29,7 @@ impl Controller for DaemonSetController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::primary::<DaemonSet>(),
-            Watch::owned::<Pod>(),
+            Watch::owned::<PodSummary>(),
             Watch::owned::<ControllerRevision>(),
             Watch::mapped(adopters),
             Watch::observed::<Node>(),
@@ -42,6 +49,10 @@ impl Controller for DaemonSetController {
             }
             _ => change.is::<Node>(),
         };
+        self.settled.observe(change, cx.cache, adopters);
+        if matters || change.is::<ControllerRevision>() {
+            self.settled.clear();
+        }
         if matters {
             cx.cache.all::<DaemonSet>().for_each(|set| cx.enqueue(set.key()));
         }
@@ -50,7 +61,10 @@ impl Controller for DaemonSetController {
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, now) = (cx.cache, cx.now);
         let set = cache.by_key::<DaemonSet>(key);
-        let plan = set.map(|set| super::plan(set, cache, &mut self.failures.backoff, now, &mut || cx.random()));
+        let plan = set.map(|set| {
+            let full = || super::plan(set, cache, &mut self.failures.backoff, now, &mut || cx.random());
+            self.settled.plan(set, cache, now, full)
+        });
         self.failures.finish(key, plan.unwrap_or_default(), cx)
     }
 
@@ -61,12 +75,28 @@ impl Controller for DaemonSetController {
     }
 }
 
+impl Recount for DaemonSet {
+    fn recount(&self, counts: &OwnerCounts, now: &Now) -> Option<(Self, Option<Duration>)> {
+        // Each active Pod must be the only one of an eligible node, and up to date: readiness drives an update.
+        if self.status.as_ref()?.updated_number_scheduled.unwrap_or(0) != counts.active || counts.replaced > 0 {
+            return None;
+        }
+        let (available, wait) = counts.available(self.spec.as_ref()?.min_ready_seconds, now);
+        let mut set = self.clone();
+        let status = set.status.as_mut()?;
+        status.number_ready = counts.ready;
+        status.number_available = nonzero(available);
+        status.number_unavailable = nonzero(status.desired_number_scheduled - available);
+        Some((set, wait))
+    }
+}
+
 fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
 }
 
 /// The DaemonSets that would adopt a Pod.
-fn adopters(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+fn adopters(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
     if pod.controller().is_some() || pod.deleting() {
         return Vec::new();
     }

@@ -1,6 +1,7 @@
 //! DaemonSet: one Pod on every eligible node. The scheduler binds them; node affinity pins each to its node.
 //!
-//! Cost of a plan: O(nodes + own Pods + orphaned Pods and revisions in the namespace).
+//! Cost of a plan: O(nodes + own Pods + orphaned Pods and revisions in the namespace). Outside an update, a change in a
+//! Pod's readiness needs none.
 
 mod controller;
 mod placement;
@@ -12,10 +13,9 @@ use std::sync::Arc;
 
 pub use controller::DaemonSetController;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use placement::Eligibility;
 use trellis_model::names;
-use trellis_model::resources::is_finished;
 use trellis_model::selector::LabelSelector;
 use trellis_model::workload::REVISION_LABEL;
 
@@ -23,13 +23,13 @@ use super::pods;
 use super::workload::history::History;
 use super::workload::{BURST, FailureBackoff, Owner, Readiness, guard, nonzero, scaled};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Item, Now, Plan, Write};
+use crate::reconcile::{Cache, Item, Now, Plan, PodSummary, Write};
 
 const COMPONENT: &str = "daemonset-controller";
 
 #[derive(Debug, Clone, Copy)]
 struct Daemon<'a> {
-    pod: &'a Item<Pod>,
+    pod: &'a Item<PodSummary>,
     readiness: Readiness,
 }
 
@@ -54,7 +54,7 @@ struct Slot<'a> {
 /// What to do with Pods; the order of `deletions` and `creations` does not matter.
 #[derive(Debug, Default)]
 struct Steps<'a> {
-    deletions: Vec<&'a Item<Pod>>,
+    deletions: Vec<&'a Item<PodSummary>>,
     /// Node names.
     creations: Vec<&'a str>,
 }
@@ -71,7 +71,7 @@ pub fn plan(
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return Plan::default() };
     let owner = Owner::of(set, COMPONENT);
     let history = History::of(owner, cache, REVISION_LABEL);
-    let mut owned = cache.owned_by::<Pod>(set.uid());
+    let mut owned = cache.owned_by::<PodSummary>(set.uid());
     owned.retain(|pod| pod.namespace() == set.namespace());
     if !set.deleting() {
         let mut writes = history.adopt(&selector);
@@ -135,9 +135,9 @@ pub fn plan(
 }
 
 /// Each node's Pods, those to keep first: bound ones, then the oldest.
-fn pods_by_node(pods: &[Arc<Item<Pod>>]) -> BTreeMap<&str, Vec<&Item<Pod>>> {
-    let mut by_node: BTreeMap<&str, Vec<&Item<Pod>>> = BTreeMap::new();
-    for pod in pods.iter().filter(|pod| !(pod.deleting() && is_finished(&pod.object))) {
+fn pods_by_node(pods: &[Arc<Item<PodSummary>>]) -> BTreeMap<&str, Vec<&Item<PodSummary>>> {
+    let mut by_node: BTreeMap<&str, Vec<&Item<PodSummary>>> = BTreeMap::new();
+    for pod in pods.iter().filter(|pod| !(pod.deleting() && pod.object.is_finished())) {
         by_node.entry(placement::target_node(pod).unwrap_or_default()).or_default().push(pod);
     }
     for pods in by_node.values_mut() {
@@ -159,10 +159,10 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     /// Sorts a node's Pods into a slot, and deletes finished and surplus ones.
-    fn slot<'p>(&mut self, node: &'p str, pods: &[&'p Item<Pod>], steps: &mut Steps<'p>) -> Slot<'p> {
+    fn slot<'p>(&mut self, node: &'p str, pods: &[&'p Item<PodSummary>], steps: &mut Steps<'p>) -> Slot<'p> {
         let mut slot = Slot { node, occupied: !pods.is_empty(), ..Slot::default() };
         for pod in pods.iter().copied().filter(|pod| !pod.deleting()) {
-            if is_finished(&pod.object) {
+            if pod.object.is_finished() {
                 slot.failed = true;
                 match self.backoff.due(self.owner.uid(), node, pod.uid(), self.now.mono) {
                     due if due > self.now.mono => self.plan.requeue(due),

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{
-    Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration,
-};
+use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Toleration};
 use trellis_model::node_affinity::{self, NAME_FIELD};
 use trellis_model::taints::{self, Eviction, NO_EXECUTE, NO_SCHEDULE};
 
-use crate::reconcile::Item;
 use crate::reconcile::builtin::node_of;
+use crate::reconcile::{Item, PodSummary};
 
 /// What a node means for a DaemonSet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,9 +72,9 @@ pub(super) fn pin(spec: &mut PodSpec, node: &str) {
 }
 
 /// The node that a Pod is bound or pinned to.
-pub(super) fn target_node(pod: &Item<Pod>) -> Option<&str> {
+pub(super) fn target_node(pod: &Item<PodSummary>) -> Option<&str> {
     node_of(pod).or_else(|| {
-        let terms = &node_affinity::required(pod.object.spec.as_ref()?)?.node_selector_terms;
+        let terms = &node_affinity::required(pod.object.spec()?)?.node_selector_terms;
         let mut fields = terms.iter().flat_map(|term| term.match_fields.iter().flatten());
         let name = fields.find(|field| field.key == NAME_FIELD && field.operator == "In")?;
         name.values.as_ref()?.first().map(String::as_str)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::{Event, Taint};
+use k8s_openapi::api::core::v1::{Event, Pod, Taint};
 use serde_json::{Value, json};
 use trellis_model::{Resource, merge};
 

@@ -1,14 +1,10 @@
 //! Connects the Deployment planner to the cache.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
-use trellis_model::node_loss::is_replaced;
-use trellis_model::resources::is_finished;
 use trellis_model::selector::LabelSelector;
 
 use super::{COMPONENT, Input, OwnedSet};
 use crate::controllers::backoff::Backoff;
-use crate::controllers::pods;
 use crate::reconcile::{Cache, Context, Controller, EventRecord, Index, Item, ObjectKey, Plan, Watch, Write, Written};
 
 /// ReplicaSets without a controller, by namespace.
@@ -39,12 +35,9 @@ impl Controller for DeploymentController {
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let cache = cx.cache;
         let Some(deployment) = cache.by_key::<Deployment>(key) else { return Plan::default() };
-        let count = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
         let owned = cache.owned_by::<ReplicaSet>(deployment.uid()).into_iter().map(|set| {
-            let own = cache.owned_by::<Pod>(set.uid());
-            let active = count(own.iter().filter(|pod| pods::active(pod)).count());
-            let living = own.iter().filter(|pod| !is_finished(&pod.object) && !is_replaced(&pod.object));
-            OwnedSet { set, active, living: count(living.count()) }
+            let counts = cache.pod_counts(set.namespace(), set.uid());
+            OwnedSet { set, active: counts.active, living: counts.active + counts.terminating }
         });
         let owned: Vec<OwnedSet> = owned.collect();
         let orphans: Vec<_> = cache.indexed(&ORPHANS, &key.namespace).cloned().collect();

@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
 use trellis_model::Resource;
 use trellis_model::batch::{self, TRACKING_FINALIZER};
 use trellis_model::selector::LabelSelector;
 
 use super::{BURST, COMPONENT, Input, members};
 use crate::controllers::pods;
+use crate::controllers::workload::settled::{Recount, Settled};
+use crate::reconcile::cache::OwnerCounts;
 use crate::reconcile::{
-    Cache, Change, Context, Controller, Item, MetaEdit, ObjectKey, Plan, Priority, Watch, Write, Written,
+    Cache, Change, Context, Controller, Item, MetaEdit, Now, ObjectKey, Plan, PodSummary, Priority, Watch, Write,
+    Written,
 };
 
 const FIRST_RETRY: Duration = Duration::from_millis(250);
@@ -23,6 +25,7 @@ const MAX_RETRY: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub struct JobController {
     throttles: HashMap<ObjectKey, Throttle>,
+    settled: Settled<Job>,
 }
 
 /// Paces a Job whose Pods admission has refused. Until `retry_at` its plans create nothing, so that they commit.
@@ -42,7 +45,7 @@ impl Controller for JobController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<Job>(), Watch::owned::<Pod>(), Watch::mapped(abandoned), Watch::mapped(adopters)]
+        vec![Watch::primary::<Job>(), Watch::owned::<PodSummary>(), Watch::mapped(abandoned), Watch::mapped(adopters)]
     }
 
     fn priority(&self) -> Priority {
@@ -50,10 +53,11 @@ impl Controller for JobController {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
+        self.settled.observe(change, cx.cache, adopters);
         if let (Some(job), None) = (change.before::<Job>(), change.after::<Job>()) {
             self.throttles.remove(&change.key);
             let cache = cx.cache;
-            for pod in cache.owned_by::<Pod>(job.uid()) {
+            for pod in cache.owned_by::<PodSummary>(job.uid()) {
                 abandoned(&pod, cache).into_iter().for_each(|key| cx.enqueue(key));
             }
         }
@@ -62,20 +66,26 @@ impl Controller for JobController {
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, now) = (cx.cache, cx.now);
         if key.kind == Resource::Pod {
-            let pod = cache.by_key::<Pod>(key).filter(|pod| is_abandoned(pod, cache));
+            let pod = cache.by_key::<PodSummary>(key).filter(|pod| is_abandoned(pod, cache));
             return Plan::new(pod.map(|pod| members::release(pod)));
         }
         let Some(job) = cache.by_key::<Job>(key) else { return Plan::default() };
-        let owned = cache.owned_by::<Pod>(job.uid());
-        let claims = claim(job, &owned, cache);
-        if !claims.is_empty() {
-            return Plan::new(claims.into_iter().chain([job.check()])).splittable();
-        }
         let throttle = self.throttles.get_mut(key);
         let max_creates = throttle.as_ref().map_or(BURST, |t| if t.retry_at > now.mono { 0 } else { t.batch });
         // A plan that creates in a terminating Namespace is dropped, and with it the removal of the Pods' finalizers.
         let allowed = if cache.active_namespace(job.namespace()).is_some() { max_creates } else { 0 };
-        let mut plan = super::plan(&Input { job, pods: &owned, max_creates: allowed }, now, &mut || cx.random());
+        let mut plan = self.settled.plan(job, cache, now, || {
+            let owned = cache.owned_by::<PodSummary>(job.uid());
+            let claims = claim(job, &owned, cache);
+            if !claims.is_empty() {
+                return Plan::new(claims.into_iter().chain([job.check()])).splittable();
+            }
+            super::plan(&Input { job, pods: &owned, max_creates: allowed }, now, &mut || cx.random())
+        });
+        if allowed == 0 {
+            // It may lack Pods.
+            self.settled.forget(key);
+        }
         if let Some(throttle) = throttle {
             throttle.creating = plan.writes.iter().any(|write| matches!(write, Write::Create(_)));
             if max_creates == 0 {
@@ -107,20 +117,32 @@ impl Controller for JobController {
     }
 }
 
+impl Recount for Job {
+    fn recount(&self, counts: &OwnerCounts, _: &Now) -> Option<(Self, Option<Duration>)> {
+        let running = self.metadata.deletion_timestamp.is_none() && batch::finished(self).is_none();
+        if !running || !super::is_built_in(self.spec.as_ref()?) {
+            return None;
+        }
+        let mut job = self.clone();
+        job.status.as_mut()?.ready = Some(counts.reported_ready);
+        Some((job, None))
+    }
+}
+
 /// Whether the Pod has the tracking finalizer, but no Job that would remove it.
-fn is_abandoned(pod: &Item<Pod>, cache: &Cache) -> bool {
+fn is_abandoned(pod: &Item<PodSummary>, cache: &Cache) -> bool {
     members::is_tracked(pod)
         && pod
             .controller()
             .is_none_or(|owner| cache.get::<Job>(pod.namespace(), &owner.name).is_none_or(|job| job.uid() != owner.uid))
 }
 
-fn abandoned(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+fn abandoned(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
     is_abandoned(pod, cache).then(|| pod.key()).into_iter().collect()
 }
 
 /// The Jobs that might adopt this Pod.
-fn adopters(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+fn adopters(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
     if pod.controller().is_some() || !pods::active(pod) || pod.object.metadata.labels.is_none() {
         return Vec::new();
     }
@@ -133,12 +155,12 @@ fn adopters(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
 }
 
 /// Gives up active Pods that no longer match the selector. Adopts orphans that do.
-fn claim(job: &Item<Job>, owned: &[Arc<Item<Pod>>], cache: &Cache) -> Vec<Write> {
+fn claim(job: &Item<Job>, owned: &[Arc<Item<PodSummary>>], cache: &Cache) -> Vec<Write> {
     let running = !job.deleting() && batch::finished(&job.object).is_none();
     let Some(spec) = job.object.spec.as_ref().filter(|spec| running && super::is_built_in(spec)) else { return vec![] };
     let selector = spec.selector.as_ref().and_then(|selector| LabelSelector::from_k8s(selector).ok());
     let Some(selector) = selector.filter(|selector| !selector.is_everything()) else { return vec![] };
-    let matches = |pod: &Item<Pod>| selector.matches(&pod.object.metadata.labels);
+    let matches = |pod: &Item<PodSummary>| selector.matches(&pod.object.metadata.labels);
     let released = owned.iter().filter(|pod| pods::active(pod) && !matches(pod)).map(|pod| {
         let drop_finalizer = Some(TRACKING_FINALIZER.to_owned());
         let edit = MetaEdit { drop_owners: vec![job.uid().to_owned()], drop_finalizer };
@@ -146,7 +168,7 @@ fn claim(job: &Item<Job>, owned: &[Arc<Item<Pod>>], cache: &Cache) -> Vec<Write>
     });
     let orphans = cache.orphan_pods(job.namespace());
     let adopted = orphans.filter(|pod| pods::active(pod) && matches(pod)).map(|pod| {
-        let mut object = pod.object.clone();
+        let mut object = pod.object.decode();
         members::track(&mut object.metadata, job);
         pod.update(object)
     });

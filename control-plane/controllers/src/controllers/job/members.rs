@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
-use k8s_openapi::api::core::v1::{ContainerStatus, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trellis_model::batch::{COMPLETION_INDEX, TRACKING_FINALIZER};
 use trellis_model::{Resource, names};
 
-use crate::controllers::pods;
-use crate::reconcile::{Item, MetaEdit, Now, Write, controller_ref};
+use crate::reconcile::{Item, MetaEdit, Now, Phase, PodSummary, Write, controller_ref};
 
 const FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
@@ -29,10 +28,10 @@ pub enum State {
     Failed,
 }
 
-pub fn state(pod: &Item<Pod>) -> State {
-    match pods::phase(&pod.object) {
-        "Succeeded" => State::Succeeded,
-        "Failed" => State::Failed,
+pub fn state(pod: &Item<PodSummary>) -> State {
+    match pod.object.phase {
+        Phase::Succeeded => State::Succeeded,
+        Phase::Failed => State::Failed,
         _ if !pod.deleting() => State::Active,
         _ if pod.object.metadata.deletion_grace_period_seconds.unwrap_or(0) == 0 => State::Failed,
         _ => State::Terminating,
@@ -40,23 +39,23 @@ pub fn state(pod: &Item<Pod>) -> State {
 }
 
 /// Whether the Pod has yet to be counted.
-pub fn is_tracked(pod: &Item<Pod>) -> bool {
+pub fn is_tracked(pod: &Item<PodSummary>) -> bool {
     pod.object.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == TRACKING_FINALIZER)
 }
 
 /// The write that removes the tracking finalizer.
-pub fn release(pod: &Item<Pod>) -> Write {
+pub fn release(pod: &Item<PodSummary>) -> Write {
     let edit = MetaEdit { drop_owners: Vec::new(), drop_finalizer: Some(TRACKING_FINALIZER.to_owned()) };
     Write::EditMeta { key: pod.key(), revision: pod.revision, edit }
 }
 
 /// A copy without the tracking finalizer.
-pub fn untracked(pod: &Item<Pod>) -> Item<Pod> {
-    let mut pod = pod.clone();
-    let finalizers = &mut pod.object.metadata.finalizers;
+pub fn untracked(pod: &Item<PodSummary>) -> Item<PodSummary> {
+    let mut object = pod.object.decode();
+    let finalizers = &mut object.metadata.finalizers;
     finalizers.iter_mut().for_each(|all| all.retain(|finalizer| finalizer != TRACKING_FINALIZER));
     finalizers.take_if(|all| all.is_empty());
-    pod
+    Item { revision: pod.revision, object: object.into() }
 }
 
 /// Makes `job` the controller, and adds the tracking finalizer.
@@ -68,11 +67,11 @@ pub fn track(meta: &mut ObjectMeta, job: &Item<Job>) {
     }
 }
 
-fn number(pod: &Item<Pod>, annotation: &str) -> Option<i32> {
+fn number(pod: &Item<PodSummary>, annotation: &str) -> Option<i32> {
     pod.object.metadata.annotations.as_ref()?.get(annotation)?.parse().ok().filter(|n| *n >= 0)
 }
 
-pub fn index(pod: &Item<Pod>) -> Option<i32> {
+pub fn index(pod: &Item<PodSummary>) -> Option<i32> {
     number(pod, COMPLETION_INDEX)
 }
 
@@ -85,7 +84,7 @@ pub struct Failures {
 
 impl Failures {
     /// The failures before this Pod.
-    pub fn of(pod: &Item<Pod>) -> Self {
+    pub fn of(pod: &Item<PodSummary>) -> Self {
         let [counted, ignored] = [FAILURE_COUNT, IGNORED_FAILURE_COUNT].map(|key| number(pod, key).unwrap_or(0));
         Self { counted, ignored }
     }
@@ -102,19 +101,12 @@ impl Failures {
     }
 }
 
-/// The statuses of all containers, init containers last.
-pub fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    pod.status.iter().flat_map(|s| s.container_statuses.iter().chain(&s.init_container_statuses).flatten())
-}
-
-fn finish_time(pod: &Pod) -> Option<&Time> {
-    let exits = container_statuses(pod).filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-    let unready = || pods::condition(pod, "Ready")?.last_transition_time.as_ref();
-    exits.max().or_else(unready).or(pod.metadata.creation_timestamp.as_ref())
+fn finish_time(pod: &PodSummary) -> Option<&Time> {
+    pod.last_exit.as_ref().or(pod.ready_changed.as_ref()).or(pod.metadata.creation_timestamp.as_ref())
 }
 
 /// What is left of the delay after `pod`, the last of so many failures. A deleted Pod is replaced at once.
-pub fn backoff_after(pod: &Item<Pod>, failures: usize, now: &Now) -> Duration {
+pub fn backoff_after(pod: &Item<PodSummary>, failures: usize, now: &Now) -> Duration {
     let delay = (FIRST_BACKOFF * (1_u32 << (failures.clamp(1, 10) - 1))).min(MAX_BACKOFF);
     let finished = finish_time(&pod.object).filter(|_| !pod.deleting());
     finished.map_or(Duration::ZERO, |at| delay.saturating_sub(now.since(at)))
@@ -122,7 +114,7 @@ pub fn backoff_after(pod: &Item<Pod>, failures: usize, now: &Now) -> Duration {
 
 /// What is left of the delay for the failures since the last success. It follows from the Pods that still exist, so
 /// it survives a change of leader.
-pub fn remaining_backoff(all: &[Arc<Item<Pod>>], now: &Now) -> Duration {
+pub fn remaining_backoff(all: &[Arc<Item<PodSummary>>], now: &Now) -> Duration {
     let in_state = |wanted: State| all.iter().filter(move |pod| state(pod) == wanted && !pod.deleting());
     let last_success = in_state(State::Succeeded).filter_map(|pod| finish_time(&pod.object)).max();
     let failed: Vec<_> = in_state(State::Failed).filter(|pod| finish_time(&pod.object) > last_success).collect();

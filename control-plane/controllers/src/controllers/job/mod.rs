@@ -3,7 +3,7 @@
 //! Every Pod is created with a finalizer. One transaction counts a finished Pod in the Job's status and removes that
 //! finalizer, so each Pod is counted exactly once, whichever leader does it.
 //!
-//! Cost of a plan: O(Pods of the Job).
+//! Cost of a plan: O(Pods of the Job). A change in a Pod's readiness needs none.
 
 mod controller;
 mod members;
@@ -17,7 +17,6 @@ use std::time::Duration;
 
 pub use controller::JobController;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::Pod;
 use trellis_model::batch::{self, BUILT_IN_CONTROLLER, Indexes};
 use trellis_model::{Resource, conditions};
 
@@ -25,7 +24,7 @@ use self::members::{Failures, State};
 use self::policy::{Action, Verdict};
 use super::pods;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{EventRecord, Item, Now, Plan, TRANSACTION_BYTES, Write};
+use crate::reconcile::{EventRecord, Item, Now, Phase, Plan, PodSummary, TRANSACTION_BYTES, Write};
 
 const COMPONENT: &str = "job-controller";
 /// Pods that one transaction counts, and that it creates or deletes.
@@ -41,7 +40,7 @@ pub struct Input<'a> {
     /// The Job.
     pub job: &'a Item<Job>,
     /// The Pods that it controls.
-    pub pods: &'a [Arc<Item<Pod>>],
+    pub pods: &'a [Arc<Item<PodSummary>>],
     /// How many Pods the plan may create.
     pub max_creates: usize,
 }
@@ -99,11 +98,11 @@ struct Planner<'a> {
     status: JobStatus,
     completed: Indexes,
     failed_indexes: Indexes,
-    active: Vec<&'a Item<Pod>>,
-    terminating: Vec<&'a Item<Pod>>,
+    active: Vec<&'a Item<PodSummary>>,
+    terminating: Vec<&'a Item<PodSummary>>,
     /// With `backoffLimitPerIndex`, the last failed Pod of an index carries its failure count. It keeps its finalizer
     /// until the transaction that creates its replacement.
-    retries: BTreeMap<i32, &'a Item<Pod>>,
+    retries: BTreeMap<i32, &'a Item<PodSummary>>,
     /// The message of a matching FailJob rule.
     fatal: Option<String>,
     created: usize,
@@ -121,7 +120,7 @@ impl<'a> Planner<'a> {
             set
         });
         let pod_bytes = serde_json::to_vec(&spec.template).map_or(0, |json| json.len()) + 4096;
-        let in_state = |state: State| -> Vec<&'a Item<Pod>> {
+        let in_state = |state: State| -> Vec<&'a Item<PodSummary>> {
             input.pods.iter().map(|pod| &**pod).filter(|pod| members::state(pod) == state).collect()
         };
         Self {
@@ -163,7 +162,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The Pod's index, if the Job is Indexed and still has it.
-    fn index(&self, pod: &Item<Pod>) -> Option<i32> {
+    fn index(&self, pod: &Item<PodSummary>) -> Option<i32> {
         let end = self.spec.completions.filter(|_| batch::is_indexed(self.spec))?;
         members::index(pod).filter(|index| (0..end).contains(index))
     }
@@ -195,7 +194,7 @@ impl<'a> Planner<'a> {
         true
     }
 
-    fn on_success(&mut self, pod: &Item<Pod>) {
+    fn on_success(&mut self, pod: &Item<PodSummary>) {
         if let Some(index) = self.index(pod).filter(|index| !self.failed_indexes.contains(*index)) {
             self.completed.insert(index);
         }
@@ -203,7 +202,7 @@ impl<'a> Planner<'a> {
         self.plan.writes.push(members::release(pod));
     }
 
-    fn on_failure(&mut self, pod: &'a Item<Pod>) {
+    fn on_failure(&mut self, pod: &'a Item<PodSummary>) {
         let action = policy::action(self.spec, pod);
         let age = pod.object.metadata.creation_timestamp.as_ref().map_or(Duration::MAX, |at| self.now.since(at));
         if action == Action::Ignore && pod.deleting() && age < MIN_IGNORED_AGE {
@@ -230,11 +229,11 @@ impl<'a> Planner<'a> {
     }
 
     /// The failures of a failed Pod's index, its own included.
-    fn failures_after(&self, pod: &Item<Pod>) -> Failures {
+    fn failures_after(&self, pod: &Item<PodSummary>) -> Failures {
         Failures::of(pod).plus_one(policy::action(self.spec, pod) == Action::Ignore)
     }
 
-    fn count_failure(&mut self, pod: &Item<Pod>) {
+    fn count_failure(&mut self, pod: &Item<PodSummary>) {
         if policy::action(self.spec, pod) != Action::Ignore {
             self.add_failed();
         }
@@ -305,7 +304,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Deletes an active Pod without its finalizer, so that it is not counted later.
-    fn stop(&mut self, pod: &'a Item<Pod>) {
+    fn stop(&mut self, pod: &'a Item<PodSummary>) {
         self.active.retain(|other| !std::ptr::eq(*other, pod));
         self.terminating.push(pod);
         self.plan.writes.extend(pods::delete(&members::untracked(pod), self.now));
@@ -329,7 +328,7 @@ impl<'a> Planner<'a> {
         let mut ranked = self.active.clone();
         ranked.sort_by_key(|pod| {
             let created = pod.object.metadata.creation_timestamp.clone();
-            (node_of(pod).is_none(), pods::phase(&pod.object) != "Running", !pods::ready(&pod.object), created)
+            (node_of(pod).is_none(), pod.object.phase != Phase::Running, !pod.object.ready, created)
         });
         let (indexed, wanted, mut taken) = (batch::is_indexed(self.spec), self.wanted(), BTreeSet::new());
         let (useful, useless): (Vec<_>, Vec<_>) = ranked.into_iter().partition(|pod| {
@@ -407,7 +406,7 @@ impl<'a> Planner<'a> {
         let positive = |n: i32| Some(n).filter(|n| *n > 0);
         status.succeeded = positive(succeeded);
         status.active = positive(count(self.active.len() + self.created));
-        status.ready = Some(count(self.active.iter().filter(|pod| pods::ready(&pod.object)).count()));
+        status.ready = Some(count(self.active.iter().filter(|pod| pod.object.ready).count()));
         status.terminating = Some(count(self.terminating.len()));
         status.completed_indexes = Some(self.completed.to_string()).filter(|text| !text.is_empty());
         status.failed_indexes = spec.backoff_limit_per_index.map(|_| self.failed_indexes.to_string());

@@ -5,9 +5,10 @@ use k8s_openapi::api::core::v1::Pod;
 use trellis_model::batch::Indexes;
 use trellis_model::conditions;
 
-use super::{Planner, members, seconds};
+use super::{Planner, seconds};
 use crate::controllers::pods;
-use crate::reconcile::Item;
+use crate::reconcile::cache::summary::container_statuses;
+use crate::reconcile::{Item, PodSummary};
 
 const FAILURE_TARGET: &str = "FailureTarget";
 const SUCCESS_CRITERIA_MET: &str = "SuccessCriteriaMet";
@@ -27,8 +28,10 @@ pub enum Action {
 }
 
 /// The action of the first rule of `podFailurePolicy` that matches a failed Pod.
-pub fn action(spec: &JobSpec, pod: &Item<Pod>) -> Action {
-    let mut rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules).enumerate();
+pub fn action(spec: &JobSpec, pod: &Item<PodSummary>) -> Action {
+    let Some(policy) = &spec.pod_failure_policy else { return Action::Count };
+    let pod = &Item { revision: pod.revision, object: pod.object.decode() };
+    let mut rules = policy.rules.iter().enumerate();
     let Some((i, rule, cause)) = rules.find_map(|(i, rule)| Some((i, rule, cause(rule, pod)?))) else {
         return Action::Count;
     };
@@ -44,7 +47,7 @@ pub fn action(spec: &JobSpec, pod: &Item<Pod>) -> Action {
 fn cause(rule: &PodFailurePolicyRule, pod: &Item<Pod>) -> Option<String> {
     let name = || format!("{}/{}", pod.namespace(), pod.name());
     if let Some(codes) = &rule.on_exit_codes {
-        return members::container_statuses(&pod.object).find_map(|container| {
+        return container_statuses(&pod.object).find_map(|container| {
             let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
             let selected = codes.container_name.as_ref().is_none_or(|name| *name == container.name);
             (selected && code != 0 && codes.values.contains(&code) == (codes.operator == "In"))
@@ -129,8 +132,7 @@ impl Planner<'_> {
         let limit = self.spec.backoff_limit.unwrap_or(i32::MAX);
         let restarts_in_place =
             self.spec.template.spec.as_ref().is_some_and(|pod| pod.restart_policy.as_deref() == Some("OnFailure"));
-        let containers = self.active.iter().flat_map(|pod| members::container_statuses(&pod.object));
-        let restarts = containers.map(|container| i64::from(container.restart_count));
+        let restarts = self.active.iter().map(|pod| pod.object.restarts);
         self.status.failed.unwrap_or(0) > limit
             || (restarts_in_place && restarts.sum::<i64>() >= i64::from(limit.max(1)))
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::Event;
+use k8s_openapi::api::core::v1::{Event, Pod};
 use serde_json::{Value, json};
 use trellis_model::resources::is_finished;
 
@@ -63,7 +63,7 @@ fn wait(sim: &mut Sim, seconds: u64) {
 
 fn delete_gracefully(sim: &mut Sim, pod: &Pod) {
     let (_, revision) = sim.get(&key(pod)).unwrap();
-    let write = pods::delete(&Item { revision, object: pod.clone() }, &sim.now);
+    let write = pods::delete(&Item { revision, object: pod.clone().into() }, &sim.now);
     sim.commit(write.into_iter().collect());
 }
 

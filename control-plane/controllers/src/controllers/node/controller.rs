@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Taint};
+use k8s_openapi::api::core::v1::{Node, ReplicationController, Taint};
+use trellis_model::Resource;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::NO_EXECUTE;
-use trellis_model::{Resource, node_loss};
 use trellis_store::Store;
 
 use super::cidr::{CidrAllocator, NEXT, PodRange};
@@ -21,7 +21,9 @@ use crate::nodes::reach::Reports;
 use crate::nodes::{HealthMonitor, NodeHealth, NodeInput, join_delay};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::writer::count_of;
-use crate::reconcile::{Change, Context, Controller, EventRecord, Item, ObjectKey, Plan, Priority, Watch, Write};
+use crate::reconcile::{
+    Change, Context, Controller, EventRecord, Item, ObjectKey, Plan, PodSummary, Priority, Watch, Write,
+};
 
 /// The input for allocating Pod CIDRs.
 #[derive(Debug, Clone)]
@@ -69,7 +71,7 @@ impl Controller for NodeController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::primary::<Node>(),
-            Watch::observed::<Pod>(),
+            Watch::observed::<PodSummary>(),
             Watch::observed::<ReplicaSet>(),
             Watch::observed::<Deployment>(),
             Watch::observed::<ReplicationController>().optional(),
@@ -87,7 +89,7 @@ impl Controller for NodeController {
                 Some(node) => self.node_changed(&change.key.name, node, old.is_none_or(|o| o.uid() != node.uid()), cx),
                 None => self.node_deleted(&change.key.name, cx),
             }
-        } else if change.is::<Pod>() {
+        } else if change.is::<PodSummary>() {
             self.pod_changed(change, cx);
         }
     }
@@ -196,14 +198,14 @@ impl NodeController {
     }
 
     fn pod_changed(&mut self, change: &Change, cx: &mut Context<'_>) {
-        let marked = change.after::<Pod>().filter(|pod| node_loss::is_lost(&pod.object)).map(|pod| pod.uid());
-        if let Some(old) = change.before::<Pod>().filter(|old| Some(old.uid()) != marked) {
+        let marked = change.after::<PodSummary>().filter(|pod| pod.object.lost).map(|pod| pod.uid());
+        if let Some(old) = change.before::<PodSummary>().filter(|old| Some(old.uid()) != marked) {
             self.marked_at.remove(old.uid());
         }
         if let Some(uid) = marked {
             self.marked_at.entry(uid.to_owned()).or_insert(cx.now.mono);
         }
-        if let Some(node) = change.after::<Pod>().and_then(|pod| node_of(pod))
+        if let Some(node) = change.after::<PodSummary>().and_then(|pod| node_of(pod))
             && (marked.is_some() || self.taints_seen.contains_key(node) || self.health(node) >= NodeHealth::Silent)
         {
             cx.enqueue(eviction_key(node));

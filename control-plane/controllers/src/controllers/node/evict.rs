@@ -15,17 +15,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use trellis_model::Resource;
-use trellis_model::Typed as _;
-use trellis_model::resources::is_finished;
 use trellis_model::taints::{self, Eviction};
-use trellis_model::workload::awaits_stop;
 
 use super::ready_status;
 use crate::controllers::pods;
 use crate::nodes::NodeHealth;
-use crate::reconcile::{EventRecord, Item, Now, Plan, pod_deletion};
+use crate::reconcile::{EventRecord, Item, Now, Plan, PodSummary, pod_deletion};
 
 /// Pods evicted in one transaction.
 pub(super) const BURST: usize = 250;
@@ -42,7 +39,7 @@ pub struct Input<'a> {
     /// Nothing is to be evicted for a node's silence now.
     pub suspended: bool,
     /// The Pods bound to it.
-    pub pods: &'a [Arc<Item<Pod>>],
+    pub pods: &'a [Arc<Item<PodSummary>>],
     /// When this leader first saw a taint (key, effect) of this Node.
     pub first_seen: &'a dyn Fn(&Taint) -> Instant,
 }
@@ -53,7 +50,7 @@ pub fn plan(input: &Input<'_>, now: &Now) -> Plan {
 }
 
 /// Like [`plan`]. Pods for which `keep` holds stay listed on a dead node, as StatefulSet Pods do.
-pub(super) fn plan_keeping(input: &Input<'_>, keep: &dyn Fn(&Item<Pod>) -> bool, now: &Now) -> Plan {
+pub(super) fn plan_keeping(input: &Input<'_>, keep: &dyn Fn(&Item<PodSummary>) -> bool, now: &Now) -> Plan {
     let mut plan = Plan::default();
     let silence = |t: &Taint| t.key == taints::UNREACHABLE || t.key == taints::NOT_READY;
     let spec = input.node.object.spec.as_ref();
@@ -74,17 +71,17 @@ pub(super) fn plan_keeping(input: &Input<'_>, keep: &dyn Fn(&Item<Pod>) -> bool,
             plan.requeue(now.mono);
             break;
         }
-        let kept = !is_finished(&pod.object) && keep(pod);
+        let kept = !pod.object.is_finished() && keep(pod);
         if kept && dead && pod.deleting() {
             plan.requeue(now.mono + RECHECK_KEPT);
         }
-        let force = out_of_service || (dead && !kept && !awaits_stop(&pod.object));
+        let force = out_of_service || (dead && !kept && !pod.object.awaits_stop);
         if force && pod.deleting() {
             // Somebody wants it gone already, and nobody is left to confirm it.
             plan.writes.extend(pods::remove(pod, now));
             continue;
         }
-        if is_finished(&pod.object) {
+        if pod.object.is_finished() {
             continue;
         }
         match due(pod, &active, input.first_seen, now) {
@@ -98,10 +95,15 @@ pub(super) fn plan_keeping(input: &Input<'_>, keep: &dyn Fn(&Item<Pod>) -> bool,
     plan
 }
 
-fn due(pod: &Item<Pod>, active: &[&Taint], first_seen: &dyn Fn(&Taint) -> Instant, now: &Now) -> Option<Instant> {
+fn due(
+    pod: &Item<PodSummary>,
+    active: &[&Taint],
+    first_seen: &dyn Fn(&Taint) -> Instant,
+    now: &Now,
+) -> Option<Instant> {
     let none: Vec<Toleration> = Vec::new();
-    let tolerations = pod.object.spec.as_ref().and_then(|s| s.tolerations.as_ref()).unwrap_or(&none);
-    let came = pods::bound_since(&pod.object).and_then(|t| now.mono.checked_sub(now.since(t)));
+    let tolerations = pod.object.spec().and_then(|s| s.tolerations.as_ref()).unwrap_or(&none);
+    let came = pod.object.bound_since.as_ref().and_then(|t| now.mono.checked_sub(now.since(t)));
     let since = |t: &Taint| came.map_or(first_seen(t), |came| came.max(first_seen(t)));
     let one = |t: &&Taint| match taints::eviction(std::slice::from_ref(*t), tolerations) {
         Eviction::Stay => None,
@@ -118,7 +120,7 @@ enum Deletion {
     Confirmed,
 }
 
-fn evict(pod: &Item<Pod>, deletion: Deletion, now: &Now, plan: &mut Plan) {
+fn evict(pod: &Item<PodSummary>, deletion: Deletion, now: &Now, plan: &mut Plan) {
     let write = match deletion {
         Deletion::Forced => pods::remove(pod, now),
         Deletion::Graceful => pods::delete(pod, now),
@@ -130,5 +132,5 @@ fn evict(pod: &Item<Pod>, deletion: Deletion, now: &Now, plan: &mut Plan) {
         Deletion::Forced => format!("Removing Pod {}/{}: its node is dead", pod.namespace(), pod.name()),
         _ => format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name()),
     };
-    plan.events.push(EventRecord::new(Resource::Pod, pod.object.meta(), COMPONENT, "TaintManagerEviction", message));
+    plan.events.push(EventRecord::new(Resource::Pod, &pod.object.metadata, COMPONENT, "TaintManagerEviction", message));
 }

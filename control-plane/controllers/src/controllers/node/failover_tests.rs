@@ -14,7 +14,7 @@ use trellis_model::table::pod_status;
 use trellis_model::{Resource, merge};
 
 use crate::controllers::pods;
-use crate::reconcile::ObjectKey;
+use crate::reconcile::{ObjectKey, PodSummary};
 use crate::simulation::Sim;
 
 fn cluster() -> Sim {
@@ -280,7 +280,7 @@ fn a_return_restarts_the_fencing_deadline_and_a_deletion_does_not_shorten_it() {
     revive(&mut sim, &node);
     assert_eq!(statuses(&sim), ["Running"]);
     kill(&mut sim, &node);
-    let pod = sim.engine.cache().all::<Pod>().next().unwrap().clone();
+    let pod = sim.engine.cache().all::<PodSummary>().next().unwrap().clone();
     let deletion = pods::delete(&pod, &sim.now).unwrap();
     sim.commit(vec![deletion]);
     wait(&mut sim, 16);

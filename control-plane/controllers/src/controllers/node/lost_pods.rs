@@ -16,20 +16,18 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
-use k8s_openapi::api::core::v1::{Pod, PodCondition, ReplicationController, Taint};
+use k8s_openapi::api::core::v1::{PodCondition, ReplicationController, Taint};
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::node_loss::{self, CONDITION, NODE_LOST, REPLACED, WAITING};
-use trellis_model::resources::is_finished;
 use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, Settings};
 use trellis_model::taints::{self, Eviction};
-use trellis_model::workload::awaits_stop;
 use trellis_model::{Resource, conditions};
 use trellis_proto::patience::stretched;
 
 use super::{COMPONENT, evict, ready_status};
 use crate::controllers::pods;
 use crate::nodes::NodeHealth;
-use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, Write};
+use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, Write};
 
 /// How often a decision is revisited that depends on other objects, or on the second of a timestamp.
 const RECHECK: Duration = Duration::from_secs(1);
@@ -45,7 +43,7 @@ pub struct Planner<'a> {
     /// When the node's backoff ends, if it is flapping.
     pub held_until: Option<Instant>,
     /// When this leader first saw a Pod's current mark.
-    pub marked_at: &'a dyn Fn(&Item<Pod>) -> Option<Instant>,
+    pub marked_at: &'a dyn Fn(&Item<PodSummary>) -> Option<Instant>,
     /// The current time.
     pub now: &'a Now,
 }
@@ -63,7 +61,7 @@ impl Planner<'_> {
             if self.is_back() {
                 self.release(pod, &mut plan);
             } else if !self.input.suspended
-                && (!is_finished(&pod.object) || awaits_stop(&pod.object))
+                && (!pod.object.is_finished() || pod.object.awaits_stop)
                 && !self.fence(pod, &mut plan)
             {
                 self.mark(pod, &mut plan);
@@ -86,7 +84,7 @@ impl Planner<'_> {
     }
 
     /// Whether removing the Pod could start a successor that must not overlap with it.
-    fn stays_listed(&self, pod: &Item<Pod>) -> bool {
+    fn stays_listed(&self, pod: &Item<PodSummary>) -> bool {
         // A terminating Namespace starts no successor, and deletes a workload only after its Pods.
         if self.cache.active_namespace(pod.namespace()).is_none() {
             return false;
@@ -96,7 +94,7 @@ impl Planner<'_> {
     }
 
     /// Whether the Pod belongs to a Deployment whose versions must not overlap.
-    fn is_recreated(&self, pod: &Item<Pod>) -> bool {
+    fn is_recreated(&self, pod: &Item<PodSummary>) -> bool {
         let set = self.owner::<ReplicaSet>(pod);
         let owner = set.and_then(|set| set.controller()).filter(|owner| owner.kind == Resource::Deployment.name());
         let deployment = owner.and_then(|owner| self.cache.get::<Deployment>(pod.namespace(), &owner.name));
@@ -105,20 +103,20 @@ impl Planner<'_> {
     }
 
     /// Whether the Pod's Job replaces it only after it has stopped.
-    fn is_awaited_by_job(&self, pod: &Item<Pod>) -> bool {
+    fn is_awaited_by_job(&self, pod: &Item<PodSummary>) -> bool {
         let job = self.owner::<Job>(pod).filter(|job| !job.deleting());
         let spec = job.and_then(|job| job.object.spec.as_ref());
         spec.is_some_and(|spec| spec.pod_replacement_policy.as_deref() == Some("Failed") && !ignores_disruptions(spec))
     }
 
-    fn owner<T: trellis_model::Typed>(&self, pod: &Item<Pod>) -> Option<&Item<T>> {
+    fn owner<T: trellis_model::Typed>(&self, pod: &Item<PodSummary>) -> Option<&Item<T>> {
         let owner = pod.controller()?;
         let found = self.cache.get::<T>(pod.namespace(), &owner.name)?;
         (found.uid() == owner.uid).then_some(&**found)
     }
 
     /// The number of ready Pods of the Pod's ReplicaSet or ReplicationController; `None` if it has neither.
-    fn ready_replicas(&self, pod: &Item<Pod>) -> Option<i32> {
+    fn ready_replicas(&self, pod: &Item<PodSummary>) -> Option<i32> {
         let of_set = self.owner::<ReplicaSet>(pod).map(|set| set.object.status.as_ref().and_then(|s| s.ready_replicas));
         let of_controller = || {
             let controller = self.owner::<ReplicationController>(pod)?;
@@ -128,9 +126,9 @@ impl Planner<'_> {
     }
 
     /// Whether a replacement should run now. A Pod that tolerates the loss without a time limit has opted out.
-    fn should_replace(&self, pod: &Item<Pod>, taint: &Taint, plan: &mut Plan) -> bool {
+    fn should_replace(&self, pod: &Item<PodSummary>, taint: &Taint, plan: &mut Plan) -> bool {
         let stays = toleration(pod, taint) == Eviction::Stay && !pod.deleting();
-        if stays || awaits_stop(&pod.object) || self.ready_replicas(pod).is_none() {
+        if stays || pod.object.awaits_stop || self.ready_replicas(pod).is_none() {
             return false;
         }
         self.is_due((self.input.first_seen)(taint) + self.settings.get(&NODE_FAILOVER_DELAY), plan)
@@ -143,26 +141,25 @@ impl Planner<'_> {
         at <= self.now.mono
     }
 
-    fn mark(&self, pod: &Item<Pod>, plan: &mut Plan) {
+    fn mark(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
         // The taint outlasts the loss by one transaction.
         let taint = self.loss_taint().filter(|taint| taint.key == taints::NOT_READY || self.lease_expired());
         let dead = taint.is_some_and(|taint| taint.key == taints::UNREACHABLE);
-        let was_replaced = node_loss::is_replaced(&pod.object);
+        let was_replaced = pod.object.replaced;
         let replaced = was_replaced || taint.is_some_and(|taint| self.should_replace(pod, taint, plan));
         let fencing = self.lease_expired() && self.fence_after(pod).is_some();
         if !(dead || fencing || replaced) {
             return;
         }
-        let old = node_loss::condition(&pod.object);
-        if let Some(old) = old.filter(|_| replaced == was_replaced) {
-            if !(self.lease_expired() && is_reported(pod)) {
-                return;
-            }
-            // An agent repeats its status only if the condition differs from the one that it has answered.
-            if old.last_probe_time == Some(self.now.time()) {
-                plan.requeue(self.now.mono + RECHECK);
-                return;
-            }
+        let is_marked = pod.object.lost && replaced == was_replaced;
+        if is_marked && !(self.lease_expired() && pod.object.reported) {
+            return;
+        }
+        let mut marked = pod.object.decode();
+        // An agent repeats its status only if the condition differs from the one that it has answered.
+        if is_marked && node_loss::condition(&marked).is_some_and(|old| old.last_probe_time == Some(self.now.time())) {
+            plan.requeue(self.now.mono + RECHECK);
+            return;
         }
         let message = format!("Node {} is lost, and the Pod may still be running there", self.input.node.name());
         let condition = |type_: &str, status: &str, reason: &str| PodCondition {
@@ -173,7 +170,6 @@ impl Planner<'_> {
             last_probe_time: Some(self.now.time()),
             ..PodCondition::default()
         };
-        let mut marked = pod.object.clone();
         let status = marked.status.get_or_insert_default();
         status.reason = Some(NODE_LOST.to_owned());
         status.message = Some(message.clone());
@@ -181,17 +177,17 @@ impl Planner<'_> {
         conditions::set(&mut status.conditions, condition("Ready", "False", NODE_LOST), self.now.time());
         conditions::set(&mut status.conditions, condition(CONDITION, "True", reason), self.now.time());
         plan.writes.push(pod.update(marked));
-        plan.events.extend(old.is_none().then(|| event(pod, NODE_LOST, message).warning()));
+        plan.events.extend((!pod.object.lost).then(|| event(pod, NODE_LOST, message).warning()));
     }
 
     /// The Pod's `fence-after`, if its node enforces it.
-    fn fence_after(&self, pod: &Item<Pod>) -> Option<Duration> {
+    fn fence_after(&self, pod: &Item<PodSummary>) -> Option<Duration> {
         node_loss::fence_after(&pod.object.metadata)
             .filter(|_| Capabilities::of_node(&self.input.node.object).contains(Capability::Fencing))
     }
 
     /// Removes a Pod that its node has killed by now. Returns whether that is due.
-    fn fence(&self, pod: &Item<Pod>, plan: &mut Plan) -> bool {
+    fn fence(&self, pod: &Item<PodSummary>, plan: &mut Plan) -> bool {
         // Nothing would run such a Pod elsewhere; its node restarts it when it returns.
         let movable = pod.deleting() || pod.controller().is_some_and(|owner| owner.kind != Resource::DaemonSet.name());
         let (Some(after), Some(marked_at)) = (self.fence_after(pod), (self.marked_at)(pod)) else { return false };
@@ -208,27 +204,27 @@ impl Planner<'_> {
         true
     }
 
-    fn release(&self, pod: &Item<Pod>, plan: &mut Plan) {
-        if !node_loss::is_lost(&pod.object) || !is_reported(pod) {
+    fn release(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
+        if !pod.object.lost || !pod.object.reported {
             return;
         }
-        if node_loss::is_replaced(&pod.object) && pod.object.metadata.deletion_timestamp.is_none() {
+        if pod.object.replaced && pod.object.metadata.deletion_timestamp.is_none() {
             let usable =
                 self.input.health == NodeHealth::Healthy && ready_status(&self.input.node.object) == Some("True");
             // An unreliable replica is better than none.
             let held = self.held_until.is_some() && self.ready_replicas(pod).is_some_and(|ready| ready > 0);
-            if (!usable || held) && !is_finished(&pod.object) {
+            if (!usable || held) && !pod.object.is_finished() {
                 return self.hold(pod, plan);
             }
         }
-        let mut released = pod.object.clone();
+        let mut released = pod.object.decode();
         released.status.iter_mut().flat_map(|s| &mut s.conditions).for_each(|all| all.retain(|c| c.type_ != CONDITION));
         plan.writes.push(pod.update(released));
         plan.events.push(event(pod, "NodeReturned", format!("Node {} is back", self.input.node.name())));
     }
 
     /// Keeps a replaced Pod marked, for no longer than it would stay on a lost node.
-    fn hold(&self, pod: &Item<Pod>, plan: &mut Plan) {
+    fn hold(&self, pod: &Item<PodSummary>, plan: &mut Plan) {
         plan.requeue(self.now.mono + RECHECK);
         let lost = Taint { key: taints::UNREACHABLE.into(), effect: taints::NO_EXECUTE.into(), ..Taint::default() };
         if let (Eviction::AfterSeconds(seconds), Some(at)) = (toleration(pod, &lost), (self.marked_at)(pod))
@@ -247,16 +243,11 @@ fn ignores_disruptions(job: &JobSpec) -> bool {
         .any(|pattern| pattern.type_ == "DisruptionTarget" && matches!(pattern.status.as_deref(), None | Some("True")))
 }
 
-fn toleration(pod: &Item<Pod>, taint: &Taint) -> Eviction {
-    let tolerations = pod.object.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
+fn toleration(pod: &Item<PodSummary>, taint: &Taint) -> Eviction {
+    let tolerations = pod.object.spec().and_then(|spec| spec.tolerations.as_deref());
     taints::eviction(std::slice::from_ref(taint), tolerations.unwrap_or_default())
 }
 
-/// Whether the agent has written the Pod's status since it was marked.
-fn is_reported(pod: &Item<Pod>) -> bool {
-    pod.object.status.as_ref().and_then(|status| status.reason.as_deref()) != Some(NODE_LOST)
-}
-
-fn event(pod: &Item<Pod>, reason: &'static str, message: String) -> EventRecord {
+fn event(pod: &Item<PodSummary>, reason: &'static str, message: String) -> EventRecord {
     EventRecord::new(Resource::Pod, &pod.object.metadata, COMPONENT, reason, message)
 }

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Toleration};
+use k8s_openapi::api::core::v1::{Node, ReplicationController, Toleration};
 use trellis_model::selector::LabelSelector;
 use trellis_model::taints;
 use trellis_model::{Resource, Typed};
@@ -13,7 +13,9 @@ use trellis_model::{Resource, Typed};
 use super::{Input, RelatedPods};
 use crate::controllers::pods;
 use crate::reconcile::builtin::ready_status;
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Write, Written};
+use crate::reconcile::{
+    Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Priority, Watch, Write, Written,
+};
 
 /// The controller of ReplicaSets.
 pub type ReplicaSetController = Replicator<ReplicaSet>;
@@ -52,7 +54,12 @@ impl<T: Replicated> Controller for Replicator<T> {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::primary::<T>(), Watch::observed::<Pod>(), Watch::mapped(adopters::<T>), Watch::observed::<Node>()]
+        vec![
+            Watch::primary::<T>(),
+            Watch::observed::<PodSummary>(),
+            Watch::mapped(adopters::<T>),
+            Watch::observed::<Node>(),
+        ]
     }
 
     fn priority(&self) -> Priority {
@@ -60,8 +67,12 @@ impl<T: Replicated> Controller for Replicator<T> {
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        if !change.before::<Pod>().zip(change.after::<Pod>()).is_some_and(|(old, new)| still_starting(old, new)) {
-            change.versions::<Pod>().filter_map(|pod| owner_key::<T>(pod)).for_each(|key| cx.enqueue(key));
+        if !change
+            .before::<PodSummary>()
+            .zip(change.after::<PodSummary>())
+            .is_some_and(|(old, new)| still_starting(old, new))
+        {
+            change.versions::<PodSummary>().filter_map(|pod| owner_key::<T>(pod)).for_each(|key| cx.enqueue(key));
         }
         // Pods on a lost node do not count as ready.
         if change.flips_node_lost() {
@@ -74,11 +85,10 @@ impl<T: Replicated> Controller for Replicator<T> {
         let (cache, refused) = (cx.cache, self.refused.remove(key));
         let Some(item) = cache.by_key::<T>(key) else { return Plan::default() };
         let (kind, set) = (T::RESOURCE, &T::view(item));
-        let owned = cache.owned_by::<Pod>(set.uid());
+        let counts = cache.pod_counts(set.namespace(), set.uid());
         let orphans: Vec<_> = cache.orphan_pods(&key.namespace).cloned().collect();
         let related = Siblings { cache, set };
-        let input =
-            Input { kind, set, owned: &owned, orphans: &orphans, refused: refused.as_deref(), related: &related };
+        let input = Input { kind, set, counts, orphans: &orphans, refused: refused.as_deref(), related: &related };
         let mut plan = super::plan(&input, cx.now, &mut || cx.random());
         plan.writes = plan.writes.into_iter().map(|write| T::translate(item, write)).collect();
         plan.splittable()
@@ -96,23 +106,23 @@ impl<T: Replicated> Controller for Replicator<T> {
     }
 }
 
-fn owner_key<T: Replicated>(pod: &Item<Pod>) -> Option<ObjectKey> {
+fn owner_key<T: Replicated>(pod: &Item<PodSummary>) -> Option<ObjectKey> {
     let owner = pod.controller().filter(|owner| owner.kind == T::RESOURCE.name())?;
     Some(ObjectKey::new(T::RESOURCE, pod.namespace(), owner.name.as_str()))
 }
 
 /// Whether a change only reports the progress of a Pod that is not ready yet, such as its binding or why it has none.
-/// That gives its owner nothing to do, and a reconcile would read all of the owner's Pods.
-pub(super) fn still_starting(old: &Item<Pod>, new: &Item<Pod>) -> bool {
+/// That gives its owner nothing to do.
+pub(super) fn still_starting(old: &Item<PodSummary>, new: &Item<PodSummary>) -> bool {
     let (before, after) = (&old.object.metadata, &new.object.metadata);
-    [old, new].into_iter().all(|pod| pods::active(pod) && !pods::ready(&pod.object))
+    [old, new].into_iter().all(|pod| pods::active(pod) && !pod.object.ready)
         && before.labels == after.labels
         && before.annotations == after.annotations
         && before.owner_references == after.owner_references
 }
 
 /// The objects that would adopt a Pod.
-fn adopters<T: Replicated>(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+fn adopters<T: Replicated>(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
     if pod.controller().is_some() || pod.deleting() {
         return Vec::new();
     }
@@ -123,7 +133,7 @@ fn adopters<T: Replicated>(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
     sets.map(|set| set.key()).collect()
 }
 
-/// The Pods of a Deployment, gathered only when one of its ReplicaSets scales down.
+/// The Pods of a ReplicaSet and of its Deployment, listed on demand.
 #[derive(Debug)]
 struct Siblings<'a> {
     cache: &'a Cache,
@@ -135,8 +145,10 @@ impl RelatedPods for Siblings<'_> {
         self.cache.get::<Node>("", node).is_none_or(|n| ready_status(&n.object) != Some("True"))
     }
 
-    fn is_dead(&self, node: &str) -> bool {
-        self.cache.is_node_lost(node)
+    fn owned(&self) -> Vec<Arc<Item<PodSummary>>> {
+        let mut owned = self.cache.owned_by::<PodSummary>(self.set.uid());
+        owned.retain(|pod| pod.namespace() == self.set.namespace());
+        owned
     }
 
     fn can_stay(&self, node: &str, tolerations: &[Toleration]) -> bool {
@@ -146,13 +158,13 @@ impl RelatedPods for Siblings<'_> {
         })
     }
 
-    fn related(&self) -> Vec<Arc<Item<Pod>>> {
+    fn related(&self) -> Vec<Arc<Item<PodSummary>>> {
         match self.set.controller().filter(|owner| owner.kind == "Deployment") {
             Some(owner) => {
                 let sets = self.cache.owned_by::<ReplicaSet>(&owner.uid);
-                sets.iter().flat_map(|set| self.cache.owned_by::<Pod>(set.uid())).collect()
+                sets.iter().flat_map(|set| self.cache.owned_by::<PodSummary>(set.uid())).collect()
             }
-            None => self.cache.owned_by(self.set.uid()),
+            None => self.owned(),
         }
     }
 }

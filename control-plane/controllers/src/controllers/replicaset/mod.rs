@@ -4,8 +4,8 @@
 //! or deleted only for the spec that was read: a Deployment that counts Pods and specs of one
 //! revision can rely on never being overtaken.
 //!
-//! Cost of a plan: O(own Pods + Pods without controller in the namespace), and, when Pods are
-//! deleted, O(Pods of the Deployment) for the ranking.
+//! Cost of a plan: O(Pods without controller in the namespace). Its own Pods are only counted, unless some must be
+//! released, deleted, or replaced after the loss of a node.
 
 mod controller;
 pub mod rank;
@@ -23,13 +23,15 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use trellis_model::Typed as _;
 use trellis_model::selector::LabelSelector;
-use trellis_model::workload::awaits_stop;
 use trellis_model::{AnyObject, Resource, defaults, names, node_loss};
 use trellis_store::MAX_OBJECT_BYTES;
 
 use super::pods;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, TRANSACTION_BYTES, Write, controller_ref};
+use crate::reconcile::cache::OwnerCounts;
+use crate::reconcile::{
+    EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, PodSummary, TRANSACTION_BYTES, Write, controller_ref,
+};
 
 /// Pods made or deleted in one transaction: the API's limit is 1,000 objects, and half a
 /// megabyte of Pods keeps one log entry short for everybody else.
@@ -48,42 +50,42 @@ pub struct Input<'a> {
     pub kind: Resource,
     /// The ReplicaSet, or a view of a ReplicationController.
     pub set: &'a Item<ReplicaSet>,
-    /// Pods whose controller it is.
-    pub owned: &'a [Arc<Item<Pod>>],
+    /// Of the Pods whose controller it is.
+    pub counts: &'a OwnerCounts,
     /// Pods of its namespace without a controller.
-    pub orphans: &'a [Arc<Item<Pod>>],
+    pub orphans: &'a [Arc<Item<PodSummary>>],
     /// Why the last Pods could not be made, if admission refused them.
     pub refused: Option<&'a str>,
     /// Pods of all ReplicaSets of the same owner (itself included), for the ranking.
     pub related: &'a dyn RelatedPods,
 }
 
-/// Pods of the same Deployment, gathered only when Pods are to be deleted, and the nodes they are on.
+/// Pods of the same Deployment, listed only when counters are not enough, and the nodes they are on.
 pub trait RelatedPods: std::fmt::Debug {
     /// Whether a node is gone or not Ready.
     fn is_lost(&self, node: &str) -> bool;
-    /// Whether it is gone or held for dead; one whose agent is only being restarted is not.
-    fn is_dead(&self, node: &str) -> bool;
+    /// The ReplicaSet's own Pods.
+    fn owned(&self) -> Vec<Arc<Item<PodSummary>>>;
     /// Whether a Pod with these tolerations can stay on a node: it exists, and would neither evict nor replace it at once.
     fn can_stay(&self, node: &str, tolerations: &[Toleration]) -> bool;
     /// They.
-    fn related(&self) -> Vec<Arc<Item<Pod>>>;
+    fn related(&self) -> Vec<Arc<Item<PodSummary>>>;
 }
 
-impl RelatedPods for Vec<Arc<Item<Pod>>> {
+impl RelatedPods for Vec<Arc<Item<PodSummary>>> {
     fn is_lost(&self, _: &str) -> bool {
         false
     }
 
-    fn is_dead(&self, _: &str) -> bool {
-        false
+    fn owned(&self) -> Vec<Arc<Item<PodSummary>>> {
+        self.clone()
     }
 
     fn can_stay(&self, _: &str, _: &[Toleration]) -> bool {
         true
     }
 
-    fn related(&self) -> Vec<Arc<Item<Pod>>> {
+    fn related(&self) -> Vec<Arc<Item<PodSummary>>> {
         self.clone()
     }
 }
@@ -114,7 +116,7 @@ pub fn plan(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64) -> Pl
     let (mut new_status, again) = status::compute(input, now);
     status::set_failure(&mut new_status, failure, now);
     if let Some(after) = again {
-        plan.requeue(now.mono + after.max(Duration::from_millis(1)));
+        plan.requeue(now.mono + after);
     }
     match status::write(input.set, new_status) {
         // First: it guards the others, whatever of them must wait for the next transaction.
@@ -131,13 +133,15 @@ fn check(input: &Input<'_>) -> Write {
 
 /// Adopts matching Pods that nobody controls, releases own ones that match no more.
 fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
-    let matches = |p: &Item<Pod>| selector.matches(&p.object.metadata.labels);
-    for pod in input.owned.iter().filter(|p| pods::active(p) && !matches(p)) {
+    let matches = |p: &Item<PodSummary>| selector.matches(&p.object.metadata.labels);
+    let mismatched = input.counts.active_with(|labels| !selector.matches(labels));
+    let owned = if mismatched > 0 { input.related.owned() } else { Vec::new() };
+    for pod in owned.iter().filter(|p| pods::active(p) && !matches(p)) {
         let edit = MetaEdit { drop_owners: vec![input.set.uid().to_owned()], drop_finalizer: None };
         writes.push(Write::EditMeta { key: pod.key(), revision: pod.revision, edit });
     }
     for pod in input.orphans.iter().filter(|p| pods::active(p) && matches(p)) {
-        let mut adopted = pod.object.clone();
+        let mut adopted = pod.object.decode();
         let reference = controller_ref(input.kind, input.set.object.meta());
         adopted.metadata.owner_references.get_or_insert_default().push(reference);
         writes.push(Write::Update { object: AnyObject::Pod(Box::new(adopted)), revision: pod.revision });
@@ -147,13 +151,12 @@ fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
 
 /// Makes or deletes Pods; answers why missing ones cannot be made.
 fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &mut Plan) -> Option<String> {
-    let active: Vec<&Arc<Item<Pod>>> = input.owned.iter().filter(|p| pods::active(p)).collect();
-    let wanted = wanted(input.set);
-    // A fenced Pod keeps its place until it has stopped. One with a grace period of 0 only waits for finalizers.
-    let stopping = input.owned.iter().filter(|pod| {
-        pod.object.metadata.deletion_grace_period_seconds.is_some_and(|grace| grace > 0) && awaits_stop(&pod.object)
-    });
-    let present = active.len() + stopping.count();
+    let (counts, wanted) = (input.counts, wanted(input.set));
+    let [replicas, stopping] = [counts.active, counts.stopping].map(|count| usize::try_from(count).unwrap_or(0));
+    let present = replicas + stopping;
+    let needs_pods = replicas > wanted || counts.unbound_replacements > 0 || (present < wanted && counts.replaced > 0);
+    let owned = if needs_pods { input.related.owned() } else { Vec::new() };
+    let active: Vec<&Arc<Item<PodSummary>>> = owned.iter().filter(|p| pods::active(p)).collect();
     // The scheduler keeps these off their original's node, which may be the only one that suits them.
     let redundant = replacement::redundant(&active);
     let unscheduled = active.iter().filter(|pod| node_of(pod).is_none() && redundant.contains(pod.name()));
@@ -172,7 +175,7 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
             return Some(message);
         }
         let missing = (wanted - present).min(BURST);
-        let mut originals = replacement::missing(input.owned).into_iter();
+        let mut originals = replacement::missing(&owned).into_iter();
         let mut new = || Write::Create(new_pod(input.kind, input.set, originals.next(), random()));
         let first = new();
         // They are all of one size.
@@ -180,8 +183,8 @@ fn scale(input: &Input<'_>, now: &Now, random: &mut dyn FnMut() -> u64, plan: &m
         plan.writes.push(first);
         plan.writes.extend(std::iter::repeat_with(new).take(missing.min(fit) - 1));
         tell(input, plan, "SuccessfulCreate", "Created pod");
-    } else if active.len() > wanted {
-        let excess = (active.len() - wanted).min(BURST);
+    } else if replicas > wanted {
+        let excess = (replicas - wanted).min(BURST);
         let related = input.related.related();
         let lost = |node: &str| input.related.is_lost(node);
         let victims = rank::victims(&active, &related, &lost, excess, now);

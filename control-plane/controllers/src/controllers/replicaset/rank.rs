@@ -4,11 +4,9 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
-
 use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Item, Now};
+use crate::reconcile::{Item, Now, Phase, PodSummary};
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
@@ -34,12 +32,12 @@ struct Rank<'a> {
 
 /// The `count` Pods that are missed least; `lost` says which nodes are. O(related + active · log active).
 pub fn victims<'a>(
-    active: &[&'a Arc<Item<Pod>>],
-    related: &[Arc<Item<Pod>>],
+    active: &[&'a Arc<Item<PodSummary>>],
+    related: &[Arc<Item<PodSummary>>],
     lost: &dyn Fn(&str) -> bool,
     count: usize,
     now: &Now,
-) -> Vec<&'a Arc<Item<Pod>>> {
+) -> Vec<&'a Arc<Item<PodSummary>>> {
     let mut per_node: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|p| pods::active(p)) {
         if let Some(node) = node_of(pod) {
@@ -47,7 +45,7 @@ pub fn victims<'a>(
         }
     }
     let redundant = super::replacement::redundant(active);
-    let mut ranked: Vec<(Rank<'_>, &'a Arc<Item<Pod>>)> = active
+    let mut ranked: Vec<(Rank<'_>, &'a Arc<Item<PodSummary>>)> = active
         .iter()
         .map(|p| (Rank { redundant: redundant.contains(p.name()), ..rank(p, &per_node, lost, now) }, *p))
         .collect();
@@ -55,19 +53,22 @@ pub fn victims<'a>(
     ranked.into_iter().take(count).map(|(_, p)| p).collect()
 }
 
-fn rank<'a>(pod: &'a Item<Pod>, per_node: &HashMap<&str, usize>, lost: &dyn Fn(&str) -> bool, now: &Now) -> Rank<'a> {
+fn rank<'a>(
+    pod: &'a Item<PodSummary>,
+    per_node: &HashMap<&str, usize>,
+    lost: &dyn Fn(&str) -> bool,
+    now: &Now,
+) -> Rank<'a> {
     let node = node_of(pod);
-    let status = pod.object.status.as_ref();
-    let restarts = status.and_then(|s| s.container_statuses.as_ref()).into_iter().flatten().map(|c| c.restart_count);
     let created = pod.object.metadata.creation_timestamp.as_ref();
     Rank {
         bound: node.is_some(),
-        phase: match pods::phase(&pod.object) {
-            "Pending" => 0,
-            "Running" => 2,
+        phase: match pod.object.phase {
+            Phase::Pending => 0,
+            Phase::Running => 2,
             _ => 1,
         },
-        ready: pods::ready(&pod.object) && !node.is_some_and(lost),
+        ready: pod.object.ready && !node.is_some_and(lost),
         redundant: false,
         cost: pod
             .object
@@ -78,8 +79,8 @@ fn rank<'a>(pod: &'a Item<Pod>, per_node: &HashMap<&str, usize>, lost: &dyn Fn(&
             .and_then(|c| c.parse().ok())
             .unwrap_or(0),
         neighbours: node.and_then(|n| per_node.get(n)).copied().unwrap_or(0),
-        ready_age: pods::ready_since(&pod.object).map(|t| log2(now.since(t).as_secs())),
-        restarts: restarts.max().unwrap_or(0),
+        ready_age: pod.object.ready_changed.as_ref().map(|t| log2(now.since(t).as_secs())),
+        restarts: pod.object.max_restarts,
         age: created.map_or(0, |t| log2(now.since(t).as_secs())),
         name: pod.name(),
     }

@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use trellis_model::AnyObject;
-use trellis_model::node_loss::is_replaced;
-use trellis_model::resources::is_finished;
+use trellis_model::selector::Labels as _;
 
 use super::Input;
-use crate::controllers::pods;
-use crate::reconcile::builtin::node_of;
 use crate::reconcile::{Item, Now, Write};
 
 /// Kubernetes' condition of a ReplicaSet that cannot make its Pods.
@@ -17,41 +14,22 @@ pub const FAILURE: &str = "ReplicaFailure";
 
 /// The status of this moment, and when a ready Pod will become available by time alone.
 pub fn compute(input: &Input<'_>, now: &Now) -> (ReplicaSetStatus, Option<Duration>) {
-    let set = &input.set.object;
-    let spec = set.spec.clone().unwrap_or_default();
-    let template_labels = spec.template.and_then(|t| t.metadata).and_then(|m| m.labels).unwrap_or_default();
-    let mut status = ReplicaSetStatus {
+    let (set, counts) = (&input.set.object, input.counts);
+    let spec = set.spec.as_ref();
+    let template_labels = spec.and_then(|spec| spec.template.as_ref()?.metadata.as_ref()?.labels.as_ref());
+    let labelled = counts.active_with(|labels| {
+        template_labels.into_iter().flatten().all(|(key, value)| labels.label(key) == Some(value.as_str()))
+    });
+    let (available, again) = counts.available(spec.and_then(|spec| spec.min_ready_seconds), now);
+    let status = ReplicaSetStatus {
         conditions: set.status.as_ref().and_then(|s| s.conditions.clone()),
         observed_generation: set.metadata.generation,
-        ..ReplicaSetStatus::default()
+        replicas: counts.active,
+        fully_labeled_replicas: some_unless_zero(labelled),
+        ready_replicas: some_unless_zero(counts.ready),
+        available_replicas: some_unless_zero(available),
+        terminating_replicas: some_unless_zero(counts.terminating),
     };
-    let (mut labelled, mut ready, mut available, mut terminating) = (0, 0, 0, 0);
-    let mut again: Option<Duration> = None;
-    for pod in input.owned.iter() {
-        if pod.deleting() && !is_finished(&pod.object) && !is_replaced(&pod.object) {
-            terminating += 1;
-        }
-        if !pods::active(pod) {
-            continue;
-        }
-        status.replicas += 1;
-        let labels = pod.object.metadata.labels.as_ref();
-        labelled += i32::from(template_labels.iter().all(|(k, v)| labels.is_some_and(|l| l.get(k) == Some(v))));
-        // What its agent said last is not true any more.
-        if node_of(pod).is_some_and(|node| input.related.is_dead(node)) {
-            continue;
-        }
-        ready += i32::from(pods::ready(&pod.object));
-        match pods::availability(&pod.object, spec.min_ready_seconds.unwrap_or(0), now) {
-            Ok(()) => available += 1,
-            Err(Some(wait)) => again = Some(again.map_or(wait, |a| a.min(wait))),
-            Err(None) => {}
-        }
-    }
-    status.fully_labeled_replicas = some_unless_zero(labelled);
-    status.ready_replicas = some_unless_zero(ready);
-    status.available_replicas = some_unless_zero(available);
-    status.terminating_replicas = some_unless_zero(terminating);
     (status, again)
 }
 

@@ -42,9 +42,9 @@ impl P {
 }
 
 fn first_of(a: P, b: P, related: Vec<P>) -> String {
-    let item = |p: P| Arc::new(Item { revision: 1, object: p.0 });
+    let item = |p: P| Arc::new(Item { revision: 1, object: PodSummary::from(p.0) });
     let (a, b) = (item(a), item(b));
-    let mut all: Vec<Arc<Item<Pod>>> = related.into_iter().map(item).collect();
+    let mut all: Vec<Arc<Item<PodSummary>>> = related.into_iter().map(item).collect();
     all.extend([a.clone(), b.clone()]);
     // Whatever the order they come in.
     let now = Now::read();
@@ -102,15 +102,12 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
     w.create(stranger);
     let orphans: Vec<_> = w.cache.orphan_pods("default").cloned().collect();
     assert_eq!(orphans.len(), 1);
-    let owned = w.cache.owned_by::<Pod>("set");
-    let none: Vec<Arc<Item<Pod>>> = Vec::new();
+    let owned = w.cache.owned_by::<PodSummary>("set");
+    let counts = w.cache.pod_counts("default", "set");
     let now = w.now();
     let kind = Resource::ReplicaSet;
-    let claim = plan(
-        &Input { kind, set: &set, owned: &owned, orphans: &orphans, refused: None, related: &none },
-        &now,
-        &mut || 1,
-    );
+    let claim =
+        plan(&Input { kind, set: &set, counts, orphans: &orphans, refused: None, related: &owned }, &now, &mut || 1);
     assert_eq!(claim.writes.len(), 3, "a check, an adoption, a release: {claim:?}");
     // Then, with one own Pod, two are missing; every write hangs on the ReplicaSet's revision.
     let mut n = 0;
@@ -118,11 +115,8 @@ fn it_adopts_orphans_releases_strangers_and_counts_the_rest() {
         n += 1;
         n
     };
-    let scaled = plan(
-        &Input { kind, set: &set, owned: &orphans, orphans: &[], refused: None, related: &none },
-        &now,
-        &mut random,
-    );
+    let scaled =
+        plan(&Input { kind, set: &set, counts, orphans: &[], refused: None, related: &orphans }, &now, &mut random);
     let creates = scaled.writes.iter().filter(|w| matches!(w, Write::Create(_))).count();
     assert_eq!(creates, 2);
     assert!(scaled.writes.iter().any(|w| w.key() == set.key()));
@@ -192,7 +186,7 @@ fn a_replication_controller_converges_through_leader_changes() {
 fn the_progress_of_a_starting_pod_needs_no_reconcile() {
     let now = Now::read();
     let skipped = |old: P, new: P| {
-        let [old, new] = [old, new].map(|pod| Item { revision: 1, object: pod.0 });
+        let [old, new] = [old, new].map(|pod| Item { revision: 1, object: PodSummary::from(pod.0) });
         super::controller::still_starting(&old, &new)
     };
     let pending = || P::new("p");

@@ -1,19 +1,15 @@
 //! From a Service's Pods to endpoints, grouped by their resolved ports.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use trellis_model::node_loss;
-use trellis_model::resources::is_finished;
 use trellis_model::service::is_headless;
 
 use super::selection;
-use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Item};
+use crate::reconcile::{Cache, Item, PodSummary};
 
 pub(super) const IPV4: &str = "IPv4";
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -42,23 +38,23 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
     };
     let mut groups = Vec::new();
     for pod in selection::pods_of(service, cache) {
-        let (Some(ip), Some(node)) = (pod_ip(&pod.object), node_of(pod)) else {
+        let (Some(ip), Some(node)) = (pod.object.ip, node_of(pod)) else {
             continue;
         };
-        if cache.is_node_lost(node) || node_loss::is_lost(&pod.object) {
+        if cache.is_node_lost(node) || pod.object.lost {
             continue;
         }
-        let (serving, terminating) = (pods::ready(&pod.object), pod.deleting());
+        let (serving, terminating) = (pod.object.ready, pod.deleting());
         let ready = spec.publish_not_ready_addresses == Some(true) || (serving && !terminating);
-        let in_subdomain = pod.object.spec.as_ref().filter(|s| s.subdomain.as_deref() == Some(service.name()));
+        let in_subdomain = pod.object.spec().is_some_and(|s| s.subdomain.as_deref() == Some(service.name()));
         let endpoint = Endpoint {
-            addresses: vec![ip.to_owned()],
+            addresses: vec![ip.to_string()],
             conditions: Some(EndpointConditions {
                 ready: Some(ready),
                 serving: Some(serving),
                 terminating: Some(terminating),
             }),
-            hostname: in_subdomain.and_then(|s| s.hostname.clone()).filter(|name| !name.is_empty()),
+            hostname: pod.object.hostname.clone().filter(|_| in_subdomain),
             node_name: Some(node.to_owned()),
             zone: cache.get::<Node>("", node).and_then(|node| zone(node)).map(str::to_owned),
             target_ref: Some(ObjectReference {
@@ -86,30 +82,18 @@ pub(super) fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-/// The IPv4 address of an unfinished Pod; a finished Pod's may already belong to another. An address that endpoint
-/// validation refuses counts as none, so that one Pod's status cannot block its whole Service.
-pub(super) fn pod_ip(pod: &Pod) -> Option<&str> {
-    let status = pod.status.as_ref().filter(|_| !is_finished(pod))?;
-    let mut ips = status.pod_ip.iter().chain(status.pod_ips.iter().flatten().map(|ip| &ip.ip)).map(String::as_str);
-    ips.find(|ip| ip.parse().is_ok_and(is_routable))
-}
-
-pub(super) fn is_routable(ip: Ipv4Addr) -> bool {
-    !(ip.is_unspecified() || ip.is_loopback() || ip.is_link_local() || ip.is_multicast())
-}
-
 pub(super) fn zone(node: &Item<Node>) -> Option<&str> {
     node.label("topology.kubernetes.io/zone")
 }
 
 /// The port that a Service port targets on this Pod; `None` if the Pod has no port of that name and protocol.
-fn resolve(port: &ServicePort, pod: &Pod) -> Option<EndpointPort> {
+fn resolve(port: &ServicePort, pod: &PodSummary) -> Option<EndpointPort> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let number = match &port.target_port {
         None => port.port,
         Some(IntOrString::Int(number)) => *number,
         Some(IntOrString::String(name)) => {
-            let spec = pod.spec.as_ref()?;
+            let spec = pod.spec()?;
             let sidecars =
                 spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
             let mut ports = spec.containers.iter().chain(sidecars).flat_map(|c| c.ports.iter().flatten());

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use trellis_model::service::ServiceType;
 
-use super::backends::{pod_ip, zone};
-use crate::reconcile::{Cache, Change, Context, Index, Item, ObjectKey, Watch};
+use super::backends::zone;
+use crate::reconcile::{Cache, Change, Context, Index, Item, ObjectKey, PodSummary, Watch};
 
 type Labels = BTreeMap<String, String>;
 
-const PODS_BY_LABEL: Index<Pod> = Index::new("label", |pod| {
+const PODS_BY_LABEL: Index<PodSummary> = Index::new("label", |pod| {
     let labels = pod.object.metadata.labels.iter().flatten();
     labels.map(|label| label_value(pod.namespace(), label)).collect()
 });
@@ -51,7 +51,7 @@ fn label_value(namespace: &str, (key, value): (&String, &String)) -> String {
     [namespace, "/", key, "=", value].concat()
 }
 
-fn matches(selector: &Labels, pod: &Pod) -> bool {
+fn matches(selector: &Labels, pod: &PodSummary) -> bool {
     selector.iter().all(|(key, value)| pod.metadata.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value))
 }
 
@@ -82,8 +82,8 @@ pub(super) fn observe_node(change: &Change, cx: &mut Context<'_>) {
 }
 
 /// The Services that can have this Pod as an endpoint.
-pub(super) fn services_of(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
-    if pod_ip(&pod.object).is_none() {
+pub(super) fn services_of(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
+    if pod.object.ip.is_none() {
         return Vec::new();
     }
     let labels: Vec<(&String, &String)> = pod.object.metadata.labels.iter().flatten().collect();
@@ -99,7 +99,7 @@ pub(super) fn services_of(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
 }
 
 /// The Pods that a Service selects, by name. Costs O(Pods with its rarest label).
-pub(super) fn pods_of<'a>(service: &Item<Service>, cache: &'a Cache) -> Vec<&'a Arc<Item<Pod>>> {
+pub(super) fn pods_of<'a>(service: &Item<Service>, cache: &'a Cache) -> Vec<&'a Arc<Item<PodSummary>>> {
     let Some(selector) = selector(&service.object) else {
         return Vec::new();
     };

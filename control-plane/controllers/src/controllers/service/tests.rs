@@ -13,7 +13,7 @@ use super::backends::{Group, IPV4};
 use super::slices::{MANAGED_BY, SERVICE_NAME};
 use super::{endpoints, selection};
 use crate::controllers::pods;
-use crate::reconcile::{ObjectKey, controller_ref};
+use crate::reconcile::{ObjectKey, PodSummary, controller_ref};
 use crate::simulation::{Sim, World, deployment, object};
 
 fn service(name: &str, spec: Value) -> AnyObject {
@@ -299,7 +299,7 @@ fn the_indexes_agree_with_a_scan() {
     }
     let cache = &world.cache;
     let (mut from_pods, mut from_services) = (BTreeSet::new(), BTreeSet::new());
-    for pod in cache.all::<Pod>() {
+    for pod in cache.all::<PodSummary>() {
         from_pods
             .extend(selection::services_of(pod, cache).iter().map(|s| (s.name.to_string(), pod.name().to_owned())));
     }

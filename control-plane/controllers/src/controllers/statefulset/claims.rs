@@ -6,12 +6,12 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::apps::v1::StatefulSetSpec;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trellis_model::Resource;
 
 use crate::controllers::workload::Owner;
-use crate::reconcile::{Cache, Item, Plan, Write, controller_ref};
+use crate::reconcile::{Cache, Item, Plan, PodSummary, Write, controller_ref};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Claims<'a> {
@@ -94,7 +94,7 @@ impl<'a> Claims<'a> {
 
     /// The writes that make the claims' owners match the retention policy. `pods` yields each ordinal, its Pod, and
     /// whether that is being scaled away.
-    pub fn apply_retention(self, pods: impl Iterator<Item = (u32, &'a Item<Pod>, bool)>) -> Vec<Write> {
+    pub fn apply_retention(self, pods: impl Iterator<Item = (u32, &'a Item<PodSummary>, bool)>) -> Vec<Write> {
         let (with_set, with_pod) = self.policy();
         let (mut writes, mut seen) = (Vec::new(), HashSet::new());
         for (ordinal, pod, surplus) in pods {

@@ -1,11 +1,13 @@
 //! Connects the StatefulSet planner to the cache.
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 
 use super::{COMPONENT, split_ordinal};
 use crate::controllers::workload::{Failures, Owner};
-use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Priority, Watch, Written};
+use crate::reconcile::{
+    Cache, Change, Context, Controller, Item, ObjectKey, Plan, PodSummary, Priority, Watch, Written,
+};
 
 /// Creates, updates and deletes the Pods and claims of StatefulSets.
 #[derive(Debug, Default)]
@@ -21,7 +23,7 @@ impl Controller for StatefulSetController {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::primary::<StatefulSet>(),
-            Watch::owned::<Pod>(),
+            Watch::owned::<PodSummary>(),
             Watch::owned::<ControllerRevision>(),
             Watch::mapped(set_of_pod),
             Watch::mapped(sets_of_claim),
@@ -54,7 +56,7 @@ impl Controller for StatefulSetController {
 }
 
 /// The StatefulSet that needs this Pod's name, whoever owns the Pod.
-fn set_of_pod(pod: &Item<Pod>, cache: &Cache) -> Vec<ObjectKey> {
+fn set_of_pod(pod: &Item<PodSummary>, cache: &Cache) -> Vec<ObjectKey> {
     let set = split_ordinal(pod.name()).and_then(|(name, _)| cache.get::<StatefulSet>(pod.namespace(), name));
     set.map(|set| set.key()).into_iter().collect()
 }

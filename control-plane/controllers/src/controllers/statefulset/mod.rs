@@ -18,17 +18,16 @@ use std::sync::Arc;
 use claims::Claims;
 pub use controller::StatefulSetController;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
-use trellis_model::resources::is_finished;
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use trellis_model::selector::LabelSelector;
 use trellis_model::taints::OUT_OF_SERVICE;
-use trellis_model::workload::{POD_INDEX_LABEL, POD_NAME_LABEL, REVISION_LABEL, awaits_stop};
+use trellis_model::workload::{POD_INDEX_LABEL, POD_NAME_LABEL, REVISION_LABEL};
 
 use super::pods;
 use super::workload::history::History;
 use super::workload::{BURST, FailureBackoff, Owner, Readiness, guard, nonzero};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Item, Now, Plan, Write};
+use crate::reconcile::{Cache, Item, Now, Phase, Plan, PodSummary, Write};
 
 const COMPONENT: &str = "statefulset-controller";
 const HASH_LABEL: &str = "controller.kubernetes.io/hash";
@@ -46,7 +45,7 @@ fn identity_labels(name: &str, ordinal: u32) -> [(String, String); 2] {
 
 #[derive(Debug, Clone, Copy)]
 struct Replica<'a> {
-    pod: &'a Item<Pod>,
+    pod: &'a Item<PodSummary>,
     readiness: Readiness,
 }
 
@@ -65,12 +64,12 @@ pub fn plan(set: &Item<StatefulSet>, cache: &Cache, backoff: &mut FailureBackoff
     let Some(spec) = set.object.spec.as_ref() else { return Plan::default() };
     let Ok(selector) = LabelSelector::from_k8s(&spec.selector) else { return Plan::default() };
     let owner = Owner::of(set, COMPONENT);
-    let ordinal_of = |pod: &Item<Pod>| {
+    let ordinal_of = |pod: &Item<PodSummary>| {
         let (parent, ordinal) = split_ordinal(pod.name())?;
         (parent == set.name() && pod.namespace() == set.namespace()).then_some(ordinal)
     };
     let history = History::of(owner, cache, HASH_LABEL);
-    let owned = cache.owned_by::<Pod>(set.uid());
+    let owned = cache.owned_by::<PodSummary>(set.uid());
     if !set.deleting() {
         let mut writes = history.adopt(&selector);
         let candidates = owned.iter().chain(cache.orphan_pods(set.namespace()));
@@ -207,7 +206,7 @@ impl<'a> Planner<'a> {
         for (ordinal, Replica { pod, .. }) in self.replicas.range(self.ordinals.clone()) {
             let is_going = pod.deleting() || self.deleted.contains(ordinal);
             if pod.label(POD_NAME_LABEL) != Some(pod.name()) && !is_going && !self.full() {
-                let mut object = pod.object.clone();
+                let mut object = pod.object.decode();
                 object.metadata.labels.get_or_insert_default().extend(identity_labels(pod.name(), *ordinal));
                 self.plan.writes.push(pod.update(object));
             }
@@ -218,7 +217,7 @@ impl<'a> Planner<'a> {
         let on_lost_node = self.replicas.values().filter_map(|replica| {
             let node = node_of(replica.pod).filter(|node| self.cache.is_node_lost(node))?;
             let fenced = trellis_model::node_loss::fence_after(&replica.pod.object.metadata).is_some();
-            (awaits_stop(&replica.pod.object) && !fenced).then(|| (replica.pod.name(), node))
+            (replica.pod.object.awaits_stop && !fenced).then(|| (replica.pod.name(), node))
         });
         let events = on_lost_node.take(BURST).map(|(pod, node)| {
             let message = format!(
@@ -243,13 +242,13 @@ impl<'a> Planner<'a> {
             match replica.map(|replica| replica.pod) {
                 None => self.create(ordinal),
                 Some(pod) if pod.deleting() => {}
-                Some(pod) if is_finished(&pod.object) => {
+                Some(pod) if pod.object.is_finished() => {
                     match backoff.due(self.owner.uid(), pod.name(), pod.uid(), self.now.mono) {
                         due if due > self.now.mono => self.plan.requeue(due),
                         _ => self.delete(ordinal, pod),
                     }
                 }
-                Some(pod) if pods::phase(&pod.object) == "Pending" => {
+                Some(pod) if pod.object.phase == Phase::Pending => {
                     self.claims().create_missing(ordinal, &mut self.plan)
                 }
                 Some(_) => {}
@@ -277,7 +276,7 @@ impl<'a> Planner<'a> {
 
     fn create(&mut self, ordinal: u32) {
         let name = format!("{}-{ordinal}", self.owner.name());
-        let obstacle = match self.cache.get::<Pod>(self.owner.namespace(), &name) {
+        let obstacle = match self.cache.get::<PodSummary>(self.owner.namespace(), &name) {
             // Left by an earlier StatefulSet of this name.
             Some(other) if other.deleting() => return,
             Some(other) if self.is_finished_orphan(other) => return self.delete(ordinal, other),
@@ -304,11 +303,11 @@ impl<'a> Planner<'a> {
         self.push(Write::Create(pod.into()), "SuccessfulCreate", "create");
     }
 
-    fn is_finished_orphan(&self, pod: &Item<Pod>) -> bool {
-        pod.controller().is_none() && is_finished(&pod.object) && self.selector.matches(&pod.object.metadata.labels)
+    fn is_finished_orphan(&self, pod: &Item<PodSummary>) -> bool {
+        pod.controller().is_none() && pod.object.is_finished() && self.selector.matches(&pod.object.metadata.labels)
     }
 
-    fn delete(&mut self, ordinal: u32, pod: &Item<Pod>) {
+    fn delete(&mut self, ordinal: u32, pod: &Item<PodSummary>) {
         if !self.full()
             && self.deleted.insert(ordinal)
             && let Some(write) = pods::delete(pod, self.now)

@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
+use k8s_openapi::api::core::v1::Pod;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;

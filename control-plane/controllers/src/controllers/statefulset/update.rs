@@ -5,11 +5,11 @@
 
 use k8s_openapi::api::apps::v1::RollingUpdateStatefulSetStrategy;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-use trellis_model::resources::is_finished;
 
 use super::{Planner, Replica};
 use crate::controllers::pods;
 use crate::controllers::workload::scaled;
+use crate::reconcile::Phase;
 
 impl<'a> Planner<'a> {
     fn parameters(&self) -> Option<&'a RollingUpdateStatefulSetStrategy> {
@@ -64,7 +64,7 @@ impl<'a> Planner<'a> {
             }
             in_progress += 1;
             // A finished Pod is replaced anyway, after its backoff.
-            if !is_finished(&replica.pod.object) {
+            if !replica.pod.object.is_finished() {
                 self.delete(ordinal, replica.pod);
             }
         }
@@ -84,14 +84,14 @@ impl<'a> Planner<'a> {
         let Some(next) = replicas.iter().position(|(_, replica)| !is_updated(replica)) else { return false };
         let is_stuck = |position: usize, ordinal: u32, replica: &Replica<'_>| {
             let pod = &replica.pod.object;
-            if is_updated(replica) || pods::ready(pod) || is_finished(pod) {
+            if is_updated(replica) || pod.ready || pod.is_finished() {
                 return false;
             }
             if replica.revision() == self.current_revision() {
-                return position == next && pods::phase(pod) == "Pending";
+                return position == next && pod.phase == Phase::Pending;
             }
             let none_missing_above = (self.ordinals.end - ordinal - 1) as usize == position;
-            (position == next && none_missing_above) || !may_recover(pod)
+            (position == next && none_missing_above) || !may_recover(&pod.decode())
         };
         // The lowest first, because an ordered set creates no Pod above one that is not Ready.
         let mut candidates = replicas.iter().enumerate().rev();

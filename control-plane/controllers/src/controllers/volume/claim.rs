@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use trellis_model::Resource;
 use trellis_model::defaults::add_finalizer;
@@ -10,7 +10,9 @@ use trellis_model::storage::{self as model, CLAIM_PROTECTION, csi, deletion};
 
 use super::{COMPONENT, expand, remove_finalizer};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, Context, Controller, EventRecord, Index, Now, ObjectKey, Plan, Watch, Write};
+use crate::reconcile::{
+    Cache, Context, Controller, EventRecord, Index, Now, ObjectKey, Plan, PodSummary, Watch, Write,
+};
 use crate::storage::{
     self, CLAIMS_BY_VOLUME, Claim, Host, PODS_BY_CLAIM, Requirements, Unbound, VOLUMES_BY_DIRECTORY, VOLUMES_BY_OFFER,
     Volume,
@@ -62,9 +64,9 @@ impl Controller for ClaimController {
                 }
                 keys
             }),
-            Watch::mapped::<Pod>(|pod, _| {
-                let key = |(_, name)| ObjectKey::new(Resource::PersistentVolumeClaim, pod.namespace(), name);
-                model::claims_of(&pod.object).map(key).collect()
+            Watch::mapped::<PodSummary>(|pod, _| {
+                let key = |name: &str| ObjectKey::new(Resource::PersistentVolumeClaim, pod.namespace(), name);
+                pod.object.claim_names().map(key).collect()
             }),
         ]
     }
@@ -100,7 +102,7 @@ impl Controller for ClaimController {
 /// Lets a terminating claim go once no Pod uses it.
 fn release(cache: &Cache, claim: &Claim) -> Plan {
     // Only finalizers keep a Pod whose grace period is 0. In a foreground deletion, one waits for this claim.
-    let is_gone = |pod: &Pod| pod.metadata.deletion_grace_period_seconds == Some(0);
+    let is_gone = |pod: &PodSummary| pod.metadata.deletion_grace_period_seconds == Some(0);
     let mut new = claim.object.clone();
     if storage::users(cache, claim).iter().all(|pod| node_of(pod).is_none() || is_gone(&pod.object)) {
         remove_finalizer(&mut new.metadata, CLAIM_PROTECTION);

@@ -2,6 +2,7 @@
 
 mod backoff;
 pub mod history;
+pub(crate) mod settled;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use trellis_model::{Resource, Typed};
 use super::pods;
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{
-    Cache, Context, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, Write, Written, controller_ref,
+    Cache, Cached, Context, EventRecord, Item, MetaEdit, Now, ObjectKey, Plan, PodSummary, Write, Written,
+    controller_ref,
 };
 
 /// Writes in one transaction, roughly; the rest follow in the next.
@@ -61,14 +63,14 @@ impl<'a> Owner<'a> {
     }
 
     /// Adopts the candidates that have no controller and belong to it, and releases those that no longer belong.
-    pub fn claim<'c, T: Typed>(
+    pub fn claim<'c, T: Cached>(
         &self,
         candidates: impl Iterator<Item = &'c Arc<Item<T>>>,
         belongs: impl Fn(&Item<T>) -> bool,
     ) -> Vec<Write> {
         let write = |item: &Arc<Item<T>>| match item.controller() {
             None if belongs(item) => {
-                let mut adopted = item.object.clone();
+                let mut adopted = item.object.to_object();
                 let owners = adopted.meta_mut().owner_references.get_or_insert_default();
                 owners.retain(|owner| owner.uid != self.uid());
                 owners.push(controller_ref(self.kind, self.meta));
@@ -81,7 +83,7 @@ impl<'a> Owner<'a> {
     }
 
     /// The write that removes an object's reference to this owner.
-    pub fn release<T: Typed>(&self, item: &Item<T>) -> Write {
+    pub fn release<T: Cached>(&self, item: &Item<T>) -> Write {
         let edit = MetaEdit { drop_owners: vec![self.uid().to_owned()], drop_finalizer: None };
         Write::EditMeta { key: item.key(), revision: item.revision, edit }
     }
@@ -118,7 +120,13 @@ pub enum Readiness {
 
 impl Readiness {
     /// Also requeues `plan` for when the Pod becomes available.
-    pub fn of(pod: &Item<Pod>, min_ready_seconds: Option<i32>, cache: &Cache, now: &Now, plan: &mut Plan) -> Self {
+    pub fn of(
+        pod: &Item<PodSummary>,
+        min_ready_seconds: Option<i32>,
+        cache: &Cache,
+        now: &Now,
+        plan: &mut Plan,
+    ) -> Self {
         if !pods::active(pod) || node_of(pod).is_some_and(|node| cache.is_node_lost(node)) {
             return Self::NotReady;
         }

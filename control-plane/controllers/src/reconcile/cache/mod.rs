@@ -1,31 +1,37 @@
 //! The leader's cache: watched kinds decoded once per change, all other kinds as metadata.
 //!
 //! During a reconcile it is the state of exactly one revision, so an object that it lacks does not exist.
-//! Cached Pods lack the volumes that only their node reads; see `elided`.
+//! Pods are held as a [`PodSummary`], and counted by controller; see [`Cache::pod_counts`].
 //! A change costs O(log objects) and one decode; a query costs O(log objects + results).
 
-mod elided;
+mod counts;
 pub mod meta;
 pub mod metadata;
 pub mod owners;
+mod pods;
+pub(crate) mod summary;
+mod templates;
 pub mod typed;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use elided::ElidedVolumes;
+pub use counts::OwnerCounts;
+use counts::PodCounts;
 pub use meta::{Meta, Owner};
 pub use metadata::MetadataCache;
 use owners::OwnerGraph;
+pub use summary::PodSummary;
+use templates::Templates;
 use trellis_apiserver::ops::ownership::without_managed_fields;
-use trellis_model::{AnyObject, Resource, Typed};
+use trellis_model::{AnyObject, Resource};
 use trellis_store::{Event, Versioned};
 pub use typed::Index;
 pub(crate) use typed::Schema;
 use typed::{AnyItem, TypedStore};
 
-use super::{Item, ObjectKey, Write, builtin};
+use super::{Cached, Item, ObjectKey, builtin};
 
 /// One object's change.
 #[derive(Debug, Clone)]
@@ -42,22 +48,22 @@ pub struct Change {
 
 impl Change {
     /// Whether the object is a `T`.
-    pub fn is<T: Typed>(&self) -> bool {
-        self.key.kind == T::RESOURCE
+    pub fn is<T: Cached>(&self) -> bool {
+        self.key.kind == T::CACHED_KIND
     }
 
     /// The previous version, if there is one and it is a `T`.
-    pub fn before<T: Typed>(&self) -> Option<&Arc<Item<T>>> {
+    pub fn before<T: Cached>(&self) -> Option<&Arc<Item<T>>> {
         self.old.as_ref()?.downcast()
     }
 
     /// The new version, if there is one and it is a `T`.
-    pub fn after<T: Typed>(&self) -> Option<&Arc<Item<T>>> {
+    pub fn after<T: Cached>(&self) -> Option<&Arc<Item<T>>> {
         self.new.as_ref()?.downcast()
     }
 
     /// [`Change::before`] and [`Change::after`].
-    pub fn versions<T: Typed>(&self) -> impl Iterator<Item = &Arc<Item<T>>> {
+    pub fn versions<T: Cached>(&self) -> impl Iterator<Item = &Arc<Item<T>>> {
         self.before().into_iter().chain(self.after())
     }
 }
@@ -84,7 +90,9 @@ pub struct Cache {
     /// The metadata of the objects in `typed`.
     owners: OwnerGraph,
     pub(super) metadata: MetadataCache,
-    elided: ElidedVolumes,
+    templates: Templates,
+    counts: PodCounts,
+    pods_counted: AtomicU64,
     objects_read: AtomicU64,
 }
 
@@ -96,8 +104,17 @@ impl std::fmt::Debug for Cache {
 
 impl Default for Cache {
     fn default() -> Self {
-        let (owners, metadata, elided, objects_read) = Default::default();
-        let mut cache = Self { revision: 0, typed: BTreeMap::new(), owners, metadata, elided, objects_read };
+        let (owners, metadata, templates, counts, pods_counted, objects_read) = Default::default();
+        let mut cache = Self {
+            revision: 0,
+            typed: BTreeMap::new(),
+            owners,
+            metadata,
+            templates,
+            counts,
+            pods_counted,
+            objects_read,
+        };
         builtin::schemas().into_iter().for_each(|schema| cache.register(schema));
         cache
     }
@@ -119,12 +136,12 @@ impl Cache {
         self.revision = self.revision.max(revision);
     }
 
-    /// How many objects the queries for more than one have returned so far.
+    /// How many objects and counters the queries for more than one object have returned so far.
     pub fn objects_read(&self) -> u64 {
         self.objects_read.load(Ordering::Relaxed)
     }
 
-    fn read<'a, T: Typed>(&self, item: &'a AnyItem) -> Option<&'a Arc<Item<T>>> {
+    fn read<'a, T: Cached>(&self, item: &'a AnyItem) -> Option<&'a Arc<Item<T>>> {
         self.count_read();
         item.downcast()
     }
@@ -134,29 +151,18 @@ impl Cache {
         self.objects_read.store(self.objects_read() + 1, Ordering::Relaxed);
     }
 
-    /// Puts back into a written Pod what the cache leaves out.
-    pub(super) fn restore_elided(&self, write: &mut Write) {
-        if let Write::Update { object: AnyObject::Pod(pod), revision } = write
-            && let Err(error) = self.elided.restore(pod)
-        {
-            // This JSON was decoded before. If it fails anyway, the write must not succeed without the volumes.
-            tracing::error!(%error, pod = ?pod.metadata.name, "cannot restore a Pod's volumes");
-            *revision = 0;
-        }
-    }
-
     /// Whether objects of this kind are held decoded.
     pub fn is_typed(&self, resource: Resource) -> bool {
         self.typed.contains_key(&resource)
     }
 
     /// One object.
-    pub fn get<T: Typed>(&self, namespace: &str, name: &str) -> Option<&Arc<Item<T>>> {
-        self.store(T::RESOURCE)?.get(namespace, name)?.downcast()
+    pub fn get<T: Cached>(&self, namespace: &str, name: &str) -> Option<&Arc<Item<T>>> {
+        self.store(T::CACHED_KIND)?.get(namespace, name)?.downcast()
     }
 
     /// The object with the namespace and name of `key`.
-    pub fn by_key<T: Typed>(&self, key: &ObjectKey) -> Option<&Arc<Item<T>>> {
+    pub fn by_key<T: Cached>(&self, key: &ObjectKey) -> Option<&Arc<Item<T>>> {
         self.get(&key.namespace, &key.name)
     }
 
@@ -173,46 +179,46 @@ impl Cache {
     }
 
     /// All objects of a kind, by namespace and name.
-    pub fn all<T: Typed>(&self) -> impl Iterator<Item = &Arc<Item<T>>> {
-        self.store(T::RESOURCE).into_iter().flat_map(TypedStore::iter).filter_map(|item| self.read(item))
+    pub fn all<T: Cached>(&self) -> impl Iterator<Item = &Arc<Item<T>>> {
+        self.store(T::CACHED_KIND).into_iter().flat_map(TypedStore::iter).filter_map(|item| self.read(item))
     }
 
     /// The number of objects of a kind.
-    pub fn count<T: Typed>(&self) -> usize {
-        self.store(T::RESOURCE).map_or(0, TypedStore::len)
+    pub fn count<T: Cached>(&self) -> usize {
+        self.store(T::CACHED_KIND).map_or(0, TypedStore::len)
     }
 
     /// The objects of a kind in one namespace, by name.
-    pub fn in_namespace<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Arc<Item<T>>> + use<'_, T> {
-        let items = self.store(T::RESOURCE).map(|store| store.in_namespace(namespace));
+    pub fn in_namespace<T: Cached>(&self, namespace: &str) -> impl Iterator<Item = &Arc<Item<T>>> + use<'_, T> {
+        let items = self.store(T::CACHED_KIND).map(|store| store.in_namespace(namespace));
         items.into_iter().flatten().filter_map(|item| self.read(item))
     }
 
     /// The objects of a kind whose controller has this uid, by name.
-    pub fn owned_by<T: Typed>(&self, uid: &str) -> Vec<Arc<Item<T>>> {
-        let dependents = self.owners.dependents(uid).filter(|key| key.kind == T::RESOURCE);
+    pub fn owned_by<T: Cached>(&self, uid: &str) -> Vec<Arc<Item<T>>> {
+        let dependents = self.owners.dependents(uid).filter(|key| key.kind == T::CACHED_KIND);
         let items = dependents.filter_map(|key| self.by_key::<T>(key)).inspect(|_| self.count_read());
         items.filter(|item| item.controller().is_some_and(|owner| owner.uid == uid)).cloned().collect()
     }
 
     /// The objects that `index` lists under `value`, by namespace and name.
-    pub fn indexed<'a, T: Typed>(
+    pub fn indexed<'a, T: Cached>(
         &'a self,
         index: &Index<T>,
         value: &str,
     ) -> impl Iterator<Item = &'a Arc<Item<T>>> + use<'a, T> {
-        let items = self.store(T::RESOURCE).map(|store| store.indexed(index.name, value));
+        let items = self.store(T::CACHED_KIND).map(|store| store.indexed(index.name, value));
         items.into_iter().flatten().filter_map(|item| self.read(item))
     }
 
     /// The number of objects that `index` lists under `value`, in constant time.
-    pub fn count_indexed<T: Typed>(&self, index: &Index<T>, value: &str) -> usize {
-        self.store(T::RESOURCE).map_or(0, |store| store.count_indexed(index.name, value))
+    pub fn count_indexed<T: Cached>(&self, index: &Index<T>, value: &str) -> usize {
+        self.store(T::CACHED_KIND).map_or(0, |store| store.count_indexed(index.name, value))
     }
 
     /// The values under which `index` lists any object, in no particular order.
-    pub fn index_values<'a, T: Typed>(&'a self, index: &Index<T>) -> impl Iterator<Item = &'a str> + use<'a, T> {
-        self.store(T::RESOURCE).map(|store| store.index_values(index.name)).into_iter().flatten()
+    pub fn index_values<'a, T: Cached>(&'a self, index: &Index<T>) -> impl Iterator<Item = &'a str> + use<'a, T> {
+        self.store(T::CACHED_KIND).map(|store| store.index_values(index.name)).into_iter().flatten()
     }
 
     /// The metadata of any object except an Event.
@@ -277,22 +283,27 @@ impl Cache {
         let (mut new, mut new_meta) = (None, None);
         if let Some(version) = version {
             // Controllers do not read managedFields, which would be the largest part of a decoded object.
-            let mut object = AnyObject::decode(key.kind, &without_managed_fields(version.object.json.clone()))
+            let object = AnyObject::decode(key.kind, &without_managed_fields(version.object.json.clone()))
                 .map_err(|error| CacheError::new(&key, version.revision, error))?;
-            if let AnyObject::Pod(pod) = &mut object {
-                self.elided.elide(&key, pod, &version.object.json);
-            }
             let generation = object.meta().generation;
-            new = (store.wrap)(version.revision, &object);
             let meta =
                 Meta { created: version.create_revision, generation, ..meta::meta_of(version.revision, object.meta()) };
             new_meta = Some(Arc::new(meta));
-        } else {
-            self.elided.forget(&key);
+            new = match object {
+                AnyObject::Pod(pod) => {
+                    let previous = store.get(&key.namespace, &key.name).and_then(AnyItem::downcast::<PodSummary>);
+                    let previous = previous.map(|item| &item.object);
+                    let summary = PodSummary::new(*pod, version.object.json.clone(), &mut self.templates, previous);
+                    Some(AnyItem::new(version.revision, summary))
+                }
+                other => (store.wrap)(version.revision, &other),
+            };
         }
         let old = store.put(&key, new.as_ref());
         let old_meta = self.owners.put(&key, new_meta.clone());
-        Ok(Change { key, old_meta, new_meta, old, new })
+        let change = Change { key, old_meta, new_meta, old, new };
+        self.update_counts(&change);
+        Ok(change)
     }
 
     /// Every object of a kind, as if it had just been created.

@@ -1,12 +1,13 @@
 //! The decoded objects of one kind. Types are erased here, so the maps are compiled once for all kinds.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Pod;
 use trellis_model::{AnyObject, Resource, Typed};
 
-use crate::reconcile::{Item, ObjectKey};
+use crate::reconcile::{Cached, Item, ObjectKey};
 
 type Name = Arc<str>;
 
@@ -15,7 +16,12 @@ type Name = Arc<str>;
 pub(super) struct AnyItem(Arc<dyn Any + Send + Sync>);
 
 impl AnyItem {
-    pub fn downcast<T: Typed>(&self) -> Option<&Arc<Item<T>>> {
+    pub fn new<T: Cached>(revision: u64, object: T) -> Self {
+        Self(Arc::new(Arc::new(Item { revision, object })))
+    }
+
+    pub fn downcast<T: Cached>(&self) -> Option<&Arc<Item<T>>> {
+        debug_assert!(TypeId::of::<T>() != TypeId::of::<Pod>(), "Pods are cached as PodSummary");
         self.0.downcast_ref()
     }
 }
@@ -47,17 +53,17 @@ pub(crate) struct Schema {
 }
 
 impl Schema {
-    pub fn of<T: Typed>() -> Self {
-        // The clone also drops the spare capacity of decoded lists, which is most of a Pod's memory.
+    pub fn of<T: Cached>() -> Self {
+        // The clone also drops the spare capacity of decoded lists.
         let wrap: Wrap = |revision, object| {
-            let item = Item { revision, object: T::from_any(object)?.clone() };
-            Some(AnyItem(Arc::new(Arc::new(item))))
+            let object = <T::Object as Typed>::from_any(object)?.clone();
+            Some(AnyItem::new(revision, T::from_object(object)))
         };
-        let unwrap: Unwrap = |item| item.downcast::<T>().map(|item| (item.object.clone().into(), item.revision));
-        Self { resource: T::RESOURCE, wrap, unwrap, index: None }
+        let unwrap: Unwrap = |item| item.downcast::<T>().map(|item| (item.object.to_object().into(), item.revision));
+        Self { resource: T::CACHED_KIND, wrap, unwrap, index: None }
     }
 
-    pub fn indexed<T: Typed>(index: &Index<T>) -> Self {
+    pub fn indexed<T: Cached>(index: &Index<T>) -> Self {
         let values = index.values;
         let erased: Values = Box::new(move |item| item.downcast::<T>().map(|item| values(item)).unwrap_or_default());
         Self { index: Some((index.name, erased)), ..Self::of::<T>() }

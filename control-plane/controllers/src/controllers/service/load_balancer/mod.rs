@@ -14,7 +14,7 @@ mod tests;
 use std::any::Any;
 use std::net::Ipv4Addr;
 
-use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Pod, Service, ServiceStatus};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use trellis_model::settings::{BUILTIN_LOAD_BALANCER, LOAD_BALANCER_POOL, Settings};
 use trellis_model::virtual_ip;
@@ -26,7 +26,7 @@ use self::ports::{Assignment, BY_PORT, PORTS_ASSIGNED, SEPARATOR};
 use super::slices;
 use crate::controllers::api_service;
 use crate::controllers::backoff::Backoff;
-use crate::reconcile::{Cache, Change, Context, Controller, EventRecord, Item, ObjectKey, Plan, Watch};
+use crate::reconcile::{Cache, Change, Context, Controller, EventRecord, Item, ObjectKey, Plan, PodSummary, Watch};
 
 const COMPONENT: &str = "service-controller";
 
@@ -89,7 +89,7 @@ impl Controller for LoadBalancerController {
             Watch::indexed(&BY_REQUEST),
             Watch::observed::<Service>(),
             Watch::mapped::<Service>(|service, cache| services_on(&ports::on_nodes(service), cache)),
-            Watch::mapped::<Pod>(|pod, cache| services_on(&nodes::host_ports(pod), cache)),
+            Watch::mapped::<PodSummary>(|pod, cache| services_on(&nodes::host_ports(pod), cache)),
             Watch::observed::<Node>(),
         ];
         watches.extend(slices::watches());

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, Service};
-use trellis_model::resources::is_finished;
+use k8s_openapi::api::core::v1::{ContainerPort, Node, Service};
 use trellis_model::virtual_ip::EXCLUDE_LABEL;
 
 use super::{ingress, ports};
 use crate::controllers::node::{AGENT_READY, reach};
-use crate::controllers::service::backends::{HEADLESS_LABEL, is_routable};
+use crate::controllers::service::backends::HEADLESS_LABEL;
 use crate::controllers::service::slices;
 use crate::reconcile::builtin::{is_dead, node_of, ready_status};
-use crate::reconcile::{Cache, Index, Item};
+use crate::reconcile::cache::summary::is_routable;
+use crate::reconcile::{Cache, Index, Item, PodSummary};
 
-pub(super) const BY_HOST_PORT: Index<Pod> = Index::new("host-port", host_ports);
+pub(super) const BY_HOST_PORT: Index<PodSummary> = Index::new("host-port", host_ports);
 
 /// What the choice depends on, of a node that is neither dead nor excluded.
 #[derive(Debug, PartialEq, Eq)]
@@ -92,20 +92,20 @@ fn taken_by_host_ports(service: &Item<Service>, cache: &Cache) -> Vec<Ipv4Addr> 
     taken
 }
 
-fn selects(service: &Item<Service>, pod: &Item<Pod>) -> bool {
+fn selects(service: &Item<Service>, pod: &Item<PodSummary>) -> bool {
     let selector = service.object.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else { return false };
     pod.namespace() == service.namespace() && selector.iter().all(|(key, value)| pod.label(key) == Some(value))
 }
 
-pub(super) fn host_ports(pod: &Item<Pod>) -> Vec<String> {
+pub(super) fn host_ports(pod: &Item<PodSummary>) -> Vec<String> {
     let unique: BTreeSet<String> = published_ports(&pod.object).map(|(name, _)| name).collect();
     unique.into_iter().collect()
 }
 
 /// The host ports that netd forwards to a Pod. A hostNetwork Pod has none.
-fn published_ports(pod: &Pod) -> impl Iterator<Item = (String, &ContainerPort)> {
-    let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true) && !is_finished(pod));
+fn published_ports(pod: &PodSummary) -> impl Iterator<Item = (String, &ContainerPort)> {
+    let spec = pod.spec().filter(|spec| spec.host_network != Some(true) && !pod.is_finished());
     let containers = spec.into_iter().flat_map(|spec| {
         let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
         spec.containers.iter().chain(sidecars)

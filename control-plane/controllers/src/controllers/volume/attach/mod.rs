@@ -10,17 +10,16 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
-use trellis_model::resources::is_finished;
 use trellis_model::settings::{FENCE_MARGIN, Settings};
-use trellis_model::storage::{claims_of, csi, volume_name};
-use trellis_model::{Resource, node_loss, taints};
+use trellis_model::storage::{csi, volume_name};
+use trellis_model::{Resource, taints};
 use trellis_proto::patience::stretched;
 
 use self::plan::CsiVolume;
 use crate::reconcile::builtin::{node_of, ready_status};
-use crate::reconcile::{Cache, Change, Context, Controller, Index, Item, ObjectKey, Plan, Priority, Watch};
+use crate::reconcile::{Cache, Change, Context, Controller, Index, Item, ObjectKey, Plan, PodSummary, Priority, Watch};
 use crate::storage::{PODS_BY_CLAIM, volume_of};
 
 const COMPONENT: &str = "attachdetach-controller";
@@ -55,8 +54,8 @@ fn listed_volumes(node: &Item<Node>) -> Vec<String> {
 }
 
 /// The unique names of the Pod's CSI volumes.
-fn volumes_of(pod: &Item<Pod>, cache: &Cache) -> Vec<String> {
-    let claims = claims_of(&pod.object).filter_map(|(_, name)| cache.get(pod.namespace(), &name));
+fn volumes_of(pod: &Item<PodSummary>, cache: &Cache) -> Vec<String> {
+    let claims = pod.object.claim_names().filter_map(|name| cache.get(pod.namespace(), name));
     claims.filter_map(|claim| unique_name(&volume_of(cache, claim)?.object)).collect()
 }
 
@@ -70,8 +69,8 @@ fn keys(names: impl IntoIterator<Item = String>) -> Vec<ObjectKey> {
 }
 
 /// Whether the Pod's agent can still extend its fencing deadline.
-fn is_confirmed(pod: &Item<Pod>) -> bool {
-    !node_loss::is_lost(&pod.object) && !is_finished(&pod.object)
+fn is_confirmed(pod: &Item<PodSummary>) -> bool {
+    !pod.object.lost && !pod.object.is_finished()
 }
 
 fn is_ready(node: &Item<Node>) -> bool {
@@ -102,7 +101,7 @@ impl Controller for AttachController {
             Watch::indexed(&ATTACHMENTS_BY_VOLUME),
             Watch::indexed(&NODES_BY_VOLUME),
             Watch::indexed(&PODS_BY_CLAIM),
-            Watch::mapped::<Pod>(|pod, cache| keys(volumes_of(pod, cache))),
+            Watch::mapped::<PodSummary>(|pod, cache| keys(volumes_of(pod, cache))),
             Watch::mapped::<Node>(|node, _| keys(listed_volumes(node))),
             Watch::mapped::<PersistentVolume>(|volume, _| keys(unique_name(&volume.object))),
             Watch::mapped::<PersistentVolumeClaim>(|claim, cache| {
@@ -143,7 +142,7 @@ impl Controller for AttachController {
                 keys(names).into_iter().for_each(|key| cx.enqueue(key));
             }
         }
-        for pod in change.versions::<Pod>().filter(|pod| is_confirmed(pod)) {
+        for pod in change.versions::<PodSummary>().filter(|pod| is_confirmed(pod)) {
             if let Some(timers) = node_of(pod).and_then(|node| self.unconfirmed_since.get_mut(node)) {
                 let used = volumes_of(pod, cache);
                 timers.retain(|name, _| !used.contains(name));

@@ -6,23 +6,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{AttachedVolume, Node, Pod};
+use k8s_openapi::api::core::v1::{AttachedVolume, Node};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use trellis_model::resources::is_finished;
+use trellis_model::Resource;
 use trellis_model::storage::csi::{self, Assignment};
-use trellis_model::{Resource, node_loss};
 use trellis_proto::csi::attachment_name;
 
 use super::{ATTACHMENTS_BY_VOLUME, COMPONENT, NODES_BY_VOLUME, VOLUME_ANNOTATION, VOLUMES_BY_NAME, is_ready};
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Cache, EventRecord, Item, Plan, Write};
+use crate::reconcile::{Cache, EventRecord, Item, Plan, PodSummary, Write};
 use crate::storage::{self, Volume};
 
 /// A Pod that is bound to a node and may need the volume there.
 #[derive(Clone, Copy)]
 struct User<'a> {
-    pod: &'a Item<Pod>,
+    pod: &'a Item<PodSummary>,
     node: &'a str,
     volume: &'a Volume,
 }
@@ -55,12 +54,12 @@ impl<'a> CsiVolume<'a> {
                 claim.filter(|claim| storage::volume_of(cache, claim).is_some_and(|v| v.name() == volume.name()));
             for pod in bound.map(|claim| storage::users(cache, claim)).unwrap_or_default() {
                 // Only finalizers keep a Pod whose grace period is 0.
-                let is_over = is_finished(&pod.object) || pod.object.metadata.deletion_grace_period_seconds == Some(0);
+                let is_over = pod.object.is_finished() || pod.object.metadata.deletion_grace_period_seconds == Some(0);
                 pods.extend(node_of(pod).filter(|_| !is_over).map(|node| User { pod, node, volume }));
             }
         }
         pods.sort_by_key(|User { pod, .. }| {
-            (node_loss::is_lost(&pod.object), pod.object.metadata.creation_timestamp.clone(), pod.key())
+            (pod.object.lost, pod.object.metadata.creation_timestamp.clone(), pod.key())
         });
         let listing = cache.indexed(&NODES_BY_VOLUME, name);
         let using = listing.filter(|node| csi::volumes_in_use(&node.object).iter().any(|used| used == name));
@@ -76,7 +75,7 @@ impl<'a> CsiVolume<'a> {
         self.in_use.contains_key(node)
     }
 
-    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Item<Pod>> {
+    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Item<PodSummary>> {
         self.pods.iter().filter(move |user| user.node == node).map(|user| user.pod)
     }
 
@@ -116,14 +115,14 @@ impl<'a> CsiVolume<'a> {
 
     /// A replaced Pod that never mounted the volume does not keep it from its replacement.
     fn keeps(&self, node: &str) -> bool {
-        self.is_in_use(node) || self.pods_on(node).any(|pod| !node_loss::is_replaced(&pod.object))
+        self.is_in_use(node) || self.pods_on(node).any(|pod| !pod.object.replaced)
     }
 
     /// The Pods that may be given the volume.
     fn waiting(&self) -> impl Iterator<Item = User<'a>> {
         self.pods.iter().copied().filter(|user| {
             let has_node = self.cache.get::<Node>("", user.node).is_some();
-            has_node && !user.pod.deleting() && !node_loss::is_replaced(&user.pod.object)
+            has_node && !user.pod.deleting() && !user.pod.object.replaced
         })
     }
 

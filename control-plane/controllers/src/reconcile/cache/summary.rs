@@ -1,0 +1,240 @@
+//! The form in which Pods are cached. A decoded Pod takes 10 kB or more, most of it for fields that are not set.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use trellis_apiserver::ops::ownership::without_managed_fields;
+use trellis_model::apply::LAST_APPLIED;
+use trellis_model::capabilities::Capabilities;
+use trellis_model::resources::is_finished;
+use trellis_model::{AnyObject, Typed as _, conditions, node_loss, storage, workload};
+
+use super::templates::Templates;
+use crate::reconcile::Cached;
+
+/// What controllers often read of a Pod. [`PodSummary::decode`] has the rest.
+#[derive(Debug, Clone)]
+pub struct PodSummary {
+    /// Without the last applied configuration.
+    pub(crate) metadata: ObjectMeta,
+    /// Holds only [`PodSummary::spec`]: a function that reads more of a Pod gives wrong answers for it.
+    pub(crate) template: Arc<Pod>,
+    pub(crate) node: Option<String>,
+    pub(crate) hostname: Option<String>,
+    pub(crate) claims: Box<[PodClaim]>,
+    /// What its node must support.
+    pub(crate) capabilities: Capabilities,
+    pub(crate) phase: Phase,
+    /// Its Ready condition is True, and it is not `lost`.
+    pub(crate) ready: bool,
+    /// The last transition of its Ready condition.
+    pub(crate) ready_changed: Option<Time>,
+    /// When it was bound, or created if it came with a node.
+    pub(crate) bound_since: Option<Time>,
+    pub(crate) start_time: Option<Time>,
+    /// The latest exit among the containers that are terminated.
+    pub(crate) last_exit: Option<Time>,
+    /// See [`node_loss::is_lost`].
+    pub(crate) lost: bool,
+    /// See [`node_loss::is_replaced`].
+    pub(crate) replaced: bool,
+    /// False from when it is marked as lost until its agent writes its status again.
+    pub(crate) reported: bool,
+    /// See [`workload::awaits_stop`].
+    pub(crate) awaits_stop: bool,
+    /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
+    /// refuses counts as none, so that one Pod's status cannot block its whole Service.
+    pub(crate) ip: Option<Ipv4Addr>,
+    /// Of any one container, except init containers.
+    pub(crate) max_restarts: i32,
+    /// Of all containers together.
+    pub(crate) restarts: i64,
+    /// Shares its memory with the store.
+    json: Bytes,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+    Unknown,
+}
+
+/// A PersistentVolumeClaim that a Pod uses.
+#[derive(Debug, Clone)]
+pub(crate) struct PodClaim {
+    pub name: String,
+    /// It is created for this Pod.
+    pub ephemeral: bool,
+}
+
+impl PodSummary {
+    /// `pod` must have been decoded from `json`.
+    pub(super) fn new(pod: Pod, json: Bytes, templates: &mut Templates, previous: Option<&Self>) -> Self {
+        let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
+        let condition = |type_: &str| conditions::find(status?.conditions.as_ref(), type_);
+        let scheduled = condition("PodScheduled").filter(|c| c.status == "True");
+        let bound_at = scheduled.and_then(|c| c.last_transition_time.as_ref());
+        let containers = status.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();
+        let exits = container_statuses(&pod).filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.clone());
+        let claims =
+            storage::claims_of(&pod).map(|(volume, name)| PodClaim { name, ephemeral: volume.ephemeral.is_some() });
+        let lost = node_loss::is_lost(&pod);
+        Self {
+            node: spec.and_then(|s| s.node_name.clone()).filter(|name| !name.is_empty()),
+            hostname: spec.and_then(|s| s.hostname.clone()).filter(|name| !name.is_empty()),
+            claims: claims.collect(),
+            capabilities: Capabilities::required_by_pod(&pod),
+            phase: match status.and_then(|s| s.phase.as_deref()) {
+                None | Some("Pending") => Phase::Pending,
+                Some("Running") => Phase::Running,
+                Some("Succeeded") => Phase::Succeeded,
+                Some("Failed") => Phase::Failed,
+                Some(_) => Phase::Unknown,
+            },
+            ready: condition("Ready").is_some_and(|c| c.status == "True") && !lost,
+            ready_changed: condition("Ready").and_then(|c| c.last_transition_time.clone()),
+            bound_since: bound_at.or(pod.metadata.creation_timestamp.as_ref()).cloned(),
+            start_time: status.and_then(|s| s.start_time.clone()),
+            last_exit: exits.max(),
+            lost,
+            replaced: node_loss::is_replaced(&pod),
+            reported: status.and_then(|s| s.reason.as_deref()) != Some(node_loss::NODE_LOST),
+            awaits_stop: workload::awaits_stop(&pod),
+            ip: routable_ip(&pod),
+            max_restarts: containers.iter().map(|c| c.restart_count).max().unwrap_or(0),
+            restarts: restarts(&pod),
+            json,
+            template: templates.intern(pod.spec, previous.map(|previous| &previous.template)),
+            metadata: compact(pod.metadata),
+        }
+    }
+
+    /// The whole Pod except `managedFields`, for a write or a rare read.
+    pub fn decode(&self) -> Pod {
+        Pod::from_json(&without_managed_fields(self.json.clone())).expect("the summary was decoded from this JSON")
+    }
+
+    /// The spec as far as replicas share it. It lacks `nodeName`, `hostname`, ephemeral containers, all volumes but
+    /// inline CSI ones, and a bound Pod's node affinity. Containers have only a name, ports, resources and restart policy.
+    pub(crate) fn spec(&self) -> Option<&PodSpec> {
+        self.template.spec.as_ref()
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        matches!(self.phase, Phase::Succeeded | Phase::Failed)
+    }
+
+    /// Whether it counts as a replica: neither finished, terminating, nor replaced on a lost node.
+    pub(crate) fn is_active(&self) -> bool {
+        !self.is_finished() && self.metadata.deletion_timestamp.is_none() && !self.replaced
+    }
+
+    pub(crate) fn claim_names(&self) -> impl Iterator<Item = &str> {
+        self.claims.iter().map(|claim| claim.name.as_str())
+    }
+
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.json.len()
+    }
+}
+
+/// For a Pod that does not come from the cache.
+impl From<Pod> for PodSummary {
+    fn from(pod: Pod) -> Self {
+        let json = AnyObject::from(pod.clone()).encode().into();
+        Self::new(pod, json, &mut Templates::default(), None)
+    }
+}
+
+impl Cached for PodSummary {
+    type Object = Pod;
+
+    fn object_meta(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn to_object(&self) -> Pod {
+        self.decode()
+    }
+
+    fn from_object(pod: Pod) -> Self {
+        pod.into()
+    }
+}
+
+/// The statuses of all containers, init containers last.
+pub(crate) fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    pod.status.iter().flat_map(|s| s.container_statuses.iter().chain(&s.init_container_statuses).flatten())
+}
+
+fn restarts(pod: &Pod) -> i64 {
+    container_statuses(pod).map(|container| i64::from(container.restart_count)).sum()
+}
+
+/// Whether an endpoint may have this address.
+pub(crate) fn is_routable(ip: Ipv4Addr) -> bool {
+    !(ip.is_unspecified() || ip.is_loopback() || ip.is_link_local() || ip.is_multicast())
+}
+
+fn routable_ip(pod: &Pod) -> Option<Ipv4Addr> {
+    let status = pod.status.as_ref().filter(|_| !is_finished(pod))?;
+    let ips = status.pod_ip.iter().chain(status.pod_ips.iter().flatten().map(|ip| &ip.ip));
+    ips.filter_map(|ip| ip.parse().ok()).find(|ip| is_routable(*ip))
+}
+
+fn compact(mut metadata: ObjectMeta) -> ObjectMeta {
+    if let Some(annotations) = &mut metadata.annotations {
+        annotations.remove(LAST_APPLIED);
+    }
+    metadata.annotations.take_if(|annotations| annotations.is_empty());
+    metadata.owner_references.iter_mut().for_each(Vec::shrink_to_fit);
+    metadata
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::reconcile::{Written, pod_deletion};
+    use crate::simulation::Sim;
+
+    #[test]
+    fn replicas_share_a_template_and_a_write_keeps_what_the_summary_lacks() {
+        let labels = json!({"app": "a"});
+        let template = json!({"metadata": {"labels": labels, "annotations": {LAST_APPLIED: "{}"}}, "spec": {
+            "volumes": [{"name": "a", "emptyDir": {}}, {"name": "b", "hostPath": {"path": "/b"}}],
+            "containers": [{"name": "c", "image": "i", "env": [{"name": "A", "value": "b"}]}]}});
+        for (kind, mut spec) in [
+            ("Deployment", json!({"replicas": 3})),
+            ("StatefulSet", json!({"replicas": 3, "serviceName": "a"})),
+            ("DaemonSet", json!({})),
+        ] {
+            let mut sim = Sim::with_nodes(3);
+            spec["selector"] = json!({"matchLabels": labels});
+            spec["template"] = template.clone();
+            let metadata = json!({"namespace": "default", "name": "a"});
+            sim.apply(json!({"apiVersion": "apps/v1", "kind": kind, "metadata": metadata, "spec": spec}));
+            sim.run();
+            let cached: Vec<_> = sim.engine.cache().all::<PodSummary>().cloned().collect();
+            let sharing = cached.iter().filter(|pod| Arc::ptr_eq(&pod.object.template, &cached[0].object.template));
+            assert_eq!(sharing.count(), 3, "{kind}");
+
+            let before = sim.pods().remove(0);
+            let deletion = pod_deletion::delete(&cached[0], &sim.now).unwrap();
+            assert!(matches!(sim.commit(vec![deletion]), Written::Done(_)));
+            let after = sim.pods().remove(0);
+            assert!(after.metadata.deletion_timestamp.is_some());
+            assert!(after.metadata.annotations.unwrap().contains_key(LAST_APPLIED));
+            assert!(after.spec.as_ref().unwrap().containers[0].env.is_some());
+            assert_eq!((after.spec, after.status), (before.spec, before.status));
+        }
+    }
+}
