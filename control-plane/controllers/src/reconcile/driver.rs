@@ -25,6 +25,9 @@ const INPUT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before a leader whose term was fenced checks its leadership again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
+/// How long a round may apply changes, and how long it may reconcile. Commits and inputs wait for the same thread.
+const TIME_SLICE: Duration = Duration::from_millis(20);
+
 /// Builds a fresh set of controllers.
 pub type ControllerFactory = Box<dyn Fn() -> Vec<Box<dyn Controller>> + Send + Sync>;
 
@@ -128,15 +131,18 @@ impl Session<'_> {
             if self.engine.start(level, &Now::read()) {
                 self.inputs.fill(None);
             }
+            self.drain(&mut watcher)?;
             self.read_inputs();
             let now = Now::read();
-            for transaction in self.engine.poll(&now) {
+            let transactions = self.engine.poll_while(&now, &|| now.mono.elapsed() < TIME_SLICE);
+            let has_commits = !transactions.is_empty();
+            for transaction in transactions {
                 self.commit(transaction);
             }
             if self.engine.fenced() {
                 return Ok(());
             }
-            if self.engine.is_behind() {
+            if has_commits || self.engine.is_behind() {
                 tokio::task::yield_now().await;
             }
             let wake = self.next_wake(&now);
@@ -153,6 +159,18 @@ impl Session<'_> {
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
+    }
+
+    /// Takes the results and changes that are ready, so that one plan covers them all.
+    fn drain(&mut self, watcher: &mut Watcher) -> Result<(), Compacted> {
+        while let Some(done) = self.commits.try_join_next() {
+            self.finished(done);
+        }
+        let started = std::time::Instant::now();
+        while watcher.has_more() && started.elapsed() < TIME_SLICE {
+            self.apply(&watcher.poll()?);
+        }
+        Ok(())
     }
 
     /// When a source must be read next; `None`: now.
@@ -221,6 +239,10 @@ impl Session<'_> {
     }
 
     fn finished(&mut self, done: Result<(u64, Written), tokio::task::JoinError>) {
+        // A result must not overtake the notice that its transaction waited.
+        while let Ok(id) = self.waiting.1.try_recv() {
+            self.engine.on_waiting(id);
+        }
         match done {
             Ok((id, result)) => self.engine.on_done(id, result, &Now::read()),
             // Otherwise the key would stay in flight forever.
