@@ -15,6 +15,8 @@ pub mod nodes;
 pub mod oversize;
 pub mod pods;
 mod proxy;
+#[cfg(test)]
+mod reference;
 pub mod request_limiter;
 pub mod resources;
 pub mod response_buffer;

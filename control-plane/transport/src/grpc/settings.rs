@@ -48,6 +48,17 @@ fn required_level(change: &api::SettingChange) -> Option<u32> {
     LATER_SETTINGS.iter().find(|(name, _)| *name == change.name).map(|(_, level)| *level)
 }
 
+/// The level from which a setting can be changed, for the reference page.
+#[cfg(test)]
+pub(super) fn first_level(name: &str) -> u32 {
+    let change = api::SettingChange { name: name.to_owned(), value: Some(String::new()) };
+    required_level(&change).unwrap_or(if name.starts_with(BACKUP_PREFIX) {
+        backup::FEATURE_LEVEL
+    } else {
+        FEATURE_LEVEL
+    })
+}
+
 /// The service.
 #[derive(Debug, Clone)]
 pub struct SettingsService {

@@ -1,0 +1,126 @@
+//! Generates the reference pages of the cluster settings and the gRPC services, and checks that they are current.
+
+use std::{collections::BTreeMap, error::Error, fmt::Write as _, fs};
+
+use prost::Message;
+use trellis_model::settings;
+
+use super::settings::first_level;
+
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference");
+const REGENERATE: &str = "TRELLIS_UPDATE_DOCS=1 cargo test -p trellis-transport reference";
+
+/// A service that is not named here is listed as one between daemons.
+const FOR_CLIENTS: &[(&str, &str)] = &[
+    ("Access", "[Access reviews, tokens and user certificates](../access.md)"),
+    ("Backups", "[Backups with volumes](../recovery.md), and the results of scheduled backups"),
+    ("Certificates", "[Expired and expiring certificates](../operate.md)"),
+    ("Cluster", "Membership and joining"),
+    ("ClusterSettings", "[Cluster settings](settings.md)"),
+    ("Discovery", "The [served kinds](kinds.md), their schemas, and table rows"),
+    ("Evictions", "Deleting a Pod within its [disruption budget](../scheduling.md)"),
+    ("Flows", "[Recent connections and failed DNS names](../flows.md)"),
+    ("Images", "The image store of one node"),
+    ("Inspections", "[Evidence about a Pod](../security.md) from its node"),
+    ("KeyRotation", "[Key rotation](../key-rotation.md)"),
+    ("Metrics", "CPU and memory usage of nodes and Pods"),
+    ("NamespaceRestores", "[Restoring one Namespace](../restore-namespace.md)"),
+    ("Pods", "Streams that a member proxies to the Pod's node agent"),
+    ("Probes", "A test connection from a Pod's network namespace"),
+    ("Recovery", "[Backups and revocation](../recovery.md)"),
+    ("Refusals", "[Requests that the API has refused](../security.md)"),
+    ("Resources", "Objects of every kind"),
+    ("Restores", "[Restoring volumes](../recovery.md)"),
+    ("Upgrades", "[Holding an upgrade](../upgrade.md)"),
+    ("Volumes", "[Volume operations](../volume-operations.md)"),
+];
+
+/// `google.protobuf.FileDescriptorSet`. Only the fields that are used are declared.
+#[derive(Message)]
+struct Descriptors {
+    #[prost(message, repeated, tag = "1")]
+    files: Vec<File>,
+}
+
+#[derive(Message)]
+struct File {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    package: String,
+    #[prost(message, repeated, tag = "6")]
+    services: Vec<Service>,
+}
+
+#[derive(Message)]
+struct Service {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, repeated, tag = "2")]
+    methods: Vec<Method>,
+}
+
+#[derive(Message)]
+struct Method {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+fn check(name: &str, title: &str, body: &str) -> Result<(), Box<dyn Error>> {
+    let path = format!("{DIRECTORY}/{name}");
+    let page = format!("# {title}\n\n<!-- Generated. To update: {REGENERATE} -->\n\n{body}");
+    if std::env::var_os("TRELLIS_UPDATE_DOCS").is_some() {
+        return Ok(fs::write(path, page)?);
+    }
+    assert!(fs::read_to_string(path)? == page, "docs/reference/{name} is stale; run: {REGENERATE}");
+    Ok(())
+}
+
+/// A parser names its range only when it rejects a value.
+fn range(setting: &dyn settings::Definition) -> Option<String> {
+    let error = setting.validate("?").err()?;
+    let (_, range) = error.split_once("seconds from ").or_else(|| error.split_once("number from "))?;
+    range.split(',').next().map(str::to_owned)
+}
+
+#[test]
+fn the_settings_page_is_current() -> Result<(), Box<dyn Error>> {
+    let mut body =
+        "Change these with [`trellis cluster settings`](../configuration.md#cluster-settings). The level is the\n\
+        [feature level](../upgrade.md#feature-levels) from which a setting can be changed.\n\n\
+        | Setting | Default | Range | Level | Meaning |\n|---|---|---|---|---|\n"
+            .to_owned();
+    for &setting in settings::ALL {
+        let default = if setting.default().is_empty() { String::new() } else { format!("`{}`", setting.default()) };
+        let (name, range) = (setting.name(), range(setting).unwrap_or_default());
+        writeln!(
+            body,
+            "| `{name}` | {default} | {range} | {} | {} |",
+            first_level(name),
+            setting.help().replace('|', "\\|")
+        )?;
+    }
+    body.push_str("\n`trellis cluster init` sets `allow-unsafe-sysctls` to `false`. A `backup-directory` in S3 needs the level of `backup-s3-endpoint`.\n");
+    check("settings.md", "Cluster settings", &body)
+}
+
+#[test]
+fn the_services_page_is_current() -> Result<(), Box<dyn Error>> {
+    let mut rows = BTreeMap::new();
+    for File { name: file, package, services } in Descriptors::decode(trellis_proto::DESCRIPTORS)?.files {
+        for Service { name, methods } in services {
+            let methods: Vec<_> = methods.iter().map(|method| format!("`{}`", method.name)).collect();
+            let row = format!("| [`{package}.{name}`](../../proto/proto/{file}) | {} |", methods.join(", "));
+            assert_eq!(rows.insert(name, row), None, "two services have the same name");
+        }
+    }
+    let mut body = "Each name links to its definition. [The gRPC API](../api.md) describes how to call them.\n\n\
+        ## For clients\n\n| Service | Methods | Purpose |\n|---|---|---|\n"
+        .to_owned();
+    for (name, purpose) in FOR_CLIENTS {
+        writeln!(body, "{} {purpose} |", rows.remove(*name).ok_or_else(|| format!("there is no service {name}"))?)?;
+    }
+    body.push_str("\n## Between daemons\n\n| Service | Methods |\n|---|---|\n");
+    rows.values().try_for_each(|row| writeln!(body, "{row}"))?;
+    check("grpc.md", "gRPC services", &body)
+}
