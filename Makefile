@@ -16,7 +16,7 @@ CONFORMANCE_SETTINGS := E2E_TEST,E2E_IMAGES,E2E_REGISTRY_IMAGE,E2E_PROCS,E2E_SKI
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-verdicts test-explore test-operations test-parity tables test-conformance test-vm test-arm64 bench bench-scale chaos fuzz check fmt dist dist-static release deb image artifacts publish install-manifest test-packaging test-image next box vagrant
+.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-verdicts test-explore test-operations test-parity tables test-conformance test-vm test-arm64 bench bench-scale bench-tables chaos fuzz check fmt dist dist-static release deb image artifacts publish install-manifest test-packaging test-image next box vagrant
 
 help: ## List the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -96,7 +96,7 @@ test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, 
 	@$(CARGO) build --profile $(PROFILE) --bins
 	@$(if $(ROOT),$(ROOT) --preserve-env=$(CONFORMANCE_SETTINGS)) scripts/conformance $(BIN) $(TARGET)/conformance "$$FOCUS"
 
-bench: ## Run the benchmarks, with etcd and podman for comparison; writes target/bench/latest.json
+bench: ## Run the benchmarks, with etcd, kube-apiserver, podman and Nomad for comparison; writes target/bench/latest.json
 	@scripts/need build
 	@scripts/need bench
 	@$(CARGO) build --release --bins
@@ -114,6 +114,9 @@ bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simu
 	@scripts/need bench
 	@$(CARGO) build --release --bins
 	@$(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES)) $(ARGS)
+
+bench-tables: ## Rewrite the tables of docs/benchmarks.md from a complete run of bench and bench-scale
+	@scripts/bench-tables $(ARGS)
 
 fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
 	@scripts/need build

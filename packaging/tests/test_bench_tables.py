@@ -1,0 +1,71 @@
+"""The generator of the tables in docs/benchmarks.md."""
+
+import re
+import runpy
+import unittest
+from pathlib import Path
+from types import SimpleNamespace
+
+ROOT = Path(__file__).resolve().parents[2]
+tables = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts/bench-tables")))
+PAGE = "<!-- results: run -->\nold\n<!-- end -->\nMethod.\n<!-- results: dns scale-plain -->\nold\n<!-- end -->\n"
+MISSING = {"group": "scale-plain", "name": "Kubernetes", "why": "3 of 9 bound", "peer_timed_out": False}
+
+
+def report(group, options):
+    run = {"commit": "1a2b", "program_commits": {"trellis": "1a2b"}, "profile": "release", "cores": 2}
+    run.update(started="2026-01-02T03:04:05Z", options=dict(options), environment={}, finished=True)
+    row = {"group": group, "name": "rate", "value": 1863.4, "unit": "/s", "spread": {"runs": 3, "min": 0.12345, "max": 2000}}
+    row.update(peer="a | <b>", peer_value=521, ratio=3.5766, aim="ratio >= 6", met=False)
+    return {"run": run, "results": [row], "missing": []}
+
+
+def reports():
+    return report("dns", tables.BENCH_OPTIONS), report("scale-plain", tables.SCALE_OPTIONS)
+
+
+class BenchTables(unittest.TestCase):
+    def test_replaces_only_the_tables(self):
+        page = tables.rewrite(PAGE, *reports())
+        self.assertIn(r"| rate | 1,863/s | 0.123 to 2,000 | 521/s (a \| \<b>) | 3.58 | ratio ≥ 6: **missed** |", page)
+        self.assertIn("| `make bench-scale` | 1a2b | release | 2 |", page)
+        self.assertIn("\nMethod.\n", page)
+        self.assertNotIn("old", page)
+        self.assertEqual(tables.rewrite(page, *reports()), page)
+
+    def test_a_peer_that_timed_out_is_a_result(self):
+        bench, scale = reports()
+        scale["missing"].append({**MISSING, "peer_timed_out": True})
+        scale["results"][0].update(peer=None, peer_value=None, ratio=None, met=None)
+        self.assertIn("ratio ≥ 6: not compared |\n| Kubernetes |  |  | 3 of 9 bound |", tables.rewrite(PAGE, bench, scale))
+
+    def test_refuses_what_is_not_one_complete_release_run(self):
+        for reason, spoil in [
+            ("profile is 'debug'", lambda r: r["run"].update(profile="debug")),
+            ("without a commit", lambda r: r["run"].update(commit=None)),
+            ("mixed commits", lambda r: r["run"].update(commit="ffff", program_commits={"trellis": "ffff"})),
+            ("trellis is from ffff", lambda r: r["run"].update(program_commits={"trellis": "ffff"})),
+            ("numbers of cores", lambda r: r["run"].update(cores=8)),
+            ("did not finish", lambda r: r["run"].update(finished=False)),
+            ("not at its default", lambda r: r["run"]["options"].update(quick=True, nodes=[10])),
+            ("TRELLIS_PATIENCE was set", lambda r: r["run"].update(environment={"TRELLIS_PATIENCE": "5"})),
+            ("not measured: Kubernetes", lambda r: r["missing"].append(MISSING)),
+            ("no results for", lambda r: r["results"].clear()),
+            ("no table for: new", lambda r: r["results"][0].update(group="new")),
+            ("malformed field", lambda r: r["results"][0].update(value=None)),
+        ]:
+            for side in range(2):
+                both = reports()
+                spoil(both[side])
+                with self.subTest(reason, side=side), self.assertRaisesRegex(tables.Refused, reason):
+                    tables.rewrite(PAGE, *both)
+
+    def test_refuses_an_unclosed_marker(self):
+        with self.assertRaisesRegex(tables.Refused, "unclosed"):
+            tables.rewrite(PAGE.replace("<!-- end -->", "", 1), *reports())
+
+    def test_the_page_has_one_place_for_each_group(self):
+        groups = re.findall(r'^    \("([a-z-]+)", ', (ROOT / "lab/bench/src/lib.rs").read_text(), flags=re.M)
+        groups += re.findall(r'"(scale-[a-z-]+)"', (ROOT / "lab/bench/src/scale/workload.rs").read_text())
+        blocks = tables.BLOCK.findall((ROOT / "docs/benchmarks.md").read_text())
+        self.assertCountEqual([group for names, _ in blocks for group in names.split()], ["run", "startup", *groups])
