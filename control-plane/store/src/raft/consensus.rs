@@ -41,7 +41,7 @@ type DirectoryLock = Box<dyn Send + Sync>;
 #[derive(Debug, Clone)]
 pub struct Consensus {
     pub(super) inner: Arc<Inner>,
-    proposals: proposer::Queue,
+    proposals: proposer::Queues,
     barriers: mpsc::Sender<reads::Waiter>,
 }
 
@@ -102,7 +102,7 @@ impl Inner {
 }
 
 impl Consensus {
-    pub(super) fn new(inner: Arc<Inner>, proposals: proposer::Queue, barriers: mpsc::Sender<reads::Waiter>) -> Self {
+    pub(super) fn new(inner: Arc<Inner>, proposals: proposer::Queues, barriers: mpsc::Sender<reads::Waiter>) -> Self {
         Self { inner, proposals, barriers }
     }
 
@@ -151,7 +151,7 @@ impl Consensus {
             unknown: false,
         };
         let stopped = || ProposeError::Stopped("it is shutting down".into());
-        let _pending = self.proposals.push(proposal).await.ok_or_else(stopped)?;
+        let _pending = self.proposals.of_caller().push(proposal).await.ok_or_else(stopped)?;
         answered.await.unwrap_or_else(|_| Err(stopped()))
     }
 

@@ -3,6 +3,10 @@
 //!
 //! Safe to repeat is what was certainly not taken, and what carries a request id, which the
 //! state machine answers from memory the second time. Anything else ends as "outcome unknown".
+//!
+//! The API's batches are formed on its own runtime, after the requests that are ready have run. Another thread would see
+//! their commands arrive one by one, take them for a single caller's, and pay for a batch each. All other threads use a
+//! second proposer on the Raft thread, which does not wait for the API. Both deliver on the Raft thread.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,6 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -64,6 +69,26 @@ pub(super) struct Queue {
     shared: Arc<Shared>,
 }
 
+/// The queues of both proposers.
+#[derive(Debug, Clone)]
+pub(super) struct Queues {
+    /// The runtime that started the member.
+    pub api_runtime: runtime::Id,
+    pub api: Queue,
+    pub others: Queue,
+}
+
+impl Queues {
+    pub(super) fn of_caller(&self) -> &Queue {
+        let is_api = Handle::try_current().is_ok_and(|current| current.id() == self.api_runtime);
+        if is_api { &self.api } else { &self.others }
+    }
+
+    pub(super) fn pending(&self) -> usize {
+        self.api.pending() + self.others.pending()
+    }
+}
+
 /// The proposer's end.
 pub(super) struct Proposed {
     proposals: mpsc::Receiver<Proposal>,
@@ -72,7 +97,7 @@ pub(super) struct Proposed {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Callers are on other threads. While a batch fills, they wake the proposer only when so many are queued.
+    /// Callers may be on other threads. While a batch fills, they wake the proposer only when so many are queued.
     wake_at: AtomicUsize,
     filled: Notify,
     pending: AtomicUsize,
@@ -106,7 +131,7 @@ impl Queue {
         Some(pending)
     }
 
-    pub(super) fn pending(&self) -> usize {
+    fn pending(&self) -> usize {
         self.shared.pending.load(Ordering::Relaxed)
     }
 }
@@ -190,6 +215,7 @@ fn take(waiting: &mut VecDeque<Proposal>) -> Vec<Proposal> {
 pub(super) async fn run(inner: Arc<Inner>, mut queue: Proposed) {
     let mut waiting: VecDeque<Proposal> = VecDeque::new();
     let mut under_way = JoinSet::new();
+    let raft_thread = &inner.runtimes.raft;
     let mut commands = 0;
     let mut company = Company::default();
     // Until when the next batch may wait for company, and whether beside nothing.
@@ -207,10 +233,11 @@ pub(super) async fn run(inner: Arc<Inner>, mut queue: Proposed) {
             let (inner, batch) = (inner.clone(), take(&mut waiting));
             let count = batch.len();
             commands += count;
-            under_way.spawn(async move {
+            let delivery = async move {
                 deliver(&inner, batch).await;
                 count
-            });
+            };
+            under_way.spawn_on(delivery, raft_thread);
         }
         due = false;
         held = hold(held, waiting.len(), under_way.len(), Instant::now());

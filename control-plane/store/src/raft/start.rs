@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -109,7 +110,7 @@ pub async fn start(options: Options, store: Store) -> Result<(Consensus, PeerSer
     let failed = |error: &dyn std::fmt::Display| StartError::Raft(format!("cannot run its threads: {error}"));
     let threads = Threads::start().await.map_err(|error| failed(&error))?;
     let runtimes = threads.runtimes();
-    let starting = runtimes.raft.spawn(start_on_raft_thread(options, store, runtimes.clone()));
+    let starting = runtimes.raft.spawn(start_on_raft_thread(options, store, runtimes.clone(), Handle::current()));
     let (consensus, services) = starting.await.map_err(|error| failed(&error))??;
     let shut_down = consensus.inner.shut_down.clone();
     tokio::spawn(async move {
@@ -123,6 +124,7 @@ async fn start_on_raft_thread(
     options: Options,
     store: Store,
     runtimes: Runtimes,
+    api_runtime: Handle,
 ) -> Result<(Consensus, PeerServices), StartError> {
     let Opened { lock, log, snapshots } = open(&options).await?;
     let log = log.purging_in_background();
@@ -160,10 +162,14 @@ async fn start_on_raft_thread(
         shut_down: CancellationToken::new(),
     });
     let stop = inner.stopped.clone();
-    let (proposals, proposed) = proposer::queue();
+    let [api, others] = [&api_runtime, &inner.runtimes.raft].map(|runtime| {
+        let (queue, proposed) = proposer::queue();
+        runtime.spawn(stop.clone().run_until_cancelled_owned(proposer::run(inner.clone(), proposed)));
+        queue
+    });
+    let proposals = proposer::Queues { api_runtime: api_runtime.id(), api, others };
     let (barriers, asked) = mpsc::channel(reads::QUEUE);
     run(&stop, Box::pin(addresses::follow_membership(inner.clone())));
-    run(&stop, Box::pin(proposer::run(inner.clone(), proposed)));
     run(&stop, Box::pin(reads::run(inner.clone(), asked)));
     run(&stop, Box::pin(leader::hear_news(inner.clone())));
     run(&stop, Box::pin(membership::see_through(inner.clone())));

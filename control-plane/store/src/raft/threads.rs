@@ -1,6 +1,6 @@
 //! The two threads of a Raft member.
 //!
-//! `raft` runs openraft, the proposer and all connections between members. It never takes the store's lock, so no
+//! `raft` runs openraft, the delivery of batches and all connections between members. It never takes the store's lock, so no
 //! request can delay a heartbeat or a vote. `raft-apply` does everything that needs the lock. A batch of writes crosses
 //! threads four times: to `raft`, to `raft-apply`, and back.
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use trellis_store::raft::disk::SyncSite;
 use trellis_store::raft::simdisk::SimDisk;
 use trellis_store::raft::{LeaderError, MemberError, ProposeError, Tuning};
@@ -25,6 +26,26 @@ fn calm() -> Tuning {
         deadline: Duration::from_secs(15),
         ..Tuning::default()
     }
+}
+
+#[tokio::test]
+async fn a_busy_api_thread_collects_its_writes_and_delays_no_other_threads() {
+    let cluster = Cluster::new(1, calm()).await;
+    let member = cluster.node(1);
+    let mut api_write = Box::pin(member.propose(put("api", "x")));
+    assert!((&mut api_write).now_or_never().is_none());
+
+    // Joining blocks the runtime that started the member.
+    let other = member.clone();
+    let controller = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(within("the other thread's write", SOON, other.propose(put("controller", "x")))).unwrap()
+    });
+    assert!(controller.join().unwrap().done().is_some());
+    assert!(member.store().get(&key("api")).is_none(), "its batch is open until the runtime is free");
+
+    within("the API's write", SOON, api_write).await.unwrap();
+    assert!(member.store().get(&key("api")).is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
