@@ -70,6 +70,16 @@ impl DiskErrors {
     /// Whether the call must fail. For a sync, the writes that it covers are gone by then.
     pub fn fails(&mut self, thread: i32, access: &Access, role: Role) -> bool {
         if !self.scope.contains(access, role) {
+            // A file in scope may be synced under another name.
+            if let Some(file) = access.file().filter(|_| access.syncs()) {
+                self.unsynced.keep(Some(file));
+                return self.unsynced.take_error(thread, file);
+            }
+            return false;
+        }
+        // sync(2) cannot return an error, and neither could syncfs(2) before Linux 5.8, so callers expect none.
+        if matches!(access, Access::SyncAll(_)) {
+            self.unsynced.keep(None);
             return false;
         }
         let is_eligible = match self.operations {
@@ -94,10 +104,11 @@ impl DiskErrors {
     }
 
     fn track(&mut self, thread: i32, access: &Access, fails: bool) -> std::io::Result<()> {
+        let Some(file) = access.file() else { return Ok(()) };
         match access {
-            _ if access.syncs() && fails => self.unsynced.discard(thread, access.file())?,
-            _ if access.syncs() => self.unsynced.keep(access.file()),
-            Access::Write { file, range, .. } if !fails => self.unsynced.record(thread, file, range)?,
+            _ if access.syncs() && fails => self.unsynced.discard(thread, file)?,
+            _ if access.syncs() => self.unsynced.keep(Some(file)),
+            Access::Write { range, .. } if !fails => self.unsynced.record(thread, file, range)?,
             _ => {}
         }
         Ok(())

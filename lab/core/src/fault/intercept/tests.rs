@@ -90,6 +90,17 @@ fn a_failed_sync_discards_overwrites_and_appends() {
 }
 
 #[test]
+fn a_failed_sync_keeps_what_an_earlier_sync_has_saved() {
+    for sync in ["sync -f data", "ln data/log data/link; sync data/link", "cd data; mv log a; sync a; mv a log; cd .."]
+    {
+        let mut shell = Shell::with(errors(Operations::Sync));
+        assert_eq!(shell.run(&format!("printf er >> data/log; {sync}")), "", "{sync}");
+        assert!(shell.run("printf lost >> data/log; sync data/log").contains("Input/output error"), "{sync}");
+        assert_eq!(shell.run("cat data/log"), "older", "{sync}");
+    }
+}
+
+#[test]
 fn only_syncs_in_the_volume_are_delayed() {
     let delay = Duration::from_millis(300);
     let mut shell = Shell::with(Interception::DiskSlow { delay, file: FilePattern::default() });

@@ -72,15 +72,12 @@ impl Unsynced {
         self.files.retain(|other, _| file.is_some_and(|file| id(file) != *other));
     }
 
-    /// For a sync that fails. `None` stands for all files.
-    pub fn discard(&mut self, thread: i32, file: Option<&OpenFile>) -> io::Result<()> {
-        let mut result = Ok(());
-        for (id, original) in self.files.extract_if(.., |other, _| file.is_none_or(|file| id(file) == *other)) {
-            let others = original.writers.iter().filter(|writer| **writer != thread);
-            self.uninformed.extend(others.map(|writer| (*writer, id)));
-            result = result.and(original.restore());
-        }
-        result
+    /// For a sync that fails.
+    pub fn discard(&mut self, thread: i32, file: &OpenFile) -> io::Result<()> {
+        let Some(original) = self.files.remove(&id(file)) else { return Ok(()) };
+        let others = original.writers.iter().filter(|writer| **writer != thread);
+        self.uninformed.extend(others.map(|writer| (*writer, id(file))));
+        original.restore()
     }
 
     /// Whether the thread has lost writes to the file without getting an error. It is true only once.
