@@ -26,6 +26,7 @@ use crate::{
     fault::{
         intercept::{Interception, Kind, MAX_PROBE_DELAY, Operations},
         state::WHOLE,
+        volume::FilePattern,
     },
     plan::{PodTarget, Targets},
 };
@@ -208,6 +209,13 @@ impl Injector for Intercept {
 
     fn intercepted_calls(&self) -> Option<u64> {
         Some(self.victims.iter().flat_map(|victim| &victim.hits).sum())
+    }
+
+    fn unmatched_pattern(&self) -> Option<&FilePattern> {
+        let (Interception::DiskError { file, .. } | Interception::DiskSlow { file, .. }) = &self.plan.fault else {
+            return None;
+        };
+        (self.intercepted_calls() == Some(0) && *file != FilePattern::default()).then_some(file)
     }
 
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {

@@ -86,6 +86,11 @@ pub(crate) trait Injector {
         None
     }
 
+    /// After `undo`: the user's file pattern, if the fault affected no call.
+    fn unmatched_pattern(&self) -> Option<&crate::fault::volume::FilePattern> {
+        None
+    }
+
     /// Like [`Injector::prove_effect`]. It may be called long after `undo`, and after other faults of its targets.
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation>;
 }

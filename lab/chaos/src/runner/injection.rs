@@ -309,6 +309,10 @@ impl<'a> Runner<'a> {
         batch.0[index].phase = Phase::Undone;
         self.faults[record].end = Some(self.clock.now());
         self.faults[record].intercepted_calls = batch.0[index].injector.intercepted_calls();
+        // The probe ignores the pattern, so its proof would hide a wrong one.
+        if let Some(pattern) = batch.0[index].injector.unmatched_pattern() {
+            self.faults[record].effect = Proof::Failed(format!("it affected no call on a file that matches {pattern}"));
+        }
         if fault.action.cuts_power() {
             for node in &nodes {
                 self.traffic.start_client(node)?;
