@@ -33,6 +33,9 @@ pub(crate) struct FaultRecord {
     pub only_degrades: bool,
     /// The duration that the seed chose.
     pub planned: Seconds,
+    /// Its `at`.
+    #[serde(skip)]
+    pub planned_start: Option<Seconds>,
     /// Repeats the damage of a `corrupt` fault.
     #[serde(skip)]
     pub seed: Option<u32>,
@@ -56,6 +59,12 @@ impl FaultRecord {
     /// Unbounded if it was not undone.
     pub fn span(&self) -> Range<Seconds> {
         self.start..self.end.unwrap_or(f64::INFINITY)
+    }
+
+    /// Whether it was planned to start during `other`, but started after it.
+    pub fn missed_overlap_with(&self, other: &Self) -> bool {
+        let (Some(start), Some(other_start)) = (self.planned_start, other.planned_start) else { return false };
+        (other_start..other_start + other.planned).contains(&start) && self.start > other.span().end
     }
 
     /// Whether the impaired nodes are entirely out of the cluster's reach.

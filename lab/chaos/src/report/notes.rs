@@ -11,6 +11,8 @@ use crate::{
 /// A note names this many faults, and counts the rest.
 const MAX_NAMED_FAULTS: usize = 5;
 const MAX_NAMED_GAPS: usize = 3;
+/// A fault that starts more seconds than this after its `at` gets a note.
+const NOTABLE_DELAY: f64 = 3.0;
 
 impl Report {
     /// Short enough for the verdict's line.
@@ -51,6 +53,11 @@ impl Report {
                 fault.label
             ));
         }
+        let late = self.faults.iter().zip(1..).filter_map(|(fault, number)| {
+            let at = fault.planned_start.filter(|at| fault.start - at > NOTABLE_DELAY)?;
+            Some(format!("Fault {number}, {}, started at {:.1} s instead of {at:.1} s.", fault.label, fault.start))
+        });
+        notes.extend(late.take(MAX_NAMED_FAULTS));
         let missed: Vec<String> =
             self.missed().map(|(index, f)| format!("{} (fault {})", f.label, index + 1)).collect();
         if !missed.is_empty() {

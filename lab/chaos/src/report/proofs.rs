@@ -13,6 +13,11 @@ pub(crate) fn judge_proofs(faults: &[FaultRecord]) -> Outcome {
         return Outcome::not_run(NAME, "no fault was injected");
     }
     for fault in faults {
+        if let Some(other) = faults.iter().find(|other| fault.missed_overlap_with(other)) {
+            let why =
+                format!("{} did not overlap with {}: a target was not available in time", fault.label, other.label);
+            return Outcome::not_run(NAME, why);
+        }
         for (proof, claim) in [(&fault.effect, "took effect"), (&fault.undone, "was undone")] {
             if !proof.holds() {
                 return Outcome::not_run(NAME, format!("no proof that {} {claim}: {}", fault.label, proof.text()));

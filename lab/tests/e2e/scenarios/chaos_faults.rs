@@ -30,6 +30,7 @@ pub const LONG: &[Scenario] = &[
     Scenario { name: "chaos_faults_end_after_the_test_is_killed", body: killed_test },
     Scenario { name: "chaos_faults_of_disks_and_clocks_reach_a_pod_and_end_with_the_test", body: disks_and_clocks },
     Scenario { name: "chaos_faults_of_partial_partitions_are_proven", body: partial_partitions },
+    Scenario { name: "chaos_faults_end_while_another_waits_for_its_target", body: waiting_for_target },
 ];
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");
@@ -105,6 +106,18 @@ fn partial_partitions(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// A frozen Pod cannot be frozen again, so the second fault can start only after the first.
+fn waiting_for_target(cluster: &mut Cluster) -> Outcome {
+    cluster.import_web_image();
+    start_pod(cluster, "db", "n1", None);
+    let ran = run(cluster, &["0s", "1s"].map(|at| timed("freeze-pod", at, "2s", "pod = 'db'")).concat());
+    assert_eq!(ran.code, 2, "{}{}", ran.stderr, ran.stdout);
+    assert!(ran.stdout.contains("did not overlap"), "{}{}", ran.stderr, ran.stdout);
+    let undone: Vec<Value> = faults(cluster).iter().map(|fault| fault["undone"]["status"].clone()).collect();
+    assert_eq!(undone, ["proven"; 2]);
+    Outcome::Passed
+}
+
 fn disks_and_clocks(cluster: &mut Cluster) -> Outcome {
     cluster.import_web_image();
     let container = json!({"name": "main", "image": web::IMAGE, "volumeMounts": [{"name": "data", "mountPath": "/d"}]});
@@ -130,6 +143,10 @@ fn disks_and_clocks(cluster: &mut Cluster) -> Outcome {
 
     proven(cluster, &(overlapping("1s") + &timed("corrupt", "2s", "0s", "pod = 'db'; mode = 'truncate'; bytes = 4")));
     assert_eq!(exec("cat /d/log").ok(), "abc");
+
+    let mistyped = run(cluster, &timed("disk-error", "0s", "1s", "pod = 'db'; file = '*.typo'"));
+    assert_eq!(mistyped.code, 2, "{}", mistyped.stdout);
+    assert!(mistyped.stdout.contains("*.typo"), "{}", mistyped.stdout);
     Outcome::Passed
 }
 

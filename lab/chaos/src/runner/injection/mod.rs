@@ -1,5 +1,7 @@
 //! Injects the faults at their times, and waits for the cluster to converge after them.
 
+mod targets;
+
 use std::{
     thread,
     time::{Duration, Instant},
@@ -12,13 +14,12 @@ use crate::{
     Error, Result,
     clock::Seconds,
     cluster::api::condition,
-    faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof, job},
-    host, impact, objects,
-    observer::leader_of,
+    faults::{self, Context, FaultRecord, Injector, Observation, Overlap, Progress, Proof},
+    impact, objects,
     outages::senders::Senders,
-    plan::{self, Answers, Selector, Step, Targets, View},
+    plan::{self, Selector, Step},
     report::printable,
-    scenario::{Action, Fault, Target},
+    scenario::{Action, Fault},
 };
 
 /// Undisturbed traffic before the first random fault.
@@ -27,7 +28,6 @@ const LEAD_IN: Duration = Duration::from_secs(1);
 const EFFECT_LIMIT: Duration = Duration::from_secs(10);
 /// Twice the time for which a node's pressure condition outlasts its cause by default.
 const PRESSURE_LIMIT: Duration = Duration::from_secs(60);
-const TARGET_COMMAND_LIMIT: Duration = Duration::from_secs(10);
 
 /// A fault from its start until its undoing is proven.
 struct Running<'a> {
@@ -99,6 +99,7 @@ impl<'a> Runner<'a> {
                 self.sleep_until(start_of(step), &mut batch)?;
                 planned_ends.push((batch.0.len(), start_of(step) + step.duration.as_secs_f64()));
                 self.begin(step, &mut batch, selector, total)?;
+                planned_ends.retain(|(index, _)| batch.0[*index].phase != Phase::Undone);
             } else if let Some((index, _)) = first_end {
                 planned_ends.retain(|(other, _)| *other != index);
                 self.end(&mut batch, index)?;
@@ -118,83 +119,9 @@ impl<'a> Runner<'a> {
         Context { lab: self.lab, api: &self.api, observed: &self.observed, tracers: &self.tracers, others }
     }
 
-    /// Refuses, before the first fault, one whose target matches nothing, such as a misspelled Pod.
-    pub(super) fn check_targets(&self, planned: &'a [Fault]) -> Result<()> {
-        let since = Instant::now();
-        self.wait("a leader", || {
-            self.observed.lock().status(since).and_then(leader_of).map(drop).ok_or("no leader".into())
-        })?;
-        for (entry, fault) in planned.iter().enumerate() {
-            let step = Step { fault, entry, at: None, duration: fault.duration.min, choice: self.seed, only: None };
-            // The application may still be electing the primary that a command asks for.
-            let has_command = fault.targets().any(|target| matches!(target, Target::Command(_)));
-            let limit = if has_command { self.scenario.converge_within } else { Duration::ZERO };
-            let batch = Batch::default();
-            let (targets, _) = self.select(&step, &batch, &mut Selector::default(), limit)?;
-            let found = faults::injector(fault, targets).check_target(&self.context(&batch, 0));
-            found.map_err(|error| failure(fault, error.to_string()))?;
-        }
-        Ok(())
-    }
-
-    /// Runs the fault's target commands.
-    fn ask_target_commands(&self, fault: &Fault) -> Result<Answers> {
-        let mut answers = Answers::new();
-        for target in fault.targets() {
-            if let Target::Command(target) = target {
-                let command = host::command(self.lab, target.command.words(), &fault.directory);
-                answers.insert(target.clone(), job::run(command, stretched(TARGET_COMMAND_LIMIT))?);
-            }
-        }
-        Ok(answers)
-    }
-
-    /// Waits up to `limit` until every target matches. Also returns the leader.
-    fn select(
-        &self,
-        step: &Step<'a>,
-        batch: &Batch<'a>,
-        selector: &mut Selector,
-        limit: Duration,
-    ) -> Result<(Targets, Option<String>)> {
-        let (fault, topology) = (step.fault, self.lab.topology());
-        let (mut busy, mut stopped) = (Vec::new(), Vec::new());
-        for other in batch.active() {
-            let record = &self.faults[other.record];
-            if other.fault.action.excludes(&fault.action) {
-                busy.extend(record.nodes.iter().chain(&record.pods).cloned());
-            }
-            if other.fault.action.stops_nodes() {
-                stopped.extend(record.nodes.iter().cloned());
-            }
-        }
-        // While another fault is in effect, a status from before it may name a leader that is gone.
-        let by_role = fault.groups.iter().flatten().any(|target| matches!(target, Target::Leader | Target::Follower));
-        let since = (by_role && batch.active().next().is_some()).then(Instant::now);
-        let mut attempt = || {
-            let answers = match self.ask_target_commands(fault) {
-                Ok(answers) => answers,
-                // Waiting does not help a program that cannot be started.
-                Err(error @ Error::Io { .. }) => return Ok(Err(error.to_string())),
-                Err(error) => return Err(error.to_string()),
-            };
-            let observed = self.observed.lock();
-            let leader = match since {
-                Some(since) => observed.status(since).and_then(leader_of),
-                None => observed.history.leaders.last().map(|leadership| leadership.node.as_str()),
-            };
-            let objects = &observed.history.objects;
-            let view = View { topology, objects, leader, busy: &busy, stopped: &stopped, answers: &answers };
-            let targets = selector.select(step, &view).map_err(|error| error.to_string())?;
-            Ok(Ok((targets, leader.map(str::to_owned))))
-        };
-        let selected = self.poll(limit, || attempt().inspect_err(|why: &String| self.announce_wait(why)))?;
-        selected.and_then(|selected| selected).map_err(|why| failure(fault, why))
-    }
-
     fn begin(&mut self, step: &Step<'a>, batch: &mut Batch<'a>, selector: &mut Selector, total: usize) -> Result<()> {
         let (fault, index) = (step.fault, self.faults.len());
-        let (targets, leader) = self.select(step, batch, selector, self.scenario.converge_within)?;
+        let (targets, leader) = self.wait_for_targets(step, batch, selector)?;
         let named = targets.describe(leader.as_deref());
         let mut record = FaultRecord {
             kind: fault.action.kind(),
@@ -205,6 +132,7 @@ impl<'a> Runner<'a> {
             pods: targets.pods.iter().map(ToString::to_string).collect(),
             hit_leader: leader.is_some_and(|leader| targets.nodes().contains(&leader)),
             planned: step.duration.as_secs_f64(),
+            planned_start: step.at.map(|at| at.as_secs_f64()),
             ..FaultRecord::default()
         };
         let mut injector = faults::injector(fault, targets);
