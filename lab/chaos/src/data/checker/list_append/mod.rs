@@ -49,7 +49,7 @@ pub(super) fn check(history: &History, ending: &Ending<'_>) -> Findings {
     let seen = search.shortest.keys().chain(versions.examples.keys());
     let (forbidden, allowed): (Vec<Anomaly>, _) = seen.partition(|anomaly| forbids(level, **anomaly));
     findings.summary = if forbidden.is_empty() {
-        format!("; no anomaly that {level} forbids")
+        format!("; no isolation anomaly that {level} forbids")
     } else {
         format!("; not {level}: {}", names(&forbidden))
     };
