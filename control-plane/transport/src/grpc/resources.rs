@@ -46,7 +46,7 @@ impl ResourcesService {
         request: Request<api::WatchRequest>,
     ) -> Result<Response<(WatchStream, WatchClient)>, Status> {
         let (caller, permit) = self.limits.watch(&request)?;
-        // Netds are told of every Pod, and learn nothing from it that the next call would not refuse them.
+        // Only an agent's watch checks its node's registration again; netd's has no Secrets.
         let agent = peer(&request).filter(|p| matches!(p.identity, Some(Identity::Agent(_)))).cloned();
         let peers_of = request.metadata().get(POLICY_PEERS_METADATA).cloned();
         let r = request.into_inner();

@@ -1,7 +1,7 @@
 //! StatefulSet: one Pod per ordinal, each with a stable name and its own claims.
 //!
 //! An identity never runs twice because its Pod's name is fixed: the replacement cannot be created until the old Pod has
-//! left the API, and it stays there as long as [`awaits_stop`] holds.
+//! left the API, and it stays there as long as [`trellis_model::workload::awaits_stop`] holds.
 //!
 //! Cost of a plan: O(own Pods · claim templates + orphaned Pods and revisions in the namespace), whatever `replicas` is.
 

@@ -1,10 +1,9 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
-use k8s_openapi::api::core::v1::Pod;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::{Event, Node, PersistentVolumeClaim, Taint};
+use k8s_openapi::api::core::v1::{Event, Node, PersistentVolumeClaim, Pod, Taint};
 use serde_json::{Value, json};
 use trellis_model::{Resource, Typed, merge};
 
