@@ -71,7 +71,7 @@ impl Spool {
         index.flush().map_err(ArchiveError::Spool)
     }
 
-    /// Writes what [`super::pack`] would have written at the time of the copy, and frees the copy as it goes.
+    /// Writes what [`super::pack()`] would have written at the time of the copy, and frees the copy as it goes.
     pub fn pack(mut self, layout: Option<Layout>, out: &mut dyn Write) -> Result<Summary, ArchiveError> {
         self.index.rewind().map_err(ArchiveError::Spool)?;
         let mut index = BufReader::new(&self.index);
