@@ -71,6 +71,7 @@ install_programs() {
     mkdir -p "$prefix/bin" "$prefix/lib/trellis" || refuse "cannot write to $prefix: use sudo or --prefix"
     staged=$programs
     for program in $programs; do
+        [ ! -d "$prefix/$program" ] || refuse "$prefix/$program is a directory"
         install -m 755 "$release/bin/${program##*/}" "$prefix/$program.$$" || refuse "cannot write $prefix/$program"
     done
     for program in $programs; do mv -f "$prefix/$program.$$" "$prefix/$program"; done

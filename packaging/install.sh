@@ -70,6 +70,7 @@ member=/var/lib/trellis/control-plane
 changed=
 stopped=
 is_downgrade=
+is_unfinished=
 
 version_of() { "$1" version --client 2>/dev/null | sed -n 's/^Client Version: \([^ ]*\).*/\1/p'; }
 
@@ -77,10 +78,12 @@ installed_path() {
     case " $commands " in *" $1 "*) echo "$prefix/bin/$1" ;; *) echo "$lib/$1" ;; esac
 }
 
+member_level() { sed -n 's/.*"version": *\([0-9][0-9]*\).*/\1/p' "$member/member.json"; }
+
 # This needs no program, so it also works if the installed ones are broken.
 check_member_level() {
     [ -e "$member/member.json" ] || return 0
-    level=$(sed -n 's/.*"version": *\([0-9][0-9]*\).*/\1/p' "$member/member.json")
+    level=$(member_level)
     [ -n "$level" ] || fail "cannot roll back: $member/member.json has no feature level"
     [ "$level" -le 3 ] ||
         fail "cannot roll back: this member is at feature level $level, and the previous release only supports 3; restore a backup instead"
@@ -94,8 +97,10 @@ check_rollback() {
     if [ "$to" != 0.1.0 ] || ! "$previous/bin/trellis" cluster rotate --help >/dev/null 2>&1; then
         fail "cannot roll back: the programs in $previous are not those of commit 1df8cd4e, the release before this one"
     fi
-    is_downgrade=1
     check_member_level
+    # `trellis` is replaced last, so an interrupted rollback has only restarts left.
+    if cmp -s "$prefix/bin/trellis" "$previous/bin/trellis"; then return 0; fi
+    is_downgrade=1
     verdict=0
     "$prefix/bin/trellis" node check-rollback || verdict=$?
     case $verdict in
@@ -154,24 +159,47 @@ done
 umask 022
 [ -d /run/systemd/system ] || fail "systemd does not run this machine, and Trellis is installed only where it does"
 
-# put SOURCE TARGET MODE: copies if different, by a rename, so that a running program is not written to.
-put() {
-    if [ -e "$2" ] && cmp -s "$1" "$2"; then
-        return 0
-    fi
-    if [ -e "$2" ]; then echo "  updated $2"; else echo "  new     $2"; fi
-    mkdir -p "$(dirname "$2")"
-    cp "$1" "$2.new"
-    chown 0:0 "$2.new"
-    chmod "$3" "$2.new"
-    mv -f "$2.new" "$2"
-    changed="$changed $(basename "$2")"
+# stage SOURCE TARGET MODE: copies to TARGET.new, if they differ. A full disk thus fails before anything is replaced.
+stage() {
+    unstage "$@"
+    [ ! -d "$2" ] || fail "$2 is a directory; nothing was changed"
+    cmp -s "$1" "$2" || { mkdir -p "${2%/*}" && cp "$1" "$2.new" && chown 0:0 "$2.new" && chmod "$3" "$2.new"; } ||
+        fail "cannot write $2.new; nothing was changed"
 }
 
-put_commands() {
+unstage() { [ ! -e "$2.new" ] || rm "$2.new"; }
+
+# By a rename, so that a running program is not written to.
+replace() {
+    [ -e "$2.new" ] || return 0
+    if [ -e "$2" ]; then echo "  updated $2"; else echo "  new     $2"; fi
+    mv -f "$2.new" "$2"
+    changed="$changed ${2##*/}"
+}
+
+each_command() {
     for program in $commands; do
-        [ ! -e "$here/bin/$program" ] || put "$here/bin/$program" "$prefix/bin/$program" 755
+        [ ! -e "$here/bin/$program" ] || "$1" "$here/bin/$program" "$prefix/bin/$program" 755
     done
+}
+
+# each_file ACTION: runs `ACTION SOURCE TARGET MODE` for all that is installed.
+# The newer `trellis` comes first and goes last, so that it can check the rollback of an interrupted run.
+each_file() {
+    [ -n "$rollback" ] || each_command "$1"
+    [ ! -e "$here/install.sh" ] || "$1" "$here/install.sh" "$lib/install.sh" 755
+    for program in $daemons; do "$1" "$here/bin/$program" "$lib/$program" 755; done
+    "$1" "$here/uninstall.sh" "$lib/uninstall.sh" 755
+    for file in $unit_files; do "$1" "$rendered/$file" "$units/$file" 644; done
+    for file in $config_files; do "$1" "$here/systemd/${file%%:*}" "$config/${file#*:}" 644; done
+    [ -z "$rollback" ] || each_command "$1"
+}
+
+clean_up() {
+    each_file unstage
+    rm -rf "$rendered"
+    for service in $stopped; do systemctl start --no-block "$service"; done
+    [ -z "$is_unfinished" ] || echo "install.sh: this machine may run programs of two releases; repeat the command" >&2
 }
 
 # keep FILE PATH-IN-A-RELEASE
@@ -221,6 +249,8 @@ await_hold() {
     for _ in $(seq 120); do
         if [ ! -e "$member/upgrade-hold" ]; then
             echo "The feature level is held. See \`trellis cluster upgrade status\`."
+            [ "$(member_level)" -le 3 ] ||
+                echo "install.sh: warning: this upgrade was already final, so the hold only affects the next one" >&2
             return 0
         fi
         sleep 1
@@ -229,8 +259,6 @@ await_hold() {
 }
 
 stop_for_downgrade() {
-    trap 'for service in $stopped; do systemctl start --no-block "$service"; done' EXIT
-    trap 'exit 1' HUP INT TERM
     for service in trellis-control-plane trellis-node-agent; do
         [ "$(systemctl is-active $service || true)" != inactive ] || continue
         stopped="$stopped $service"
@@ -243,24 +271,18 @@ stop_for_downgrade() {
 }
 
 echo "Installing Trellis $(version_of "$here/bin/trellis") below $prefix:"
+rendered=$(mktemp -d /run/trellis-install.XXXXXX)
+trap clean_up EXIT
+trap 'exit 1' HUP INT TERM
+for file in $unit_files; do sed "s|@LIBDIR@|$lib|g" "$here/systemd/$file" >"$rendered/$file"; done
+each_file stage
 [ -z "$hold" ] || request_hold
 [ -z "$is_downgrade" ] || stop_for_downgrade
-mkdir -p "$lib"
 chmod 755 "$lib"
 [ -n "$rollback" ] || keep_previous
 : >"$incomplete"
-# The newer `trellis` comes first and goes last, so that it can check the rollback of an interrupted run.
-[ -n "$rollback" ] || put_commands
-[ ! -e "$here/install.sh" ] || put "$here/install.sh" "$lib/install.sh" 755
-for program in $daemons; do put "$here/bin/$program" "$lib/$program" 755; done
-put "$here/uninstall.sh" "$lib/uninstall.sh" 755
-for file in $unit_files; do
-    sed "s|@LIBDIR@|$lib|g" "$here/systemd/$file" >"$here/.unit"
-    put "$here/.unit" "$units/$file" 644
-done
-rm -f "$here/.unit"
-for file in $config_files; do put "$here/systemd/${file%%:*}" "$config/${file#*:}" 644; done
-[ -z "$rollback" ] || put_commands
+is_unfinished=1
+each_file replace
 sync -f "$lib"
 rm "$incomplete"
 [ -n "$changed" ] || echo "  everything was there already"
@@ -297,6 +319,7 @@ for service in trellis-netd trellis-control-plane trellis-node-agent; do
         ;;
     esac
 done
+is_unfinished=
 [ -z "$rollback" ] || rm -rf "$previous"
 for service in $stopped; do
     timeout 120 systemctl start "$service" || fail "the previous programs are installed, but $service has not started: journalctl -u $service"

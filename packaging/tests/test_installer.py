@@ -142,6 +142,12 @@ class Installer(unittest.TestCase):
         self.replace_tool("install", 'cp "$3" "$4"; [ "${3##*/}" != trellis-shim ]')
         self.assert_refused("cannot write", "--programs-only")
 
+    def test_refuses_a_directory_in_place_of_a_program(self):
+        (self.prefix / INSTALLED[-1]).unlink()
+        (self.prefix / INSTALLED[-1]).mkdir()
+        self.assertIn("is a directory", self.install("--programs-only", code=1))
+        self.assertIn("# old", (self.prefix / INSTALLED[0]).read_text())
+
     def test_joins_with_the_arguments_intact(self):
         checksum = hashlib.sha256(self.server.files[TARBALL]).hexdigest()
         self.install(f"--sha256={checksum}", "--role", "worker", "join", "--token", "a $b *")
