@@ -46,7 +46,7 @@ mod webhook;
 pub(crate) use attributes::{Attributes, delete_options};
 pub use attributes::{Notes, Operation};
 pub(crate) use dynamic::Hooks;
-pub use grandfathered::{IgnoredFields, adapt_grandfathered};
+pub use grandfathered::{IgnoredFields, adapt_grandfathered, next_pod};
 pub use matching::AlternateVersion;
 pub(crate) use matching::{Matcher, Version};
 pub use pipeline::{AGGREGATED_CONTENT, Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};

@@ -16,8 +16,15 @@ use trellis_store::{Command, FEATURE_LEVEL, Op, Outcome};
 use crate::ClusterOps;
 
 const RAISE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How many daemons a refusal names.
+/// How many daemons or objects a refusal names.
 const MAX_NAMED: usize = 5;
+
+/// Who reads a status.
+#[derive(Clone, Copy)]
+enum Audience {
+    Administrator,
+    Node,
+}
 
 /// Holds the cluster at its current level, and returns that.
 pub async fn hold(ops: &Ops) -> Result<u32, ApiError> {
@@ -52,6 +59,16 @@ impl UpgradeOps {
     }
 
     pub async fn status(&self) -> Result<UpgradeStatus, ApiError> {
+        self.status_for(Audience::Administrator).await
+    }
+
+    /// Names neither nodes nor objects.
+    pub async fn status_for_node(&self) -> Result<UpgradeStatus, ApiError> {
+        let status = self.status_for(Audience::Node).await?;
+        Ok(UpgradeStatus { nodes: Vec::new(), finalize_obstacles: Vec::new(), ..status })
+    }
+
+    async fn status_for(&self, audience: Audience) -> Result<UpgradeStatus, ApiError> {
         let nodes = versions::collect(&self.cluster, &self.run_dir).await?;
         let store = self.cluster.ops.store();
         let supported = nodes.iter().filter_map(|node| Some(node.member.as_ref()?.feature_level));
@@ -63,7 +80,7 @@ impl UpgradeOps {
             ..UpgradeStatus::default()
         };
         status.finalize_obstacles = [verdict::members_behind(&status), verdict::workers_behind(&status)].concat();
-        let (rollback, obstacles) = verdict::rollback(&status, || verdict::incompatible_objects(store));
+        let (rollback, obstacles) = verdict::rollback(&status, || verdict::incompatible_objects(store, audience));
         Ok(UpgradeStatus { rollback: rollback.into(), rollback_obstacles: obstacles, ..status })
     }
 

@@ -1,30 +1,75 @@
-//! Finds Pods that the previous release's agent would mishandle.
+//! Finds present and future Pods that the previous release's agent would mishandle.
 
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec, VolumeMount};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, ReplicationController, VolumeMount};
+use trellis_apiserver::admission::next_pod;
 use trellis_model::capabilities::has_best_effort_propagation;
 use trellis_model::resources::is_finished;
-use trellis_model::restart;
+use trellis_model::{AnyObject, Typed, batch, restart};
 use trellis_store::Store;
 
+use super::{Audience, MAX_NAMED};
 use crate::volumes::snapshot::list;
 
 const BIDIRECTIONAL: &str = "Bidirectional";
 
-/// One sentence for each kind of such Pods.
-pub(super) fn incompatible(store: &Store) -> impl Iterator<Item = String> + use<> {
-    let (mut restarting, mut nested) = (0, 0);
-    for item in list::<Pod>(store, None, "") {
-        let Some(spec) = item.object.spec.as_ref().filter(|_| !is_finished(&item.object)) else { continue };
-        restarting += usize::from(restart::overriding(spec).next().is_some());
-        nested += usize::from(has_nested_mount(spec) && !has_best_effort_propagation(&item.object));
+/// One sentence for each problem.
+pub(super) fn incompatible(store: &Store, audience: Audience) -> Vec<String> {
+    let kinds = [
+        all::<CronJob>,
+        all::<DaemonSet>,
+        all::<Deployment>,
+        all::<StatefulSet>,
+        all::<ReplicationController>,
+        all::<Job>,
+        all::<ReplicaSet>,
+        all::<Pod>,
+    ];
+    describe(store, kinds.into_iter().flat_map(|all| all(store)), audience)
+}
+
+fn all<T: Typed>(store: &Store) -> Vec<AnyObject> {
+    list::<T>(store, None, "").into_iter().map(|item| item.object.into()).collect()
+}
+
+fn describe(store: &Store, objects: impl IntoIterator<Item = AnyObject>, audience: Audience) -> Vec<String> {
+    let (mut restarting, mut nested) = (Vec::new(), Vec::new());
+    for object in objects {
+        let Some(pod) = pod_of(store, &object) else { continue };
+        let Some(spec) = &pod.spec else { continue };
+        let name = || format!("{} {}/{}", object.kind().name(), object.namespace(), object.name());
+        restarting.extend(restart::overriding(spec).next().map(|_| name()));
+        nested.extend((has_nested_mount(spec) && !has_best_effort_propagation(&pod)).then(name));
     }
     let found = [
         (restarting, "set a container's restartPolicy or restartPolicyRules; that release ignores them"),
         (nested, "mount a volume inside a Bidirectional mount; that release cannot start such a container"),
     ];
-    found.into_iter().filter(|(count, _)| *count > 0).map(|(count, problem)| format!("{count} Pod(s) {problem}"))
+    let present = found.into_iter().filter(|(names, _)| !names.is_empty());
+    present
+        .map(|(names, problem)| {
+            let examples = match audience {
+                Audience::Administrator => format!(", such as {},", names[..names.len().min(MAX_NAMED)].join(", ")),
+                Audience::Node => String::new(),
+            };
+            format!("{} Pod(s) or workload(s){examples} {problem}", names.len())
+        })
+        .collect()
+}
+
+/// The Pod itself, or a workload's next one. A Deployment or CronJob stands for the workloads that it owns.
+fn pod_of(store: &Store, object: &AnyObject) -> Option<Pod> {
+    let mut owners = object.meta().owner_references.iter().flatten();
+    let is_copy = owners.any(|owner| matches!(owner.kind.as_str(), "Deployment" | "CronJob"));
+    match object {
+        AnyObject::Pod(pod) => (!is_finished(pod)).then(|| Pod::clone(pod)),
+        AnyObject::Job(job) if batch::finished(job).is_some() => None,
+        AnyObject::Job(_) | AnyObject::ReplicaSet(_) if is_copy => None,
+        workload => next_pod(store, workload),
+    }
 }
 
 fn has_nested_mount(spec: &PodSpec) -> bool {
@@ -54,8 +99,36 @@ fn host_path<'a>(spec: &'a PodSpec, mount: &VolumeMount) -> Option<&'a Path> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use trellis_model::Resource;
 
     use super::*;
+
+    #[test]
+    fn a_workload_counts_while_it_can_create_pods() -> anyhow::Result<()> {
+        let template = json!({"spec": {"containers": [{"name": "c", "restartPolicy": "Never"}]}});
+        let spec = json!({"replicas": 0, "selector": {}, "template": template});
+        let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "d", "uid": "u", "controller": true});
+        let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        for (kind, mut manifest, count) in [
+            (Resource::Pod, template, 1),
+            (Resource::CronJob, json!({"spec": {"schedule": "@daily", "jobTemplate": {"spec": spec}}}), 1),
+            (Resource::Deployment, json!({"spec": spec}), 1),
+            (Resource::ReplicaSet, json!({"spec": spec}), 1),
+            (Resource::ReplicaSet, json!({"spec": spec, "metadata": {"ownerReferences": [owner]}}), 0),
+            (Resource::Job, json!({"spec": spec, "status": complete}), 0),
+        ] {
+            manifest["metadata"]["name"] = "payroll".into();
+            let ignored = AnyObject::decode(kind, manifest.to_string().as_bytes())?;
+            assert_eq!(describe(&Store::default(), [ignored], Audience::Node).is_empty(), kind != Resource::Pod);
+            manifest["metadata"]["annotations"]["trellis.dev/container-restart-rules"] = "true".into();
+            let object = AnyObject::decode(kind, manifest.to_string().as_bytes())?;
+            for (audience, is_named) in [(Audience::Administrator, count > 0), (Audience::Node, false)] {
+                let found = describe(&Store::default(), [object.clone()], audience);
+                assert_eq!((found.len(), found.concat().contains("payroll")), (count, is_named), "{manifest}");
+            }
+        }
+        Ok(())
+    }
 
     #[test]
     fn only_a_mount_that_changes_a_bidirectional_one_is_nested() -> serde_json::Result<()> {

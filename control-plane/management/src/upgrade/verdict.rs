@@ -67,8 +67,8 @@ pub(super) fn rollback(
     (RollbackVerdict::Unknown, vec![why])
 }
 
-/// Objects that the previous release can read, but would mishandle. Nodes see this too, so it names none.
-pub(super) fn incompatible_objects(store: &Store) -> Vec<String> {
+/// Objects that the previous release can read, but would mishandle.
+pub(super) fn incompatible_objects(store: &Store, audience: super::Audience) -> Vec<String> {
     let mut volumes = list::<PersistentVolume>(store, None, UNLOCATED);
     volumes.retain(|volume| unlocated_since(&volume.object).is_some());
     let mut sets = list::<ReplicaSet>(store, None, ADMITTED);
@@ -80,7 +80,7 @@ pub(super) fn incompatible_objects(store: &Store) -> Vec<String> {
     let present = found.into_iter().filter(|(count, ..)| *count > 0);
     present
         .map(|(count, what, key, harm)| format!("{count} {what} have the annotation {key}; that release {harm}"))
-        .chain(super::pods::incompatible(store))
+        .chain(super::pods::incompatible(store, audience))
         .collect()
 }
 

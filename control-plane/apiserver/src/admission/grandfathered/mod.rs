@@ -47,6 +47,19 @@ pub fn adapt_grandfathered(store: &Store, object: &mut AnyObject) -> Option<Igno
     Some(ignored)
 }
 
+/// A Pod with a workload's spec, and with the restart rules and mount propagation that its Pods would get.
+pub fn next_pod(store: &Store, workload: &AnyObject) -> Option<Pod> {
+    let mut spec = template_spec(workload)?.clone();
+    if level_4::warning_for(store, workload).is_some() {
+        trellis_model::restart::remove_overrides(&mut spec);
+    }
+    let mut pod = Pod { spec: Some(spec), ..Pod::default() };
+    if is_grandfathered(store, workload) {
+        relax_propagation(&mut pod);
+    }
+    Some(pod)
+}
+
 fn remove_refused_fields(store: &Store, object: &mut AnyObject) -> Option<IgnoredFields> {
     let owners = lineage::grandfathered_owners(store, object);
     let outermost = owners.last()?;

@@ -36,12 +36,8 @@ impl Upgrades for UpgradesService {
         if !is_agent && !caller.may_administer() {
             return Err(forbidden(&caller, "getting the status of an upgrade"));
         }
-        let mut reply = self.upgrade.status().await.map_err(status)?;
-        if is_agent {
-            reply.nodes.clear();
-            reply.finalize_obstacles.clear();
-        }
-        Ok(Response::new(reply))
+        let reply = if is_agent { self.upgrade.status_for_node().await } else { self.upgrade.status().await };
+        reply.map(Response::new).map_err(status)
     }
 
     async fn hold(&self, request: Request<HoldUpgradeRequest>) -> Result<Response<UpgradeStatus>, Status> {
