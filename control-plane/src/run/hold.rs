@@ -1,14 +1,17 @@
-//! Turns the file that `install.sh --hold` leaves into the cluster's hold.
+//! The holds that a member sets by itself: for the file that `install.sh --hold` leaves, and in a restore.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use trellis_apiserver::ops::Ops;
+use trellis_apiserver::ops::{Ops, now_millis};
 use trellis_management::upgrade;
-use trellis_proto::version::HOLD_REQUEST_FILE;
-use trellis_store::raft::Consensus;
+use trellis_proto::version::{HOLD_REQUEST_FILE, ROLLBACK_LEVEL};
+use trellis_store::raft::{Consensus, Hold};
+use trellis_store::{Command, Store};
+
+use super::identity;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -25,6 +28,16 @@ pub(super) fn requested(data_dir: PathBuf, consensus: Consensus, ops: Ops) -> Op
         }
         consensus.set_hold_pending(false);
     })
+}
+
+/// Keeps a restore from finalizing this member's upgrade: `restored` may be older than the hold.
+pub(super) fn carry_over(data_dir: &Path, restored: &Store) -> anyhow::Result<()> {
+    let level = restored.feature_level();
+    if level <= ROLLBACK_LEVEL && identity::recorded_level(data_dir) == Some(ROLLBACK_LEVEL) {
+        let outcomes = restored.apply_commands(vec![(0, Command::new(now_millis(), vec![Hold::set(level)]))]);
+        anyhow::ensure!(Hold::read(restored).is_active(), "cannot hold the feature level: {outcomes:?}");
+    }
+    Ok(())
 }
 
 async fn record(data_dir: &Path, ops: &Ops) -> anyhow::Result<()> {

@@ -65,6 +65,11 @@ pub(super) fn record(data_dir: &Path, id: u64) -> Result<Identity, RunError> {
     Ok(identity)
 }
 
+/// The feature level that this member last saw, if it has a readable record.
+pub(super) fn recorded_level(data_dir: &Path) -> Option<u32> {
+    file::read::<Identity>(&data_dir.join(FILE), FEATURE_LEVEL).ok().flatten().map(|identity| identity.version)
+}
+
 /// Records each rise of the cluster's feature level in `member.json`. A release at level 1 ignores the level in the log
 /// and in snapshots; as leader it would delete a Namespace without deleting the kinds that it does not know.
 pub(super) async fn record_feature_level(settings: &Settings, mut identity: Identity, store: &Store) {

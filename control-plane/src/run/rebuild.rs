@@ -95,6 +95,7 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         let backup_key = read_keys(&settings.config_dir.join(SNAPSHOT_KEY_FILE))?.pop();
         saved::adopt(&settings.config_dir, &old, &sealer, backup_key)?;
         restored::prepare(&old, &sealer, &file.pending_volumes)?;
+        super::hold::carry_over(data, &old)?;
     }
     let store = old.renumbered(now_millis() * 1_000);
     drop(old);

@@ -22,6 +22,7 @@ use trellis_proto::tls::{ClientTls, Credentials};
 use zeroize::Zeroizing;
 
 use super::backup::about;
+use super::upgrade;
 use crate::error::CliError;
 use crate::machine::durable;
 
@@ -39,6 +40,12 @@ pub async fn status_of(api_address: &str, credentials: &Arc<Credentials>) -> Res
     let mut client = Connection::new(vec![format!("https://{api_address}")], tls).cluster();
     let reply = tokio::time::timeout(stretched(STATUS_WITHIN), client.status(StatusRequest {})).await;
     Ok(reply.map_err(|_| Status::unavailable("no answer"))??.into_inner())
+}
+
+async fn held_level(api_address: &str, credentials: &Arc<Credentials>) -> Option<u32> {
+    let connection = Connection::new(vec![format!("https://{api_address}")], ClientTls::to_member(credentials).ok()?);
+    let status = upgrade::call(&connection, upgrade::Action::Status { output: None }).await.ok()??;
+    status.held.then_some(status.feature_level)
 }
 
 /// Refuses to start a second rebuild.
@@ -158,6 +165,9 @@ pub async fn finish(
         "Cluster {:?} was {done} with {} objects. {:?} is its only member.",
         config.cluster_name, rebuilt.objects, config.node_name
     );
+    if let Some(level) = held_level(address, credentials).await {
+        eprintln!("The feature level is held at {level} until `trellis cluster upgrade finalize`.");
+    }
     if let Some(directory) = &rebuilt.previous_data {
         eprintln!("This member's previous data is in {directory}; delete it when you no longer need it.");
     }

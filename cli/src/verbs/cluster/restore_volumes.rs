@@ -196,15 +196,13 @@ async fn complete(operation: Operation<'_>) -> Result<(), CliError> {
     }
     let outdated = match operation.run(Goal::Restored).await? {
         Outcome::Reached => return Ok(()),
-        Outcome::OldControlPlane => "the control plane".to_owned(),
+        Outcome::OldControlPlane => "the cluster is below feature level 4".to_owned(),
         Outcome::OldNode { restore_id, node } => {
             withdraw(operation.session, restore_id).await?;
-            format!("node {node}")
+            format!("node {node} runs an earlier release")
         }
     };
-    eprintln!(
-        "Warning: {outdated} runs an earlier release, so this command imports the volumes and recreates their Pods itself."
-    );
+    eprintln!("Warning: {outdated}, so this command imports the volumes and recreates their Pods itself.");
     operation.import_all().await
 }
 

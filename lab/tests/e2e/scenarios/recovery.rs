@@ -27,7 +27,7 @@ use crate::{
     harness::Outcome,
 };
 
-const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "correct horse battery");
+pub const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "correct horse battery");
 
 #[track_caller]
 fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {

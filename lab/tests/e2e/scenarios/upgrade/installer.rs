@@ -19,6 +19,7 @@ use crate::{
     cluster::{Cluster, LIMIT, Ran, run},
     harness::Outcome,
     images,
+    scenarios::recovery::PASSPHRASE,
 };
 
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
@@ -69,13 +70,28 @@ pub fn one_member(cluster: &mut Cluster) -> Outcome {
         upgrade.cluster.trellis(&["cluster", "remove", member]).ok();
         upgrade.cluster.lab.stop_daemon(member, "control-plane").unwrap();
     }
+    let file = upgrade.cluster.lab.layout().node("n1").path("lab").join("before.backup");
+    let mut backup = upgrade.cluster.trellis_command(&["cluster", "backup", file.to_str().unwrap()]);
+    run(backup.env(PASSPHRASE.0, PASSPHRASE.1), LIMIT).ok();
     upgrade.install("n1", &["--hold"]);
     // A second run must not keep the new programs as the previous ones.
     upgrade.install("n1", &[]);
     upgrade.wait_status(RELEASED_LEVEL, "possible", 6);
+    // The backup is older than the hold.
+    let restore = format!("{}='{}' trellis cluster restore /run/lab/before.backup --yes", PASSPHRASE.0, PASSPHRASE.1);
+    let restored = upgrade.shell("n1", &restore);
+    assert!(restored.code == 0 && restored.stderr.contains("held at 3"), "{restored:?}");
+    upgrade.wait_status(RELEASED_LEVEL, "possible", 6);
+    upgrade.fail_to_copy_in_a_rollback("n1");
     upgrade.install_previous("n1");
     upgrade.check_with_leader("n1");
     refused(&upgrade.rollback("n1", &[]), "no previous programs");
+
+    upgrade.install("n1", &[]);
+    let interrupted = upgrade.shell("n1", &format!("FAIL_RELOAD=1 {PREFIX}/lib/trellis/install.sh --rollback"));
+    refused(&interrupted, "repeat the command");
+    upgrade.rollback("n1", &[]).ok();
+    upgrade.wait_restarted("n1");
 
     upgrade.install("n1", &[]);
     upgrade.shell("n1", "systemctl stop trellis-control-plane").ok();
@@ -231,6 +247,16 @@ impl<'a> Upgrade<'a> {
 
     fn rollback(&self, node: &str, flags: &[&str]) -> Ran {
         self.shell(node, &format!("{PREFIX}/lib/trellis/install.sh --rollback {}", flags.join(" ")))
+    }
+
+    /// The last files cannot be written, and none of the others may change.
+    fn fail_to_copy_in_a_rollback(&self, node: &str) {
+        let files = || self.shell(node, &format!("cksum {PREFIX}/bin/* {PREFIX}/lib/trellis/trellis-*")).ok();
+        let before = files();
+        self.shell(node, &format!("mount -o bind,ro {PREFIX}/bin {PREFIX}/bin")).ok();
+        refused(&self.rollback(node, &[]), "nothing was changed");
+        self.shell(node, &format!("umount {PREFIX}/bin")).ok();
+        assert_eq!(files(), before);
     }
 
     fn install_previous(&mut self, node: &'static str) {

@@ -23,6 +23,7 @@ supervise)
     ;;
 is-active) if [ -d "$state/$unit" ] && [ ! -e "$state/$unit/stopped" ]; then echo active; else echo inactive; fi ;;
 show) cat "$state/$unit/pid" ;;
+daemon-reload) [ -z "${FAIL_RELOAD:-}" ] ;;
 stop) stop ;;
 start) rm -f "$state/$unit/stopped" ;;
 restart) stop && rm "$state/$unit/stopped" ;;
