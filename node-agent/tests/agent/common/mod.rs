@@ -99,6 +99,9 @@ impl Node {
             ("--run-dir", self.run()),
             ("--shim", shim()),
             ("--log-dir", "off".into()),
+            // The agent shares the host's disk, and no result may depend on how full that is.
+            ("--eviction-hard", "nodefs.available<0,nodefs.inodesFree<0".into()),
+            ("--image-gc-high", "100".into()),
         ];
         let namespaces = Namespaces { net: true, ..Namespaces::default() };
         let mut command = NsCommand::new(env!("CARGO_BIN_EXE_trellis-node-agent"), namespaces)
