@@ -89,6 +89,10 @@ fn start_sender(config: &Config, to: usize) -> SyncSender<Message> {
             let messages = iter::once(first).chain(queue.try_iter()).collect();
             let call = Call::Peer { service: service.clone(), to, messages };
             connection = connection.or_else(|| Connection::open(&host).ok());
+            if resends {
+                // The second copy must arrive before the lost replies cause an election.
+                connection = connection.and_then(|open| open.with_reply_timeout(2 * TICK).ok());
+            }
             if connection.as_mut().is_none_or(|connection| connection.call(&call).is_err()) {
                 if resends && connection.is_some() {
                     let _ = Connection::open(&host).and_then(|mut again| again.send(&call));
