@@ -366,9 +366,11 @@ impl<'a> Upgrade<'a> {
         lab.start_daemon(member, daemons.into_iter().find(|d| d.name == "control-plane").unwrap()).unwrap();
         until("the released control plane to refuse the data", || {
             let log = fs::read_to_string(lab.log(member, "control-plane")).map_err(|e| e.to_string())?;
-            let last = || log.lines().last().unwrap_or_default().to_owned();
-            let refusal = format!("member.json: format version {LEVEL} is newer than {released_level}");
-            if log.contains(&refusal) { Ok(()) } else { Err(last()) }
+            let last = || log.lines().rfind(|line| line.starts_with("Error")).unwrap_or_default().to_owned();
+            let by_file = format!("member.json: format version {LEVEL} is newer than {released_level}");
+            // A member that was stopped before it recorded the new level finds it in the Raft log.
+            let by_entry = format!("at feature level {LEVEL}, but this member only supports level {released_level}");
+            if log.contains(&by_file) || log.contains(&by_entry) { Ok(()) } else { Err(last()) }
         });
     }
 
