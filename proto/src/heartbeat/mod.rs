@@ -185,6 +185,11 @@ fn first_member(endpoints: &[String], node: &str) -> String {
     local.or_else(|| endpoints.get(hash % endpoints.len().max(1))).cloned().unwrap_or_default()
 }
 
+/// A local member, unless one is in use. A client on a lab's host has several, and must not alternate between them.
+fn better_member(endpoints: Vec<String>, in_use: &str) -> Option<String> {
+    endpoints.into_iter().find(|endpoint| is_local(endpoint) && !is_local(in_use))
+}
+
 fn next_member(endpoints: &[String], failed: &str) -> String {
     let next = endpoints.iter().position(|endpoint| endpoint == failed).map_or(0, |index| index + 1);
     endpoints.get(next).or(endpoints.first()).cloned().unwrap_or_default()
@@ -195,6 +200,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn only_a_remote_member_is_left_for_a_local_one() {
+        let better = |in_use| better_member(["https://a", "unix:///b", "unix:///c"].map(String::from).to_vec(), in_use);
+        assert_eq!(better("https://a").as_deref(), Some("unix:///b"));
+        assert_eq!([better("unix:///b"), better("unix:///c")], [None, None]);
+    }
 
     #[test]
     fn nodes_prefer_their_own_member_and_otherwise_share_them() {

@@ -12,7 +12,7 @@ use tonic::{Code, Response, Status};
 
 use super::pace::{self, Backoff, Pace, Step};
 use super::{
-    ConfirmError, Confirmation, Driver, MAX_CONFIRMATIONS, MAX_FENCED_PODS, Question, Renewal, Urgency, is_local,
+    ConfirmError, Confirmation, Driver, MAX_CONFIRMATIONS, MAX_FENCED_PODS, Question, Renewal, Urgency, better_member,
 };
 use crate::api::heartbeats_client::HeartbeatsClient;
 use crate::api::nodes_client::NodesClient;
@@ -194,7 +194,7 @@ struct Link<'a> {
 async fn local_member_returns(api: Connection, in_use: &str, instance: String) -> String {
     loop {
         tokio::time::sleep(stretched(LOCAL_RETRY)).await;
-        let Some(local) = api.endpoints().into_iter().find(|e| is_local(e) && e != in_use) else { continue };
+        let Some(local) = better_member(api.endpoints(), in_use) else { continue };
         let Ok(channel) = api.heartbeat_channel(&local) else { continue };
         let request = HeartbeatRequest { sequence: 1, instance: instance.clone(), ..HeartbeatRequest::default() };
         let mut replies = open(channel, stream::iter([request]).chain(stream::pending()));
