@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::{AnyObject, conditions, node_loss};
 
+pub use crate::reconcile::bound_since;
 pub use crate::reconcile::pod_deletion::{delete, remove};
 use crate::reconcile::{Item, Now, PodSummary, Write};
 

@@ -35,7 +35,7 @@ pub mod watch;
 pub mod writer;
 
 pub(crate) use cache::summary::Phase;
-pub use cache::{Cache, Change, Index, PodSummary};
+pub use cache::{Cache, Change, Index, PodSummary, bound_since};
 pub use controller::{Context, Controller, Priority};
 pub use engine::{Engine, Transaction};
 pub use input::{InputSource, Polled};

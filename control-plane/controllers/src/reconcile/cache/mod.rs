@@ -22,7 +22,7 @@ use counts::PodCounts;
 pub use meta::{Meta, Owner};
 pub use metadata::MetadataCache;
 use owners::OwnerGraph;
-pub use summary::PodSummary;
+pub use summary::{PodSummary, bound_since};
 use templates::Templates;
 use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_model::{AnyObject, Resource};

@@ -73,13 +73,18 @@ pub(crate) struct PodClaim {
     pub ephemeral: bool,
 }
 
+/// When a Pod was bound to its node, or its creation time if it was created with a node.
+pub fn bound_since(pod: &Pod) -> Option<&Time> {
+    let scheduled = conditions::find(pod.status.as_ref().and_then(|s| s.conditions.as_ref()), "PodScheduled");
+    let bound_at = scheduled.filter(|c| c.status == "True").and_then(|c| c.last_transition_time.as_ref());
+    bound_at.or(pod.metadata.creation_timestamp.as_ref())
+}
+
 impl PodSummary {
     /// `pod` must have been decoded from `json`.
     pub(super) fn new(pod: Pod, json: Bytes, templates: &mut Templates, previous: Option<&Self>) -> Self {
         let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
         let condition = |type_: &str| conditions::find(status?.conditions.as_ref(), type_);
-        let scheduled = condition("PodScheduled").filter(|c| c.status == "True");
-        let bound_at = scheduled.and_then(|c| c.last_transition_time.as_ref());
         let containers = status.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();
         let exits = container_statuses(&pod).filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.clone());
         let claims =
@@ -99,7 +104,7 @@ impl PodSummary {
             },
             ready: condition("Ready").is_some_and(|c| c.status == "True") && !lost,
             ready_changed: condition("Ready").and_then(|c| c.last_transition_time.clone()),
-            bound_since: bound_at.or(pod.metadata.creation_timestamp.as_ref()).cloned(),
+            bound_since: bound_since(&pod).cloned(),
             start_time: status.and_then(|s| s.start_time.clone()),
             last_exit: exits.max(),
             lost,
