@@ -108,6 +108,21 @@ fn pods_are_replaced_at_once_and_the_originals_are_kept_if_the_node_returns() {
 }
 
 #[test]
+fn a_replaced_pod_is_released_and_adopted_by_its_labels() {
+    let mut sim = cluster();
+    run(&mut sim, "ReplicaSet", 1, json!({}));
+    let (node, name) = (first_node(&sim), sim.pods().remove(0).metadata.name.unwrap());
+    kill(&mut sim, &node);
+    for (app, owners) in [("other", 0), ("web", 1)] {
+        sim.update("default", &name, |pod: &mut Pod| pod.metadata.labels = Some([("app".into(), app.into())].into()));
+        sim.run();
+        let lost = sim.pods().into_iter().find(node_loss::is_replaced).unwrap();
+        assert_eq!(lost.metadata.owner_references.unwrap_or_default().len(), owners, "{app}");
+        assert_eq!(statuses(&sim), ["NodeLost", "Running"]);
+    }
+}
+
+#[test]
 fn an_original_is_deleted_after_its_toleration() {
     let own = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 20}]);
     for (setting, tolerations, seconds) in

@@ -134,13 +134,16 @@ fn check(input: &Input<'_>) -> Write {
 /// Adopts matching Pods that nobody controls, releases own ones that match no more.
 fn claim(input: &Input<'_>, selector: &LabelSelector, writes: &mut Vec<Write>) {
     let matches = |p: &Item<PodSummary>| selector.matches(&p.object.metadata.labels);
-    let mismatched = input.counts.active_with(|labels| !selector.matches(labels));
-    let owned = if mismatched > 0 { input.related.owned() } else { Vec::new() };
-    for pod in owned.iter().filter(|p| pods::active(p) && !matches(p)) {
+    // A replaced Pod becomes a replica again if its node returns.
+    let is_claimable = |p: &Item<PodSummary>| !p.object.is_finished() && !p.deleting();
+    let mut mismatched = input.counts.groups.iter().filter(|(group, _)| !selector.matches(&group.labels[..]));
+    let may_release = mismatched.any(|(_, counts)| counts.active > 0 || input.counts.replaced > 0);
+    let owned = if may_release { input.related.owned() } else { Vec::new() };
+    for pod in owned.iter().filter(|p| is_claimable(p) && !matches(p)) {
         let edit = MetaEdit { drop_owners: vec![input.set.uid().to_owned()], drop_finalizer: None };
         writes.push(Write::EditMeta { key: pod.key(), revision: pod.revision, edit });
     }
-    for pod in input.orphans.iter().filter(|p| pods::active(p) && matches(p)) {
+    for pod in input.orphans.iter().filter(|p| is_claimable(p) && matches(p)) {
         let mut adopted = pod.object.decode();
         let reference = controller_ref(input.kind, input.set.object.meta());
         adopted.metadata.owner_references.get_or_insert_default().push(reference);
