@@ -2,7 +2,7 @@
 //!
 //! A figure alone says what the machine did that minute. So ours and the peer's are taken in
 //! turn, each several times, and what is reported is medians, their spread, and the ratio.
-//! Nothing here passes or fails: the table says which aims were met.
+//! A missed target only shows in the table; a measurement that fails also fails the command.
 #![forbid(unsafe_code)]
 
 mod backup;
@@ -20,6 +20,7 @@ mod memory;
 mod netpath;
 mod network;
 mod nomad;
+mod output;
 mod podman;
 mod podns;
 mod pods;
@@ -146,6 +147,7 @@ const GROUPS: &[Group] = &[
 
 /// Makes a lab of its own, measures, prints, writes the JSON, takes the lab down.
 pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
+    output::check(&request.output)?;
     let given =
         Options { name: Some(request.name.clone()), control_planes: Some(3), workers: Some(2), ..Options::default() };
     let bin_dir = programs.bin_dir(&Layout::of(&request.name));
@@ -170,9 +172,10 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
     let removed = lab.destroy().and(remove_extra_labs(&exe, &request.name));
     let context = contexts::remove_from_users(&request.name);
     print!("{}", report.table());
-    write(&request.output, &report)?;
-    println!("written to {}", request.output.display());
-    measured.and(removed).and(context)
+    if output::write(&request.output, &report)? {
+        println!("written to {}", request.output.display());
+    }
+    measured.and(removed).and(context).and(report.outcome())
 }
 
 /// Runs each group on a thread of its own, which is abandoned at the deadline. That ends the run, because the group
@@ -210,7 +213,7 @@ fn measure(
         *report = figures;
         // One group's failure leaves the others' figures standing.
         if let Err(error) = measured {
-            report.missing(name, &error.to_string());
+            report.failed(name, &error);
             progress.done(&format!("{name} could not be measured: {error}"));
         }
     }
@@ -253,11 +256,4 @@ fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn write(path: &Path, report: &Report) -> Result<()> {
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).map_err(Error::io(folder.display().to_string()))?;
-    }
-    std::fs::write(path, report.json()?).map_err(Error::io(path.display().to_string()))
 }

@@ -40,7 +40,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     }
     for directory in &bench.request.old_bin_dirs {
         if let Err(error) = compare(bench, directory) {
-            bench.report.missing(&format!("earlier-release {}", label(directory)), &error.to_string());
+            bench.report.failed(&format!("earlier-release {}", label(directory)), &error);
         }
     }
     Ok(())

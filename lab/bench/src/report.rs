@@ -178,6 +178,8 @@ pub struct Report {
     group: &'static str,
     figures: Vec<Figure>,
     missing: Vec<Missing>,
+    /// The names in `missing` that fail the command.
+    failures: Vec<String>,
 }
 
 impl Report {
@@ -206,6 +208,28 @@ impl Report {
     /// A group that gave no figures, and why.
     pub fn missing(&mut self, name: &str, why: &str) {
         self.missing.push(Missing { group: self.group, name: name.into(), why: why.into(), peer_timed_out: false });
+    }
+
+    /// A measurement ended with an error. Only a missing prerequisite, such as a peer's program, is tolerated.
+    pub(crate) fn failed(&mut self, name: &str, error: &Error) {
+        self.missing(name, &error.to_string());
+        if !matches!(error, Error::Lacking { .. }) {
+            self.failures.push(name.to_owned());
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.figures.is_empty()
+    }
+
+    /// The result of the command.
+    pub(crate) fn outcome(&self) -> Result<()> {
+        let why = match &self.failures[..] {
+            [] if self.is_empty() => "nothing was measured".to_owned(),
+            [] => return Ok(()),
+            names => format!("these measurements failed: {}", names.join("; ")),
+        };
+        Err(Error::Format { what: "the benchmark".to_owned(), why })
     }
 
     /// A peer was too slow to give a figure. That is a result, so the run is still complete.
@@ -275,7 +299,7 @@ fn plain(value: f64) -> String {
 
 fn short(value: f64) -> String {
     match value.abs() {
-        v if v >= 100.0 => format!("{value:.0}"),
+        v if v >= 100.0 || v == 0.0 => format!("{value:.0}"),
         v if v >= 10.0 => format!("{value:.1}"),
         _ => format!("{value:.2}"),
     }
@@ -328,6 +352,18 @@ mod tests {
             (&row["ratio"], &row["spread"]["p75"], &row["peer_spread"]["max"]),
             (&0.5.into(), &3.0.into(), &8.0.into())
         );
+    }
+
+    #[test]
+    fn a_run_fails_without_figures_or_with_a_failed_measurement() {
+        let mut report = Report::default();
+        assert!(report.outcome().is_err());
+        report.add(Figure::limit("a missed target", "s", vec![11.0], Aim::AtMost(10.0)));
+        report.peer_timed_out("scale", "the deadline passed");
+        report.failed("writes", &Error::Lacking { what: "no etcd".into(), how: "install it".into() });
+        assert!(report.outcome().is_ok());
+        report.failed("dns", &Error::Format { what: "a query".into(), why: "no answer".into() });
+        assert!(report.outcome().is_err_and(|error| error.to_string().ends_with("failed: dns")));
     }
 
     #[test]

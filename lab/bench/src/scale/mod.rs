@@ -25,7 +25,7 @@ use trellis_proto::client::ClusterContext;
 pub use self::workload::Variant;
 use self::{fleet::Fleet, workload::Workload};
 use super::{
-    load, memory,
+    load, memory, output,
     report::{Aim, Figure, Report, percentile},
     rest::{self, client::Client, kubernetes::Kubernetes},
     with_members,
@@ -111,6 +111,7 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
             how: "lower --replicas, or select other --workloads".to_owned(),
         });
     }
+    output::check(&request.output)?;
     // Each simulated node has its own connections.
     let most = getrlimit(Resource::Nofile).maximum;
     let raised = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
@@ -122,7 +123,7 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
         report.begin_group(variant.group());
         let mut smallest: Option<(Workload, Vec<Measured>)> = None;
         for &nodes in &request.nodes {
-            let replicas = request.replicas.map_or(nodes, NonZeroUsize::get);
+            let replicas = request.replicas.map_or(nodes, NonZeroUsize::get).min(nodes * request.pods_per_node);
             let workload = Workload { nodes, pods_per_node: request.pods_per_node, replicas, variant };
             progress.done(&format!("measuring {}", workload.name()));
             let [ours, theirs] = measure(exe, programs, request, workload, &progress, &mut report);
@@ -132,13 +133,14 @@ pub fn run(exe: &Path, programs: &Programs, request: &Request) -> Result<()> {
                 Some((small, before)) => growth(&mut report, (*small, before), (workload, &ours)),
                 None => smallest = Some((workload, ours)),
             }
-            super::write(&request.output, &report)?;
+            output::write(&request.output, &report)?;
         }
     }
     progress.finish();
     report.finish();
     print!("{}", report.table());
-    super::write(&request.output, &report)
+    output::write(&request.output, &report)?;
+    report.outcome()
 }
 
 /// The runs of Trellis and of Kubernetes, which take turns. A system that has failed is not tried again.
@@ -172,7 +174,7 @@ fn measure(
             match result {
                 Ok(run) => runs.push(run),
                 Err(error) if peer_too_slow => report.peer_timed_out(&name, &error.to_string()),
-                Err(error) => report.missing(&name, &error.to_string()),
+                Err(error) => report.failed(&name, &error),
             }
         }
     }
@@ -214,7 +216,10 @@ fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], their
         let aim = Aim::AtMost(WHY_SECONDS_PER_1000_PODS * (workload.pods() as f64 / 1e3).max(1.0));
         match ours.iter().map(|run| run.why_seconds).collect() {
             Some(seconds) => report.add(Figure::limit(name("why -A"), "s", seconds, aim)),
-            None => report.missing(&name("why -A"), "it failed, or left objects unexamined"),
+            None => {
+                let (what, why) = ("the survey".to_owned(), "it failed, or left objects unexamined".to_owned());
+                report.failed(&name("why -A"), &Error::Format { what, why });
+            }
         }
     }
     let members = ours.iter().filter_map(|run| run.members);

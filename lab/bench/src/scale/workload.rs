@@ -12,7 +12,7 @@ const PODS_PER_SERVICE: usize = 10;
 /// What a run has besides its Deployments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Variant {
-    /// Nothing
+    /// Only the Deployments
     Plain,
     /// The replicas of a Deployment need different nodes
     AntiAffinity,
