@@ -8,17 +8,21 @@ pub enum Group {
     Faults,
     /// Waits for no failure to be detected, so its lab can have longer timeouts and the machine can be saturated.
     NoFaults,
-    /// Asserts that something does not happen at the default timeouts, or is long. No other lab runs meanwhile.
+    /// Part of `make test-long`. These mostly wait for a database or for a fault to end.
+    Long,
+    /// Asserts that something does not happen at the default timeouts. No other lab runs meanwhile.
     Quiet,
 }
 
 impl Group {
     /// In running order.
-    pub const ALL: [Self; 3] = [Self::Faults, Self::NoFaults, Self::Quiet];
+    pub const ALL: [Self; 4] = [Self::Faults, Self::NoFaults, Self::Long, Self::Quiet];
 
     pub fn of(scenario: &str) -> Self {
-        if QUIET.contains(&scenario) || scenarios::is_long(scenario) {
+        if QUIET.contains(&scenario) {
             Self::Quiet
+        } else if scenarios::is_long(scenario) {
+            Self::Long
         } else if NO_FAULTS.contains(&scenario) {
             Self::NoFaults
         } else {
@@ -30,7 +34,7 @@ impl Group {
     pub fn labs(self, jobs: usize) -> usize {
         match self {
             Self::Faults => jobs.div_ceil(2),
-            Self::NoFaults => jobs,
+            Self::NoFaults | Self::Long => jobs,
             Self::Quiet => 1,
         }
     }
@@ -58,11 +62,17 @@ const QUIET: &[&str] = &[
     "a_node_that_stood_still_declares_nobody_dead",
     "a_node_cut_off_one_way_does_not_flap",
     "a_saturated_api_changes_no_health_and_a_dead_node_is_detected",
+    "an_autoscaler_follows_real_load",
+    "pid_pressure_evicts_a_fork_bomb_and_spares_the_daemons",
+    "dashboard_shows_200_nodes_and_5000_pods",
+    "chaos_faults_of_pressure_are_proven",
+    "chaos_faults_of_overload_are_proven",
+    "every_key_is_rotated_under_traffic",
+    "virtual_ips_pass_a_chaos_test_from_outside",
     "down_leaves_nothing",
 ];
 
 const NO_FAULTS: &[&str] = &[
-    "addon_vault_logs_a_pod_in",
     "addon_prometheus_has_every_target_up",
     "addon_log_collector_reads_var_log",
     "addon_sidecar_receives_redirected_traffic",
@@ -118,14 +128,12 @@ const NO_FAULTS: &[&str] = &[
     "daemons_keys_open_only_their_own_doors",
     "every_port_is_documented_and_closed_to_strangers",
     "secrets_lie_on_no_disk_in_the_clear",
-    "real_images_are_pulled_from_a_real_registry",
     "private_images_need_the_right_credentials",
     "an_index_gives_each_node_its_own_platform",
     "what_a_lying_registry_serves_is_refused",
     "a_slow_pull_of_zstd_layers_tells_its_progress",
     "node_agents_and_no_pods_pull_through_the_relay",
     "egress_reaches_the_network_but_not_the_hosts_loopback",
-    "the_examples_do_what_their_comments_say",
     "a_retained_volume_keeps_its_data_when_rebound_or_renamed",
     "volume_transfer_exports_imports_and_moves",
 ];
