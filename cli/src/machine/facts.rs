@@ -207,7 +207,7 @@ pub fn judge(facts: &Facts) -> Vec<Line> {
         Some(true) => say(Grade::Ok, "clock synchronized".to_owned()),
         _ => say(
             Grade::Warn,
-            "clock: not synchronized, but certificates need it accurate to a few minutes; try apt-get install systemd-timesyncd".to_owned(),
+            "clock: not synchronized, but certificates need it accurate to 30 minutes; try apt-get install systemd-timesyncd".to_owned(),
         ),
     }
     let enough = |have: u64, want: u64| if have >= want { Grade::Ok } else { Grade::Warn };

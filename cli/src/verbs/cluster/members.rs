@@ -220,7 +220,8 @@ pub async fn remove(global: &Global, member: String) -> Result<(), CliError> {
         .into_inner();
     eprintln!(
         "{member:?} removed; stop trellis-control-plane there if it runs. The machine can rejoin once its directories are \
-         empty and its Node, if there is one, is deleted (`trellis delete node {member}`)"
+         empty and its Node, if there is one, is deleted (`trellis delete node {member}`) or kept for it \
+         (`trellis cluster replace {member}`)"
     );
     tell(&reply.note);
     output::print(&members_table(&reply.members))
