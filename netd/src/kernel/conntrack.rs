@@ -21,6 +21,9 @@ const CT_DELETE: u16 = (1 << 8) | 2;
 /// linux/netfilter/nfnetlink_conntrack.h: CTA_TUPLE_ORIG, a nested attribute.
 const CTA_TUPLE_ORIG: u16 = 1 | (1 << 15);
 const CTA_ID: u16 = 12;
+const CTA_STATUS: u16 = 3;
+const CTA_STATUS_MASK: u16 = 26;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
 
 /// Connections tracked at once, and how long (in seconds) one that is half closed may be silent, as kube-proxy has
 /// them. Linux gives a machine of 721 MiB room for 5,800, and drops new ones beyond; and after a minute
@@ -58,6 +61,8 @@ pub struct Tracked {
     pub original_destination: SocketAddrV4,
     /// Does the destination see another source?
     pub translated: bool,
+    /// Whether a packet has come back.
+    pub(crate) answered: bool,
     /// The original tuple as the kernel encodes it, to name the entry with.
     tuple: Vec<u8>,
     id: Option<u32>,
@@ -77,9 +82,24 @@ impl Conntrack {
 
     /// All IPv4 connections.
     pub fn list(&mut self) -> Result<Vec<Tracked>, KernelError> {
+        self.dump(&[])
+    }
+
+    /// The IPv4 connections on which no packet has come back.
+    pub(crate) fn list_unanswered(&mut self) -> Result<Vec<Tracked>, KernelError> {
+        let mut filter = Vec::new();
+        attribute(&mut filter, CTA_STATUS, &0_u32.to_be_bytes());
+        attribute(&mut filter, CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
+        let mut found = self.dump(&filter)?;
+        // Older kernels ignore the filter.
+        found.retain(|tracked| !tracked.answered);
+        Ok(found)
+    }
+
+    fn dump(&mut self, filter: &[u8]) -> Result<Vec<Tracked>, KernelError> {
         let header = Nfgenmsg { nfgen_family: NFPROTO_IPV4, ..Nfgenmsg::default() };
         let request = Request::new().op_get_dump(&header);
-        let mut message = frame(CT_GET, NLM_F_REQUEST | NLM_F_DUMP, request.payload());
+        let mut message = frame(CT_GET, NLM_F_REQUEST | NLM_F_DUMP, &[request.payload(), filter].concat());
         let replies = self.socket.request(&mut message, true).map_err(|source| KernelError::Refused {
             verb: "list",
             object: "tracked connections".into(),
@@ -139,6 +159,7 @@ fn tracked(payload: &[u8]) -> Option<Tracked> {
         connection,
         original_destination: SocketAddrV4::new(dialed, protocol.get_proto_dst_port().unwrap_or(0)),
         translated: shown != source,
+        answered: attributes.get_status().ok().is_none_or(|status| status & IPS_SEEN_REPLY != 0),
         tuple: original.get_buf().to_vec(),
         id: attributes.get_id().ok(),
     })

@@ -44,7 +44,7 @@ pub(super) struct Target {
     pub(super) internal: Option<Action>,
     pub(super) source_ranges: Option<Vec<Ipv4Network>>,
     pub(super) affinity_seconds: Option<u32>,
-    /// For UDP, the endpoints that keep their flows whether or not they get new ones.
+    /// The endpoints that keep their UDP flows and TCP handshakes, whether or not they get new ones.
     pub(super) serving: BTreeSet<SocketAddrV4>,
 }
 
@@ -148,13 +148,13 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         if members.iter().any(|(member, _)| member.ready && topology.is_local(member)) {
             members.retain(|(member, _)| topology.is_local(member));
         }
-        claim(Exposure::LoadBalancer, address, TCP, ports::API, targets(service, port, &members, topology).0);
+        claim(Exposure::LoadBalancer, address, TCP, ports::API, targets(service, &members, topology).0);
     }
     // All ports of a virtual IP belong to its Service, also those that it leaves closed.
     let mut external_ips = service.external_ips.clone();
     external_ips.retain(|address| catalog.virtual_ips().all(|(taken, ..)| taken != *address));
     for port in service.ports.iter().filter(|port| key != DNS_SERVICE || port.port != DNS_PORT) {
-        let (internal, external) = targets(service, port, &endpoints(key, port, catalog), topology);
+        let (internal, external) = targets(service, &endpoints(key, port, catalog), topology);
         claim(Exposure::ClusterIp, cluster_ip, port.protocol, port.port, internal);
         if let Some(node_port) = port.node_port {
             for address in &topology.addresses {
@@ -237,12 +237,7 @@ fn endpoints<'a>(key: &str, port: &PortRecord, catalog: &'a Catalog) -> Vec<(&'a
 }
 
 /// The targets of the ClusterIP and of the external frontends.
-fn targets(
-    service: &ServiceRecord,
-    port: &PortRecord,
-    endpoints: &[(&EndpointRecord, u16)],
-    topology: &Topology,
-) -> (Target, Target) {
+fn targets(service: &ServiceRecord, endpoints: &[(&EndpointRecord, u16)], topology: &Topology) -> (Target, Target) {
     let select = |local_only: bool| {
         let candidates = endpoints.iter().filter(|(endpoint, _)| !local_only || topology.is_local(endpoint));
         let best = candidates.clone().filter_map(|(endpoint, _)| topology.preference(endpoint)).min()?;
@@ -255,11 +250,9 @@ fn targets(
         Action::Forward(_) if local_only => select(true).unwrap_or(Action::Drop),
         action => action.clone(),
     };
-    let mut base = Target { affinity_seconds: service.affinity_seconds, ..Target::default() };
-    if port.protocol == UDP {
-        let serving = endpoints.iter().filter(|(endpoint, _)| topology.is_serving(endpoint));
-        base.serving = serving.map(|(endpoint, port)| SocketAddrV4::new(endpoint.address, *port)).collect();
-    }
+    let serving = endpoints.iter().filter(|(endpoint, _)| topology.is_serving(endpoint));
+    let serving = serving.map(|(endpoint, port)| SocketAddrV4::new(endpoint.address, *port)).collect();
+    let base = Target { affinity_seconds: service.affinity_seconds, serving, ..Target::default() };
     let internal = Target { any: Some(action(service.internal_local)), ..base.clone() };
     let exempt = service.external_local.then(|| cluster.clone());
     (internal, Target { any: Some(action(service.external_local)), internal: exempt, ..base })

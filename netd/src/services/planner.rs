@@ -152,7 +152,7 @@ impl Planner {
         self.active.iter().filter(|(_, target)| target.any != Some(Action::Pass)).map(|(frontend, _)| *frontend)
     }
 
-    /// Whether a UDP flow may stay with this endpoint.
+    /// Whether a UDP flow or a TCP handshake may stay with this endpoint.
     pub(super) fn is_serving(&self, frontend: Frontend, endpoint: SocketAddrV4) -> bool {
         self.active.get(&frontend).is_some_and(|target| target.serving.contains(&endpoint))
     }

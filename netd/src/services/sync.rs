@@ -270,7 +270,6 @@ impl Proxy {
             (1..AFFINITY_ATTEMPTS)
                 .fold(self.remove_stale_affinity(), |result, _| result.or_else(|_| self.remove_stale_affinity()))?;
         }
-        touched.retain(|frontend| frontend.protocol == UDP);
         if touched.is_empty() { Ok(()) } else { self.remove_stale_flows(&touched, conntrack) }
     }
 
@@ -295,8 +294,13 @@ impl Proxy {
     /// A UDP flow never ends while its client keeps sending, so it would stay with an endpoint that is
     /// gone, or stay untranslated if it began before its Service. Like a TCP connection, it stays with an endpoint that
     /// still serves.
+    ///
+    /// An unanswered SYN keeps its endpoint for two minutes. Its retransmissions would go there too, and so would a new
+    /// connection that happens to get the same source port.
     fn remove_stale_flows(&self, frontends: &BTreeSet<Frontend>, conntrack: &mut Conntrack) -> Result<(), KernelError> {
-        for tracked in conntrack.list()? {
+        let has_udp = frontends.iter().any(|frontend| frontend.protocol == UDP);
+        let flows = if has_udp { conntrack.list()? } else { conntrack.list_unanswered()? };
+        for tracked in flows.into_iter().filter(|tracked| tracked.connection.protocol == UDP || !tracked.answered) {
             let (connection, original) = (tracked.connection, tracked.original_destination);
             let frontend = Frontend { address: *original.ip(), protocol: connection.protocol, port: original.port() };
             let actual = SocketAddrV4::new(connection.destination, connection.port);

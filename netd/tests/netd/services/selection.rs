@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use trellis_netd::cluster::Kind;
 
 use super::fixture::*;
+use crate::support::eventually;
 
 fn endpoint(pod: &Pod, conditions: Value) -> Value {
     json!({"addresses": [pod.ip], "nodeName": pod.node, "conditions": conditions})
@@ -87,4 +88,30 @@ fn a_load_balancer_port_is_served_only_for_the_service_that_it_is_assigned_to() 
         pair.put(Kind::Service, &balancer);
     }
     assert_eq!(servers(&pair.n2.netns, n1.address, 80), ["shop"]);
+}
+
+#[test]
+fn an_unanswered_handshake_moves_when_its_endpoint_stops_serving() {
+    let Some(pair) = Pair::new("an_unanswered_handshake_moves_when_its_endpoint_stops_serving") else { return };
+    let (client, new) = (pair.pod(&pair.n1, "client"), pair.pod(&pair.n1, "new"));
+    // With a UDP port, netd lists all connections instead of only the unanswered ones.
+    let tcp_only = json!({"ports": [{"name": "tcp", "protocol": "TCP", "port": 80}]});
+    for (name, spec) in [("first", tcp_only), ("second", json!({}))] {
+        let old = pair.pod(&pair.n2, name);
+        pair.service(spec);
+        pair.endpoints(&[&old]);
+        let established = client.netns.connect_within(LIMIT, VIP, 80).unwrap();
+        nft_in(
+            &old.netns,
+            "table ip t { chain c { type filter hook input priority 0; tcp flags syn counter drop; }; }",
+        );
+        let moved = std::thread::scope(|scope| {
+            let connecting = scope.spawn(|| tcp(&client.netns, VIP, 80));
+            eventually("a SYN is dropped", LIMIT, || !nft_in(&old.netns, "list table ip t").contains("packets 0 "));
+            pair.endpoints(&[&new]);
+            connecting.join().unwrap()
+        });
+        assert_eq!(moved, format!("new {}", client.ip));
+        assert_eq!(ask(&established).unwrap(), format!("{name} {}", client.ip));
+    }
 }
