@@ -336,6 +336,10 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // The harness only describes the shared lab, not one that the scenario has made.
+        if std::thread::panicking() {
+            self.tell_what_is();
+        }
         if let Err(e) = self.lab.destroy() {
             eprintln!("taking the lab down: {e}");
         }
