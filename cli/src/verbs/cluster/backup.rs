@@ -12,7 +12,7 @@ use trellis_proto::export::ExportReport;
 
 use super::destination::{Destination, Output};
 use super::location::{self, Location};
-use super::{left_out, prompt};
+use super::{left_out, prompt, replica_volumes};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::output;
@@ -126,8 +126,13 @@ async fn download(
         progress.clear();
     }
     received?;
-    report::print(&ExportReport::from_trailers(&mut parts).await);
-    writer.finish().map_err(failed)
+    let export = ExportReport::from_trailers(&mut parts).await;
+    report::print(&export);
+    let contents = writer.finish().map_err(failed)?;
+    if export.frozen_pods > 1 {
+        replica_volumes::warn(contents.volumes.as_deref().unwrap_or_default());
+    }
+    Ok(contents)
 }
 
 fn explain_stream_error(status: Status, args: &Args) -> CliError {

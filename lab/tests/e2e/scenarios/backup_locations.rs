@@ -244,7 +244,8 @@ fn scheduled_backups(admin: &Admin<'_>, server: &SeaweedFs) {
 fn etcdctl(cluster: &Cluster, pod: &str, args: &[&str]) -> String {
     until(&format!("etcdctl {args:?} in {pod}"), || {
         let ran = cluster.trellis(&[&["exec", pod, "--", "etcdctl"], args].concat());
-        if ran.code == 0 { Ok(ran.stdout) } else { Err(format!("{ran:?}")) }
+        let log = || cluster.trellis(&["logs", pod, "--tail", "100"]).stdout;
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(format!("{ran:?}\n{}", log())) }
     })
 }
 
@@ -298,7 +299,9 @@ fn etcd(_: &mut Cluster) -> Outcome {
     }
     let saved = etcd_contents(cluster);
     assert!(saved.iter().all(|keys| keys.as_array().unwrap().len() == 3), "{saved:?}");
-    assert!(admin.sh(&format!("trellis cluster backup {ETCD_URL} --volumes")).ok().contains("3 volumes"));
+    let backup = admin.sh(&format!("trellis cluster backup {ETCD_URL} --volumes"));
+    assert!(backup.stderr.contains("copied at different instants"), "{backup:?}");
+    assert!(backup.ok().contains("3 volumes"));
 
     let round = |restore: &(dyn Fn() -> Ran + Sync), phases: &[&str], kill: &dyn Fn(&str)| {
         let was_killed = (0..10).any(|_| {
