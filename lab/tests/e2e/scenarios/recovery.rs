@@ -284,6 +284,10 @@ pub fn backup_and_restore(cluster: &mut Cluster) -> Outcome {
     cluster.api.apply(&config_map("in-backup")).unwrap();
     cluster.wait_ready("default", "app=web", 2);
     cluster.wait_ready("default", "app=survivor", 1);
+    until("the last object that a new cluster creates", || {
+        let published = cluster.api.get("ConfigMap", "kube-system", "extension-apiserver-authentication");
+        published.unwrap().ok_or_else(String::new)
+    });
     let (objects, running) = (uids(&cluster.api), processes(cluster, "n2", "old"));
     // n1 sees it in /run/lab.
     let file = cluster.lab.layout().node("n1").path("lab").join("cluster.backup");
