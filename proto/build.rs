@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/access.proto",
         "proto/api.proto",
         "proto/backups.proto",
+        "proto/captures.proto",
         "proto/certificates.proto",
         "proto/evidence.proto",
         "proto/flows.proto",

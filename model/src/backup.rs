@@ -16,6 +16,8 @@ pub const AWAITED_NODE: &str = "trellis.dev/awaited-node";
 pub const MISSED_RESTORE: &str = "trellis.dev/missed-restore";
 /// The Namespace of the Secret with the passphrase of scheduled backups, and of their Events.
 pub const NAMESPACE: &str = "kube-system";
+/// The annotation of a claim that takes it out of its Namespace's backup group, and into the one that it names.
+pub const GROUP: &str = "trellis.dev/backup-group";
 /// The key of the passphrase in that Secret.
 pub const PASSPHRASE_KEY: &str = "passphrase";
 

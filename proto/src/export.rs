@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Status, Streaming};
 
+use crate::backup::{COPIED_WITH_GROUP, Volume};
+
+/// The limit of one `NodeCaptures.Capture` call.
+pub const MAX_VOLUMES_PER_CAPTURE: usize = 1024;
+
 const KEY: &str = "trellis-export-report-bin";
 /// These two keep a report within the size limit of HTTP/2 headers.
 const MAX_LISTED: usize = 5;
@@ -28,6 +33,8 @@ pub struct ExportReport {
     pub skipped_mounts: u64,
     /// Up to five of them, as `NODE:PATH`.
     pub skipped_mount_points: Vec<String>,
+    /// Up to five Namespaces whose volumes may show different instants.
+    pub unsynchronized_namespaces: BTreeSet<String>,
 }
 
 impl ExportReport {
@@ -37,6 +44,18 @@ impl ExportReport {
         if self.skipped_mount_points.len() < MAX_LISTED {
             let shortened = &mount_point[..mount_point.floor_char_boundary(MAX_PATH_BYTES)];
             self.skipped_mount_points.push(shortened.replace(char::is_control, "?"));
+        }
+    }
+
+    /// Lists the Namespaces that have several volumes without [`COPIED_WITH_GROUP`], as far as the limit allows.
+    pub fn check_instants<'a>(&mut self, volumes: impl IntoIterator<Item = &'a Volume>) {
+        let separate =
+            volumes.into_iter().filter(|volume| volume.is_included() && volume.end.detail != COPIED_WITH_GROUP);
+        let mut seen = BTreeSet::new();
+        for (namespace, _) in separate.filter_map(|volume| volume.id.claim.split_once('/')) {
+            if !seen.insert(namespace) && self.unsynchronized_namespaces.len() < MAX_LISTED {
+                self.unsynchronized_namespaces.insert(namespace.to_owned());
+            }
         }
     }
 

@@ -31,6 +31,7 @@ use trellis_proto::{
         PortForwardData, RemoveImageReply, RemoveImageRequest,
         images_server::{Images, ImagesServer},
         metrics_server::MetricsServer,
+        node_captures_server::NodeCapturesServer,
         node_flows_server::NodeFlowsServer,
         node_restores_server::NodeRestoresServer,
         node_volumes_server::NodeVolumesServer,
@@ -83,6 +84,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
             .add_service(ProbesServer::with_interceptor(service.clone(), members_only))
             .add_service(NodeVolumesServer::with_interceptor(transfers.clone(), members_only))
             .add_service(InspectionsServer::with_interceptor(service.clone(), members_only))
+            .add_service(NodeCapturesServer::with_interceptor(transfers.clone(), members_only))
             .add_service(NodeRestoresServer::with_interceptor(transfers, members_only))
             .add_service(ImagesServer::with_interceptor(service, members_only))
             .prepare();

@@ -63,6 +63,10 @@ impl Frozen {
         Ok(frozen)
     }
 
+    pub fn has_containers(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
     /// Killing a container thaws it first, so it may have written in between.
     pub fn check(&self) -> Result<(), TransferError> {
         if self.groups.iter().all(Cgroup::is_frozen) {

@@ -3,7 +3,7 @@
 //! A transfer locks its volume against other transfers, and the volume's claim against Pods that would link it or
 //! start a container on it. Locks are always taken in the order of their keys.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,8 @@ use super::{TransferError, User};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(35);
 /// Longer than any sensible probe timeout.
 const REMEMBER_THAW: Duration = Duration::from_secs(3600);
+
+pub(super) type Lock = OwnedRwLockWriteGuard<()>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
@@ -68,12 +70,11 @@ impl Gate {
         self.stopping.send_if_modified(|all| if is_stopping { all.insert(uid.to_owned()) } else { all.remove(uid) });
     }
 
-    /// Waits until none of the Pods is stopping a container.
-    pub(super) async fn until_none_stops(&self, pods: &BTreeSet<User>) -> Result<(), TransferError> {
+    /// Waits until none of the Pods is stopping a container, or until the timeout.
+    pub(super) async fn until_none_stops(&self, pods: &BTreeSet<User>) {
         let mut changes = self.stopping.subscribe();
         let settled = changes.wait_for(|all| pods.iter().all(|pod| !all.contains(&pod.uid)));
         drop(tokio::time::timeout(stretched(LOCK_TIMEOUT), settled).await);
-        self.check_none_stops(pods)
     }
 
     /// Waits until one of the Pods is stopping a container.
@@ -88,7 +89,7 @@ impl Gate {
         }
     }
 
-    fn check_none_stops(&self, pods: &BTreeSet<User>) -> Result<(), TransferError> {
+    pub(super) fn check_none_stops(&self, pods: &BTreeSet<User>) -> Result<(), TransferError> {
         let stopping = self.stopping.borrow();
         match pods.iter().find(|pod| stopping.contains(&pod.uid)) {
             Some(pod) => Err(TransferError::Terminating(pod.name.clone())),
@@ -96,7 +97,7 @@ impl Gate {
         }
     }
 
-    pub(super) async fn lock(&self, keys: BTreeSet<Key>) -> Result<Vec<OwnedRwLockWriteGuard<()>>, TransferError> {
+    pub(super) async fn lock(&self, keys: BTreeSet<Key>) -> Result<Vec<Lock>, TransferError> {
         let all = async {
             let mut guards = Vec::new();
             for key in keys {
@@ -105,6 +106,23 @@ impl Gate {
             guards
         };
         tokio::time::timeout(stretched(LOCK_TIMEOUT), all).await.map_err(|_| TransferError::Busy)
+    }
+
+    /// Like [`Self::lock`], but leaves out the keys that are still locked at the timeout.
+    pub(super) async fn lock_each(&self, keys: BTreeSet<Key>) -> BTreeMap<Key, Arc<Lock>> {
+        self.lock_each_until(keys, Instant::now() + stretched(LOCK_TIMEOUT)).await
+    }
+
+    async fn lock_each_until(&self, keys: BTreeSet<Key>, deadline: Instant) -> BTreeMap<Key, Arc<Lock>> {
+        let mut taken = BTreeMap::new();
+        for key in keys {
+            // Past the deadline, a free lock must not fail because the task has used up its budget.
+            let locking = tokio::task::unconstrained(self.lock_for(key.clone()).write_owned());
+            if let Ok(lock) = tokio::time::timeout_at(deadline.into(), locking).await {
+                taken.insert(key, Arc::new(lock));
+            }
+        }
+        taken
     }
 
     pub(super) fn set_frozen(&self, uid: &str, frozen: bool) {
@@ -157,6 +175,14 @@ mod tests {
         assert!(gate.admit(&pod("a")).now_or_never().is_some());
     }
 
+    #[tokio::test]
+    async fn a_busy_volume_does_not_keep_the_others_from_being_locked() {
+        let (gate, key) = (Gate::default(), |number: u32| Key::Volume(format!("{number:03}")));
+        let _busy = gate.lock([key(0)].into()).await.unwrap();
+        let taken = gate.lock_each_until((0..500).map(key).collect(), Instant::now()).await;
+        assert!(taken.into_keys().eq((1..500).map(key)));
+    }
+
     #[test]
     fn a_probe_that_overlaps_a_freeze_is_recognized() {
         let (gate, before) = (Gate::default(), Instant::now());
@@ -180,6 +206,6 @@ mod tests {
         let mut delayed = Box::pin(gate.until_none_stops(&pods));
         assert!(delayed.as_mut().now_or_never().is_none());
         gate.set_stopping("p", false);
-        delayed.now_or_never().unwrap().unwrap();
+        assert!(delayed.now_or_never().is_some());
     }
 }

@@ -1,13 +1,13 @@
 //! Finds room for the copies that let Pods thaw before their volumes are sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::archive::{self, ArchiveError, Spool};
-use super::{TransferError, blocking, space};
+use super::archive::{ArchiveError, Size, Spool};
+use super::{blocking, space};
 use crate::pod::steps::Context;
 
 /// A copy leaves this much before disk pressure, or before another disk is full. It covers one unchecked step of
@@ -32,9 +32,7 @@ pub(super) struct Plan(BTreeMap<u64, u64>);
 
 impl Plan {
     /// An empty copy for the tree at `root`: on the volume's own file system, or else in the data directory.
-    pub fn place(&mut self, ctx: &Context, root: &Path, own_disk: &Path) -> Option<LocalCopy> {
-        // The Pods are still running and can make this fail. The copy checks its space as it grows, too.
-        let size = archive::measure(root).unwrap_or_default();
+    pub fn place(&mut self, ctx: &Context, root: &Path, size: Size, own_disk: &Path) -> Option<LocalCopy> {
         [own_disk, &ctx.data_dir].into_iter().find_map(|directory| {
             let space = space::available(ctx, directory).ok()?;
             if space.inodes.is_some_and(|inodes| inodes < SPARE_INODES) {
@@ -69,21 +67,15 @@ impl LocalCopy {
     }
 }
 
-/// Waits until one of the file systems needs the space that the copies take.
-pub(super) async fn until_space_is_needed(ctx: &Arc<Context>, directories: Vec<PathBuf>) -> TransferError {
+/// Waits until one of the file systems needs the space that the copies take, and returns its directory.
+pub(super) async fn until_space_is_needed(ctx: &Arc<Context>, directories: BTreeSet<PathBuf>) -> PathBuf {
     loop {
         tokio::time::sleep(CHECK_PERIOD).await;
         let (ctx, directories) = (Arc::clone(ctx), directories.clone());
-        let checked = blocking(move || {
-            for directory in directories {
-                if space::available(&ctx, &directory)?.bytes < YIELD_BYTES {
-                    return Err(TransferError::CopyEvicted(directory));
-                }
-            }
-            Ok(())
-        });
-        if let Err(error) = checked.await {
-            return error;
+        let has_room =
+            move |directory: &Path| space::available(&ctx, directory).is_ok_and(|space| space.bytes >= YIELD_BYTES);
+        if let Ok(Some(crowded)) = blocking(move || Ok(directories.into_iter().find(|path| !has_room(path)))).await {
+            return crowded;
         }
     }
 }

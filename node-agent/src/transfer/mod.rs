@@ -3,6 +3,8 @@
 //! An operation runs as a task of its own, so that it always cleans up, and does its file I/O on a blocking thread.
 
 pub(crate) mod archive;
+mod capture;
+mod chunks;
 mod fence;
 mod freeze;
 mod gate;
@@ -15,6 +17,7 @@ mod write;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_proto::file::FileError;
@@ -45,6 +48,8 @@ enum TransferError {
     Fenced,
     #[error("the node has no staged data of this restore")]
     NotStaged,
+    #[error("cannot freeze Pod {pod}: {cause}")]
+    Freeze { pod: String, cause: Arc<Self> },
     #[error("a container of Pod {0} was killed while the volume was being read; try again")]
     Thawed(String),
     #[error("Pod {0} is stopping a container, which cannot be frozen during its grace period; try again")]
@@ -65,6 +70,13 @@ enum TransferError {
     Kernel(#[from] SandboxError),
     #[error(transparent)]
     File(#[from] FileError),
+}
+
+impl TransferError {
+    /// Whether it concerns the whole call, and not just one of its volumes.
+    fn ends_call(&self) -> bool {
+        matches!(self, Self::Stalled(_) | Self::Disconnected | Self::Stopping)
+    }
 }
 
 /// A PersistentVolume and its place on this node.

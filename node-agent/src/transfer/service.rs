@@ -1,5 +1,6 @@
 //! The NodeVolumes gRPC service.
 
+mod captures;
 mod restores;
 
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use trellis_proto::api::{
 
 use super::archive::{self, ArchiveError, Summary};
 use super::read::{self, Users};
-use super::{TransferError, Volume, blocking, space, write};
+use super::{TransferError, Volume, blocking, capture, space, write};
 use crate::pod::steps::Context;
 use crate::volume::store::StoreError;
 
@@ -127,7 +128,7 @@ fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<V
         reply.metadata_mut().insert(trellis_proto::AVAILABLE_INODES_METADATA, inodes.into());
     }
     reply.metadata_mut().insert(trellis_proto::DEVICE_METADATA, space.device.into());
-    read::report_mounts(ctx, contents.iter()).attach(reply.metadata_mut());
+    capture::report_mounts(ctx, contents.iter()).attach(reply.metadata_mut());
     Ok(reply)
 }
 
@@ -143,6 +144,7 @@ fn status(prefix: &str, error: &TransferError) -> Status {
         TransferError::Archive(ArchiveError::File { .. } | ArchiveError::Spool(_))
         | TransferError::Store(_)
         | TransferError::Kernel(_)
+        | TransferError::Freeze { .. }
         | TransferError::File(_) => (Code::Internal, "InternalError"),
         TransferError::Stalled(_) | TransferError::Disconnected | TransferError::Stopping => {
             (Code::FailedPrecondition, "ServiceUnavailable")

@@ -108,6 +108,9 @@ pub struct Volume {
     data: Position,
 }
 
+/// The `detail` of an included volume that shows the same instant as the rest of its backup group.
+pub const COPIED_WITH_GROUP: &str = "copied with its group";
+
 impl Volume {
     /// Whether the backup has its data.
     pub fn is_included(&self) -> bool {

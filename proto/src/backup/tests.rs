@@ -154,3 +154,24 @@ fn tampering_is_refused_although_the_checksum_was_recomputed() {
     assert!(matches!(with_header(&[&header[..7], &[1], &header[8..]]), Err(Error::Damaged(_))));
     assert!(matches!(with_header(&[&header[..7], &[3], &header[8..]]), Err(Error::Format(3))));
 }
+
+#[test]
+fn several_volumes_of_a_namespace_that_lack_the_mark_may_show_different_instants() {
+    let unsynchronized = |volumes: &[(&str, State, &str)]| {
+        let mut parts = vec![head(), snapshot(b"objects")];
+        for &(claim, state, detail) in volumes {
+            parts.push(Part::Volume(BackupVolume { name: "pv".into(), claim: claim.into(), node: "n1".into() }));
+            parts.push(Part::VolumeEnd(BackupVolumeEnd { state: state.into(), detail: detail.into() }));
+        }
+        parts.push(Part::End(BackupEnd {}));
+        let mut report = crate::export::ExportReport::default();
+        report.check_instants(write(true, &parts).unwrap().1.volumes.iter().flatten());
+        Vec::from_iter(report.unsynchronized_namespaces)
+    };
+    let unmarked = |claim| (claim, State::Included, "");
+    let marked = |claim| (claim, State::Included, COPIED_WITH_GROUP);
+    assert_eq!(unsynchronized(&[unmarked("a/db-0"), unmarked("b/db-0"), unmarked("a/db-1")]), ["a"]);
+    assert!(
+        unsynchronized(&[marked("a/db-0"), marked("a/db-1"), unmarked("a/x"), ("a/y", State::Static, "")]).is_empty()
+    );
+}

@@ -12,7 +12,7 @@ use trellis_proto::export::ExportReport;
 
 use super::destination::{Destination, Output};
 use super::location::{self, Location};
-use super::{left_out, prompt, replica_volumes};
+use super::{left_out, prompt};
 use crate::cli::Global;
 use crate::error::CliError;
 use crate::output;
@@ -32,7 +32,7 @@ pub struct Args {
     /// Back up one member's local state, which works without quorum but may lack recent writes
     #[arg(long)]
     stale: bool,
-    /// Include the data of provisioned volumes; a volume's Pods are frozen while it is read
+    /// Include the data of provisioned volumes; the Pods that use a Namespace's volumes are frozen together while those are copied
     #[arg(long, conflicts_with = "stale")]
     volumes: bool,
     /// Leave out, with a warning, volumes whose node is down or whose data is missing
@@ -126,12 +126,10 @@ async fn download(
         progress.clear();
     }
     received?;
-    let export = ExportReport::from_trailers(&mut parts).await;
-    report::print(&export);
+    let mut export = ExportReport::from_trailers(&mut parts).await;
     let contents = writer.finish().map_err(failed)?;
-    if export.frozen_pods > 1 {
-        replica_volumes::warn(contents.volumes.as_deref().unwrap_or_default());
-    }
+    export.check_instants(contents.volumes.iter().flatten());
+    report::print(&export);
     Ok(contents)
 }
 

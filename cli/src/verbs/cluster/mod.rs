@@ -15,7 +15,6 @@ pub mod prompt;
 mod rebuild;
 mod recover;
 mod replace;
-mod replica_volumes;
 mod restore;
 mod restore_namespace;
 mod restore_status;

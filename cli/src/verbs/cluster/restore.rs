@@ -32,6 +32,7 @@ use crate::error::CliError;
 use crate::machine::{durable, owners};
 use crate::output;
 use crate::session::Session;
+use crate::verbs::volume::report::warn_of_instants;
 
 /// Arguments of `cluster restore`.
 #[derive(clap::Args, Debug)]
@@ -180,6 +181,8 @@ async fn restore_only(namespace: &str, global: &Global, args: &Args, backup: &Ba
     if args.output.is_none() {
         output::print(&backup.describe(false))?;
     }
+    let is_in_namespace = |volume: &&Volume| volume.id.claim.split('/').next() == Some(namespace);
+    warn_of_instants(backup.to_restore(args).into_iter().filter(is_in_namespace));
     let request = restore_namespace::Request {
         namespace,
         archives: backup.archives(),
@@ -204,6 +207,7 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
         Some(volumes) => left_out::warn(volumes),
         None => left_out::warn_unlisted(),
     }
+    warn_of_instants(backup.to_restore(args));
     if args.dry_run {
         return Ok(());
     }

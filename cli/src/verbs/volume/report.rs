@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trellis_proto::backup::Volume;
 use trellis_proto::export::ExportReport;
 
 use crate::output;
@@ -14,6 +15,13 @@ pub(crate) fn print(report: &ExportReport) {
     for warning in warnings(report) {
         eprintln!("Warning: {}", output::escaped(&warning));
     }
+}
+
+/// For the volumes that a restore takes from a backup.
+pub(crate) fn warn_of_instants<'a>(volumes: impl IntoIterator<Item = &'a Volume>) {
+    let mut report = ExportReport::default();
+    report.check_instants(volumes);
+    print(&report);
 }
 
 pub(crate) fn freeze(report: &ExportReport) -> Option<String> {
@@ -30,6 +38,12 @@ pub(crate) fn warnings(report: &ExportReport) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &report.nodes_without_room {
         lines.push(format!("node {node} had no room for a local copy, so Pods stayed frozen during the transfer"));
+    }
+    for namespace in &report.unsynchronized_namespaces {
+        lines.push(format!(
+            "the volumes of Namespace {namespace} may have been copied at different instants, as members and nodes \
+             before 0.4.0 do; the replicas of a database that was running can disagree after a restore"
+        ));
     }
     for mount_point in &report.skipped_mount_points {
         lines.push(format!("the file system mounted at {mount_point} is not part of the volume, and was left out"));

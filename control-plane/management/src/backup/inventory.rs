@@ -2,26 +2,69 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::PersistentVolume;
-use trellis_model::storage;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use trellis_model::{backup, storage};
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupVolume, BackupVolumeEnd, VolumeUsage};
+use trellis_store::Store;
 
-use crate::volumes::MAX_VOLUMES_PER_EXPORT;
+use crate::volumes::{MAX_VOLUMES_PER_EXPORT, snapshot};
 
 /// What a backup will do with each volume.
 #[derive(Debug, Default)]
 pub(super) struct Inventory {
     pub left_out: Vec<(BackupVolume, BackupVolumeEnd)>,
-    /// Volumes that share a Pod, directly or through other volumes.
-    groups: Vec<Group>,
+    sets: Vec<SharingSet>,
     pub expected_bytes: u64,
 }
 
+/// Volumes that share a Pod, directly or through other volumes.
 #[derive(Debug)]
-struct Group {
+struct SharingSet {
     volumes: Vec<BackupVolume>,
     pods: BTreeSet<String>,
+    groups: BTreeSet<GroupName>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct GroupName {
+    namespace: String,
+    /// The claim's [`backup::GROUP`], or empty.
+    name: String,
+}
+
+/// Volumes that the backup reads as of one instant. A Pod with volumes of two groups joins them.
+#[derive(Debug)]
+pub(super) struct Group {
+    sets: Vec<SharingSet>,
+    names: BTreeSet<GroupName>,
+}
+
+impl Group {
+    pub fn volumes(&self) -> impl Iterator<Item = &BackupVolume> {
+        self.sets.iter().flat_map(|set| &set.volumes)
+    }
+
+    pub fn find(&self, name: &str) -> Option<&BackupVolume> {
+        self.volumes().find(|id| id.name == name)
+    }
+
+    /// The volumes in slices that an agent of any release can read under one freeze.
+    pub fn exports(&self) -> Vec<&[BackupVolume]> {
+        self.sets.iter().flat_map(|set| set.volumes.chunks(MAX_VOLUMES_PER_EXPORT)).collect()
+    }
+}
+
+/// `None` for a volume that has lost its claim, because no application can depend on its instant.
+pub(super) fn group_name(store: &Store, volume: &PersistentVolume) -> Option<GroupName> {
+    if storage::volume_phase(volume) == "Released" {
+        return None;
+    }
+    let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    let namespace = reference.namespace.clone()?;
+    let claim = snapshot::get::<PersistentVolumeClaim>(store, &namespace, reference.name.as_deref()?);
+    let name = claim.and_then(|claim| claim.object.metadata.annotations?.remove(backup::GROUP));
+    Some(GroupName { namespace, name: name.unwrap_or_default() })
 }
 
 pub(super) fn identify(volume: &PersistentVolume) -> BackupVolume {
@@ -54,35 +97,50 @@ pub(super) fn exclusion(volume: &PersistentVolume, with_volumes: bool) -> Option
 
 impl Inventory {
     /// Adds a provisioned volume, given what its node reported.
-    pub fn add(&mut self, volume: &PersistentVolume, usage: Result<VolumeUsage, BackupVolumeEnd>) {
+    pub fn add(
+        &mut self,
+        volume: &PersistentVolume,
+        group: Option<GroupName>,
+        usage: Result<VolumeUsage, BackupVolumeEnd>,
+    ) {
         let id = identify(volume);
         let never_used = storage::directory_state(volume).is_empty();
         let end = match usage {
-            Ok(usage) if usage.exists => return self.include(id, usage),
+            Ok(usage) if usage.exists => return self.include(id, group, usage),
             Ok(_) if never_used => end(State::Unused, ""),
-            Ok(_) if trellis_model::backup::awaits_restore(volume) => {
-                end(State::Unavailable, "its data has not been restored yet")
-            }
+            Ok(_) if backup::awaits_restore(volume) => end(State::Unavailable, "its data has not been restored yet"),
             Ok(_) => end(State::Unavailable, "its data directory is missing"),
             Err(end) => end,
         };
         self.left_out.push((id, end));
     }
 
-    fn include(&mut self, id: BackupVolume, usage: VolumeUsage) {
+    fn include(&mut self, id: BackupVolume, group: Option<GroupName>, usage: VolumeUsage) {
         self.expected_bytes += usage.used_bytes;
-        let mut group = Group { volumes: vec![id], pods: usage.pods.into_iter().collect() };
-        let sharing: Vec<Group> = self.groups.extract_if(.., |other| !other.pods.is_disjoint(&group.pods)).collect();
+        let (pods, groups) = (usage.pods.into_iter().collect(), group.into_iter().collect());
+        let mut set = SharingSet { volumes: vec![id], pods, groups };
+        let sharing: Vec<_> = self.sets.extract_if(.., |other| !other.pods.is_disjoint(&set.pods)).collect();
         for other in sharing {
-            group.volumes.extend(other.volumes);
-            group.pods.extend(other.pods);
+            set.volumes.extend(other.volumes);
+            set.pods.extend(other.pods);
+            set.groups.extend(other.groups);
         }
-        self.groups.push(group);
+        self.sets.push(set);
     }
 
-    /// The volumes to read, one slice for each freeze.
-    pub fn groups(&self) -> Vec<&[BackupVolume]> {
-        self.groups.iter().flat_map(|group| group.volumes.chunks(MAX_VOLUMES_PER_EXPORT)).collect()
+    /// The volumes to read.
+    pub fn into_groups(self) -> Vec<Group> {
+        let mut groups: Vec<Group> = Vec::new();
+        for set in self.sets {
+            let mut joined = Group { sets: Vec::new(), names: set.groups.clone() };
+            for other in groups.extract_if(.., |other| !other.names.is_disjoint(&set.groups)) {
+                joined.sets.extend(other.sets);
+                joined.names.extend(other.names);
+            }
+            joined.sets.push(set);
+            groups.push(joined);
+        }
+        groups
     }
 
     pub fn unavailable(&self) -> Vec<(&BackupVolume, &BackupVolumeEnd)> {
@@ -124,33 +182,64 @@ mod tests {
         VolumeUsage { exists: true, used_bytes: 10, pods, ..VolumeUsage::default() }
     }
 
+    fn group(namespace: &str, name: &str) -> Option<GroupName> {
+        Some(GroupName { namespace: namespace.to_owned(), name: name.to_owned() })
+    }
+
+    /// The groups, with a bar between the exports of each.
+    fn describe(inventory: Inventory) -> Vec<String> {
+        let names = |export: &[BackupVolume]| export.iter().map(|id| id.name.as_str()).collect::<Vec<_>>().join(" ");
+        let exports = |group: &Group| group.exports().into_iter().map(names).collect::<Vec<_>>().join(" | ");
+        inventory.into_groups().iter().map(exports).collect()
+    }
+
     #[test]
     fn volumes_that_share_pods_are_read_under_one_freeze() {
         let mut inventory = Inventory::default();
         let users: [(&str, &[&str]); 5] =
             [("data", &["db"]), ("idle", &[]), ("logs", &["agent"]), ("wal", &["db", "agent"]), ("other", &["web"])];
         for (name, pods) in users {
-            inventory.add(&provisioned(name, storage::DIRECTORY_CREATED), Ok(used_by(pods)));
+            inventory.add(&provisioned(name, storage::DIRECTORY_CREATED), group("shop", ""), Ok(used_by(pods)));
         }
-        let names = |group: &[BackupVolume]| group.iter().map(|id| id.name.clone()).collect::<Vec<_>>().join(" ");
-        assert_eq!(inventory.groups().into_iter().map(names).collect::<Vec<_>>(), ["idle", "wal data logs", "other"]);
         assert_eq!(inventory.expected_bytes, 50);
+        assert_eq!(describe(inventory), ["idle | wal data logs | other"]);
+    }
+
+    #[test]
+    fn a_namespace_is_one_group_unless_claims_name_another() {
+        let mut inventory = Inventory::default();
+        for (name, group, pod) in [
+            ("db-0", group("shop", ""), "shop/db-0"),
+            ("elsewhere", group("blog", ""), "blog/db-0"),
+            ("media-0", group("shop", "media"), "shop/media-0"),
+            ("media-1", group("shop", "media"), "shop/media-1"),
+            ("released", None, "none"),
+            ("cache", group("shop", "cache"), "shop/cache"),
+            ("db-1", group("shop", ""), "shop/db-1"),
+            ("cache-of-db", group("shop", "cache"), "shop/db-1"),
+        ] {
+            inventory.add(&provisioned(name, storage::DIRECTORY_CREATED), group, Ok(used_by(&[pod])));
+        }
+        assert_eq!(
+            describe(inventory),
+            ["elsewhere", "media-0 | media-1", "released", "db-0 | cache | cache-of-db db-1"]
+        );
     }
 
     #[test]
     fn only_a_volume_that_never_had_data_is_left_out_without_an_error() {
         let mut inventory = Inventory::default();
-        inventory.add(&provisioned("new", ""), Ok(VolumeUsage::default()));
-        inventory.add(&provisioned("recreated", ""), Ok(used_by(&[])));
-        inventory.add(&provisioned("lost", storage::DIRECTORY_CREATED), Ok(VolumeUsage::default()));
-        inventory.add(&provisioned("unknown", ""), Err(end(State::Unavailable, "no answer")));
+        inventory.add(&provisioned("new", ""), None, Ok(VolumeUsage::default()));
+        inventory.add(&provisioned("recreated", ""), None, Ok(used_by(&[])));
+        inventory.add(&provisioned("lost", storage::DIRECTORY_CREATED), None, Ok(VolumeUsage::default()));
+        inventory.add(&provisioned("unknown", ""), None, Err(end(State::Unavailable, "no answer")));
         assert_eq!(inventory.left_out[0].1.state(), State::Unused);
-        assert_eq!(inventory.groups()[0][0].name, "recreated");
         assert_eq!(
             explain_unavailable(&inventory.unavailable()),
             "cannot read the volume of shop/lost on node n2: its data directory is missing; \
              cannot read the volume of shop/unknown on node n2: no answer"
         );
+        assert_eq!(describe(inventory), ["recreated"]);
     }
 
     #[test]

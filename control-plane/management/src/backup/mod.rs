@@ -12,6 +12,7 @@ pub mod schedule;
 pub mod scheduled;
 mod secrets;
 mod stream;
+mod volumes;
 
 pub use requester::Requester;
 pub use stream::{BackupError, Chunks, Snapshot, Source};

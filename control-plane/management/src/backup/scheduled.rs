@@ -106,6 +106,12 @@ impl Scheduler {
     async fn finish(&self, record: &mut Record, run: Run) {
         if run.error.is_empty() {
             tracing::info!(path = run.path, bytes = run.bytes, volumes = run.volumes, "wrote a scheduled backup");
+            for namespace in run.report.iter().flat_map(|report| &report.unsynchronized_namespaces) {
+                let message = format!(
+                    "The volumes of Namespace {namespace} were copied at different instants; upgrade their nodes"
+                );
+                self.record_warning("BackupNotSynchronized", &message).await;
+            }
         } else {
             tracing::error!(member = run.member, error = run.error, "a scheduled backup failed");
             let message = format!("The scheduled backup on member {} failed: {}", run.member, run.error);
@@ -198,6 +204,9 @@ fn conclude(mut run: Run, result: anyhow::Result<Written>) -> Run {
     match result {
         Ok(Written { path, bytes, contents, report, .. }) => {
             run.report = report;
+            if let Some(report) = &mut run.report {
+                report.check_instants(contents.volumes.iter().flatten());
+            }
             run.path = path;
             run.bytes = bytes;
             run.volumes = contents.volumes.iter().flatten().filter(|volume| volume.is_included()).count() as u64;

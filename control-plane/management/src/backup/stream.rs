@@ -24,10 +24,11 @@ use trellis_store::Versioned;
 use trellis_store::snapshot::Capture;
 
 use super::inventory::{self, Inventory};
+use super::volumes::GroupSender;
 use super::{FEATURE_LEVEL, Requester};
 use crate::agents::Agents;
 use crate::pki::authority;
-use crate::volumes::{VolumeError, VolumeOps, restore};
+use crate::volumes::{VolumeOps, restore};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const CONCURRENT_INSPECTIONS: usize = 8;
@@ -90,17 +91,6 @@ impl<F: FnMut(Bytes) -> io::Result<()>> Write for Chunks<F> {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Why a group of volumes was not sent completely.
-enum GroupError {
-    /// The volumes before the one at `index` are complete. That one has begun, if `begun`.
-    Read {
-        index: usize,
-        begun: bool,
-        cause: VolumeError,
-    },
-    Send(BackupError),
 }
 
 impl Source {
@@ -200,8 +190,10 @@ impl Source {
             send(&out, Part::VolumeEnd(end.clone())).await?;
         }
         let mut report = ExportReport::default();
-        for group in inventory.groups() {
-            report.merge(self.send_group(&volume_ops, group, request, &out).await?);
+        let skip_unavailable = request.skip_unavailable;
+        let sender = GroupSender { source: self, volume_ops: &volume_ops, skip_unavailable, out: &out };
+        for group in inventory.into_groups() {
+            report.merge(sender.send(&group).await?);
             if restore::commits(self.ops.store()) != restores_before {
                 return Err(BackupError::Restored);
             }
@@ -232,7 +224,7 @@ impl Source {
         }
         let mut inspected = futures::stream::iter(inspections).buffered(CONCURRENT_INSPECTIONS);
         while let Some((volume, usage)) = inspected.next().await {
-            inventory.add(&volume, usage);
+            inventory.add(&volume, inventory::group_name(self.ops.store(), &volume), usage);
         }
         Ok(inventory)
     }
@@ -256,70 +248,12 @@ impl Source {
     }
 
     /// A claim may be deleted while the backup runs, which is no failure.
-    fn was_deleted(&self, name: &str) -> bool {
+    pub(super) fn was_deleted(&self, name: &str) -> bool {
         let Some(stored) = self.ops.store().get(&key_of(Resource::PersistentVolume, "", name)) else { return true };
         serde_json::from_slice(&stored.object.json).is_ok_and(|volume| storage::awaits_deletion(&volume))
     }
-
-    async fn send_group(
-        &self,
-        volume_ops: &VolumeOps,
-        group: &[BackupVolume],
-        request: CreateBackupRequest,
-        out: &mpsc::Sender<Part>,
-    ) -> Result<ExportReport, BackupError> {
-        let (index, mut begun, cause) = match export(volume_ops, group, out).await {
-            Ok(report) => return Ok(report),
-            Err(GroupError::Send(error)) => return Err(error),
-            Err(GroupError::Read { index, begun, cause }) => (index, begun, cause),
-        };
-        // Reading the rest under another freeze would not show the same instant.
-        for id in &group[index..] {
-            let end = if self.was_deleted(&id.name) {
-                inventory::end(State::Deleted, "")
-            } else {
-                inventory::end(State::Unavailable, cause.to_string())
-            };
-            if end.state() == State::Unavailable && !request.skip_unavailable {
-                return Err(BackupError::VolumesUnavailable(vec![(id.clone(), end)]));
-            }
-            if !std::mem::take(&mut begun) {
-                send(out, Part::Volume(id.clone())).await?;
-            }
-            send(out, Part::VolumeEnd(end)).await?;
-        }
-        Ok(ExportReport::default())
-    }
 }
 
-async fn export(
-    volume_ops: &VolumeOps,
-    group: &[BackupVolume],
-    out: &mpsc::Sender<Part>,
-) -> Result<ExportReport, GroupError> {
-    let names: Vec<String> = group.iter().map(|id| id.name.clone()).collect();
-    let opened = volume_ops.export_for_backup(&names).await;
-    let mut chunks = opened.map_err(|cause| GroupError::Read { index: 0, begun: false, cause })?;
-    for (index, id) in group.iter().enumerate() {
-        let failed = |cause| GroupError::Read { index, begun: true, cause };
-        send(out, Part::Volume(id.clone())).await.map_err(GroupError::Send)?;
-        loop {
-            let chunk = chunks.next().await.unwrap_or(Err(VolumeError::Truncated));
-            let chunk = chunk.map_err(failed)?;
-            if chunk.end.is_some() {
-                break;
-            }
-            send(out, Part::VolumeData(chunk.data)).await.map_err(GroupError::Send)?;
-        }
-        // The node can still report that the freeze did not last.
-        if index + 1 == group.len() {
-            chunks.next().await.transpose().map_err(failed)?;
-        }
-        send(out, Part::VolumeEnd(inventory::end(State::Included, ""))).await.map_err(GroupError::Send)?;
-    }
-    Ok(chunks.report().await)
-}
-
-async fn send(out: &mpsc::Sender<Part>, part: Part) -> Result<(), BackupError> {
+pub(super) async fn send(out: &mpsc::Sender<Part>, part: Part) -> Result<(), BackupError> {
     out.send(part).await.map_err(|_| BackupError::ReceiverStopped)
 }

@@ -6,6 +6,7 @@ mod abandon;
 mod admission;
 mod agent;
 mod budget;
+pub(crate) mod capture;
 mod cleanup;
 mod error;
 pub mod mover;
@@ -95,16 +96,20 @@ impl VolumeOps {
             return Err(ApiError::BadRequest(message).into());
         }
         self.sync().await?;
-        let volumes = names.iter().map(|name| self.provisioned(name)).collect::<Result<Vec<_>, _>>()?;
-        volumes
-            .iter()
-            .filter(|volume| backup::awaits_restore(&volume.object))
-            .try_for_each(|volume| self.refuse_if_swapping(volume))?;
+        let volumes = names.iter().map(|name| self.readable(name)).collect::<Result<Vec<_>, _>>()?;
         let node = node_of(&volumes[0]);
         if volumes.iter().any(|volume| node_of(volume) != node) {
             return Err(ApiError::BadRequest("the volumes of one export must be on one node".to_owned()).into());
         }
         Ok(volumes)
+    }
+
+    fn readable(&self, name: &str) -> Result<Volume, VolumeError> {
+        let volume = self.provisioned(name)?;
+        if backup::awaits_restore(&volume.object) {
+            self.refuse_if_swapping(&volume)?;
+        }
+        Ok(volume)
     }
 
     pub async fn inspect(&self, name: &str) -> Result<VolumeUsage, VolumeError> {

@@ -71,7 +71,7 @@ fn decode<T: Typed>(stored: &Versioned) -> Option<Item<T>> {
     Some(Item { revision: stored.revision, object: T::from_json(&stored.object.json).ok()? })
 }
 
-pub(super) fn get<T: Typed>(store: &Store, namespace: &str, name: &str) -> Option<Item<T>> {
+pub(crate) fn get<T: Typed>(store: &Store, namespace: &str, name: &str) -> Option<Item<T>> {
     decode(&*store.get(&key_of(T::RESOURCE, namespace, name))?)
 }
 

@@ -4,6 +4,7 @@
 mod admitted;
 mod bed;
 mod budgets;
+mod captures;
 mod disks;
 
 use std::sync::Arc;

@@ -300,7 +300,7 @@ fn etcd(_: &mut Cluster) -> Outcome {
     let saved = etcd_contents(cluster);
     assert!(saved.iter().all(|keys| keys.as_array().unwrap().len() == 3), "{saved:?}");
     let backup = admin.sh(&format!("trellis cluster backup {ETCD_URL} --volumes"));
-    assert!(backup.stderr.contains("copied at different instants"), "{backup:?}");
+    assert!(backup.stderr.contains("3 Pods were frozen") && !backup.stderr.contains("instants"), "{backup:?}");
     assert!(backup.ok().contains("3 volumes"));
 
     let round = |restore: &(dyn Fn() -> Ran + Sync), phases: &[&str], kill: &dyn Fn(&str)| {

@@ -1,5 +1,6 @@
 //! Backups that include volumes, and scheduled backups.
 
+mod instant;
 mod operation;
 
 use std::{
@@ -20,10 +21,13 @@ use crate::{
     postgres::{self, Load},
 };
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "scheduled_backups_are_pruned_and_reported_by_every_member", body: scheduled }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "scheduled_backups_are_pruned_and_reported_by_every_member", body: scheduled },
+    Scenario { name: "a_backup_shows_replicas_at_one_instant", body: instant::with_local_copies },
+];
 
 pub const LONG: &[Scenario] = &[
+    Scenario { name: "a_backup_without_room_shows_one_instant_and_always_thaws", body: instant::without_room },
     Scenario { name: "a_backup_of_postgres_under_load_starts_in_a_new_lab", body: postgres_in_a_new_lab },
     Scenario { name: "a_backup_never_leaves_a_volume_out_silently", body: left_out },
     Scenario { name: "a_backup_replaces_newer_volume_data_only_when_confirmed", body: same_cluster },

@@ -24,7 +24,7 @@ mod writeback;
 
 use std::io;
 
-pub(crate) use pack::{digest_tree, measure, pack, pack_empty};
+pub(crate) use pack::{Size, digest_tree, measure, pack, pack_empty};
 pub(crate) use parse::peek_layout;
 pub(crate) use spool::Spool;
 pub(crate) use unpack::unpack;

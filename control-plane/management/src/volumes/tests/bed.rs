@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt as _};
 use k8s_openapi::api::core::v1::Event;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::ops::{InMemory, Sealer, encode};
 use trellis_model::AnyObject;
+use trellis_proto::api::node_captures_server::{NodeCaptures, NodeCapturesServer};
 use trellis_proto::api::node_volumes_server::{NodeVolumes, NodeVolumesServer};
 use trellis_proto::api::{
-    DiscardVolumeReply, DiscardVolumeRequest, MeasureVolumeRequest, ReadVolumesRequest, VolumeChunk,
+    CaptureReply, CaptureStep, DiscardVolumeReply, DiscardVolumeRequest, MeasureVolumeRequest, ReadVolumesRequest,
+    VolumeChunk,
 };
 use trellis_proto::export::ExportReport;
 use trellis_proto::identity::Identity;
@@ -30,6 +34,8 @@ pub struct Disk {
     pub available_inodes: Option<u64>,
     pub report: ExportReport,
     pub transfers: usize,
+    /// Takes the calls to Capture. Without it, the agent is too old for them.
+    pub captures: Option<mpsc::Sender<CaptureCall>>,
 }
 
 #[derive(Clone, Default)]
@@ -69,6 +75,24 @@ impl NodeVolumes for Agent {
     }
 }
 
+/// The agent's side of a call to Capture.
+pub struct CaptureCall {
+    pub steps: Streaming<CaptureStep>,
+    pub replies: mpsc::Sender<Result<CaptureReply, Status>>,
+}
+
+#[tonic::async_trait]
+impl NodeCaptures for Agent {
+    type CaptureStream = ReceiverStream<Result<CaptureReply, Status>>;
+
+    async fn capture(&self, request: Request<Streaming<CaptureStep>>) -> Result<Response<Self::CaptureStream>, Status> {
+        let calls = self.0.lock().unwrap().captures.clone().ok_or_else(|| Status::unimplemented(""))?;
+        let (replies, sent) = mpsc::channel(4);
+        calls.send(CaptureCall { steps: request.into_inner(), replies }).await.unwrap();
+        Ok(Response::new(ReceiverStream::new(sent)))
+    }
+}
+
 pub fn admin() -> Caller {
     Caller::Peer(Identity::admin())
 }
@@ -102,8 +126,8 @@ impl Bed {
             let ip = Ipv4Addr::new(127, rand::random(), rand::random(), rand::random_range(3..255));
             let tls = server_config(&credentials(Identity::Agent(name.into())), ClientAuth::Required).unwrap();
             let incoming = listen(&Listen::Tcp((ip, trellis_proto::ports::AGENT).into()), tls).await.unwrap();
-            let service = NodeVolumesServer::new(agent.clone());
-            tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, incoming));
+            let server = tonic::transport::Server::builder().add_service(NodeVolumesServer::new(agent.clone()));
+            tokio::spawn(server.add_service(NodeCapturesServer::new(agent.clone())).serve_with_incoming(incoming));
             agent.0.lock().unwrap().usage.available_bytes = 1 << 30;
             let mut node = node(name).object;
             let addresses = serde_json::from_value(json!([{"type": "InternalIP", "address": ip}])).unwrap();

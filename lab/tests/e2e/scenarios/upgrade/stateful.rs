@@ -115,6 +115,8 @@ pub fn rollback(cluster: &mut Cluster) -> Outcome {
         state.upgrade.roll_back(node);
     }
     state.check_with_leader("n1");
+    // The released agent has no NodeCaptures service.
+    assert!(state.backup(&state.upgrade.new_cli, "n1", &["--volumes"]).ok().contains("and 1 volume of"));
     state.check_with_leader("n2");
 
     for node in ["n2", "n3"] {

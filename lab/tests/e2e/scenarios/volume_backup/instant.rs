@@ -1,0 +1,149 @@
+//! A backup shows the volumes of a Namespace at one instant, on whichever nodes they are.
+
+use std::io::Read as _;
+use std::process::{Child, Output, Stdio};
+
+use super::*;
+
+/// Each Pod, its node and its peer.
+const REPLICAS: [[&str; 3]; 2] = [["a", "n2", "b"], ["b", "n3", "a"]];
+const VOLUMES: &str = "/var/lib/trellis/node-agent/persistent-volumes";
+/// More than all buffers between a node and the backup's reader hold.
+const BALLAST_BYTES: u64 = 30_000_000;
+
+/// Two Pods that count up in a file, and keep the last count that they have seen of the other.
+struct Replicas(Cluster);
+
+impl Replicas {
+    fn start() -> Self {
+        let args = ["--control-planes", "1", "--workers", "2", "--disk-size", "1"];
+        let cluster = Cluster::up_named("a", &args, &[]).unwrap();
+        images::import(&cluster, &[Builder::new("busybox")]);
+        for [name, node, peer] in REPLICAS {
+            let script = format!(
+                "cd /data; touch count seen; echo $(wc -c <count) $(wc -c <seen) >/at-start
+                test -e ballast || head -c {BALLAST_BYTES} /dev/zero >ballast
+                trap exit TERM; httpd -p 8080 -h /data
+                (while sleep 0.05; do wget -qO next http://{peer}:8080/count 2>/dev/null && mv next seen; done) &
+                while sleep 0.05; do echo >>count; done"
+            );
+            let metadata = json!({"name": name, "labels": {"app": name}});
+            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
+                "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+            let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata,
+                "spec": {"selector": {"app": name}, "ports": [{"port": 8080}]}});
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {
+                "nodeSelector": {"kubernetes.io/hostname": node},
+                "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
+                "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never",
+                    "command": ["sh", "-c", script], "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}});
+            cluster.apply("replica.yaml", &format!("{claim}\n---\n{service}\n---\n{pod}"));
+        }
+        Self(cluster)
+    }
+
+    fn succeeds_in_volume(&self, node: &str, script: &str) -> bool {
+        let script = format!("cd {VOLUMES}/pvc-* && {script}");
+        self.0.lab.run(node, &["sh", "-c", &script], &BTreeMap::new()).is_ok_and(|ran| ran.code == 0)
+    }
+
+    fn grows(&self, node: &str, file: &str) -> bool {
+        self.succeeds_in_volume(node, &format!("a=$(wc -c <{file}) && sleep 1 && test $a -lt $(wc -c <{file})"))
+    }
+
+    #[track_caller]
+    fn wait_until_both_see_progress(&self) {
+        for [_, node, _] in REPLICAS {
+            wait::until_true("a replica to see its peer count", LIMIT, || self.grows(node, "seen")).unwrap();
+        }
+    }
+
+    /// Returns a backup that is stalled in its first volume, and what it has written so far.
+    fn stalled_backup(&self, flags: &[&str]) -> (Child, Vec<u8>) {
+        self.wait_until_both_see_progress();
+        let mut command = self.0.trellis_command(&["cluster", "backup", "-", "--volumes"]);
+        command.args(flags).envs([PASSPHRASE]).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let (mut child, mut head) = (command.spawn().unwrap(), vec![0; 2 << 20]);
+        let read = child.stdout.as_mut().unwrap().read_exact(&mut head);
+        assert!(read.is_ok(), "{:?}", child.wait_with_output());
+        (child, head)
+    }
+
+    fn finish(&self, (child, head): (Child, Vec<u8>)) -> Ran {
+        let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
+        fs::write(self.file(), [head, stdout].concat()).unwrap();
+        Ran { code: status.code().unwrap(), stdout: String::new(), stderr: String::from_utf8(stderr).unwrap() }
+    }
+
+    fn file(&self) -> PathBuf {
+        self.0.folder().join("instant.backup")
+    }
+
+    /// Restores the backup, and returns whether a replica has seen more than its peer had counted.
+    fn one_is_ahead_after_a_restore(&self) -> bool {
+        let flags = ["--volumes-only", "--yes", "--claim=default/a", "--claim=default/b"];
+        let restored = with_file(&self.0, "restore", &self.file(), &flags);
+        assert!(restored.code == 0 && !restored.stderr.contains("instants"), "{restored:?}");
+        let [[count_a, seen_by_a], [count_b, seen_by_b]] = REPLICAS.map(|[name, ..]| {
+            let text = shell(&self.0, name, "test -s /at-start; cat /at-start");
+            let numbers: Vec<u64> = text.split_whitespace().map(|number| number.parse().unwrap()).collect();
+            <[u64; 2]>::try_from(numbers).unwrap()
+        });
+        assert!(seen_by_a > 0 && seen_by_b > 0, "the replicas did not start on the backup's data");
+        seen_by_a > count_b || seen_by_b > count_a
+    }
+}
+
+pub(super) fn with_local_copies(_: &mut Cluster) -> Outcome {
+    let replicas = Replicas::start();
+    let back_up_slowly = || {
+        let backup = replicas.stalled_backup(&[]);
+        replicas.wait_until_both_see_progress();
+        assert_says(&replicas.finish(backup), 0, &["2 Pods were frozen", "and 2 volumes"]);
+    };
+    back_up_slowly();
+    assert!(!replicas.one_is_ahead_after_a_restore());
+
+    replicas.0.trellis(&["annotate", "pvc", "b", "trellis.dev/backup-group=other"]).ok();
+    back_up_slowly();
+    assert!(replicas.one_is_ahead_after_a_restore(), "two groups were copied at one instant");
+    Outcome::Passed
+}
+
+pub(super) fn without_room(_: &mut Cluster) -> Outcome {
+    let replicas = Replicas::start();
+    replicas.wait_until_both_see_progress();
+    let frozen_backup = |flags| {
+        let backup = replicas.stalled_backup(flags);
+        assert!(REPLICAS.iter().all(|[_, node, _]| !replicas.grows(node, "count")), "a Pod is not frozen");
+        backup
+    };
+    let reserve = |command| REPLICAS.iter().all(|[_, node, _]| replicas.succeeds_in_volume(node, command));
+    assert!(reserve("fallocate -l 450M reserved"));
+
+    let (mut killed, _) = frozen_backup(&[]);
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+
+    let orphaned = frozen_backup(&[]);
+    replicas.0.lab_command(&["daemon", "restart", "n1", "control-plane"]).ok();
+    replicas.wait_until_both_see_progress();
+    assert_ne!(replicas.finish(orphaned).code, 0);
+
+    let stalled = frozen_backup(&[]);
+    replicas.wait_until_both_see_progress();
+    assert_says(&replicas.finish(stalled), 1, &["made no progress"]);
+
+    let complete = replicas.finish(frozen_backup(&[]));
+    assert_says(&complete, 0, &["node n2 had no room", "node n3 had no room", "and 2 volumes"]);
+    assert!(reserve("rm reserved"));
+    assert!(!replicas.one_is_ahead_after_a_restore());
+
+    // A frozen Pod thaws for its grace period, and only its volume is left out.
+    assert!(reserve("rm -f reserved; fallocate -l 450M reserved"));
+    let interrupted = frozen_backup(&["--skip-unavailable"]);
+    replicas.0.trellis(&["delete", "pod", "b"]).ok();
+    let named = ["and 1 volume ", "default/b", "Pod default/b is stopping a container"];
+    assert_says(&replicas.finish(interrupted), 0, &named);
+    Outcome::Passed
+}

@@ -1,0 +1,36 @@
+//! The NodeCaptures gRPC service.
+
+use std::sync::Arc;
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+use trellis_proto::api::capture_step::Step;
+use trellis_proto::api::node_captures_server::NodeCaptures;
+use trellis_proto::api::{CaptureReply, CaptureStep};
+use trellis_proto::export::MAX_VOLUMES_PER_CAPTURE;
+
+use super::Service;
+use crate::transfer::read;
+
+#[tonic::async_trait]
+impl NodeCaptures for Service {
+    type CaptureStream = BoxStream<'static, Result<CaptureReply, Status>>;
+
+    async fn capture(&self, request: Request<Streaming<CaptureStep>>) -> Result<Response<Self::CaptureStream>, Status> {
+        let mut steps = request.into_inner();
+        let Some(Step::Hold(hold)) = steps.message().await?.and_then(|message| message.step) else {
+            return Err(Status::invalid_argument("a capture must begin with the step hold"));
+        };
+        if hold.volumes.len() > MAX_VOLUMES_PER_CAPTURE {
+            return Err(Status::invalid_argument(format!("a capture takes at most {MAX_VOLUMES_PER_CAPTURE} volumes")));
+        }
+        let volumes = hold.volumes.iter().map(|json| self.decode(json)).collect::<Result<Vec<_>, _>>()?;
+        let (out, replies) = mpsc::channel(2);
+        let work = read::read_in_steps(Arc::clone(&self.ctx), volumes, steps, out);
+        let result = self.start("read the volumes of a backup".to_owned(), work)?;
+        let trailers = stream::once(async { Err(result.await?.to_trailers()) });
+        Ok(Response::new(ReceiverStream::new(replies).map(Ok).chain(trailers).boxed()))
+    }
+}
