@@ -109,6 +109,7 @@ fn trellis(bench: &Bench<'_>, args: &[&str], file: &Path) -> Command {
     command.arg("cluster").args(args).arg(file);
     command
         .env("TRELLIS_CONFIG", bench.lab.layout().contexts())
+        .env_remove("TRELLIS_CONTEXT")
         .env("TRELLIS_BACKUP_PASSPHRASE", "only for a benchmark");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     command

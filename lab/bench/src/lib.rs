@@ -105,6 +105,8 @@ impl Bench<'_> {
     }
 }
 
+/// The group that every run measures.
+const STARTUP: &str = "startup";
 /// Room for 8,192 nodes.
 const LARGE_POD_CIDR: &str = "10.128.0.0/11";
 
@@ -147,6 +149,7 @@ const GROUPS: &[Group] = &[
 
 /// Makes a lab of its own, measures, prints, writes the JSON, takes the lab down.
 pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
+    check_selection(&request.only)?;
     output::check(&request.output)?;
     let given =
         Options { name: Some(request.name.clone()), control_planes: Some(3), workers: Some(2), ..Options::default() };
@@ -155,7 +158,7 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
     let options = serde_json::json!({"only": request.only, "skip": request.skip, "quick": request.quick,
         "failovers": request.failovers, "backup-size": request.backup_mib});
     let mut report = Report::new(Provenance::collect(programs, options)?);
-    report.begin_group("startup");
+    report.begin_group(STARTUP);
     let progress = Arc::new(Progress::new());
     lab.create()?;
     programs.gather(lab.bin_dir())?;
@@ -176,6 +179,17 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
         println!("written to {}", request.output.display());
     }
     measured.and(removed).and(context).and(report.outcome())
+}
+
+fn check_selection(only: &[String]) -> Result<()> {
+    let names = || GROUPS.iter().map(|(name, _)| *name).chain([STARTUP]);
+    match only.iter().find(|word| names().all(|name| !name.contains(word.as_str()))) {
+        Some(word) => Err(Error::Lacking {
+            what: format!("no group of measurements has {word:?} in its name"),
+            how: "see `trellis-lab bench --help` for the groups".to_owned(),
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Runs each group on a thread of its own, which is abandoned at the deadline. That ends the run, because the group
@@ -256,4 +270,14 @@ fn remove_extra_labs(exe: &Path, name: &str) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_word_that_selects_no_group_is_refused() {
+        let check = |words: &[&str]| super::check_selection(&words.iter().map(ToString::to_string).collect::<Vec<_>>());
+        assert!(check(&["memory", "startup"]).is_ok());
+        assert!(check(&["memory", "nope"]).is_err_and(|error| error.to_string().contains("\"nope\"")));
+    }
 }

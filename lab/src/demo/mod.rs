@@ -116,6 +116,7 @@ impl Stage<'_> {
         let status = Command::new(self.bin_dir.join("trellis"))
             .args(args)
             .env("TRELLIS_CONFIG", self.layout.contexts())
+            .env_remove("TRELLIS_CONTEXT")
             .stdin(Stdio::null())
             .status()
             .map_err(Error::io("run trellis"))?;

@@ -233,6 +233,7 @@ fn add_figures(report: &mut Report, workload: Workload, ours: &[Measured], their
 fn why_seconds(lab: &Namespaces) -> Option<f64> {
     let mut command = Command::new(lab.bin_dir().join("trellis"));
     command.args(["why", "-A", "-o", "json"]).env("TRELLIS_CONFIG", lab.layout().contexts());
+    command.env_remove("TRELLIS_CONTEXT");
     let begin = Instant::now();
     let output = command.output().ok()?;
     let seconds = begin.elapsed().as_secs_f64();

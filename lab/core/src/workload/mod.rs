@@ -17,6 +17,7 @@ pub fn provide(layout: &Layout, bin_dir: &Path) -> Result<()> {
         .args(["image", "import", "--all-nodes"])
         .arg(&archive)
         .env("TRELLIS_CONFIG", layout.contexts())
+        .env_remove("TRELLIS_CONTEXT")
         .stdin(Stdio::null())
         .output()
         .map_err(Error::io("run trellis"))?;
