@@ -35,7 +35,8 @@ pub struct Args {
     /// Include the data of provisioned volumes; the Pods that use a Namespace's volumes are frozen together while those are copied
     #[arg(long, conflicts_with = "stale")]
     volumes: bool,
-    /// Leave out, with a warning, volumes whose node is down or whose data is missing
+    /// Leave out, with a warning, volumes that cannot be read: their node is down, their data is missing, or
+    /// another transfer or a stopping container keeps them busy
     #[arg(long, requires = "volumes")]
     skip_unavailable: bool,
 }
@@ -134,11 +135,17 @@ async fn download(
 }
 
 fn explain_stream_error(status: Status, args: &Args) -> CliError {
-    if status.code() != Code::FailedPrecondition || !args.volumes {
-        return status.into();
-    }
     let why = output::escaped(status.message());
-    CliError::Local(format!("{why}\nNo backup was written. To back up everything else, pass --skip-unavailable."))
+    CliError::Local(match status.code() {
+        Code::FailedPrecondition if args.volumes => {
+            format!("{why}\nNo backup was written. To back up everything else, pass --skip-unavailable.")
+        }
+        Code::Aborted | Code::Cancelled => format!("{why}\nNo backup was written."),
+        Code::Internal | Code::Unknown if trellis_proto::status::details(&status).is_none() => {
+            format!("lost the connection to the control-plane member ({why})\nNo backup was written; try again.")
+        }
+        _ => return status.into(),
+    })
 }
 
 async fn download_from_older_member(

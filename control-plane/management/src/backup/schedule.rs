@@ -73,7 +73,7 @@ pub(super) enum Step {
     /// Count from now, because the schedule has changed or the clock was set back.
     Restart,
     /// Record that the run of an earlier term did not finish.
-    Abandon(Run),
+    Abandon(Box<Run>),
     Start,
 }
 
@@ -98,7 +98,7 @@ impl Record {
 
     pub(super) fn next_step(&self, active: Option<&Active>, now: i64) -> Step {
         if let Some(run) = &self.running {
-            return Step::Abandon(run.clone());
+            return Step::Abandon(Box::new(run.clone()));
         }
         // Members' clocks may differ a little.
         let clock_went_back = self.since > now + RETRY_SECONDS;
@@ -202,7 +202,7 @@ mod tests {
     fn a_new_leader_reports_an_unfinished_run_and_a_restored_cluster_does_not() {
         let hourly = active("@hourly");
         let record = Record { running: Some(Run::default()), ..started(hourly.as_ref(), 0) };
-        assert_eq!(record.next_step(hourly.as_ref(), 9 * HOUR), Step::Abandon(Run::default()));
+        assert_eq!(record.next_step(hourly.as_ref(), 9 * HOUR), Step::Abandon(Box::default()));
         assert_eq!(record.after_restore().next_step(hourly.as_ref(), 9 * HOUR), Step::Restart);
     }
 }

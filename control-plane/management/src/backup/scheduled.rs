@@ -72,7 +72,7 @@ impl Scheduler {
                 Step::Restart => record.restart(active.as_ref(), now().as_second()),
                 Step::Abandon(run) => {
                     let error = "the member stopped or lost the leadership during the backup".to_owned();
-                    self.finish(&mut record, Run { error, ..run }).await;
+                    self.finish(&mut record, Run { error, ..*run }).await;
                 }
                 Step::Start => {
                     let started = now();

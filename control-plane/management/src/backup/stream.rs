@@ -2,6 +2,7 @@
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -41,6 +42,8 @@ pub enum BackupError {
     VolumesUnavailable(Vec<(BackupVolume, BackupVolumeEnd)>),
     #[error("the backup's receiver has stopped")]
     ReceiverStopped,
+    #[error("the backup's destination made no progress for {} s", .0.as_secs())]
+    ReceiverStalled(Duration),
     #[error("volumes were restored while the backup read them; try again")]
     Restored,
     #[error(transparent)]

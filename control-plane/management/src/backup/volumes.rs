@@ -1,7 +1,10 @@
 //! Sends the volumes of one backup group.
 
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::api::{BackupVolume, BackupVolumeEnd};
@@ -38,21 +41,26 @@ impl GroupSender<'_> {
             let next = capture.next_volume().await;
             left_out.extend(self.failures(group, &mut capture)?);
             let Some(id) = next.and_then(|name| group.find(&name)) else { break };
-            capture.await_receiver(send(self.out, Part::Volume(id.clone()))).await?;
+            self.deliver(Part::Volume(id.clone()), capture.stall_timeout()).await?;
             let end = loop {
                 match capture.next_chunk().await {
-                    Ok(Some(data)) => capture.await_receiver(send(self.out, Part::VolumeData(data))).await?,
+                    Ok(Some(data)) => self.deliver(Part::VolumeData(data), capture.stall_timeout()).await?,
                     Ok(None) => break inventory::end(State::Included, COPIED_WITH_GROUP),
                     Err(cause) => break self.leave_out(id, &cause)?,
                 }
             };
-            capture.await_receiver(send(self.out, Part::VolumeEnd(end))).await?;
+            self.deliver(Part::VolumeEnd(end), capture.stall_timeout()).await?;
         }
         for (id, end) in left_out {
             send(self.out, Part::Volume(id)).await?;
             send(self.out, Part::VolumeEnd(end)).await?;
         }
         Ok(capture.into_report())
+    }
+
+    /// A stalled receiver says nothing about a volume, so it fails the backup even if volumes may be skipped.
+    async fn deliver(&self, part: Part, limit: Duration) -> Result<(), BackupError> {
+        timeout(limit, send(self.out, part)).await.unwrap_or(Err(BackupError::ReceiverStalled(limit)))
     }
 
     fn failures(

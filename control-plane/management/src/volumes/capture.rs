@@ -26,6 +26,8 @@ use crate::agents::AgentError;
 
 /// Longer than an agent tries to freeze a container, and shorter than the others wait for the next step.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Other nodes' Pods may be frozen while a node sends its report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pods wait no longer than this for a transfer that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for local copies, which only take space.
@@ -55,6 +57,7 @@ struct Call {
     pending: BTreeMap<u32, Pending>,
     /// The node has not answered `copy` yet.
     is_copying: bool,
+    is_broken: bool,
 }
 
 struct Pending {
@@ -95,7 +98,7 @@ impl Call {
     }
 
     fn fail(&mut self, cause: &Unreadable, failures: &mut Failures) {
-        self.is_copying = false;
+        self.is_broken = true;
         failures.extend(std::mem::take(&mut self.pending).into_values().map(|pending| (pending.name, cause.clone())));
     }
 
@@ -110,6 +113,8 @@ pub(crate) struct Capture {
     /// Each has volumes left to send.
     waiting: Vec<Call>,
     sending: Option<Call>,
+    /// The volume that was asked for last has no local copy.
+    is_sending_directly: bool,
     failures: Failures,
     report: ExportReport,
 }
@@ -144,7 +149,7 @@ impl VolumeOps {
                 }
             }
         }
-        capture.drop_failed_calls();
+        capture.end_failed_calls().await;
         Ok(capture)
     }
 
@@ -160,7 +165,14 @@ impl VolumeOps {
         };
         let replies = client.capture(ReceiverStream::new(sent)).await.map_err(describe)?.into_inner();
         let pending = volumes.iter().map(|volume| Pending { name: volume.name().to_owned(), state: State::Held });
-        Ok(Call { node: node.to_owned(), steps, replies, pending: (0..).zip(pending).collect(), is_copying: false })
+        Ok(Call {
+            node: node.to_owned(),
+            steps,
+            replies,
+            pending: (0..).zip(pending).collect(),
+            is_copying: false,
+            is_broken: false,
+        })
     }
 }
 
@@ -191,11 +203,14 @@ impl Capture {
         for (call, reply) in self.waiting.iter_mut().zip(replies) {
             call.record(reply, &mut self.failures);
         }
-        self.drop_failed_calls();
+        self.end_failed_calls().await;
     }
 
-    fn drop_failed_calls(&mut self) {
-        self.waiting.retain(|call| !call.pending.is_empty());
+    async fn end_failed_calls(&mut self) {
+        let failed: Vec<Call> = self.waiting.extract_if(.., |call| call.pending.is_empty()).collect();
+        for call in failed.into_iter().filter(|call| !call.is_broken) {
+            self.finish(call).await;
+        }
     }
 
     /// Asks for the next volume, and returns its name. Those that keep Pods frozen come first, and local copies last.
@@ -215,7 +230,9 @@ impl Capture {
         };
         let call = self.sending.insert(self.waiting.remove(position));
         call.request(Step::Send(capture_step::Send { index })).await;
-        call.pending.remove(&index).map(|pending| pending.name)
+        let Pending { name, state } = call.pending.remove(&index)?;
+        self.is_sending_directly = state != State::Copied;
+        Some(name)
     }
 
     async fn until_one_has_copied(&mut self) {
@@ -223,7 +240,7 @@ impl Capture {
         let replies = copying.map(|(position, call)| call.reply().map(move |reply| (position, reply)).boxed());
         let (position, reply) = select_all(replies).await.0;
         self.waiting[position].record(reply, &mut self.failures);
-        self.drop_failed_calls();
+        self.end_failed_calls().await;
     }
 
     /// The next part of the archive that [`Self::next_volume`] asked for, or `None` once it is complete.
@@ -256,24 +273,15 @@ impl Capture {
 
     async fn finish(&mut self, Call { steps, mut replies, .. }: Call) {
         drop(steps);
-        let report = timeout(STALL_TIMEOUT, ExportReport::from_trailers(&mut replies)).await;
+        let report = timeout(stretched(REPORT_TIMEOUT), ExportReport::from_trailers(&mut replies)).await;
         self.report.merge(report.unwrap_or_default());
     }
 
-    /// Waits for `delivery` to the receiver. If it stalls, the volumes that wait on other nodes fail, which thaws their
-    /// Pods. The node that is sending notices that itself.
-    pub async fn await_receiver<T>(&mut self, delivery: impl Future<Output = T>) -> T {
-        let holds_pods = self.waiting.iter().any(|call| call.find(State::Frozen).or(call.find(State::Held)).is_some());
-        let limit = if holds_pods { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT };
-        let mut delivery = std::pin::pin!(delivery);
-        if let Ok(delivered) = timeout(limit, &mut delivery).await {
-            return delivered;
-        }
-        let cause = Unreadable(format!("the backup's receiver made no progress for {} s", limit.as_secs()));
-        for mut call in std::mem::take(&mut self.waiting) {
-            call.fail(&cause, &mut self.failures);
-        }
-        delivery.await
+    /// How long the capture may wait for whoever takes the archives.
+    pub fn stall_timeout(&self) -> Duration {
+        let is_held = |call: &Call| call.is_copying || call.find(State::Frozen).or(call.find(State::Held)).is_some();
+        let holds_pods = self.is_sending_directly || self.waiting.iter().chain(&self.sending).any(is_held);
+        if holds_pods { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT }
     }
 
     pub fn into_report(self) -> ExportReport {

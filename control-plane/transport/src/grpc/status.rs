@@ -60,8 +60,9 @@ pub(crate) fn volume_status(error: VolumeError) -> Status {
 
 pub(crate) fn backup_status(error: BackupError) -> Status {
     match error {
-        BackupError::VolumesUnavailable(_) | BackupError::Restored => status(ApiError::Precondition(error.to_string())),
-        BackupError::ReceiverStopped => Status::cancelled(error.to_string()),
+        BackupError::VolumesUnavailable(_) => status(ApiError::Precondition(error.to_string())),
+        BackupError::Restored => Status::aborted(error.to_string()),
+        BackupError::ReceiverStopped | BackupError::ReceiverStalled(_) => Status::cancelled(error.to_string()),
         _ => status(ApiError::Internal(error.to_string())),
     }
 }
