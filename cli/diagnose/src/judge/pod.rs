@@ -222,6 +222,9 @@ fn not_ready(cx: Context<'_>, pod: &Pod) -> Finding {
         if let Some(message) = cx.warning(pod.uid(), &["FailedCreatePodSandBox"]) {
             return Finding::unknown(Reason::CannotStart, message);
         }
+        if let Some(message) = cx.warning(pod.uid(), &["VolumeBusy"]) {
+            return Finding::new(Reason::Starting, message, "wait until it has finished");
+        }
     }
     let gates = items(&pod.spec().readiness_gates).map(|gate| gate.condition_type.as_str());
     let closed: Vec<&str> = gates.filter(|gate| !conditions::is_true(pod.status().conditions.as_ref(), gate)).collect();

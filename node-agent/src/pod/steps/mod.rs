@@ -187,6 +187,17 @@ impl Step {
         self.ctx.registry.history.update(self.uid(), container, change);
     }
 
+    /// Waits until no transfer holds the Pod's claims, and keeps transfers waiting until the result is dropped.
+    pub(crate) async fn after_transfers(&self) -> impl Send + use<> {
+        let mut admitted = std::pin::pin!(self.ctx.registry.transfers.admit(&self.pod));
+        if let Ok(guards) = tokio::time::timeout(Duration::from_secs(1), &mut admitted).await {
+            return guards;
+        }
+        let message = "a backup, export, import or move is using one of the Pod's volumes".to_owned();
+        self.note(true, "VolumeBusy", message, None);
+        admitted.await
+    }
+
     /// Tells people.
     pub fn note(&self, warning: bool, reason: &'static str, message: String, container: Option<&str>) {
         let container = container.map(str::to_owned);

@@ -75,7 +75,7 @@ pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let refs = with_tokens(held.get().await?, step, &tokens, &projected);
     let (ctx, links) = (&step.ctx, step.dir.volumes());
     let claims = resolver(step, &links);
-    let admitted = ctx.registry.transfers.admit(&step.pod).await;
+    let admitted = step.after_transfers().await;
     let mut csi_volumes = ctx.csi.volumes_of(step.uid());
     let warnings = claims.link_all(&mut csi_volumes).await?;
     drop(admitted);

@@ -197,7 +197,7 @@ impl Worker {
         self.follow_shim();
         self.step(move |s| {
             Box::pin(async move {
-                let _admitted = s.ctx.registry.transfers.admit(&s.pod).await;
+                let _admitted = s.after_transfers().await;
                 steps::container::start(s, &spec, &image, id, attempt, target).await
             })
         });

@@ -23,6 +23,7 @@ use super::chunks::{self, Message, relay};
 use super::gate::{Key, Lock};
 use super::local_copy::{Plan, until_space_is_needed};
 use super::{TransferError, User, Volume, blocking};
+use crate::pod::event::Note;
 use crate::pod::steps::Context;
 use crate::volume::store::Contents;
 
@@ -130,12 +131,24 @@ impl Capture {
                 Err(error) => Entry::Failed(error),
             };
         }
-        if self.entries.iter().filter_map(Entry::held).any(Held::has_frozen_pods) {
-            let mut report = ExportReport::default();
-            report.nodes_without_room.insert(self.ctx.node_name.clone());
-            self.report.add(report);
-        }
+        self.report_lack_of_room();
         Ok(())
+    }
+
+    fn report_lack_of_room(&self) {
+        let frozen = self.entries.iter().filter_map(Entry::held).filter(|held| held.has_frozen_pods());
+        let users: BTreeSet<User> = frozen.flat_map(Held::users).collect();
+        if users.is_empty() {
+            return;
+        }
+        let mut report = ExportReport::default();
+        report.nodes_without_room.insert(self.ctx.node_name.clone());
+        self.report.add(report);
+        for view in users.iter().filter_map(|user| self.ctx.registry.get(&user.uid)) {
+            let message = "Frozen until a backup or export has sent its volumes: the node has no room for a local copy";
+            let note = Note { warning: true, reason: "Frozen", message: message.to_owned(), container: None };
+            self.ctx.recorder.note(&view.pod, note);
+        }
     }
 
     /// Sends one volume's archive. Its end is sent only if nothing has failed.
