@@ -57,6 +57,9 @@ pub struct Args {
     #[arg(long, value_name = "NAME", value_parser = restore_namespace::parse_name)]
     #[arg(conflicts_with_all = ["volumes_only", "claim", "node_name", "advertise_address", "no_start", "no_worker"])]
     only_namespace: Option<String>,
+    /// Replace volumes although other replicas keep their current data, because the backup lacks theirs
+    #[arg(long, conflicts_with_all = ["volumes_only", "objects_only"])]
+    allow_partial: bool,
     #[command(flatten)]
     volumes: restore_volumes::Args,
     #[command(flatten)]
@@ -190,6 +193,7 @@ async fn restore_only(namespace: &str, global: &Global, args: &Args, backup: &Ba
         key_encryption_key: &backup.manifest.key_encryption_key,
         volume_args: &args.volumes,
         objects_only: args.objects_only,
+        allow_partial: args.allow_partial,
         dry_run: args.dry_run,
         as_json: args.output.is_some(),
         yes: args.yes,
@@ -214,6 +218,9 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     if args.volumes.volumes_only {
         let consent = if args.yes { Consent::Given } else { Consent::Ask };
         return restore_volumes::run(&Session::open(global), &backup.archives(), &args.volumes, consent).await;
+    }
+    if !args.objects_only {
+        restore_volumes::replicas::check_left_out(backup.volumes.as_deref().unwrap_or_default(), args.allow_partial)?;
     }
     let dir = &args.machine.config_dir;
     let is_member = args.machine.existing()?.is_some();

@@ -5,7 +5,7 @@
 mod imports;
 mod moves;
 mod operation;
-mod replicas;
+pub(super) mod replicas;
 mod scheduling;
 
 use std::collections::BTreeSet;

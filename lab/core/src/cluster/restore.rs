@@ -63,6 +63,8 @@ impl Staged {
         let mut command = Command::new(trellis);
         command.args(["cluster", "restore", "--no-start", "-o", "json", "--advertise-address"]);
         command.arg(first.address.to_string()).args(common(topology, first));
+        // A new lab has no newer data that restored replicas could meet.
+        command.arg("--allow-partial");
         command.args((!first.roles.contains(&Role::Worker)).then_some("--no-worker"));
         command.arg("--config-dir").arg(staged.dir.join("etc"));
         command.arg("--context-out").arg(staged.dir.join("lab/config.json")).arg("--").arg(backup);

@@ -54,6 +54,7 @@ pub(super) struct Request<'a> {
     pub key_encryption_key: &'a str,
     pub volume_args: &'a restore_volumes::Args,
     pub objects_only: bool,
+    pub allow_partial: bool,
     pub dry_run: bool,
     pub as_json: bool,
     pub yes: bool,
@@ -94,6 +95,7 @@ impl Request<'_> {
         let file = self.archives.source.location().argument();
         let mut words = vec![format!("trellis cluster restore {file} --only-namespace {}", self.namespace)];
         words.extend(self.objects_only.then(|| "--objects-only".to_owned()));
+        words.extend(self.allow_partial.then(|| "--allow-partial".to_owned()));
         let mappings = self.volume_args.map_node.iter();
         words.extend(mappings.map(|(old, new)| format!("--map-node {old}={new}")));
         words.extend(global.config.iter().map(|path| format!("--config {}", shell_quoted(&path.to_string_lossy()))));
@@ -117,6 +119,10 @@ pub(super) async fn run(global: &Global, request: &Request<'_>) -> Result<(), Cl
     if plan.terminating && !request.dry_run {
         wait_for_deletion(&session, namespace).await?;
         plan = client.call(Step::Plan).await?;
+    }
+    if !request.allow_partial {
+        let blocker = request.report(&plan).mixed_ages();
+        plan.blockers.extend(blocker);
     }
     let report = request.report(&plan);
     output::print(&if request.as_json { output::json_text(&report.to_json()) } else { report.describe() })?;

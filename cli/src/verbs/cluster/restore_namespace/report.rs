@@ -74,6 +74,16 @@ impl Report<'_> {
         gaps
     }
 
+    /// Why the restore must not begin, if restored data would meet newer data.
+    pub fn mixed_ages(&self) -> Option<String> {
+        let (restored, kept) = (self.claims(Data::Restored).next()?, self.claims(Data::Current).next()?);
+        Some(format!(
+            "claim {} would go back to the backup while claim {} keeps its current data; use a backup that has both, or \
+             pass --allow-partial if they need not agree",
+            restored.name, kept.name
+        ))
+    }
+
     pub fn describe(&self) -> String {
         let namespace = self.namespace;
         let volume = |claim: &NamespaceRestoreClaim| {
@@ -141,6 +151,16 @@ impl Report<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_and_current_data_do_not_mix() {
+        for (other, is_mixed) in [(Data::Restored, false), (Data::Lost, false), (Data::Current, true)] {
+            let claim = |data: Data| NamespaceRestoreClaim { data: data.into(), ..Default::default() };
+            let plan = NamespaceRestorePlan { claims: vec![claim(Data::Restored), claim(other)], ..Default::default() };
+            let report = Report { namespace: "shop", plan: &plan, volumes: &[], objects_only: false };
+            assert_eq!(report.mixed_ages().is_some(), is_mixed, "{other:?}");
+        }
+    }
 
     #[test]
     fn a_claim_without_the_backups_data_is_a_failure_unless_that_was_asked_for() {

@@ -122,17 +122,27 @@ pub(super) fn without_room(_: &mut Cluster) -> Outcome {
     assert!(reserve("fallocate -l 450M reserved"));
 
     let (mut killed, _) = frozen_backup(&[]);
+    let late = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "late"}, "spec": {
+        "terminationGracePeriodSeconds": 0, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "b"}}],
+        "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sleep", "3600"]}]}});
+    replicas.0.apply("late.json", &late.to_string());
+    until("why to name the transfer", || {
+        let why = replicas.0.trellis(&["why", "pod/late"]).stdout;
+        if why.contains("is using one of the Pod's volumes") { Ok(()) } else { Err(why) }
+    });
     killed.kill().unwrap();
     killed.wait().unwrap();
+    shell(&replicas.0, "late", "true");
+    replicas.0.trellis(&["delete", "pod", "late"]).ok();
 
     let orphaned = frozen_backup(&[]);
     replicas.0.lab_command(&["daemon", "restart", "n1", "control-plane"]).ok();
     replicas.wait_until_both_see_progress();
-    assert_ne!(replicas.finish(orphaned).code, 0);
+    assert_says(&replicas.finish(orphaned), 1, &["No backup was written"]);
 
-    let stalled = frozen_backup(&[]);
+    let stalled = frozen_backup(&["--skip-unavailable"]);
     replicas.wait_until_both_see_progress();
-    assert_says(&replicas.finish(stalled), 1, &["made no progress"]);
+    assert_says(&replicas.finish(stalled), 1, &["destination made no progress"]);
 
     let complete = replicas.finish(frozen_backup(&[]));
     assert_says(&complete, 0, &["node n2 had no room", "node n3 had no room", "and 2 volumes"]);
@@ -145,5 +155,8 @@ pub(super) fn without_room(_: &mut Cluster) -> Outcome {
     replicas.0.trellis(&["delete", "pod", "b"]).ok();
     let named = ["and 1 volume ", "default/b", "Pod default/b is stopping a container"];
     assert_says(&replicas.finish(interrupted), 0, &named);
+    assert!(replicas.0.trellis(&["describe", "pod", "a"]).ok().contains("Frozen until a backup"));
+    let partial = with_file(&replicas.0, "restore", &replicas.file(), &["--only-namespace", "default", "--yes"]);
+    assert_says(&partial, 1, &["claim b keeps its current data", "--allow-partial", "Nothing was changed"]);
     Outcome::Passed
 }
