@@ -12,6 +12,7 @@ use crate::rest::client::Client;
 /// The kubelet's default.
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(400);
+const PATCH_ATTEMPTS: usize = 20;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 pub(super) async fn start(context: &ClusterContext, number: usize, fleet: &Arc<Fleet>) -> Result<(), String> {
@@ -43,9 +44,11 @@ pub(super) async fn start(context: &ClusterContext, number: usize, fleet: &Arc<F
             let patch = json!({"status": fleet::running_status(number, started)}).to_string();
             started += 1;
             let (client, counted) = (client.clone(), Arc::clone(&fleet));
-            fleet.spawn(
-                async move { client.send(0, Method::PATCH, &path, patch).await.map(|_| counted.note_running()) },
-            );
+            fleet.spawn(async move {
+                send_patch(&client, &path, &patch).await?;
+                counted.note_running();
+                Ok(())
+            });
         },
     ));
     Ok(())
@@ -54,9 +57,21 @@ pub(super) async fn start(context: &ClusterContext, number: usize, fleet: &Arc<F
 async fn renew_lease(client: Client, name: String) -> Result<(), String> {
     loop {
         let patch = json!({"spec": {"renewTime": format!("{:.6}", jiff::Timestamp::now())}});
-        client.send(0, Method::PATCH, &format!("{LEASES}/{name}"), patch.to_string()).await?;
+        send_patch(&client, &format!("{LEASES}/{name}"), &patch.to_string()).await?;
         tokio::time::sleep(LEASE_PERIOD).await;
     }
+}
+
+/// Retries as a simulated Trellis agent does, because an overloaded etcd times out now and then.
+async fn send_patch(client: &Client, path: &str, patch: &str) -> Result<(), String> {
+    let send = || client.send(0, Method::PATCH, path, patch.to_owned());
+    for _ in 1..PATCH_ATTEMPTS {
+        if send().await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    send().await.map(drop)
 }
 
 /// A broken watch starts again with the current objects.
