@@ -33,6 +33,11 @@ class BenchTables(unittest.TestCase):
         self.assertNotIn("old", page)
         self.assertEqual(tables.rewrite(page, *reports()), page)
 
+    def test_a_duplicate_figure_is_left_out(self):
+        bench, scale = reports()
+        bench["results"].append({**bench["results"][0], "name": "REST, PSS of an idle member"})
+        self.assertEqual(tables.rewrite(PAGE, bench, scale), tables.rewrite(PAGE, *reports()))
+
     def test_a_peer_that_timed_out_is_a_result(self):
         bench, scale = reports()
         scale["missing"].append({**MISSING, "peer_timed_out": True})
