@@ -88,7 +88,7 @@ tables: ## Regenerate the merge and protobuf tables for the registered kinds
 test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
 	@scripts/need build
 	@$(CARGO) build --bins
-	@scripts/with-kube-apiserver scripts/parity/run $(TARGET)/debug $(SCENARIO)
+	@scripts/with-kube-apiserver tests/parity/run $(TARGET)/debug $(SCENARIO)
 
 test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/testing.md)
 	@scripts/need build

@@ -1,4 +1,4 @@
-//! State written by released programs (see `fixtures/README.md`).
+//! State written by released programs (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
 use std::{fs, net::Ipv4Addr, path::Path};
@@ -11,7 +11,7 @@ const POD_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 /// A copy, because the store renames a file that it cannot parse.
 fn fixture(level: u32) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/level-{level}/netd"));
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}/netd"));
     for file in fs::read_dir(source).unwrap() {
         let file = file.unwrap();
         fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
@@ -79,6 +79,6 @@ fn released_state_opens_during_a_key_rotation() {
     assert_eq!(store.load_epoch().unwrap(), 1_798_404_375_841);
     assert_eq!(store.load_heard().unwrap().iter().map(|heard| heard.counter).sum::<u64>(), 177 + 391);
 
-    let etc = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-3/etc");
+    let etc = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-3/etc");
     assert_eq!(crate::keys::GossipKeys::load(&etc).unwrap().secondary.len(), 1);
 }

@@ -1,4 +1,4 @@
-//! State written by released programs (see `fixtures/README.md`).
+//! State written by released programs (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
 use std::{fs, path::Path, process::Command, sync::Arc};
@@ -25,7 +25,7 @@ pub(crate) const LEVEL_3_LIMITED_VOLUME: &str = "pvc-8e3232ad-538c-44e3-8a0b-a13
 /// A copy, because opening the image store writes to it.
 pub(crate) fn fixtures(level: u32) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/level-{level}"));
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
     assert!(Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap().success());
     dir
 }

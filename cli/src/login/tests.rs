@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-#[path = "../../../oidc/src/tests/provider.rs"]
+#[path = "../../../lib/oidc/src/tests/provider.rs"]
 mod provider;
 
 use std::os::unix::fs::PermissionsExt as _;

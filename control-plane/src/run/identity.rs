@@ -171,11 +171,11 @@ mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
 
-    /// See `fixtures/README.md`.
+    /// See `tests/fixtures/README.md`.
     #[test]
     fn released_identities_open() {
         for level in [1, 2] {
-            let path = format!("{}/../fixtures/level-{level}/control-plane/{FILE}", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/../tests/fixtures/level-{level}/control-plane/{FILE}", env!("CARGO_MANIFEST_DIR"));
             let identity = file::read(Path::new(&path), FEATURE_LEVEL).unwrap();
             assert_eq!(identity, Some(Identity { version: level, id: 2, bootstrap: false }));
         }

@@ -1,4 +1,4 @@
-//! Data written by the release at feature level 1 (see `fixtures/README.md`).
+//! Data written by the release at feature level 1 (see `tests/fixtures/README.md`).
 
 mod level_2;
 mod level_3;
@@ -32,7 +32,7 @@ impl Dialer for NoNetwork {
 }
 
 fn fixture(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-1").join(path)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-1").join(path)
 }
 
 /// Opening a log writes to it.

@@ -1,4 +1,4 @@
-//! A report that a released `trellis-lab` wrote (see `fixtures/README.md`).
+//! A report that a released `trellis-lab` wrote (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
 use crate::{Targeting, Verdict, checks::Status, data::history::History, series::EarlierRun, topology::Topology};
 
 fn report() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fixtures/level-3/chaos")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-3/chaos")
 }
 
 #[test]

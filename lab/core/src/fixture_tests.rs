@@ -1,4 +1,4 @@
-//! A lab's directory as a released `trellis-lab` wrote it (see `fixtures/README.md`).
+//! A lab's directory as a released `trellis-lab` wrote it (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -12,7 +12,7 @@ fn a_released_lab_opens() {
 }
 
 fn assert_opens(level: u32) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../fixtures/level-{level}/lab"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/fixtures/level-{level}/lab"));
     let layout = Layout { root, name: "fixtures".to_owned() };
     let file = layout.load().unwrap();
     assert_eq!(file.outbound, Outbound::Offline);

@@ -15,7 +15,7 @@ extern crate self as trellis_model;
 mod stand_ins;
 mod targets;
 
-#[path = "../../gossip/src"]
+#[path = "../../../gossip/src"]
 mod gossip {
     pub mod config;
     pub mod health;
@@ -26,14 +26,14 @@ mod gossip {
     pub mod view;
 }
 
-#[path = "../../node-agent/image/src"]
+#[path = "../../../node-agent/image/src"]
 mod image {
     pub mod members;
     pub mod name;
     pub mod unpack;
 }
 
-#[path = "../../model/src"]
+#[path = "../../../model/src"]
 mod model {
     pub mod duration;
     pub mod field;
@@ -43,32 +43,32 @@ mod model {
     pub mod selector;
 }
 
-#[path = "../../control-plane/transport/src/rest"]
+#[path = "../../../control-plane/transport/src/rest"]
 mod rest {
     pub mod protobuf;
     #[path = "streams/spdy/frame.rs"]
     pub mod spdy;
 }
 
-#[path = "../../control-plane/apiserver/src"]
+#[path = "../../../control-plane/apiserver/src"]
 mod apiserver {
     pub mod budget;
     pub mod formats;
     pub mod pattern;
 }
 
-#[path = "../../control-plane/apiserver/src/cel/mod.rs"]
+#[path = "../../../control-plane/apiserver/src/cel/mod.rs"]
 mod cel;
 
-#[path = "../../proto/src/backup/mod.rs"]
+#[path = "../../../proto/src/backup/mod.rs"]
 mod backup;
 
-#[path = "../../node-agent/src/transfer"]
+#[path = "../../../node-agent/src/transfer"]
 mod transfer {
     pub mod archive;
 }
 
-#[path = "../../node-agent/src/volume"]
+#[path = "../../../node-agent/src/volume"]
 mod volume {
     pub mod layout;
 }

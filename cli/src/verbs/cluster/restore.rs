@@ -491,10 +491,10 @@ mod tests {
         assert!(pending().is_empty());
     }
 
-    /// See `fixtures/README.md`.
+    /// See `tests/fixtures/README.md`.
     #[tokio::test]
     async fn a_released_backup_restores() {
-        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-2");
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-2");
         let dir = tempfile::tempdir().unwrap();
         restore_in(dir.path(), &fs::read(fixtures.join("cluster.backup")).unwrap(), &[]).await.unwrap();
         let etc = dir.path().join("etc");
@@ -505,7 +505,7 @@ mod tests {
 
     #[tokio::test]
     async fn released_backups_restore_with_and_without_volumes() {
-        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-3");
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-3");
         for (name, volumes) in [("cluster.backup", 0), ("volumes.backup", 1)] {
             let dir = tempfile::tempdir().unwrap();
             restore_in(dir.path(), &fs::read(fixtures.join(name)).unwrap(), &[]).await.unwrap();

@@ -215,7 +215,7 @@ mod tests {
     }
 
     fn fixture() -> File {
-        File::open(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/level-3/volumes.backup")).unwrap()
+        File::open(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-3/volumes.backup")).unwrap()
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! postcard is positional: adding, removing or reordering a field, or inserting a variant, changes the meaning of
 //! existing bytes. A new variant may be appended to an enum, but must not be proposed before the feature level that
-//! introduces it. The tests here and those that read `fixtures/` pin every byte.
+//! introduces it. The tests here and those that read `tests/fixtures/` pin every byte.
 
 mod command;
 mod key;

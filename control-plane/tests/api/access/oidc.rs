@@ -1,6 +1,6 @@
 //! Login with OpenID Connect, against a provider on the loopback interface.
 
-#[path = "../../../../oidc/src/tests/provider.rs"]
+#[path = "../../../../lib/oidc/src/tests/provider.rs"]
 mod provider;
 
 use std::sync::{Arc, Mutex};

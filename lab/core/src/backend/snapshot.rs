@@ -177,11 +177,11 @@ mod tests {
     use super::*;
     use crate::layout::Layout;
 
-    /// See `fixtures/README.md`.
+    /// See `tests/fixtures/README.md`.
     #[test]
     fn a_released_snapshot_is_complete_and_its_disk_mounts() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fixtures/level-3/lab/snapshots.tar.gz");
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-3/lab/snapshots.tar.gz");
         assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(dir.path()).status().unwrap().success());
         let layout = Layout { root: dir.path().to_owned(), name: "fixtures".to_owned() };
         let snapshot = Snapshot::open(&layout, "saved").unwrap();

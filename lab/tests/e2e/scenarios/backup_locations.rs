@@ -1,6 +1,6 @@
 //! Backups through pipes and in S3. SeaweedFS and the CLI run in a node's network namespace.
 
-#[path = "../../../../s3/tests/seaweedfs/server.rs"]
+#[path = "../../../../lib/s3/tests/seaweedfs/server.rs"]
 mod seaweedfs;
 
 use std::{

@@ -1,6 +1,6 @@
 //! The real envelope, with only the errors that it returns.
 
-#[path = "../../../proto/src/pki/seal.rs"]
+#[path = "../../../../proto/src/pki/seal.rs"]
 mod envelope;
 
 pub use envelope::{Key, open, seal};

@@ -384,11 +384,11 @@ async fn a_refused_restore_changes_nothing() {
     cluster.assert_refused(&cluster.backup(&[]), "use an earlier backup").await;
 }
 
-/// See `fixtures/README.md`.
+/// See `tests/fixtures/README.md`.
 #[tokio::test]
 async fn every_namespace_of_a_released_backup_restores() {
     for file in ["level-2/cluster.backup", "level-3/cluster.backup", "level-3/volumes.backup"] {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fixtures").join(file);
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures").join(file);
         let intact = trellis_proto::backup::Intact::check(std::fs::File::open(path).unwrap()).unwrap();
         let (contents, mut reader) = intact.unlock(b"fixture passphrase").unwrap();
         let (mut snapshot, saved, cluster) = (Vec::new(), Store::default(), Cluster::empty());
