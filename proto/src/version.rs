@@ -9,7 +9,7 @@ pub const KUBERNETES_MINOR: &str = "35";
 pub const EARLY_RELEASES: &str = "0.1.0";
 
 /// The feature level of the release that this one can be rolled back to.
-pub const ROLLBACK_LEVEL: u32 = 3;
+pub const ROLLBACK_LEVEL: u32 = 4;
 
 /// An empty file in a member's data directory, which makes it hold the feature level when it starts.
 pub const HOLD_REQUEST_FILE: &str = "upgrade-hold";
