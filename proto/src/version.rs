@@ -8,8 +8,11 @@ pub const KUBERNETES_MINOR: &str = "35";
 /// What all releases before 0.4.0 report. Only their feature levels tell them apart.
 pub const EARLY_RELEASES: &str = "0.1.0";
 
-/// The feature level of the release that this one can be rolled back to.
+/// The feature level of the previous release, and so the highest at which this one can be rolled back.
 pub const ROLLBACK_LEVEL: u32 = 4;
+
+/// The feature level of the oldest release that a cluster can be rolled back to.
+pub const OLDEST_ROLLBACK_LEVEL: u32 = 3;
 
 /// An empty file in a member's data directory, which makes it hold the feature level when it starts.
 pub const HOLD_REQUEST_FILE: &str = "upgrade-hold";
@@ -42,6 +45,19 @@ pub fn early_commit(level: u32) -> Option<&'static str> {
         3 => Some("1df8cd4e"),
         _ => None,
     }
+}
+
+/// The highest feature level that a version supports: N for release 0.N. `None` for the [early releases](EARLY_RELEASES).
+#[must_use]
+pub fn feature_level(version: &str) -> Option<u32> {
+    let (minor, _patch) = version.strip_prefix("0.")?.split_once('.')?;
+    minor.parse().ok().filter(|level| early_commit(*level).is_none())
+}
+
+/// The first release that supports a feature level.
+#[must_use]
+pub fn first_release(level: u32) -> String {
+    if early_commit(level).is_some() { EARLY_RELEASES.to_owned() } else { format!("0.{level}.0") }
 }
 
 /// The version of the API server and of the kubelet. Clients compare it with Kubernetes releases, so Trellis' own version

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trellis_apiserver::ops::{Ops, now_millis};
 use trellis_management::upgrade;
-use trellis_proto::version::{HOLD_REQUEST_FILE, ROLLBACK_LEVEL};
+use trellis_proto::version::{HOLD_REQUEST_FILE, OLDEST_ROLLBACK_LEVEL, ROLLBACK_LEVEL};
 use trellis_store::raft::{Consensus, Hold};
 use trellis_store::{Command, Store};
 
@@ -33,7 +33,8 @@ pub(super) fn requested(data_dir: PathBuf, consensus: Consensus, ops: Ops) -> Op
 /// Keeps a restore from finalizing this member's upgrade: `restored` may be older than the hold.
 pub(super) fn carry_over(data_dir: &Path, restored: &Store) -> anyhow::Result<()> {
     let level = restored.feature_level();
-    if level <= ROLLBACK_LEVEL && identity::recorded_level(data_dir) == Some(ROLLBACK_LEVEL) {
+    let can_roll_back = |recorded| (OLDEST_ROLLBACK_LEVEL..=ROLLBACK_LEVEL).contains(&recorded) && level <= recorded;
+    if identity::recorded_level(data_dir).is_some_and(can_roll_back) {
         let outcomes = restored.apply_commands(vec![(0, Command::new(now_millis(), vec![Hold::set(level)]))]);
         anyhow::ensure!(Hold::read(restored).is_active(), "cannot hold the feature level: {outcomes:?}");
     }

@@ -142,11 +142,13 @@ impl Source {
         let kek = kek.ok_or(ApiError::Unavailable { why, leader: None })?;
         let (gossip_key, _) = keys::gossip_keys(&self.ops, &self.gossip_key)?;
         // A CLI refuses a later release's backup, but one made before the level has risen must survive a rollback.
-        let is_early = version::early_commit(store.feature_level()).is_some();
-        let release = if is_early { version::EARLY_RELEASES } else { env!("CARGO_PKG_VERSION") };
+        let release = match store.feature_level() {
+            level if level <= version::ROLLBACK_LEVEL => version::first_release(level),
+            _ => env!("CARGO_PKG_VERSION").to_owned(),
+        };
         Ok(Manifest {
             version: recovery::VERSION,
-            release: release.into(),
+            release,
             cluster_name: config.cluster_name,
             unix_seconds: now_millis() / 1_000,
             revision: capture.revision(),

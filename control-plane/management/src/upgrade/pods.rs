@@ -1,4 +1,4 @@
-//! Finds present and future Pods that the previous release's agent would mishandle.
+//! Finds present and future Pods that the agent of feature level 3 would mishandle.
 
 use std::path::Path;
 

@@ -5,12 +5,15 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_controllers::controllers::deployment::revision::ADMITTED;
 use trellis_model::backup::{UNLOCATED, unlocated_since};
 use trellis_proto::api::{DaemonVersion, RollbackVerdict, UpgradeStatus};
-use trellis_proto::version::{self, ROLLBACK_LEVEL};
+use trellis_proto::version::{self, OLDEST_ROLLBACK_LEVEL, ROLLBACK_LEVEL};
 use trellis_store::{FEATURE_LEVEL, Store};
 
 use crate::volumes::snapshot::list;
 
-const _: () = assert!(ROLLBACK_LEVEL + 1 == FEATURE_LEVEL, "a new level needs a new rollback target; see install.sh");
+const _: () = assert!(ROLLBACK_LEVEL + 1 == FEATURE_LEVEL, "raise ROLLBACK_LEVEL with FEATURE_LEVEL");
+
+/// The level whose release ignores or mishandles what [`incompatible_objects`] finds.
+const LEVEL_3: u32 = 3;
 
 /// The members that keep the level from rising.
 pub(super) fn members_behind(status: &UpgradeStatus) -> Vec<String> {
@@ -42,7 +45,8 @@ fn state(daemon: &DaemonVersion) -> String {
     if daemon.reachable { format!("runs {}", daemon.version) } else { "is unreachable or not ready".to_owned() }
 }
 
-/// A rollback is possible only if something is known to keep the level from rising.
+/// Judges a rollback to the release of the cluster's level. It is possible only if something is known to keep the level
+/// from rising.
 pub(super) fn rollback(
     status: &UpgradeStatus,
     incompatible_objects: impl FnOnce() -> Vec<String>,
@@ -52,13 +56,13 @@ pub(super) fn rollback(
         let why = format!("the cluster is at feature level {level}, and that release only supports {ROLLBACK_LEVEL}");
         return (RollbackVerdict::Impossible, vec![why]);
     }
-    let objects = incompatible_objects();
+    let objects = if level <= LEVEL_3 { incompatible_objects() } else { Vec::new() };
     if !objects.is_empty() {
         return (RollbackVerdict::Impossible, objects);
     }
     let mut members = status.nodes.iter().filter_map(|node| node.member.as_ref());
-    let why = if level < ROLLBACK_LEVEL {
-        format!("the cluster is at feature level {level}, and rollbacks are only supported at {ROLLBACK_LEVEL}")
+    let why = if level < OLDEST_ROLLBACK_LEVEL {
+        format!("the cluster is at feature level {level}, and rollbacks need at least level {OLDEST_ROLLBACK_LEVEL}")
     } else if status.held || members.any(|member| member.reachable && member.feature_level == level) {
         return (RollbackVerdict::Possible, Vec::new());
     } else {
@@ -67,7 +71,7 @@ pub(super) fn rollback(
     (RollbackVerdict::Unknown, vec![why])
 }
 
-/// Objects that the previous release can read, but would mishandle.
+/// Objects that the release of feature level 3 can read, but would mishandle.
 pub(super) fn incompatible_objects(store: &Store, audience: super::Audience) -> Vec<String> {
     let mut volumes = list::<PersistentVolume>(store, None, UNLOCATED);
     volumes.retain(|volume| unlocated_since(&volume.object).is_some());
@@ -96,42 +100,55 @@ mod tests {
 
     /// One upgraded member, and `other`.
     fn cluster(other: NodeVersions) -> UpgradeStatus {
-        let first = NodeVersions { name: "a".into(), member: Some(daemon("0.4.0+1", 4)), ..NodeVersions::default() };
+        let first = NodeVersions { name: "a".into(), member: Some(daemon("0.5.0+1", 5)), ..NodeVersions::default() };
         let nodes = vec![first, NodeVersions { name: "b".into(), ..other }];
-        UpgradeStatus { feature_level: 3, target_level: 4, nodes, ..UpgradeStatus::default() }
+        UpgradeStatus { feature_level: 4, target_level: 5, nodes, ..UpgradeStatus::default() }
     }
 
     #[test]
     fn a_rollback_is_possible_only_on_evidence() {
         use RollbackVerdict::{Impossible, Possible, Unknown};
-        let (old, new, down) = (daemon("0.1.0", 3), daemon("0.4.0", 4), daemon("", 0));
+        let (early, old, new, down) = (daemon("0.1.0", 3), daemon("0.4.0", 4), daemon("0.5.0", 5), daemon("", 0));
         for (feature_level, held, member, expected) in [
             (3, true, &new, Possible),
-            (3, true, &down, Possible),
-            (3, false, &old, Possible),
-            (3, false, &new, Unknown),
-            (3, false, &down, Unknown),
+            (3, false, &early, Possible),
+            (3, false, &old, Unknown),
+            (4, true, &new, Possible),
+            (4, true, &down, Possible),
+            (4, false, &old, Possible),
+            (4, false, &new, Unknown),
+            (4, false, &down, Unknown),
             (2, true, &new, Unknown),
-            (4, true, &new, Impossible),
+            (5, true, &new, Impossible),
         ] {
             let other = NodeVersions { member: Some(member.clone()), ..NodeVersions::default() };
             let status = UpgradeStatus { feature_level, held, ..cluster(other) };
             let (verdict, obstacles) = rollback(&status, Vec::new);
             assert_eq!((verdict, obstacles.is_empty()), (expected, expected == Possible), "{status:?}");
-            assert_eq!(rollback(&status, || vec!["a volume".into()]).0, Impossible);
+            let with_objects = if feature_level <= LEVEL_3 { Impossible } else { expected };
+            assert_eq!(rollback(&status, || vec!["a volume".into()]).0, with_objects, "{status:?}");
             assert_eq!(members_behind(&status).is_empty(), *member == new);
         }
+    }
+
+    /// `install.sh` and the CLI tell a release's level from its version.
+    #[test]
+    fn a_version_implies_its_feature_level() {
+        assert_eq!(version::feature_level(env!("CARGO_PKG_VERSION")), Some(FEATURE_LEVEL));
+        let levels = ["0.4.2+1a2b3c4d", "0.12.0-rc.1", "0.1.0", "nightly"].map(version::feature_level);
+        assert_eq!(levels, [Some(4), Some(12), None, None]);
+        assert_eq!([3, 4].map(version::first_release), ["0.1.0", "0.4.0"]);
     }
 
     #[test]
     fn a_worker_is_behind_unless_it_is_known_to_be_current() {
         for (netd, is_behind) in [
-            (daemon("0.4.0+2", 0), false),
+            (daemon("0.5.0+2", 0), false),
             (daemon("0.10.0", 0), false),
-            (daemon("0.1.0", 0), true),
+            (daemon("0.4.0", 0), true),
             (daemon("nightly", 0), true),
             (daemon("", 0), true),
-            (DaemonVersion { reachable: false, ..daemon("0.4.0+1", 0) }, true),
+            (DaemonVersion { reachable: false, ..daemon("0.5.0+1", 0) }, true),
         ] {
             let status = cluster(NodeVersions { netd: Some(netd), ..NodeVersions::default() });
             assert_eq!(workers_behind(&status).len(), usize::from(is_behind), "{status:?}");
