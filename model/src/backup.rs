@@ -1,6 +1,6 @@
 //! What the control plane, the agent and the CLI must agree on about restoring volumes.
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume};
 
 /// The annotation of a PersistentVolume whose data `trellis cluster restore` has not written yet. No Pod starts on it.
 pub const RESTORE_PENDING: &str = "trellis.dev/restore-pending";
@@ -12,6 +12,13 @@ pub const RESTORE: &str = "trellis.dev/restore";
 pub const UNLOCATED: &str = "trellis.dev/unlocated";
 /// Beside [`UNLOCATED`]: the node that may have a newer copy, and has not answered.
 pub const AWAITED_NODE: &str = "trellis.dev/awaited-node";
+/// The annotation of a Namespace whose objects are being restored; the value is the restore's ID. Controllers leave the
+/// Namespace alone meanwhile.
+pub const PAUSED_BY_RESTORE: &str = "trellis.dev/paused-by-restore";
+/// The annotation of a PersistentVolume that the restore of a Namespace has created, until it gets its data.
+pub const RESTORE_PLACEHOLDER: &str = "trellis.dev/restore-placeholder";
+/// The feature level that brought [`PAUSED_BY_RESTORE`] and [`RESTORE_PLACEHOLDER`].
+pub const PAUSE_FEATURE_LEVEL: u32 = 5;
 /// The taint of a Node that was down during a restore. Other nodes have no route to its Pods, which may have newer data.
 pub const MISSED_RESTORE: &str = "trellis.dev/missed-restore";
 /// The Namespace of the Secret with the passphrase of scheduled backups, and of their Events.
@@ -29,6 +36,12 @@ pub fn awaits_restore(volume: &PersistentVolume) -> bool {
 /// The value of the annotation [`RESTORE`].
 pub fn restore_of(volume: &PersistentVolume) -> Option<&str> {
     volume.metadata.annotations.as_ref()?.get(RESTORE).map(String::as_str)
+}
+
+/// The value of the annotation [`PAUSED_BY_RESTORE`]. A terminating Namespace is never paused.
+pub fn paused_by(namespace: &Namespace) -> Option<&str> {
+    let id = namespace.metadata.annotations.as_ref()?.get(PAUSED_BY_RESTORE)?;
+    namespace.metadata.deletion_timestamp.is_none().then_some(id)
 }
 
 /// The value of the annotation [`UNLOCATED`].

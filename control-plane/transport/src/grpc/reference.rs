@@ -24,6 +24,7 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Inspections", "[Evidence about a Pod](../security.md) from its node"),
     ("KeyRotation", "[Key rotation](../key-rotation.md)"),
     ("Metrics", "CPU and memory usage of nodes and Pods"),
+    ("NamespaceRestoreOperations", "[Restoring or copying one Namespace](../restore-namespace.md), and checking the result"),
     ("NamespaceRestores", "[Restoring one Namespace](../restore-namespace.md)"),
     ("Pods", "Streams that a member proxies to the Pod's node agent"),
     ("Probes", "A test connection from a Pod's network namespace"),
