@@ -40,6 +40,7 @@ pub const ALL: &[&dyn Definition] = &[
     &LOAD_BALANCER_POOL,
     &API_ADDRESS,
     &ALLOW_UNSAFE_SYSCTLS,
+    &VOLUME_TRASH_TTL,
     &BACKUP_SCHEDULE,
     &BACKUP_VOLUMES,
     &BACKUP_RETENTION,
@@ -48,6 +49,7 @@ pub const ALL: &[&dyn Definition] = &[
     &BACKUP_S3_ENDPOINT,
     &BACKUP_S3_REGION,
     &BACKUP_S3_SECRET,
+    &BACKUP_S3_COPY,
     &oidc::ISSUER_URL,
     &oidc::CLIENT_ID,
     &oidc::CA_CONFIG_MAP,
@@ -165,6 +167,14 @@ pub const ALLOW_UNSAFE_SYSCTLS: Setting<bool> = Setting {
     parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 
+/// How long nodes keep deleted and replaced volume data.
+pub const VOLUME_TRASH_TTL: Setting<Duration> = Setting {
+    name: "volume-trash-ttl",
+    default: "24h",
+    help: "Time that deleted or replaced volume data stays in the trash; 0 turns the trash off and empties it",
+    parse: |text| if text == "0" { Ok(Duration::ZERO) } else { duration(text, 0..=8760 * HOUR) },
+};
+
 /// When the leader writes a backup; `None` if it never does.
 pub const BACKUP_SCHEDULE: Setting<Option<Schedule>> = Setting {
     name: "backup-schedule",
@@ -254,6 +264,17 @@ pub const BACKUP_S3_SECRET: Setting<String> = Setting {
     default: "backup-s3",
     help: "Secret in kube-system with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     parse: secret_name,
+};
+
+/// Where each scheduled backup is uploaded once it is on the leader's disk.
+pub const BACKUP_S3_COPY: Setting<Option<s3::Url>> = Setting {
+    name: "backup-s3-copy",
+    default: "off",
+    help: "Where scheduled backups are uploaded after they are written to backup-directory: s3://BUCKET/PATH, or off",
+    parse: |text| match text {
+        "off" => Ok(None),
+        _ => text.parse().map(Some).map_err(|why: InvalidAddress| why.to_string()),
+    },
 };
 
 fn secret_name(text: &str) -> Result<String, String> {

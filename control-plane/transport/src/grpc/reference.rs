@@ -31,7 +31,9 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Recovery", "[Backups and revocation](../recovery.md)"),
     ("Refusals", "[Requests that the API has refused](../security.md)"),
     ("Resources", "Objects of every kind"),
+    ("RestoreChecks", "The checks of a [restore's dry run](../recovery.md)"),
     ("Restores", "[Restoring volumes](../recovery.md)"),
+    ("ScheduledBackups", "Listing and starting [scheduled backups](../recovery.md#scheduled-backups)"),
     ("Upgrades", "[Holding an upgrade](../upgrade.md)"),
     ("Volumes", "[Volume operations](../volume-operations.md)"),
 ];
