@@ -8,6 +8,8 @@ export CARGO_TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 TARGET  := $(CARGO_TARGET_DIR)
 OUTPUT   = $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 BIN      = $(TARGET)/$(OUTPUT)
+# Without the programs that only tests use.
+PROGRAM_PACKAGES := $(addprefix -p trellis-,cli control-plane lab netd node-agent shim)
 # Builds run as the user; only the steps that create namespaces run as root. trellis-lab calls sudo itself.
 ROOT    := $(if $(filter 0,$(shell id -u)),,sudo --preserve-env=HOME,PATH,TRELLIS_CONFIG,TRELLIS_LAB_DIR)
 # For downloads of Debian packages as root.
@@ -16,30 +18,56 @@ CONFORMANCE_SETTINGS := E2E_TEST,E2E_IMAGES,E2E_REGISTRY_IMAGE,E2E_PROCS,E2E_SKI
 UNDERLAY_SCENARIOS := a_service_ policy dns_resolves guestbook _tunnel_ spreads_and_answers
 
 .DEFAULT_GOAL := help
-.PHONY: help build lab lab-down test test-unit test-e2e test-long test-underlay test-upgrade test-verdicts test-explore test-operations test-parity tables test-conformance test-vm test-arm64 bench bench-scale bench-tables chaos fuzz check fmt dist dist-static release deb image artifacts publish install-manifest test-packaging test-image next box vagrant
+.PHONY: help
 
-help: ## List the targets
-	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
+help:
+	@awk -F':.*## ' '/^##@ / {printf "%s%s\n", gap, substr($$0, 5); gap = "\n"} /^[a-z0-9-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' Makefile
 
-build: ## Build all programs (PROFILE=dev)
-	@scripts/need build
-	@$(CARGO) build --profile $(PROFILE) --bins
+##@ Start here
+.PHONY: lab lab-down test test-one vagrant
 
+# Incremental compilation slows a first build down and doubles its size.
+lab: export CARGO_INCREMENTAL ?= 0
 lab: ## Build, start a five-node cluster on this machine and run the demo (NAME=lab)
 	@scripts/need build; missing=$$?; scripts/need lab && exit $$missing
-	@$(CARGO) build --profile $(PROFILE) --bins
+	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
 	@$(BIN)/trellis-lab -n $(NAME) up --if-missing
 	@$(BIN)/trellis-lab -n $(NAME) demo
 
 lab-down: ## Remove that cluster (NAME=lab)
 	@test -x $(BIN)/trellis-lab || scripts/need build
-	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) -p trellis-lab --bin trellis-lab
+	@test -x $(BIN)/trellis-lab || $(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bin trellis-lab
 	@$(BIN)/trellis-lab -n $(NAME) down
 
-test: ## Run the tests, including end-to-end ones on a real lab; ends with what ran, what was skipped, why
+test: ## Run the tests, including the end-to-end ones on a real lab
 	@scripts/need build
 	@scripts/need test
 	@scripts/test
+
+test-one: ## Run the tests of one crate whose name contains a word (CRATE=model TEST=selector)
+	@scripts/need build
+	@scripts/test one $(CRATE) $(TEST)
+
+vagrant: ## Build the box and a release as needed, and start a cluster of VMs (see docs/vagrant.md)
+	@scripts/need vagrant
+	@test -n "$$TRELLIS_BOX$$TRELLIS_BOX_URL" || test -e $(TARGET)/box/$(if $(filter x86_64,$(shell uname -m)),virtualbox,libvirt-arm64).box || $(MAKE) --no-print-directory box
+	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static
+	@vagrant up
+
+##@ Develop
+.PHONY: build fmt check test-unit test-e2e test-packaging tables install-manifest
+
+build: ## Build all programs (PROFILE=dev)
+	@scripts/need build
+	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
+
+fmt: ## Format the source
+	@$(CARGO) fmt --all
+
+check: ## Check formatting, lints, licences and advisories, documentation
+	@scripts/need build
+	@scripts/need check
+	@scripts/check
 
 test-unit: ## Run the unit tests
 	@scripts/need build
@@ -50,6 +78,18 @@ test-e2e: ## Run the end-to-end scenarios; SCENARIO=word selects those whose nam
 	@scripts/need build
 	@scripts/need test
 	@scripts/test e2e $(SCENARIO)
+
+test-packaging: ## Test the installer, the prerequisite checks and the package for cargo install; part of make test
+	@python3 -B -m unittest discover -s packaging/tests
+
+tables: ## Regenerate the merge and protobuf tables for the registered kinds
+	@scripts/with-kube-apiserver scripts/tables/generate
+
+install-manifest: ## Regenerate the package behind `cargo install trellis`, after a change of dependencies or version
+	@scripts/install-manifest >packaging/cargo/Cargo.toml
+
+##@ Slow test suites
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-parity test-conformance test-vm test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -67,6 +107,11 @@ test-upgrade: ## Test rolling upgrades from the previous release
 	@scripts/need test
 	@scripts/test upgrade $(SCENARIO)
 
+test-operations: ## Run random cluster operations under faults (SEED=1, ONLY=kinds, PROGRAMS=dir, KEEP=1); writes target/operations
+	@scripts/need build
+	@scripts/need lab
+	@scripts/test e2e --operations $(SEED) $(if $(ONLY),--only $(ONLY)) $(if $(PROGRAMS),--bin-dir $(abspath $(PROGRAMS))) $(if $(KEEP),--keep)
+
 test-verdicts: ## Test the chaos verdicts on a store with planted bugs (BUG=word, SEEDS=count); writes target/verdicts
 	@scripts/need build
 	@scripts/need lab
@@ -77,76 +122,74 @@ test-explore: ## Score `chaos explore` on the planted bugs (BUG=word, SEED=1, PR
 	@scripts/need lab
 	@scripts/test e2e --explore $(if $(SEED),--seed $(SEED)) $(if $(PROGRAMS),--bin-dir $(abspath $(PROGRAMS))) $(BUG)
 
-test-operations: ## Run random cluster operations under faults (SEED=1, ONLY=kinds, PROGRAMS=dir, KEEP=1); writes target/operations
-	@scripts/need build
-	@scripts/need lab
-	@scripts/test e2e --operations $(SEED) $(if $(ONLY),--only $(ONLY)) $(if $(PROGRAMS),--bin-dir $(abspath $(PROGRAMS))) $(if $(KEEP),--keep)
-
-tables: ## Regenerate the merge and protobuf tables for the registered kinds
-	@scripts/with-kube-apiserver scripts/tables/generate
-
 test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
 	@scripts/need build
-	@$(CARGO) build --bins
+	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@scripts/with-kube-apiserver tests/parity/run $(TARGET)/debug $(SCENARIO)
 
 test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/testing.md)
 	@scripts/need build
 	@scripts/need lab
-	@$(CARGO) build --profile $(PROFILE) --bins
+	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
 	@$(if $(ROOT),$(ROOT) --preserve-env=$(CONFORMANCE_SETTINGS)) scripts/conformance $(BIN) $(TARGET)/conformance "$$FOCUS"
 
-bench: ## Run the benchmarks, with etcd, kube-apiserver, podman and Nomad for comparison; writes target/bench/latest.json
-	@scripts/need build
-	@scripts/need bench
-	@$(CARGO) build --release --bins
-	@mkdir -p target/bench
-	@$(TARGET)/release/trellis-lab bench $(ARGS)
-
-chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1, PROFILE=optimized); writes target/chaos
-	@scripts/need build
-	@scripts/need lab
-	@$(CARGO) build --profile $(PROFILE) --bins
-	@scripts/chaos $(BIN)/trellis-lab --seed $(or $(SEED),1) --report $(TARGET)/chaos
-
-bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simulated nodes (NODES=100,1000)
-	@scripts/need build
-	@scripts/need bench
-	@$(CARGO) build --release --bins
-	@$(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES)) $(ARGS)
-
-bench-tables: ## Rewrite the tables of docs/benchmarks.md from a complete run of bench and bench-scale
-	@scripts/bench-tables $(ARGS)
-
-fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
-	@scripts/need build
-	@scripts/need fuzz
-	@CARGO="$(CARGO)" scripts/fuzz $(FUZZ)
-
-check: ## Check formatting, lints, licences and advisories, documentation
-	@scripts/need build
-	@scripts/need check
-	@scripts/check
-
-fmt: ## Format the source
-	@$(CARGO) fmt --all
-
-dist: ## Pack a release tarball into target/dist
-	@scripts/need build
-	@$(CARGO) build --release --bins
-	@scripts/dist $(TARGET)/release
-
-dist-static: ## The same, statically linked: runs whatever the target's glibc version (ARCH=amd64 or arm64, PROFILE=release)
-	@scripts/need build
-	@scripts/need dist-static
-	@CARGO="$(CARGO)" PROFILE=$(PROFILE) scripts/dist-static $(ARCH)
+test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour and can be resumed (see docs/testing.md)
+	@scripts/need vm
+	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
+	@$(ROOT) packaging/vm/test
 
 test-arm64: ## Build the static arm64 release and run a cluster with Pods on three emulated arm64 VMs
 	@scripts/need test-arm64
 	@$(MAKE) --no-print-directory dist-static ARCH=arm64
 	@$(ROOT) packaging/vm/three $(TARGET)/aarch64-unknown-linux-gnu/$(OUTPUT)
 
-release: dist ## Alias for dist
+test-image: ## Run labs and a chaos test in a loaded image (IMAGE=, REDIS=archive, ENGINE=podman; see docs/releasing.md)
+	@packaging/tests/image
+
+chaos: ## Inject 100 node kills and 30 partitions in a lab of its own, for 15 minutes (SEED=1, PROFILE=optimized); writes target/chaos
+	@scripts/need build
+	@scripts/need lab
+	@$(CARGO) build --profile $(PROFILE) $(PROGRAM_PACKAGES) --bins
+	@scripts/chaos $(BIN)/trellis-lab --seed $(or $(SEED),1) --report $(TARGET)/chaos
+
+fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/testing.md)
+	@scripts/need build
+	@scripts/need fuzz
+	@CARGO="$(CARGO)" scripts/fuzz $(FUZZ)
+
+##@ Benchmarks
+.PHONY: bench bench-scale bench-tables
+
+bench: ## Run the benchmarks, with etcd, kube-apiserver, podman and Nomad for comparison; writes target/bench/latest.json
+	@scripts/need build
+	@scripts/need bench
+	@$(CARGO) build --release $(PROGRAM_PACKAGES) --bins
+	@mkdir -p target/bench
+	@$(TARGET)/release/trellis-lab bench $(ARGS)
+
+bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simulated nodes (NODES=100,1000)
+	@scripts/need build
+	@scripts/need bench
+	@$(CARGO) build --release $(PROGRAM_PACKAGES) --bins
+	@$(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES)) $(ARGS)
+
+bench-tables: ## Rewrite the tables of docs/benchmarks.md from a complete run of bench and bench-scale
+	@scripts/bench-tables $(ARGS)
+
+##@ Release
+.PHONY: dist release dist-static deb image box next artifacts publish
+
+dist: ## Pack a release tarball into target/dist
+	@scripts/need build
+	@$(CARGO) build --release $(PROGRAM_PACKAGES) --bins
+	@scripts/dist $(TARGET)/release
+
+release: dist
+
+dist-static: ## The same, statically linked: runs whatever the target's glibc version (ARCH=amd64 or arm64, PROFILE=release)
+	@scripts/need build
+	@scripts/need dist-static
+	@CARGO="$(CARGO)" PROFILE=$(PROFILE) scripts/dist-static $(ARCH)
 
 deb: dist ## Build Debian packages into target/dist
 	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*/ | head -1)
@@ -155,6 +198,15 @@ image: ## Build the lab's container image into target/dist (ARCH=amd64 or arm64;
 	@scripts/need image
 	@$(MAKE) --no-print-directory dist-static PROFILE=$(PROFILE)
 	@scripts/image $$(ls -td $(TARGET)/dist/trellis-*-$$(scripts/machine $(ARCH))-linux/ | head -1)
+
+box: ## Build a Vagrant box for libvirt and VirtualBox from Debian's packages, in target/box (ARCH=amd64 or arm64)
+	@scripts/need box
+	@mkdir -p $(TARGET)/box
+	@$(FETCH) packaging/vm/make-user-box $(TARGET)/box $(ARCH)
+
+next: ## Pack these sources as the next patch version into target/next/dist, for upgrade tests
+	@scripts/need build
+	@CARGO="$(CARGO)" PROFILE=$(PROFILE) scripts/next
 
 artifacts: ## Build all files of a release page into target/artifacts (RELEASE_URL=, PROGRAMS=dirs; see docs/releasing.md)
 	@scripts/need build
@@ -165,32 +217,3 @@ publish: ## Upload target/artifacts as a draft release on GitHub (TAG=vVERSION; 
 	@test -e "$(TARGET)/artifacts/trellis-$${TAG#v}-x86_64-linux.tar.gz" || { echo "no artifacts for TAG=$$TAG: run make artifacts" >&2; exit 1; }
 	@cd $(TARGET)/artifacts && sha256sum --check --quiet SHA256SUMS
 	@gh release create "$$TAG" --draft --verify-tag --title "Trellis $${TAG#v}" --notes-file CHANGELOG.md $(TARGET)/artifacts/*
-
-install-manifest: ## Regenerate the package behind `cargo install trellis`, after a change of dependencies or version
-	@scripts/install-manifest >packaging/cargo/Cargo.toml
-
-test-packaging: ## Test the installer, the prerequisite checks and the package for cargo install; part of make test
-	@python3 -B -m unittest discover -s packaging/tests
-
-test-image: ## Run labs and a chaos test in a loaded image (IMAGE=, REDIS=archive, ENGINE=podman; see docs/releasing.md)
-	@packaging/tests/image
-
-next: ## Pack these sources as the next patch version into target/next/dist, for upgrade tests
-	@scripts/need build
-	@CARGO="$(CARGO)" PROFILE=$(PROFILE) scripts/next
-
-box: ## Build a Vagrant box for libvirt and VirtualBox from Debian's packages, in target/box (ARCH=amd64 or arm64)
-	@scripts/need box
-	@mkdir -p $(TARGET)/box
-	@$(FETCH) packaging/vm/make-user-box $(TARGET)/box $(ARCH)
-
-vagrant: ## Build the box and a release as needed, and start a cluster of VMs (see docs/vagrant.md)
-	@scripts/need vagrant
-	@test -n "$$TRELLIS_BOX$$TRELLIS_BOX_URL" || test -e $(TARGET)/box/$(if $(filter x86_64,$(shell uname -m)),virtualbox,libvirt-arm64).box || $(MAKE) --no-print-directory box
-	@test -n "$$TRELLIS_DIST" || $(MAKE) --no-print-directory dist-static
-	@vagrant up
-
-test-vm: dist-static next ## Test the static release on emulated VMs; takes over an hour and can be resumed (see docs/testing.md)
-	@scripts/need vm
-	@scripts/deb $$(ls -td $(TARGET)/dist/trellis-*-x86_64-linux/ | head -1)
-	@$(ROOT) packaging/vm/test
