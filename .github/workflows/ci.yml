@@ -13,19 +13,42 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 
-env:
-  CARGO_INCREMENTAL: "0"
-
 jobs:
-  make:
+  ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test]
+        # Together, these are all that .ci/run runs.
+        part: [lint, programs, e2e, packaging]
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: make ${{ matrix.target }}
+      # Every part builds the same dependencies, so one saves them for all.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ci
+          save-if: ${{ matrix.part == 'lint' && github.ref == 'refs/heads/main' }}
+          workspaces: |
+            .
+            tests/fuzz
+      # CI accepts no test that is skipped for a missing client, and those come from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/trellis
+          key: clients-${{ hashFiles('scripts/clients', 'scripts/need') }}
+      - run: .ci/run ${{ matrix.part }}
+
+  licences-and-advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: EmbarkStudios/cargo-deny-action@v2
