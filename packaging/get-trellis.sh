@@ -16,10 +16,10 @@ Usage: get-trellis.sh [OPTION...] [demo [FLAG...] | init [FLAG...] | join FLAG..
 
   --url URL         the directory with SHA256SUMS and the tarballs (or TRELLIS_RELEASE_URL)
   --sha256 SUM      also require this checksum of the tarball
-  --prefix DIR      install into DIR/bin and DIR/lib/trellis (default: /usr/local)
+  --prefix DIR      install into DIR/bin and DIR/lib/trellis (default: a node's prefix, else /usr/local)
   --programs-only   install no systemd units; the default where systemd is not running
-  --force, --hold, --role ROLE
-                    passed to the release's install.sh
+  --role ROLE       control-plane or worker (repeatable): the roles for install.sh, and for init or join
+  --force, --hold   passed to the release's install.sh
 END
 }
 
@@ -79,6 +79,31 @@ install_programs() {
     case :$PATH: in *":$prefix/bin:"*) ;; *) printf 'Add %s/bin to your PATH.\n' "$prefix" ;; esac
 }
 
+# The prefix of a node that install.sh has installed, if there is one.
+find_prefix() {
+    for unit in /etc/systemd/system/trellis-netd.service /usr/lib/systemd/system/trellis-netd.service; do
+        line=$(grep -s '^ExecStart=.*/lib/trellis/' "$unit") || continue
+        line=${line#*=}
+        [ ! -e "${line%/*}/uninstall.sh" ] || echo "${line%/lib/trellis/*}"
+        return
+    done
+}
+
+# roles_in FLAG...: the roles that flags of `cluster init` or `cluster join` ask for, as --role flags; empty if none do.
+roles_in() {
+    member='' worker='' previous=''
+    for flag; do
+        case $previous=$flag in
+        --role=control-plane | *=--role=control-plane) member=1 ;;
+        --role=worker | *=--role=worker) worker=1 ;;
+        *=--control-plane) member=1 worker=1 ;;
+        esac
+        previous=$flag
+    done
+    for flag; do [ "$flag" != --no-worker ] || member=1 worker=''; done
+    echo "${member:+ --role control-plane}${worker:+ --role worker}"
+}
+
 clean_up() {
     for program in $staged; do rm -f "$prefix/$program.$$"; done
     rm -rf "$work"
@@ -87,7 +112,7 @@ clean_up() {
 programs="bin/trellis bin/trellis-lab lib/trellis/trellis-control-plane lib/trellis/trellis-netd
 lib/trellis/trellis-node-agent lib/trellis/trellis-shim"
 url=${TRELLIS_RELEASE_URL:-$default_url}
-prefix=/usr/local pinned='' action='' programs_only='' node='' node_flags='' staged=''
+prefix='' role_flags='' pinned='' action='' programs_only='' node='' node_flags='' staged=''
 while [ $# -gt 0 ] && [ -z "$action" ]; do
     option=$1 value=-
     shift
@@ -103,7 +128,7 @@ while [ $# -gt 0 ] && [ -z "$action" ]; do
     --programs-only) programs_only=$option ;;
     --role)
         case $value in control-plane | worker) ;; *) fail "--role must be control-plane or worker" 2 ;; esac
-        node=$option node_flags="$node_flags --role $value"
+        node=$option role_flags="$role_flags --role $value"
         ;;
     --force | --hold) node=$option node_flags="$node_flags $option" ;;
     init | join) action=$option node=$option ;;
@@ -116,8 +141,21 @@ case $url in
 http://?* | https://?* | file:///*) url=${url%/} ;;
 *) fail "set --url or TRELLIS_RELEASE_URL to the release's https://, http:// or file:/// directory" 2 ;;
 esac
-case $prefix in /*) prefix=${prefix%/} ;; *) fail "--prefix must be an absolute path" 2 ;; esac
 [ -z "$node" ] || [ -z "$programs_only" ] || fail "$node cannot be combined with $programs_only" 2
+[ -n "$prefix$programs_only" ] || prefix=$(find_prefix)
+case ${prefix:=/usr/local} in /*) prefix=${prefix%/} ;; *) fail "--prefix must be an absolute path" 2 ;; esac
+# shellcheck disable=SC2086
+roles=$(roles_in $role_flags) cluster_flags=''
+if [ -n "$roles" ] && [ -n "$action" ]; then
+    case $(roles_in "$@"):$action:$roles in
+    "$roles":*) ;;
+    :init:*) cluster_flags=$roles ;;
+    :join:*control-plane*worker) cluster_flags=--control-plane ;;
+    :join:*control-plane) cluster_flags="--control-plane --no-worker" ;;
+    :join:*) ;;
+    *) fail "the flags after $action ask for other roles than --role does" 2 ;;
+    esac
+fi
 if [ "$action" = demo ]; then
     # The demo kills a node, so it must get the lab that `up` created, whatever a topology file calls it.
     export TRELLIS_LAB="${TRELLIS_LAB:-lab}"
@@ -143,10 +181,11 @@ if [ -n "$programs_only" ]; then
     install_programs
 else
     # shellcheck disable=SC2086
-    "$release/install.sh" --prefix "$prefix" $node_flags
+    "$release/install.sh" --prefix "$prefix" $roles $node_flags
 fi
+# shellcheck disable=SC2086
 case $action in
-init | join) "$prefix/bin/trellis" cluster "$action" "$@" ;;
+init | join) "$prefix/bin/trellis" cluster "$action" $cluster_flags "$@" ;;
 demo)
     "$prefix/bin/trellis-lab" up --if-missing "$@"
     "$prefix/bin/trellis-lab" demo

@@ -1,23 +1,29 @@
 #!/bin/sh
-# install.sh [--prefix DIR] [--check] [--force] [--role control-plane|worker] [--hold | --rollback]
-# Installs Trellis on this machine, from the folder that it lies in (unpacked by `tar xf trellis-….tar.gz`).
-# Says what it changes and what was right already; running it again, or a newer one, is an update: Pods
-# run on, daemons that changed are restarted.
-#   --prefix DIR   programs go to DIR/bin and DIR/lib/trellis (default /usr/local)
-#   --check        look only: can this machine carry a node?
-#   --force        go on although a check failed
-#   --role ROLE    what is to run here (default: both): only its ports are looked at
-#   --hold         on a control-plane member: keep the feature level until `trellis cluster upgrade finalize`
+# install.sh [--prefix DIR] [--role ROLE] [--check | --force] [--hold | --rollback]
+# Installs Trellis from the unpacked release that contains this script, or updates an installation.
+# Pods keep running; the daemons that changed are restarted. It fails unless they run, and is safe to repeat.
+#   --prefix DIR   install into DIR/bin and DIR/lib/trellis (default: as before, else /usr/local)
+#   --role ROLE    control-plane or worker (repeatable; default: both): check only this role's ports, and print
+#                  its next steps. On a node, the roles must be the ones that it has.
+#   --check        only run the checks, of the machine or of a rollback
+#   --force        continue although a check of the machine failed
+#   --hold         keep the feature level until `trellis cluster upgrade finalize`. A worker cannot set the hold,
+#                  and reports whether the upgrade can be rolled back.
 #   --rollback     return to the programs that the last update replaced, unless that is unsafe; with --force,
 #                  also if the cluster cannot confirm it
 set -eu
 # After a plain `su` the path has no sbin, where some of what is called lies.
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
 
-prefix=/usr/local
+fail() { echo "install.sh: $*" >&2; exit 1; }
+usage_error() { echo "install.sh: $*" >&2; exit 2; }
+warn() { echo "install.sh: warning: $*" >&2; }
+
+prefix=
 check_only=
 force=
-roles=
+as_member=
+as_worker=
 hold=
 rollback=
 here=$(cd "$(dirname "$0")" && pwd)
@@ -25,27 +31,58 @@ here=$(cd "$(dirname "$0")" && pwd)
 case $here in */lib/trellis) prefix=${here%/lib/trellis} ;; esac
 
 while [ $# -gt 0 ]; do
-    case $1 in
-    --prefix) prefix=${2:?--prefix needs a folder}; shift ;;
-    --prefix=*) prefix=${1#*=} ;;
-    --role) roles="$roles --role ${2:?--role needs control-plane or worker}"; shift ;;
-    --role=*) roles="$roles --role ${1#*=}" ;;
+    option=$1 value=-
+    shift
+    case $option in
+    --prefix=* | --role=*) value=${option#*=} option=${option%%=*} ;;
+    --prefix | --role) value=${1:-}; [ $# = 0 ] || shift ;;
+    esac
+    [ -n "$value" ] || usage_error "$option needs a value"
+    case $option in
+    --prefix) prefix=$value ;;
+    --role)
+        case $value in
+        control-plane) as_member=1 ;;
+        worker) as_worker=1 ;;
+        *) usage_error "--role must be control-plane or worker" ;;
+        esac
+        ;;
     --check) check_only=1 ;;
     --force) force=1 ;;
     --hold) hold=1 ;;
     --rollback) rollback=1 ;;
     -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p;}' "$0"; exit 0 ;;
-    *) echo "install.sh: $1 is no option; --help lists them" >&2; exit 2 ;;
+    *) usage_error "unknown argument $option; see --help" ;;
     esac
-    shift
 done
-[ "$hold$rollback" != 11 ] || { echo "install.sh: --hold and --rollback exclude each other" >&2; exit 2; }
+roles="${as_member:+ --role control-plane}${as_worker:+ --role worker}"
+[ "$hold$rollback" != 11 ] || usage_error "--hold cannot be combined with --rollback"
+[ "$hold$check_only" != 11 ] || usage_error "--hold cannot be combined with --check"
+[ "$force$check_only" != 11 ] || usage_error "--force cannot be combined with --check"
+[ -z "$roles" ] || [ -z "$rollback" ] || usage_error "--role cannot be combined with --rollback"
 
-fail() { echo "install.sh: $*" >&2; exit 1; }
+# The prefix of this machine's installation, if there is one.
+find_prefix() {
+    for unit in /etc/systemd/system/trellis-netd.service /usr/lib/systemd/system/trellis-netd.service; do
+        [ -e "$unit" ] || continue
+        sed -n 's|^ExecStart=\(.*\)/lib/trellis/trellis-netd.*|\1|p' "$unit"
+        return
+    done
+}
+
+found=$(find_prefix)
+if [ "$found" = /usr ] && [ ! -e /usr/lib/trellis/uninstall.sh ] && [ "$prefix" != /usr ] && [ -z "$check_only" ]; then
+    fail "Trellis is installed here by its packages: install the new packages, or first run \`apt-get remove trellis-node\`, which keeps keys and data"
+fi
+if [ -n "$found" ] && [ -n "$prefix" ] && [ "$(realpath -m "$prefix")" != "$(realpath -m "$found")" ]; then
+    fail "Trellis is installed in $found, not in $prefix; use --prefix $found, or uninstall it first, which keeps keys and data"
+fi
+prefix=${found:-${prefix:-/usr/local}}
 
 case $prefix in
 /home/* | /root/* | /run/* | /tmp/* | /var/tmp/* | /root | /home | /run | /tmp | /var/tmp)
     fail "--prefix $prefix: the daemons are not let in there; take one like /usr/local or /opt/trellis" ;;
+*[!A-Za-z0-9/._+@-]*) fail "--prefix $prefix: the path is used in systemd units, and may contain only letters, digits and /._+@-" ;;
 /*) ;;
 *) fail "--prefix $prefix: give the whole path, from / on" ;;
 esac
@@ -57,6 +94,8 @@ case $prefix in
 esac
 daemons="trellis-control-plane trellis-netd trellis-node-agent trellis-shim"
 commands="trellis trellis-lab"
+# In the order of their restarts.
+services="trellis-netd trellis-control-plane trellis-node-agent"
 unit_files="trellis.target trellis-pods.slice trellis-pods.service trellis-netd.service
 trellis-control-plane.service trellis-node-agent.service"
 # Each as NAME-IN-THE-RELEASE:PATH-BELOW-$config.
@@ -66,6 +105,9 @@ modules.conf:modules-load.d/trellis.conf sysctl.conf:sysctl.d/60-trellis.conf"
 previous=$lib/previous
 # Exists while the installed programs may be of two releases.
 incomplete=$lib/incomplete
+# $pending.SERVICE exists until a service that ran before the update runs again.
+pending=$lib/pending
+node=/etc/trellis/node.json
 member=/var/lib/trellis/control-plane
 changed=
 stopped=
@@ -80,36 +122,59 @@ installed_path() {
 
 member_level() { sed -n 's/.*"version": *\([0-9][0-9]*\).*/\1/p' "$member/member.json"; }
 
-# This needs no program, so it also works if the installed ones are broken.
+# level_of TRELLIS: the highest feature level of that program's release, if known. Release 0.N has level N.
+level_of() {
+    case $(version_of "$1") in
+    # Three releases have this version. Key rotation came with level 3, and backups with level 2.
+    0.1.0)
+        if "$1" cluster rotate --help >/dev/null 2>&1; then echo 3
+        elif "$1" cluster backup --help >/dev/null 2>&1; then echo 2
+        else echo 1; fi
+        ;;
+    *) version_of "$1" | sed -n 's/^0\.\([0-9][0-9]*\)\..*/\1/p' ;;
+    esac
+}
+
+# check_member_level ACTION. It needs no installed program, so it also works if those are broken.
 check_member_level() {
     [ -e "$member/member.json" ] || return 0
     level=$(member_level)
-    [ -n "$level" ] || fail "cannot roll back: $member/member.json has no feature level"
-    [ "$level" -le 3 ] ||
-        fail "cannot roll back: this member is at feature level $level, and the previous release only supports 3; restore a backup instead"
+    [ -n "$level" ] || fail "cannot $1: $member/member.json has no feature level"
+    [ "$level" -le "$to_level" ] ||
+        fail "cannot $1: this member is at feature level $level, and release $to_version only supports $to_level; restore a backup instead"
+}
+
+check_roles() {
+    [ -n "$roles" ] && [ -r "$node" ] || return 0
+    listed=$(tr -d ' \n' <"$node" | sed -n 's/.*"roles":\[\([^]]*\)\].*/\1/p')
+    actual=
+    for role in control-plane worker; do
+        case $listed in *"$role"*) actual="$actual --role $role" ;; esac
+    done
+    [ "$roles" = "$actual" ] || fail "--role cannot change the roles of a node, and this one has: $listed; omit the flag"
 }
 
 check_rollback() {
-    [ -e /etc/trellis/node.json ] || return 0
-    from=$(version_of "$prefix/bin/trellis") to=$(version_of "$previous/bin/trellis")
-    # A patch release adds no feature level. Of the three releases that are called 0.1.0, the last has key rotation.
-    if [ "$to" != 0.1.0 ] && [ "${to%.*}" = "${from%.*}" ]; then return 0; fi
-    if [ "$to" != 0.1.0 ] || ! "$previous/bin/trellis" cluster rotate --help >/dev/null 2>&1; then
-        fail "cannot roll back: the programs in $previous are not those of commit 1df8cd4e, the release before this one"
-    fi
-    check_member_level
+    [ -e "$node" ] || return 0
+    [ -n "$to_level" ] || fail "cannot roll back: the feature level of release $to_version in $previous is unknown"
+    check_member_level "roll back"
+    from_level=$(level_of "$prefix/bin/trellis")
+    # A patch release adds no feature level.
+    [ -z "$from_level" ] || [ "$to_level" -lt "$from_level" ] || return 0
     # `trellis` is replaced last, so an interrupted rollback has only restarts left.
     if cmp -s "$prefix/bin/trellis" "$previous/bin/trellis"; then return 0; fi
     is_downgrade=1
     verdict=0
-    "$prefix/bin/trellis" node check-rollback || verdict=$?
+    # Release 0.4.0 lacks this flag, and needs none for its predecessor.
+    if [ -n "$from_level" ] && [ "$to_level" -lt $((from_level - 1)) ]; then set -- --to-level "$to_level"; fi
+    "$prefix/bin/trellis" node check-rollback "$@" || verdict=$?
     case $verdict in
     0) ;;
     4) fail "nothing was changed" ;;
     *)
         [ -z "$check_only" ] || exit 1
         [ -n "$force" ] || fail "nothing was changed; use --force only if the upgrade is held and was not finalized"
-        echo "install.sh: warning: rolling back without the cluster's confirmation" >&2
+        warn "rolling back without the cluster's confirmation"
         ;;
     esac
 }
@@ -127,17 +192,24 @@ done
     fail "$here/bin/trellis does not run here ($(uname -m)): this release is for $(cat "$here/ARCH" 2>/dev/null || echo another machine); $("$here/bin/trellis" version --client 2>&1 | head -1)"
 
 for program in $daemons; do
-    missing=$(ldd "$here/bin/$program" 2>&1 | grep 'not found' || true)
-    [ -z "$missing" ] || fail "$program lacks $(echo $missing): this machine needs glibc, libgcc and libseccomp (Debian: libgcc-s1, libseccomp2)"
+    missing=$(ldd "$here/bin/$program" 2>&1 | awk '/not found/ { $1 = $1; printf "%s%s", separator, $0; separator = ", " }')
+    [ -z "$missing" ] || fail "$program lacks $missing: this machine needs glibc, libgcc and libseccomp (Debian: libgcc-s1, libseccomp2)"
 done
 
 # The bundles of Debian and Alpine, Fedora, and SUSE.
 [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] || [ -s /etc/ssl/ca-bundle.pem ] ||
-    echo "install.sh: warning: no CA certificates found, so image pulls will fail; install ca-certificates" >&2
+    warn "no CA certificates found, so image pulls will fail; install ca-certificates"
 
+to_version=$(version_of "$here/bin/trellis")
+to_level=$(level_of "$here/bin/trellis")
 if [ -n "$rollback" ]; then
     check_rollback
 else
+    [ -z "$hold" ] || [ -e "$node" ] || [ -e "$member/member.json" ] ||
+        fail "--hold: this machine is not a node, so there is no upgrade to hold; nothing was changed"
+    check_roles
+    # An upgrade may be what repairs a member with a damaged file.
+    if [ -n "$to_level" ] && [ -r "$member/member.json" ] && [ -n "$(member_level)" ]; then check_member_level downgrade; fi
     echo "Looking at this machine:"
     # A node whose DNS is broken must still be able to upgrade.
     # shellcheck disable=SC2086
@@ -147,9 +219,6 @@ else
 fi
 [ -z "$check_only" ] || exit 0
 [ "$(id -u)" = 0 ] || fail "installing is root's to do: sudo $0"
-if [ "$prefix" != /usr ] && [ -e /usr/lib/systemd/system/trellis.target ]; then
-    fail "Trellis is installed here by its packages, and two at a time would be in each other's way: install the new packages, or take them off first with \`apt-get remove trellis-node\`, which keeps keys and data"
-fi
 for user in trellis:/var/lib/trellis/control-plane trellis-netd:/var/lib/trellis/netd; do
     home=$(getent passwd "${user%%:*}" | cut -d: -f6)
     [ "${home:-${user#*:}}" = "${user#*:}" ] ||
@@ -207,9 +276,12 @@ keep() {
     [ ! -e "$1" ] || ln "$1" "$previous.new/$2" 2>/dev/null || cp -p "$1" "$previous.new/$2"
 }
 
-# Neither a repeated nor a resumed update replaces what is kept.
+# Neither a repeated nor a resumed update replaces what is kept, nor one that follows a release that did not start.
 keep_previous() {
     [ ! -e "$incomplete" ] || return 0
+    for service in $services; do
+        [ ! -e "$pending.$service" ] || [ "$(state_of "$service")" = active ] || return 0
+    done
     differs=
     for program in $daemons trellis; do
         [ -e "$(installed_path "$program")" ] || return 0
@@ -233,8 +305,6 @@ keep_previous() {
 request_hold() {
     if [ ! -e "$member/member.json" ]; then
         [ ! -e /etc/trellis/pki/member.crt ] || fail "--hold: this member has no data in $member; nothing was changed"
-        echo "install.sh: warning: --hold has no effect here, because this machine is not a control-plane member" >&2
-        hold=
         return 0
     fi
     # The directory belongs to the daemon, so no link in it is followed.
@@ -246,11 +316,14 @@ request_hold() {
 
 # The member removes the request once the cluster has recorded the hold.
 await_hold() {
+    if [ ! -e "$member/member.json" ]; then
+        "$prefix/bin/trellis" node check-rollback || warn "only a control-plane member can hold the feature level"
+        return 0
+    fi
     for _ in $(seq 120); do
         if [ ! -e "$member/upgrade-hold" ]; then
             echo "The feature level is held. See \`trellis cluster upgrade status\`."
-            [ "$(member_level)" -le 3 ] ||
-                echo "install.sh: warning: this upgrade was already final, so the hold only affects the next one" >&2
+            [ "$(member_level)" != "$to_level" ] || warn "this upgrade was already final, so the hold only affects the next one"
             return 0
         fi
         sleep 1
@@ -258,19 +331,81 @@ await_hold() {
     fail "the programs are installed, but the cluster has not recorded the hold yet; this member keeps the feature level from rising meanwhile. See journalctl -u trellis-control-plane"
 }
 
+state_of() { systemctl is-active "$1" || true; }
+pid_of() { systemctl show --property MainPID --value "$1" 2>/dev/null || true; }
+
 stop_for_downgrade() {
     for service in trellis-control-plane trellis-node-agent; do
-        [ "$(systemctl is-active $service || true)" != inactive ] || continue
+        [ "$(state_of "$service")" != inactive ] || continue
         stopped="$stopped $service"
-        systemctl stop $service
+        : >"$pending.$service"
+        systemctl stop "$service"
     done
     # The level may have risen since the check.
-    check_member_level
+    check_member_level "roll back"
     cmp -s "$lib/trellis-node-agent" "$previous/bin/trellis-node-agent" || "$lib/trellis-node-agent" prepare-rollback ||
-        echo "install.sh: warning: bind mounts below /var/lib/kubelet/pods may stay until the next reboot" >&2
+        warn "bind mounts below /var/lib/kubelet/pods may stay until the next reboot"
 }
 
-echo "Installing Trellis $(version_of "$here/bin/trellis") below $prefix:"
+is_outdated() {
+    # After an interrupted update, the program that runs has been deleted.
+    running=$(readlink "/proc/$(pid_of "$1")/exe" || true)
+    case " $changed $running " in
+    *" $1 "* | *" $1.service "* | *" trellis-shim "* | *" (deleted) "*) ;;
+    *) return 1 ;;
+    esac
+}
+
+# Prints "SERVICE STATE PID" for each service.
+observe() { for unit; do echo "$unit $(state_of "$unit") $(pid_of "$unit")"; done; }
+
+# is_healthy SERVICE STATE PID. A daemon that has not been ready yet, such as a joining member, may wait indefinitely.
+is_healthy() {
+    case $2 in
+    active) ;;
+    activating) [ ! -e "$pending.$1" ] && [ "${3:-0}" != 0 ] ;;
+    inactive) [ ! -e "$pending.$1" ] || [ "$(systemctl show --property ConditionResult --value "$1")" = no ] ;;
+    *) return 1 ;;
+    esac
+}
+
+not_running() {
+    fail "$1 does not run; see journalctl -u $1. Pods keep running. Fix the cause and repeat the command, or use $lib/install.sh --rollback"
+}
+
+# await_running SERVICE...: each must keep its process for longer than systemd waits before a restart.
+await_running() {
+    for _ in 1 2 3 4 5; do
+        before=$(observe "$@")
+        sleep 2
+        broken=$(observe "$@" | while read -r unit state pid; do
+            echo "$before" | grep -qxF "$unit $state $pid" && is_healthy "$unit" "$state" "$pid" || echo "$unit"
+        done | head -1)
+        [ -n "$broken" ] || return 0
+    done
+    not_running "$broken"
+}
+
+# One at a time, so that a release that does not start takes down only one daemon.
+restart_services() {
+    for service in $services; do
+        if [ "$(state_of "$service")" = active ] && is_outdated "$service"; then : >"$pending.$service"; fi
+    done
+    for service in $services; do
+        if [ -e "$pending.$service" ]; then
+            timeout 300 systemctl restart "$service" || not_running "$service"
+        elif [ "$(state_of "$service")" != inactive ] && is_outdated "$service"; then
+            systemctl restart --no-block "$service"
+        else
+            continue
+        fi
+        await_running "$service"
+        rm -f "$pending.$service"
+        echo "  restarted $service"
+    done
+}
+
+echo "Installing Trellis $to_version below $prefix:"
 rendered=$(mktemp -d /run/trellis-install.XXXXXX)
 trap clean_up EXIT
 trap 'exit 1' HUP INT TERM
@@ -292,50 +427,34 @@ for user in trellis trellis-netd; do
 done
 systemd-sysusers "$config/sysusers.d/trellis.conf"
 systemd-tmpfiles --create "$config/tmpfiles.d/trellis.conf"
-for module in $(cat "$here/systemd/modules.conf"); do
+while read -r module; do
     # Built into the kernel is as good.
     modprobe -q "$module" || true
-done
+done <"$here/systemd/modules.conf"
 systemctl daemon-reload
 systemctl is-enabled --quiet trellis.target 2>/dev/null || {
     systemctl --quiet enable trellis.target
     echo "  enabled trellis.target at boot"
 }
-# systemd knows these as symbolic links only of units that exist.
-for service in trellis-netd trellis-control-plane trellis-node-agent; do
-    # Who waits for its start may wait for long: it is not waited for.
-    case $(systemctl is-active $service || true) in
-    active) wait= ;;
-    activating) wait=--no-block ;;
-    *) continue ;;
-    esac
-    # An update before this one may have been interrupted: the program that runs is not there any more.
-    running=$(readlink "/proc/$(systemctl show --property MainPID --value $service)/exe" || true)
-    case " $changed $running " in
-    *" $service "* | *" $service.service "* | *" trellis-shim "* | *" (deleted) "*)
-        # shellcheck disable=SC2086
-        systemctl restart $wait $service || fail "$service does not start any more: journalctl -u $service; Pods run on, the other daemons were left as they are"
-        echo "  restarted $service"
-        ;;
-    esac
-done
-is_unfinished=
-[ -z "$rollback" ] || rm -rf "$previous"
-for service in $stopped; do
-    timeout 120 systemctl start "$service" || fail "the previous programs are installed, but $service has not started: journalctl -u $service"
-    echo "  started $service"
-done
+restart_services
+is_unfinished='' stopped=''
 
-if [ -e /etc/trellis/node.json ]; then
+if [ -e "$node" ]; then
     # After an uninstall that kept the data, nothing runs yet.
     systemctl start --no-block trellis.target
+    # shellcheck disable=SC2086
+    await_running $services
     echo "This machine is a node already: its Pods run on."
     [ -z "$hold" ] || await_hold
 else
-    cat <<END
-Installed. On the first machine:
-  sudo trellis cluster init --advertise-address ADDRESS
-On each other one, with a token of \`sudo trellis cluster token create\`:
-  sudo trellis cluster join --token TOKEN --server ADDRESS-OF-A-MEMBER
-END
+    join_flags=${as_member:+ --control-plane}
+    [ -z "$as_member" ] || [ -n "$as_worker" ] || join_flags="$join_flags --no-worker"
+    echo "Installed."
+    if [ "$roles" != " --role worker" ]; then
+        echo "To create a cluster:"
+        echo "  sudo trellis cluster init --advertise-address ADDRESS$roles"
+    fi
+    echo "To join one, with a token from \`sudo trellis cluster token create${as_member:+ --control-plane}\`:"
+    echo "  sudo trellis cluster join --token TOKEN --server ADDRESS-OF-A-MEMBER$join_flags"
 fi
+[ -z "$rollback" ] || rm -rf "$previous"

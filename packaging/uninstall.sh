@@ -4,29 +4,49 @@
 # units are deleted. What is kept, so that a later install goes on as the same node: /etc/trellis (keys!),
 # /var/lib/trellis, /etc/default/trellis and the two users that own them. --purge removes these, too, but not
 # /root/.config/trellis: the administrator's keys of clusters that may live on.
-#   --prefix DIR   where it was installed (default: where this script lies, else /usr/local)
+#   --prefix DIR   where it was installed (default: where this script or the installation is, else /usr/local)
 set -eu
 # After a plain `su` the path has no sbin, where some of what is called lies.
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
 
 here=$(cd "$(dirname "$0")" && pwd -P)
-case $here in
-*/lib/trellis) prefix=${here%/lib/trellis} ;;
-# The one of an unpacked release.
-*) prefix=/usr/local ;;
-esac
+prefix=
 purge=
+case $here in */lib/trellis) prefix=${here%/lib/trellis} ;; esac
+fail() { echo "uninstall.sh: $1" >&2; exit "${2:-1}"; }
+
 while [ $# -gt 0 ]; do
     case $1 in
-    --prefix) prefix=${2:?--prefix needs a folder}; shift ;;
-    --prefix=*) prefix=${1#*=} ;;
+    --prefix | --prefix=*)
+        if [ "$1" = --prefix ]; then prefix=${2:-}; [ $# = 1 ] || shift; else prefix=${1#*=}; fi
+        case $prefix in /*) ;; *) fail "--prefix must be an absolute path" 2 ;; esac
+        ;;
     --purge) purge=1 ;;
     -h | --help) sed -n '2,/^set/{/^set/d;s/^# \{0,1\}//;p;}' "$0"; exit 0 ;;
-    *) echo "uninstall.sh: $1 is no option; --help lists them" >&2; exit 2 ;;
+    *) fail "unknown argument $1; see --help" 2 ;;
     esac
     shift
 done
 [ "$(id -u)" = 0 ] || { echo "uninstall.sh: this is root's to do: sudo $0" >&2; exit 1; }
+
+# The prefix of this machine's installation, if there is one.
+find_prefix() {
+    for unit in /etc/systemd/system/trellis-netd.service /usr/lib/systemd/system/trellis-netd.service; do
+        [ -e "$unit" ] || continue
+        sed -n 's|^ExecStart=\(.*\)/lib/trellis/trellis-netd.*|\1|p' "$unit"
+        return
+    done
+}
+
+# The units, keys and data belong to that installation, whatever the prefix.
+found=$(find_prefix)
+if [ "$found" = /usr ] && [ ! -e /usr/lib/trellis/uninstall.sh ] && [ "$prefix" != /usr ]; then
+    fail "Trellis is installed here by its packages: use \`apt-get remove trellis-node\` or \`apt-get purge\`; nothing was changed"
+fi
+if [ -n "$found" ] && [ -n "$prefix" ] && [ "$(realpath -m "$prefix")" != "$(realpath -m "$found")" ]; then
+    fail "Trellis is installed in $found, not in $prefix; nothing was changed"
+fi
+prefix=${found:-${prefix:-/usr/local}}
 
 lib=$prefix/lib/trellis
 case $prefix in
@@ -100,6 +120,7 @@ fi
 # Those of a lab live in a PID namespace of their own, and are the lab's to end.
 shims_run() {
     for comm in /proc/[0-9]*/comm; do
+        # shellcheck disable=SC3013 # dash and busybox have -ef.
         if [ "$(cat "$comm" 2>/dev/null)" = trellis-shim ] && [ "${comm%comm}ns/pid" -ef /proc/self/ns/pid ]; then
             return 0
         fi

@@ -154,6 +154,17 @@ class Installer(unittest.TestCase):
         expected = [f"install.sh|--prefix|{self.prefix}|--role|worker", "trellis|cluster|join|--token|a $b *"]
         self.assertEqual(self.calls(), expected)
 
+    def test_roles_reach_the_cluster_command(self):
+        for arguments, expected in [
+            ("--role control-plane init", "init|--role|control-plane"),
+            ("--role control-plane init --role=control-plane", "init|--role=control-plane"),
+            ("--role control-plane join --token t", "join|--control-plane|--no-worker|--token|t"),
+            ("--role worker --role control-plane join", "join|--control-plane"),
+            ("--role control-plane join --no-worker --control-plane", "join|--no-worker|--control-plane"),
+        ]:
+            self.install(*arguments.split())
+            self.assertEqual(self.calls()[-1], f"trellis|cluster|{expected}")
+
     def test_returns_the_failure_of_each_step(self):
         self.publish("new", {"install.sh": "echo port in use >&2; exit 1", "scripts/need": "exit 1"})
         self.assert_refused("port in use", "init")
@@ -171,3 +182,5 @@ class Installer(unittest.TestCase):
         self.assert_refused("TRELLIS_RELEASE_URL", "--url", "releases", code=2)
         self.assert_refused("TRELLIS_LAB", "demo", "-n", "other", code=2)
         self.assert_refused("cannot be combined", "--programs-only", "init", code=2)
+        self.assert_refused("other roles", "--role", "worker", "join", "--control-plane", code=2)
+        self.assert_refused("other roles", "--role", "control-plane", "init", "--role", "worker", code=2)

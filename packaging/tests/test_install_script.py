@@ -1,0 +1,237 @@
+"""install.sh and uninstall.sh in a private mount namespace. The programs and systemd are scripts."""
+
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+PACKAGING = Path(__file__).resolve().parents[1]
+PROGRAMS = ["trellis", "trellis-lab", "trellis-control-plane", "trellis-netd", "trellis-node-agent", "trellis-shim"]
+INSTALLED = "/usr/local/lib/trellis/install.sh"
+RELEASE_0_4_0 = "f25f2130"
+
+# Every command gets a new namespace, whose writable directories are the test's.
+ENTER = """set -e
+for directory in etc run opt usr/local var/lib; do mount --bind "$ROOT/$directory" "/$directory"; done
+mount -t proc proc /proc
+exec "$@"
+"""
+PROGRAM = """echo "{version} ${{0##*/}} $*" >>"$ROOT/calls"
+case $* in
+"version --client") echo "Client Version: {version}" ;;
+"node check-rollback"*) exit "${{VERDICT:-0}}" ;;
+"cluster {missing_verb} --help") exit 2 ;;
+esac
+"""
+# A service's file has its state. A daemon of the release $BROKEN exits: at once, or with $LATE after it was ready.
+SYSTEMCTL = """for unit; do :; done
+state=$(cat "/run/$unit" 2>/dev/null || echo inactive)
+case $1:$state in
+is-active:flapping) echo active ;;
+is-active:crashing | is-active:joining) echo activating ;;
+is-active:*) echo "$state" ;;
+show:flapping) echo $$ ;;
+show:active | show:joining) echo 99999 ;;
+show:*) echo 0 ;;
+stop:*) echo inactive >"/run/$unit" ;;
+restart:*)
+    echo "restart $unit" >>"$ROOT/calls"
+    if [ "$unit" != trellis-control-plane ] || ! grep -qF "Version: ${BROKEN:-none}" "/usr/local/lib/trellis/$unit"; then
+        [ "$state" = joining ] || echo active >"/run/$unit"
+    elif [ -n "$LATE" ]; then
+        echo flapping >"/run/$unit"
+    else
+        echo crashing >"/run/$unit"
+        [ "$2" = --no-block ]
+    fi
+    ;;
+esac
+"""
+
+
+def write_script(path, body):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{body}")
+    path.chmod(0o755)
+
+
+@unittest.skipUnless(os.geteuid() == 0, "needs root")
+class InstallScript(unittest.TestCase):
+    def setUp(self):
+        self.root = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, self.root)
+        for directory in ["etc/trellis", "run/systemd/system", "opt", "usr/local", "var/lib/trellis/control-plane"]:
+            (self.root / directory).mkdir(parents=True)
+        # Debian's awk is a link into this directory.
+        if Path("/etc/alternatives").exists():
+            shutil.copytree("/etc/alternatives", self.root / "etc/alternatives", symlinks=True)
+        for tool in ["systemd-sysusers", "systemd-tmpfiles", "modprobe", "getent", "sleep", "sync"]:
+            write_script(self.root / "tools" / tool, "")
+        write_script(self.root / "tools/systemctl", SYSTEMCTL)
+
+    def release(self, version, missing_verb="none"):
+        """Returns the release's install.sh."""
+        directory = self.root / f"{version}-{missing_verb}"
+        for program in PROGRAMS:
+            write_script(directory / "bin" / program, PROGRAM.format(version=version, missing_verb=missing_verb))
+        shutil.copytree(PACKAGING / "systemd", directory / "systemd", dirs_exist_ok=True)
+        for script in ["install.sh", "uninstall.sh"]:
+            shutil.copy(PACKAGING / script, directory)
+        return directory / "install.sh"
+
+    def run_script(self, *command, code=0, **variables):
+        (self.root / "calls").write_text("")
+        env = {"ROOT": self.root, "PATH": f"{self.root}/tools:/usr/bin:/bin", **variables}
+        command = ["unshare", "--mount", "--net", "--pid", "--fork", "sh", "-c", ENTER, "sh", *command]
+        result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)
+        self.assertEqual(result.returncode, code, result.stdout + result.stderr)
+        return result.stdout + result.stderr
+
+    def assert_refused(self, message, *command, code=1, **variables):
+        self.assertIn(message, self.run_script(*command, code=code, **variables))
+
+    def calls(self, word):
+        return [line for line in (self.root / "calls").read_text().splitlines() if word in line]
+
+    def assert_installed(self, version, prefix="usr/local"):
+        for program in ["bin/trellis", "lib/trellis/trellis-netd"]:
+            self.assertIn(f"Version: {version}", (self.root / prefix / program).read_text())
+
+    def become_node(self, level=None):
+        """A member at that feature level, or a worker."""
+        roles, services = ["worker"], ["trellis-netd", "trellis-node-agent"]
+        if level:
+            roles, services = ["control-plane", *roles], ["trellis-control-plane", *services]
+            self.set_level(level)
+        (self.root / "etc/trellis/node.json").write_text(json.dumps({"roles": roles}, indent=2))
+        for service in services:
+            (self.root / "run" / service).write_text("active")
+
+    def set_level(self, level):
+        (self.root / "var/lib/trellis/control-plane/member.json").write_text(f'{{"version":{level},"id":1}}')
+
+    def upgrade(self, old, new, level=None):
+        self.run_script(old)
+        self.become_node(level)
+        self.run_script(self.release(new))
+
+    def test_rolls_back_between_any_two_releases(self):
+        for old, new, level, check in [
+            ("0.1.0", "0.4.0", 3, ["0.4.0 trellis node check-rollback"]),
+            ("0.1.0", "0.5.0", 3, ["0.5.0 trellis node check-rollback --to-level 3"]),
+            ("0.4.0", "0.5.0", 4, ["0.5.0 trellis node check-rollback"]),
+            ("0.9.2", "0.10.0", 9, ["0.10.0 trellis node check-rollback"]),
+            ("0.5.0", "0.5.1", 5, []),
+        ]:
+            with self.subTest(old=old, new=new):
+                self.setUp()
+                self.upgrade(self.release(old), new, level)
+                self.set_level(level + 1)
+                self.assert_refused(f"only supports {level}", INSTALLED, "--rollback", "--force")
+                self.assert_refused("cannot downgrade", self.release(old), "--force")
+                self.set_level(level)
+                self.run_script(INSTALLED, "--rollback")
+                self.assert_installed(old)
+                self.assertEqual((self.calls("check-rollback"), len(self.calls("restart"))), (check, 3))
+
+    def test_tells_the_early_releases_apart(self):
+        self.upgrade(self.release("0.1.0", missing_verb="rotate"), "0.5.0", level=3)
+        self.assert_refused("only supports 2", INSTALLED, "--rollback")
+
+    def test_a_worker_needs_the_clusters_consent(self):
+        self.upgrade(self.release("0.4.0"), "0.5.0")
+        self.assert_refused("nothing was changed", INSTALLED, "--rollback", "--force", VERDICT="4")
+        self.assert_refused("use --force", INSTALLED, "--rollback", VERDICT="5")
+        self.assert_installed("0.5.0")
+        self.run_script(INSTALLED, "--rollback", "--force", VERDICT="5")
+        self.assert_installed("0.4.0")
+
+    def test_works_with_the_released_script(self):
+        script = subprocess.run(["git", "show", f"{RELEASE_0_4_0}:./install.sh"], cwd=PACKAGING, capture_output=True)
+        if script.returncode != 0:
+            self.skipTest(f"commit {RELEASE_0_4_0} is not in this clone")
+        released = self.release("0.4.0")
+        released.write_bytes(script.stdout)
+        self.upgrade(released, "0.5.0", level=4)
+        for roll_back in [(INSTALLED, "--rollback"), (released,)]:
+            self.run_script(*roll_back)
+            self.assert_installed("0.4.0")
+            self.run_script(self.release("0.5.0"))
+        self.run_script(INSTALLED, "--rollback")
+        self.assert_installed("0.4.0")
+
+    def test_fails_as_long_as_a_replaced_daemon_does_not_run(self):
+        for late in ["", "1"]:
+            with self.subTest(late=late):
+                self.setUp()
+                self.run_script(self.release("0.4.0"))
+                self.become_node(level=4)
+                for _ in range(2):
+                    broken = self.release("0.5.0")
+                    self.assert_refused("trellis-control-plane does not run", broken, BROKEN="0.5.0", LATE=late)
+                    self.assertEqual(self.calls("restart trellis-node-agent"), [])
+                self.run_script(broken)
+                self.assertEqual(self.calls("restart"), ["restart trellis-control-plane", "restart trellis-node-agent"])
+                self.run_script(broken)
+                self.assertEqual(self.calls("restart"), [])
+
+    def test_a_release_that_did_not_start_is_no_rollback_target(self):
+        self.run_script(self.release("0.4.0"))
+        self.become_node(level=4)
+        self.run_script(self.release("0.5.0"), code=1, BROKEN="0.5.0")
+        self.run_script(self.release("0.5.1"))
+        for _ in range(2):
+            self.assert_refused("does not run", INSTALLED, "--rollback", BROKEN="0.4.0")
+        self.run_script(INSTALLED, "--rollback")
+        self.assert_installed("0.4.0")
+
+    def test_a_joining_member_may_wait_but_not_crash(self):
+        self.run_script(self.release("0.4.0"))
+        self.become_node(level=4)
+        (self.root / "run/trellis-control-plane").write_text("joining")
+        self.run_script(self.release("0.5.0"))
+        for _ in range(2):
+            self.assert_refused("does not run", self.release("0.5.1"), BROKEN="0.5.1")
+
+    def test_finds_an_installation_under_another_prefix(self):
+        self.run_script(self.release("0.4.0"), "--prefix", "/opt/trellis")
+        self.become_node()
+        install = self.release("0.5.0")
+        uninstall = install.with_name("uninstall.sh")
+        for script in [install, uninstall]:
+            self.assert_refused("installed in /opt/trellis", script, "--prefix", "/usr/local")
+        self.run_script(install)
+        self.assert_installed("0.5.0", "opt/trellis")
+        self.run_script(install, "--rollback", "--prefix=/opt/trellis/")
+        self.assert_installed("0.4.0", "opt/trellis")
+        self.run_script(uninstall)
+        self.assertFalse((self.root / "opt/trellis/bin/trellis").exists())
+        self.assertEqual(list((self.root / "usr/local").iterdir()), [])
+
+    def test_roles_select_the_checks_and_the_next_steps(self):
+        install = self.release("0.5.0")
+        output = self.run_script(install, "--role=control-plane")
+        self.assertEqual(self.calls("node check"), ["0.5.0 trellis node check --skip-dns --role control-plane"])
+        self.assertIn("ADDRESS --role control-plane\n", output)
+        self.assertIn("MEMBER --control-plane --no-worker\n", output)
+        self.become_node()
+        self.assert_refused("cannot change the roles", install, "--role", "control-plane")
+        self.run_script(install, "--role", "worker")
+
+    def test_a_hold_needs_a_node(self):
+        install = self.release("0.5.0")
+        self.assert_refused("not a node", install, "--hold")
+        self.become_node()
+        self.assertIn("only a control-plane member", self.run_script(install, "--hold", VERDICT="4"))
+
+    def test_refuses_flags_that_would_have_no_effect(self):
+        install = self.release("0.5.0")
+        for flags in ["--hold --rollback", "--hold --check", "--force --check", "--rollback --role worker"]:
+            self.assert_refused("cannot be combined", install, *flags.split(), code=2)
+        self.assert_refused("must be control-plane or worker", install, "--force", "--role", "master", code=2)
+        self.assert_refused("needs a value", install, "--prefix", code=2)
+        self.assert_refused("may contain only", install, "--prefix", "/opt/my trellis")
+        self.assert_refused("absolute path", install.with_name("uninstall.sh"), "--prefix", code=2)
