@@ -64,6 +64,8 @@ pub enum Capability {
     NodePathVolumes,
     /// Follows a container's own `restartPolicy` and `restartPolicyRules`.
     ContainerRestartRules,
+    /// Keeps deleted and replaced volume data in a trash. No Pod requires it.
+    VolumeTrash,
 }
 
 impl Capability {
@@ -85,6 +87,7 @@ impl Capability {
         Self::CsiVolumes,
         Self::BidirectionalMounts,
         Self::ContainerRestartRules,
+        Self::VolumeTrash,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -105,6 +108,7 @@ impl Capability {
             Self::CsiVolumes => "CSIVolumes",
             Self::BidirectionalMounts => "BidirectionalMounts",
             Self::VolumeTransfer => "VolumeTransfer",
+            Self::VolumeTrash => "VolumeTrash",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
@@ -113,7 +117,7 @@ impl Capability {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         match self {
             Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
-            Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes => false,
+            Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes | Self::VolumeTrash => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

@@ -4,6 +4,7 @@ pub mod csi;
 pub mod deletion;
 pub mod expansion;
 pub mod node_path;
+pub mod trash;
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
