@@ -3,13 +3,14 @@
 //! `keys/gossip` is the key that the machine joined with, and may be read-only to netd. After a rotation,
 //! `pki/netd-gossip.keys` overrides it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
+use trellis_atomic_file::AtomicFile;
 use trellis_gossip::GossipKey;
 use trellis_proto::api::NodeKeys;
 use trellis_proto::client::Connection;
@@ -117,16 +118,12 @@ impl ApplyKeys for KeyUpdater {
 
 /// Keeps the file's owner and mode: the control plane is another user, and does not start unless it can read the file.
 fn replace_shared_key(path: &Path, key: &Key) -> io::Result<()> {
-    let (old, temporary) = (fs::metadata(path)?, path.with_extension("new"));
-    // A crash may have left one.
-    let _ = fs::remove_file(&temporary);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    fchown(&file, Some(old.uid()), Some(old.gid()))?;
-    file.set_permissions(old.permissions())?;
-    file.write_all(key.to_hex().as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    let old = fs::metadata(path)?;
+    let mut replacement = AtomicFile::recreate(&path.with_extension("new"), 0o600)?;
+    fchown(replacement.file(), Some(old.uid()), Some(old.gid()))?;
+    replacement.file().set_permissions(old.permissions())?;
+    replacement.write_all(key.to_hex().as_bytes())?;
+    replacement.persist(path)
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::Write,
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -114,11 +112,6 @@ impl NodeConfig {
     }
 }
 
-/// The folder that a file lies in. A bare name's is the current one: its parent is empty, and cannot be opened.
-pub(crate) fn folder_of(file: &Path) -> &Path {
-    file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Writes a file that only its owner may read so that a crash leaves the old or the new content,
 /// never a part: temporary file, fsync, rename, fsync of the folder.
 pub fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
@@ -127,24 +120,15 @@ pub fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
 
 /// As [`write_private`], with another mode.
 pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> std::io::Result<()> {
-    let folder = folder_of(path);
-    fs::create_dir_all(folder)?;
-    let mut temporary = path.as_os_str().to_owned();
-    // Random, so that no concurrent writer shares the name, and no other user of pki/ can take it in advance.
-    temporary.push(format!(".{:016x}.tmp", rand::random::<u64>()));
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-    // A process's umask takes from what it makes: under a service's of 0077 nobody else could read.
-    file.set_permissions(fs::Permissions::from_mode(mode))
-        .and_then(|()| file.write_all(content))
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&temporary, path))
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-    fs::File::open(folder)?.sync_all()
+    fs::create_dir_all(trellis_atomic_file::directory_of(path))?;
+    trellis_atomic_file::write(path, content, mode)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     fn sample() -> NodeConfig {
@@ -188,13 +172,6 @@ mod tests {
         let mode = fs::metadata(NodeConfig::path(dir.path())).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o644);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file stays");
-    }
-
-    #[test]
-    fn a_bare_name_lies_in_the_current_folder() {
-        for (file, folder) in [("admin.json", "."), ("lab/admin.json", "lab"), ("/admin.json", "/")] {
-            assert_eq!(folder_of(Path::new(file)), Path::new(folder), "{file}");
-        }
     }
 
     #[test]

@@ -23,10 +23,12 @@
 
 use std::{
     fs::{self, File},
+    io::Write as _,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
+use trellis_atomic_file::AtomicFile;
 
 use crate::{Error, Result, cgroup::CgroupDir, outside::Outbound, process::Process, topology::Topology};
 
@@ -280,8 +282,9 @@ impl Layout {
         let text = serde_json::to_vec_pretty(file)
             .map_err(|e| Error::Format { what: shown(&self.file()), why: e.to_string() })?;
         let part = self.part();
-        fs::write(&part, text).and_then(|()| File::open(&part)?.sync_all()).map_err(Error::io(shown(&part)))?;
-        fs::rename(&part, self.file()).map_err(Error::io(shown(&self.file())))
+        let mut replacement = AtomicFile::recreate(&part, 0o666).map_err(Error::io(shown(&part)))?;
+        replacement.write_all(&text).and_then(|()| replacement.file().sync_all()).map_err(Error::io(shown(&part)))?;
+        replacement.rename(&self.file()).map_err(Error::io(shown(&self.file())))
     }
 
     /// Reads `lab.json`.

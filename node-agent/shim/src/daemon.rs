@@ -55,7 +55,7 @@ pub fn run() -> Result<(), StartError> {
         .create(&config.dir)
         .map_err(io_error("cannot make folder", &config.dir))?;
     let text = serde_json::to_vec(&config).map_err(|e| StartError::Config(e.to_string()))?;
-    state::write_atomically(&config.dir.join(SANDBOX), &text).map_err(io_error("cannot write", &config.dir))?;
+    state::replace_json(&config.dir.join(SANDBOX), &text).map_err(io_error("cannot write", &config.dir))?;
     let cgroups = Cgroups::detect(&CgroupRoot::parse(&config.cgroup_root))?;
     enter_cgroup_root(&cgroups, &config.cgroup_root)?;
     let group = make_group(&cgroups, &config)?;

@@ -14,7 +14,7 @@
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use libcontainer::capabilities;
@@ -76,15 +76,11 @@ fn keep(folder: &Path, path: &Path, head: &[u8], program: &[u8]) -> io::Result<(
     if fs::read_dir(folder)?.count() >= MAX_FILES {
         return Ok(());
     }
-    // Shims of several Pods do this at once, and process ids repeat in their PID namespaces.
-    let unique = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
-    let beside = path.with_extension(unique.trim());
-    let mut file = fs::File::options().create(true).write(true).truncate(true).mode(0o600).open(&beside)?;
-    let written = file.write_all(head).and_then(|()| file.write_all(program)).and_then(|()| fs::rename(&beside, path));
-    if written.is_err() {
-        let _ = fs::remove_file(&beside);
-    }
-    written
+    // Shims of several Pods do this at once.
+    let mut cached = trellis_atomic_file::AtomicFile::create_for(path, 0o600)?;
+    cached.write_all(head)?;
+    cached.write_all(program)?;
+    cached.rename(path)
 }
 
 /// As libcontainer does it, but for system calls that are newer than any of the rules: those do not exist.

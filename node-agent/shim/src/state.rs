@@ -3,24 +3,21 @@
 //! The file is for an agent that finds the shim dead: exit codes it had seen are not lost. It lies
 //! in /run, so it needs no fsync: a machine that lost power has lost the Pod, too.
 
-use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use trellis_atomic_file::AtomicFile;
 use trellis_shim_protocol::{EVENTS_KEPT, Event, Happening, Reply, STATE, SandboxState};
 
 use crate::clock;
 use crate::conn::Waiting;
 use crate::server::Shim;
 
-/// Writes beside and renames over: a reader sees the old or the new text, whole.
-pub fn write_atomically(path: &Path, text: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("json.new");
-    let mut file = File::options().create(true).write(true).truncate(true).mode(0o600).open(&beside)?;
-    file.write_all(text)?;
-    drop(file);
-    fs::rename(&beside, path)
+/// Replaces a JSON file atomically, but not durably.
+pub fn replace_json(path: &Path, text: &[u8]) -> io::Result<()> {
+    let mut replacement = AtomicFile::recreate(&path.with_extension("json.new"), 0o600)?;
+    replacement.write_all(text)?;
+    replacement.rename(path)
 }
 
 impl Shim {
@@ -47,7 +44,7 @@ impl Shim {
     /// Writes the state file.
     pub fn persist(&self) -> io::Result<()> {
         let text = serde_json::to_vec(&self.state())?;
-        write_atomically(&self.config.dir.join(STATE), &text)
+        replace_json(&self.config.dir.join(STATE), &text)
     }
 
     /// Something happened: remember it on disk, then tell.

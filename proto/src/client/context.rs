@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::Connection;
 use crate::{
     file::{self, FileError},
-    node_config::folder_of,
     tls::{ClientTls, Credentials, TlsError},
 };
 
@@ -166,7 +165,7 @@ fn real(path: &Path) -> PathBuf {
 /// Held until it is dropped. It is the folder's own lock: the file is replaced as a whole, and one beside it
 /// would be left.
 fn lock(path: &Path) -> Result<File, ContextError> {
-    let folder = folder_of(path);
+    let folder = trellis_atomic_file::directory_of(path);
     let io = || FileError::io(folder);
     fs::create_dir_all(folder).map_err(io())?;
     let file = File::open(folder).map_err(io())?;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use trellis_atomic_file::AtomicFile;
 
 use crate::{Bug, Config, faulty_sync};
 
@@ -172,11 +173,9 @@ impl Storage {
 
     fn replace(&self, name: &str, text: &str) -> io::Result<()> {
         let directory = &self.config.directory;
-        let mut file = File::create(directory.join("new"))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(directory.join("new"), directory.join(name))?;
-        File::open(directory)?.sync_all()
+        let mut replacement = AtomicFile::recreate(&directory.join("new"), 0o666)?;
+        replacement.write_all(text.as_bytes())?;
+        replacement.persist(&directory.join(name))
     }
 }
 

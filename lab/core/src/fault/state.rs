@@ -4,11 +4,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    io::Write as _,
     path::Path,
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
+use trellis_atomic_file::AtomicFile;
 
 use crate::{Error, Result};
 
@@ -65,8 +67,8 @@ impl Wires {
     pub fn store(&self, path: &Path) -> Result<()> {
         let shown = path.display().to_string();
         let json = serde_json::to_vec(self).map_err(|e| Error::Format { what: shown.clone(), why: e.to_string() })?;
-        let new = path.with_extension("new");
-        fs::write(&new, json).and_then(|()| fs::rename(&new, path)).map_err(Error::io(shown))
+        let mut replacement = AtomicFile::recreate(&path.with_extension("new"), 0o666).map_err(Error::io(&shown))?;
+        replacement.write_all(&json).and_then(|()| replacement.rename(path)).map_err(Error::io(shown))
     }
 
     /// Ends an earlier partition, whichever way it was made.

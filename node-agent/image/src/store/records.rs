@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs,
     io::Write,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
+use trellis_atomic_file::{AtomicFile, directory_of, sync_directory_of};
 
 use crate::{ImageError, layer, lent::Lent};
 
@@ -50,11 +51,11 @@ pub(super) fn write(path: &Path, record: &Record) -> Result<(), ImageError> {
 /// When this returns, the file is on disk, whole.
 pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), ImageError> {
     let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary).map_err(ImageError::io(&temporary))?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(ImageError::io(&temporary))?;
-    fs::rename(&temporary, path).map_err(ImageError::io(path))?;
-    let folder = path.parent().unwrap_or(path);
-    File::open(folder).and_then(|f| f.sync_all()).map_err(ImageError::io(folder))
+    let mut replacement = AtomicFile::recreate(&temporary, 0o666).map_err(ImageError::io(&temporary))?;
+    // Not `persist`, so that an error names the path of the step that failed.
+    replacement.write_all(bytes).and_then(|()| replacement.file().sync_all()).map_err(ImageError::io(&temporary))?;
+    replacement.rename(path).map_err(ImageError::io(path))?;
+    sync_directory_of(path).map_err(ImageError::io(directory_of(path)))
 }
 
 /// The records of images whose layers are all there, the oldest first. What is unfinished is removed.

@@ -1,0 +1,174 @@
+//! Atomic file replacement: write a temporary file, then rename it over the target.
+//!
+//! [`write`] covers the common case. Use [`AtomicFile`] to stream the content, set an owner, choose the temporary name
+//! or skip the syncs. The crate has no dependencies, so that even the shim can use it.
+
+use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+/// Durably replaces `target` with a file that has exactly this mode, whatever the umask. The directory must exist.
+pub fn write(target: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let mut replacement = AtomicFile::create_for(target, mode)?;
+    replacement.file().set_permissions(Permissions::from_mode(mode))?;
+    replacement.write_all(content)?;
+    replacement.persist(target)
+}
+
+/// The directory that contains `path`. For a bare file name it is `.`, where [`Path::parent`] gives an empty path.
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Makes the creation, renaming or removal of `path` durable.
+pub fn sync_directory_of(path: &Path) -> io::Result<()> {
+    File::open(directory_of(path))?.sync_all()
+}
+
+/// A temporary file that is removed on drop, unless it has replaced its target.
+///
+/// The umask applies to the `mode` of every constructor. None of them follows a symbolic link at the temporary path.
+#[derive(Debug)]
+pub struct AtomicFile {
+    file: File,
+    temporary: PathBuf,
+    is_renamed: bool,
+}
+
+impl AtomicFile {
+    /// Creates `TARGET.RANDOM.tmp`. Concurrent writers do not share the name, and another user cannot take it in advance.
+    pub fn create_for(target: &Path, mode: u32) -> io::Result<Self> {
+        // The standard library seeds the hasher's keys from the kernel, and changes them for each instance.
+        let random = RandomState::new().hash_one(());
+        let mut temporary = target.as_os_str().to_owned();
+        temporary.push(format!(".{random:016x}.tmp"));
+        Self::create(temporary, mode)
+    }
+
+    /// Creates `temporary`, which must not exist.
+    pub fn create(temporary: impl Into<PathBuf>, mode: u32) -> io::Result<Self> {
+        let temporary = temporary.into();
+        let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+        Ok(Self { file, temporary, is_renamed: false })
+    }
+
+    /// Creates `temporary` in place of any file that a crash left there. With a fixed name, such files do not
+    /// accumulate, but there must be only one writer at a time.
+    pub fn recreate(temporary: &Path, mode: u32) -> io::Result<Self> {
+        match Self::create(temporary, mode) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                fs::remove_file(temporary)?;
+                Self::create(temporary, mode)
+            }
+            created => created,
+        }
+    }
+
+    /// The open file, for example to set its owner.
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Syncs the file, renames it to `target` and syncs the directory. A power failure leaves the old or the new content.
+    pub fn persist(self, target: &Path) -> io::Result<()> {
+        self.file.sync_all()?;
+        self.rename(target)?;
+        sync_directory_of(target)
+    }
+
+    /// Renames the file to `target` without syncing. Readers see the old or the new content, but a power failure can
+    /// leave an empty file.
+    pub fn rename(mut self, target: &Path) -> io::Result<()> {
+        fs::rename(&self.temporary, target)?;
+        self.is_renamed = true;
+        Ok(())
+    }
+}
+
+impl Write for AtomicFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Drop for AtomicFile {
+    fn drop(&mut self) {
+        if !self.is_renamed {
+            let _ = fs::remove_file(&self.temporary);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn file_count(directory: &Path) -> usize {
+        fs::read_dir(directory).unwrap().count()
+    }
+
+    #[test]
+    fn write_replaces_the_content_and_sets_the_exact_mode() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("file");
+        for (content, mode) in [("a long text", 0o600), ("short", 0o666)] {
+            write(&target, content.as_bytes(), mode).unwrap();
+            assert_eq!(fs::read_to_string(&target).unwrap(), content);
+            assert_eq!(target.metadata().unwrap().permissions().mode() & 0o777, mode);
+            assert_eq!(file_count(directory.path()), 1);
+        }
+    }
+
+    #[test]
+    fn concurrent_writers_leave_the_target_unchanged_until_one_persists() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("file");
+        fs::write(&target, "old").unwrap();
+        let [mut abandoned, mut finished] = [(); 2].map(|()| AtomicFile::create_for(&target, 0o600).unwrap());
+        finished.write_all(b"new").unwrap();
+        abandoned.write_all(b"partial").unwrap();
+        drop(abandoned);
+        assert_eq!(fs::read_to_string(&target).unwrap(), "old");
+        finished.persist(&target).unwrap();
+        assert_eq!(fs::read_to_string(&target).unwrap(), "new");
+        assert_eq!(file_count(directory.path()), 1);
+    }
+
+    #[test]
+    fn a_failed_rename_leaves_no_temporary_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("directory");
+        fs::create_dir(&target).unwrap();
+        assert_eq!(write(&target, b"text", 0o600).unwrap_err().kind(), io::ErrorKind::IsADirectory);
+        assert_eq!(file_count(directory.path()), 1);
+    }
+
+    #[test]
+    fn only_recreate_replaces_a_leftover_and_it_does_not_follow_a_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let [target, temporary, other] = ["file", "file.new", "other"].map(|name| directory.path().join(name));
+        fs::write(&other, "other").unwrap();
+        std::os::unix::fs::symlink(&other, &temporary).unwrap();
+        assert_eq!(AtomicFile::create(&temporary, 0o600).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert!(temporary.is_symlink());
+
+        let mut replacement = AtomicFile::recreate(&temporary, 0o600).unwrap();
+        replacement.write_all(b"new").unwrap();
+        replacement.rename(&target).unwrap();
+        assert_eq!([target, other].map(|path| fs::read_to_string(path).unwrap()), ["new", "other"]);
+    }
+
+    #[test]
+    fn a_bare_file_name_is_in_the_current_directory() {
+        for (path, directory) in [("file", "."), ("./file", "."), ("a/file", "a"), ("/file", "/")] {
+            assert_eq!(directory_of(Path::new(path)), Path::new(directory), "{path}");
+        }
+    }
+}
