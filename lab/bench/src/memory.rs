@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fs, io, os::unix::fs::PermissionsExt as _, path::Path, thread, time::Duration};
 
 use serde_json::json;
+use trellis_sandbox::mountinfo::MountTable;
 
 use super::{
     Bench, pods,
@@ -168,8 +169,9 @@ pub(super) fn daemons(lab: &Namespaces) -> Vec<Daemon> {
         if !name.starts_with("trellis-") || name == "trellis-lab" {
             return None;
         }
-        let mounts = fs::read_to_string(entry.path().join("mountinfo")).ok()?;
-        Some(Daemon { pid: entry.file_name().into_string().ok()?, name, node: node_of(&mounts, &root)?.to_owned() })
+        let pid = entry.file_name().into_string().ok()?;
+        let mounts = MountTable::of(pid.parse().ok()?).ok()?;
+        Some(Daemon { pid, name, node: node_of(&mounts, &root)? })
     };
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(daemon).collect()
 }
@@ -184,10 +186,11 @@ fn pss_megabytes(lab: &Namespaces) -> Found {
 
 /// The node of this lab that a process with these mounts runs on: it sees that node's folder, and no other's. The
 /// kernel tells paths from the file system's root on, so the lab's may be shorter there.
-fn node_of<'m>(mountinfo: &'m str, lab: &str) -> Option<&'m str> {
+fn node_of(table: &MountTable, lab: &str) -> Option<String> {
     let folder = format!("{}/nodes/", lab.trim_start_matches("/var/lib"));
-    let (_, rest) = mountinfo.split_once(&folder)?;
-    rest.split(['/', ' ']).next().filter(|node| !node.is_empty())
+    let line = table.lines_mentioning(&folder).next()?;
+    let (_, rest) = line.split_once(&folder)?;
+    rest.split(['/', ' ']).next().filter(|node| !node.is_empty()).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -198,11 +201,11 @@ mod tests {
     fn daemons_are_told_together_with_those_of_their_own_node() {
         let lab = "/var/lib/trellis-lab/bench";
         let mounts = |node: &str| {
-            format!(
+            MountTable::new(format!(
                 "30 1 8:1 /lib/x /a rw - ext4 d rw\n31 1 8:1 /var/lib/trellis-lab/bench/nodes/{node}/data /b rw - ext4 d rw\n"
-            )
+            ))
         };
-        assert_eq!(node_of(&mounts("n1"), lab), Some("n1"));
+        assert_eq!(node_of(&mounts("n1"), lab).as_deref(), Some("n1"));
         assert_eq!(node_of(&mounts("n1"), "/var/lib/trellis-lab/other"), None);
         let mut found = Found::default();
         for (name, node, value) in [("a", "n1", 1.0), ("a", "n2", 2.0), ("b", "n2", 10.0), ("b", "n3", 20.0)] {

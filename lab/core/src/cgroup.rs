@@ -16,6 +16,7 @@ use nix::{
     unistd::Pid,
 };
 use serde::{Deserialize, Serialize};
+use trellis_sandbox::mountinfo::{self, MountTable};
 
 use crate::{Error, Result, wait};
 
@@ -56,8 +57,9 @@ impl CgroupDir {
 
 /// The hierarchies of this machine, from the process' own point of view.
 pub fn hierarchies() -> Result<Vec<Hierarchy>> {
-    let read = |p: &str| fs::read_to_string(p).map_err(Error::io(p));
-    let found = parse(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
+    let table = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
+    let cgroups = fs::read_to_string("/proc/self/cgroup").map_err(Error::io("/proc/self/cgroup"))?;
+    let found = parse(&table, &cgroups);
     if found.is_empty() {
         return Err(Error::Lacking {
             what: "no cgroup hierarchy is mounted".to_owned(),
@@ -67,17 +69,14 @@ pub fn hierarchies() -> Result<Vec<Hierarchy>> {
     Ok(found)
 }
 
-fn parse(mountinfo: &str, cgroups: &str) -> Vec<Hierarchy> {
+fn parse(table: &MountTable, cgroups: &str) -> Vec<Hierarchy> {
     let mut found: Vec<Hierarchy> = Vec::new();
-    for line in mountinfo.lines() {
-        let Some((left, right)) = line.split_once(" - ") else { continue };
-        let (left, right): (Vec<_>, Vec<_>) = (left.split(' ').collect(), right.split(' ').collect());
-        let (Some(root), Some(mount_point), Some(kind)) = (left.get(3), left.get(4), right.first()) else { continue };
-        let options = right.get(2).copied().unwrap_or_default();
+    for mount in table.mounts() {
+        let options = &mount.super_options;
         let own = cgroups.lines().find_map(|line| {
             let mut parts = line.splitn(3, ':');
             let (_, names, path) = (parts.next()?, parts.next()?, parts.next()?);
-            let matches = match *kind {
+            let matches = match mount.fs_type.as_str() {
                 "cgroup2" => names.is_empty(),
                 "cgroup" => !names.is_empty() && names.split(',').all(|n| options.split(',').any(|o| o == n)),
                 _ => false,
@@ -85,9 +84,8 @@ fn parse(mountinfo: &str, cgroups: &str) -> Vec<Hierarchy> {
             matches.then_some((names, path))
         });
         let Some((names, path)) = own else { continue };
-        let below = Path::new(path).strip_prefix(root).unwrap_or_else(|_| Path::new("")).to_path_buf();
-        let hierarchy =
-            Hierarchy { controllers: names.to_owned(), mount_point: PathBuf::from(mount_point), own: below };
+        let below = Path::new(path).strip_prefix(&mount.root).unwrap_or_else(|_| Path::new("")).to_path_buf();
+        let hierarchy = Hierarchy { controllers: names.to_owned(), mount_point: mount.mount_point, own: below };
         if !found.iter().any(|h| h.controllers == hierarchy.controllers) {
             found.push(hierarchy);
         }
@@ -339,7 +337,7 @@ mod tests {
     #[test]
     fn hybrid_hierarchies_are_each_found_once() {
         let own = "3:cpu,cpuacct:/a\n4:memory:/b/c\n9:name=systemd:/\n0::/\n";
-        let found = parse(HYBRID, own);
+        let found = parse(&MountTable::new(HYBRID), own);
         let shown: Vec<_> = found.iter().map(|h| (h.controllers.as_str(), h.own.to_str().unwrap())).collect();
         assert_eq!(shown, [("cpu,cpuacct", "a"), ("memory", "b/c"), ("name=systemd", ""), ("", "")]);
         let planned = plan(&found, "x");
@@ -349,14 +347,14 @@ mod tests {
     #[test]
     fn a_container_sees_its_part_of_the_tree() {
         let mountinfo = "30 29 0:26 /docker/1 /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n";
-        let found = parse(mountinfo, "4:memory:/docker/1/in\n");
+        let found = parse(&MountTable::new(mountinfo), "4:memory:/docker/1/in\n");
         assert_eq!(found[0].own, Path::new("in"));
     }
 
     #[test]
     fn a_v2_machine_starts_at_the_root() {
         let mountinfo = "30 29 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
-        let found = parse(mountinfo, "0::/user.slice/session.scope\n");
+        let found = parse(&MountTable::new(mountinfo), "0::/user.slice/session.scope\n");
         assert_eq!(plan(&found, "x")[0].path, Path::new("/sys/fs/cgroup/trellis-lab-x"));
     }
 
@@ -366,7 +364,7 @@ mod tests {
 30 29 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw
 31 30 0:40 / /sys/fs/cgroup/net_cls rw - cgroup net_cls rw,net_cls
 ";
-        let found = parse(mountinfo, "1:net_cls:/\n0::/user.slice/session.scope\n");
+        let found = parse(&MountTable::new(mountinfo), "1:net_cls:/\n0::/user.slice/session.scope\n");
         let planned: Vec<_> = plan(&found, "x").into_iter().map(|dir| dir.path).collect();
         assert_eq!(planned, [Path::new("/sys/fs/cgroup/trellis-lab-x")]);
     }

@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+use trellis_sandbox::mountinfo::{self, MountTable};
+
 use crate::{Error, Result, cgroup, layout::Layout};
 
 /// Folders, processes, mounts and cgroups of the lab, each in words.
@@ -21,8 +23,8 @@ pub fn of(name: &str) -> Result<Vec<String>> {
             found.push(format!("process {}: {}", entry.file_name().display(), command.replace('\0', " ")));
         }
     }
-    let mounts = fs::read_to_string("/proc/self/mountinfo").map_err(Error::io("/proc/self/mountinfo"))?;
-    found.extend(mounts.lines().filter(|l| l.contains(&marker)).map(|l| format!("mount {l}")));
+    let mounts = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
+    found.extend(mounts.lines_mentioning(&marker).map(|line| format!("mount {line}")));
     for dir in cgroup::plan(&cgroup::hierarchies()?, name) {
         if dir.path.exists() {
             found.push(format!("cgroup {}", dir.path.display()));

@@ -19,6 +19,7 @@ pub mod ext4_image;
 pub mod faults;
 pub mod fds;
 pub mod loop_device;
+pub mod mountinfo;
 pub mod mounts;
 pub mod netns;
 pub mod pause;

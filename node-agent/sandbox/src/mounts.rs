@@ -1,10 +1,7 @@
 //! Mounts: overlay roots, binds, and finding and removing what is left below a folder.
 
-use std::ffi::OsStr;
-use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -13,8 +10,9 @@ use rustix::mount::{
 };
 
 use crate::SandboxError;
+use crate::mountinfo::{self, Mount, MountTable};
 
-/// One line of `/proc/self/mountinfo`.
+/// One line of `/proc/self/mountinfo`. [`Mount`] has more of its fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountInfo {
     /// The part of the file system that is mounted.
@@ -27,59 +25,25 @@ pub struct MountInfo {
     pub super_options: String,
 }
 
+impl From<Mount> for MountInfo {
+    fn from(Mount { root, mount_point, fs_type, super_options, .. }: Mount) -> Self {
+        Self { root, mount_point, fs_type, super_options }
+    }
+}
+
 /// This process' mounts, in the order they were made.
 ///
 /// # Errors
 /// When /proc is not mounted.
 pub fn all() -> Result<Vec<MountInfo>, SandboxError> {
-    let path = "/proc/self/mountinfo";
-    let text = fs::read(path).map_err(|e| SandboxError::new("read", path, e))?;
-    Ok(text.split(|b| *b == b'\n').filter_map(parse).collect())
+    let table = MountTable::own().map_err(|e| SandboxError::new("read", mountinfo::OWN_PATH, e))?;
+    Ok(table.mounts().map(MountInfo::from).collect())
 }
 
 /// The mount with this ID in the namespace of a process or thread.
 #[must_use]
 pub fn by_id(pid: i32, id: u64) -> Option<MountInfo> {
-    let (text, prefix) = (fs::read(format!("/proc/{pid}/mountinfo")).ok()?, format!("{id} "));
-    text.split(|b| *b == b'\n').find(|line| line.starts_with(prefix.as_bytes())).and_then(parse)
-}
-
-/// See proc_pid_mountinfo(5): id, parent, major:minor, root, mount point, options, optional
-/// fields, `-`, type, source, super options.
-fn parse(line: &[u8]) -> Option<MountInfo> {
-    let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
-    let dash = fields.iter().position(|f| *f == b"-")?;
-    let text = |i: usize| fields.get(i).map(|f| String::from_utf8_lossy(f).into_owned());
-    Some(MountInfo {
-        root: unescape(fields.get(3)?),
-        mount_point: unescape(fields.get(4)?),
-        fs_type: text(dash + 1)?,
-        super_options: text(dash + 3)?,
-    })
-}
-
-/// The kernel writes space, tab, newline and backslash as `\ooo`.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((first, tail)) = rest.split_first() {
-        let octal = (*first == b'\\')
-            .then(|| tail.get(..3))
-            .flatten()
-            .and_then(|d| std::str::from_utf8(d).ok())
-            .and_then(|d| u8::from_str_radix(d, 8).ok());
-        match octal {
-            Some(byte) => {
-                out.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                out.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    PathBuf::from(OsStr::from_bytes(&out))
+    MountTable::of(pid).ok()?.by_id(id).map(MountInfo::from)
 }
 
 /// An overlay: lower folders topmost first, a writable upper folder and its work folder.
@@ -230,18 +194,9 @@ pub fn detach_below(dir: &Path) -> Result<usize, SandboxError> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
+    use std::fs;
 
-    #[test]
-    fn mountinfo_lines_are_read_with_optional_fields_and_escapes() {
-        let line = br"36 35 98:0 /mnt1 /with\040space rw,noatime master:1 shared:2 - ext3 /dev/root rw,errors=continue";
-        let info = parse(line).unwrap();
-        assert_eq!(info.mount_point, Path::new("/with space"));
-        assert_eq!(info.root, Path::new("/mnt1"));
-        assert_eq!((info.fs_type.as_str(), info.super_options.as_str()), ("ext3", "rw,errors=continue"));
-        assert_eq!(parse(b""), None);
-        assert!(all().unwrap().iter().any(|m| m.mount_point == Path::new("/")));
-    }
+    use super::*;
 
     #[test]
     fn a_hundred_layers_fit_into_one_option_string() {

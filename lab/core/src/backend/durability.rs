@@ -1,8 +1,9 @@
 //! What a power cut does to the files below a path of a node.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use serde::Serialize;
+use trellis_sandbox::mountinfo::MountTable;
 
 use super::{Backend, Namespaces, directories};
 use crate::{node::rootfs, topology::mount::real_path};
@@ -54,6 +55,6 @@ impl Namespaces {
     pub(super) fn has_root_in_memory(&self, node: &str) -> bool {
         let Ok(init) = self.init_of(node) else { return false };
         let upper = format!("/{}/{},", rootfs::LAYERS, rootfs::ROOT_UPPER);
-        fs::read_to_string(format!("/proc/{}/mountinfo", init.pid)).is_ok_and(|mounts| !mounts.contains(&upper))
+        MountTable::of(init.pid).is_ok_and(|table| !table.mounts().any(|mount| mount.super_options.contains(&upper)))
     }
 }

@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use trellis_sandbox::mountinfo::MountTable;
+
 use crate::{
     Error, Result,
     layout::NodeLayout,
@@ -23,10 +25,10 @@ const PATHS_PER_COPY: usize = 256;
 /// Copies what the frozen node has created or changed to the layer that `target` will start with.
 pub(super) fn save(init: Process, target: &NodeLayout) -> Result<()> {
     let root = PathBuf::from(format!("/proc/{}/root", init.pid));
-    let mountinfo =
-        fs::read_to_string(root.with_file_name("mountinfo")).map_err(Error::io("read the node's mounts"))?;
-    let mount_points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4)?.strip_prefix('/'));
-    let skipped: Vec<&Path> = mount_points.chain(identity::FILES).map(Path::new).collect();
+    let table = MountTable::of(init.pid).map_err(Error::io("read the node's mounts"))?;
+    let mount_points: Vec<PathBuf> = table.mounts().map(|mount| mount.mount_point).collect();
+    let relative_mount_points = mount_points.iter().filter_map(|point| point.strip_prefix("/").ok());
+    let skipped: Vec<&Path> = relative_mount_points.chain(identity::FILES.map(Path::new)).collect();
     let changed = changed_paths(&root, &skipped).map_err(Error::io("find the node's changed files"))?;
 
     let layers = target.path(rootfs::LAYERS);

@@ -1,12 +1,13 @@
 //! Power cuts of namespace nodes, and the disks that make them real.
 
-use std::{fs, thread};
+use std::{ffi::OsString, fs, path::Path, thread};
 
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use rustix::fs::{Mode, OFlags};
+use trellis_sandbox::mountinfo::{Mount, MountTable};
 
 use super::{Backend, Namespaces, directories, disk, legacy_root};
 use crate::{Error, Result, cgroup, cgroup::CgroupDir, fault::delay_line, layout::NodeLayout, topology::Node};
@@ -37,15 +38,14 @@ impl Namespaces {
     /// of their own, in images on that disk.
     pub(super) fn flush(&self, node: &str) -> Result<()> {
         if let Some(init) = self.init(node)? {
-            let mountinfo = fs::read_to_string(format!("/proc/{}/mountinfo", init.pid)).unwrap_or_default();
-            for volume in volume_mounts(&mountinfo) {
+            let table = MountTable::of(init.pid).unwrap_or_default();
+            for volume in table.mounts().filter(is_limited_volume).map(|mount| mount.mount_point) {
+                let mut path = OsString::from(format!("/proc/{}/root", init.pid));
+                path.push(&volume);
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-                let Ok(root) = rustix::fs::open(format!("/proc/{}/root{volume}", init.pid), flags, Mode::empty())
-                else {
-                    continue;
-                };
+                let Ok(root) = rustix::fs::open(path, flags, Mode::empty()) else { continue };
                 rustix::fs::syncfs(root)
-                    .map_err(|errno| Error::io(format!("sync {volume} on {node}"))(errno.into()))?;
+                    .map_err(|errno| Error::io(format!("sync {} on {node}", volume.display()))(errno.into()))?;
             }
         }
         disk::sync(&self.layout().node(node))
@@ -100,16 +100,11 @@ impl Namespaces {
     }
 }
 
-/// The mount points of whole file systems on loop devices, below the node's data directories.
-fn volume_mounts(mountinfo: &str) -> impl Iterator<Item = &str> {
-    mountinfo.lines().filter_map(|line| {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut fields = mount.split(' ').skip(3);
-        let (root, mount_point) = (fields.next()?, fields.next()?);
-        let is_on_loop_device = file_system.split(' ').nth(1)?.starts_with("/dev/loop");
-        let is_volume = ["/var/lib/trellis/", "/var/lib/kubelet/"].iter().any(|data| mount_point.starts_with(data));
-        (is_on_loop_device && is_volume && root == "/").then_some(mount_point)
-    })
+/// Whether it is a whole file system on a loop device, below the node's data directories.
+fn is_limited_volume(mount: &Mount) -> bool {
+    let is_on_loop_device = mount.source.to_string_lossy().starts_with("/dev/loop");
+    let is_below = |data: &&str| mount.mount_point.parent().is_some_and(|parent| parent.starts_with(data));
+    is_on_loop_device && mount.root == Path::new("/") && ["/var/lib/trellis", "/var/lib/kubelet"].iter().any(is_below)
 }
 
 /// Spares `trellis-lab exec`, which is in the node's cgroups but not in its PID namespace, and reports how its command

@@ -14,6 +14,7 @@ use nix::{
     sys::stat::{Mode, SFlag, makedev, mknod, umask},
     unistd::{chdir, pivot_root},
 };
+use trellis_sandbox::mountinfo::{self, MountTable};
 
 use super::{NODE_BIN, NodeSpec, identity, shared};
 use crate::{Error, Result, backend::disk, cgroup, layout::NodeLayout, topology::mount::real_path};
@@ -82,7 +83,7 @@ const DEVICES: &[(&str, u64, u64)] = &[
 pub fn enter(spec: &NodeSpec) -> Result<()> {
     let node = NodeLayout { root: spec.root.clone() };
     let hierarchies = cgroup::hierarchies()?;
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo").map_err(Error::io("/proc/self/mountinfo"))?;
+    let host_mounts = MountTable::own().map_err(Error::io(mountinfo::OWN_PATH))?;
     rustix::system::sethostname(spec.name.as_bytes()).map_err(|e| Error::io("set the host name")(e.into()))?;
 
     let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
@@ -99,7 +100,7 @@ pub fn enter(spec: &NodeSpec) -> Result<()> {
     umask(Mode::empty());
     make_dir(&root, 0o755)?;
     let layers = mount_root(&node, &identity_layer, &root)?;
-    for disk in &shared_disks(&mountinfo, &spec.labs) {
+    for disk in &shared_disks(&host_mounts, &spec.labs) {
         let target = below(&root, disk);
         if carries_folders(disk) || new_mount_points.iter().any(|path| path.starts_with(disk)) {
             let lower = disk.to_string_lossy();
@@ -164,13 +165,10 @@ fn carries_folders(disk: &Path) -> bool {
 }
 
 /// Mounts of real disks below the root (a separate /usr, say): an overlay does not see them.
-fn shared_disks(mountinfo: &str, labs: &Path) -> Vec<PathBuf> {
+fn shared_disks(table: &MountTable, labs: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for line in mountinfo.lines() {
-        let Some((left, right)) = line.split_once(" - ") else { continue };
-        let (Some(point), Some(kind)) = (left.split(' ').nth(4), right.split(' ').next()) else { continue };
-        // Blanks in paths are written \040 there; no system directory has one.
-        let point = PathBuf::from(point);
+    for mount in table.mounts() {
+        let (point, kind) = (mount.mount_point, mount.fs_type.as_str());
         let own = OWN_PLACES.iter().chain(ENGINES).chain(CONTAINER_LOGS).any(|p| point.starts_with(p))
             || point.starts_with(labs);
         let is_dir = fs::metadata(&point).is_ok_and(|m| m.is_dir());

@@ -143,8 +143,9 @@ fn shell(cluster: &Cluster, pod: &str, script: &str) -> String {
 }
 
 fn csi_mounts(cluster: &Cluster, node: &str) -> usize {
-    let table = fs::read_to_string(format!("/proc/{}/mountinfo", cluster.lab.init_of(node).unwrap().pid)).unwrap();
-    table.lines().filter(|line| line.contains(" /var/lib/kubelet/") && line.contains("csi/")).count()
+    let table = trellis_sandbox::mountinfo::MountTable::of(cluster.lab.init_of(node).unwrap().pid).unwrap();
+    let is_csi = |point: &str| point.starts_with("/var/lib/kubelet/") && point.contains("csi/");
+    table.mounts().filter(|mount| is_csi(&mount.mount_point.to_string_lossy())).count()
 }
 
 fn failover(cluster: &mut Cluster) -> Outcome {

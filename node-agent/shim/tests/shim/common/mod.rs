@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use trellis_sandbox::cgroup::{CgroupRoot, Cgroups};
+use trellis_sandbox::mountinfo::MountTable;
 use trellis_sandbox::{Cleanup, cleanup};
 use trellis_shim_protocol::launch::launch_sealed;
 use trellis_shim_protocol::{Client, CreateContainer, LogConfig, Rootfs, SandboxConfig, defaults};
@@ -143,8 +144,8 @@ impl Pod {
         }
         let needle = self.data.path().to_str().unwrap();
         for entry in fs::read_dir("/proc").unwrap().flatten() {
-            let mounts = fs::read_to_string(entry.path().join("mountinfo")).unwrap_or_default();
-            if mounts.contains(needle) {
+            let table = MountTable::new(fs::read(entry.path().join("mountinfo")).unwrap_or_default());
+            if table.lines_mentioning(needle).next().is_some() {
                 left.push(format!("mount seen by process {:?}", entry.file_name()));
             }
         }
