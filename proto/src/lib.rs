@@ -71,6 +71,8 @@ pub mod ports {
     pub const AGENT: u16 = 10250;
     /// Gossip, UDP.
     pub const GOSSIP: u16 = 7946;
+    /// netd's DNS server, on the Pods' gateway address. Port 53 is left to the node's own resolver.
+    pub const DNS_SERVER: u16 = 553;
     /// The control plane's metrics and health checks, on loopback by default.
     pub const CONTROL_PLANE_METRICS: u16 = 2381;
     /// The node agent's metrics and health checks, on loopback by default.
@@ -79,4 +81,26 @@ pub mod ports {
     pub const NETD_METRICS: u16 = 10249;
     /// Metadata key of `Pods.PortForward` to an agent: connect to the Pod's address, and not to its loopback interface.
     pub const POD_ADDRESS_ONLY: &str = "trellis-pod-address-only";
+
+    /// Whether Services and host ports must leave this port of a node's addresses alone, for every protocol.
+    ///
+    /// Reserving another port would break the Services that use it. [`DNS_SERVER`] needs no entry, because the whole
+    /// gateway address is reserved. Nor do the tunnels' ports: netd exempts packets between nodes from NAT.
+    #[must_use]
+    pub const fn is_reserved(port: u16) -> bool {
+        matches!(port, API | PEER | AGENT | GOSSIP)
+    }
+
+    /// Like [`is_reserved`], for loopback addresses, where the daemons also serve their metrics.
+    #[must_use]
+    pub const fn is_reserved_on_loopback(port: u16) -> bool {
+        is_reserved(port) || matches!(port, CONTROL_PLANE_METRICS | AGENT_METRICS | NETD_METRICS)
+    }
+
+    #[test]
+    fn the_reserved_ports_are_those_of_earlier_releases() {
+        let reserved = |test: fn(u16) -> bool| (0..=u16::MAX).filter(|port| test(*port)).collect::<Vec<_>>();
+        assert_eq!(reserved(is_reserved), [2380, 6443, 7946, 10250]);
+        assert_eq!(reserved(is_reserved_on_loopback), [2380, 2381, 6443, 7946, 10248, 10249, 10250]);
+    }
 }

@@ -11,9 +11,6 @@ use super::catalog::{Catalog, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRe
 use super::{DNS_PORT, DNS_SERVER_PORT, HealthCheck, TCP, UDP};
 use crate::cluster::HostPort;
 
-/// Ports that nothing may take over on a machine of the cluster.
-const RESERVED_PORTS: [u16; 4] = [ports::API, ports::PEER, ports::AGENT, ports::GOSSIP];
-
 /// An address and port that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Frontend {
@@ -92,7 +89,7 @@ impl Topology {
         let Frontend { address, port, .. } = frontend;
         address.is_loopback()
             || address == self.gateway
-            || RESERVED_PORTS.contains(&port) && (self.addresses.contains(&address) || self.peers.contains(&address))
+            || ports::is_reserved(port) && (self.addresses.contains(&address) || self.peers.contains(&address))
     }
 
     fn is_local(&self, endpoint: &EndpointRecord) -> bool {

@@ -22,15 +22,6 @@ const MAX_FLOWS: usize = 256;
 const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_DATAGRAM_BYTES: usize = 1 << 16;
-const RESERVED_PORTS: [u16; 7] = [
-    ports::API,
-    ports::PEER,
-    ports::AGENT,
-    ports::GOSSIP,
-    ports::CONTROL_PLANE_METRICS,
-    ports::AGENT_METRICS,
-    ports::NETD_METRICS,
-];
 
 /// A loopback address and port to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +38,10 @@ pub(super) fn plan(pods: &BTreeMap<Ipv4Addr, Vec<HostPort>>) -> LoopbackPorts {
     let mut relays = LoopbackPorts::new();
     for (pod, port) in pods.iter().flat_map(|(pod, ports)| ports.iter().map(move |port| (pod, port))) {
         let address = port.host_ip.unwrap_or(Ipv4Addr::LOCALHOST);
-        if address.is_loopback() && [TCP, UDP].contains(&port.protocol) && !RESERVED_PORTS.contains(&port.host_port) {
+        if address.is_loopback()
+            && [TCP, UDP].contains(&port.protocol)
+            && !ports::is_reserved_on_loopback(port.host_port)
+        {
             let listen = LoopbackPort { address: SocketAddrV4::new(address, port.host_port), protocol: port.protocol };
             relays.insert(listen, SocketAddrV4::new(*pod, port.container_port));
         }

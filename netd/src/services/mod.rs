@@ -29,7 +29,7 @@ use crate::kernel::table::{Family, Table};
 /// The port of the cluster DNS address.
 pub const DNS_PORT: u16 = 53;
 /// The port of the node's DNS server, on the Pods' gateway address. Port 53 is left to the node's own resolver.
-pub const DNS_SERVER_PORT: u16 = 553;
+pub const DNS_SERVER_PORT: u16 = trellis_proto::ports::DNS_SERVER;
 /// The packet mark bit that identifies a Pod's new connection to itself through a Service.
 pub const HAIRPIN_MARK: u32 = 0x2000;
 const TCP: u8 = 6;

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// netd redirects the DNS Service's address to this port of the node.
-const SERVER_PORT: u16 = 553;
+const SERVER_PORT: u16 = trellis_proto::ports::DNS_SERVER;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
