@@ -9,9 +9,9 @@ use trellis_model::k8s_openapi::api::core::v1::{Event, Pod};
 use trellis_model::{AnyObject, Resource, Typed};
 
 use crate::facts::{Extent, Facts, Question};
-use crate::gather::OpenQuestion;
 use crate::gather::objects::{Get, Key, List, Objects};
 use crate::gather::pods::Log;
+use crate::gather::question::OpenQuestion;
 use crate::object::{Labels, Named, selects, text};
 
 /// The result of asking for one object.

@@ -14,7 +14,7 @@ use crate::certificates::ControlPlane;
 use crate::facts::{Extent, Facts, Question};
 use crate::gather::judge_all;
 use crate::gather::objects::{Get, List, Listed};
-use crate::judge::{pod, workload};
+use crate::judge::{pod_info, workload};
 use crate::object::{Named, items};
 use crate::report::{Finding, Reason, Report};
 use crate::summary::Survey;
@@ -130,7 +130,8 @@ fn subjects(mut objects: Vec<&AnyObject>) -> Vec<&AnyObject> {
         objects.iter().copied().filter(|object| is_workload(object)).map(AnyObject::uid).collect();
     // Examining a claim makes its node count the files. A Ready Pod has shown that the volume is there.
     let mut mounted = HashSet::new();
-    for pod in objects.iter().copied().filter_map(AnyObject::downcast_ref::<Pod>).filter(|pod| pod::is_ready(pod)) {
+    for pod in objects.iter().copied().filter_map(AnyObject::downcast_ref::<Pod>).filter(|pod| pod_info::is_ready(pod))
+    {
         mounted.extend(storage::claims_of(pod).map(|(_, claim)| (pod.namespace(), claim)));
     }
     objects.retain(|object| {
@@ -152,7 +153,7 @@ fn priority(object: &AnyObject) -> u8 {
     let looks_unhealthy = match object {
         AnyObject::Node(_) => return 0,
         AnyObject::Service(_) | AnyObject::Ingress(_) => return 3,
-        AnyObject::Pod(pod) => !pod::is_ready(pod),
+        AnyObject::Pod(pod) => !pod_info::is_ready(pod),
         AnyObject::PersistentVolumeClaim(claim) => storage::claim_phase(claim) != "Bound",
         _ => workload::Replicas::of(object).is_some_and(|replicas| replicas.ready < replicas.wanted),
     };

@@ -7,8 +7,8 @@ use trellis_model::k8s_openapi::api::core::v1::{
 };
 use trellis_model::{Resource, pod_security, quota};
 
-use super::references;
 use super::references::Need;
+use super::{references, service};
 use crate::context::Context;
 use crate::object::{Named, containers};
 use crate::report::{Finding, Reason, Report};
@@ -156,7 +156,7 @@ pub(super) fn by_webhook_or_policy(cx: Context<'_>, message: &str, objects: &str
         let kinds = [Resource::MutatingWebhookConfiguration, Resource::ValidatingWebhookConfiguration];
         for configuration in kinds.into_iter().filter_map(|kind| cx.objects(kind)).flat_map(|objects| &objects.all) {
             let servers = references::of_webhooks(configuration, |name| message.contains(&format!("{name:?}")));
-            let causes = references::follow(cx.for_dependency(""), &servers);
+            let causes = service::follow(cx.for_dependency(""), &servers);
             findings.extend(
                 Report::about(configuration.kind(), configuration.meta(), "cannot be called".to_owned(), causes)
                     .into_causes(),

@@ -4,14 +4,14 @@ use trellis_model::autoscaling::ResourceMetric;
 use trellis_model::k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition};
 use trellis_model::{AnyObject, Resource, Subresource};
 
-use super::{references, workload};
+use super::{references, service, workload};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template, template_labels, text};
 use crate::report::{Finding, Reason, Report};
 
 pub(super) fn examine<'a>(cx: Context<'a>, autoscaler: &'a HorizontalPodAutoscaler) -> Report {
     let targets = references::of_autoscaler(autoscaler);
-    let mut findings = references::follow(cx, &targets);
+    let mut findings = service::follow(cx, &targets);
     let target = targets.first().and_then(|to| cx.get_any(to.kind, to.name).object());
     findings.extend(target.and_then(|target| missing_request(cx, autoscaler, target)));
     if findings.is_empty() {

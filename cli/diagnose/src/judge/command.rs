@@ -1,7 +1,7 @@
 //! Mistakes in `command` and `args`, other than a program that cannot be executed.
 
-use super::containers::Suspect;
 use super::program;
+use super::suspect::Suspect;
 use crate::report::{Code, Finding, Reason};
 use crate::text::mentions;
 

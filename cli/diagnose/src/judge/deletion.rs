@@ -6,7 +6,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Namespace, PersistentVolume, Pod
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::{Resource, storage};
 
-use super::{admission, pod};
+use super::{admission, pod, pod_info};
 use crate::context::Context;
 use crate::gather::cluster::Contents;
 use crate::gather::objects::Key;
@@ -35,7 +35,7 @@ fn held(cx: Context<'_>, resource: &str, name: &str, finalizers: &[String]) -> O
     let has = |wanted: &str| finalizers.iter().any(|finalizer| finalizer == wanted);
     if has(storage::CLAIM_PROTECTION) {
         let users = cx.find::<Pod>(&Key::Claim(name.to_owned())).unwrap_or_default();
-        let workloads: BTreeSet<String> = users.iter().map(|user| pod::workload_name(user)).collect();
+        let workloads: BTreeSet<String> = users.iter().map(|user| pod_info::workload_name(user)).collect();
         let cause = format!("claim {name} was deleted, and remains until no Pod uses it");
         let fix = "delete the Pods that mount it; its data then follows the volume's reclaim policy";
         return Some(
@@ -67,7 +67,7 @@ fn held(cx: Context<'_>, resource: &str, name: &str, finalizers: &[String]) -> O
 
 pub(super) fn of_pod(cx: Context<'_>, pod: &Pod) -> Finding {
     let is_running =
-        pod::statuses(pod).any(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
+        pod_info::statuses(pod).any(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
     if let Some(finding) = examine(cx, Resource::Pod, &pod.metadata).filter(|held| !is_running || !held.is_unknown()) {
         return finding;
     }
@@ -107,7 +107,7 @@ pub(super) fn examine_namespace<'a>(cx: Context<'a>, namespace: &'a Namespace) -
     }
     // Nothing else is deleted until the Pods are gone.
     let pods: Vec<&Pod> = inside.all::<Pod>().into_iter().filter(|pod| pod.is_deleted()).collect();
-    for pod in pod::sample(pods, MAX_EXPLAINED, pod::controller_uid) {
+    for pod in pod_info::sample(pods, MAX_EXPLAINED, pod_info::controller_uid) {
         findings.extend(pod::examine(inside, pod).into_causes());
     }
     let contents = cx.ask(Contents { namespace: name.to_owned() }).into_iter().flatten();

@@ -9,10 +9,10 @@ use trellis_model::policy::PodView;
 use trellis_model::resources::is_finished;
 use trellis_model::service::is_headless;
 
-use super::containers::Suspect;
 use super::hosts::{Evidence, Host};
 use super::ports::ServicePort;
-use super::{flows, hosts, names, pod, policy, references, service, sockets};
+use super::suspect::Suspect;
+use super::{flows, hosts, names, pod_info, policy, references, service, sockets};
 use crate::context::Context;
 use crate::net::policies::{Decision, Direction, Remote};
 use crate::object::{Named, Parts, items, map, selects, text};
@@ -160,7 +160,7 @@ impl<'a> Client<'a> {
         let (name, spec) = (service.name(), service.spec());
         let there = self.cx.for_dependency(service.namespace());
         let mut servers = service::pods_of(there, service).unwrap_or_default();
-        servers.retain(|server| pod::is_ready(server));
+        servers.retain(|server| pod_info::is_ready(server));
         if let Some(finding) = names::wrong_form(there, host, service) {
             return vec![finding];
         }
@@ -190,7 +190,7 @@ impl<'a> Client<'a> {
 
     fn waits_for_itself(&self, host: &Host, service: &Service, has_servers: bool) -> Option<Finding> {
         let name = service.name();
-        if service.spec().publish_not_ready_addresses == Some(true) || pod::is_ready(self.pod) {
+        if service.spec().publish_not_ready_addresses == Some(true) || pod_info::is_ready(self.pod) {
             return None;
         }
         if is_headless(service.spec()) {

@@ -6,8 +6,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use trellis_model::k8s_openapi::api::core::v1::Service;
 use trellis_model::{AnyObject, Resource};
 
-use super::containers::Suspect;
-use super::{command, mounts, pod, references};
+use super::suspect::Suspect;
+use super::{command, mounts, pod_info, references};
 use crate::context::Found;
 use crate::facts::Extent;
 use crate::object::{Named, Parts, containers, items, text};
@@ -301,7 +301,7 @@ pub(super) fn stale(container: &Suspect<'_>) -> Option<Finding> {
         let (kind, name) = (to.kind.name(), to.name);
         let cause =
             format!("{kind} {name} changed after container {:?} started, and {usage} is not updated", container.name);
-        let workload = pod::workload_name(pod);
+        let workload = pod_info::workload_name(pod);
         let fix = match workload.split('/').next() {
             Some("deployment" | "statefulset" | "daemonset") => {
                 format!("run {}", cx.command(&format!("rollout restart {workload}")))

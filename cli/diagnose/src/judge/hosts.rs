@@ -2,8 +2,8 @@
 
 use trellis_model::Resource;
 
-use super::containers::Suspect;
 use super::environment::Variables;
+use super::suspect::Suspect;
 use super::{mounts, references};
 use crate::object::{items, text};
 

@@ -3,8 +3,8 @@
 use trellis_model::k8s_openapi::api::core::v1::Secret;
 use trellis_proto::evidence::{Pull, PullOutcome, PullTrigger};
 
-use super::containers::Suspect;
 use super::references::Need;
+use super::suspect::Suspect;
 use super::{program, references};
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Code, Finding, Reason};

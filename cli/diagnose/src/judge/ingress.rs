@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
-use super::references;
+use super::{references, service};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, map, text};
 use crate::report::{Finding, Reason, Report};
@@ -21,7 +21,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, ingress: &'a Ingress) -> Report {
     let has_address = ingress.status().load_balancer.iter().any(|status| items(&status.ingress).next().is_some());
     let mut targets = references::of_ingress(ingress);
     targets.retain(|to| to.kind != Resource::IngressClass || !has_address);
-    let mut findings = references::follow(cx, &targets);
+    let mut findings = service::follow(cx, &targets);
     if has_address {
         cx.checked("a controller has given it an address");
     } else {

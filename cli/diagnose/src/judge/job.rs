@@ -4,8 +4,8 @@ use trellis_model::batch;
 use trellis_model::k8s_openapi::api::batch::v1::{CronJob, Job};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 
-use super::containers::Suspect;
-use super::{admission, command, pod, workload};
+use super::suspect::Suspect;
+use super::{admission, command, pod, pod_info};
 use crate::context::Context;
 use crate::object::{Named, Parts, text};
 use crate::report::{Finding, Reason, Report};
@@ -27,7 +27,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, job: &'a Job) -> Report {
     if spec.parallelism == Some(0) {
         findings.push(Finding::new(Reason::Suspended, "its parallelism is 0", "set spec.parallelism to 1 or more"));
     }
-    if workload::active(&pods) == 0 {
+    if pod_info::active(&pods) == 0 {
         findings.extend(admission::refusal(cx, job.uid(), None, &spec.template));
     }
     pods.retain(|pod| failure.is_none() || !pod.is_deleted());
@@ -46,7 +46,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, job: &'a Job) -> Report {
         };
         findings.push(Finding::new(Reason::JobFailed, cause, fix).into_symptom());
     } else if findings.is_empty() && !cx.is_survey() {
-        findings.extend(pods.iter().find(|pod| pod::is_ready(pod)).and_then(|pod| never_ends(cx, pod)));
+        findings.extend(pods.iter().find(|pod| pod_info::is_ready(pod)).and_then(|pod| never_ends(cx, pod)));
     }
     cx.checked("it is not suspended, and the API refuses none of its Pods");
     Report::new(job, format!("{active} Pods active, {succeeded} succeeded, {failed} failed"), findings)

@@ -1,11 +1,14 @@
 //! Pure functions from facts to findings.
 //!
 //! Each module examines one kind and may hand over to the next: a Service to its Pods, a Pod to its claim or node.
+//! These hand-overs are mutually recursive, since a Pod can depend on a Service. What the judges share is in
+//! `pod_info`, `suspect`, `binding` and `references`, which hand over to none.
 //! Advice needs evidence. A judge that sees only a symptom returns [`Finding::unknown`].
 
 mod access;
 mod admission;
 mod autoscaler;
+mod binding;
 mod budget;
 pub mod certificates;
 mod claim;
@@ -25,7 +28,8 @@ mod mounts;
 mod names;
 mod node;
 mod placement;
-pub(crate) mod pod;
+mod pod;
+pub(crate) mod pod_info;
 mod policy;
 mod ports;
 mod privileges;
@@ -37,6 +41,7 @@ mod scheduling;
 mod service;
 mod sockets;
 mod stateful_set;
+mod suspect;
 mod volume;
 pub(crate) mod workload;
 
@@ -47,9 +52,9 @@ use trellis_model::{AnyObject, Resource};
 use crate::Error;
 use crate::context::Context;
 use crate::facts::Facts;
-use crate::gather::OpenQuestion;
 use crate::gather::cluster::Certificates;
 use crate::gather::objects::List;
+use crate::gather::question::OpenQuestion;
 use crate::report::{Finding, Reason, Report};
 
 /// The report is valid only if no question is open.
@@ -105,7 +110,7 @@ fn examine<'a>(cx: Context<'a>, object: &'a AnyObject) -> Result<Report, Error> 
         _ if workload::KINDS.contains(&kind) => workload::examine(cx, object),
         _ => {
             let targets = references::of_configuration(object).ok_or(Error::UnsupportedKind(kind.name()))?;
-            let findings = references::follow(cx, &targets);
+            let findings = service::follow(cx, &targets);
             about(if findings.is_empty() { "its references resolve" } else { "has a broken reference" }, findings)
         }
     })

@@ -3,9 +3,9 @@
 use trellis_model::k8s_openapi::api::core::v1::{Pod, PodSpec, Volume, VolumeMount};
 use trellis_model::storage;
 
-use super::containers::Suspect;
 use super::references::Need;
-use super::{pod, references};
+use super::suspect::Suspect;
+use super::{pod_info, references};
 use crate::object::{Parts, containers, items, text};
 use crate::report::{Finding, Reason};
 
@@ -23,7 +23,7 @@ pub(super) fn is_mounted(spec: &PodSpec, volume: &str) -> bool {
 
 /// A StatefulSet's claims are checked once, for the StatefulSet.
 pub(super) fn unmounted_claims(pod: &Pod) -> Vec<Finding> {
-    if pod::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet") {
+    if pod_info::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet") {
         return Vec::new();
     }
     let unmounted = storage::claims_of(pod).filter(|(volume, _)| !is_mounted(pod.spec(), &volume.name));

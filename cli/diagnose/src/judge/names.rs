@@ -5,7 +5,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 use trellis_model::service::is_headless;
 
 use super::hosts::{Evidence, Host, ServiceName};
-use super::pod;
+use super::pod_info;
 use crate::context::Context;
 use crate::object::{Named, Parts, map, selects, text};
 use crate::report::{Finding, Reason};
@@ -98,12 +98,12 @@ fn wrong_domain(cx: Context<'_>, full: &str) -> Option<Finding> {
 fn missing_service(cx: Context<'_>, name: &str) -> Option<Finding> {
     let services = cx.list::<Service>()?;
     let names = || services.iter().map(|service| service.name());
-    let is_named = |pod: &&Pod| pod.name() == name || pod::workload_name(pod).ends_with(&format!("/{name}"));
+    let is_named = |pod: &&Pod| pod.name() == name || pod_info::workload_name(pod).ends_with(&format!("/{name}"));
     let has_container = |pod: &&Pod| pod.spec().containers.iter().any(|container| container.name == name);
     let pods = cx.all::<Pod>();
     let fix = if let Some(server) = pods.iter().copied().find(is_named) {
         let selecting = services.iter().find(|service| selects(map(&service.spec().selector), server.labels()));
-        let workload = pod::workload_name(server);
+        let workload = pod_info::workload_name(server);
         match (selecting, &server.spec().subdomain) {
             (_, Some(subdomain)) if server.name() == name => {
                 format!("use the name {name}.{subdomain}: a Pod's name alone does not resolve")

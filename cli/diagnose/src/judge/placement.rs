@@ -10,12 +10,32 @@ use trellis_model::resources::is_finished;
 use trellis_model::selector::LabelSelector;
 use trellis_model::{node_affinity, storage};
 
-use super::scheduling::{Candidate, Obstacle};
-use super::{claim, pod};
+use super::{binding, pod_info};
 use crate::context::Context;
 use crate::gather::objects::Key;
 use crate::object::{Named, Parts, items};
 use crate::text::some_of;
+
+/// What keeps a Pod off one node.
+#[derive(Debug, PartialEq)]
+pub(super) struct Obstacle<'a> {
+    pub fact: String,
+    pub fix: String,
+    /// The Pods that are in the way.
+    pub holders: Vec<&'a Pod>,
+}
+
+impl Obstacle<'_> {
+    pub fn new(fact: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { fact: fact.into(), fix: fix.into(), holders: Vec::new() }
+    }
+}
+
+/// A node, and its unfinished Pods.
+pub(super) struct Candidate<'a> {
+    pub node: &'a Node,
+    pub pods: Vec<&'a Pod>,
+}
 
 /// The matching Pods by their node's value of a topology label.
 struct Domains<'a> {
@@ -164,7 +184,7 @@ fn of_claim(cx: Context<'_>, name: String) -> Option<Rule<'_>> {
     }
     let volume = match storage::volume_name(claim) {
         Some(bound) => cx.get::<PersistentVolume>(bound).object()?,
-        None => claim::only_candidate(cx, claim)?,
+        None => binding::only_candidate(cx, claim)?,
     };
     Some(Rule::Volume { name: volume.name(), affinity: volume.spec().node_affinity.as_ref()?.required.as_ref()? })
 }
@@ -188,7 +208,7 @@ impl<'a> Rule<'a> {
                 let fact = format!(
                     "anti-affinity on {} keeps it apart from {}",
                     domains.key,
-                    pod::workload_name(holders.first()?)
+                    pod_info::workload_name(holders.first()?)
                 );
                 Some(Obstacle {
                     holders,

@@ -10,7 +10,7 @@ use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::policy::{PodView, Protocol};
 use trellis_model::service::is_headless;
 
-use super::{pod, program, sockets};
+use super::{pod_info, program, sockets};
 use crate::context::Context;
 use crate::gather::pods::Listens;
 use crate::net::ports::protocol_name;
@@ -63,8 +63,8 @@ pub(super) struct Endpoint<'a> {
 /// Some Pods of every workload among them, the Ready ones first.
 pub(super) fn sample<'a>(pods: &[&'a Pod]) -> Vec<Endpoint<'a>> {
     let mut pods = pods.to_vec();
-    pods.sort_by_key(|pod| !pod::is_ready(pod));
-    let sampled = pod::sample(pods, MAX_PODS, pod::controller_uid);
+    pods.sort_by_key(|pod| !pod_info::is_ready(pod));
+    let sampled = pod_info::sample(pods, MAX_PODS, pod_info::controller_uid);
     sampled.into_iter().map(|pod| Endpoint { pod, view: PodView::from_pod(pod) }).collect()
 }
 
@@ -93,7 +93,7 @@ impl Endpoint<'_> {
 
     fn state(&self, cx: Context<'_>, port: ServicePort<'_>) -> State {
         let Some(target) = port.target_in(&self.view) else { return State::Unnamed };
-        if !pod::is_ready(self.pod) {
+        if !pod_info::is_ready(self.pod) {
             return State::Unknown;
         }
         let is_target = |p: &ContainerPort| {
@@ -181,7 +181,7 @@ fn explain(cx: Context<'_>, port: ServicePort<'_>, endpoint: &Endpoint<'_>, stat
         }
         _ => (format!("port {number} has the targetPort {name:?}, but no container port has that name"), None),
     };
-    let listeners = pod::is_ready(endpoint.pod).then(|| sockets::current(cx, endpoint.pod)).flatten();
+    let listeners = pod_info::is_ready(endpoint.pod).then(|| sockets::current(cx, endpoint.pod)).flatten();
     let Some(listeners) = listeners else { return wrong(cause, FIX) };
     let reachable = listeners.sockets.iter().filter(|socket| socket.udp == is_udp && !sockets::is_loopback(socket));
     let open: BTreeSet<u32> = reachable.map(|socket| socket.port).collect();
@@ -225,7 +225,8 @@ fn only_some(finding: Finding, port: ServicePort<'_>, good: &[&Pod], bad: &[&Pod
     let names = |pods: &[&Pod]| some_of(pods.iter().map(|pod| pod.name()));
     let details = [finding.cause, format!("these Pods do listen: {}", names(good))];
     let details = details.into_iter().chain(finding.details);
-    let is_sibling = |pod: &&Pod| good.iter().any(|other| pod::workload_name(other) == pod::workload_name(pod));
+    let is_sibling =
+        |pod: &&Pod| good.iter().any(|other| pod_info::workload_name(other) == pod_info::workload_name(pod));
     if bad.iter().any(is_sibling) {
         let cause = format!("some Pods do not serve port {}: {}", port.number, names(bad));
         let fix = "read their logs, and add a readiness probe on that port so that such Pods get no traffic";

@@ -1,6 +1,6 @@
 //! What the security context forbids a container.
 
-use super::containers::Suspect;
+use super::suspect::Suspect;
 use crate::object::{Parts, items, text};
 use crate::report::{Code, Finding, Reason};
 use crate::text::mentions;

@@ -6,7 +6,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Container, Probe};
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_proto::evidence::{ProbeFacts, ProbeKind, ProbeResult, Run};
 
-use super::containers::Suspect;
+use super::suspect::Suspect;
 use super::{command, environment, program, sockets};
 use crate::object::{Parts, items, text};
 use crate::report::{Code, Finding, Reason};

@@ -7,7 +7,7 @@ use trellis_model::k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::workload::{REVISION_LABEL, revision_data, revision_template};
 
-use super::pod;
+use super::pod_info;
 use crate::context::{Context, Found};
 use crate::object::{Named, Parts, items};
 use crate::report::{Certainty, Finding};
@@ -26,7 +26,9 @@ struct Revision {
 }
 
 pub(super) fn compare_pod(cx: Context<'_>, pod: &Pod, finding: &mut Finding) {
-    let Some(owner) = pod::controller(pod).filter(|_| !pod.is_deleted() && finding.path.is_empty()) else { return };
+    let Some(owner) = pod_info::controller(pod).filter(|_| !pod.is_deleted() && finding.path.is_empty()) else {
+        return;
+    };
     if owner.kind == "ReplicaSet" {
         if let Found::Object(set) = cx.get::<ReplicaSet>(&owner.name) {
             compare_set(cx, set, finding);
@@ -39,11 +41,11 @@ pub(super) fn compare_pod(cx: Context<'_>, pod: &Pod, finding: &mut Finding) {
             Some(Revision {
                 number: stored.revision,
                 template: revision_template(&stored.data.as_ref()?.0)?,
-                has_ready_pods: siblings.iter().any(|other| is_of(other) && pod::is_ready(other)),
+                has_ready_pods: siblings.iter().any(|other| is_of(other) && pod_info::is_ready(other)),
                 is_failing: is_of(pod),
             })
         });
-        compare(cx, &pod::workload_name(pod), &revisions.collect::<Vec<_>>(), finding);
+        compare(cx, &pod_info::workload_name(pod), &revisions.collect::<Vec<_>>(), finding);
     }
 }
 

@@ -8,7 +8,8 @@ use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use trellis_model::resources::is_finished;
 use trellis_model::{Quantity, conditions, node_affinity, quota, resources, taints};
 
-use super::{node, placement, pod};
+use super::placement::{Candidate, Obstacle};
+use super::{node, placement, pod_info};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, map, text};
 use crate::report::{Code, Finding, Reason};
@@ -16,27 +17,6 @@ use crate::text::{near_match, some_of};
 
 const MAX_DETAILS: usize = 20;
 const MAX_FIXES: usize = 3;
-
-/// What keeps a Pod off one node.
-#[derive(Debug, PartialEq)]
-pub(super) struct Obstacle<'a> {
-    pub fact: String,
-    pub fix: String,
-    /// The Pods that are in the way.
-    pub holders: Vec<&'a Pod>,
-}
-
-impl Obstacle<'_> {
-    pub fn new(fact: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { fact: fact.into(), fix: fix.into(), holders: Vec::new() }
-    }
-}
-
-/// A node, and its unfinished Pods.
-pub(super) struct Candidate<'a> {
-    pub node: &'a Node,
-    pub pods: Vec<&'a Pod>,
-}
 
 fn candidates(cx: Context<'_>) -> Option<Vec<Candidate<'_>>> {
     let nodes = cx.list::<Node>()?.into_iter();
@@ -95,8 +75,8 @@ fn no_node_fits<'a>(cx: Context<'a>, pod: &'a Pod, cause: String) -> Finding {
     let separator = if least.is_some_and(|(_, count)| count > 1) { "; and " } else { "; or " };
     let is_predecessor = |other: &&Pod| {
         other.namespace() == pod.namespace()
-            && pod::controller_uid(other) != pod::controller_uid(pod)
-            && pod::workload_name(other) == pod::workload_name(pod)
+            && pod_info::controller_uid(other) != pod_info::controller_uid(pod)
+            && pod_info::workload_name(other) == pod_info::workload_name(pod)
     };
     let finding = if closest.iter().any(|obstacle| obstacle.holders.iter().any(is_predecessor)) {
         let cause =

@@ -9,7 +9,7 @@ use trellis_model::resources::is_finished;
 use trellis_model::{Resource, virtual_ip};
 
 use super::hosts::ServiceName;
-use super::{flows, node, pod, policy, ports, workload};
+use super::{flows, node, pod, pod_info, policy, ports, references, workload};
 use crate::context::{Context, Found};
 use crate::gather::objects::Key;
 use crate::object::{Labels, Named, Parts, items, map, selects, template, template_labels, text};
@@ -21,6 +21,11 @@ pub(super) fn pods_of<'a>(cx: Context<'a>, service: &Service) -> Option<Vec<&'a 
     let mut pods = cx.selected_by(map(&service.spec().selector))?;
     pods.retain(|pod| !is_finished(pod));
     Some(pods)
+}
+
+/// Checks the references, and examines the Services that they name.
+pub(super) fn follow<'a>(cx: Context<'a>, targets: &[references::Reference<'a>]) -> Vec<Finding> {
+    references::follow_with(cx, targets, |cx, service| examine(cx, service).into_causes())
 }
 
 pub(super) fn examine<'a>(cx: Context<'a>, service: &'a Service) -> Report {
@@ -39,7 +44,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, service: &'a Service) -> Report {
             no_pods(cx, selector).into_iter().chain(load_balancer(cx, service)),
         );
     }
-    let workloads: BTreeSet<String> = pods.iter().map(|pod| pod::workload_name(pod)).collect();
+    let workloads: BTreeSet<String> = pods.iter().map(|pod| pod_info::workload_name(pod)).collect();
     cx.checked(format!("its selector matches {}", some_of(workloads)));
     let endpoints = ports::sample(&pods);
     if endpoints.len() < pods.len() {
@@ -54,7 +59,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, service: &'a Service) -> Report {
     findings.extend(local_traffic(cx, service, &pods));
     findings.extend(pod::examine_all(cx, &pods));
     findings.extend(load_balancer(cx, service));
-    let ready = pods.iter().filter(|pod| pod::is_ready(pod)).count();
+    let ready = pods.iter().filter(|pod| pod_info::is_ready(pod)).count();
     Report::new(service, format!("{ready} of its {} Pods are Ready", pods.len()), findings)
 }
 
@@ -213,7 +218,7 @@ fn closest<'a>(selector: &Labels, pods: &[&'a Pod]) -> Option<&'a Labels> {
 fn local_traffic(cx: Context<'_>, service: &Service, pods: &[&Pod]) -> Option<Finding> {
     let spec = service.spec();
     let serving: BTreeSet<&str> =
-        pods.iter().filter(|pod| pod::is_ready(pod)).map(|pod| text(&pod.spec().node_name)).collect();
+        pods.iter().filter(|pod| pod_info::is_ready(pod)).map(|pod| text(&pod.spec().node_name)).collect();
     let is_external = text(&spec.external_traffic_policy) == "Local";
     if is_external {
         cx.checked(format!(

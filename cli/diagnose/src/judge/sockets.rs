@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use trellis_model::k8s_openapi::api::core::v1::{Container, Pod};
 use trellis_proto::evidence::{Listener, Listeners};
 
-use super::containers::Suspect;
-use super::{pod, program};
+use super::suspect::Suspect;
+use super::{pod_info, program};
 use crate::context::Context;
 use crate::object::{Parts, containers, items, text};
 use crate::report::{Code, Finding, Reason};
@@ -57,8 +57,9 @@ pub(super) fn own_ports(container: &Suspect<'_>, listeners: &Listeners) -> BTree
     if spec.host_network == Some(true) {
         return BTreeSet::new();
     }
-    let has_started =
-        |name: &str| pod::statuses(container.pod).any(|status| status.name == name && status.started == Some(true));
+    let has_started = |name: &str| {
+        pod_info::statuses(container.pod).any(|status| status.name == name && status.started == Some(true))
+    };
     let others = containers(spec).filter(|other| other.name != container.name && has_started(&other.name));
     let theirs: BTreeSet<u32> = others.flat_map(named_ports).collect();
     tcp(listeners)
@@ -90,7 +91,7 @@ fn port_in_use(container: &Suspect<'_>) -> Option<Finding> {
         let cause =
             format!("container {name:?} has hostNetwork, and {port} is taken on node {}", text(&spec.node_name));
         (cause, "use another port, or remove hostNetwork. Replicas stay apart only if the port is declared under ports")
-    } else if pod::statuses(container.pod).any(|other| other.name != name && other.started == Some(true)) {
+    } else if pod_info::statuses(container.pod).any(|other| other.name != name && other.started == Some(true)) {
         let cause = format!("container {name:?} cannot bind {port}, because another container of the Pod has it");
         (cause, "give each container its own port: those of a Pod share one network")
     } else {

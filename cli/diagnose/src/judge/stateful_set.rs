@@ -5,7 +5,7 @@ use trellis_model::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodS
 use trellis_model::service::is_headless;
 use trellis_model::workload::REVISION_LABEL;
 
-use super::{mounts, pod};
+use super::{mounts, pod_info};
 use crate::context::{Context, Found};
 use crate::object::{Labels, Named, Parts, containers, items, map, selects, template_labels, text};
 use crate::report::{Finding, Reason};
@@ -104,7 +104,7 @@ fn held_update(cx: Context<'_>, set: &StatefulSet, pods: &[&Pod]) -> Option<Find
         outdated.retain(|pod| ordinal(pod) < start.saturating_add(partition));
         (format!("its partition is {partition}"), "lower updateStrategy.rollingUpdate.partition to update them")
     } else {
-        outdated.retain(|pod| !pod::is_ready(pod));
+        outdated.retain(|pod| !pod_info::is_ready(pod));
         ("an update waits until they are Ready".to_owned(), "if the current template fixes them, delete those Pods")
     };
     let cause = format!(
@@ -120,7 +120,7 @@ fn held_ordinals(set: &StatefulSet, pods: &[&Pod]) -> Option<Finding> {
     if text(&set.spec().pod_management_policy) == "Parallel" {
         return None;
     }
-    let blocker = pods.iter().filter(|pod| !pod::is_ready(pod)).min_by_key(|pod| ordinal(pod))?;
+    let blocker = pods.iter().filter(|pod| !pod_info::is_ready(pod)).min_by_key(|pod| ordinal(pod))?;
     let cause = format!("the other Pods ({absent}) are not created until {} is Ready", blocker.name());
     let fix =
         "fix that Pod. If it needs its peers to start, recreate the StatefulSet with podManagementPolicy: Parallel";

@@ -2,10 +2,9 @@
 
 use trellis_model::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
-use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, Resource};
 
-use super::{admission, job, pod, revision, scheduling, stateful_set};
+use super::{admission, job, pod, pod_info, revision, scheduling, stateful_set};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template};
 use crate::report::{Finding, Reason, Report};
@@ -61,7 +60,7 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
         AnyObject::Deployment(deployment) => of_deployment(cx, deployment),
         _ => {
             let pods = cx.owned_by::<Pod>(workload.uid()).unwrap_or_default();
-            let refused = template(workload).filter(|_| active(&pods) < wanted);
+            let refused = template(workload).filter(|_| pod_info::active(&pods) < wanted);
             let condition = workload.downcast_ref().and_then(replica_failure);
             (
                 pods,
@@ -89,12 +88,8 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
         let fix = "wait, then ask again; `trellis cluster status` shows whether the control plane has a leader";
         findings.push(Finding::new(Reason::Starting, cause, fix));
     }
-    let symptom = format!("{} of {wanted} Pods are Ready", pods.iter().filter(|pod| pod::is_ready(pod)).count());
+    let symptom = format!("{} of {wanted} Pods are Ready", pods.iter().filter(|pod| pod_info::is_ready(pod)).count());
     Report::about(workload.kind(), workload.meta(), symptom, findings)
-}
-
-pub(super) fn active(pods: &[&Pod]) -> usize {
-    pods.iter().filter(|pod| !is_finished(pod)).count()
 }
 
 fn replica_failure(set: &ReplicaSet) -> Option<&str> {
@@ -115,7 +110,7 @@ fn of_deployment<'a>(cx: Context<'a>, deployment: &'a Deployment) -> (Vec<&'a Po
     for set in cx.owned_by::<ReplicaSet>(deployment.uid()).unwrap_or_default() {
         let own = cx.owned_by::<Pod>(set.uid()).unwrap_or_default();
         if let Some(template) =
-            set.spec().template.as_ref().filter(|_| i32::try_from(active(&own)).ok() < set.spec().replicas)
+            set.spec().template.as_ref().filter(|_| i32::try_from(pod_info::active(&own)).ok() < set.spec().replicas)
         {
             let mut refusals = admission::refusal(cx, set.uid(), replica_failure(set), template);
             if let Some(first) = refusals.first_mut() {

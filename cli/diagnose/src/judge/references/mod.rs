@@ -8,7 +8,6 @@ use trellis_model::k8s_openapi::api::core::v1::{PodSpec, Service};
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::{AnyObject, Resource};
 
-use super::service;
 use crate::context::{Context, Found};
 use crate::object::{Named, Parts, int_or_string, items, text};
 use crate::report::{Finding, Reason, distinct};
@@ -19,8 +18,17 @@ pub(super) use self::table::*;
 /// The most objects that are followed from one.
 const MAX_TARGETS: usize = 64;
 
-/// Checks each target, its keys and its port. A Service is examined too.
+/// Checks each target and its keys. For references that may name a Service, use `service::follow`.
 pub(super) fn follow<'a>(cx: Context<'a>, references: &[Reference<'a>]) -> Vec<Finding> {
+    follow_with(cx, references, |_, _| Vec::new())
+}
+
+/// Checks each target, its keys and its port, and passes each Service to `examine_service` once.
+pub(super) fn follow_with<'a>(
+    cx: Context<'a>,
+    references: &[Reference<'a>],
+    examine_service: fn(Context<'a>, &'a Service) -> Vec<Finding>,
+) -> Vec<Finding> {
     let (mut findings, mut seen) = (Vec::new(), BTreeSet::new());
     for reference in references {
         let (kind, name) = (reference.kind, reference.name);
@@ -35,7 +43,7 @@ pub(super) fn follow<'a>(cx: Context<'a>, references: &[Reference<'a>]) -> Vec<F
             Found::Object(AnyObject::Service(target)) => {
                 findings.extend(reference.port.as_ref().and_then(|port| wrong_port(target, port)));
                 if is_first {
-                    findings.extend(service::examine(cx, target).into_causes());
+                    findings.extend(examine_service(cx, target));
                 }
                 cx.checked(format!("Service {name} exists and has the port of {}", reference.field));
             }

@@ -1,0 +1,54 @@
+//! What many judges read from a Pod: its readiness, owner and container statuses.
+
+use std::collections::BTreeMap;
+
+use trellis_model::conditions;
+use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use trellis_model::resources::is_finished;
+
+use crate::object::{Named, Parts, items};
+
+pub(crate) fn is_ready(pod: &Pod) -> bool {
+    conditions::is_true(pod.status().conditions.as_ref(), "Ready") && !pod.is_deleted()
+}
+
+pub(super) fn controller(pod: &Pod) -> Option<&OwnerReference> {
+    items(&pod.metadata.owner_references).find(|owner| owner.controller == Some(true))
+}
+
+/// The Pod's own UID if it has no controller.
+pub(super) fn controller_uid(pod: &Pod) -> &str {
+    controller(pod).map_or(pod.uid(), |owner| &owner.uid)
+}
+
+pub(super) fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    items(&pod.status().init_container_statuses).chain(items(&pod.status().container_statuses))
+}
+
+/// Such as `deployment/web`, or `pod/web` for a Pod without a controller.
+pub(super) fn workload_name(pod: &Pod) -> String {
+    let Some(owner) = controller(pod) else { return format!("pod/{}", pod.name()) };
+    let hash = pod.labels().get("pod-template-hash");
+    match hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-')) {
+        Some(deployment) => format!("deployment/{deployment}"),
+        None => format!("{}/{}", owner.kind.to_ascii_lowercase(), owner.name),
+    }
+}
+
+/// Takes up to `limit` Pods, from each group in turn, so that a large group hides no small one.
+pub(super) fn sample<'p, K: Ord>(pods: Vec<&'p Pod>, limit: usize, group: impl Fn(&'p Pod) -> K) -> Vec<&'p Pod> {
+    let mut seen: BTreeMap<K, usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for pod in pods {
+        let rank = seen.entry(group(pod)).or_default();
+        ranked.push((*rank, pod));
+        *rank += 1;
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().take(limit).map(|(_, pod)| pod).collect()
+}
+
+pub(super) fn active(pods: &[&Pod]) -> usize {
+    pods.iter().filter(|pod| !is_finished(pod)).count()
+}
