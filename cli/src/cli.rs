@@ -1,10 +1,9 @@
 //! The arguments: one sub-command per verb.
 
-use std::path::PathBuf;
-
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::error::CliError;
+use crate::global::Global;
 use crate::verbs::{
     api_resources, apply, attach, auth, autoscale, cluster, cluster_info, completion, config, cordon, cp, create,
     dashboard, debug, delete, describe, diff, drain, edit, events, exec, explain, expose, get, image, label, logs, net,
@@ -26,20 +25,6 @@ pub struct Cli {
     pub global: Global,
     #[command(subcommand)]
     pub verb: Verb,
-}
-
-/// Options of every verb.
-#[derive(clap::Args, Debug, Clone, Default)]
-pub struct Global {
-    /// Context to use [default: the current one]
-    #[arg(long, global = true, env = "TRELLIS_CONTEXT", value_name = "NAME")]
-    pub context: Option<String>,
-    /// Configuration file with the contexts [default: $TRELLIS_CONFIG or ~/.config/trellis/config.json]
-    #[arg(long, global = true, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// Namespace to use [default: the context's]
-    #[arg(short, long, global = true, value_name = "NAME")]
-    pub namespace: Option<String>,
 }
 
 /// The verbs.
@@ -250,7 +235,7 @@ impl Cli {
             Verb::Volume(a) => volume::run(g, a).await,
             Verb::Auth(a) => auth::run(g, a).await,
             Verb::Config(a) => config::run(g, a).await,
-            Verb::Completion(a) => completion::run(&a),
+            Verb::Completion(a) => completion::run(&a, Self::command()),
             Verb::Version(a) => version::run(g, &a).await,
         }
     }

@@ -1,7 +1,7 @@
 //! `api-resources`: the kinds that the server serves.
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{Kind, builtin};
 use crate::output::{self, table::Table};
 use crate::session::Session;

@@ -1,8 +1,8 @@
 //! `apply`: creates objects or merges changes into them.
 
 use super::write;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::manifest::{self, Source};
 use crate::session::{Session, Write};
 

@@ -6,8 +6,8 @@ use serde_json::Value;
 use trellis_proto::api::ExecStart;
 
 use super::{container, exec, pod_of};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::Session;
 use crate::target;

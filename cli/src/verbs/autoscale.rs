@@ -5,8 +5,8 @@ use trellis_model::Quantity;
 
 use super::choice::Choice;
 use super::{Failures, select, write};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::{Loaded, Source};
 use crate::session::{Session, Write, identity};

@@ -2,8 +2,8 @@
 
 use trellis_proto::api::{StatusRequest, cluster_client::ClusterClient};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;

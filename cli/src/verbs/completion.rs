@@ -2,11 +2,9 @@
 
 mod names;
 
-use clap::CommandFactory;
 use clap_complete::Shell;
 
 pub use self::names::values;
-use crate::cli::Cli;
 use crate::error::CliError;
 use crate::kinds::builtin;
 use crate::output;
@@ -24,15 +22,15 @@ pub struct Args {
     shell: Shell,
 }
 
-/// Prints the script.
-pub fn run(args: &Args) -> Result<(), CliError> {
+/// Prints the script for `program`.
+pub fn run(args: &Args, mut program: clap::Command) -> Result<(), CliError> {
     let shell = match args.shell {
         Shell::Bash => trellis_completion::Shell::Bash,
         Shell::Zsh => trellis_completion::Shell::Zsh,
         Shell::Fish => trellis_completion::Shell::Fish,
         other => {
             let mut script = Vec::new();
-            clap_complete::generate(other, &mut Cli::command(), "trellis", &mut script);
+            clap_complete::generate(other, &mut program, "trellis", &mut script);
             return output::print(&String::from_utf8_lossy(&script));
         }
     };

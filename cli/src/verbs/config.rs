@@ -3,8 +3,8 @@
 use serde_json::json;
 use trellis_proto::client::{ClusterContext, Contexts};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kubeconfig::merge::{self, Merges};
 use crate::output::{self, Format, table};
 use crate::{kubeconfig, login, yaml};

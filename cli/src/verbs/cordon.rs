@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{DryRun, Failures, select_all};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};

@@ -11,8 +11,8 @@ use trellis_proto::api::ExecStart;
 
 use super::exec::{self, Input};
 use super::{container, pod_of};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;

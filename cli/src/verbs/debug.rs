@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::run::{follow, started, variables};
 use super::{container, exec, pod_of, unless_changed};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::{self, Session, Write, identity};
 use crate::{duration, target};

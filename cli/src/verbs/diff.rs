@@ -10,8 +10,8 @@ use trellis_proto::client::request_id;
 
 use super::Failures;
 use super::write::gives_up;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::{self, Loaded, Source, Validate};
 use crate::output::{self, Format};

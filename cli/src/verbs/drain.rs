@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use super::until::{self, Awaited};
 use super::{DryRun, Failures, cordon, select_all};
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Deletion, Query, Session, identity};

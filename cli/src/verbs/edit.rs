@@ -9,8 +9,8 @@ use tonic::Status;
 use trellis_proto::client::request_id;
 
 use super::{Failures, select, unless_changed};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, Format};
 use crate::session::{Session, identity};

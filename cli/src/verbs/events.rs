@@ -3,8 +3,8 @@
 use serde_json::Value;
 use trellis_proto::api::EventType;
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, Format, columns, table::Table};
 use crate::session::{Change, Query, Row, Session, identity};

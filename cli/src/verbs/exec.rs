@@ -10,8 +10,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use trellis_proto::api::{ExecInput, ExecStart, TerminalSize, exec_input::Input as Sent, exec_output::Output};
 
 use super::{container, pod_of};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};

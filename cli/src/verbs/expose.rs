@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 
 use super::choice::Choice;
 use super::{Failures, select, write};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{self, Kind};
 use crate::manifest::{Loaded, Source};
 use crate::output;

@@ -9,8 +9,8 @@ use trellis_model::quantity::Quantity;
 use trellis_proto::api::{Consistency, EventType};
 
 use super::choice::Choice;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::Source;
 use crate::output::{self, Format, Output, OutputParser, columns, table::Table};
@@ -342,7 +342,19 @@ mod tests {
 
     #[test]
     fn a_kind_unknown_to_this_build_gets_the_servers_columns() {
-        let kind = crate::kinds::tests::widget();
+        use trellis_proto::api::{ApiResource, DiscoverReply, TableColumn};
+
+        let column = |name: &str, wide| TableColumn { name: name.into(), wide };
+        let widget = ApiResource {
+            group: "example.com".into(),
+            version: "v2".into(),
+            kind: "Widget".into(),
+            plural: "widgets".into(),
+            columns: vec![column("Name", false), column("Shape", true), column("Size", false)],
+            served: true,
+            ..ApiResource::default()
+        };
+        let kind = crate::kinds::Kinds::from(DiscoverReply { resources: vec![widget] }).named("widgets").unwrap();
         let object = json!({"metadata": {"name": "w", "labels": {"a.io/tier": "web"}}});
         let found = [(kind, Row { object, cells: ["w", "round", "7"].map(str::to_owned).to_vec() })];
         let shown = |flags: &[&str], prefixed| tables(&P::parse_from([&["x"], flags].concat()).a, &found, prefixed);

@@ -19,8 +19,8 @@ use archive::Archive;
 use progress::{Progress, Sent};
 
 use super::Failures;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, Format, table};
 use crate::session::{Query, Session, identity};

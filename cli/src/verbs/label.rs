@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 
 use super::choice::Choice;
 use super::{DryRun, Failures, select};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output;
 use crate::session::{Session, identity};
 use crate::target;

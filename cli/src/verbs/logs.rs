@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 use trellis_proto::api::{LogsRequest, pods_client::PodsClient};
 
 use super::{Failures, container, pod_among};
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Query, Session, identity};

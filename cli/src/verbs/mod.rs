@@ -56,6 +56,7 @@ use trellis_proto::api::EventType;
 use self::until::Seen;
 use crate::error::CliError;
 use crate::kinds::{self, Kind};
+use crate::object::condition;
 use crate::session::{Query, Session, identity};
 use crate::target::Target;
 
@@ -166,12 +167,6 @@ async fn unless_changed<T>(mut edit: impl AsyncFnMut() -> Result<T, CliError>) -
 
 /// The exit code of errors that have none in common.
 const MIXED: u8 = 1;
-
-/// A condition of an object's status.
-pub(crate) fn condition<'o>(object: &'o Value, type_: &str) -> Option<&'o Value> {
-    let list = object["status"]["conditions"].as_array()?;
-    list.iter().find(|c| c["type"].as_str().is_some_and(|t| t.eq_ignore_ascii_case(type_)))
-}
 
 /// Tells an error and goes on; the caller ends with the errors' exit code where they have one in common, with 1
 /// otherwise.

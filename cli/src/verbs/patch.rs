@@ -7,8 +7,8 @@ use trellis_model::schema::Schema;
 
 use super::edit::difference;
 use super::{DryRun, Failures, select, unless_changed};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{Kind, builtin};
 use crate::session::{Session, identity};
 use crate::{output, target, yaml};

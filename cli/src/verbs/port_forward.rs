@@ -12,8 +12,8 @@ use trellis_proto::api::{EventType, PortForwardData, PortForwardStart, pods_clie
 use trellis_proto::client::Connection;
 
 use super::pod_of;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Change, Query, Session, identity};

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use super::until::{self, Awaited};
 use super::write;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::manifest::{self, Manifest, Source};
 use crate::session::{Deletion, Session, Write, identity};
 use crate::{duration, output};

@@ -10,8 +10,8 @@ use trellis_proto::api::ExecStart;
 use super::expose::label_map;
 use super::until::{self, Awaited};
 use super::{attach, condition, container, exec, logs, write};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::manifest::Loaded;
 use crate::session::{self, Deletion, Session, Write, identity};
@@ -189,7 +189,7 @@ async fn exit_code(
     let (namespace, name) = identity(pod);
     let mut code = None;
     until::until(session, vec![Awaited::new(Kind::POD, namespace, name, "")], "", deadline, |a, now| {
-        let status = container::status(now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?, container);
+        let status = container::status(now.ok_or_else(|| a.kind.not_found(&a.name))?, container);
         let exited = ["state", "lastState"].iter().find_map(|state| status[state]["terminated"]["exitCode"].as_i64());
         code = exited.map(|code| i32::try_from(code).unwrap_or(1));
         Ok(code.is_some())
@@ -259,7 +259,7 @@ pub(super) async fn started(
     let awaited = Awaited::new(Kind::POD, namespace, name, "");
     let mut latest = Value::Null;
     let late = until::until(session, vec![awaited], "", Some(Instant::now() + timeout), |a, now| {
-        latest = now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?.clone();
+        latest = now.ok_or_else(|| a.kind.not_found(&a.name))?.clone();
         let status = container::status(&latest, container);
         let has_run = ["/state/running", "/state/terminated", "/lastState/terminated"]
             .iter()

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::choice::Choice;
 use super::{DryRun, Failures, select, unless_changed};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::{Session, identity};

@@ -8,8 +8,8 @@ use tonic::Code;
 use trellis_model::Quantity;
 use trellis_proto::api::{NodeSample, ResourceUsage, SampleRequest};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::output::{self, table::Table};
 use crate::session::{Query, Session, identity, warn};

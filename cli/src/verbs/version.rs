@@ -4,8 +4,8 @@ use serde_json::json;
 use trellis_proto::api::{StatusRequest, cluster_client::ClusterClient};
 use trellis_proto::version;
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, Format};
 use crate::session::Session;
 use crate::yaml;

@@ -10,9 +10,9 @@ use trellis_proto::api::EventType;
 use super::choice::Choice;
 use super::until::{self, Awaited, Seen};
 use super::{Failures, condition};
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::manifest::Source;
 use crate::output;
 use crate::session::{Query, Session, identity};
@@ -148,7 +148,7 @@ fn look(wanted: &Wanted, a: &Awaited, now: Option<&Value>) -> Result<bool, CliEr
     match (wanted, now) {
         (Wanted::Delete, now) => Ok(a.is_gone(now)),
         (Wanted::Create, now) => Ok(is_met(wanted, now)),
-        (_, None) => Err(CliError::not_found(a.kind, &a.name)),
+        (_, None) => Err(a.kind.not_found(&a.name)),
         (_, now) => Ok(is_met(wanted, now)),
     }
 }

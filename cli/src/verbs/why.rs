@@ -5,8 +5,8 @@ use serde_json::Value;
 use trellis_diagnose::{Error, Report, Scope, Survey};
 use trellis_model::{AnyObject, Resource};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::Session;
 use crate::verbs::cluster;
@@ -61,10 +61,10 @@ pub(super) fn examine<'a>(
     object: &'a Value,
 ) -> BoxFuture<'a, Result<Report, CliError>> {
     Box::pin(async move {
-        let resource =
-            Resource::from_group_kind(kind.group(), kind.name()).map_err(|_| Error::UnsupportedKind(kind.name()))?;
+        let resource = Resource::from_group_kind(kind.group(), kind.name())
+            .map_err(|_| failure(Error::UnsupportedKind(kind.name())))?;
         let object = AnyObject::decode(resource, object.to_string().as_bytes()).map_err(CliError::local)?;
-        Ok(trellis_diagnose::examine(session.conn()?, &object).await?)
+        trellis_diagnose::examine(session.conn()?, &object).await.map_err(failure)
     })
 }
 
@@ -75,15 +75,13 @@ pub(super) fn survey(session: &Session, all_namespaces: bool) -> BoxFuture<'_, R
             true => Scope::Cluster { member_problems: cluster::member_problems(session).await? },
             false => Scope::Namespace(session.namespace.clone()),
         };
-        Ok(trellis_diagnose::survey(session.conn()?, scope).await?)
+        trellis_diagnose::survey(session.conn()?, scope).await.map_err(failure)
     })
 }
 
-impl From<Error> for CliError {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Server(status) => status.into(),
-            Error::UnsupportedKind(_) => Self::Usage(error.to_string()),
-        }
+fn failure(error: Error) -> CliError {
+    match error {
+        Error::Server(status) => status.into(),
+        Error::UnsupportedKind(_) => CliError::Usage(error.to_string()),
     }
 }

@@ -8,9 +8,9 @@ use trellis_proto::client::{ClusterContext, Contexts};
 use trellis_proto::pki::UserSubject;
 
 use crate::api_address;
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::session::Session;
 
 #[derive(clap::Args, Debug)]

@@ -13,8 +13,8 @@ use trellis_proto::tls::ClientTls;
 
 use super::Subject;
 use super::tokens::selected_login;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::login::{self, Flow, Login, Slot};
 use crate::session::Session;
 use crate::{kubeconfig, output};

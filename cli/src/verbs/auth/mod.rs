@@ -12,8 +12,8 @@ use trellis_proto::api::access_client::AccessClient;
 use trellis_proto::api::recovery_client::RecoveryClient;
 use trellis_proto::api::{AccessReply, ReviewRequest, RevokeUserRequest};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, Format, table};
 use crate::session::Session;
 use crate::yaml;

@@ -7,8 +7,8 @@ use serde_json::json;
 use trellis_oidc::login::Client;
 use trellis_proto::client::Contexts;
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kubeconfig::EXEC_API_VERSION;
 use crate::login::{self, Login, LoginError, REFRESH_MARGIN, Slot};
 use crate::output;

@@ -12,8 +12,8 @@ use trellis_proto::identity::Identity;
 use trellis_proto::pki;
 
 use super::backup::{about, explain};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, table};
 
 /// What to do with administrators.

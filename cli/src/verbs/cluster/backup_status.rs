@@ -8,8 +8,8 @@ use trellis_proto::export::ExportReport;
 
 use super::backup::explain;
 use super::left_out::count;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 use crate::verbs::volume::report;

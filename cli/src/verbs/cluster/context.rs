@@ -12,8 +12,8 @@ use trellis_proto::pki::{self, KeyAnd};
 use trellis_proto::tls::{ClientTls, Credentials};
 
 use crate::api_address;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 
 /// Arguments of `cluster context`.
 #[derive(clap::Args, Debug, Clone)]

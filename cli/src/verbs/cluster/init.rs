@@ -11,9 +11,9 @@ use trellis_proto::node_config::{MemberAddress, NodeConfig, VERSION};
 use trellis_proto::pki::{self, CertificateAuthority, Key, base64};
 
 use super::{Machine, api_address, context::Place, peer_address, ports_free, roles, start, write};
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::machine::{owners, subnet};
 use crate::output;
 

@@ -9,9 +9,9 @@ use trellis_proto::api::{
     TransferLeaderRequest, cluster_client::ClusterClient,
 };
 
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, Format, table};
 use crate::session::Session;
 use crate::yaml;

@@ -35,8 +35,8 @@ use std::path::{Path, PathBuf};
 use trellis_model::names;
 use trellis_proto::node_config::{NodeConfig, Role, write_private};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::machine::{ports, services};
 
 pub const EXAMPLES: &str = "Examples:

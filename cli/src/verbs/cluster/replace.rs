@@ -3,8 +3,8 @@
 use trellis_proto::api::{ReplaceMachineRequest, recovery_client::RecoveryClient};
 
 use super::backup::explain;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 

@@ -27,8 +27,8 @@ use super::staging::Staging;
 use super::{
     Machine, api_address, left_out, peer_address, ports_free, prompt, rebuild, restore_namespace, roles, start,
 };
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::machine::{durable, owners};
 use crate::output;
 use crate::session::Session;

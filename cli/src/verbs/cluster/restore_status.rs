@@ -10,8 +10,8 @@ use trellis_proto::api::restores_client::RestoresClient;
 use trellis_proto::api::{CancelRestoreRequest, GetRestoreRequest, RestoreStatus, RestoreVolume};
 
 use super::left_out::{bullets, count};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, escaped, table};
 use crate::session::Session;
 use crate::verbs::volume::progress::size;

@@ -15,8 +15,8 @@ use trellis_proto::patience::stretched;
 use trellis_proto::{pki, status};
 
 use super::admin::Current;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::{duration, output};
 
 const POLL: Duration = Duration::from_millis(200);

@@ -5,8 +5,8 @@ use tonic::Code;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::api::{ClusterSetting, ListSettingsRequest, SettingChange, UpdateSettingsRequest};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, Format, table};
 use crate::session::Session;
 use crate::yaml;

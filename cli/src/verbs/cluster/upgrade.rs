@@ -13,8 +13,8 @@ use trellis_proto::client::{Chan, Connection};
 use trellis_proto::patience::stretched;
 use trellis_proto::version;
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output::{self, Format, table};
 use crate::session::Session;
 use crate::yaml;

@@ -10,7 +10,7 @@ use trellis_proto::api::Consistency;
 use trellis_proto::client::Contexts;
 use trellis_proto::patience::stretched;
 
-use crate::cli::Global;
+use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::session::{Query, Session, identity};
 

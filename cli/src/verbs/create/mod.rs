@@ -16,8 +16,8 @@ mod tests;
 use serde_json::{Value, json};
 
 use super::{DryRun, write};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{Kind, builtin};
 use crate::manifest::{self, Loaded, Source};
 use crate::session::{Session, Write};

@@ -29,8 +29,8 @@ use tokio::task::{LocalSet, spawn_local};
 use self::access::Access;
 use self::lab::Lab;
 use self::store::Store;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::output;
 use crate::session::Session;
 

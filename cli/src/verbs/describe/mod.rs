@@ -22,8 +22,8 @@ use serde_json::Value;
 
 use super::Failures;
 use super::choice::Choice;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{self, Kind};
 use crate::manifest::Source;
 use crate::output::{self, columns};

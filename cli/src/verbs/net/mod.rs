@@ -21,8 +21,8 @@ pub(super) use trellis_diagnose::net::{graph, ports};
 
 use self::graph::Graph;
 use self::world::Objects;
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::manifest::Source;
 use crate::output;
 use crate::session::Session;

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::choice::Choice;
 use super::until::{self, Awaited};
 use super::{Failures, select, unless_changed};
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{self, Kind};
 use crate::manifest::Source;
 use crate::output::{self, Format, columns, table};
@@ -194,7 +194,7 @@ impl Rollout<'_> {
         let mut last = String::new();
         let awaited = Awaited::new(self.kind, namespace, name, "");
         let late = until::until(self.session, vec![awaited], "", deadline, |a, now| {
-            let object = now.ok_or_else(|| CliError::not_found(a.kind, &a.name))?;
+            let object = now.ok_or_else(|| a.kind.not_found(&a.name))?;
             let (text, done) = self.workload.progress(object).map_err(CliError::Local)?;
             if text != last {
                 output::print(&format!("{text}\n"))?;

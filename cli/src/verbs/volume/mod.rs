@@ -16,9 +16,9 @@ use trellis_proto::api::{InspectVolumeRequest, VolumeUsage};
 use trellis_proto::client::Chan;
 
 pub use self::contents::{send_archive, upload};
-use crate::cli::Global;
 use crate::duration;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::Kind;
 use crate::session::Session;
 use crate::verbs::net::policies::typed;

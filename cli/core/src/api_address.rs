@@ -14,8 +14,8 @@ use trellis_proto::client::Connection;
 use trellis_proto::patience::stretched;
 
 use crate::kinds::Kind;
+use crate::object::condition;
 use crate::session::{Session, warn};
-use crate::verbs::condition;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// An address that was just set takes up to 7 s to get a holder.
@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(9);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// `None` if it is not set, or if the cluster does not answer. It needs no quorum.
-pub(crate) async fn lookup(connection: &Connection) -> Option<SocketAddrV4> {
+pub async fn lookup(connection: &Connection) -> Option<SocketAddrV4> {
     let list =
         |channel| async move { ClusterSettingsClient::new(channel).list(ListSettingsRequest { stale: true }).await };
     let reply = connection.call_within(stretched(LOOKUP_TIMEOUT), list).await.ok()?.into_inner();
@@ -32,14 +32,14 @@ pub(crate) async fn lookup(connection: &Connection) -> Option<SocketAddrV4> {
 }
 
 /// Like [`lookup`], with a warning if no node holds the address.
-pub(crate) async fn advertised(session: &Session) -> Option<SocketAddrV4> {
+pub async fn advertised(session: &Session) -> Option<SocketAddrV4> {
     let address = lookup(session.conn().ok()?).await?;
     warn_if_unheld(session, *address.ip()).await;
     Some(address)
 }
 
 /// Waits for a holder first. It is silent if the Service that records the holder cannot be read.
-pub(crate) async fn warn_if_unheld(session: &Session, address: Ipv4Addr) {
+pub async fn warn_if_unheld(session: &Session, address: Ipv4Addr) {
     let mut seen_unheld = false;
     let wait = async {
         while session.get(Kind::SERVICE, "default", "kubernetes").await.is_ok_and(|api| !is_held(&api, address)) {
@@ -63,7 +63,7 @@ fn is_held(service: &Value, address: Ipv4Addr) -> bool {
 }
 
 /// Its URL, if it accepts connections from this machine. A kubeconfig has no second server to fall back to.
-pub(crate) async fn reachable_url(connection: &Connection) -> Option<String> {
+pub async fn reachable_url(connection: &Connection) -> Option<String> {
     let address = lookup(connection).await?;
     let connect = async {
         while TcpStream::connect(address).await.is_err() {
@@ -78,7 +78,7 @@ pub(crate) async fn reachable_url(connection: &Connection) -> Option<String> {
 }
 
 /// Puts the address before the members, but after local sockets.
-pub(crate) fn prefer(endpoints: &mut Vec<String>, address: Option<SocketAddrV4>) {
+pub fn prefer(endpoints: &mut Vec<String>, address: Option<SocketAddrV4>) {
     let Some(url) = address.map(|address| format!("https://{address}")) else { return };
     // A context with only sockets is a lab's, whose network this machine is not on.
     if let Some(first) = endpoints.iter().position(|endpoint| endpoint.starts_with("https://")) {

@@ -19,9 +19,11 @@ use crate::error::CliError;
 
 const VERSION: u32 = 1;
 
+/// The record of a context that was merged into a kubeconfig.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Merge {
     context: String,
+    /// The kubeconfig that has the entries.
     pub file: PathBuf,
     /// The name of the entries. It differs from the context's if that was taken.
     pub name: String,
@@ -56,6 +58,7 @@ pub fn search_path() -> Vec<PathBuf> {
 }
 
 impl Merges {
+    /// Reads the records that belong to the configuration file `config`.
     pub fn open(config: &Path) -> Result<Self, CliError> {
         let path = config.with_added_extension("kubeconfigs");
         let lock_path = path.with_added_extension("lock");

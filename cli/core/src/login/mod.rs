@@ -9,56 +9,31 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use flow::Flow;
+pub use flow::Flow;
 use futures::future::BoxFuture;
-pub(crate) use store::{Login, Slot};
+pub use store::{Login, Slot};
 use tonic::Status;
-use trellis_oidc::login::{self, Client, Tokens};
+use trellis_oidc::login::{Client, Tokens};
 use trellis_proto::client::{ClusterContext, Connection, ContextError, TokenSource};
-use trellis_proto::file::FileError;
 use trellis_proto::tls::ClientTls;
 
-use crate::error::CliError;
+pub use crate::error::LoginError;
 
 /// A token is refreshed this long before it expires, so that it is still valid when it arrives.
-pub(crate) const REFRESH_MARGIN: Duration = Duration::from_secs(15);
+pub const REFRESH_MARGIN: Duration = Duration::from_secs(15);
 
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LoginError {
-    #[error("context {0:?} is not logged in; run `trellis auth login`")]
-    LoggedOut(String),
-    #[error("the login of context {0:?} has expired; run `trellis auth login`")]
-    Expired(String),
-    #[error("cannot refresh the login of context {0:?}: {1}; try again, or run `trellis auth login`")]
-    Refresh(String, Box<login::Error>),
-    #[error(transparent)]
-    File(#[from] FileError),
-}
-
-impl From<LoginError> for CliError {
-    fn from(error: LoginError) -> Self {
-        Self::local(error)
-    }
-}
-
-impl From<LoginError> for Status {
-    fn from(error: LoginError) -> Self {
-        let mut status = Self::failed_precondition(error.to_string());
-        status.set_source(Arc::new(error));
-        status
-    }
-}
-
-pub(crate) fn is_used_by(context: &ClusterContext) -> bool {
+/// Whether the context authenticates with a login instead of a certificate.
+pub fn is_used_by(context: &ClusterContext) -> bool {
     context.certificate.is_empty()
 }
 
 /// A connection with the context's certificate or login. `config` is the file that has the context.
-pub(crate) fn connect(config: &Path, name: &str, context: &ClusterContext) -> Result<Connection, ContextError> {
+pub fn connect(config: &Path, name: &str, context: &ClusterContext) -> Result<Connection, ContextError> {
     if is_used_by(context) { connect_with(name, context, Slot::new(config, name)) } else { context.connect(name) }
 }
 
-pub(crate) fn connect_with(
+/// A connection that takes its tokens from `tokens`.
+pub fn connect_with(
     name: &str,
     context: &ClusterContext,
     tokens: impl TokenSource + 'static,
@@ -69,7 +44,7 @@ pub(crate) fn connect_with(
 }
 
 /// The stored tokens, refreshed if they are about to expire.
-pub(crate) async fn valid_tokens(slot: Slot) -> Result<Tokens, LoginError> {
+pub async fn valid_tokens(slot: Slot) -> Result<Tokens, LoginError> {
     let stored = slot.read()?.and_then(|login| login.tokens);
     if let Some(tokens) = stored.filter(|tokens| tokens.remaining() > REFRESH_MARGIN) {
         return Ok(tokens);

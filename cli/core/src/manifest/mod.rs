@@ -9,6 +9,7 @@ pub use source::{Input, Source, read_file};
 use trellis_model::resource::is_custom_group;
 
 use crate::error::CliError;
+pub use crate::kinds::builtin::Validate;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::session::{Session, identity};
 use crate::yaml;
@@ -16,6 +17,7 @@ use crate::yaml;
 /// One object of a manifest.
 #[derive(Clone, Debug)]
 pub struct Manifest {
+    /// The kind that `apiVersion` and `kind` name.
     pub kind: Kind,
     /// Has `metadata.namespace` if the kind is namespaced.
     pub object: Value,
@@ -26,22 +28,10 @@ pub struct Manifest {
 /// The result of reading manifests.
 #[derive(Debug, Default)]
 pub struct Loaded {
+    /// The valid objects, in file order.
     pub manifests: Vec<Manifest>,
     /// One error for each document or list item that is not a valid object.
     pub unusable: Vec<CliError>,
-}
-
-/// How unknown fields are treated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Validate {
-    /// Refuse the object
-    #[value(alias = "true")]
-    Strict,
-    /// Drop the fields with a warning
-    Warn,
-    /// Drop the fields silently
-    #[value(alias = "false")]
-    Ignore,
 }
 
 /// Reads every object, in file order. An invalid document is reported in [`Loaded::unusable`]; an unreadable file

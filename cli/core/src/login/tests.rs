@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-#[path = "../../../lib/oidc/src/tests/provider.rs"]
+#[path = "../../../../lib/oidc/src/tests/provider.rs"]
 mod provider;
 
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,6 +11,7 @@ use trellis_oidc::Issuer;
 use trellis_oidc::login::Registration;
 
 use super::*;
+use crate::error::CliError;
 
 async fn expired_login(dir: &Path, provider: &Provider, refresh_token: Option<&str>) -> Slot {
     let slot = Slot::new(&dir.join("config.json"), "work");

@@ -5,10 +5,16 @@ use std::process::Stdio;
 use serde::{Deserialize, Serialize};
 use trellis_oidc::login::{BrowserLogin, Client, DeviceLogin, Error, Registration, Tokens};
 
+/// How the user proves their identity to the provider.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Flow {
-    Browser { redirect_url: String },
+pub enum Flow {
+    /// The authorization code flow.
+    Browser {
+        /// The loopback URL to which the provider sends the browser.
+        redirect_url: String,
+    },
+    /// The device authorization flow, for machines without a browser.
     DeviceCode,
 }
 

@@ -95,6 +95,7 @@ impl fmt::Display for Kind {
 }
 
 /// Kinds that verbs name directly. They are enough to address objects; [`Kinds::complete`] adds the rest.
+#[allow(missing_docs, reason = "each constant is the kind of that name")]
 impl Kind {
     pub const AUTOSCALER: Kind = Kind(&Info {
         version: "v2",
@@ -151,24 +152,34 @@ impl Kind {
         self.0.plural
     }
 
+    /// False for cluster-scoped kinds.
     pub fn namespaced(self) -> bool {
         self.0.namespaced
     }
 
+    /// Abbreviations, such as `po`.
     pub fn short_names(self) -> &'static [String] {
         self.0.short_names
     }
 
+    /// Names that select several kinds, such as `all`.
     pub fn categories(self) -> &'static [String] {
         self.0.categories
     }
 
+    /// The columns of `get`.
     pub fn columns(self) -> &'static [Column] {
         self.0.columns
     }
 
+    /// Whether the server offers a subresource such as `scale`.
     pub fn has_subresource(self, name: &str) -> bool {
         self.0.subresources.iter().any(|s| s == name)
+    }
+
+    /// The error that the server returns for a missing object of this kind.
+    pub fn not_found(self, name: &str) -> CliError {
+        tonic::Status::not_found(format!("{} {name:?} not found", self.qualified_plural())).into()
     }
 
     /// `v1`, `apps/v1`
@@ -317,13 +328,13 @@ impl Kinds {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
     use super::*;
     use serde_json::json;
 
     /// A kind that this build does not have.
-    pub fn widget() -> Kind {
+    fn widget() -> Kind {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect();
         let column = |name: &str, wide| trellis_proto::api::TableColumn { name: name.into(), wide };
         let widget = ApiResource {

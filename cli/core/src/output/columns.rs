@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::kinds::Kind;
-use crate::session::Row;
+use crate::object::Row;
 
 /// The cell for a value that is not set.
 pub const NONE: &str = "<none>";

@@ -16,10 +16,11 @@ use trellis_proto::api::{
 };
 use trellis_proto::client::{Chan, Connection, ContextEndpoints, Contexts, Expiring, MESSAGE_LIMIT_BYTES, request_id};
 
-use crate::cli::Global;
 use crate::error::CliError;
+use crate::global::Global;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::lab::Lab;
+pub use crate::object::{Row, identity};
 
 /// Objects per page of a list.
 const PAGE: u32 = 500;
@@ -48,25 +49,23 @@ pub struct Change {
     pub cells: Vec<String>,
 }
 
-/// An object with one table cell for each of its kind's columns.
-#[derive(Clone, Debug)]
-pub struct Row {
-    pub object: Value,
-    pub cells: Vec<String>,
-}
-
 /// How a whole object is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
+    /// Fails if the object exists.
     Create,
+    /// Creates the object, or merges with it.
     Apply,
+    /// Fails unless the object exists.
     Replace,
 }
 
 /// The server's reply to a write.
 #[derive(Debug)]
 pub struct Written {
+    /// The object as the server stored it.
     pub object: Value,
+    /// Whether it was created, changed or left as it was.
     pub outcome: ApplyOutcome,
     /// Not printed yet.
     pub warnings: Vec<String>,
@@ -208,7 +207,6 @@ impl Session {
     }
 
     /// A session whose calls all fail.
-    #[cfg(test)]
     pub fn without_context() -> Session {
         Session::open(&Global { config: Some("/nonexistent/config.json".into()), ..Global::default() })
     }
@@ -481,12 +479,6 @@ pub struct Deletion {
 /// Prints the server's warnings.
 pub fn warn(warnings: &[String]) {
     warnings.iter().for_each(|w| eprintln!("Warning: {w}"));
-}
-
-/// Namespace and name of an object.
-pub fn identity(object: &Value) -> (&str, &str) {
-    let text = |f: &str| object["metadata"][f].as_str().unwrap_or_default();
-    (text("namespace"), text("name"))
 }
 
 #[cfg(test)]

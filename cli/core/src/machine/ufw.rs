@@ -35,9 +35,11 @@ struct Flow {
 pub struct Missing {
     /// The traffic that is dropped without it.
     pub traffic: &'static str,
+    /// The `ufw` command that adds it.
     pub command: String,
 }
 
+/// The default policies and rules of an active ufw.
 #[derive(Debug)]
 pub struct Ufw {
     accepts_incoming: bool,

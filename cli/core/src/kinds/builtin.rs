@@ -7,8 +7,20 @@ use serde_json::Value;
 use trellis_model::{AnyObject, Resource, apply, merge};
 
 use super::{Column, Info, Kind, Kinds, pointer};
-use crate::manifest::Validate;
-use crate::session::{Row, identity};
+use crate::object::{Row, identity};
+
+/// How unknown fields are treated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Validate {
+    /// Refuse the object
+    #[value(alias = "true")]
+    Strict,
+    /// Drop the fields with a warning
+    Warn,
+    /// Drop the fields silently
+    #[value(alias = "false")]
+    Ignore,
+}
 
 /// Every compiled-in kind, for commands that ask no server.
 pub fn all() -> &'static Kinds {

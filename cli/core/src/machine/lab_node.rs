@@ -21,6 +21,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_PERIOD: Duration = Duration::from_millis(25);
 const MAX_REPLY_BYTES: u64 = 1 << 20;
 
+/// Whether this program runs on a node of a lab.
 pub fn is_this_machine() -> bool {
     Path::new(SOCKET).exists()
 }

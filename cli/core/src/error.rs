@@ -1,12 +1,17 @@
 //! What went wrong, in words for a person and a code for a script.
 
+use std::sync::Arc;
+
 use tonic::{Code, Status};
+use trellis_proto::file::FileError;
 use trellis_proto::status;
 
 /// Wrong usage.
 pub const USAGE: u8 = 2;
 const NOT_FOUND: u8 = 3;
+/// The object exists already, or was changed by someone else.
 pub const CONFLICT: u8 = 4;
+/// The control plane or a node cannot be reached.
 pub const UNAVAILABLE: u8 = 5;
 /// As timeout(1).
 const TIMEOUT: u8 = 124;
@@ -69,11 +74,6 @@ impl CliError {
         }
     }
 
-    /// What the server says of an object that is not there.
-    pub fn not_found(kind: crate::kinds::Kind, name: &str) -> Self {
-        Status::not_found(format!("{} {name:?} not found", kind.qualified_plural())).into()
-    }
-
     /// Whether the server says that there is no such object.
     pub fn is_not_found(&self) -> bool {
         matches!(self, CliError::Server(s) if s.code() == Code::NotFound)
@@ -128,6 +128,37 @@ impl From<trellis_proto::client::ContextError> for CliError {
     }
 }
 
+/// Why a context that uses OpenID Connect has no valid token.
+#[derive(Debug, thiserror::Error)]
+pub enum LoginError {
+    /// The named context has no tokens.
+    #[error("context {0:?} is not logged in; run `trellis auth login`")]
+    LoggedOut(String),
+    /// The named context's token has expired, and it has no refresh token.
+    #[error("the login of context {0:?} has expired; run `trellis auth login`")]
+    Expired(String),
+    /// The provider did not issue a new token for the named context.
+    #[error("cannot refresh the login of context {0:?}: {1}; try again, or run `trellis auth login`")]
+    Refresh(String, Box<trellis_oidc::login::Error>),
+    /// The file of logins cannot be read or written.
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+impl From<LoginError> for CliError {
+    fn from(error: LoginError) -> Self {
+        Self::local(error)
+    }
+}
+
+impl From<LoginError> for Status {
+    fn from(error: LoginError) -> Self {
+        let mut status = Self::failed_precondition(error.to_string());
+        status.set_source(Arc::new(error));
+        status
+    }
+}
+
 fn reason(s: &Status) -> String {
     let told = status::details(s).map(|d| d.reason).filter(|r| !r.is_empty());
     told.unwrap_or_else(|| {
@@ -154,7 +185,7 @@ fn reason(s: &Status) -> String {
 
 /// What the server says, all causes listed.
 pub fn server_text(s: &Status) -> String {
-    if std::error::Error::source(s).is_some_and(|source| source.is::<crate::login::LoginError>()) {
+    if std::error::Error::source(s).is_some_and(|source| source.is::<LoginError>()) {
         return format!("error: {}", s.message());
     }
     if s.code() == Code::Unavailable && status::details(s).is_none() {

@@ -59,6 +59,7 @@ pub fn check(status: &StatusReply, pods: Ipv4Network) -> Line {
     Line { grade: Grade::Fail, text }
 }
 
+/// The warning for a check that could not run.
 pub fn untested(why: &str) -> Line {
     Line { grade: Grade::Warn, text: format!("cluster DNS was not tested: {why}") }
 }

@@ -19,9 +19,12 @@ const VERSION: u32 = 1;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_PERIOD: Duration = Duration::from_millis(20);
 
+/// The stored login of one context.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Login {
+pub struct Login {
+    /// The provider and the client ID.
     pub registration: Registration,
+    /// How the user logs in again.
     pub flow: Flow,
     /// `None` after a logout.
     pub tokens: Option<Tokens>,
@@ -35,26 +38,30 @@ struct Logins {
 
 /// Where one context's login is stored.
 #[derive(Debug, Clone)]
-pub(crate) struct Slot {
+pub struct Slot {
     path: PathBuf,
+    /// The context's name.
     pub context: String,
 }
 
 /// The right to change the file, until it is dropped.
-pub(crate) struct Locked<'a> {
+pub struct Locked<'a> {
     slot: &'a Slot,
     _lock: File,
 }
 
 impl Slot {
+    /// `config` is the file that has the context.
     pub fn new(config: &Path, context: &str) -> Self {
         Self { path: config.with_added_extension("logins"), context: context.to_owned() }
     }
 
+    /// `None` if the context has never logged in.
     pub fn read(&self) -> Result<Option<Login>, LoginError> {
         Ok(self.read_all()?.remove(&self.context))
     }
 
+    /// Waits until no other process is changing the file.
     pub async fn lock(&self) -> Result<Locked<'_>, LoginError> {
         let path = self.path.with_added_extension("lock");
         let opened = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&path);

@@ -32,6 +32,7 @@ pub struct Source {
 pub struct Input {
     /// Its name in messages.
     pub origin: String,
+    /// Its unparsed contents.
     pub text: String,
 }
 

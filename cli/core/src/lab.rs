@@ -31,6 +31,7 @@ struct Node {
     roles: Vec<Role>,
 }
 
+/// A lab on this machine.
 #[derive(Clone, Debug)]
 pub struct Lab {
     directory: PathBuf,

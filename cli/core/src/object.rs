@@ -1,0 +1,24 @@
+//! Objects as JSON.
+
+use serde_json::Value;
+
+/// An object with one table cell for each of its kind's columns.
+#[derive(Clone, Debug)]
+pub struct Row {
+    /// The whole object.
+    pub object: Value,
+    /// In the order of the kind's columns.
+    pub cells: Vec<String>,
+}
+
+/// Namespace and name of an object.
+pub fn identity(object: &Value) -> (&str, &str) {
+    let text = |f: &str| object["metadata"][f].as_str().unwrap_or_default();
+    (text("namespace"), text("name"))
+}
+
+/// A condition of an object's status.
+pub fn condition<'o>(object: &'o Value, type_: &str) -> Option<&'o Value> {
+    let list = object["status"]["conditions"].as_array()?;
+    list.iter().find(|c| c["type"].as_str().is_some_and(|t| t.eq_ignore_ascii_case(type_)))
+}
