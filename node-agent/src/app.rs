@@ -9,17 +9,17 @@ use crate::{
         refs::RefCache,
         services::ServiceCache,
     },
+    context::{Context, STARTS_AT_ONCE},
     image,
     monitoring::Monitor,
     pod::{
         admission::Admission,
+        clock::Clock,
         eviction::{self, EvictionConfig, Pressure},
         log_layout, manager,
         registry::Registry,
-        steps::{Context, STARTS_AT_ONCE, dns::LastDnsAddress},
-        worker::Clock,
     },
-    runtime::{netd::Netd, program::ShimProgram, warmth::Warmth},
+    runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, warmth::Warmth},
     server,
     volume::{csi::Csi, kubelet::KubeletPods},
 };
@@ -120,7 +120,7 @@ pub async fn run_monitored(
     }
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
-    tokio::spawn(crate::transfer::release_abandoned(ctx.clone()));
+    tokio::spawn(crate::transfer::release_abandoned(crate::pod::transfers::context(&ctx)));
     tokio::spawn(ctx.csi.clone().run());
     tokio::spawn(manager::run(ctx.clone(), network_tx));
     notify(READY);
@@ -199,7 +199,7 @@ async fn context(
     let options = Options { insecure_registries: insecure, limits, ..Options::default() };
     let images = ImageStore::open(&settings.data_dir.join("images"), options)?
         .with_registry_config(settings.config_dir.join("registries.json"));
-    let node = eviction::Node {
+    let node = eviction::pressure::Node {
         data_dir: &settings.data_dir,
         cgroup_root: &settings.cgroup_root,
         is_member: config.is_control_plane(),

@@ -20,10 +20,9 @@ const LEVEL_2_POD: &str = "bde74cad-8e8e-4133-8425-89c4e45241f3";
 const LEVEL_2_VOLUME: &str = "pvc-4184c853-828f-47d8-a30b-43aba4ecea0f";
 const LEVEL_3_POD: &str = "c8fb7696-7c40-440d-ac9f-b69c4f5f5db2";
 const LEVEL_3_VOLUME: &str = "pvc-2aef460d-8145-447a-995d-1913a6bb8240";
-pub(crate) const LEVEL_3_LIMITED_VOLUME: &str = "pvc-8e3232ad-538c-44e3-8a0b-a1350f10ea61";
 
 /// A copy, because opening the image store writes to it.
-pub(crate) fn fixtures(level: u32) -> TempDir {
+fn fixtures(level: u32) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
     assert!(Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap().success());

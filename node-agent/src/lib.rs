@@ -2,6 +2,7 @@
 //!
 //! | room | what it does |
 //! |---|---|
+//! | [`context`] | the configuration, clients and caches that the other modules share |
 //! | [`pod`] | the lifecycle machine of one Pod, its driver, the set of all Pods |
 //! | [`probe`] | startup, readiness, liveness: thresholds (pure) and tries |
 //! | [`runtime`] | the shim's client, the OCI spec, netd's client |
@@ -18,7 +19,9 @@
 
 pub mod api;
 pub mod app;
+mod cli;
 mod confinement;
+pub mod context;
 pub mod end;
 mod evidence;
 #[cfg(test)]
@@ -30,5 +33,6 @@ pub mod probe;
 pub mod rollback;
 pub mod runtime;
 pub mod server;
-pub mod transfer;
-pub mod volume;
+
+pub use cli::main;
+pub use trellis_volume::{self as volume, transfer};

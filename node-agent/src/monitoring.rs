@@ -11,8 +11,9 @@ use trellis_proto::monitoring::{Metrics, Monitored};
 use trellis_proto::patience::stretched;
 use trellis_proto::tls::Credentials;
 
-use crate::pod::eviction::{Condition, Pressure};
-use crate::pod::steps::Context;
+use crate::context::Context;
+use crate::pod::eviction::pressure::Pressure;
+use crate::pod::eviction::thresholds::Condition;
 
 /// Outlasts a leader election.
 const READY_WITHOUT_LEASE: Duration = Duration::from_secs(3);

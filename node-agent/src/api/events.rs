@@ -1,7 +1,6 @@
 //! Kubernetes Events: what people see in `describe`. Bounded and rate-limited: a crash loop on a
 //! thousand Pods must not fill the log of the control plane. Repetitions become a count.
 use super::{ApiError, create, key};
-use crate::pod::event::Note;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Event, EventSource, ObjectReference, Pod},
@@ -14,6 +13,7 @@ use std::{
 use tokio::sync::mpsc;
 use trellis_model::names::event_name;
 use trellis_proto::client::Connection;
+use trellis_volume::api::Note;
 
 /// What tools select a node's Events by. `reportingComponent` names the program.
 const SOURCE: &str = "kubelet";

@@ -1,7 +1,8 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
 use super::{ApiError, create, decode, get, key, refused, renew::validity_annotation, update};
-use crate::pod::eviction::{Condition, Conditions, Pressure};
+use crate::pod::eviction::pressure::Pressure;
+use crate::pod::eviction::thresholds::{Condition, Conditions};
 use crate::pod::status::time;
 use k8s_openapi::{
     api::core::v1::{

@@ -14,12 +14,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tonic::{Code, Status};
-use trellis_model::service_account::{self, DEFAULT_TOKEN_SECONDS};
+use trellis_model::service_account;
 use trellis_proto::{
     api::{ServiceAccountTokenRequest, access_client::AccessClient},
     client::Connection,
     patience::stretched,
 };
+use trellis_volume::tokens::lifetime;
+pub use trellis_volume::tokens::{secret_key, secret_name};
 
 /// How long a Pod's start waits for a token…
 const WAIT: Duration = Duration::from_secs(10);
@@ -36,16 +38,6 @@ const SAVE_AFTER: Duration = Duration::from_secs(1);
 const OTHER_KEY_SECONDS: i64 = 2;
 const MAX_AGE_SECONDS: i64 = 24 * 3600;
 
-/// The name of the Secret that holds a Pod's tokens. No object of the API can have it.
-pub fn secret_name(pod: &Pod) -> String {
-    format!("Tokens_{}", pod.metadata.uid.as_deref().unwrap_or_default())
-}
-
-/// The key of a token in that Secret.
-pub fn secret_key(source: &ServiceAccountTokenProjection) -> String {
-    format!("{}/{}", lifetime(source), source.audience.as_deref().unwrap_or_default())
-}
-
 /// Whether a volume of the Pod projects a token.
 pub fn are_needed(pod: &Pod) -> bool {
     sources(pod).next().is_some()
@@ -53,10 +45,6 @@ pub fn are_needed(pod: &Pod) -> bool {
 
 fn sources(pod: &Pod) -> impl Iterator<Item = &ServiceAccountTokenProjection> {
     pod.spec.iter().flat_map(service_account::tokens_of)
-}
-
-fn lifetime(source: &ServiceAccountTokenProjection) -> i64 {
-    source.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS)
 }
 
 #[derive(Clone, Deserialize, Serialize)]

@@ -17,7 +17,7 @@ use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::api::{ListSettingsRequest, ObjectKey};
 use trellis_proto::client::Connection;
 
-use super::eviction::is_critical;
+use super::eviction::ranking::is_critical;
 use crate::api::{self, ApiError};
 
 /// The RuntimeClass handlers that ask for no more isolation than the built-in runtime gives.

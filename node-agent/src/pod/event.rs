@@ -321,15 +321,4 @@ pub enum Effect {
     Finished,
 }
 
-/// A Kubernetes Event in the making.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
-    /// Warning rather than Normal.
-    pub warning: bool,
-    /// "BackOff", "Killing" …
-    pub reason: &'static str,
-    /// For people.
-    pub message: String,
-    /// The container it is about.
-    pub container: Option<String>,
-}
+pub use trellis_volume::api::Note;

@@ -12,13 +12,15 @@ use super::{
     event::Event,
     eviction::{self, Verdict},
     identity::Identities,
+    mailbox::{Mailbox, Message},
     persist::{self, Kept, PodDir},
     reserve,
-    steps::{Context, sandbox},
-    worker::{Mailbox, Message, Worker},
+    steps::sandbox,
+    worker::Worker,
 };
 use crate::{
     api::{self, watch::Item},
+    context::Context,
     runtime::netd::NetdError,
     volume,
 };

@@ -3,12 +3,14 @@
 //! ([`worker`] for one Pod, [`manager`] for the set of them).
 pub mod admission;
 pub mod backoff;
+pub(crate) mod clock;
 pub mod event;
 pub mod eviction;
 mod identity;
 pub mod keeper;
 pub mod log_layout;
 pub mod machine;
+pub(crate) mod mailbox;
 pub mod manager;
 pub mod persist;
 pub mod plan;
@@ -17,4 +19,5 @@ mod reserve;
 pub mod status;
 pub mod steps;
 pub(crate) mod terminations;
+pub(crate) mod transfers;
 pub mod worker;

@@ -1,7 +1,7 @@
 //! What runs on this node, for those who ask by name: the server on 10250.
 use super::{
     event::Event,
-    worker::{Mailbox, Message},
+    mailbox::{Mailbox, Message},
 };
 use k8s_openapi::api::core::v1::Pod;
 use std::{
@@ -56,7 +56,7 @@ pub struct Registry {
     pods: RwLock<HashMap<String, Arc<PodView>>>,
     mailboxes: RwLock<HashMap<String, Mailbox>>,
     /// Which of them a volume transfer has frozen, or keeps from starting.
-    pub(crate) transfers: crate::transfer::Gate,
+    pub(crate) transfers: Arc<crate::transfer::Gate>,
     pub(crate) terminations: super::terminations::Terminations,
     pub(crate) history: crate::evidence::History,
 }

@@ -3,15 +3,12 @@ use super::{
     machine::{ALL_RESTARTING, CONFIG_ERROR, DISRUPTION_TARGET, Ended, Machine, Phase, Record, State},
     plan::Role,
 };
-use jiff::Timestamp;
-use k8s_openapi::{
-    api::core::v1::{
-        ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus,
-        HostIP, Pod, PodCondition, PodIP, PodStatus,
-    },
-    apimachinery::pkg::apis::meta::v1::Time,
+use k8s_openapi::api::core::v1::{
+    ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, HostIP,
+    Pod, PodCondition, PodIP, PodStatus,
 };
 use trellis_model::resources::qos_class;
+pub use trellis_volume::api::time;
 
 /// The scheme of container ids in status.
 const ID_SCHEME: &str = "trellis://";
@@ -20,11 +17,6 @@ pub(crate) const SCHEDULED: &str = "PodScheduled";
 /// The order in which conditions are written.
 const CONDITIONS: [&str; 6] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", ALL_RESTARTING, DISRUPTION_TARGET];
-
-/// Kubernetes' times have whole seconds.
-pub fn time(at: Timestamp) -> Time {
-    Time(Timestamp::from_second(at.as_second()).unwrap_or(at))
-}
 
 /// The status of `pod` as `machine` sees it. Conditions of others are kept.
 pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {

@@ -1,7 +1,7 @@
 //! Attach: connects a stream to a running container's stdio. The container keeps running when the caller leaves.
 use super::{
-    Service, container,
     exec::{nonblocking, read_start, receiver, refused, resize, watched, write_all},
+    service::{Service, container},
 };
 use crate::runtime::shim::{Shim, ShimError};
 use bytes::Bytes;

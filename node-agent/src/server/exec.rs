@@ -1,6 +1,6 @@
 //! Exec: a process in a running container, its stdio carried over the stream; its exit code is
 //! the last message. It is killed when the caller goes away.
-use super::{Service, container};
+use super::service::{Service, container};
 use crate::{
     pod::registry::{ContainerView, PodView},
     runtime::shim::Shim,

@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status};
 use trellis_proto::api::node_flows_server::NodeFlows;
 use trellis_proto::api::{FlowReport, FlowReportRequest};
 
-use super::Service;
+use super::service::Service;
 
 #[tonic::async_trait]
 impl NodeFlows for Service {

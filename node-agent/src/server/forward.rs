@@ -1,6 +1,6 @@
 //! Port-forward: a TCP connection made inside the Pod's network namespace, by a thread that enters
 //! it and ends; the socket stays there and is then driven from here.
-use super::Service;
+use super::service::Service;
 use crate::{pod::registry::PodView, runtime::shim::Shim};
 use futures::{Stream, StreamExt as _};
 use std::{

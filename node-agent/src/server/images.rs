@@ -1,5 +1,5 @@
 //! Images of this node: import of an archive, list, removal.
-use crate::{image::gc, pod::steps::Context};
+use crate::{context::Context, image::gc};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,

@@ -5,7 +5,7 @@ use trellis_image::Image;
 use trellis_proto::evidence::inspections_server::Inspections;
 use trellis_proto::evidence::{ContainerFacts, ImageFacts, InspectRequest, Listeners, PodFacts, PullOutcome, Run};
 
-use super::Service;
+use super::service::Service;
 use crate::evidence::{self, ContainerHistory, clipped, listeners, pull};
 use crate::runtime::shim::Shim;
 

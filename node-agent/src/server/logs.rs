@@ -1,10 +1,10 @@
 //! Reading and following a container's log. Following waits on inotify, not on a timer; it goes
 //! on over rotation, and into the next run of the container, and ends when the Pod does.
 use super::log_file::{self, files, format, parse};
+use crate::context::Context;
 use crate::pod::{
     persist::PodDir,
     registry::{ContainerView, PodView},
-    steps::Context,
 };
 use jiff::{SignedDuration, Timestamp};
 use rustix::fs::inotify;

@@ -13,7 +13,8 @@ use trellis_proto::api::metrics_server::Metrics;
 use trellis_proto::api::{ContainerSample, NodeSample, PodSample, ResourceUsage, SampleReply, SampleRequest};
 use trellis_sandbox::cgroup::{CgroupRoot, Cgroups};
 
-use crate::pod::steps::{Context, sandbox::cgroup_path};
+use crate::context::Context;
+use crate::pod::steps::sandbox::cgroup_path;
 
 /// Also how long a sample is reused, which bounds the work that callers can cause.
 const MIN_WINDOW: Duration = Duration::from_secs(1);

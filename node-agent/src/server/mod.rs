@@ -12,18 +12,14 @@ mod log_file;
 mod logs;
 mod metrics;
 mod probes;
+mod service;
 
 use crate::monitoring::Monitor;
-use crate::pod::{
-    registry::{ContainerView, PodView},
-    steps::Context,
-};
 use kubelet::Kubelet;
+use service::{Service, container};
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
-use tonic::{
-    Code, Request, Response, Status, Streaming, body::Body, service::Routes, transport::server::Connected as _,
-};
+use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes, transport::server::Connected as _};
 use tower::ServiceExt as _;
 use trellis_proto::{
     api::{
@@ -77,7 +73,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
     tokio::spawn(async move {
         images::tidy(&ctx.data_dir).await;
         let (service, usage) = (Service { ctx: ctx.clone() }, metrics::Service::new(ctx.clone()));
-        let transfers = crate::transfer::Service::new(ctx);
+        let transfers = crate::transfer::Service::new(crate::pod::transfers::context(&ctx));
         let routes = Routes::new(PodsServer::with_interceptor(service.clone(), members_only))
             .add_service(MetricsServer::with_interceptor(usage.clone(), members_only))
             .add_service(NodeFlowsServer::with_interceptor(service.clone(), members_only))
@@ -155,51 +151,6 @@ fn members_only(request: Request<()>) -> Result<Request<()>, Status> {
             Err(Status::permission_denied("only members of the control plane may call a node agent"))
         }
     }
-}
-
-#[derive(Clone)]
-struct Service {
-    ctx: Arc<Context>,
-}
-
-impl Service {
-    #[allow(clippy::result_large_err)]
-    fn pod(&self, namespace: &str, name: &str) -> Result<Arc<PodView>, Status> {
-        self.ctx.registry.find(namespace, name).ok_or_else(|| {
-            // Pods that are bound here may still be taken up.
-            let message = format!("pod {namespace}/{name} is not on node {} (yet)", self.ctx.node_name);
-            trellis_proto::status::with_details(Code::FailedPrecondition, message, "ServiceUnavailable", Vec::new())
-        })
-    }
-}
-
-/// The container that is meant: the named one, or the only one.
-#[allow(clippy::result_large_err)]
-fn container<'a>(view: &'a PodView, name: &str) -> Result<&'a ContainerView, Status> {
-    let pod = view.pod.metadata.name.as_deref().unwrap_or_default();
-    if name.is_empty() {
-        let default = view.pod.metadata.annotations.as_ref();
-        let default = default.and_then(|a| a.get("kubectl.kubernetes.io/default-container"));
-        if let Some(c) = default.and_then(|name| view.containers.iter().find(|c| c.name == *name)) {
-            return Ok(c);
-        }
-        let mut mains = view.containers.iter().filter(|c| c.main);
-        return match (mains.next(), mains.next()) {
-            (Some(only), None) => Ok(only),
-            _ => Err(Status::invalid_argument(format!(
-                "a container name must be specified for pod {pod}, choose one of: [{}]",
-                names(view)
-            ))),
-        };
-    }
-    view.containers
-        .iter()
-        .find(|c| c.name == name)
-        .ok_or_else(|| Status::not_found(format!("container {name} is not in pod {pod}, it has: [{}]", names(view))))
-}
-
-fn names(view: &PodView) -> String {
-    view.containers.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(" ")
 }
 
 #[tonic::async_trait]

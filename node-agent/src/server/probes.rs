@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 use trellis_proto::api::probes_server::Probes;
 use trellis_proto::api::{ProbeOutcome, ProbeReply, ProbeRequest};
 
-use super::Service;
+use super::service::Service;
 use crate::runtime::shim::Shim;
 
 const MAX_TIMEOUT_MILLIS: u32 = 10_000;

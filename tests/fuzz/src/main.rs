@@ -50,31 +50,31 @@ mod rest {
     pub mod spdy;
 }
 
-#[path = "../../../control-plane/apiserver/src"]
-mod apiserver {
+#[path = "../../../control-plane/expressions/src"]
+mod expressions {
     pub mod budget;
     pub mod formats;
     pub mod pattern;
 }
 
-#[path = "../../../control-plane/apiserver/src/cel/mod.rs"]
+#[path = "../../../control-plane/expressions/src/cel/mod.rs"]
 mod cel;
 
 #[path = "../../../proto/src/backup/mod.rs"]
 mod backup;
 
-#[path = "../../../node-agent/src/transfer"]
+#[path = "../../../node-agent/volume/src/transfer"]
 mod transfer {
     pub mod archive;
 }
 
-#[path = "../../../node-agent/src/volume"]
+#[path = "../../../node-agent/volume/src"]
 mod volume {
     pub mod layout;
 }
 
 // The included files expect these at the root of their crate.
-use {apiserver::*, gossip::*, image::*, jiff, model::*, stand_ins::*};
+use {expressions::*, gossip::*, image::*, jiff, model::*, stand_ins::*, volume::*};
 
 static TARGET: std::sync::LazyLock<targets::Target> = std::sync::LazyLock::new(targets::from_environment);
 

@@ -92,3 +92,9 @@ fn start(program: &Path, image: &Path, config: &SandboxConfig) -> Result<Client,
     }
     Ok(Client::connect(&config.socket())?)
 }
+
+/// The cgroup of the Pod with this uid, relative to the cgroup root.
+#[must_use]
+pub fn cgroup_path(uid: &str) -> String {
+    format!("trellis/pod{uid}")
+}

@@ -8,15 +8,18 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use trellis_model::storage;
 
+use super::config::Signal;
+use super::evictor::Evictor;
+use super::pressure::LIMIT_LABEL;
 use super::ranking::{self, Candidate, VolumeUse};
 use super::thresholds::Breach;
 use super::usage::{self, Ephemeral, Written};
-use super::{Evictor, LIMIT_LABEL, Signal, limits, node};
+use super::{limits, node};
 use crate::api;
+use crate::context::Context;
 use crate::pod::event::Event;
 use crate::pod::persist::PodDir;
 use crate::pod::registry::PodView;
-use crate::pod::steps::Context;
 
 const PERIOD: Duration = Duration::from_secs(5);
 const LIMITS_PERIOD: Duration = Duration::from_secs(60);

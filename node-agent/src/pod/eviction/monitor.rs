@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use trellis_sandbox::cgroup::Resource;
 
+use super::config::Signal;
+use super::evictor::Evictor;
 use super::ranking::{self, Candidate};
 use super::thresholds::{Breach, Condition, Conditions};
-use super::{Evictor, Signal};
 use crate::pod::steps::sandbox::cgroup_path;
 
 const IDLE_PERIOD: Duration = Duration::from_secs(5);

@@ -2,8 +2,8 @@
 use super::{
     super::{
         event::{Event, StopKind},
+        mailbox::Message,
         persist::PodDir,
-        worker::Message,
     },
     Step, volumes,
 };

@@ -1,48 +1,12 @@
 //! Chooses the nameservers for a Pod's resolv.conf. The file is written once per sandbox, so a wrong choice would last.
 use super::Step;
-use crate::runtime::{etc, netd::Netd};
-use std::{
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+pub use crate::runtime::cluster_dns::LastDnsAddress;
+use crate::runtime::{cluster_dns::Server, etc};
+use std::time::{Duration, Instant};
 
-/// How long netd's answer is reused, so that a burst of Pods asks once.
-const REUSE_FOR: Duration = Duration::from_secs(2);
 /// How long netd may lag behind a control plane that serves Services.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-
-/// What netd says about its DNS server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Server {
-    /// It answers on this address.
-    Serving(String),
-    /// It does not know `kube-system/kube-dns`, or netd is not running.
-    NotReady,
-    /// This netd has none.
-    Unsupported,
-}
-
-/// The address on which this node's netd last served DNS, and when it said so.
-#[derive(Debug, Default)]
-pub struct LastDnsAddress(Mutex<Option<(String, Instant)>>);
-
-impl LastDnsAddress {
-    async fn server(&self, netd: &Netd) -> Server {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some((address, _)) = last.filter(|(_, at)| at.elapsed() < REUSE_FOR) {
-            return Server::Serving(address);
-        }
-        match netd.status().await.map(|status| status.cluster_dns) {
-            Ok(None) => Server::Unsupported,
-            Ok(Some(address)) if !address.is_empty() => {
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((address.clone(), Instant::now()));
-                Server::Serving(address)
-            }
-            Ok(Some(_)) | Err(_) => Server::NotReady,
-        }
-    }
-}
 
 /// Writes the Pod's hosts, resolv.conf and hostname files.
 pub async fn write_etc(step: &Step, pod_ips: &[String]) -> Result<(), String> {

@@ -2,7 +2,7 @@
 //! one started it. Its containers run on, and are not looked after: nobody can be asked how they are.
 //! People are told once. When the Pod is to go, its processes get their signal by its cgroup, and their
 //! time; the cleanup that follows kills what is left, as where a shim is dead.
-use super::{super::event::Note, sandbox::cgroup_path};
+use super::super::event::Note;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{sync::watch, time::Instant};
 use trellis_sandbox::{
@@ -10,6 +10,7 @@ use trellis_sandbox::{
     cgroup::{CgroupRoot, Cgroups},
     process,
 };
+use trellis_shim_protocol::launch::cgroup_path;
 
 /// Only its end can change what such a shim answers; the Pod is then made anew.
 pub const ASK_AGAIN: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 use super::{
     super::{
         event::{Event, ProbeKind},
-        worker::Message,
+        mailbox::Message,
     },
     Step, container,
 };

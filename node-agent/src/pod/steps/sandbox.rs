@@ -3,16 +3,18 @@ use super::{
     super::{
         backoff::Backoff,
         event::{Event, Note},
+        machine::{ShimContainer, ShimReport},
+        mailbox::{Mailbox, Message},
         persist::{Kept, PodDir, read_kept},
-        worker::{Mailbox, Message, Report, shim_container},
     },
-    Context, Step, dns,
+    Step, dns,
     foreign::{self, Unwanted},
 };
 use crate::{
+    context::Context,
     runtime::{
         etc,
-        shim::Shim,
+        shim::{self, Shim},
         spec::{capabilities, resources},
     },
     volume,
@@ -30,6 +32,7 @@ use trellis_sandbox::{
     cgroup::{CgroupRoot, Cgroups},
     cleanup as remove_leftovers,
 };
+pub use trellis_shim_protocol::launch::cgroup_path;
 use trellis_shim_protocol::{ContainerState, Exit, Happening, Moment, Phase, SOCKET, SandboxConfig, SandboxState};
 
 /// How long processes and cgroups may take to vanish.
@@ -50,11 +53,6 @@ pub fn pod_limits(pod: &Pod) -> trellis_shim_protocol::CgroupLimits {
         limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.saturating_add(SHIM_MEMORY_BYTES));
     }
     limits
-}
-
-/// The Pod's cgroup below the root.
-pub fn cgroup_path(uid: &str) -> String {
-    format!("trellis/pod{uid}")
 }
 
 /// Starts the shim. What an earlier one left is removed first.
@@ -224,7 +222,7 @@ pub struct Inquiry<'a> {
 ///
 /// A shim that cannot be asked now (no descriptor is free, the machine stalls) is asked again: taken
 /// for dead, its Pod would be killed. Once `unwanted`, the Pod goes anyway: a failure is enough then.
-pub async fn report(inquiry: Inquiry<'_>, ids: &mut HashMap<String, (String, u32)>) -> Option<Report> {
+pub async fn report(inquiry: Inquiry<'_>, ids: &mut HashMap<String, (String, u32)>) -> Option<ShimReport> {
     let Inquiry { shim, pod, dir, cgroup_root, mut unwanted, tell } = inquiry;
     let (mut pause, mut told) = (Backoff::step(), false);
     let state = loop {
@@ -256,7 +254,7 @@ pub async fn report(inquiry: Inquiry<'_>, ids: &mut HashMap<String, (String, u32
             Ok(_) = unwanted.wait_for(Option::is_some) => {}
         }
     };
-    let mut report = Report::default();
+    let mut report = ShimReport::default();
     let mut held = HashSet::new();
     for c in &state.containers {
         if c.phase == Phase::Created {
@@ -299,7 +297,7 @@ pub async fn listens(dir: &Path) -> bool {
 }
 
 /// The exits that a dead shim had seen: nobody else knows them if the agent was away.
-async fn last_words(shim: &Shim, pod: &Pod, dir: &PodDir) -> Option<Report> {
+async fn last_words(shim: &Shim, pod: &Pod, dir: &PodDir) -> Option<ShimReport> {
     let own = shim.state_file();
     // The machine was shut down since.
     let path = if own.exists() { own } else { dir.shim_state() };
@@ -308,7 +306,7 @@ async fn last_words(shim: &Shim, pod: &Pod, dir: &PodDir) -> Option<Report> {
         shim_container(&c, message)
     });
     let containers: Vec<_> = containers.collect();
-    (!containers.is_empty()).then_some(Report { containers, dead: true })
+    (!containers.is_empty()).then_some(ShimReport { containers, dead: true })
 }
 
 /// The containers of the state file that a dead shim has left; none where it cannot be read.
@@ -389,6 +387,21 @@ async fn tell_exits(shim: &Shim, tx: &Mailbox) -> Result<(), ()> {
     Ok(())
 }
 
+/// A container of a shim's state, for the machine.
+fn shim_container(state: &trellis_shim_protocol::ContainerState, message: String) -> Option<ShimContainer> {
+    let (name, attempt) = shim::labels(state)?;
+    if state.phase == trellis_shim_protocol::Phase::Created {
+        return None;
+    }
+    Some(ShimContainer {
+        name,
+        attempt,
+        id: state.id.clone(),
+        started: state.started_at.map(shim::wall),
+        exit: state.exit.as_ref().map(|e| shim::exit(e, state.started_at, message)),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -426,12 +439,12 @@ mod tests {
         asked
     }
 
-    async fn reported(dir: &Path, unwanted: bool) -> Option<Report> {
+    async fn reported(dir: &Path, unwanted: bool) -> Option<ShimReport> {
         let (_wanted, unwanted) = watch::channel(unwanted.then_some(Duration::ZERO));
         asked(dir, unwanted, &|_| {}).await
     }
 
-    async fn asked(dir: &Path, unwanted: Unwanted, tell: &(dyn Fn(Note) + Send + Sync)) -> Option<Report> {
+    async fn asked(dir: &Path, unwanted: Unwanted, tell: &(dyn Fn(Note) + Send + Sync)) -> Option<ShimReport> {
         let (shim, pod, dir) = (&Shim::at(dir), &Pod::default(), &PodDir::new(dir, "u"));
         report(Inquiry { shim, pod, dir, cgroup_root: "own", unwanted, tell }, &mut HashMap::new()).await
     }

@@ -3,27 +3,21 @@ use super::{
     super::{
         event::ProbeKind,
         keeper::Keeper,
-        machine::{
-            ALL_RESTARTING, Condition, DISRUPTION_TARGET, GONE_GRACE, Machine, Persisted, ShimContainer, ShimReport,
-        },
+        machine::{ALL_RESTARTING, Condition, DISRUPTION_TARGET, GONE_GRACE, Machine, Persisted, ShimReport},
         persist::{PodDir, read_json},
         plan::PodPlan,
         status,
-        steps::{self, Context, sandbox::Inquiry},
+        steps::{self, sandbox::Inquiry},
     },
     Mailbox, Message, Worker, deletion,
 };
-use crate::{
-    api,
-    runtime::shim::{self, Shim},
-};
+use crate::{api, context::Context, runtime::shim::Shim};
 use k8s_openapi::api::core::v1::Pod;
 use std::{collections::HashMap, sync::Arc};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
 };
-use trellis_shim_protocol::Phase;
 
 impl Worker {
     pub(super) async fn recover(
@@ -125,7 +119,7 @@ async fn ask(
     dir: &PodDir,
     ids: &mut HashMap<String, (String, u32)>,
     rx: &mut mpsc::Receiver<Message>,
-) -> (Option<Report>, Arc<Pod>, bool) {
+) -> (Option<ShimReport>, Arc<Pod>, bool) {
     let (first, (going, unwanted)) = (pod.clone(), watch::channel(deletion(&pod)));
     let tell = |note| ctx.recorder.note(&first, note);
     let inquiry = Inquiry { shim, pod: &first, dir, cgroup_root: &ctx.cgroup_root, unwanted, tell: &tell };
@@ -165,24 +159,3 @@ fn seed_conditions(machine: &mut Machine, pod: &Pod) {
         }
     }
 }
-
-/// A container of a shim's state, for the machine.
-pub(in crate::pod) fn shim_container(
-    state: &trellis_shim_protocol::ContainerState,
-    message: String,
-) -> Option<ShimContainer> {
-    let (name, attempt) = shim::labels(state)?;
-    if state.phase == Phase::Created {
-        return None;
-    }
-    Some(ShimContainer {
-        name,
-        attempt,
-        id: state.id.clone(),
-        started: state.started_at.map(shim::wall),
-        exit: state.exit.as_ref().map(|e| shim::exit(e, state.started_at, message)),
-    })
-}
-
-/// Used by [`steps::sandbox::report`].
-pub(in crate::pod) type Report = ShimReport;

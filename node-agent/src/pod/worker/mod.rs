@@ -7,27 +7,21 @@ mod limits;
 mod perform;
 
 use super::{
-    event::{Event, Now, ProbeKind},
+    event::{Event, ProbeKind},
     keeper::Keeper,
     machine::{Machine, State},
     persist::PodDir,
     plan::{PodPlan, seconds},
     registry::{ContainerView, PodView},
-    status,
-    steps::{self, Context},
+    status, steps,
 };
 use crate::{
     api,
+    context::Context,
     runtime::shim::{self, Shim},
 };
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use rustix::time::{ClockId, clock_gettime};
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex, mpsc, watch},
     task::{AbortHandle, JoinSet},
@@ -35,7 +29,8 @@ use tokio::{
 use trellis_image::Image;
 use trellis_model::resources::Amounts;
 
-pub(super) use adopt::{Report, shim_container};
+pub use super::clock::Clock;
+pub use super::mailbox::{Mailbox, Message};
 
 /// Events waiting for one Pod's machine. Senders wait for room: none is lost.
 const QUEUE: usize = 64;
@@ -44,41 +39,6 @@ const REJECTION_DELAY: Duration = Duration::from_secs(3);
 /// Edits in quick succession cause one restart, and their author can read the Pod back before it turns unready, as
 /// clients of the slower kubelet expect.
 const IMAGE_CHANGE_DELAY: Duration = Duration::from_secs(2);
-
-/// What the manager and the Pod's own tasks say to its worker.
-#[derive(Debug)]
-pub enum Message {
-    /// The object's present state.
-    Pod(Arc<Pod>),
-    /// The object is gone from the API.
-    Gone,
-    /// The Pods were listed afresh. After a restore, the object has lost what was reported since the backup.
-    Relisted,
-    /// netd lost its hold on the Pod's netns (it restarted).
-    Reattach,
-    /// Something for the machine.
-    Event(Event),
-    /// The image of a container is here: container, name asked for, image.
-    Image(String, String, Arc<Image>),
-    /// The image that was asked for is not to be had.
-    ImageFailed {
-        /// Whose it was to be.
-        container: String,
-        /// Its name.
-        asked: String,
-        /// In a word, as `ErrImagePull`.
-        reason: String,
-        /// In a sentence.
-        message: String,
-    },
-    /// The limits of this version of the Pod were written to its cgroups, or why not.
-    LimitsWritten(Arc<Pod>, Result<(), String>),
-    /// A container of the shim ended.
-    ShimExit(String, trellis_shim_protocol::Exit),
-}
-
-/// A worker's mailbox.
-pub type Mailbox = mpsc::Sender<Message>;
 
 /// One Pod.
 pub struct Worker {
@@ -424,51 +384,4 @@ fn deletion(pod: &Pod) -> Option<Duration> {
     let meta = &pod.metadata;
     meta.deletion_timestamp.as_ref()?;
     Some(meta.deletion_grace_period_seconds.map_or(super::plan::DEFAULT_GRACE, seconds))
-}
-
-/// Nobody waits longer at once: a grace period may have as many seconds as an i64, an `Instant` has not.
-const WAIT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-
-/// The two clocks of this machine.
-#[derive(Clone, Copy, Debug)]
-pub struct Clock {
-    started: Instant,
-    /// What the machine's monotonic clock said then.
-    reading: Duration,
-}
-
-impl Clock {
-    /// Reads the machine's clock, and goes on from there.
-    pub fn start() -> Self {
-        let reading = clock_gettime(ClockId::Monotonic);
-        let secs = u64::try_from(reading.tv_sec).unwrap_or(0);
-        let nanos = u32::try_from(reading.tv_nsec).unwrap_or(0);
-        Self { started: Instant::now(), reading: Duration::new(secs, nanos) }
-    }
-
-    /// Both clocks.
-    pub fn now(&self) -> Now {
-        Now { mono: self.reading + self.started.elapsed(), wall: Timestamp::now() }
-    }
-
-    /// A monotonic time as tokio wants it; one that was over before this agent began is its beginning.
-    pub fn instant(&self, at: Duration) -> Instant {
-        self.started + at.saturating_sub(self.reading).min(WAIT_MAX)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_wait_of_any_length_is_an_instant() {
-        let clock = Clock::start();
-        let now = clock.now().mono;
-        for wait in [0, 30, i64::MAX] {
-            let wait = seconds(wait);
-            let left = clock.instant(now + wait).saturating_duration_since(Instant::now());
-            assert!(left <= wait && left + Duration::from_secs(20) >= wait.min(WAIT_MAX), "{wait:?}: {left:?}");
-        }
-    }
 }

@@ -1,57 +1,9 @@
 //! A container's variables: env and envFrom, resolved against the Pod, its node, ConfigMaps and
 //! Secrets. The driver fetches what [`references`] names; the rest is pure.
 use super::{SpecError, expand::expand};
-use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
-use trellis_model::Quantity;
-
-/// Which objects a Pod refers to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum RefKind {
-    /// A ConfigMap.
-    ConfigMap,
-    /// A Secret.
-    Secret,
-}
-
-impl RefKind {
-    /// The kind's name in the API.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::ConfigMap => "ConfigMap",
-            Self::Secret => "Secret",
-        }
-    }
-}
-
-/// The fetched objects; those that do not exist are not in it.
-#[derive(Clone, Debug, Default)]
-pub struct Refs {
-    /// By name.
-    pub config_maps: BTreeMap<String, Arc<ConfigMap>>,
-    /// By name.
-    pub secrets: BTreeMap<String, Arc<Secret>>,
-}
-
-/// What the node and the runtime know of the Pod.
-#[derive(Clone, Debug, Default)]
-pub struct Facts {
-    /// The node's name.
-    pub node_name: String,
-    /// The node's address.
-    pub host_ip: String,
-    /// The Pod's addresses.
-    pub pod_ips: Vec<String>,
-    /// The variables of Services, which the container's own can refer to and override.
-    pub service_variables: Vec<(String, String)>,
-    /// What a container without a cpu limit may use.
-    pub allocatable_cpu_milli: i64,
-    /// What a container without a memory limit may use.
-    pub allocatable_memory_bytes: i64,
-}
+use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod};
+use std::collections::BTreeSet;
+pub use trellis_volume::inputs::{Facts, RefKind, Refs, container_named, field, resource};
 
 /// The ConfigMaps and Secrets that a container's env needs.
 pub fn references(c: &Container) -> BTreeSet<(RefKind, String)> {
@@ -120,21 +72,6 @@ fn text(bytes: &[u8]) -> String {
     chunks.flat_map(|c| c.valid().chars().chain(c.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER))).collect()
 }
 
-/// Quotes like Go's `%q`, which readers of downward API files expect.
-fn quote(value: &str) -> String {
-    let escape = |c: char| match c {
-        '"' | '\\' | '\n' | '\r' | '\t' => c.escape_default().to_string(),
-        '\x07' => "\\a".to_owned(),
-        '\x08' => "\\b".to_owned(),
-        '\x0b' => "\\v".to_owned(),
-        '\x0c' => "\\f".to_owned(),
-        c if c.is_ascii_control() => format!("\\x{:02x}", u32::from(c)),
-        c if c.is_control() || (c.is_whitespace() && c != ' ') => format!("\\u{:04x}", u32::from(c)),
-        c => c.to_string(),
-    };
-    format!("\"{}\"", value.chars().map(escape).collect::<String>())
-}
-
 fn missing(kind: &'static str, name: &str) -> SpecError {
     SpecError::MissingObject { kind, name: name.to_owned() }
 }
@@ -185,70 +122,4 @@ fn from_source(
         };
     }
     Err(no_field("valueFrom"))
-}
-
-/// A container of the Pod, or an init container.
-pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
-    let spec = pod.spec.as_ref()?;
-    spec.init_containers.iter().flatten().chain(&spec.containers).find(|c| c.name == name)
-}
-
-/// The value of a field path of the downward API.
-pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Option<String> {
-    let meta = &pod.metadata;
-    let spec = pod.spec.as_ref();
-    let lines = |map: &Option<BTreeMap<String, String>>| {
-        let all: Vec<String> = map.iter().flatten().map(|(k, v)| format!("{k}={}", quote(v))).collect();
-        all.join("\n")
-    };
-    if let Some((map, key)) = path.strip_suffix("']").and_then(|p| p.split_once("['")) {
-        let map = match map {
-            "metadata.labels" => &meta.labels,
-            "metadata.annotations" => &meta.annotations,
-            _ => return None,
-        };
-        return Some(map.as_ref().and_then(|m| m.get(key)).cloned().unwrap_or_default());
-    }
-    Some(match path {
-        "metadata.name" => meta.name.clone().unwrap_or_default(),
-        "metadata.namespace" => meta.namespace.clone().unwrap_or_default(),
-        "metadata.uid" => meta.uid.clone().unwrap_or_default(),
-        "metadata.labels" => lines(&meta.labels),
-        "metadata.annotations" => lines(&meta.annotations),
-        "spec.nodeName" => facts.node_name.clone(),
-        // Kubernetes gives this one to every Pod that names none.
-        "spec.serviceAccountName" => {
-            let named = spec.and_then(|s| s.service_account_name.clone()).filter(|n| !n.is_empty());
-            named.unwrap_or_else(|| "default".into())
-        }
-        "status.hostIP" | "status.hostIPs" => facts.host_ip.clone(),
-        "status.podIP" => facts.pod_ips.first().cloned().unwrap_or_default(),
-        "status.podIPs" => facts.pod_ips.join(","),
-        _ => return None,
-    })
-}
-
-/// The value of a resource of a container, in units of the divisor, rounded up.
-pub fn resource(c: &Container, name: &str, divisor: Option<&str>, facts: &Facts) -> Option<String> {
-    let (list, resource) = name.split_once('.')?;
-    let all = c.resources.clone().unwrap_or_default();
-    let limit = all.limits.as_ref().and_then(|l| l.get(resource));
-    let value = match list {
-        "limits" => limit,
-        "requests" => all.requests.as_ref().and_then(|r| r.get(resource)).or(limit),
-        _ => return None,
-    };
-    let amount = match value {
-        Some(q) => Quantity::parse(&q.0).ok()?,
-        None if list == "limits" && resource == "cpu" => Quantity::from_milli(facts.allocatable_cpu_milli),
-        None if list == "limits" && resource == "memory" => Quantity::from_bytes(facts.allocatable_memory_bytes),
-        None => Quantity::from_units(0),
-    };
-    let divisor = Quantity::parse(divisor.filter(|d| !d.is_empty() && *d != "0").unwrap_or("1")).ok()?;
-    let (amount, divisor) =
-        if resource == "cpu" { (amount.milli(), divisor.milli()) } else { (amount.value(), divisor.value()) };
-    if divisor <= 0 {
-        return None;
-    }
-    Some(amount.div_euclid(divisor).saturating_add(i64::from(amount.rem_euclid(divisor) != 0)).to_string())
 }

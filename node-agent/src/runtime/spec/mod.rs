@@ -6,7 +6,7 @@
 pub mod capabilities;
 pub mod devices;
 pub mod env;
-pub mod expand;
+pub use trellis_volume::variables as expand;
 pub mod resources;
 pub mod security;
 pub mod service_env;

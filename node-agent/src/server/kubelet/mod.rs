@@ -24,8 +24,8 @@ use trellis_proto::version::git_version;
 pub(super) use connection::serve_connection;
 
 use super::metrics;
+use crate::context::Context;
 use crate::monitoring::Monitor;
-use crate::pod::steps::Context;
 use exposition::Exposition;
 use review::Reviewer;
 

@@ -14,9 +14,10 @@ use trellis_sandbox::cgroup::{Cgroup, CgroupRoot, Cgroups, CpuStats, DiskStats, 
 
 use super::Error;
 use super::volumes::FileSystem;
+use crate::context::Context;
 use crate::pod::persist::PodDir;
 use crate::pod::registry::{ContainerView, PodView};
-use crate::pod::steps::{Context, sandbox::cgroup_path};
+use crate::pod::steps::sandbox::cgroup_path;
 use crate::server::metrics;
 
 /// Bounds the work that callers can cause.

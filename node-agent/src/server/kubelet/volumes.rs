@@ -11,8 +11,8 @@ use trellis_model::storage;
 use trellis_proto::patience::stretched;
 
 use super::exposition::Exposition;
+use crate::context::Context;
 use crate::pod::persist::PodDir;
-use crate::pod::steps::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 

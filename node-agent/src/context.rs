@@ -1,0 +1,105 @@
+//! What the Pods' workers, the server and the background loops share.
+use crate::{
+    api::{events::Recorder, node::Machine, refs::RefCache, services::ServiceCache},
+    pod::{admission::Admission, clock::Clock, event::Now, eviction::pressure::Pressure, registry::Registry},
+    runtime::{cluster_dns::LastDnsAddress, netd::Netd, program::ShimProgram, spec::env::Facts, warmth::Warmth},
+    volume,
+};
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::sync::{Notify, Semaphore};
+use trellis_image::ImageStore;
+use trellis_proto::client::Connection;
+
+/// Sandboxes and containers made at once: beyond this they only take CPU from each other.
+pub const STARTS_AT_ONCE: usize = 8;
+
+/// The configuration, clients and caches of a running agent.
+#[derive(Debug)]
+pub struct Context {
+    /// The control plane.
+    pub conn: Connection,
+    /// Confirms fenced Pods.
+    pub heartbeat: trellis_proto::heartbeat::Heartbeat,
+    /// netd.
+    pub netd: Netd,
+    /// Images.
+    pub images: ImageStore,
+    /// ConfigMaps and Secrets.
+    pub refs: Arc<RefCache>,
+    /// CSI drivers and their volumes.
+    pub csi: Arc<volume::csi::Csi>,
+    pub(crate) kubelet: volume::kubelet::KubeletPods,
+    /// Services.
+    pub services: Arc<ServiceCache>,
+    /// Events.
+    pub recorder: Recorder,
+    /// For the server.
+    pub registry: Arc<Registry>,
+    /// The CAs and the token key that Pods' volumes must show.
+    pub projected: tokio::sync::watch::Sender<Arc<crate::api::keys::Projected>>,
+    /// The node's name.
+    pub node_name: String,
+    /// The node's address.
+    pub host_ip: String,
+    /// Which new Pods may run here.
+    pub admission: Admission,
+    /// The machine.
+    pub machine: Machine,
+    /// Its memory, and what it is short of.
+    pub pressure: Arc<Pressure>,
+    /// `/var/lib/trellis/node-agent`
+    pub data_dir: PathBuf,
+    /// `/run/trellis`
+    pub run_dir: PathBuf,
+    /// `/var/log`, unless it is turned off.
+    pub(crate) log_dir: Option<PathBuf>,
+    /// The shim's program.
+    pub shim_program: ShimProgram,
+    /// What the Pods' cgroups are below: "own", "/" or a path.
+    pub cgroup_root: String,
+    /// The nameservers of `--cluster-dns`, which replace netd's.
+    pub cluster_dns: Vec<String>,
+    /// netd's nameserver.
+    pub last_dns_address: LastDnsAddress,
+    /// Keeps cgroups ready for what is started.
+    pub warmth: Warmth,
+    /// Bounds what is started at once.
+    pub starts: Semaphore,
+    /// Told when images were imported.
+    pub imported: Notify,
+    /// Time.
+    pub clock: Clock,
+}
+
+impl Context {
+    /// Where a Pod's shim has its folder.
+    pub fn shim_dir(&self, uid: &str) -> PathBuf {
+        self.run_dir.join("shims").join(uid)
+    }
+
+    /// Both clocks.
+    pub fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    /// A machine's deadline as an instant.
+    pub fn instant(&self, at: Duration) -> Instant {
+        self.clock.instant(at)
+    }
+
+    /// What env and volumes may ask about node and Pod.
+    pub fn facts(&self, pod_ips: &[String]) -> Facts {
+        Facts {
+            node_name: self.node_name.clone(),
+            host_ip: self.host_ip.clone(),
+            pod_ips: pod_ips.to_vec(),
+            service_variables: Vec::new(),
+            allocatable_cpu_milli: self.machine.cpus * 1000,
+            allocatable_memory_bytes: i64::try_from(self.pressure.memory().allocatable_bytes).unwrap_or(i64::MAX),
+        }
+    }
+}

@@ -1,0 +1,387 @@
+//! Data that was deleted or replaced, and that the node keeps for a while on the same file system.
+//!
+//! | In `.trash/ID` | Holds |
+//! |---|---|
+//! | `record` | the [`TrashRecord`] |
+//! | `data` or `image` | the volume's directory, or the image of a size-limited volume |
+//!
+//! Data that leaves its volume is always renamed into a holding directory, in `.staging` or `.restores`. Before that,
+//! the holding directory gets a *pending entry*, `trash-ID/record`, which names the data's inode. Whoever removes a
+//! holding directory, also after a crash, first moves each pending entry whose data has arrived into the trash.
+//! An undelete takes the same way back, so its data returns to the trash unless it is swapped in.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use trellis_model::storage::MIN_ENFORCED_BYTES;
+use trellis_proto::file::{self, FileError};
+
+use super::locks::PathLock;
+use super::replacement::{self, Owner};
+use super::{
+    DiskImage, Layout, Location, Pin, STAGING, Scratch, Staging, Store, StoreError, create_parent, entries, io_error,
+    is_real_directory, rename, sync_parents,
+};
+
+pub(super) const DIRECTORY: &str = ".trash";
+const PENDING_PREFIX: &str = "trash-";
+const RECORD: &str = "record";
+/// The same names as in a staged replacement.
+const DATA: &str = replacement::NEW_DIRECTORY;
+const IMAGE: &str = replacement::NEW_IMAGE;
+const VERSION: u32 = 1;
+const ID_DIGITS: usize = 12;
+
+/// Notified when an entry has arrived.
+pub(crate) static TRASH_CHANGED: Notify = Notify::const_new();
+
+/// Why data is in the trash.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum TrashReason {
+    #[default]
+    Deleted,
+    Import,
+    Restore,
+    Superseded,
+}
+
+/// Whose data an entry is, and what its volume was like.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TrashRecord {
+    pub namespace: String,
+    pub namespace_uid: String,
+    pub claim: String,
+    pub claim_uid: String,
+    pub volume: String,
+    pub reason: TrashReason,
+    pub deleted_at_millis: u64,
+    pub storage_class: String,
+    pub access_modes: Vec<String>,
+    pub capacity: String,
+    pub reclaim_policy: String,
+    /// `None` until the files have been counted.
+    pub size: Option<TrashSize>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TrashSize {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredRecord {
+    version: u32,
+    /// Of the data. Only a pending entry depends on it.
+    inode: u64,
+    #[serde(flatten)]
+    record: TrashRecord,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct TrashEntry {
+    pub id: String,
+    pub record: TrashRecord,
+    disk: Store,
+    /// Has the data: the entry's own directory, or that of a replacement.
+    holder: PathBuf,
+}
+
+/// An entry that is being read. It stays in the trash until this is dropped.
+pub(crate) struct OpenTrashEntry {
+    entry: TrashEntry,
+    pin: Option<Pin>,
+}
+
+impl Store {
+    /// The entries on this disk, in no order.
+    pub(crate) fn trash_entries(&self) -> Result<Vec<TrashEntry>, StoreError> {
+        let mut found = Vec::new();
+        for directory in self.trash_directories()? {
+            let record = match read_record(&directory) {
+                Ok(Some(stored)) => stored.record,
+                Err(error @ FileError::Io { .. }) => return Err(file_error("read", &directory)(error)),
+                // Nobody can claim such an entry, but it must still expire and give way.
+                Ok(None) | Err(_) => {
+                    let Ok(metadata) = fs::metadata(&directory) else { continue };
+                    TrashRecord { deleted_at_millis: metadata.mtime().unsigned_abs() * 1000, ..TrashRecord::default() }
+                }
+            };
+            let id = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            found.push(TrashEntry { id, record, disk: self.clone(), holder: directory });
+        }
+        Ok(found)
+    }
+
+    /// The entries on this disk that an undelete has staged, and not swapped in yet.
+    pub(crate) fn staged_trash_entries(&self) -> Result<Vec<TrashEntry>, StoreError> {
+        let mut found = Vec::new();
+        for holder in entries(&self.root.join(replacement::DIRECTORY))? {
+            let staged = inode_of(&holder.join(DATA)).or_else(|| inode_of(&holder.join(IMAGE)));
+            for Pending { id, stored, .. } in pending_entries(&holder)? {
+                if staged == Some(stored.inode) {
+                    found.push(TrashEntry { id, record: stored.record, disk: self.clone(), holder: holder.clone() });
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether this disk has an entry that can be deleted now. Reads no record.
+    pub(crate) fn has_purgeable_trash(&self) -> bool {
+        self.trash_directories().unwrap_or_default().iter().any(|directory| !Pin::is_held(directory))
+    }
+
+    fn trash_directories(&self) -> Result<Vec<PathBuf>, StoreError> {
+        let mut directories = entries(&self.root.join(DIRECTORY))?;
+        directories.retain(|path| is_real_directory(path));
+        Ok(directories)
+    }
+
+    /// The directory with this disk's volumes.
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+}
+
+impl TrashEntry {
+    /// The `nodePath` of its disk.
+    pub fn node_path(&self) -> Option<&Path> {
+        self.disk.node_path()
+    }
+
+    /// Its image, if it was a size-limited volume.
+    pub fn image_file(&self) -> Option<PathBuf> {
+        self.image().map(|image| image.file)
+    }
+
+    /// Its files, if it was a directory.
+    pub fn data_directory(&self) -> PathBuf {
+        self.holder.join(DATA)
+    }
+
+    /// Whether an undelete is reading it or has staged it.
+    pub fn is_in_use(&self) -> bool {
+        self.holder != self.directory() || Pin::is_held(&self.holder)
+    }
+
+    pub fn save_size(&self, size: TrashSize) -> Result<(), StoreError> {
+        let _lock = self.lock();
+        let Ok(Some(mut stored)) = read_record(&self.directory()) else { return Ok(()) };
+        stored.record.size = Some(size);
+        write_record(&self.directory(), &stored)
+    }
+
+    /// Takes it out of the trash, unless it is in use or gone. Works on a full disk. Removing the result frees the space.
+    pub fn take(&self) -> Result<Option<Scratch>, StoreError> {
+        let _lock = self.lock();
+        if self.is_in_use() || !self.holder.exists() {
+            return Ok(None);
+        }
+        let scratch = self.disk.root.join(STAGING).join(uuid::Uuid::new_v4().to_string());
+        create_parent(&scratch)?;
+        rename(&self.holder, &scratch)?;
+        Ok(Some(Scratch(scratch)))
+    }
+
+    pub fn open(&self) -> Result<OpenTrashEntry, StoreError> {
+        let _lock = self.lock();
+        if !self.directory().exists() {
+            return Err(StoreError::Missing(self.directory()));
+        }
+        self.image().map_or(Ok(()), |image| image.mount())?;
+        Ok(OpenTrashEntry { entry: self.clone(), pin: Some(Pin::new(&self.holder)) })
+    }
+
+    /// Makes it the replacement of `target`, which must have none. Returns false if it would have to be copied.
+    pub fn stage_for(&self, target: &Location, owner: &Owner) -> Result<bool, StoreError> {
+        let _lock = self.lock();
+        let image = self.image();
+        let has_same_kind = match (&image, target.limit_bytes) {
+            (Some(image), Some(limit)) => {
+                fs::metadata(&image.file).is_ok_and(|file| file.len() <= limit.max(MIN_ENFORCED_BYTES))
+            }
+            (image, limit) => image.is_none() && limit.is_none(),
+        };
+        if !has_same_kind || target.store.root != self.disk.root || self.is_in_use() {
+            return Ok(false);
+        }
+        target.check_no_submounts()?;
+        // A reader leaves it mounted if the agent crashes.
+        image.as_ref().map_or(Ok(()), DiskImage::unmount)?;
+        let name = if image.is_some() { IMAGE } else { DATA };
+        let inode = inode_of(&self.holder.join(name)).ok_or_else(|| StoreError::Missing(self.holder.join(name)))?;
+        write_record(&self.holder, &StoredRecord { version: VERSION, inode, record: self.record.clone() })?;
+
+        let scratch = self.disk.scratch()?;
+        let pending = scratch.0.join(format!("{PENDING_PREFIX}{}", self.id));
+        rename(&self.holder, &pending)?;
+        rename(&pending.join(name), &scratch.0.join(name))?;
+        target.set_replacement(scratch, owner)?;
+        Ok(true)
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.disk.root.join(DIRECTORY).join(&self.id)
+    }
+
+    fn image(&self) -> Option<DiskImage> {
+        let path = |name| self.holder.join(name);
+        let image = DiskImage { file: path(IMAGE), mount_point: path("mount"), growing_marker: path("growing") };
+        image.file.is_file().then_some(image)
+    }
+
+    fn lock(&self) -> PathLock {
+        PathLock::acquire(&self.directory())
+    }
+}
+
+impl OpenTrashEntry {
+    pub fn root(&self) -> PathBuf {
+        self.entry.image().map_or_else(|| self.entry.data_directory(), |image| image.data())
+    }
+
+    pub fn layout(&self) -> Option<Layout> {
+        Layout::of(&self.entry.image()?.file)
+    }
+}
+
+impl Drop for OpenTrashEntry {
+    fn drop(&mut self) {
+        let _lock = self.entry.lock();
+        drop(self.pin.take());
+        if let Some(image) = self.entry.image().filter(|_| !self.entry.is_in_use())
+            && let Err(error) = image.unmount()
+        {
+            tracing::warn!(%error, "cannot unmount an entry of the trash");
+        }
+    }
+}
+
+impl Location {
+    /// With a record, the data that this location loses goes to the trash instead of being deleted.
+    pub(crate) fn with_trash(self, record: Option<TrashRecord>) -> Self {
+        Self { trash_record: record.map(Box::new), ..self }
+    }
+
+    /// Prepares `holder` for the volume's present data. On a full disk the data is deleted instead: it would have to
+    /// give way at once.
+    pub(super) fn add_pending_entry(&self, holder: &Path) -> Result<(), StoreError> {
+        let Some(record) = &self.trash_record else { return Ok(()) };
+        let has_files = || is_real_directory(&self.path) && !is_empty_directory(&self.path);
+        let data = self.image_file().or_else(|| has_files().then(|| self.path.clone()));
+        let Some(inode) = data.as_deref().and_then(inode_of) else { return Ok(()) };
+        if pending_entries(holder)?.iter().any(|pending| pending.stored.inode == inode) {
+            return Ok(());
+        }
+        let id = &uuid::Uuid::new_v4().simple().to_string()[..ID_DIGITS];
+        let pending = holder.join(format!("{PENDING_PREFIX}{id}"));
+        let write = || {
+            create_parent(&self.store.root.join(DIRECTORY).join(id))?;
+            fs::create_dir(&pending).map_err(io_error("create", &pending))?;
+            write_record(&pending, &StoredRecord { version: VERSION, inode, record: TrashRecord::clone(record) })?;
+            sync_parents(&pending)
+        };
+        write().or_else(ignore_full_disk)
+    }
+}
+
+impl Staging {
+    /// See [`Location::with_trash`].
+    pub(crate) fn with_trash(self, record: Option<TrashRecord>) -> Self {
+        Self { target: self.target.with_trash(record), ..self }
+    }
+}
+
+impl Scratch {
+    /// Moves the pending entries whose data is here into the trash. Nothing may be mounted in that data.
+    pub(super) fn complete_pending_entries(&self) -> Result<(), StoreError> {
+        // Any other directory is a volume, whose files a Pod has chosen.
+        let staging = self.0.parent().filter(|parent| parent.ends_with(STAGING));
+        let Some(trash) = staging.map(|staging| staging.with_file_name(DIRECTORY)) else { return Ok(()) };
+        for pending in pending_entries(&self.0)? {
+            pending.complete(&self.0, &trash).or_else(ignore_full_disk)?;
+        }
+        Ok(())
+    }
+}
+
+struct Pending {
+    id: String,
+    directory: PathBuf,
+    stored: StoredRecord,
+}
+
+impl Pending {
+    fn complete(&self, holder: &Path, trash: &Path) -> Result<(), StoreError> {
+        for path in entries(holder)? {
+            let metadata = path.symlink_metadata().map_err(io_error("read", &path))?;
+            // An image with a second link has not been replaced yet.
+            if metadata.ino() == self.stored.inode && (metadata.is_dir() || metadata.nlink() == 1) {
+                rename(&path, &self.directory.join(if metadata.is_dir() { DATA } else { IMAGE }))?;
+            }
+        }
+        if self.directory.join(DATA).exists() || self.directory.join(IMAGE).exists() {
+            let entry = trash.join(&self.id);
+            create_parent(&entry)?;
+            rename(&self.directory, &entry)?;
+            TRASH_CHANGED.notify_one();
+            tracing::info!(id = self.id, volume = self.stored.record.volume, "moved a volume's data to the trash");
+        }
+        Ok(())
+    }
+}
+
+fn pending_entries(holder: &Path) -> Result<Vec<Pending>, StoreError> {
+    let mut found = Vec::new();
+    for directory in entries(holder)? {
+        let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let Some(id) = name.strip_prefix(PENDING_PREFIX) else { continue };
+        if let Some(stored) = read_record(&directory).map_err(file_error("read", &directory))? {
+            found.push(Pending { id: id.to_owned(), directory, stored });
+        }
+    }
+    Ok(found)
+}
+
+fn read_record(directory: &Path) -> Result<Option<StoredRecord>, FileError> {
+    file::read(&directory.join(RECORD), VERSION)
+}
+
+fn write_record(directory: &Path, stored: &StoredRecord) -> Result<(), StoreError> {
+    file::write(&directory.join(RECORD), stored).map_err(file_error("write to", directory))
+}
+
+/// Keeps the kind of an I/O error.
+fn file_error(verb: &'static str, path: &Path) -> impl FnOnce(FileError) -> StoreError + use<> {
+    let wrap = io_error(verb, path);
+    move |error| match error {
+        FileError::Io { source, .. } => wrap(source),
+        other => wrap(io::Error::other(other)),
+    }
+}
+
+fn ignore_full_disk(error: StoreError) -> Result<(), StoreError> {
+    let StoreError::Io { source, .. } = &error else { return Err(error) };
+    if !matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+        return Err(error);
+    }
+    tracing::warn!(%error, "the disk is full, so a volume's data is deleted instead of moved to the trash");
+    Ok(())
+}
+
+fn inode_of(path: &Path) -> Option<u64> {
+    path.symlink_metadata().ok().map(|metadata| metadata.ino())
+}
+
+fn is_empty_directory(path: &Path) -> bool {
+    fs::read_dir(path).is_ok_and(|mut names| names.next().is_none())
+}
+
+#[cfg(test)]
+mod tests;

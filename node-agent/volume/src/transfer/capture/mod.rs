@@ -1,0 +1,305 @@
+//! Reads several volumes as of one instant: all their Pods are frozen before any of them thaws.
+//!
+//! ```text
+//! hold -> prepare -> freeze -> copy -> send each volume
+//! ```
+//!
+//! A Pod thaws once each of its volumes has a local copy, has been sent, or has failed.
+
+mod held;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc::Sender;
+use trellis_proto::api::captured_volume::State;
+use trellis_proto::api::{CaptureStatus, CapturedVolume, VolumeChunk};
+use trellis_proto::export::ExportReport;
+
+use self::held::{Copied, CopyOutcome, Held, HeldPod, SharedReport};
+use super::chunks::{self, Message, relay};
+use super::error::{TransferError, blocking};
+use super::gate::{Key, Lock};
+use super::local_copy::{Plan, until_space_is_needed};
+use super::volume::{User, Volume};
+use crate::api::Note;
+use crate::store::Contents;
+use crate::transfer::context::Context;
+
+/// Frozen Pods wait no longer than this for a reader that has stopped reading.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a local copy, which only takes space.
+const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Default)]
+enum Entry {
+    Held(Box<Held>),
+    Copied(Copied),
+    Failed(TransferError),
+    /// It is being worked on, or was sent.
+    #[default]
+    Taken,
+}
+
+impl Entry {
+    fn held(&self) -> Option<&Held> {
+        if let Self::Held(held) = self { Some(held) } else { None }
+    }
+
+    fn copy_directory(&self) -> Option<&PathBuf> {
+        if let Self::Copied(copied) = self { Some(&copied.copy.directory) } else { None }
+    }
+}
+
+/// Dropping it thaws the Pods and deletes the copies.
+pub(super) struct Capture {
+    ctx: Arc<Context>,
+    /// In the order of the request.
+    entries: Vec<Entry>,
+    report: SharedReport,
+}
+
+impl Capture {
+    /// Locks the volumes and their Pods, and gives stopping containers time to exit.
+    pub async fn hold(ctx: Arc<Context>, volumes: Vec<Volume>) -> Result<Self, TransferError> {
+        let gate = &ctx.gate;
+        let volume_locks = gate.lock_each(volumes.iter().flat_map(keys_of).collect()).await;
+        let users: Vec<Result<Vec<User>, TransferError>> = {
+            let (ctx, volumes) = (Arc::clone(&ctx), volumes.clone());
+            blocking(move || Ok(volumes.iter().map(|volume| volume.users(&ctx)).collect())).await?
+        };
+        let lockable = volumes.iter().zip(&users).filter(|(volume, _)| locks_of(volume, &volume_locks).is_some());
+        let all_users: BTreeSet<User> = lockable.flat_map(|(_, users)| users.iter().flatten().cloned()).collect();
+        let key_of = |user: &User| Key::Pod(user.uid.clone());
+        let pod_locks = gate.lock_each(all_users.iter().map(key_of).collect()).await;
+        gate.until_none_stops(&all_users).await;
+
+        let mut pods = BTreeMap::new();
+        for user in all_users {
+            if let Some(lock) = pod_locks.get(&key_of(&user)) {
+                pods.insert(user.uid.clone(), Arc::new(HeldPod::new(user, Arc::clone(lock))));
+            }
+        }
+        let hold = |volume: Volume, users: Result<Vec<User>, TransferError>| {
+            let locks = locks_of(&volume, &volume_locks).ok_or(TransferError::Busy)?;
+            let own_pods: Option<Vec<_>> = users?.iter().map(|user| pods.get(&user.uid).cloned()).collect();
+            Ok(Box::new(Held::new(volume, own_pods.ok_or(TransferError::Busy)?, locks)))
+        };
+        let held = volumes.into_iter().zip(users).map(|(volume, users)| hold(volume, users));
+        let entries = held.map(|held| held.map_or_else(Entry::Failed, Entry::Held)).collect();
+        let mut capture = Self { ctx, entries, report: SharedReport::default() };
+        capture.release_stopping_pods();
+        Ok(capture)
+    }
+
+    /// Opens the volumes, and finds room for as many local copies as possible.
+    pub async fn prepare(&mut self) -> Result<(), TransferError> {
+        let ctx = Arc::clone(&self.ctx);
+        self.for_each_held(move |held| held.open(&ctx)).await?;
+        let contents = self.entries.iter().filter_map(|entry| entry.held()?.contents.as_ref());
+        self.report.add(report_mounts(&self.ctx, contents));
+        let (ctx, mut plan) = (Arc::clone(&self.ctx), Plan::default());
+        self.for_each_held(move |held| {
+            held.plan_copy(&ctx, &mut plan);
+            Ok(())
+        })
+        .await
+    }
+
+    pub async fn freeze(&mut self) -> Result<(), TransferError> {
+        let (ctx, report) = (Arc::clone(&self.ctx), self.report.clone());
+        self.for_each_held(move |held| held.freeze(&ctx, &report)).await
+    }
+
+    /// Makes the planned copies. Nothing is sent on `out`, but closing it ends the work.
+    pub async fn copy(&mut self, out: &Sender<impl Message>) -> Result<(), TransferError> {
+        for index in self.smallest_first() {
+            let held = match std::mem::take(&mut self.entries[index]) {
+                Entry::Held(held) if held.copy.is_some() => held,
+                other => {
+                    self.entries[index] = other;
+                    continue;
+                }
+            };
+            let (ctx, stopping) = (Arc::clone(&self.ctx), until_one_stops(Arc::clone(&self.ctx), held.users()));
+            let work = move |chunks: &Sender<VolumeChunk>| held.copy_locally(&ctx, &|| chunks.is_closed());
+            self.entries[index] = match self.supervise(relay(work, out, STALL_TIMEOUT, stopping)).await {
+                Ok(CopyOutcome::Copied(copied)) => Entry::Copied(copied),
+                Ok(CopyOutcome::NoRoom(held)) => Entry::Held(held),
+                Err(error) if error.ends_call() => return Err(error),
+                Err(error) => Entry::Failed(error),
+            };
+        }
+        self.report_lack_of_room();
+        Ok(())
+    }
+
+    fn report_lack_of_room(&self) {
+        let frozen = self.entries.iter().filter_map(Entry::held).filter(|held| held.has_frozen_pods());
+        let users: BTreeSet<User> = frozen.flat_map(Held::users).collect();
+        if users.is_empty() {
+            return;
+        }
+        let mut report = ExportReport::default();
+        report.nodes_without_room.insert(self.ctx.node_name.clone());
+        self.report.add(report);
+        for view in users.iter().filter_map(|user| self.ctx.agent.pod(&user.uid)) {
+            let message = "Frozen until a backup or export has sent its volumes: the node has no room for a local copy";
+            let note = Note { warning: true, reason: "Frozen", message: message.to_owned(), container: None };
+            self.ctx.agent.record_event(&view.pod, note);
+        }
+    }
+
+    /// Sends one volume's archive. Its end is sent only if nothing has failed.
+    pub async fn send(&mut self, index: usize, out: &Sender<impl Message>) -> Result<(), TransferError> {
+        let stall_timeout = if self.holds_any() { STALL_TIMEOUT } else { COPY_STALL_TIMEOUT };
+        let ctx = Arc::clone(&self.ctx);
+        let end = match self.entries.get_mut(index).map(std::mem::take).unwrap_or_default() {
+            Entry::Held(held) => {
+                let stopping = until_one_stops(ctx, held.users());
+                self.supervise(relay(move |chunks| held.send(chunks), out, stall_timeout, stopping)).await?
+            }
+            Entry::Copied(copied) => {
+                let directories = BTreeSet::from([copied.copy.directory.clone()]);
+                let crowded = async { TransferError::CopyEvicted(until_space_is_needed(&ctx, directories).await) };
+                self.supervise(relay(move |chunks| copied.send(chunks), out, stall_timeout, crowded)).await?
+            }
+            Entry::Failed(error) => return Err(error),
+            Entry::Taken => return Err(TransferError::BadRequest("the capture has no such volume left to send")),
+        };
+        self.supervise(chunks::send(out, Message::from_chunk(end), stall_timeout)).await
+    }
+
+    /// Runs `work`. Meanwhile, a waiting volume fails if one of its Pods must stop, or if its copy's space is needed.
+    pub async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let (ctx, mut work) = (Arc::clone(&self.ctx), std::pin::pin!(work));
+        loop {
+            let users = self.users();
+            let directories: BTreeSet<_> = self.entries.iter().filter_map(Entry::copy_directory).cloned().collect();
+            let has_copies = !directories.is_empty();
+            tokio::select! {
+                done = &mut work => return done,
+                _ = ctx.gate.until_one_stops(&users) => self.release_stopping_pods(),
+                directory = until_space_is_needed(&ctx, directories), if has_copies => self.fail(|entry| {
+                    let evicted = entry.copy_directory().filter(|own| **own == directory);
+                    evicted.cloned().map(TransferError::CopyEvicted)
+                }),
+            }
+        }
+    }
+
+    /// Whether a volume still keeps Pods frozen or from starting.
+    pub fn holds_any(&self) -> bool {
+        self.entries.iter().any(|entry| entry.held().is_some())
+    }
+
+    /// Takes the error of the first volume that has failed.
+    pub fn check(&mut self) -> Result<(), TransferError> {
+        match self.entries.iter_mut().find(|entry| matches!(entry, Entry::Failed(_))).map(std::mem::take) {
+            Some(Entry::Failed(error)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn status(&self) -> CaptureStatus {
+        let describe = |entry: &Entry| {
+            let (state, error) = match entry {
+                Entry::Held(held) if held.has_frozen_pods() => (State::Frozen, String::new()),
+                Entry::Held(_) => (State::Held, String::new()),
+                Entry::Copied(_) => (State::Copied, String::new()),
+                Entry::Failed(error) => (State::Failed, error.to_string()),
+                Entry::Taken => (State::Failed, "it was already sent".to_owned()),
+            };
+            CapturedVolume { state: state.into(), error }
+        };
+        CaptureStatus { volumes: self.entries.iter().map(describe).collect() }
+    }
+
+    /// Counts the Pods that have thawed.
+    pub fn report(&self) -> ExportReport {
+        self.report.get()
+    }
+
+    fn users(&self) -> BTreeSet<User> {
+        self.entries.iter().filter_map(Entry::held).flat_map(Held::users).collect()
+    }
+
+    /// The indexes of the held volumes. In this order the most copies fit, and Pods wait least.
+    fn smallest_first(&self) -> Vec<usize> {
+        let size_of = |(index, entry): (usize, &Entry)| Some((entry.held()?.size.allocated_bytes, index));
+        let sizes: BTreeSet<_> = self.entries.iter().enumerate().filter_map(size_of).collect();
+        sizes.into_iter().map(|(_, index)| index).collect()
+    }
+
+    /// Runs `step` on a blocking thread. A volume fails with its error.
+    async fn for_each_held(
+        &mut self,
+        mut step: impl FnMut(&mut Held) -> Result<(), TransferError> + Send + 'static,
+    ) -> Result<(), TransferError> {
+        let (order, mut entries) = (self.smallest_first(), std::mem::take(&mut self.entries));
+        let work = move || {
+            for index in order {
+                if let Entry::Held(held) = &mut entries[index]
+                    && let Err(error) = step(held)
+                {
+                    entries[index] = Entry::Failed(error);
+                }
+            }
+            Ok(entries)
+        };
+        self.entries = blocking(work).await?;
+        self.release_stopping_pods();
+        Ok(())
+    }
+
+    fn release_stopping_pods(&mut self) {
+        let ctx = Arc::clone(&self.ctx);
+        self.fail(|entry| ctx.gate.check_none_stops(&entry.held()?.users()).err());
+    }
+
+    fn fail(&mut self, cause_of: impl Fn(&Entry) -> Option<TransferError>) {
+        let replace = |entry: &mut Entry| cause_of(entry).map(|cause| std::mem::replace(entry, Entry::Failed(cause)));
+        release(self.entries.iter_mut().filter_map(replace).collect());
+    }
+}
+
+impl Drop for Capture {
+    fn drop(&mut self) {
+        release(std::mem::take(&mut self.entries));
+    }
+}
+
+/// Deleting a large copy takes long, so it comes after the thaw and runs on a blocking thread.
+fn release(mut entries: Vec<Entry>) {
+    entries.retain(|entry| matches!(entry, Entry::Held(_) | Entry::Copied(_)));
+    if entries.is_empty() {
+        return;
+    }
+    entries.sort_by_key(|entry| entry.held().is_none());
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn_blocking(move || drop(entries));
+    }
+}
+
+async fn until_one_stops(ctx: Arc<Context>, users: BTreeSet<User>) -> TransferError {
+    ctx.gate.until_one_stops(&users).await
+}
+
+fn keys_of(volume: &Volume) -> impl Iterator<Item = Key> + use<> {
+    [Some(Key::volume(&volume.object)), Key::claim(&volume.object)].into_iter().flatten()
+}
+
+/// `None` unless all of the volume's locks were taken.
+fn locks_of(volume: &Volume, taken: &BTreeMap<Key, Arc<Lock>>) -> Option<Vec<Arc<Lock>>> {
+    keys_of(volume).map(|key| taken.get(&key).cloned()).collect()
+}
+
+pub(super) fn report_mounts<'a>(ctx: &Context, volumes: impl Iterator<Item = &'a Contents>) -> ExportReport {
+    let mut report = ExportReport::default();
+    for mount_point in volumes.flat_map(|contents| &contents.skipped_mounts) {
+        report.skip_mount(&format!("{}:{}", ctx.node_name, mount_point.display()));
+    }
+    report
+}

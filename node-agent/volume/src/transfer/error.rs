@@ -1,0 +1,65 @@
+//! Why a transfer fails.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use trellis_proto::file::FileError;
+use trellis_sandbox::SandboxError;
+
+use super::archive::ArchiveError;
+use crate::store::StoreError;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TransferError {
+    #[error("{0}")]
+    BadRequest(&'static str),
+    #[error("another transfer is using the volume or its Pods; try again when it has finished")]
+    Busy,
+    #[error("it is in use by Pod {0}")]
+    InUse(String),
+    #[error("it is in use by Pod {0}; stop the Pod, or use --replace to restart it on the new contents")]
+    WouldRestart(String),
+    #[error("it already holds data; use --replace to overwrite it")]
+    NotEmpty,
+    #[error("the node has a newer copy than this request expects")]
+    Fenced,
+    #[error("the node has no staged data of this restore")]
+    NotStaged,
+    #[error("cannot freeze Pod {pod}: {cause}")]
+    Freeze { pod: String, cause: Arc<Self> },
+    #[error("a container of Pod {0} was killed while the volume was being read; try again")]
+    Thawed(String),
+    #[error("Pod {0} is stopping a container, which cannot be frozen during its grace period; try again")]
+    Terminating(String),
+    #[error("the other side made no progress for {0} s")]
+    Stalled(u64),
+    #[error("the disk of {} is running out of space, so the local copy was deleted; try again", .0.display())]
+    CopyEvicted(PathBuf),
+    #[error("the other side disconnected")]
+    Disconnected,
+    #[error("the node agent is shutting down")]
+    Stopping,
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Kernel(#[from] SandboxError),
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+impl TransferError {
+    /// Whether it concerns the whole call, and not just one of its volumes.
+    pub fn ends_call(&self) -> bool {
+        matches!(self, Self::Stalled(_) | Self::Disconnected | Self::Stopping)
+    }
+}
+
+/// Starts `work` on a blocking thread at once.
+pub(super) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, TransferError> + Send + 'static,
+) -> impl Future<Output = Result<T, TransferError>> {
+    let task = tokio::task::spawn_blocking(work);
+    async { task.await.unwrap_or(Err(TransferError::Stopping)) }
+}

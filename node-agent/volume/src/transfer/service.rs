@@ -1,0 +1,162 @@
+//! The NodeVolumes gRPC service.
+
+mod captures;
+mod restores;
+
+use std::sync::Arc;
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status, Streaming};
+use trellis_model::storage;
+use trellis_proto::api::node_volumes_server::NodeVolumes;
+use trellis_proto::api::{
+    DiscardVolumeReply, DiscardVolumeRequest, MeasureVolumeRequest, ReadVolumesRequest, VolumeChunk, VolumeSummary,
+    VolumeUsage, WriteVolumeRequest,
+};
+
+use super::archive::{self, ArchiveError, Summary};
+use super::context::Context;
+use super::error::{TransferError, blocking};
+use super::read::{self, Users};
+use super::volume::Volume;
+use super::{capture, space, write};
+use crate::store::StoreError;
+
+/// Each holds a blocking thread and a few MB.
+const MAX_OPERATIONS: usize = 16;
+
+/// Serves NodeVolumes, NodeCaptures and NodeRestores.
+#[derive(Clone)]
+pub struct Service {
+    ctx: Arc<Context>,
+    slots: Arc<Semaphore>,
+}
+
+impl Service {
+    /// Its clones share one limit on concurrent operations.
+    pub fn new(ctx: Arc<Context>) -> Self {
+        Self { ctx, slots: Arc::new(Semaphore::new(MAX_OPERATIONS)) }
+    }
+
+    fn slot(&self) -> Result<OwnedSemaphorePermit, Status> {
+        Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
+            let node = &self.ctx.node_name;
+            Status::resource_exhausted(format!("node {node} is at its limit of {MAX_OPERATIONS} volume operations"))
+        })
+    }
+
+    fn decode(&self, json: &[u8]) -> Result<Volume, Status> {
+        Volume::decode(&self.ctx, json).map_err(|error| Status::invalid_argument(error.to_string()))
+    }
+
+    /// Starts an operation that runs to its end even if the caller goes away.
+    fn start<T, F>(&self, what: String, work: F) -> Result<impl Future<Output = Result<T, Status>> + use<T, F>, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, TransferError>> + Send + 'static,
+    {
+        let slot = self.slot()?;
+        let prefix = format!("cannot {what} on node {}", self.ctx.node_name);
+        let task = tokio::spawn(async move {
+            let result = work.await;
+            drop(slot);
+            result
+        });
+        Ok(async move { task.await.unwrap_or(Err(TransferError::Stopping)).map_err(|error| status(&prefix, &error)) })
+    }
+}
+
+#[tonic::async_trait]
+impl NodeVolumes for Service {
+    type ReadStream = BoxStream<'static, Result<VolumeChunk, Status>>;
+
+    async fn read(&self, request: Request<ReadVolumesRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        let request = request.into_inner();
+        let volumes = request.volumes.iter().map(|json| self.decode(json)).collect::<Result<Vec<_>, _>>()?;
+        let what = format!("read volume {}", volumes.iter().map(Volume::name).collect::<Vec<_>>().join(", "));
+        let policy = if request.require_unused { Users::Refuse } else { Users::Freeze };
+        let (out, chunks) = mpsc::channel(2);
+        let result = self.start(what, read::read(Arc::clone(&self.ctx), volumes, policy, out))?;
+        let trailers = stream::once(async { Err(result.await?.to_trailers()) });
+        Ok(Response::new(ReceiverStream::new(chunks).map(Ok).chain(trailers).boxed()))
+    }
+
+    async fn write(&self, request: Request<Streaming<WriteVolumeRequest>>) -> Result<Response<VolumeSummary>, Status> {
+        let mut messages = request.into_inner();
+        let first = messages.message().await?.unwrap_or_default();
+        let volume = self.decode(&first.volume)?;
+        let what = format!("write volume {}", volume.name());
+        let summary = self.start(what, write::write(Arc::clone(&self.ctx), volume, first, messages))?.await?;
+        Ok(Response::new(summary.into()))
+    }
+
+    async fn measure(&self, request: Request<MeasureVolumeRequest>) -> Result<Response<VolumeUsage>, Status> {
+        let request = request.into_inner();
+        let (ctx, volume) = (Arc::clone(&self.ctx), self.decode(&request.volume)?);
+        let what = format!("measure volume {}", volume.name());
+        let work = async move { blocking(move || measure(&ctx, &volume, request.skip_size)).await };
+        self.start(what, work)?.await
+    }
+
+    async fn discard(&self, request: Request<DiscardVolumeRequest>) -> Result<Response<DiscardVolumeReply>, Status> {
+        let request = request.into_inner();
+        let volume = self.decode(&request.volume)?;
+        let what = format!("delete the copy of volume {}", volume.name());
+        self.start(what, write::discard(Arc::clone(&self.ctx), volume, request.fence))?.await?;
+        Ok(Response::new(DiscardVolumeReply {}))
+    }
+}
+
+fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<VolumeUsage>, TransferError> {
+    let exists = volume.location.exists();
+    let is_new_here = storage::provisioned_on(&volume.object) == Some(&ctx.node_name)
+        && storage::directory_state(&volume.object).is_empty();
+    // Whoever only asks for existence may be giving up a broken disk.
+    if !skip_size && !is_new_here {
+        volume.location.check_disk()?;
+    }
+    let contents = (exists && !skip_size).then(|| volume.location.contents()).transpose()?;
+    let size = contents.as_ref().map(|contents| archive::measure(&contents.root)).transpose()?.unwrap_or_default();
+    let space = space::available(ctx, volume.location.file_system())?;
+    let mut reply = Response::new(VolumeUsage {
+        node: ctx.node_name.clone(),
+        exists,
+        used_bytes: size.allocated_bytes,
+        entries: size.entries,
+        available_bytes: space.bytes,
+        pods: volume.users(ctx)?.into_iter().map(|pod| pod.name).collect(),
+    });
+    if let Some(inodes) = space.inodes {
+        reply.metadata_mut().insert(trellis_proto::AVAILABLE_INODES_METADATA, inodes.into());
+    }
+    reply.metadata_mut().insert(trellis_proto::DEVICE_METADATA, space.device.into());
+    capture::report_mounts(ctx, contents.iter()).attach(reply.metadata_mut());
+    Ok(reply)
+}
+
+impl From<Summary> for VolumeSummary {
+    fn from(Summary { archive_bytes, entries, tree_digest }: Summary) -> Self {
+        Self { archive_bytes, entries, tree_digest }
+    }
+}
+
+fn status(prefix: &str, error: &TransferError) -> Status {
+    let (code, reason) = match error {
+        TransferError::Store(StoreError::Missing(_)) | TransferError::NotStaged => (Code::NotFound, "NotFound"),
+        TransferError::Archive(ArchiveError::File { .. } | ArchiveError::Spool(_))
+        | TransferError::Store(_)
+        | TransferError::Kernel(_)
+        | TransferError::Freeze { .. }
+        | TransferError::File(_) => (Code::Internal, "InternalError"),
+        TransferError::Stalled(_) | TransferError::Disconnected | TransferError::Stopping => {
+            (Code::FailedPrecondition, "ServiceUnavailable")
+        }
+        TransferError::BadRequest(_) | TransferError::Archive(_) => (Code::InvalidArgument, "BadRequest"),
+        _ => (Code::FailedPrecondition, "Conflict"),
+    };
+    let message = format!("{prefix}: {error}");
+    tracing::warn!("{message}");
+    trellis_proto::status::with_details(code, message, reason, Vec::new())
+}
