@@ -10,6 +10,7 @@
 pub mod announce;
 pub mod api;
 pub mod cluster;
+mod daemon;
 pub mod dns;
 pub mod doorkeeper;
 pub mod drift;
@@ -35,4 +36,5 @@ pub mod tunnel;
 pub mod virtual_ips;
 pub mod withdraw;
 
+pub use daemon::main;
 pub use pods::{ipam, links};
