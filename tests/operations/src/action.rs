@@ -42,6 +42,10 @@ impl Claim {
         if self == Self::Full { "limited" } else { "replicated" }
     }
 
+    pub fn stateful_set(self) -> &'static str {
+        if self == Self::Full { "full" } else { "db" }
+    }
+
     pub fn pod(self) -> &'static str {
         match self {
             Self::Db0 => "db-0",
@@ -58,7 +62,7 @@ impl fmt::Display for Claim {
     }
 }
 
-/// The file that one export or backup writes.
+/// The file that one export or backup writes, or the trash entry of one deleted claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Archive(pub u8);
 
@@ -119,10 +123,23 @@ pub enum Action {
     },
     /// Starts a restore of all claims, kills its command, and cancels it.
     CancelRestore(Archive),
+    /// Restores the replicas' Namespace with `--objects-only`, which must leave their data alone.
+    RestoreObjects(Archive),
+    /// Deletes this claim's StatefulSet with `--cascade=orphan`, and creates it again.
+    RecreateSet(Claim),
     Expand,
     Drain(Node),
     Scale(usize),
     DeleteClaim(Claim),
+    /// Deletes a claim whose data an `Undelete` brings back.
+    TrashClaim {
+        claim: Claim,
+        archive: Archive,
+    },
+    Undelete {
+        claim: Claim,
+        archive: Archive,
+    },
     Rotate(String),
     AddMember,
     RemoveMember,
@@ -140,10 +157,14 @@ pub enum Kind {
     RestoreNamespace,
     RestoreCluster,
     CancelRestore,
+    RestoreObjects,
+    RecreateSet,
     Expand,
     Drain,
     Scale,
     DeleteClaim,
+    TrashClaim,
+    Undelete,
     Rotate,
     Membership,
 }
@@ -167,10 +188,14 @@ impl Action {
             Self::Restore { scope: Scope::Namespace(_), .. } => Kind::RestoreNamespace,
             Self::Restore { scope: Scope::Cluster(_), .. } => Kind::RestoreCluster,
             Self::CancelRestore(_) => Kind::CancelRestore,
+            Self::RestoreObjects(_) => Kind::RestoreObjects,
+            Self::RecreateSet(_) => Kind::RecreateSet,
             Self::Expand => Kind::Expand,
             Self::Drain(_) => Kind::Drain,
             Self::Scale(_) => Kind::Scale,
             Self::DeleteClaim(_) => Kind::DeleteClaim,
+            Self::TrashClaim { .. } => Kind::TrashClaim,
+            Self::Undelete { .. } => Kind::Undelete,
             Self::Rotate(_) => Kind::Rotate,
             Self::AddMember | Self::RemoveMember => Kind::Membership,
         }
@@ -184,6 +209,8 @@ impl Action {
             | Self::Export { claim, .. }
             | Self::Import { claim, .. }
             | Self::DamagedImport { claim, .. }
+            | Self::TrashClaim { claim, .. }
+            | Self::Undelete { claim, .. }
             | Self::DeleteClaim(claim) => Some(claim),
             Self::Expand => Some(Claim::Full),
             _ => None,
@@ -195,6 +222,8 @@ impl Action {
             Self::Import { archive, .. }
             | Self::DamagedImport { archive, .. }
             | Self::Restore { archive, .. }
+            | Self::Undelete { archive, .. }
+            | Self::RestoreObjects(archive)
             | Self::CancelRestore(archive) => Some(archive),
             _ => None,
         }
@@ -202,23 +231,29 @@ impl Action {
 
     pub fn output(&self) -> Option<Archive> {
         match *self {
-            Self::Export { archive, .. } | Self::Backup(archive) => Some(archive),
+            Self::Export { archive, .. } | Self::TrashClaim { archive, .. } | Self::Backup(archive) => Some(archive),
             _ => None,
         }
     }
 
     pub fn is_restore(&self) -> bool {
-        matches!(self, Self::Restore { .. } | Self::CancelRestore(_))
+        matches!(self, Self::Restore { .. } | Self::CancelRestore(_) | Self::RestoreObjects(_) | Self::Undelete { .. })
+    }
+
+    /// Whether it can delete a claim, or replace it by another of the same name.
+    pub fn removes_claims(&self) -> bool {
+        use Kind::{DeleteClaim, RestoreCluster, RestoreNamespace, TrashClaim, Undelete};
+        matches!(self.kind(), DeleteClaim | TrashClaim | Undelete | RestoreNamespace | RestoreCluster)
     }
 
     /// Whether its command derives a key for seconds before it calls the cluster.
     pub fn starts_slowly(&self) -> bool {
-        self.is_restore() || self.kind() == Kind::Backup
+        (self.is_restore() && self.kind() != Kind::Undelete) || self.kind() == Kind::Backup
     }
 
     /// Whether a failure can leave work that only another command finishes.
     pub fn needs_resuming(&self) -> bool {
-        matches!(self, Self::Restore { .. } | Self::Rotate(_) | Self::AddMember | Self::RemoveMember)
+        self.reconfigures() || (self.is_restore() && self.kind() != Kind::CancelRestore)
     }
 
     /// Whether it changes the members or the keys, and so may close other commands' connections.

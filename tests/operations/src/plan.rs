@@ -7,6 +7,9 @@ use crate::action::{Action, Archive, CLAIMS, Claim, Damage, Kind, NODES, REPLICA
 
 const MAX_CONCURRENT: usize = 4;
 const MAX_DELAY_MS: u64 = 1000;
+/// The backup whose objects are restored. Between the two, the replicas keep their claims and get a new StatefulSet.
+const OBJECTS: Archive = Archive(6);
+const RECREATE_REPLICAS: Action = Action::RecreateSet(Claim::Db0);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Round {
@@ -76,7 +79,11 @@ pub fn generate(seed: u64, only: &[Kind]) -> Vec<Round> {
     let mut waiting = actions(rng);
     let is_chosen = |action: &Action| only.is_empty() || only.contains(&action.kind());
     let needed: Vec<_> = waiting.iter().filter(|action| is_chosen(action)).filter_map(Action::input).collect();
-    waiting.retain(|action| is_chosen(action) || action.output().is_some_and(|archive| needed.contains(&archive)));
+    let is_needed = |action: &Action| {
+        let prepares = if *action == RECREATE_REPLICAS { Some(OBJECTS) } else { action.output() };
+        prepares.is_some_and(|archive| needed.contains(&archive))
+    };
+    waiting.retain(|action| is_chosen(action) || is_needed(action));
     waiting.shuffle(rng);
 
     let mut rounds = Vec::new();
@@ -108,6 +115,7 @@ fn actions(rng: &mut StdRng) -> Vec<Action> {
     claims.shuffle(rng);
     claims.truncate(rng.random_range(3..=CLAIMS.len()));
     let damage = pick(rng, &[Damage::Truncated, Damage::FlippedBit]);
+    let (trashed, trash) = (pick(rng, &REPLICAS), Archive(5));
     vec![
         Action::Move { claim: pick(rng, &REPLICAS), to: pick(rng, &NODES) },
         Action::Move { claim: Claim::Full, to: pick(rng, &NODES) },
@@ -131,6 +139,12 @@ fn actions(rng: &mut StdRng) -> Vec<Action> {
         Action::Rotate(pick(rng, &["ca", "encryption-key", "token-key", "gossip-key"]).to_owned()),
         Action::AddMember,
         Action::RemoveMember,
+        Action::TrashClaim { claim: trashed, archive: trash },
+        Action::Undelete { claim: trashed, archive: trash },
+        Action::RecreateSet(Claim::Full),
+        Action::Backup(OBJECTS),
+        RECREATE_REPLICAS,
+        Action::RestoreObjects(OBJECTS),
     ]
 }
 
@@ -140,6 +154,9 @@ fn is_ready(action: &Action, waiting: &[Action]) -> bool {
     }
     match action {
         Action::Export { claim: Claim::Full, .. } => !waiting.contains(&Action::Expand),
+        Action::Backup(OBJECTS) => !waiting.iter().any(Action::removes_claims),
+        Action::RecreateSet(Claim::Db0) => !waiting.contains(&Action::Backup(OBJECTS)),
+        Action::RestoreObjects(_) => !waiting.contains(&RECREATE_REPLICAS),
         Action::RemoveMember => !waiting.contains(&Action::AddMember),
         // A machine that joined after the backup would have to be reset.
         Action::Restore { scope: Scope::Cluster(_), .. } => {
@@ -149,12 +166,16 @@ fn is_ready(action: &Action, waiting: &[Action]) -> bool {
     }
 }
 
-/// The pairs that never overlap. The model assumes that a backup has every claim.
+/// The pairs that never overlap. The model assumes that a backup has every claim and StatefulSet, and that the trash gets
+/// what a writer left.
 fn excludes(a: &Action, b: &Action) -> bool {
-    let removes_claims = matches!(b.kind(), Kind::DeleteClaim | Kind::RestoreNamespace | Kind::RestoreCluster);
+    let replaces_data =
+        b.is_restore() || (matches!(b.kind(), Kind::Import | Kind::DeleteClaim) && b.claim() == a.claim());
     (a.is_restore() && b.is_restore())
         || (a.reconfigures() && b.reconfigures())
-        || (a.kind() == Kind::Backup && removes_claims)
+        || (a.kind() == Kind::Backup && (b.removes_claims() || b.kind() == Kind::RestoreObjects))
+        || (a.kind() == Kind::RecreateSet && (b.is_restore() || matches!(b.kind(), Kind::Backup | Kind::RecreateSet)))
+        || (a.kind() == Kind::TrashClaim && replaces_data)
 }
 
 /// Those before the command exits.
@@ -167,6 +188,7 @@ fn phases(action: &Action) -> Vec<Phase> {
         Action::Restore { .. } => {
             vec![Phase::Staging, Phase::Restore(RestorePhase::Stopping), Phase::Restore(RestorePhase::Swapping)]
         }
+        Action::Undelete { .. } => vec![Phase::Restore(RestorePhase::Stopping), Phase::Restore(RestorePhase::Swapping)],
         Action::Rotate(_) => vec![printed("step 1"), printed("step 2")],
         Action::AddMember => vec![printed("joined")],
         Action::RemoveMember => vec![printed("is drained")],
@@ -220,5 +242,20 @@ mod tests {
     #[test]
     fn a_selection_keeps_what_it_needs() {
         assert_eq!(kinds(&generate(1, &[Kind::RestoreClaims])), [Kind::Backup, Kind::RestoreClaims]);
+        assert_eq!(kinds(&generate(1, &[Kind::Undelete])), [Kind::TrashClaim, Kind::Undelete]);
+    }
+
+    #[test]
+    fn objects_are_restored_over_a_recreated_stateful_set_with_the_same_claims() {
+        for (seed, only) in (0..200).flat_map(|seed| [(seed, &[][..]), (seed, &[Kind::RestoreObjects])]) {
+            let rounds = generate(seed, only);
+            let round_of =
+                |action: &Action| rounds.iter().position(|round| round.steps.iter().any(|step| step.action == *action));
+            let order =
+                [Action::Backup(OBJECTS), RECREATE_REPLICAS, Action::RestoreObjects(OBJECTS)].each_ref().map(round_of);
+            assert!(None < order[0] && order[0] < order[1] && order[1] < order[2], "seed {seed}: {order:?}");
+            let actions = rounds.iter().flat_map(|round| &round.steps).map(|step| &step.action);
+            assert!(actions.filter(|action| action.removes_claims()).all(|action| round_of(action) < order[0]));
+        }
     }
 }

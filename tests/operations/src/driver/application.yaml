@@ -22,6 +22,7 @@ metadata: {name: db, namespace: replicated}
 spec:
   replicas: 3
   podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
   selector: {matchLabels: {app: db}}
   volumeClaimTemplates:
   - metadata: {name: data}
@@ -61,6 +62,7 @@ metadata: {name: full, namespace: limited}
 spec:
   replicas: 1
   podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
   selector: {matchLabels: {app: full}}
   volumeClaimTemplates:
   - metadata: {name: data}

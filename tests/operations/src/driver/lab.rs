@@ -17,6 +17,7 @@ use crate::journal::{self, now};
 pub const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "operations-test");
 /// Where a node sees [`Lab::logs`].
 pub const LOGS_ON_NODE: &str = "/var/log/trellis";
+pub const APPLY: &str = "trellis apply -f application.yaml";
 const LIMIT: Duration = Duration::from_secs(120);
 
 pub struct Lab {
@@ -53,7 +54,7 @@ impl Lab {
         fs::write(lab.output.join("application.yaml"), include_str!("application.yaml"))?;
         lab.run("trellis image import image.tar --all-nodes").success()?;
         lab.run("trellis cluster settings set node-flap-backoff=0s").success()?;
-        lab.run("trellis apply -f application.yaml").success()?;
+        lab.run(APPLY).success()?;
         Ok(lab)
     }
 

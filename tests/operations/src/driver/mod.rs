@@ -1,10 +1,12 @@
 //! Runs a plan on a lab, and records what happened.
 
+mod ballast;
 mod command;
 mod faults;
 mod lab;
 mod operator;
 mod settle;
+mod trash;
 mod view;
 
 use std::fs;
@@ -13,6 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use clap::ValueEnum as _;
 
 use self::command::{Control, POLL_PERIOD, join};
 use self::faults::Target;
@@ -65,9 +68,17 @@ struct Driver<'a> {
 }
 
 pub fn run(args: &Args) -> Result<History> {
-    let rounds = plan::generate(args.seed, &args.only);
-    let planned = rounds.iter().flat_map(|round| &round.steps).map(|step| step.action.clone()).collect();
     let lab = &Lab::up(args)?;
+    let mut only = args.only.clone();
+    if only.is_empty() && !trash::is_supported(lab) {
+        eprintln!("these programs have no volume trash, so nothing is undeleted");
+        only.extend(Kind::value_variants().iter().filter(|kind| !matches!(kind, Kind::TrashClaim | Kind::Undelete)));
+    }
+    let rounds = plan::generate(args.seed, &only);
+    let planned: Vec<_> = rounds.iter().flat_map(|round| &round.steps).map(|step| step.action.clone()).collect();
+    if planned.iter().any(|action| matches!(action.kind(), Kind::RestoreNamespace | Kind::RestoreObjects)) {
+        ballast::create(lab)?;
+    }
     let current = Settler::new(lab).settle().context("the applications did not start")?;
     let mut driver = Driver { lab, history: History { planned, ..History::default() }, current, is_expanded: false };
     let result = driver.run(&rounds);

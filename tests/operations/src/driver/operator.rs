@@ -6,9 +6,10 @@ use std::thread;
 use anyhow::{Result, ensure};
 
 use super::command::{Control, POLL_PERIOD, join};
-use super::lab::{LOGS_ON_NODE, Lab, PASSPHRASE};
+use super::lab::{APPLY, LOGS_ON_NODE, Lab, PASSPHRASE};
 use super::settle::{self, until};
 use super::view::{RestoreStatus, View};
+use super::{ballast, trash};
 use crate::action::{Action, Archive, CLAIMS, Claim, Damage, EXPANDED_BYTES, EXTRA_NODE, Node, Scope};
 use crate::history::{Exit, Observation, Operation, Outcome};
 use crate::journal::now;
@@ -105,6 +106,12 @@ impl Operator<'_> {
                 let is_recorded = status.id != self.earlier_restore && status.phase <= RestorePhase::Completed;
                 (is_recorded || !status.pending_volumes.is_empty()).then(|| restore_claims_command(*archive, &[]))
             }
+            // Once the data is in place, the entry has left the trash.
+            Action::Undelete { .. } => {
+                let status = RestoreStatus::read(self.lab)?;
+                let is_done = status.id != self.earlier_restore && status.phase == RestorePhase::Completed;
+                is_done.then(|| "trellis cluster restore-status".to_owned())
+            }
             Action::AddMember if self.lab.directory(EXTRA_NODE).exists() => {
                 self.lab.run(&format!("trellis-lab start {EXTRA_NODE}"));
                 Some(format!("trellis cluster add {EXTRA_NODE}"))
@@ -140,10 +147,28 @@ impl Operator<'_> {
             Action::Backup(archive) => run(&format!("trellis cluster backup {} --volumes --force", file(archive))),
             Action::Restore { ref scope, archive } => run(&self.restore_command(scope, archive)?),
             Action::CancelRestore(archive) => self.cancel_restore(archive, control)?,
+            Action::RestoreObjects(archive) => {
+                run(&(self.restore_command(&Scope::Namespace(Claim::Db0), archive)? + " --objects-only"))
+            }
+            Action::RecreateSet(claim) => {
+                let (namespace, name) = (claim.namespace(), claim.stateful_set());
+                match run(&format!("trellis -n {namespace} delete statefulset {name} --cascade=orphan")) {
+                    Exit { outcome: Outcome::Succeeded, .. } => run(APPLY),
+                    not_deleted => not_deleted,
+                }
+            }
             Action::Expand => self.with_new_pod(Claim::Full, run(&expand_command())),
             Action::Drain(node) => run(&format!("trellis drain {node} --move-volumes")),
             Action::Scale(replicas) => run(&scale_command(replicas)),
             Action::DeleteClaim(claim) => self.delete_claim(claim)?,
+            Action::TrashClaim { claim, archive } => {
+                trash::expect_entry(self.lab, claim, &file(archive))?;
+                self.delete_claim(claim)?
+            }
+            Action::Undelete { claim, archive } => {
+                let entry = trash::find_entry(self.lab, &file(archive))?;
+                run(&format!("trellis -n {} volume undelete {entry} --replace", claim.namespace()))
+            }
             Action::Rotate(ref key) if key == "token-key" => run("trellis cluster rotate token-key --grace-period 0"),
             Action::Rotate(ref key) => run(&format!("trellis cluster rotate {key}")),
             Action::AddMember => run(&format!("trellis-lab add {EXTRA_NODE} --control-plane")),
@@ -190,6 +215,7 @@ impl Operator<'_> {
         Ok(match scope {
             Scope::Claims(claims) => restore_claims_command(archive, claims),
             Scope::Namespace(claim) => {
+                ballast::delete(self.lab, claim.namespace());
                 format!("trellis cluster restore {} --only-namespace {} --yes", file(archive), claim.namespace())
             }
             Scope::Cluster(node) => {

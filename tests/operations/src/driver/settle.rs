@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::lab::Lab;
+use super::lab::{APPLY, Lab};
 use super::operator::{expand_command, scale_command};
 use super::view::{RestoreStatus, View};
 use crate::action::{CLAIMS, Claim, EXPANDED_BYTES, EXTRA_NODE, NODES, REPLICAS};
@@ -79,7 +79,9 @@ impl<'a> Settler<'a> {
         let seen = view.observation();
         let cordoned = NODES.iter().filter(|node| view.find("Node", node).is_some_and(|node| node.spec.unschedulable));
         let mut commands: Vec<_> = cordoned.map(|node| format!("trellis uncordon {node}")).collect();
-        if seen.replicas != REPLICAS.len() {
+        if CLAIMS.iter().any(|claim| view.find("StatefulSet", claim.stateful_set()).is_none()) {
+            commands.push(APPLY.to_owned());
+        } else if seen.replicas != REPLICAS.len() {
             commands.push(scale_command(REPLICAS.len()));
         }
         let requested = view.claim(Claim::Full).map(|claim| claim.spec.resources.requests.bytes());

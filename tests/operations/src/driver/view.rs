@@ -40,7 +40,7 @@ pub struct Metadata {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Spec {
-    volume_name: String,
+    pub volume_name: String,
     replicas: usize,
     pub unschedulable: bool,
     pub resources: Resources,
@@ -139,7 +139,7 @@ impl RestoreStatus {
     }
 }
 
-fn json<T: DeserializeOwned>(lab: &Lab, line: &str) -> Result<T> {
+pub fn json<T: DeserializeOwned>(lab: &Lab, line: &str) -> Result<T> {
     let text = lab.query(line).success().with_context(|| format!("`{line}` failed"))?;
     serde_json::from_str(&text).with_context(|| format!("unexpected output of `{line}`"))
 }

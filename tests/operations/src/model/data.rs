@@ -1,7 +1,7 @@
 //! Follows each claim's data from one writer to the next.
 //!
 //! A writer must find what its predecessor left, or what an operation put there between the two. An archive holds one
-//! state that its volume had while the export or backup ran.
+//! state that its volume had while the export or backup ran. The trash holds the last state of a deleted volume.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,9 @@ impl<'a> Replacement<'a> {
         let is_certain = operation.exit.outcome == Outcome::Succeeded;
         let applies = match &operation.action {
             Action::Import { claim: target, .. } => *target == claim && !definitely_failed(round, operation),
-            Action::DeleteClaim(target) => *target == claim,
+            Action::DeleteClaim(target)
+            | Action::TrashClaim { claim: target, .. }
+            | Action::Undelete { claim: target, .. } => *target == claim,
             Action::Restore { scope, .. } => scope.contains(claim),
             Action::CancelRestore(_) => !is_certain,
             _ => false,
@@ -143,7 +145,18 @@ impl<'a> Model<'a> {
     fn installs(&self, replacement: &Replacement<'_>, state: &[Segment]) -> bool {
         let Some(archive) = replacement.operation.action.input() else { return state.is_empty() };
         let Some((source, claim)) = self.source(archive, replacement.claim) else { return false };
-        source.ended < replacement.operation.started && self.held(claim, state, source.started, source.ended)
+        let is_in_archive = || match source.action {
+            Action::TrashClaim { .. } => self.was_deleted(claim, state, source),
+            _ => self.held(claim, state, source.started, source.ended),
+        };
+        source.ended < replacement.operation.started && is_in_archive()
+    }
+
+    /// Whether `state` has every write that was acknowledged on the volume that `deletion` deleted.
+    fn was_deleted(&self, claim: Claim, state: &[Segment], deletion: &Operation) -> bool {
+        let mut pairs = self.writers(claim).zip(self.writers(claim).skip(1));
+        let last = pairs.find(|(_, next)| next.started >= deletion.started && next.found.is_empty());
+        last.is_some_and(|(writer, _)| wrote(writer, state, Time::MAX, Time::MAX))
     }
 
     /// Whether the claim can have held `state` between two times.

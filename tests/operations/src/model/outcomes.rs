@@ -74,14 +74,16 @@ fn has_effect(operation: &Operation, before: &Observation, seen: &Observation) -
 }
 
 fn can_undo(other: &Action, action: &Action) -> bool {
-    let restores_objects = matches!(other.kind(), Kind::RestoreNamespace | Kind::RestoreCluster);
+    let restores_objects = matches!(other.kind(), Kind::RestoreNamespace | Kind::RestoreCluster | Kind::RestoreObjects);
     match action.kind() {
         Kind::Move | Kind::CancelMove | Kind::Drain => {
-            let relocates = matches!(other.kind(), Kind::Move | Kind::CancelMove | Kind::Drain | Kind::DeleteClaim);
+            let relocates =
+                matches!(other.kind(), Kind::Move | Kind::CancelMove | Kind::Drain) || other.removes_claims();
             let shares_claim = other.claim().zip(action.claim()).is_none_or(|(a, b)| a == b);
             restores_objects || (relocates && shares_claim)
         }
-        Kind::Expand | Kind::Scale => restores_objects,
+        Kind::Expand => restores_objects,
+        Kind::Scale => restores_objects || other.kind() == Kind::RecreateSet,
         _ => false,
     }
 }

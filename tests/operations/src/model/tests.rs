@@ -193,6 +193,33 @@ fn a_cancelled_restore_changes_everything_or_nothing() {
 }
 
 #[test]
+fn deleted_data_comes_back_with_every_acknowledged_write() {
+    let (claim, archive) = (Db0, ARCHIVE);
+    let undeleted = |outcome| {
+        let history = History::default().writer(Db0, 0, 200, &[]).writer(Db0, 230, 400, &[]);
+        let deleted = history.round(Action::TrashClaim { claim, archive }, 150, 220, Succeeded);
+        deleted.round(Action::Undelete { claim, archive }, 390, 420, outcome)
+    };
+    undeleted(Succeeded).writer(Db0, 430, 500, &[(0, 20)]).expect(&[]);
+    for lost in [&[(0, 19)][..], &[]] {
+        undeleted(Succeeded).writer(Db0, 430, 500, lost).expect(&["wrong data", "false success"]);
+    }
+    undeleted(Succeeded).writer(Db0, 430, 500, &[(230, 17)]).expect(&["false success"]);
+    // The entry is not in the trash.
+    undeleted(Failed).expect(&["unfinished"]);
+}
+
+#[test]
+fn a_new_stateful_set_and_restored_objects_leave_the_data_alone() {
+    for action in [Action::RecreateSet(Db0), Action::RestoreObjects(ARCHIVE)] {
+        let found = |state| backed_up(400).round(action.clone(), 190, 220, Succeeded).writer(Db0, 230, 400, state);
+        found(&[(0, 20)]).expect(&[]);
+        found(&[(0, 4)]).expect(&["wrong data"]);
+        found(&[]).expect(&["wrong data"]);
+    }
+}
+
+#[test]
 fn exit_codes_agree_with_the_cluster() {
     let alone = |action, outcome| History::default().round(action, 0, 10, outcome);
     let moved = |outcome| alone(MOVE, outcome).edit(|round| round.ending = Ending::Settled(on_node(2)));

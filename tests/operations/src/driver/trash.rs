@@ -1,0 +1,59 @@
+//! Finds the trash entry of a deleted claim. A run ends long before an entry expires, so a missing one is lost data.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::lab::Lab;
+use super::view::{View, json};
+use crate::action::Claim;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Listing {
+    /// Newest first.
+    items: Vec<Entry>,
+    unreachable_nodes: Vec<serde_json::Value>,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    id: String,
+    volume: String,
+    reason: String,
+}
+
+/// A restore of the cluster can bring a deleted volume's name back, so the name alone may match several entries.
+#[derive(Serialize, Deserialize)]
+struct Expected {
+    volume: String,
+    earlier_entries: Vec<String>,
+}
+
+pub fn is_supported(lab: &Lab) -> bool {
+    lab.query("trellis volume trash --help").code == Some(0)
+}
+
+fn list(lab: &Lab) -> Result<Vec<Entry>> {
+    let Listing { items, unreachable_nodes } = json(lab, "trellis volume trash -A -o json")?;
+    ensure!(unreachable_nodes.is_empty(), "cannot list the whole trash: {unreachable_nodes:?}");
+    Ok(items)
+}
+
+/// Records in `file` how to recognize the entry of a claim that is about to be deleted.
+pub fn expect_entry(lab: &Lab, claim: Claim, file: &str) -> Result<()> {
+    let view = View::of_kinds(lab, "pvc")?;
+    let volume = view.claim(claim).with_context(|| format!("{claim} does not exist"))?.spec.volume_name.clone();
+    let earlier_entries = list(lab)?.into_iter().map(|entry| entry.id).collect();
+    Ok(fs::write(lab.output.join(file), serde_json::to_vec(&Expected { volume, earlier_entries })?)?)
+}
+
+/// Returns the entry's ID.
+pub fn find_entry(lab: &Lab, file: &str) -> Result<String> {
+    let Expected { volume, earlier_entries } = serde_json::from_slice(&fs::read(lab.output.join(file))?)?;
+    let is_expected =
+        |entry: &Entry| entry.volume == volume && entry.reason == "Deleted" && !earlier_entries.contains(&entry.id);
+    let entry = list(lab)?.into_iter().rfind(is_expected);
+    Ok(entry.with_context(|| format!("the data of volume {volume} is not in the trash"))?.id)
+}
