@@ -3,16 +3,14 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::admissionregistration::v1::{ExpressionWarning, ValidatingAdmissionPolicySpec};
-use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 use trellis_model::Resource;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::compile::Spec;
 use crate::cel::{CompileError, Shape, Type};
 use crate::crd::CustomResourceDefinition;
 use crate::pattern::Compiler;
-use crate::schemas::builtin;
+use crate::schemas::{Definitions, OBJECT_META, builtin};
 
 /// As in Kubernetes.
 const MAX_KINDS: usize = 10;
@@ -38,16 +36,16 @@ impl Candidate<'_> {
     }
 
     fn type_(&self) -> Type {
-        let mut generator = SchemaGenerator::default();
+        let mut definitions = Definitions::default();
         let (schema, is_custom) = match self.schema {
-            Source::Builtin(kind) => (builtin(kind).map(|define| Value::from(define(&mut generator))), false),
+            Source::Builtin(kind) => (builtin(kind).map(|name| definitions.add(name)), false),
             Source::Custom(crd, index) => {
                 let mut schema = json!(crd.spec.versions[index].schema)["openAPIV3Schema"].take();
-                schema["properties"]["metadata"] = generator.subschema_for::<ObjectMeta>().into();
+                schema["properties"]["metadata"] = definitions.add(OBJECT_META);
                 (Some(schema), true)
             }
         };
-        let definitions = generator.take_definitions(false).into();
+        let definitions = Value::from(definitions.into_map());
         Shape::with_definitions(&schema.unwrap_or_default(), is_custom, &definitions).type_.clone()
     }
 }

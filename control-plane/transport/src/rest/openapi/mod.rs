@@ -168,6 +168,23 @@ mod tests {
         assert_eq!(ports["x-kubernetes-list-map-keys"], json!(["port", "protocol"]));
     }
 
+    /// The checksums are those of the schemas that 0.4.0 serves, which it builds with `schemars`. They change with the
+    /// release of Kubernetes, and when one of these groups gets a new kind.
+    #[test]
+    fn the_schema_table_gives_the_schemas_of_k8s_openapi() {
+        for (group_version, expected) in [
+            ("api/v1", 0x0b3f_d579),
+            ("apis/apps/v1", 0xf165_099b),
+            ("apis/apiextensions.k8s.io/v1", 0x2266_325e),
+            ("apis/admissionregistration.k8s.io/v1", 0xd288_faf9),
+        ] {
+            let kinds: Vec<_> = Resource::ALL.into_iter().filter(|kind| prefix(*kind) == group_version).collect();
+            let mut checksum = flate2::Crc::new();
+            checksum.update(document(&kinds)["components"]["schemas"].to_string().as_bytes());
+            assert_eq!(checksum.sum(), expected, "{group_version}");
+        }
+    }
+
     #[test]
     fn no_document_has_empty_values_that_go_would_drop() {
         let v3 = document(&Resource::ALL);

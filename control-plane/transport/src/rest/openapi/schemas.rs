@@ -1,15 +1,13 @@
 //! The schemas of kinds. Built-in ones come from `k8s-openapi`, with Kubernetes' extensions added from the merge table.
 
-use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema as _, SchemaGenerator};
 use serde_json::{Map, Value, json};
-use trellis_apiserver::schemas::{Define, builtin};
+use trellis_apiserver::schemas::{self, Definitions, OBJECT_META, builtin};
 use trellis_model::Resource;
-use trellis_model::k8s_openapi::api;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use trellis_model::schema::{Rules, Type};
 
-const DEFINITIONS: &str = "/components/schemas";
+const CONFIG_MAP: &str = "io.k8s.api.core.v1.ConfigMap";
+const LIST_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
+const SCALE: &str = "io.k8s.api.autoscaling.v1.Scale";
 pub(super) const KIND_EXTENSION: &str = "x-kubernetes-group-version-kind";
 
 /// A schema that describes a whole request or response body.
@@ -22,13 +20,13 @@ pub(super) struct Named {
 
 impl Named {
     pub fn reference(&self) -> Value {
-        json!({"$ref": format!("#{DEFINITIONS}/{}", self.name)})
+        schemas::reference(&self.name)
     }
 }
 
 /// Collects the schemas of some kinds, with all that they refer to.
 pub(super) struct Schemas {
-    generator: SchemaGenerator,
+    builtin: Definitions,
     /// Schemas that `k8s-openapi` does not define: lists and custom resources.
     own: Map<String, Value>,
     /// The group, version and kind of each [`Named`] schema.
@@ -37,14 +35,13 @@ pub(super) struct Schemas {
 
 impl Schemas {
     pub fn new() -> Self {
-        let settings = SchemaSettings::default().with(|settings| settings.definitions_path = DEFINITIONS.into());
-        Self { generator: settings.into_generator(), own: Map::new(), ids: Map::new() }
+        Self { builtin: Definitions::default(), own: Map::new(), ids: Map::new() }
     }
 
     pub fn add_kind(&mut self, kind: Resource) -> Named {
         let id = json!({"group": kind.group(), "version": kind.version(), "kind": kind.name()});
-        if let Some(define) = builtin(kind) {
-            return self.add_builtin(define, id);
+        if let Some(name) = builtin(kind) {
+            return self.add_builtin(name, id);
         }
         let mut schema = kind.custom_schema().map_or_else(|| json!({"type": "object"}), |c| c.openapi().clone());
         self.add_object_fields(&mut schema);
@@ -58,7 +55,7 @@ impl Schemas {
         let mut schema = json!({"description": format!("A list of {} objects.", kind.name()), "type": "object",
             "required": ["items"], "properties": {"items": {"type": "array", "items": item.reference()}}});
         self.add_object_fields(&mut schema);
-        let metadata = Value::from(self.generator.subschema_for::<ListMeta>());
+        let metadata = self.builtin.add(LIST_META);
         schema["properties"]["metadata"] = json!({"description": "Standard list metadata.", "allOf": [metadata]});
         let name = format!("{}{}", item.name.strip_suffix(kind.name()).unwrap_or_default(), kind.list_kind());
         self.own.insert(name.clone(), schema);
@@ -67,21 +64,21 @@ impl Schemas {
 
     pub fn add_scale(&mut self) -> Named {
         let id = json!({"group": "autoscaling", "version": "v1", "kind": "Scale"});
-        self.add_builtin(SchemaGenerator::subschema_for::<api::autoscaling::v1::Scale>, id)
+        self.add_builtin(SCALE, id)
     }
 
     /// Adds `apiVersion`, `kind` and `metadata` as the built-in kinds describe them.
     fn add_object_fields(&mut self, schema: &mut Value) {
-        let mut builtin = Value::from(api::core::v1::ConfigMap::json_schema(&mut self.generator));
+        self.builtin.add(OBJECT_META);
+        let mut builtin = schemas::schema(CONFIG_MAP);
         annotate(&mut builtin, None);
         for field in ["apiVersion", "kind", "metadata"] {
             schema["properties"][field] = builtin["properties"][field].take();
         }
     }
 
-    fn add_builtin(&mut self, define: Define, id: Value) -> Named {
-        let reference = Value::from(define(&mut self.generator));
-        let name = reference["$ref"].as_str().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+    fn add_builtin(&mut self, name: &str, id: Value) -> Named {
+        self.builtin.add(name);
         self.named(name.to_owned(), id)
     }
 
@@ -92,7 +89,7 @@ impl Schemas {
 
     /// All schemas by name.
     pub fn finish(mut self) -> Map<String, Value> {
-        let mut schemas = self.generator.take_definitions(false);
+        let mut schemas = self.builtin.into_map();
         for (name, schema) in &mut schemas {
             let short = name.rmatch_indices('.').nth(2).map_or(name.as_str(), |(dot, _)| &name[dot + 1..]);
             // The merge table has the mutating admission policies under the version that is served.
