@@ -10,11 +10,11 @@ use trellis_model::resource::is_custom_group;
 use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, conditions, node_loss};
 
-use crate::admission::stored;
 use crate::crd::CustomScale;
+use crate::encode::key_of;
 use crate::ops::Ops;
-use crate::ops::encode::key_of;
 use crate::queries::controller_of;
+use crate::stored::stored;
 
 /// The objects of the budget's Namespace that its numbers depend on.
 pub trait Lookup {

@@ -6,9 +6,12 @@ use serde::{Deserialize, Serialize};
 use trellis_proto::pki::{self, CertificateAuthority, KeyAnd, PkiError, UserSubject};
 use trellis_store::{Command, Op, Store, SysWhen};
 
+use crate::clock::now_millis;
+use crate::error::ApiError;
 use crate::keys::{self, Step};
 use crate::names::FRONT_PROXY_CA as KEY;
-use crate::ops::{ApiError, Ops, Sealer, now_millis};
+use crate::ops::Ops;
+use crate::seal::Sealer;
 
 /// The common name of the members' client certificates.
 pub const CLIENT_NAME: &str = "front-proxy-client";

@@ -94,7 +94,7 @@ pub fn key_report(daemon: &Identity) -> String {
 /// Deletes the reports of a machine's daemons.
 pub fn forget_key_reports(store: &Store, node: &str) -> Vec<Op> {
     let daemons = [Identity::Member, Identity::Agent, Identity::Netd].map(|role| role(node.to_owned()));
-    daemons.iter().filter_map(|daemon| crate::keys::delete(store, &key_report(daemon))).collect()
+    daemons.iter().filter_map(|daemon| delete_if_present(store, &key_report(daemon))).collect()
 }
 
 /// A member that joined.
@@ -128,4 +128,9 @@ pub const LEVEL_4_SINCE: &str = "served-since/level-4";
 /// The revision from which a kind is served. The leader records it when the feature level has risen.
 pub fn served_since(kind: Resource) -> String {
     format!("served-since/{}", kind.qualified_plural())
+}
+
+/// Deletes a system record if it exists.
+pub fn delete_if_present(store: &Store, key: &str) -> Option<Op> {
+    store.sys_get(key).map(|_| Op::SysDelete { key: key.to_owned(), when: SysWhen::Always })
 }

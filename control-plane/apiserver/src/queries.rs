@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PodTemplateSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use trellis_model::conditions;
 use trellis_model::storage::IS_DEFAULT_CLASS;
+use trellis_model::{AnyObject, conditions};
 
 const BETA_IS_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-class";
 
@@ -35,4 +35,19 @@ pub fn default_class<'a>(classes: impl Iterator<Item = &'a StorageClass>) -> Opt
     let created = |class: &StorageClass| class.metadata.creation_timestamp.as_ref().map(|time| time.0);
     let newest = classes.filter(is_default).max_by_key(|class| (created(class), Reverse(class.metadata.name.clone())));
     newest?.metadata.name.clone()
+}
+
+/// The Pod template of a workload or of a PodTemplate.
+pub(crate) fn pod_template(object: &AnyObject) -> Option<&PodTemplateSpec> {
+    match object {
+        AnyObject::CronJob(cron_job) => Some(&cron_job.spec.as_ref()?.job_template.spec.as_ref()?.template),
+        AnyObject::DaemonSet(set) => Some(&set.spec.as_ref()?.template),
+        AnyObject::Deployment(deployment) => Some(&deployment.spec.as_ref()?.template),
+        AnyObject::Job(job) => Some(&job.spec.as_ref()?.template),
+        AnyObject::PodTemplate(template) => template.template.as_ref(),
+        AnyObject::ReplicaSet(set) => set.spec.as_ref()?.template.as_ref(),
+        AnyObject::ReplicationController(controller) => controller.spec.as_ref()?.template.as_ref(),
+        AnyObject::StatefulSet(set) => Some(&set.spec.as_ref()?.template),
+        _ => None,
+    }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use trellis_model::settings::{self, Settings};
 use trellis_store::{Op, Store, SysWhen};
 
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 const PREFIX: &str = "settings/";
 

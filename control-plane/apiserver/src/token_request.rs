@@ -13,9 +13,9 @@ use trellis_store::Store;
 
 use super::ops::{ApiError, Ops, Target};
 use super::reviews::{AUTHENTICATION, parse, with_status};
-use crate::admission::stored;
 use crate::auth::token::{API_AUDIENCE, Bound, Claims, ObjectRef};
 use crate::auth::{Caller, access_to, pod_volumes};
+use crate::stored::stored;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use trellis_model::Resource;
 
 use crate::auth::{Caller, UserInfo};
+use crate::ops::WriteOptions;
 use crate::ops::delete::{DeleteArgs, Propagation};
-use crate::ops::{Target, WriteOptions};
+use crate::target::Target;
 
 const MAX_WARNINGS: usize = 64;
 const MAX_WARNING_BYTES: usize = 1024;

@@ -8,9 +8,9 @@ use trellis_model::{AnyObject, FieldError, Typed as _};
 use trellis_proto::pki::{self, PkiError, SigningRequest};
 
 use super::{Plugin, Request};
-use crate::auth::token::now_seconds;
 use crate::certificates::{APPROVED, CLIENT_SIGNER, DENIED, conditions, issued};
-use crate::ops::ApiError;
+use crate::clock::now_seconds;
+use crate::error::ApiError;
 
 pub(super) struct CertificateRequests;
 

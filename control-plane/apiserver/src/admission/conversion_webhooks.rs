@@ -3,7 +3,7 @@
 use trellis_model::{AnyObject, Resource};
 
 use super::{Plugin, Request};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct ConversionWebhooks;
 

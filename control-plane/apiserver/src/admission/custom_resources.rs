@@ -4,7 +4,7 @@ use trellis_model::resource::is_custom_group;
 use trellis_store::{Op, Store, When};
 
 use super::{Admission, Plugin};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct CustomResources;
 

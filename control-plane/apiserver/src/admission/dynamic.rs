@@ -7,7 +7,7 @@ use trellis_model::{Resource, Subresource};
 use super::policy::{self, Policies};
 use super::webhook::Webhooks;
 use super::{Attributes, Payload, Review, expressions};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 use trellis_store::{Derived, Store, Versioned};
 
 const GROUP: &str = "admissionregistration.k8s.io";

@@ -5,7 +5,7 @@ use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_model::{AnyObject, Resource, Subresource};
 
 use super::{Plugin, Request, stored};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct EphemeralContainers;
 

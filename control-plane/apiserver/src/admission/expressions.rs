@@ -8,7 +8,7 @@ use trellis_model::{AnyObject, FieldError, Resource};
 
 use super::{Attributes, Operation, Review, policy};
 use crate::cel::MatchConditions;
-use crate::ops::ApiError;
+use crate::error::ApiError;
 use crate::pattern::Compiler;
 use crate::{background, crd};
 

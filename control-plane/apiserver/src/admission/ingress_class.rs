@@ -7,7 +7,7 @@ use trellis_model::k8s_openapi::api::networking::v1::IngressClass;
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{Plugin, Request, stored_in};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct IngressClasses;
 

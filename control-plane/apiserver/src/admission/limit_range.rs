@@ -6,7 +6,7 @@ use trellis_model::resources::{pod_limits, pod_requests};
 use trellis_model::{AnyObject, Subresource, storage};
 
 use super::{Plugin, Request, stored_in};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct LimitRanges;
 

@@ -49,9 +49,9 @@ pub(crate) use dynamic::Hooks;
 pub use grandfathered::{IgnoredFields, adapt_grandfathered, next_pod};
 pub use matching::AlternateVersion;
 pub(crate) use matching::{Matcher, Version};
+pub use pipeline::set_propagation;
 pub use pipeline::{AGGREGATED_CONTENT, Admission, Change, FOREGROUND, ORPHAN, Prepared, Rejection, has_finalizers};
 pub(crate) use pipeline::{Fate, Settled};
-pub use pipeline::{random_uid, set_propagation};
 pub use policy::type_warnings;
 pub(crate) use review::{Payload, Review, View};
 pub use service_allocation::restored as restored_services;
@@ -60,7 +60,10 @@ use trellis_model::{AnyObject, Subresource};
 use trellis_store::{Derived, Op, Store};
 
 use crate::auth::Caller;
-use crate::ops::ApiError;
+use crate::error::ApiError;
+use crate::stored::parse;
+pub use crate::stored::{stored, stored_in};
+pub use crate::uid::random_uid;
 
 /// In the order in which they run.
 const PLUGINS: &[&dyn Plugin] = &[
@@ -141,32 +144,4 @@ pub trait Plugin: Sync {
     fn extend(&self, _admission: &Admission, _store: &Store, _ops: &mut Vec<Op>) -> Result<(), ApiError> {
         Ok(())
     }
-}
-
-/// A stored object of a kind that is not encrypted, if it exists.
-///
-/// # Errors
-/// [`ApiError::Internal`] if it cannot be decoded.
-pub fn stored<T: trellis_model::Typed>(store: &Store, namespace: &str, name: &str) -> Result<Option<T>, ApiError> {
-    let found = store.get(&crate::ops::encode::key_of(T::RESOURCE, namespace, name));
-    found.map(|found| parse(&found.object.json)).transpose()
-}
-
-/// All stored objects of a kind in a Namespace, or of a cluster-scoped kind, with their revisions.
-///
-/// # Errors
-/// [`ApiError::Internal`] if one cannot be decoded.
-pub fn stored_in<T: trellis_model::Typed>(store: &Store, namespace: &str) -> Result<Vec<(u64, T)>, ApiError> {
-    let kind = (T::RESOURCE.group(), T::RESOURCE.name());
-    let items = if namespace.is_empty() {
-        store.list(kind, None, None, 0, None).map_err(|e| ApiError::Internal(e.to_string()))?.items
-    } else {
-        store.in_namespace(kind, namespace)
-    };
-    items.iter().map(|found| Ok((found.revision, parse(&found.object.json)?))).collect()
-}
-
-/// Decodes the JSON of a stored object.
-fn parse<T: trellis_model::Typed>(json: &[u8]) -> Result<T, ApiError> {
-    T::from_json(json).map_err(|e| ApiError::Internal(format!("cannot decode a stored {}: {e}", T::RESOURCE)))
 }

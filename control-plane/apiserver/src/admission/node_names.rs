@@ -1,10 +1,11 @@
 //! Deleting a Node frees its name, so that a machine can join under it again.
 
+use trellis_model::Resource;
 use trellis_store::{Op, Store};
 
 use super::{Admission, Plugin};
-use crate::ops::ApiError;
-use crate::ops::delete::names_freed;
+use crate::error::ApiError;
+use crate::names;
 
 pub(super) struct NodeNames;
 
@@ -14,4 +15,14 @@ impl Plugin for NodeNames {
         ops.extend(freed);
         Ok(())
     }
+}
+
+/// What goes with the Nodes that `ops` remove: their names, which may be joined with again. For
+/// everybody who removes objects, in the same transaction, after `ops`.
+fn names_freed(store: &Store, ops: &[Op]) -> Vec<Op> {
+    let removed = ops.iter().filter_map(|op| match op {
+        Op::Delete { key, .. } if key.kind == Resource::Node.name() && key.group.is_empty() => Some(&*key.name),
+        _ => None,
+    });
+    removed.flat_map(|node| names::freed(store, node)).collect()
 }

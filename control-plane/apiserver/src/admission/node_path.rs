@@ -5,7 +5,7 @@ use trellis_model::AnyObject;
 use trellis_model::storage::node_path::{self, ANNOTATION, FEATURE_LEVEL};
 
 use super::{Plugin, Request};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct NodePaths;
 

@@ -20,11 +20,13 @@ use super::{
 use crate::auth::Caller;
 use crate::conversion::Conversions;
 use crate::crd::Catalog;
+use crate::encode::{Encoded, decode, encode};
+use crate::error::ApiError;
 use crate::ops::admit::is_status_report;
-use crate::ops::encode::{Encoded, decode, encode};
 use crate::ops::ownership::{is_applied, record_controller_update};
-use crate::ops::{ApiError, Sealer};
 use crate::outbound::WebhookClient;
+use crate::seal::Sealer;
+use crate::uid::random_uid;
 
 /// Kubernetes' finalizer of `--cascade=foreground`.
 pub const FOREGROUND: &str = "foregroundDeletion";
@@ -466,11 +468,6 @@ impl Admission {
         }
         Prepared::new(new, &self.sealer)
     }
-}
-
-/// The thread's generator is a CSPRNG and needs no system call.
-pub fn random_uid() -> Uuid {
-    uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }
 
 fn has_extension_servers(store: &Store) -> bool {

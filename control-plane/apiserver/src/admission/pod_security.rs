@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 
 use trellis_model::field::Path;
-use trellis_model::k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, PodTemplateSpec};
+use trellis_model::k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec};
 use trellis_model::pod_security::{LABEL_PREFIX, Level, violations};
 use trellis_model::{AnyObject, FieldError, Resource, Subresource};
 
 use super::{Plugin, Request, stored_in};
-use crate::ops::ApiError;
-use crate::ops::encode::key_of;
+use crate::encode::key_of;
+use crate::error::ApiError;
+use crate::queries::pod_template;
 
 /// Pods that are named when a Namespace gets a stricter level.
 const MAX_PODS_NAMED: usize = 10;
@@ -66,10 +67,8 @@ fn warning(level: Level, found: Vec<String>) -> Option<String> {
 }
 
 fn check_template(request: &Request<'_>, object: &AnyObject) -> Option<String> {
-    let (_, path) = object.kind().info().pod_spec_path.split_last()?;
+    let template = pod_template(object)?;
     let warn = Some(levels(request, object.namespace()).1).filter(|level| *level != Level::Privileged)?;
-    let template = path.iter().fold(object.to_value(), |mut value, field| value[field].take());
-    let template: PodTemplateSpec = serde_json::from_value(template).ok()?;
     warning(warn, violations(warn, template.metadata.as_ref(), template.spec.as_ref()?))
 }
 

@@ -8,7 +8,7 @@ use trellis_model::k8s_openapi::api::scheduling::v1::PriorityClass;
 use trellis_model::{AnyObject, Resource};
 
 use super::{Plugin, Request, parse, stored};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 const DEFAULT_PREEMPTION_POLICY: &str = "PreemptLowerPriority";
 

@@ -6,7 +6,7 @@ use trellis_model::resources::{Amounts, is_finished, node_allocatable, pod_reque
 use trellis_model::{AnyObject, Quantity, Resource, Subresource};
 
 use super::{Plugin, Request, parse, stored};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct Resize;
 

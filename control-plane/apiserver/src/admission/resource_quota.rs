@@ -11,8 +11,8 @@ use trellis_model::{AnyObject, Resource, node_loss};
 use trellis_store::{Key, Op, Store, Stored, When};
 
 use super::{Admission, Plugin, Request, parse, stored_in};
-use crate::ops::ApiError;
-use crate::ops::encode::{encode, kind_of};
+use crate::encode::{encode, kind_of};
+use crate::error::ApiError;
 
 pub(super) struct ResourceQuotas;
 

@@ -10,8 +10,9 @@ use trellis_model::selector::LabelSelector;
 use trellis_model::{AnyObject, Resource, Subresource};
 
 use super::{Attributes, Matcher, Operation, Version, priority, spelling};
-use crate::ops::encode::key_of;
-use crate::ops::{ApiError, Denial, Ops};
+use crate::encode::key_of;
+use crate::error::{ApiError, Denial};
+use crate::ops::Ops;
 use trellis_store::Versioned;
 
 /// The object or the old object of a request.

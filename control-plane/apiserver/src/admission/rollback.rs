@@ -7,7 +7,7 @@ use trellis_model::k8s_openapi::api::networking::v1::IngressSpec;
 
 use super::grandfathered::template_spec;
 use super::{Plugin, Request};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 const FEATURE_LEVEL: u32 = 4;
 const LEADING_DIGIT: &str = "a Service name that starts with a digit";

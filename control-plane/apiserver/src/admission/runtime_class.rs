@@ -5,7 +5,7 @@ use trellis_model::k8s_openapi::api::node::v1::RuntimeClass;
 use trellis_model::{AnyObject, Resource, semantically_equal};
 
 use super::{Plugin, Request, stored};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 pub(super) struct RuntimeClasses;
 

@@ -11,12 +11,12 @@ use trellis_model::k8s_openapi::api::core::v1::{
     VolumeProjection,
 };
 use trellis_model::service_account::{DEFAULT, ROOT_CA_CONFIG_MAP, ROOT_CA_KEY, name_of, tokens_of};
-use trellis_model::{AnyObject, Resource, Subresource};
+use trellis_model::{AnyObject, Resource, Subresource, Typed as _};
 use trellis_store::{Derived, Store, Versioned};
 
 use super::{Plugin, Request, parse, stored};
-use crate::ops::ApiError;
-use crate::ops::encode::key_of;
+use crate::encode::key_of;
+use crate::error::ApiError;
 use crate::queries::ready_status;
 
 const VOLUME_PREFIX: &str = "kube-api-access-";
@@ -31,7 +31,7 @@ pub(super) struct ServiceAccounts;
 pub(super) fn node_without_tokens(store: Store) -> Derived<Option<String>> {
     let derived = Derived::new(store, &[Resource::Node], |nodes| {
         let lacking = nodes.iter().flatten().filter(|node| lacks_tokens(node));
-        lacking.filter_map(|node| serde_json::from_slice::<Node>(&node.object.json).ok()).find(has_agent)?.metadata.name
+        lacking.filter_map(|node| Node::from_json(&node.object.json).ok()).find(has_agent)?.metadata.name
     });
     derived.depending_on(lacks_tokens)
 }

@@ -29,7 +29,7 @@ use trellis_store::{Key, Op, Store, SysWhen, When};
 
 use super::{Admission, Plugin, Request, parse, stored, stored_in};
 use crate::cluster_config::ClusterConfig;
-use crate::ops::ApiError;
+use crate::error::ApiError;
 use crate::{settings, virtual_ips};
 
 /// The range before the cluster's configuration is stored.
@@ -255,10 +255,7 @@ impl Plugin for ServiceAllocation {
                 .push("spec.loadBalancerIP: Trellis does not act on this field until load-balancer-pool is set".into());
         }
         if request.old.is_none()
-            && request
-                .store
-                .get(&crate::ops::encode::key_of(Resource::Service, object.namespace(), object.name()))
-                .is_some()
+            && request.store.get(&crate::encode::key_of(Resource::Service, object.namespace(), object.name())).is_some()
         {
             // The create will fail with AlreadyExists, which says more than a conflict with the Service's own values.
             return Ok(());

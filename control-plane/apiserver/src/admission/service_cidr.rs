@@ -9,7 +9,7 @@ use trellis_model::{AnyObject, FieldError, Resource};
 use super::service_allocation::holder_of_ip;
 use super::{Plugin, Request};
 use crate::cluster_config::ClusterConfig;
-use crate::ops::ApiError;
+use crate::error::ApiError;
 use crate::{settings, virtual_ips};
 
 pub(super) struct ServiceCidrs;

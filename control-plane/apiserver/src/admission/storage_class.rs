@@ -6,7 +6,7 @@ use trellis_model::k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::{AnyObject, storage};
 
 use super::{Plugin, Request, stored, stored_in};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 use crate::queries::default_class;
 
 pub(super) struct StorageClasses;

@@ -11,7 +11,8 @@ use super::Caller;
 use super::token::{API_AUDIENCE, invalid};
 use super::user::{Token, User, UserInfo, split_service_account};
 use crate::audit;
-use crate::ops::{ApiError, Ops};
+use crate::error::ApiError;
+use crate::ops::Ops;
 
 const IMPERSONATE: &str = "impersonate-";
 /// Each header is authorized separately.

@@ -10,7 +10,9 @@ use trellis_proto::identity::Identity;
 use super::user::{Grant, MASTERS, Token, User};
 use super::{Caller, Rule, Verb, default_roles, rules};
 use crate::audit;
-use crate::ops::{ApiError, Ops, Target};
+use crate::error::ApiError;
+use crate::ops::Ops;
+use crate::target::Target;
 
 /// The access that `verb` on `target` or one of its subresources needs.
 pub fn access_to<'a>(verb: &'a str, target: &'a Target, subresource: &'a str) -> Access<'a> {

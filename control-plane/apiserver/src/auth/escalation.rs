@@ -5,7 +5,8 @@ use trellis_model::rbac::{self, Access, ResourceAccess};
 use trellis_model::{AnyObject, Resource};
 
 use super::{Caller, default_roles, methods};
-use crate::ops::{ApiError, Ops};
+use crate::error::ApiError;
+use crate::ops::Ops;
 
 /// A rule stands for the product of its lists, and each permission is compared with each of the user's rules.
 const MAX_PERMISSIONS: usize = 20_000;

@@ -17,9 +17,12 @@ use trellis_store::{Command, Op, SysWhen};
 
 use super::secret_token::SecretClaims;
 use super::token::Claims;
+use crate::clock::now_millis;
+use crate::error::ApiError;
 use crate::keys::Step;
 use crate::names;
-use crate::ops::{ApiError, Ops, Sealer, now_millis};
+use crate::ops::Ops;
+use crate::seal::Sealer;
 
 /// Members below this level verify only HS256.
 const FEATURE_LEVEL: u32 = 3;

@@ -11,6 +11,7 @@
 
 mod authn;
 mod authz;
+mod claims;
 mod component_roles;
 pub mod default_roles;
 mod escalation;

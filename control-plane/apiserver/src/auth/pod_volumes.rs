@@ -7,7 +7,7 @@ use trellis_model::k8s_openapi::api::storage::v1::CSIDriver;
 use trellis_model::storage::{self, csi};
 use trellis_store::Store;
 
-use crate::admission::stored;
+use crate::stored::stored;
 
 /// Whether a PersistentVolume of the Pod names this Secret for the node's calls. It can be in any namespace.
 pub(crate) fn names_secret(store: &Store, pod: &Pod, namespace: &str, name: &str) -> bool {

@@ -56,7 +56,7 @@ pub struct Policy {
 /// The objects of kind `T`. One that cannot be decoded grants nothing.
 fn decoded<T: Typed>(lists: &[Vec<Arc<Versioned>>]) -> impl Iterator<Item = (String, String, T)> {
     lists.iter().flatten().filter(|stored| stored.key.kind == T::RESOURCE.name()).filter_map(|stored| {
-        let object = serde_json::from_slice(&stored.object.json)
+        let object = T::from_json(&stored.object.json)
             .inspect_err(|error| tracing::error!(key = %stored.key, %error, "ignoring an unreadable RBAC object"));
         Some((stored.key.namespace.clone(), stored.key.name.clone(), object.ok()?))
     })

@@ -8,7 +8,8 @@ use trellis_proto::evidence::Refusal;
 
 use super::user::Token;
 use super::{Caller, User, UserInfo};
-use crate::ops::{Ops, now_millis};
+use crate::clock::now_millis;
+use crate::ops::Ops;
 
 /// Nested limits, so that one Pod or Namespace cannot displace all the others.
 const MAX_PER_POD: usize = 16;

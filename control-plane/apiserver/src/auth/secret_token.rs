@@ -9,9 +9,11 @@ use trellis_model::k8s_openapi::api::core::v1::Secret;
 use trellis_model::{AnyObject, Resource};
 
 use super::UserInfo;
+pub use super::claims::StoredCopy;
 use super::token::{API_AUDIENCE, Bound, Claims, ObjectRef, deleted_at, invalid, payload};
-use crate::ops::encode::{decode, key_of};
-use crate::ops::{ApiError, Ops};
+use crate::encode::{decode, key_of};
+use crate::error::ApiError;
+use crate::ops::Ops;
 
 /// Members below this level cannot verify these tokens.
 pub const FEATURE_LEVEL: u32 = 4;
@@ -36,13 +38,6 @@ pub struct SecretClaims {
     sub: String,
 }
 
-/// The Secret that must hold a token, and the token's SHA-256.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredCopy {
-    secret: String,
-    digest: [u8; 32],
-}
-
 impl SecretClaims {
     /// For the Secret `namespace/secret` and a ServiceAccount in the same Namespace.
     pub fn new(namespace: &str, secret: &str, account: &ObjectRef) -> Self {
@@ -57,7 +52,7 @@ impl SecretClaims {
     }
 
     /// Does not check the signature.
-    pub(super) fn read(token: &str) -> Option<Self> {
+    pub fn read(token: &str) -> Option<Self> {
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
     }
 

@@ -7,7 +7,8 @@ use trellis_model::{Resource, Typed as _};
 use super::Caller;
 use super::user::Grant;
 use crate::certificates::{APPROVED, DENIED, conditions};
-use crate::ops::{ApiError, Ops};
+use crate::error::ApiError;
+use crate::ops::Ops;
 
 impl Ops {
     /// Refuses a change to the status of a request by a caller without `approve` or `sign` on its signer.

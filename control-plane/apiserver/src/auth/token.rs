@@ -14,11 +14,13 @@ use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_proto::pki;
 use trellis_store::Versioned;
 
-use super::secret_token::StoredCopy;
+pub use super::claims::{Bound, Claims, ObjectRef};
 use super::user::UserInfo;
+use crate::clock::now_seconds;
+use crate::encode::key_of;
+use crate::error::ApiError;
 use crate::names;
-use crate::ops::encode::key_of;
-use crate::ops::{ApiError, Ops, now_millis};
+use crate::ops::Ops;
 
 /// The issuer of all tokens, and the audience of those that the API server accepts.
 pub const API_AUDIENCE: &str = "https://kubernetes.default.svc.cluster.local";
@@ -28,60 +30,6 @@ pub const MAX_TOKEN_BYTES: usize = 8 * 1024;
 const HS256_HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
 /// How long a token outlasts the deletion time of an object that finalizers hold back, as in Kubernetes.
 const DELETION_LEEWAY_SECONDS: i64 = 60;
-
-/// What a token says.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claims {
-    /// Who may accept it.
-    pub aud: Vec<String>,
-    /// When it expires, in Unix seconds.
-    pub exp: i64,
-    /// When it was issued. Not checked, so members' clocks need not agree to the second.
-    pub iat: i64,
-    /// [`API_AUDIENCE`].
-    pub iss: String,
-    /// Its unique id.
-    pub jti: String,
-    /// The objects that it is bound to.
-    #[serde(rename = "kubernetes.io")]
-    pub bound: Bound,
-    /// The ServiceAccount's user name.
-    pub sub: String,
-    /// Set for the token of a token Secret.
-    #[serde(skip)]
-    pub stored_copy: Option<StoredCopy>,
-}
-
-/// The objects that must exist for a token to be valid.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bound {
-    /// The ServiceAccount's Namespace.
-    pub namespace: String,
-    /// The ServiceAccount.
-    pub serviceaccount: ObjectRef,
-    /// A Pod that runs as the ServiceAccount.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<ObjectRef>,
-    /// A Secret.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secret: Option<ObjectRef>,
-    /// A Node. Together with a Pod, it only says where the Pod runs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<ObjectRef>,
-}
-
-/// One object, which a later one of the same name does not replace.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectRef {
-    /// Its name.
-    pub name: String,
-    /// Its uid.
-    pub uid: String,
-}
-
-pub(crate) fn now_seconds() -> i64 {
-    i64::try_from(now_millis() / 1000).unwrap_or(i64::MAX)
-}
 
 pub(super) fn invalid(why: &str) -> ApiError {
     ApiError::Unauthenticated(format!("invalid bearer token: {why}"))

@@ -8,9 +8,8 @@ use trellis_model::Resource;
 use trellis_model::rbac::{Access, ResourceAccess};
 
 use super::Verb;
-use super::oidc::IdToken;
-use super::token::Claims;
-use crate::ops::Target;
+use super::claims::{Claims, IdToken};
+use crate::target::Target;
 
 /// The group of every caller with a valid credential.
 pub const AUTHENTICATED: &str = "system:authenticated";

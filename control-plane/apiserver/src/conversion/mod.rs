@@ -14,8 +14,9 @@ use serde_json::Value;
 use trellis_model::{AnyObject, Resource};
 
 use crate::admission::Prepared;
-use crate::ops::encode::{encode, key_of, kind_of};
-use crate::ops::{ApiError, Ops};
+use crate::encode::{encode, key_of, kind_of};
+use crate::error::ApiError;
+use crate::ops::Ops;
 use cache::{Cache, CacheKey};
 use trellis_store::{Key, Versioned};
 use webhook::Converter;

@@ -9,7 +9,8 @@ use tokio::sync::{Mutex, MutexGuard};
 use trellis_model::names;
 
 use crate::admission::random_uid;
-use crate::ops::{ApiError, Denial, Ops};
+use crate::error::{ApiError, Denial};
+use crate::ops::Ops;
 use crate::outbound::{Endpoint, Post, PostError};
 use trellis_store::Versioned;
 

@@ -14,7 +14,7 @@ use trellis_store::{Key, Store, Versioned};
 
 use super::schema::Schema;
 use super::version::{Spec, VersionSchema};
-use crate::ops::encode::key_of;
+use crate::encode::key_of;
 
 const CRD: Resource = Resource::CustomResourceDefinition;
 

@@ -19,8 +19,11 @@ use trellis_store::{Op, Store, SysWhen};
 use zeroize::Zeroizing;
 
 use crate::cluster_config::to_json;
+use crate::error::ApiError;
 use crate::names;
-use crate::ops::{ApiError, Ops, Sealer};
+pub use crate::names::delete_if_present as delete;
+use crate::ops::Ops;
+use crate::seal::Sealer;
 
 /// Members below this level ignore the records.
 pub const FEATURE_LEVEL: u32 = 3;
@@ -178,11 +181,6 @@ pub(crate) fn internal(error: impl fmt::Display) -> ApiError {
 /// Writes a system record unconditionally.
 pub fn put(key: &str, value: impl Into<Bytes>) -> Op {
     Op::SysPut { key: key.to_owned(), when: SysWhen::Always, value: value.into() }
-}
-
-/// Deletes a system record if it exists.
-pub fn delete(store: &Store, key: &str) -> Option<Op> {
-    store.sys_get(key).map(|_| Op::SysDelete { key: key.to_owned(), when: SysWhen::Always })
 }
 
 /// Opens the CA that issued a certificate (DER), or without one the CA that signs now. `installed` is the CA in this

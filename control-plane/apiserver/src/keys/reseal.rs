@@ -6,7 +6,8 @@ use trellis_proto::pki::{self, PkiError};
 use trellis_store::{Op, Store, Stored, SysWhen, Versioned, When};
 
 use super::internal;
-use crate::ops::{ApiError, Sealer};
+use crate::error::ApiError;
+use crate::seal::Sealer;
 use crate::{front_proxy, names};
 
 /// The system records that are one envelope each, with its context. The front-proxy CA's has envelopes inside.

@@ -1,5 +1,6 @@
 //! Create: generated names, and Namespaces that must be there and stay.
 
+use futures::future::BoxFuture;
 use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
 use trellis_model::k8s_openapi::jiff::Timestamp;
@@ -80,52 +81,56 @@ impl Ops {
     }
 
     /// Like [`Ops::create_object`], but stores the object's `managedFields`.
-    pub(super) async fn create_with_owners(
-        &self,
-        caller: &Caller,
-        target: &Target,
+    pub(super) fn create_with_owners<'a>(
+        &'a self,
+        caller: &'a Caller,
+        target: &'a Target,
         mut object: AnyObject,
-        options: &WriteOptions,
-    ) -> Result<Answer, ApiError> {
-        let target = &place(&mut object, target)?;
-        let rule = self.rule(caller, Verb::Create, target)?;
-        let call = Call { caller, target, options };
-        self.require_served(target.kind).await?;
-        let has_resource_version = object.meta().resource_version.as_ref().is_some_and(|version| !version.is_empty());
-        let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
-        if let Some(reviewer) = &reviewer {
-            match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {
-                Ok(mutated) => object = mutated,
-                Err(error) => return Box::pin(self.replayed_or(&call, object, error)).await,
-            }
-        }
-        let generates_name = object.name().is_empty();
-        let mut creation =
-            Creation { call, rule, reviewer, generates_name, has_resource_version, uid: random_uid(), now: now() };
-        let (mut names_taken, mut named_for, mut fresh) = (0, None, false);
-        for _ in 0..CREATE_ATTEMPTS {
-            // The request id changes only with the name, so a client that retries finds the object it created.
-            let request_id = creation.call.request_id(names_taken)?;
-            if generates_name && named_for.replace(names_taken) != Some(names_taken) {
-                generate_name(&mut object, request_id.as_deref())?;
-            }
-            match self.try_create(&mut creation, object.clone(), request_id).await {
-                Ok(Attempt::Created(answer)) => return Ok(creation.call.warned(answer)),
-                Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
-                Ok(Attempt::NameTaken) => {
-                    let prefix = object.meta().generate_name.as_deref().unwrap_or_default();
-                    let message = format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
-                    return Err(ApiError::conflict(target.kind, "", message));
-                }
-                Err(rejection) if fresh || !rejection.depends_on_store => return Err(rejection.error),
-                Ok(Attempt::Stale) | Err(_) => {
-                    self.backend().read_barrier().await?;
-                    fresh = true;
+        options: &'a WriteOptions,
+    ) -> BoxFuture<'a, Result<Answer, ApiError>> {
+        Box::pin(async move {
+            let target = &place(&mut object, target)?;
+            let rule = self.rule(caller, Verb::Create, target)?;
+            let call = Call { caller, target, options };
+            self.require_served(target.kind).await?;
+            let has_resource_version =
+                object.meta().resource_version.as_ref().is_some_and(|version| !version.is_empty());
+            let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
+            if let Some(reviewer) = &reviewer {
+                match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {
+                    Ok(mutated) => object = mutated,
+                    Err(error) => return Box::pin(self.replayed_or(&call, object, error)).await,
                 }
             }
-        }
-        let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
-        Err(ApiError::conflict(target.kind, object.name(), why))
+            let generates_name = object.name().is_empty();
+            let mut creation =
+                Creation { call, rule, reviewer, generates_name, has_resource_version, uid: random_uid(), now: now() };
+            let (mut names_taken, mut named_for, mut fresh) = (0, None, false);
+            for _ in 0..CREATE_ATTEMPTS {
+                // The request id changes only with the name, so a client that retries finds the object it created.
+                let request_id = creation.call.request_id(names_taken)?;
+                if generates_name && named_for.replace(names_taken) != Some(names_taken) {
+                    generate_name(&mut object, request_id.as_deref())?;
+                }
+                match self.try_create(&mut creation, object.clone(), request_id).await {
+                    Ok(Attempt::Created(answer)) => return Ok(creation.call.warned(answer)),
+                    Ok(Attempt::NameTaken) if names_taken + 1 < WRITE_ATTEMPTS => names_taken += 1,
+                    Ok(Attempt::NameTaken) => {
+                        let prefix = object.meta().generate_name.as_deref().unwrap_or_default();
+                        let message =
+                            format!("no free name found in {WRITE_ATTEMPTS} tries for generateName {prefix:?}");
+                        return Err(ApiError::conflict(target.kind, "", message));
+                    }
+                    Err(rejection) if fresh || !rejection.depends_on_store => return Err(rejection.error),
+                    Ok(Attempt::Stale) | Err(_) => {
+                        self.backend().read_barrier().await?;
+                        fresh = true;
+                    }
+                }
+            }
+            let why = "too many concurrent changes to its Namespace, quota or allocations; try again";
+            Err(ApiError::conflict(target.kind, object.name(), why))
+        })
     }
 
     /// Runs the mutating policies and webhooks, once for all attempts.

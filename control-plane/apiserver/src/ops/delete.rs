@@ -12,13 +12,14 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use serde_json::json;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trellis_model::resources::is_finished;
 use trellis_model::workload::awaits_stop;
 use trellis_model::{AnyObject, Resource};
-use trellis_store::{Op, OpError, Store, Versioned, When};
+use trellis_store::{Op, OpError, Versioned, When};
 
 use super::admit::{FOREGROUND, ORPHAN, has_finalizers};
 use super::review::Reviewer;
@@ -28,7 +29,6 @@ use super::{
 };
 use crate::admission::{Attributes, Operation, delete_options, set_propagation};
 use crate::auth::{Caller, Rule, Verb};
-use crate::names;
 
 /// A Pod's grace period where it says none (Kubernetes' default).
 pub(crate) const DEFAULT_GRACE_SECONDS: i64 = 30;
@@ -142,75 +142,86 @@ impl Ops {
         Ok(Deleted { answer: call.warned(answer), removed })
     }
 
-    async fn remove(&self, call: Call<'_>, args: &DeleteArgs, is_eviction: bool) -> Result<Deleted, ApiError> {
-        let Call { caller, target, .. } = call;
-        target.one()?;
-        self.require_served(target.kind).await?;
-        let rule = self.rule(caller, Verb::Delete, target)?;
-        let request_id = call.request_id(0)?;
-        let attributes = Attributes { deletion: Some(args), ..call.attributes(Operation::Delete, "") };
-        let reviewer = if is_eviction { None } else { Reviewer::new(self, attributes) };
-        if args.foreground || reviewer.is_some() {
-            // The object would go at once if this replica lacked its dependents, and webhooks must judge the current one.
-            self.backend().read_barrier().await?;
-        }
-        for _ in 0..if is_eviction { WRITE_ATTEMPTS } else { CONTENDED_ATTEMPTS } {
-            let current = match self.current_under(target, &rule).await {
-                Err(gone @ ApiError::NotFound { .. }) => {
-                    let id = request_id.as_deref();
-                    let done = id.is_some_and(|id| self.store().remembered(id).is_some());
-                    return done.then(|| Deleted { answer: Answer::of_gone(target), removed: true }).ok_or(gone);
+    fn remove<'a>(
+        &'a self,
+        call: Call<'a>,
+        args: &'a DeleteArgs,
+        is_eviction: bool,
+    ) -> BoxFuture<'a, Result<Deleted, ApiError>> {
+        Box::pin(async move {
+            let Call { caller, target, .. } = call;
+            target.one()?;
+            self.require_served(target.kind).await?;
+            let rule = self.rule(caller, Verb::Delete, target)?;
+            let request_id = call.request_id(0)?;
+            let attributes = Attributes { deletion: Some(args), ..call.attributes(Operation::Delete, "") };
+            let reviewer = if is_eviction { None } else { Reviewer::new(self, attributes) };
+            if args.foreground || reviewer.is_some() {
+                // The object would go at once if this replica lacked its dependents, and webhooks must judge the current one.
+                self.backend().read_barrier().await?;
+            }
+            for _ in 0..if is_eviction { WRITE_ATTEMPTS } else { CONTENDED_ATTEMPTS } {
+                let current = match self.current_under(target, &rule).await {
+                    Err(gone @ ApiError::NotFound { .. }) => {
+                        let id = request_id.as_deref();
+                        let done = id.is_some_and(|id| self.store().remembered(id).is_some());
+                        return done.then(|| Deleted { answer: Answer::of_gone(target), removed: true }).ok_or(gone);
+                    }
+                    other => other?,
+                };
+                self.allows(caller, Verb::Delete, target, &rule, &current)?;
+                let mut old = encode::decode(&current, self.sealer())?;
+                if is_eviction {
+                    super::evict::mark_disrupted(&mut old);
                 }
-                other => other?,
-            };
-            self.allows(caller, Verb::Delete, target, &rule, &current)?;
-            let mut old = encode::decode(&current, self.sealer())?;
+                let step = match self.deletion(&call, &rule, args, &current, &old) {
+                    // The view may be old.
+                    Err(conflict @ (ApiError::Conflict { .. } | ApiError::Forbidden { .. })) => {
+                        self.backend().read_barrier().await?;
+                        let now = self.store().get(&current.key);
+                        if now.map(|c| c.revision) != Some(current.revision) {
+                            continue;
+                        }
+                        // A repeated request conflicts with what it has done itself.
+                        let conflicts = matches!(conflict, ApiError::Conflict { .. });
+                        let done = || request_id.as_deref().is_some_and(|id| self.store().remembered(id).is_some());
+                        return if conflicts && done() {
+                            self.done_before(target, args, &current)
+                        } else {
+                            Err(conflict)
+                        };
+                    }
+                    Ok(Step::Already) => {
+                        // There may be a new object of this name, or other finalizers than this replica had.
+                        self.backend().read_barrier().await?;
+                        let now = self.store().get(&current.key);
+                        if now.is_some_and(|now| {
+                            let differs = now.object.index.uid != current.object.index.uid;
+                            differs || (args.orphan && now.revision != current.revision)
+                        }) {
+                            continue;
+                        }
+                        Step::Already
+                    }
+                    other => other?,
+                };
+                if let Some(reviewer) = &reviewer {
+                    let converted = self.convert_one(target.kind, Arc::clone(&current)).await?;
+                    Box::pin(reviewer.deletion(&encode::decode_as(target.kind, &converted, self.sealer())?)).await?;
+                }
+                let budget = if is_eviction { self.charge_budget(&old)? } else { None };
+                if let Some(deleted) = self.try_delete(step, budget, &call, &current, request_id.clone()).await? {
+                    return Ok(deleted);
+                }
+                self.backend().read_barrier().await?;
+            }
             if is_eviction {
-                super::evict::mark_disrupted(&mut old);
+                // A client takes a conflict to mean that the Pod was replaced, and would not try again.
+                let why = "Cannot evict pod now: it or its disruption budget keeps changing; try again";
+                return Err(ApiError::DisruptionBudget(why.to_owned()));
             }
-            let step = match self.deletion(&call, &rule, args, &current, &old) {
-                // The view may be old.
-                Err(conflict @ (ApiError::Conflict { .. } | ApiError::Forbidden { .. })) => {
-                    self.backend().read_barrier().await?;
-                    let now = self.store().get(&current.key);
-                    if now.map(|c| c.revision) != Some(current.revision) {
-                        continue;
-                    }
-                    // A repeated request conflicts with what it has done itself.
-                    let conflicts = matches!(conflict, ApiError::Conflict { .. });
-                    let done = || request_id.as_deref().is_some_and(|id| self.store().remembered(id).is_some());
-                    return if conflicts && done() { self.done_before(target, args, &current) } else { Err(conflict) };
-                }
-                Ok(Step::Already) => {
-                    // There may be a new object of this name, or other finalizers than this replica had.
-                    self.backend().read_barrier().await?;
-                    let now = self.store().get(&current.key);
-                    if now.is_some_and(|now| {
-                        let differs = now.object.index.uid != current.object.index.uid;
-                        differs || (args.orphan && now.revision != current.revision)
-                    }) {
-                        continue;
-                    }
-                    Step::Already
-                }
-                other => other?,
-            };
-            if let Some(reviewer) = &reviewer {
-                let converted = self.convert_one(target.kind, Arc::clone(&current)).await?;
-                Box::pin(reviewer.deletion(&encode::decode_as(target.kind, &converted, self.sealer())?)).await?;
-            }
-            let budget = if is_eviction { self.charge_budget(&old)? } else { None };
-            if let Some(deleted) = self.try_delete(step, budget, &call, &current, request_id.clone()).await? {
-                return Ok(deleted);
-            }
-            self.backend().read_barrier().await?;
-        }
-        if is_eviction {
-            // A client takes a conflict to mean that the Pod was replaced, and would not try again.
-            let why = "Cannot evict pod now: it or its disruption budget keeps changing; try again";
-            return Err(ApiError::DisruptionBudget(why.to_owned()));
-        }
-        Err(ApiError::modified(target.kind, &target.name))
+            Err(ApiError::modified(target.kind, &target.name))
+        })
     }
 
     /// The answer to a request that was heard before: what it deleted terminates, or another has its name by now.
@@ -347,16 +358,6 @@ fn begun(object: &AnyObject) -> Option<(Timestamp, i64)> {
     let meta = object.meta();
     let (ends, grace) = (meta.deletion_timestamp.as_ref()?.0, meta.deletion_grace_period_seconds?);
     Some((ends.saturating_sub(SignedDuration::from_secs(grace)).unwrap_or(ends), grace))
-}
-
-/// What goes with the Nodes that `ops` remove: their names, which may be joined with again. For
-/// everybody who removes objects, in the same transaction, after `ops`.
-pub(crate) fn names_freed(store: &Store, ops: &[Op]) -> Vec<Op> {
-    let removed = ops.iter().filter_map(|op| match op {
-        Op::Delete { key, .. } if key.kind == Resource::Node.name() && key.group.is_empty() => Some(&*key.name),
-        _ => None,
-    });
-    removed.flat_map(|node| names::freed(store, node)).collect()
 }
 
 /// A Pod's grace period: none where no agent would act on it, or nothing runs any more.

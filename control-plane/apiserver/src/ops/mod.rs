@@ -4,6 +4,9 @@
 //! Each operation takes the caller, a [`Target`] and its own arguments, and answers JSON that is
 //! ready to be sent. Writes are conditional on what was read, and tried again a bounded number
 //! of times where the client asked for no revision of its own.
+//!
+//! The functions that create, modify and remove an object return boxed futures. An `async fn` would be compiled again in
+//! every crate that awaits it.
 
 mod access;
 mod actions;
@@ -15,8 +18,6 @@ mod continue_token;
 mod create;
 mod custom;
 pub mod delete;
-pub mod encode;
-mod error;
 mod evict;
 mod managed;
 mod modify;
@@ -25,28 +26,22 @@ mod projection;
 mod read;
 mod review;
 pub mod scale;
-mod seal;
 mod select;
 #[cfg(test)]
 mod tests;
 mod watch;
 
-use std::fmt;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use admit::{Admission, Change, Part, Prepared};
 pub use backend::{Backend, InMemory};
 use bytes::Bytes;
 use contention::WriteQueues;
-pub use error::{ApiError, Denial, fitting};
 pub use managed::{FieldOptions, FieldValidation, PatchType, yaml_to_json};
 use projection::Projections;
 pub use read::{ListArgs, Listed};
-pub use seal::Sealer;
 pub use select::{SelectArgs, Selection};
 use sha2::{Digest as _, Sha256};
-use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::pki;
 use trellis_store::{Command, Derived, Key, Op, OpError, Outcome, Store, Versioned};
@@ -57,6 +52,12 @@ use crate::auth::key_ring::KeyRingCache;
 use crate::auth::oidc::VerifierCache;
 use crate::auth::refusals::RefusalLog;
 use crate::auth::{Caller, Policy};
+pub(crate) use crate::clock::now;
+pub use crate::clock::now_millis;
+pub use crate::encode;
+pub use crate::error::{ApiError, Denial, fitting};
+pub use crate::seal::Sealer;
+pub use crate::target::Target;
 
 /// Attempts of a write that lost a race which is unlikely to repeat.
 pub const WRITE_ATTEMPTS: usize = 8;
@@ -64,59 +65,6 @@ pub const WRITE_ATTEMPTS: usize = 8;
 const CONTENDED_ATTEMPTS: usize = 512;
 /// Longest request id a client may choose; the caller's name is put before it.
 const MAX_CLIENT_REQUEST_ID: usize = 128;
-
-/// Which object, or which objects of a kind, an operation is about.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
-    /// The kind.
-    pub kind: Resource,
-    /// Empty: all namespaces, or the kind is cluster-scoped.
-    pub namespace: String,
-    /// Empty: all, or not known yet.
-    pub name: String,
-}
-
-impl Target {
-    /// Checks that the namespace fits the kind.
-    pub fn new(kind: Resource, namespace: impl Into<String>, name: impl Into<String>) -> Self {
-        let namespace = if kind.namespaced() { namespace.into() } else { String::new() };
-        Self { kind, namespace, name: name.into() }
-    }
-
-    /// The store's key.
-    pub fn key(&self) -> Key {
-        encode::key_of(self.kind, &self.namespace, &self.name)
-    }
-
-    fn group_kind(&self) -> (&'static str, &'static str) {
-        (self.kind.group(), self.kind.name())
-    }
-
-    /// It must name one object.
-    fn one(&self) -> Result<(), ApiError> {
-        let kind = self.kind;
-        if self.name.is_empty() {
-            return Err(ApiError::BadRequest(format!("the name of the {kind} is missing")));
-        }
-        if kind.namespaced() && self.namespace.is_empty() {
-            let name = &self.name;
-            let message = format!("the namespace of the {kind} {name:?} is missing");
-            return Err(ApiError::BadRequest(message));
-        }
-        Ok(())
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, namespace, name } = self;
-        match (namespace.as_str(), name.as_str()) {
-            (_, "") => write!(f, "the {kind}"),
-            ("", name) => write!(f, "{kind} {name}"),
-            (namespace, name) => write!(f, "{kind} {namespace}/{name}"),
-        }
-    }
-}
 
 /// How a write is to be done.
 #[derive(Debug, Clone, Default)]
@@ -381,15 +329,4 @@ impl Ops {
         self.backend().read_barrier().await?;
         self.store().get(&key).ok_or_else(|| ApiError::not_found(target.kind, &target.name))
     }
-}
-
-/// Unix milliseconds now.
-pub fn now_millis() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(crate) fn now() -> Timestamp {
-    let millis = i64::try_from(now_millis()).unwrap_or(i64::MAX);
-    Timestamp::from_millisecond(millis).unwrap_or(Timestamp::UNIX_EPOCH)
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde_json::Value;
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::patch::Manager;
@@ -135,82 +136,89 @@ impl Ops {
     }
 
     /// The loop that all changes of one object share.
-    pub(super) async fn modify(&self, call: &Call<'_>, part: Part, edit: &dyn Edit) -> Result<Answer, ApiError> {
-        let Call { caller, target, options } = call;
-        target.one()?;
-        let verb = if part == Part::Status { Verb::UpdateStatus } else { Verb::Update };
-        let rule = self.rule(caller, verb, target)?;
-        self.require_served(target.kind).await?;
-        let request_id = call.request_id(0)?;
-        let done_before = || request_id.as_ref().is_some_and(|id| self.store().remembered(id).is_some());
-        let reviewer = Reviewer::new(self, call.attributes(Operation::Update, part.name()));
-        // A request that may wait for a webhook must not keep others waiting.
-        let queues = edit.revision().is_none() && reviewer.is_none() && !self.has_conversion_webhook(target.kind);
-        let mut turn = if queues { self.inner.write_queues.join(target).await } else { None };
-        let mut fresh = reviewer.is_some();
-        if fresh {
-            self.backend().read_barrier().await?;
-        }
-        let mut change = Modification { call, part, rule: &rule, edit, reviewer, mutated: None };
-        for _ in 0..CONTENDED_ATTEMPTS {
-            // Asked before the object is read, which then is as this request left it, or newer.
-            let repeated = done_before();
-            let current = match self.current_under(target, &rule).await {
-                // It took the last finalizer, and the object went with it.
-                Err(ApiError::NotFound { .. }) if done_before() => return Ok(Answer::of_gone(target)),
-                other => other?,
-            };
-            // Also of a repeated request: its id may have been used for another object.
-            self.allows(caller, verb, target, &rule, &current)?;
-            if repeated {
-                return self.answer_in(target.kind, current, Effect::Configured).await;
-            }
-            let step = self.step(&mut change, &current).await;
-            if !fresh && step.as_ref().is_err_and(|rejection| rejection.depends_on_store) {
+    pub(super) fn modify<'a>(
+        &'a self,
+        call: &'a Call<'a>,
+        part: Part,
+        edit: &'a dyn Edit,
+    ) -> BoxFuture<'a, Result<Answer, ApiError>> {
+        Box::pin(async move {
+            let Call { caller, target, options } = call;
+            target.one()?;
+            let verb = if part == Part::Status { Verb::UpdateStatus } else { Verb::Update };
+            let rule = self.rule(caller, verb, target)?;
+            self.require_served(target.kind).await?;
+            let request_id = call.request_id(0)?;
+            let done_before = || request_id.as_ref().is_some_and(|id| self.store().remembered(id).is_some());
+            let reviewer = Reviewer::new(self, call.attributes(Operation::Update, part.name()));
+            // A request that may wait for a webhook must not keep others waiting.
+            let queues = edit.revision().is_none() && reviewer.is_none() && !self.has_conversion_webhook(target.kind);
+            let mut turn = if queues { self.inner.write_queues.join(target).await } else { None };
+            let mut fresh = reviewer.is_some();
+            if fresh {
                 self.backend().read_barrier().await?;
-                fresh = true;
-                continue;
             }
-            let step = step.map_err(|rejection| rejection.error);
-            let conflict = matches!(
-                step,
-                Err(ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } | ApiError::Unprocessable(_))
-            );
-            if !fresh && (conflict || matches!(step, Ok(Step::Same(_)))) {
-                // What looks like a conflict, or like no change, may be an old replica's view.
-                self.backend().read_barrier().await?;
-                fresh = true;
-                if self.store().get(&current.key).map(|c| c.revision) != Some(current.revision) {
+            let mut change = Modification { call, part, rule: &rule, edit, reviewer, mutated: None };
+            for _ in 0..CONTENDED_ATTEMPTS {
+                // Asked before the object is read, which then is as this request left it, or newer.
+                let repeated = done_before();
+                let current = match self.current_under(target, &rule).await {
+                    // It took the last finalizer, and the object went with it.
+                    Err(ApiError::NotFound { .. }) if done_before() => return Ok(Answer::of_gone(target)),
+                    other => other?,
+                };
+                // Also of a repeated request: its id may have been used for another object.
+                self.allows(caller, verb, target, &rule, &current)?;
+                if repeated {
+                    return self.answer_in(target.kind, current, Effect::Configured).await;
+                }
+                let step = self.step(&mut change, &current).await;
+                if !fresh && step.as_ref().is_err_and(|rejection| rejection.depends_on_store) {
+                    self.backend().read_barrier().await?;
+                    fresh = true;
                     continue;
                 }
-            }
-            // It may conflict with itself: its first try was heard of here only after it was asked for.
-            if conflict && done_before() {
-                continue;
-            }
-            let (write, warnings) = match step? {
-                Step::Same(warnings) => {
-                    let answer = self.answer_in(target.kind, current, Effect::Unchanged).await?;
-                    return Ok(call.warned(Answer { warnings, ..answer }));
+                let step = step.map_err(|rejection| rejection.error);
+                let conflict = matches!(
+                    step,
+                    Err(ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } | ApiError::Unprocessable(_))
+                );
+                if !fresh && (conflict || matches!(step, Ok(Step::Same(_)))) {
+                    // What looks like a conflict, or like no change, may be an old replica's view.
+                    self.backend().read_barrier().await?;
+                    fresh = true;
+                    if self.store().get(&current.key).map(|c| c.revision) != Some(current.revision) {
+                        continue;
+                    }
                 }
-                Step::Write(write, warnings) => (write, warnings),
-            };
-            if let Some(mut answer) = self.write(write, &current, options, request_id.clone()).await? {
-                answer.warnings.splice(..0, warnings);
-                return super::custom::answer_as(target.kind, call.warned(answer));
+                // It may conflict with itself: its first try was heard of here only after it was asked for.
+                if conflict && done_before() {
+                    continue;
+                }
+                let (write, warnings) = match step? {
+                    Step::Same(warnings) => {
+                        let answer = self.answer_in(target.kind, current, Effect::Unchanged).await?;
+                        return Ok(call.warned(Answer { warnings, ..answer }));
+                    }
+                    Step::Write(write, warnings) => (write, warnings),
+                };
+                if let Some(mut answer) = self.write(write, &current, options, request_id.clone()).await? {
+                    answer.warnings.splice(..0, warnings);
+                    return super::custom::answer_as(target.kind, call.warned(answer));
+                }
+                // With a revision given, only a precondition that a plugin added is worth another attempt.
+                let unchanged = self.store().get(&current.key).is_some_and(|now| now.revision == current.revision);
+                if edit.revision().is_some() && !unchanged {
+                    break;
+                }
+                if queues && turn.is_none() {
+                    turn = Some(self.inner.write_queues.open(target).await);
+                }
+                self.backend().read_barrier().await?;
+                fresh = true;
             }
-            // With a revision given, only a precondition that a plugin added is worth another attempt.
-            let unchanged = self.store().get(&current.key).is_some_and(|now| now.revision == current.revision);
-            if edit.revision().is_some() && !unchanged {
-                break;
-            }
-            if queues && turn.is_none() {
-                turn = Some(self.inner.write_queues.open(target).await);
-            }
-            self.backend().read_barrier().await?;
-            fresh = true;
-        }
-        Err(ApiError::modified(target.kind, &target.name))
+            Err(ApiError::modified(target.kind, &target.name))
+        })
     }
 
     /// From what is there to what is to be written.

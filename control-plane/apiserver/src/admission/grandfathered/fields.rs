@@ -7,7 +7,7 @@ use trellis_model::{AnyObject, FieldError, Resource, disk_io, node_loss};
 use trellis_store::Store;
 
 use crate::admission::{FOREGROUND, ORPHAN};
-use crate::ops::encode::key_of;
+use crate::encode::key_of;
 
 /// What is removed from a Pod, a Pod template or a claim for a problem in or below it. The first match counts, and `*`
 /// stands for any one step. Never list a field that confines the Pod.

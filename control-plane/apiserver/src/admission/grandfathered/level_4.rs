@@ -12,8 +12,9 @@ use trellis_store::Store;
 use super::{IgnoredFields, lineage, reference_to};
 use crate::admission::Request;
 use crate::auth::Caller;
+use crate::encode::key_of;
 use crate::names::LEVEL_4_SINCE;
-use crate::ops::encode::key_of;
+use crate::queries::pod_template;
 
 /// The annotation of such a workload whose container restart policies are in effect.
 const RESTART_RULES: &str = "trellis.dev/container-restart-rules";
@@ -112,15 +113,8 @@ fn overrides(workload: &AnyObject) -> Vec<(Option<String>, Rules)> {
 }
 
 pub(crate) fn template_spec(workload: &AnyObject) -> Option<&PodSpec> {
-    let template = match workload {
-        AnyObject::CronJob(cron_job) => &cron_job.spec.as_ref()?.job_template.spec.as_ref()?.template,
-        AnyObject::DaemonSet(set) => &set.spec.as_ref()?.template,
-        AnyObject::Deployment(deployment) => &deployment.spec.as_ref()?.template,
-        AnyObject::Job(job) => &job.spec.as_ref()?.template,
-        AnyObject::ReplicaSet(set) => set.spec.as_ref()?.template.as_ref()?,
-        AnyObject::ReplicationController(controller) => controller.spec.as_ref()?.template.as_ref()?,
-        AnyObject::StatefulSet(set) => &set.spec.as_ref()?.template,
-        _ => return None,
-    };
-    template.spec.as_ref()
+    match workload {
+        AnyObject::PodTemplate(_) => None,
+        _ => pod_template(workload)?.spec.as_ref(),
+    }
 }

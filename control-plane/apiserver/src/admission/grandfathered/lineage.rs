@@ -7,8 +7,8 @@ use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, 
 use trellis_model::{AnyObject, Resource};
 use trellis_store::{Key, Store, Versioned};
 
+use crate::encode::{key_of, kind_of};
 use crate::names;
-use crate::ops::encode::{key_of, kind_of};
 
 pub(super) fn is_workload(kind: Resource) -> bool {
     !kind.info().pod_spec_path.is_empty() && !matches!(kind, Resource::Pod | Resource::PodTemplate)

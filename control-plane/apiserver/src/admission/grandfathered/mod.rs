@@ -16,8 +16,8 @@ use trellis_store::Store;
 pub(super) use self::level_4::template_spec;
 use super::{Plugin, Request};
 use crate::auth::Caller;
-use crate::ops::ApiError;
-use crate::ops::encode::key_of;
+use crate::encode::key_of;
+use crate::error::ApiError;
 
 /// The annotation of a grandfathered workload whose `runtimeClassName` has been edited: the name that it had before.
 const ORIGINAL_CLASS: &str = "trellis.dev/original-runtime-class";

@@ -13,7 +13,8 @@ use crate::background;
 use crate::budget::{Budget, STEPS};
 use crate::cel::admission::PolicyInput;
 use crate::cel::{Activation, AdmissionInput, Authorizer, Decision};
-use crate::ops::{ApiError, Ops};
+use crate::error::ApiError;
+use crate::ops::Ops;
 
 /// How many of a request's steps run on its async thread. Ordinary policies take a few hundred.
 const INLINE_STEPS: u64 = 100_000;

@@ -31,7 +31,7 @@ use trellis_model::{Resource, Typed};
 use trellis_store::Versioned;
 
 use super::{Attributes, Matcher, Review, Version};
-use crate::ops::{ApiError, Denial};
+use crate::error::{ApiError, Denial};
 use crate::pattern::Compiler;
 pub(super) use compile::compile_errors;
 use compile::{Compiled, Spec};

@@ -11,7 +11,7 @@ use super::{Binding, INVALID, Policies, Policy};
 use crate::admission::{Operation, Review, Version};
 use crate::budget::{Budget, OBJECT_COST};
 use crate::cel::ConditionError;
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 /// Why a mutation was not applied. The policy's `failurePolicy` decides what follows.
 #[derive(Debug, thiserror::Error)]

@@ -14,8 +14,9 @@ use super::compile::Spec;
 use super::{Binding, Policy};
 use crate::admission::{Review, stored};
 use crate::auth::Caller;
-use crate::ops::encode::{decode_as, key_of};
-use crate::ops::{ApiError, Ops};
+use crate::encode::{decode_as, key_of};
+use crate::error::ApiError;
+use crate::ops::Ops;
 
 /// The policy runs once for each object that a selector finds.
 const MAX_PARAMS: usize = 1000;

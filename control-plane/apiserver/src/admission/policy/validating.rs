@@ -11,7 +11,7 @@ use super::{Binding, INVALID, Policies, Policy};
 use crate::admission::{Notes, Review};
 use crate::budget::{Budget, OBJECT_COST};
 use crate::cel::{self, Activation, ConditionError, Value};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 
 const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 const MAX_ANNOTATION_BYTES: usize = 10 * 1024;

@@ -10,7 +10,7 @@ use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector
 use super::protocol::{Failure, ReviewVersion};
 use crate::admission::Matcher;
 use crate::admission::policy::WebhookConditions;
-use crate::ops::now_millis;
+use crate::clock::now_millis;
 use crate::outbound::Endpoint;
 use trellis_store::Versioned;
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use trellis_model::patch::json_patch;
 
 use super::{Attributes, Review, Version, View};
-use crate::ops::{ApiError, Denial};
+use crate::error::{ApiError, Denial};
 use config::Webhook;
 use protocol::{Failure, Phase, Response};
 use trellis_store::Versioned;

@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::config::Webhook;
 use super::patch::Patch;
 use crate::admission::{View, random_uid};
-use crate::ops::{Denial, Ops};
+use crate::error::Denial;
+use crate::ops::Ops;
 use crate::outbound::{Post, PostError};
 
 /// Room for a patch in base64 that replaces the largest object.

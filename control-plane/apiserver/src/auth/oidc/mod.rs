@@ -9,11 +9,14 @@ use trellis_model::settings::{Settings, oidc};
 use trellis_oidc::{InvalidToken, Issuer, UnverifiedToken, Verifier, VerifyError};
 use trellis_store::Store;
 
-use super::token::{invalid, now_seconds};
+use super::claims::IdToken;
+use super::token::invalid;
 use super::user::{Token, User};
-use crate::admission::stored;
-use crate::ops::{ApiError, Ops};
+use crate::clock::now_seconds;
+use crate::error::ApiError;
+use crate::ops::Ops;
 use crate::settings;
+use crate::stored::stored;
 use mapping::Mapping;
 
 const CA_NAMESPACE: &str = "kube-system";
@@ -29,13 +32,6 @@ impl VerifierCache {
         cached.take_if(|verifier| *verifier.issuer() != issuer);
         cached.get_or_insert_with(|| Verifier::new(issuer)).clone()
     }
-}
-
-/// What must remain true of an accepted token during a stream of writes.
-#[derive(Debug)]
-pub(super) struct IdToken {
-    issuer: String,
-    expires_at: i64,
 }
 
 impl IdToken {

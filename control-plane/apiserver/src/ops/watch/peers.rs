@@ -9,10 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::networking::v1::NetworkPolicy;
 use trellis_model::policy::{Peer, Policy, Port, Rule};
 use trellis_model::selector::{LabelSelector, Op};
+use trellis_model::{Resource, Typed as _};
 use trellis_store::{Compacted, Event, Key, Scope, Store, Topic, Versioned};
 
 use crate::ops::projection::Projections;
@@ -75,7 +75,7 @@ pub(in crate::ops) struct PolicyTerms {
 impl PolicyTerms {
     pub(in crate::ops) fn of(stored: &Versioned) -> Self {
         let home = || NamespaceTerm::Named(stored.key.namespace.clone());
-        let object = serde_json::from_slice::<NetworkPolicy>(&stored.object.json).ok();
+        let object = NetworkPolicy::from_json(&stored.object.json).ok();
         let Some(policy) = object.and_then(|object| Policy::from_k8s(&object).ok()) else {
             // netd keeps enforcing an earlier version, which may mention any Pod.
             let subjects = Term { pods: LabelSelector::everything(), namespaces: home() };

@@ -7,7 +7,7 @@
 //! Expressions and their input come from users, and a panic aborts a member. So all recursion is bounded, arithmetic is
 //! checked, and work and memory are charged to a [`Budget`](crate::budget::Budget).
 
-pub(crate) mod admission;
+pub mod admission;
 mod check;
 mod compare;
 mod cost;
@@ -25,11 +25,11 @@ mod value;
 
 use std::sync::Arc;
 
-pub(crate) use admission::{AdmissionInput, Authorizer, ConditionError, Decision, MatchConditions};
-pub(crate) use eval::Activation;
-pub(crate) use shape::{ListType, REQUEST_BYTES, Shape};
-pub(crate) use types::Type;
-pub(crate) use value::Value;
+pub use admission::{AdmissionInput, Authorizer, ConditionError, Decision, MatchConditions};
+pub use eval::Activation;
+pub use shape::{ListType, REQUEST_BYTES, Shape};
+pub use types::Type;
+pub use value::Value;
 
 use crate::budget::Exceeded;
 use crate::pattern::Compiler;
@@ -42,7 +42,7 @@ const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 
 /// Why an expression has no value.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// Unlike other errors, `||` and `&&` do not absorb this one.
     #[error(transparent)]
     Exceeded(#[from] Exceeded),
@@ -60,7 +60,7 @@ type Result<T> = std::result::Result<T, Error>;
 
 /// Why an expression was refused.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub(crate) enum CompileError {
+pub enum CompileError {
     #[error("compilation failed: ERROR: <input>:{line}:{column}: {message}")]
     Source { line: usize, column: usize, message: String },
     #[error("must evaluate to {expected} but got {found}")]
@@ -73,7 +73,7 @@ pub(crate) enum CompileError {
 
 /// The names that an expression can use.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Environment {
+pub struct Environment {
     declared: Vec<(&'static str, Type)>,
     /// The fields of `variables`, if that is declared.
     lazy: Option<Vec<(String, Type)>>,
@@ -85,7 +85,7 @@ pub(crate) struct Environment {
 
 /// A compiled expression.
 #[derive(Debug)]
-pub(crate) struct Program {
+pub struct Program {
     root: Expr,
     type_: Type,
     /// The worst-case cost; 0 if the expression is stored, and so was not checked.
@@ -94,26 +94,26 @@ pub(crate) struct Program {
 
 /// A field of `variables`. It is evaluated when an expression first reads it.
 #[derive(Debug)]
-pub(crate) struct LazyVariable {
+pub struct LazyVariable {
     name: String,
     pub program: std::result::Result<Program, CompileError>,
 }
 
 impl Environment {
-    pub(crate) fn new(declared: Vec<(&'static str, Type)>) -> Self {
+    pub fn new(declared: Vec<(&'static str, Type)>) -> Self {
         Self { declared, ..Self::default() }
     }
 
-    pub(crate) fn with_shape(self, shape: Arc<Shape>) -> Self {
+    pub fn with_shape(self, shape: Arc<Shape>) -> Self {
         Self { shape: Some(shape), ..self }
     }
 
-    pub(crate) fn with_object_literals(self) -> Self {
+    pub fn with_object_literals(self) -> Self {
         Self { object_literals: true, ..self }
     }
 
     /// Compiles a field of `variables`, and declares it for later expressions.
-    pub(crate) fn define(&mut self, name: &str, source: &str, compiler: &mut Compiler) -> LazyVariable {
+    pub fn define(&mut self, name: &str, source: &str, compiler: &mut Compiler) -> LazyVariable {
         self.lazy.get_or_insert_default();
         let program = self.compile(source, &Type::Dyn, compiler);
         let type_ = program.as_ref().map_or(Type::Dyn, |program| program.type_.clone());
@@ -122,7 +122,7 @@ impl Environment {
     }
 
     /// Compiles an expression. Types are only checked if the compiler is strict.
-    pub(crate) fn compile(
+    pub fn compile(
         &self,
         source: &str,
         expected: &Type,
@@ -152,14 +152,14 @@ fn locate(Issue { offset, message }: Issue, source: &str) -> CompileError {
 
 impl Program {
     /// Whether it mentions the declared variable with this index.
-    pub(crate) fn reads(&self, declared: usize) -> bool {
+    pub fn reads(&self, declared: usize) -> bool {
         self.root.reads(declared)
     }
 }
 
 impl Value<'_> {
     /// The result of a `messageExpression`, if it is one line of text that is neither empty nor too long.
-    pub(crate) fn as_message(&self) -> Option<String> {
+    pub fn as_message(&self) -> Option<String> {
         let Self::String(text) = self else { return None };
         let text = text.trim();
         (!text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n')).then(|| text.to_owned())

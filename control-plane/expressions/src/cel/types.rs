@@ -10,7 +10,7 @@ use super::Shape;
 const MAX_TYPE_NODES: usize = 64;
 
 #[derive(Debug, Clone)]
-pub(crate) enum Type {
+pub enum Type {
     /// Only known at run time.
     Dyn,
     Null,
@@ -34,11 +34,11 @@ pub(crate) enum Type {
 }
 
 impl Type {
-    pub(crate) fn named(name: &str) -> Self {
+    pub fn named(name: &str) -> Self {
         Self::Named(name.into())
     }
 
-    pub(crate) fn list(item: Self) -> Self {
+    pub fn list(item: Self) -> Self {
         Self::List(item.bounded())
     }
 
@@ -46,7 +46,7 @@ impl Type {
         Self::Map(key.bounded(), value.bounded())
     }
 
-    pub(crate) fn optional(inner: Self) -> Self {
+    pub fn optional(inner: Self) -> Self {
         Self::Optional(inner.bounded())
     }
 

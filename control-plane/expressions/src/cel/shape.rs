@@ -8,12 +8,12 @@ use serde_json::{Value as Json, json};
 use super::Type;
 
 /// Kubernetes' estimates assume that a value without a limit fills a request of this size.
-pub(crate) const REQUEST_BYTES: u64 = 3 * 1024 * 1024;
+pub const REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 const MAX_BYTES_PER_CHAR: u64 = 4;
 
 /// `x-kubernetes-list-type`
 #[derive(Debug, Default)]
-pub(crate) enum ListType {
+pub enum ListType {
     #[default]
     Atomic,
     Set,
@@ -22,7 +22,7 @@ pub(crate) enum ListType {
 }
 
 #[derive(Debug)]
-pub(crate) struct Shape {
+pub struct Shape {
     pub type_: Type,
     /// The most bytes, items or entries; 0 for other types.
     pub max_size: u64,
@@ -34,12 +34,12 @@ pub(crate) struct Shape {
 
 impl Shape {
     /// The shape of a self-contained OpenAPI schema.
-    pub(crate) fn of_schema(schema: &Json, is_resource: bool) -> Arc<Self> {
+    pub fn of_schema(schema: &Json, is_resource: bool) -> Arc<Self> {
         Self::with_definitions(schema, is_resource, &Json::Null)
     }
 
     /// The shape of a schema whose references end in keys of `definitions`.
-    pub(crate) fn with_definitions(schema: &Json, is_resource: bool, definitions: &Json) -> Arc<Self> {
+    pub fn with_definitions(schema: &Json, is_resource: bool, definitions: &Json) -> Arc<Self> {
         Reader { definitions, known: HashMap::new() }.read(schema, is_resource)
     }
 
@@ -47,7 +47,7 @@ impl Shape {
         Self { type_, max_size, min_json_bytes, element: None, list_type: ListType::Atomic }
     }
 
-    pub(crate) fn property(&self, name: &str) -> Option<&Arc<Self>> {
+    pub fn property(&self, name: &str) -> Option<&Arc<Self>> {
         if let Type::Object(fields) = &self.type_ { fields.get(name) } else { None }
     }
 

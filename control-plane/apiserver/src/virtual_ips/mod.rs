@@ -3,24 +3,23 @@
 //! A guard entry orders the two. Each allocation rewrites it on condition that it exists. Each change of the settings
 //! replaces it under a new key, on condition that it is unchanged. So allocations do not conflict with each other.
 
+mod holder;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+pub use holder::{HolderReport, record_holder};
 use ipnetwork::Ipv4Network;
-use serde_json::json;
-use trellis_model::k8s_openapi::api::core::v1::{Node, Service};
+use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_model::k8s_openapi::api::networking::v1::ServiceCIDR;
-use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::service::ipv4_range;
 use trellis_model::settings::{API_ADDRESS, LOAD_BALANCER_POOL, Settings};
-use trellis_model::virtual_ip::{self, API_SERVICE};
-use trellis_model::{Resource, Typed as _};
+use trellis_model::virtual_ip::API_SERVICE;
 use trellis_store::{Op, Store, SysWhen};
 
-use crate::admission::{random_uid, stored_in};
-use crate::auth::Caller;
 use crate::cluster_config::{ClusterConfig, MemberRecord};
-use crate::ops::encode::key_of;
-use crate::ops::{ApiError, Ops, Part, Target, WriteOptions};
+use crate::error::ApiError;
+use crate::stored::stored_in;
+use crate::uid::random_uid;
 use crate::{names, settings};
 
 /// Followed by the address. The value is `namespace/name` of the Service.
@@ -121,43 +120,4 @@ fn used_networks(store: &Store) -> Result<Vec<(Ipv4Network, String)>, ApiError> 
         }
     }
     Ok(used)
-}
-
-/// What a node says about one virtual IP.
-#[derive(Debug)]
-pub struct HolderReport<'a> {
-    /// The reporting node.
-    pub node: &'a str,
-    /// The Service's Namespace.
-    pub namespace: &'a str,
-    /// The Service's name.
-    pub service: &'a str,
-    /// The virtual IP that the node knows for the Service.
-    pub address: Ipv4Addr,
-    /// Whether the node answers ARP for it.
-    pub held: bool,
-}
-
-/// Writes the holder to the Service. An outdated report is ignored; netd repeats a current one until it sees it there.
-///
-/// # Errors
-/// Those of a patch, including a conflict with another write.
-pub async fn record_holder(ops: &Ops, report: HolderReport<'_>) -> Result<(), ApiError> {
-    let Some(found) = ops.store().get(&key_of(Resource::Service, report.namespace, report.service)) else {
-        return Ok(());
-    };
-    let service = Service::from_json(&found.object.json).map_err(|error| ApiError::Internal(error.to_string()))?;
-    let is_recorded = virtual_ip::holder(&service) == Some(report.node);
-    if virtual_ip::address(&service) != Some(report.address) || is_recorded == report.held {
-        return Ok(());
-    }
-    let mut status = service.status.unwrap_or_default();
-    virtual_ip::set_holder(&mut status, report.held.then_some(report.node), Time(crate::ops::now()));
-    let patch = json!({
-        "metadata": {"resourceVersion": found.revision.to_string()},
-        "status": {"conditions": status.conditions},
-    });
-    let (caller, target) =
-        (Caller::System("virtual-ips"), Target::new(Resource::Service, report.namespace, report.service));
-    ops.patch(&caller, &target, Part::Status, patch.to_string().as_bytes(), &WriteOptions::default()).await.map(drop)
 }

@@ -8,7 +8,8 @@ use trellis_model::selector::{FieldSelector, LabelSelector, Op};
 use trellis_model::{AnyObject, Resource};
 use trellis_store::{INDEXED_FIELDS, Index, Key, Stored, Versioned};
 
-use super::{ApiError, Sealer};
+use crate::error::ApiError;
+use crate::seal::Sealer;
 
 /// Field of a Secret's index: what garbage collection must know of its metadata, as JSON, since all the rest is
 /// encrypted. It stands there when there is something to say; older versions never wrote it.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use trellis_proto::pki::{self, Key as EncryptionKey};
 use trellis_store::{Key, Versioned, splice_revision};
 
-use super::ApiError;
+use crate::error::ApiError;
 
 /// Seals with the primary key-encryption key, and opens with any. Clones share the keys.
 #[derive(Debug, Clone)]

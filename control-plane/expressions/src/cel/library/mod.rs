@@ -49,7 +49,7 @@ const TABLES: [&[Row]; 10] = [
 
 /// A value of a library's type.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Opaque {
+pub enum Opaque {
     /// Text that is known to parse.
     Url(String),
     Ip(IpAddr),

@@ -2,8 +2,8 @@
 
 #[cfg(test)]
 mod tests;
-pub(crate) mod time;
-pub(crate) mod url;
+pub mod time;
+pub mod url;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,10 +12,10 @@ use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use trellis_model::names;
 
 /// Whether a text has a format.
-pub(crate) type Check = fn(&str) -> bool;
+pub type Check = fn(&str) -> bool;
 
 /// The check for a format. An unknown format has none, as in Kubernetes.
-pub(crate) fn check_for(format: &str) -> Option<Check> {
+pub fn check_for(format: &str) -> Option<Check> {
     let check: Check = match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| is_hex(text, 24),
         "byte" => |text| !text.is_empty() && decode_base64(text).is_some(),
@@ -47,7 +47,7 @@ pub(crate) fn check_for(format: &str) -> Option<Check> {
     Some(check)
 }
 
-pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
+pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
     const LIKE_GO: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::STANDARD,
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
@@ -60,7 +60,7 @@ fn is_hex(text: &str, digits: usize) -> bool {
 }
 
 /// A number of ASCII digits only: `parse` alone also takes a sign.
-pub(crate) fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
+pub fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 

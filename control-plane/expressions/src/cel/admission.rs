@@ -16,20 +16,20 @@ use crate::pattern::Compiler;
 const MATCH_CONDITIONS_COST: u64 = OBJECT_COST / 4;
 
 /// Answers the checks of the `authorizer` variable.
-pub(crate) trait Authorizer {
+pub trait Authorizer {
     /// Checks the ServiceAccount with this namespace and name, or without one, the user of the request.
     fn check(&self, service_account: Option<(&str, &str)>, access: &Access<'_>) -> Decision;
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Decision {
+pub struct Decision {
     pub allowed: bool,
     pub reason: String,
 }
 
 /// A request as expressions see it.
 #[derive(Clone, Copy)]
-pub(crate) struct AdmissionInput<'a> {
+pub struct AdmissionInput<'a> {
     /// Null for a delete.
     pub object: &'a Json,
     /// Null for a create.
@@ -41,7 +41,7 @@ pub(crate) struct AdmissionInput<'a> {
 
 /// What a policy adds to the [`AdmissionInput`].
 #[derive(Clone, Copy)]
-pub(crate) struct PolicyInput<'a> {
+pub struct PolicyInput<'a> {
     pub namespace: &'a Json,
     pub params: &'a Json,
     pub variables: &'a [LazyVariable],
@@ -49,7 +49,7 @@ pub(crate) struct PolicyInput<'a> {
 
 impl<'a> AdmissionInput<'a> {
     /// The values for an [`environment`].
-    pub(crate) fn activation(&self, policy: PolicyInput<'a>, budget: &Budget) -> Activation<'a> {
+    pub fn activation(&self, policy: PolicyInput<'a>, budget: &Budget) -> Activation<'a> {
         let json = |json| Value::from_json(json, None, budget);
         let text = |json: &Json| Arc::from(json.as_str().unwrap_or_default());
         let request_resource = AccessCheck {
@@ -75,7 +75,7 @@ impl<'a> AdmissionInput<'a> {
 }
 
 /// The variables of an admission expression. `params` is declared if it has a type.
-pub(crate) fn environment(object: &Type, params: Option<Type>) -> Environment {
+pub fn environment(object: &Type, params: Option<Type>) -> Environment {
     static REQUEST: LazyLock<Type> = LazyLock::new(request_type);
     static NAMESPACE: LazyLock<Type> = LazyLock::new(namespace_type);
     let mut declared = vec![
@@ -131,14 +131,14 @@ fn namespace_type() -> Type {
 
 /// An expression of a stored webhook or policy. If it does not compile, each evaluation fails.
 #[derive(Debug)]
-pub(crate) struct Expression {
+pub struct Expression {
     pub source: String,
     pub program: Result<Program, CompileError>,
 }
 
 /// Why an [`Expression`] has no value.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum ConditionError {
+pub enum ConditionError {
     #[error("compilation error: {0}")]
     Compile(CompileError),
     #[error("expression '{expression}' resulted in error: {error}")]
@@ -146,21 +146,18 @@ pub(crate) enum ConditionError {
 }
 
 impl ConditionError {
-    pub(crate) fn exhausts_budget(&self) -> bool {
+    pub fn exhausts_budget(&self) -> bool {
         matches!(self, Self::Evaluate { error, .. } if error.exhausts_budget())
     }
 }
 
 impl Expression {
-    pub(crate) fn compile(source: &str, expected: &Type, environment: &Environment, compiler: &mut Compiler) -> Self {
+    pub fn compile(source: &str, expected: &Type, environment: &Environment, compiler: &mut Compiler) -> Self {
         Self { source: source.trim().to_owned(), program: environment.compile(source, expected, compiler) }
     }
 
     /// Calls `evaluate` with the program, and names the expression in an error.
-    pub(crate) fn run<'e, T>(
-        &'e self,
-        evaluate: impl FnOnce(&'e Program) -> Result<T, Error>,
-    ) -> Result<T, ConditionError> {
+    pub fn run<'e, T>(&'e self, evaluate: impl FnOnce(&'e Program) -> Result<T, Error>) -> Result<T, ConditionError> {
         let program = self.program.as_ref().map_err(|error| ConditionError::Compile(error.clone()))?;
         evaluate(program)
             .map_err(|error| ConditionError::Evaluate { expression: format!("{:.1000}", self.source), error })
@@ -169,30 +166,21 @@ impl Expression {
 
 /// The `matchConditions` of a webhook or policy.
 #[derive(Debug, Default)]
-pub(crate) struct MatchConditions(pub Vec<Expression>);
+pub struct MatchConditions(pub Vec<Expression>);
 
 impl MatchConditions {
     /// Compiles the conditions of a stored webhook.
-    pub(crate) fn compile(conditions: &[MatchCondition]) -> Self {
+    pub fn compile(conditions: &[MatchCondition]) -> Self {
         Self::compile_in(&environment(&Type::Dyn, None), conditions, &mut Compiler::for_stored())
     }
 
-    pub(crate) fn compile_in(
-        environment: &Environment,
-        conditions: &[MatchCondition],
-        compiler: &mut Compiler,
-    ) -> Self {
+    pub fn compile_in(environment: &Environment, conditions: &[MatchCondition], compiler: &mut Compiler) -> Self {
         let compile = |c: &MatchCondition| Expression::compile(&c.expression, &Type::Bool, environment, compiler);
         Self(conditions.iter().map(compile).collect())
     }
 
     /// Reports the compile errors in the conditions of a webhook that is being written.
-    pub(crate) fn check(
-        conditions: &[MatchCondition],
-        path: &Path,
-        compiler: &mut Compiler,
-        out: &mut Vec<FieldError>,
-    ) {
+    pub fn check(conditions: &[MatchCondition], path: &Path, compiler: &mut Compiler, out: &mut Vec<FieldError>) {
         let compiled = Self::compile_in(&environment(&Type::Dyn, None), conditions, compiler);
         for (i, condition) in compiled.0.into_iter().enumerate() {
             if let Err(error) = condition.program {
@@ -202,13 +190,13 @@ impl MatchConditions {
     }
 
     /// Whether a webhook applies to the request.
-    pub(crate) fn matches(&self, input: &AdmissionInput<'_>, budget: &Budget) -> Result<bool, ConditionError> {
+    pub fn matches(&self, input: &AdmissionInput<'_>, budget: &Budget) -> Result<bool, ConditionError> {
         let policy = PolicyInput { namespace: &Json::Null, params: &Json::Null, variables: &[] };
         self.evaluate(&input.activation(policy, budget), budget)
     }
 
     /// Whether all conditions hold. One that is false wins over an error in another.
-    pub(crate) fn evaluate<'a>(&'a self, activation: &Activation<'a>, budget: &Budget) -> Result<bool, ConditionError> {
+    pub fn evaluate<'a>(&'a self, activation: &Activation<'a>, budget: &Budget) -> Result<bool, ConditionError> {
         budget.renew(MATCH_CONDITIONS_COST);
         let mut result = Ok(true);
         for condition in &self.0 {

@@ -16,7 +16,7 @@ pub(super) const MAP_COST: u64 = 30;
 const ERROR_STEPS: usize = 8;
 
 /// The values of an environment's variables.
-pub(crate) struct Activation<'a> {
+pub struct Activation<'a> {
     /// In the order of their declaration.
     declared: Vec<Value<'a>>,
     lazy: Vec<(&'a LazyVariable, OnceCell<Result<Value<'a>>>)>,
@@ -24,7 +24,7 @@ pub(crate) struct Activation<'a> {
 }
 
 impl<'a> Activation<'a> {
-    pub(crate) fn new(declared: Vec<Value<'a>>) -> Self {
+    pub fn new(declared: Vec<Value<'a>>) -> Self {
         Self { declared, lazy: Vec::new(), authorizer: None }
     }
 
@@ -36,12 +36,12 @@ impl<'a> Activation<'a> {
         Self { authorizer: Some(authorizer), ..self }
     }
 
-    pub(crate) fn evaluate(&self, program: &'a Program, budget: &Budget) -> Result<Value<'a>> {
+    pub fn evaluate(&self, program: &'a Program, budget: &Budget) -> Result<Value<'a>> {
         budget.start_expression();
         Evaluator { activation: self, budget, locals: Vec::new(), depth: 0 }.eval(&program.root)
     }
 
-    pub(crate) fn test(&self, program: &'a Program, budget: &Budget) -> Result<bool> {
+    pub fn test(&self, program: &'a Program, budget: &Budget) -> Result<bool> {
         as_bool(self.evaluate(program, budget)?)
     }
 }
@@ -318,7 +318,7 @@ fn merge_entries<'a>(results: &[Entry<'a>], budget: &Budget) -> Result<Value<'a>
 
 impl Error {
     /// Whether no further expression can run on the same budget.
-    pub(crate) fn exhausts_budget(&self) -> bool {
+    pub fn exhausts_budget(&self) -> bool {
         matches!(self, Self::Exceeded(Exceeded::Cost | Exceeded::Steps))
     }
 }

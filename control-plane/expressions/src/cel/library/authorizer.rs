@@ -51,7 +51,7 @@ pub(super) const ROWS: &[Row] = &[
 
 /// How far a check has been specified, which is its CEL type.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) enum Stage {
+pub enum Stage {
     #[default]
     Authorizer,
     Path,
@@ -71,7 +71,7 @@ impl Stage {
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct AccessCheck {
+pub struct AccessCheck {
     pub stage: Stage,
     /// A namespace and name; `None` for the user of the request.
     pub service_account: Option<(Arc<str>, Arc<str>)>,

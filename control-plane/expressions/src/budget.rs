@@ -6,18 +6,18 @@
 use std::cell::Cell;
 
 /// The cost limit for one evaluation of one expression, as in Kubernetes.
-pub(crate) const EXPRESSION_COST: u64 = 1_000_000;
+pub const EXPRESSION_COST: u64 = 1_000_000;
 /// The cost limit for all rules of a custom resource, or for one evaluation of a policy, as in Kubernetes.
-pub(crate) const OBJECT_COST: u64 = 10_000_000;
+pub const OBJECT_COST: u64 = 10_000_000;
 /// A step is one CEL operation, one check of a value, one transition of a pattern, or a pass over 16 bytes.
-pub(crate) const STEPS: u64 = 30_000_000;
+pub const STEPS: u64 = 30_000_000;
 const BYTES_PER_STEP: usize = 16;
 /// What one expression and the variables that it shares with others may allocate.
 const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The limit that was exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Exceeded {
+pub enum Exceeded {
     #[error("call cost exceeds limit of {EXPRESSION_COST}")]
     ExpressionCost,
     #[error("validation failed due to running out of cost budget")]
@@ -30,7 +30,7 @@ pub(crate) enum Exceeded {
 
 /// What is left for the validation of one object. Work is charged before it is done.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub struct Budget {
     cost: Cell<u64>,
     expression_cost: Cell<u64>,
     steps: Cell<u64>,
@@ -58,27 +58,27 @@ fn take(left: &Cell<u64>, amount: u64, limit: Exceeded) -> Result<(), Exceeded> 
 }
 
 impl Budget {
-    pub(crate) fn with_steps(steps: u64) -> Self {
+    pub fn with_steps(steps: u64) -> Self {
         Self { steps: steps.into(), ..Self::default() }
     }
 
-    pub(crate) fn steps_left(&self) -> u64 {
+    pub fn steps_left(&self) -> u64 {
         self.steps.get()
     }
 
     /// Starts a new group of expressions with this cost limit. Steps are never renewed.
-    pub(crate) fn renew(&self, cost: u64) {
+    pub fn renew(&self, cost: u64) {
         self.cost.set(cost);
         self.unretained_bytes.set(MEMORY_BYTES);
     }
 
-    pub(crate) fn start_expression(&self) {
+    pub fn start_expression(&self) {
         self.expression_cost.set(EXPRESSION_COST);
         self.bytes.set(self.unretained_bytes.get());
     }
 
     /// Evaluates a variable, which has its own cost limit and whose value outlives the current expression.
-    pub(crate) fn for_variable<T>(&self, evaluate: impl FnOnce() -> T) -> T {
+    pub fn for_variable<T>(&self, evaluate: impl FnOnce() -> T) -> T {
         let outer_cost = self.expression_cost.replace(EXPRESSION_COST);
         let (bytes, unretained) = (self.bytes.get(), self.unretained_bytes.get());
         let result = evaluate();
@@ -87,26 +87,26 @@ impl Budget {
         result
     }
 
-    pub(crate) fn cost(&self, units: u64) -> Result<(), Exceeded> {
+    pub fn cost(&self, units: u64) -> Result<(), Exceeded> {
         take(&self.cost, units.min(EXPRESSION_COST), Exceeded::Cost)?;
         take(&self.expression_cost, units, Exceeded::ExpressionCost)
     }
 
-    pub(crate) fn step(&self, steps: usize) -> Result<(), Exceeded> {
+    pub fn step(&self, steps: usize) -> Result<(), Exceeded> {
         take(&self.steps, steps as u64, Exceeded::Steps)
     }
 
     /// Charges for one pass over a text.
-    pub(crate) fn scan(&self, bytes: usize) -> Result<(), Exceeded> {
+    pub fn scan(&self, bytes: usize) -> Result<(), Exceeded> {
         self.step(1 + bytes / BYTES_PER_STEP)
     }
 
     /// Charges steps where no error can be returned. The next charge reports it.
-    pub(crate) fn step_later(&self, steps: usize) {
+    pub fn step_later(&self, steps: usize) {
         self.steps.set(self.steps.get().saturating_sub(steps as u64));
     }
 
-    pub(crate) fn allocate(&self, bytes: usize) -> Result<(), Exceeded> {
+    pub fn allocate(&self, bytes: usize) -> Result<(), Exceeded> {
         take(&self.bytes, bytes as u64, Exceeded::Memory)?;
         self.scan(bytes)
     }

@@ -10,7 +10,7 @@ use crate::budget::Budget;
 
 impl Value<'_> {
     /// The value as JSON. Each object literal inside another must be named after its path, like `Object.spec`.
-    pub(crate) fn to_json(&self, budget: &Budget) -> Result<Json> {
+    pub fn to_json(&self, budget: &Budget) -> Result<Json> {
         convert(self, None, budget)
     }
 }

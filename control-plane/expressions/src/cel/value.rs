@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: usize = 48;
 const PARSE_STEPS: usize = 16;
 
 #[derive(Debug, Clone)]
-pub(crate) enum Value<'a> {
+pub enum Value<'a> {
     Null,
     Bool(bool),
     Int(i64),
@@ -40,7 +40,7 @@ pub(crate) enum Value<'a> {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Text<'a> {
+pub enum Text<'a> {
     Borrowed(&'a str),
     Shared(Arc<str>),
 }
@@ -77,13 +77,13 @@ impl PartialEq for Text<'_> {
 impl Eq for Text<'_> {}
 
 #[derive(Debug, Clone)]
-pub(crate) enum List<'a> {
+pub enum List<'a> {
     Json(&'a [Json], Option<&'a Shape>),
     Built(Arc<BuiltList<'a>>),
 }
 
 #[derive(Debug)]
-pub(crate) struct BuiltList<'a> {
+pub struct BuiltList<'a> {
     items: Vec<Value<'a>>,
     nesting: usize,
     /// The shape of the set or map list that it extends.
@@ -91,13 +91,13 @@ pub(crate) struct BuiltList<'a> {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Map<'a> {
+pub enum Map<'a> {
     Json(&'a serde_json::Map<String, Json>, Option<&'a Shape>),
     Built(Arc<BuiltMap<'a>>),
 }
 
 #[derive(Debug)]
-pub(crate) struct BuiltMap<'a> {
+pub struct BuiltMap<'a> {
     entries: BTreeMap<Key<'a>, Value<'a>>,
     nesting: usize,
     /// The type of an object literal.
@@ -106,7 +106,7 @@ pub(crate) struct BuiltMap<'a> {
 
 /// Equal ints and uints are the same key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Key<'a> {
+pub enum Key<'a> {
     Bool(bool),
     Number(i128),
     String(Text<'a>),
@@ -145,7 +145,7 @@ fn nesting_around<'v, 'a: 'v>(values: impl Iterator<Item = &'v Value<'a>>) -> Re
 
 impl<'a> Value<'a> {
     /// A JSON value, with the types that its shape implies.
-    pub(crate) fn from_json(json: &'a Json, shape: Option<&'a Shape>, budget: &Budget) -> Self {
+    pub fn from_json(json: &'a Json, shape: Option<&'a Shape>, budget: &Budget) -> Self {
         let type_ = shape.map(|shape| &shape.type_);
         match json {
             Json::Null => Self::Null,
@@ -233,7 +233,7 @@ impl<'a> Value<'a> {
         Ok(Self::Map(Map::Built(Arc::new(BuiltMap { entries: all, nesting, type_name }))))
     }
 
-    pub(crate) fn optional(value: Option<Self>) -> Self {
+    pub fn optional(value: Option<Self>) -> Self {
         Self::Optional(value.map(Arc::new))
     }
 
@@ -264,7 +264,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    pub(crate) fn type_name(&self) -> &'static str {
+    pub fn type_name(&self) -> &'static str {
         match self {
             Self::Null => "null_type",
             Self::Bool(_) => "bool",

@@ -74,12 +74,12 @@ impl Search<'_> {
 }
 
 impl Pattern {
-    pub(crate) fn is_match(&self, text: &str, budget: &Budget) -> Result<bool, Exceeded> {
+    pub fn is_match(&self, text: &str, budget: &Budget) -> Result<bool, Exceeded> {
         Ok(self.search(text, 0, Goal::AnyMatch, budget)?.is_some())
     }
 
     /// The leftmost match that starts at or after `from`.
-    pub(crate) fn find(&self, text: &str, from: usize, budget: &Budget) -> Result<Option<Range<usize>>, Exceeded> {
+    pub fn find(&self, text: &str, from: usize, budget: &Budget) -> Result<Option<Range<usize>>, Exceeded> {
         self.search(text, from, Goal::PreferredMatch, budget)
     }
 

@@ -22,7 +22,7 @@ const MAX_COMPUTED_BYTES: usize = 1024 * 1024;
 
 /// Why a pattern or expression was not compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("must be a valid regular expression, but isn't: {0}")]
     Syntax(String),
     #[error("the compiled schemas, patterns and expressions would exceed {} MiB", .0 >> 20)]
@@ -30,7 +30,7 @@ pub(crate) enum Error {
 }
 
 /// A compiled pattern.
-pub(crate) struct Pattern {
+pub struct Pattern {
     source: Box<str>,
     program: Box<[Instruction]>,
     classes: Box<[Class]>,
@@ -84,7 +84,7 @@ struct Table {
 }
 
 /// Compiles the patterns of one definition or policy, each once, and limits their total size.
-pub(crate) struct Compiler {
+pub struct Compiler {
     /// Whether to refuse what Go refuses. Earlier releases stored some such patterns.
     strict: bool,
     max_bytes: usize,
@@ -99,38 +99,38 @@ impl Compiler {
     }
 
     /// For an object that a client writes.
-    pub(crate) fn for_request() -> Self {
+    pub fn for_request() -> Self {
         Self::new(true, MAX_COMPILED_BYTES)
     }
 
     /// For an object that was admitted, possibly by a release with other rules.
-    pub(crate) fn for_stored() -> Self {
+    pub fn for_stored() -> Self {
         Self::new(false, usize::MAX)
     }
 
     /// For a pattern that is only known when an expression runs.
-    pub(crate) fn for_computed() -> Self {
+    pub fn for_computed() -> Self {
         Self::new(false, MAX_COMPUTED_BYTES)
     }
 
-    pub(crate) fn is_strict(&self) -> bool {
+    pub fn is_strict(&self) -> bool {
         self.strict
     }
 
-    pub(crate) fn used_bytes(&self) -> usize {
+    pub fn used_bytes(&self) -> usize {
         self.used_bytes
     }
 
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.used_bytes > self.max_bytes
     }
 
-    pub(crate) fn charge(&mut self, bytes: usize) -> Result<(), Error> {
+    pub fn charge(&mut self, bytes: usize) -> Result<(), Error> {
         self.used_bytes = self.used_bytes.saturating_add(bytes);
         if self.is_exhausted() { Err(Error::TooLarge(self.max_bytes)) } else { Ok(()) }
     }
 
-    pub(crate) fn compile(&mut self, source: &str) -> Result<Arc<Pattern>, Error> {
+    pub fn compile(&mut self, source: &str) -> Result<Arc<Pattern>, Error> {
         if let Some(known) = self.patterns.get(source) {
             return Ok(known.clone());
         }

@@ -21,7 +21,7 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'@');
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum UrlError {
+pub enum UrlError {
     #[error("invalid URI for request")]
     Relative,
     #[error("invalid control character in URL")]
@@ -38,7 +38,7 @@ pub(crate) enum UrlError {
 
 /// The parts of a URL, as they are written.
 #[derive(Debug, Default)]
-pub(crate) struct Url<'t> {
+pub struct Url<'t> {
     pub scheme: &'t str,
     /// With the port and the brackets of an IPv6 address.
     pub host: &'t str,
@@ -58,7 +58,7 @@ fn consists_of(text: &str, punctuation: &str) -> bool {
 }
 
 impl<'t> Url<'t> {
-    pub(crate) fn parse(text: &'t str) -> Result<Self, UrlError> {
+    pub fn parse(text: &'t str) -> Result<Self, UrlError> {
         if text.contains(|c: char| c.is_ascii_control()) {
             return Err(UrlError::ControlCharacter);
         }
@@ -105,7 +105,7 @@ impl<'t> Url<'t> {
         Ok(())
     }
 
-    pub(crate) fn escaped_path(&self) -> Cow<'t, str> {
+    pub fn escaped_path(&self) -> Cow<'t, str> {
         if consists_of(self.path, "-_.~$&+,/:;=@!'()*[]%") {
             return self.path.into();
         }
@@ -113,7 +113,7 @@ impl<'t> Url<'t> {
     }
 
     /// The decoded names and values. Malformed pairs are skipped.
-    pub(crate) fn query_pairs(&self) -> impl Iterator<Item = (String, String)> + use<'t> {
+    pub fn query_pairs(&self) -> impl Iterator<Item = (String, String)> + use<'t> {
         let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
         let pairs =
             self.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';') && has_valid_escapes(pair));
