@@ -4,8 +4,9 @@
 pub mod controllers;
 pub mod leader;
 pub mod nodes;
-pub mod reconcile;
 pub mod scheduler;
 #[cfg(test)]
 mod simulation;
 pub mod storage;
+
+pub use trellis_reconcile as reconcile;

@@ -9,7 +9,7 @@ use k8s_openapi::api::rbac::v1::{PolicyRule, Role};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::front_proxy;
 use trellis_apiserver::ops::encode::key_of;
-use trellis_model::Resource;
+use trellis_model::{Resource, Typed as _};
 use trellis_store::Store;
 
 use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Watch, Write};
@@ -32,7 +32,7 @@ impl FrontProxy {
     pub fn read(store: &Store) -> Self {
         let stored = store.get(&key_of(Resource::ConfigMap, NAMESPACE, CONFIG_MAP));
         let published =
-            stored.and_then(|stored| Some((stored.revision, serde_json::from_slice(&stored.object.json).ok()?)));
+            stored.and_then(|stored| Some((stored.revision, ConfigMap::from_json(&stored.object.json).ok()?)));
         Self { certificate: front_proxy::certificate(store), published }
     }
 }

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::encode::key_of;
-use trellis_model::Resource;
 use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, ROOT_CA_KEY};
+use trellis_model::{Resource, Typed as _};
 use trellis_store::Store;
 
 use crate::reconcile::{Cache, Change, Context, Controller, InputSource, ObjectKey, Plan, Watch, Write};
@@ -45,7 +45,7 @@ impl InputSource for RootCaSource {
         let wanted = data(&pem);
         let changed = cache.all::<Namespace>().filter_map(|namespace| {
             let stored = self.store.get(&key_of(Resource::ConfigMap, namespace.name(), ROOT_CA_CONFIG_MAP))?;
-            let copy: ConfigMap = serde_json::from_slice(&stored.object.json).ok()?;
+            let copy = ConfigMap::from_json(&stored.object.json).ok()?;
             (copy.data != wanted).then(|| (namespace.name().to_owned(), (stored.revision, copy)))
         });
         Box::new(RootCa { pem, changed: changed.collect() })

@@ -1,9 +1,15 @@
 //! What only the leader runs: the controllers and the scheduler, on the [`reconcile`](crate::reconcile) framework.
 
 #[cfg(test)]
+mod cache_tests;
+#[cfg(test)]
 mod counter_tests;
 #[cfg(test)]
 mod framework_tests;
+#[cfg(test)]
+mod grandfathered_tests;
+#[cfg(test)]
+mod pause_tests;
 #[cfg(test)]
 mod sim_tests;
 #[cfg(test)]

@@ -17,8 +17,9 @@ use std::time::Duration;
 
 pub use controller::JobController;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
+use k8s_openapi::api::core::v1::PodTemplate;
 use trellis_model::batch::{self, BUILT_IN_CONTROLLER, Indexes};
-use trellis_model::{Resource, conditions};
+use trellis_model::{AnyObject, Resource, conditions};
 
 use self::members::{Failures, State};
 use self::policy::{Action, Verdict};
@@ -119,7 +120,8 @@ impl<'a> Planner<'a> {
             set.truncate(spec.completions.unwrap_or(0));
             set
         });
-        let pod_bytes = serde_json::to_vec(&spec.template).map_or(0, |json| json.len()) + 4096;
+        let template = PodTemplate { template: Some(spec.template.clone()), ..PodTemplate::default() };
+        let pod_bytes = AnyObject::from(template).encode().len() + 4096;
         let in_state = |state: State| -> Vec<&'a Item<PodSummary>> {
             input.pods.iter().map(|pod| &**pod).filter(|pod| members::state(pod) == state).collect()
         };

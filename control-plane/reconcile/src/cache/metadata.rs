@@ -12,7 +12,7 @@ use trellis_store::{Event, Stored, Versioned};
 use super::meta::{Meta, read_meta, sealed_meta};
 use super::owners::OwnerGraph;
 use super::{CacheError, Change};
-use crate::reconcile::ObjectKey;
+use crate::ObjectKey;
 
 /// When an Event last occurred, in Unix seconds, and its key.
 pub type EventOrder = (i64, ObjectKey);

@@ -39,6 +39,3 @@ pub(super) fn adapt(store: &Store, controller: &str, writes: &mut [Write], now: 
         ..Event::default()
     })
 }
-
-#[cfg(test)]
-mod tests;

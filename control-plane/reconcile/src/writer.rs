@@ -10,7 +10,7 @@ use trellis_apiserver::ops::{Admission, ApiError, Backend, Change, Ops};
 use trellis_model::{AnyObject, Subresource};
 use trellis_store::{Command, LimitExceeded, Op, OpError, Outcome, SysWhen, Versioned, When};
 
-use crate::reconcile::{MetaEdit, ObjectKey, Write, grandfathered, review};
+use crate::{MetaEdit, ObjectKey, Write, grandfathered, review};
 
 /// What became of a transaction.
 #[derive(Debug)]

@@ -34,6 +34,12 @@ pub trait Controller: Any + Send {
         Priority::Normal
     }
 
+    /// Whether it waits while a Namespace is being restored. Only a controller that reacts to failures or routes traffic
+    /// should not.
+    fn pauses_for_restore(&self) -> bool {
+        true
+    }
+
     /// Called once, to enqueue keys that no object triggers.
     fn start(&mut self, _cx: &mut Context<'_>) {}
 

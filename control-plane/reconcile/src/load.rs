@@ -28,7 +28,7 @@ const PAGE: usize = 512;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// What a list is read into.
-pub(super) trait Reader: Send + 'static {
+pub trait Reader: Send + 'static {
     /// Whether it takes objects of this kind.
     fn takes(&self, kind: Resource) -> bool;
     /// Whether it takes custom resources. Their kinds come and go, so it is then given the changes of every kind.
@@ -64,12 +64,14 @@ impl Reader for Engine {
 
 /// The second phase: all other kinds.
 #[derive(Debug)]
-pub(super) struct MetadataReader {
+pub struct MetadataReader {
     kinds: Vec<Resource>,
+    /// What has been read so far.
     pub cache: MetadataCache,
 }
 
 impl MetadataReader {
+    /// Reads these built-in kinds, and all custom ones.
     pub fn new(kinds: Vec<Resource>) -> Self {
         Self { kinds, cache: MetadataCache::default() }
     }
@@ -112,7 +114,7 @@ enum LoadError {
 
 /// Reads all objects that `R` takes into what `make` makes, and answers the watch of these kinds that
 /// goes on from there. Dropped before, it ends its thread within a page's time.
-pub(super) async fn load<R: Reader>(store: &Store, make: impl Fn() -> R) -> (R, Watcher) {
+pub async fn load<R: Reader>(store: &Store, make: impl Fn() -> R) -> (R, Watcher) {
     loop {
         match attempt(store.clone(), make()).await {
             Ok(done) => return done,
@@ -222,7 +224,7 @@ impl<R: Reader> List<R> {
 }
 
 /// The custom kinds that have stored objects.
-pub(crate) fn custom_kinds(store: &Store) -> Vec<Resource> {
+pub fn custom_kinds(store: &Store) -> Vec<Resource> {
     let kinds = store.domain_kinds().into_iter().filter_map(|(group, kind)| Resource::of_stored(&group, &kind));
     kinds.filter(|kind| kind.is_custom()).collect()
 }

@@ -33,7 +33,7 @@ pub struct GossipView {
 
 impl GossipView {
     /// Whether both views declare the same nodes dead, with the same confidence.
-    pub(super) fn has_same_verdicts(&self, other: &Self) -> bool {
+    pub fn has_same_verdicts(&self, other: &Self) -> bool {
         let [own, others] = [self, other].map(|view| view.dead.iter().filter(|(_, dead)| **dead));
         self.healthy == other.healthy && own.eq(others)
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use trellis_model::Resource;
 
 use super::meta::Meta;
-use crate::reconcile::ObjectKey;
+use crate::ObjectKey;
 
 /// See the module. A change costs O(log objects), whatever is asked O(log objects + answers).
 #[derive(Debug, Default)]

@@ -58,7 +58,7 @@ impl NodeRegistry {
     }
 
     /// [`NodeRegistry::renewals`] and the rest of the table, at one moment.
-    pub(super) fn observe(&self) -> (Observation, BTreeMap<Arc<str>, Instant>) {
+    pub fn observe(&self) -> (Observation, BTreeMap<Arc<str>, Instant>) {
         self.with(|t| (t.observe(Instant::now()), t.renewals()))
     }
 
@@ -71,7 +71,7 @@ impl NodeRegistry {
     }
 
     /// See [`LeaseTable::postpone`].
-    pub(super) fn postpone(&self) -> bool {
+    pub fn postpone(&self) -> bool {
         self.with(|t| t.postpone(Instant::now()))
     }
 

@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use trellis_model::node_loss;
 
 use super::PodSummary;
-use crate::reconcile::{Item, Now};
+use crate::{Item, Now};
 
 /// By Namespace.
 #[derive(Debug, Default, PartialEq)]
@@ -29,34 +29,37 @@ pub(super) struct NamespaceCounts {
 /// The Pods of one controller.
 #[derive(Debug, Default, PartialEq)]
 pub struct OwnerCounts {
-    pub(crate) total: i32,
+    /// In any phase.
+    pub total: i32,
     /// See [`PodSummary::is_active`].
-    pub(crate) active: i32,
+    pub active: i32,
     /// Would be active if they were not being deleted.
-    pub(crate) terminating: i32,
+    pub terminating: i32,
     /// Being deleted, and keep their place until they are known to have stopped.
-    pub(crate) stopping: i32,
-    pub(crate) replaced: i32,
+    pub stopping: i32,
+    /// See [`PodSummary::replaced`].
+    pub replaced: i32,
     /// Active, created for a lost Pod, and not bound yet.
-    pub(crate) unbound_replacements: i32,
+    pub unbound_replacements: i32,
     /// Active and ready according to their status.
-    pub(crate) reported_ready: i32,
+    pub reported_ready: i32,
     /// Those of `reported_ready` that are not on a lost node.
-    pub(crate) ready: i32,
+    pub ready: i32,
     ready_since: BTreeMap<Option<Time>, i32>,
-    pub(crate) groups: BTreeMap<Group, GroupCounts>,
+    /// The same Pods, divided by [`Group`].
+    pub groups: BTreeMap<Group, GroupCounts>,
 }
 
 /// Pods that no label selector can tell apart. A ReplicaSet usually has one group.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Group {
+pub struct Group {
     pub labels: Vec<(String, String)>,
     /// API version, kind and name.
     controller: Option<Box<[String; 3]>>,
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct GroupCounts {
+pub struct GroupCounts {
     pub total: i32,
     pub active: i32,
     /// Ready, not terminating and on a live node, as a disruption budget defines it.
@@ -65,7 +68,7 @@ pub(crate) struct GroupCounts {
 
 /// The Pods of one template that count against quotas.
 #[derive(Debug, PartialEq)]
-pub(crate) struct TemplateCounts {
+pub struct TemplateCounts {
     pub template: Arc<Pod>,
     pub unfinished: i32,
     pub finished: i32,
@@ -138,12 +141,12 @@ impl OwnerCounts {
     }
 
     /// The number of active Pods whose labels satisfy `matches`.
-    pub(crate) fn active_with(&self, matches: impl Fn(&[(String, String)]) -> bool) -> i32 {
+    pub fn active_with(&self, matches: impl Fn(&[(String, String)]) -> bool) -> i32 {
         self.groups.iter().filter(|(group, _)| matches(&group.labels)).map(|(_, counts)| counts.active).sum()
     }
 
     /// How many Pods have been ready for long enough, and how long it is until the next one has.
-    pub(crate) fn available(&self, min_ready_seconds: Option<i32>, now: &Now) -> (i32, Option<Duration>) {
+    pub fn available(&self, min_ready_seconds: Option<i32>, now: &Now) -> (i32, Option<Duration>) {
         let needed = Duration::from_secs(min_ready_seconds.and_then(|s| s.try_into().ok()).unwrap_or(0));
         // A Pod without a transition time counts as having just become ready.
         let undated = self.ready_since.get(&None).map(|pods| (Duration::ZERO, pods));
@@ -166,7 +169,7 @@ impl Group {
     }
 
     /// The Pods' reference to the controller that they are counted under.
-    pub(crate) fn controller(&self, uid: &str) -> Option<OwnerReference> {
+    pub fn controller(&self, uid: &str) -> Option<OwnerReference> {
         let [api_version, kind, name] = self.controller.as_deref()?.clone();
         Some(OwnerReference { api_version, kind, name, uid: uid.to_owned(), ..OwnerReference::default() })
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use super::counts::TemplateCounts;
 use super::{Cache, Change, OwnerCounts, PodSummary};
-use crate::reconcile::Item;
-use crate::reconcile::builtin::node_of;
+use crate::Item;
+use crate::builtin::node_of;
 
 impl Cache {
     /// The counters of the Pods in a namespace whose controller has this uid.
@@ -18,18 +18,19 @@ impl Cache {
     }
 
     /// The counters of all Pods in a namespace, with their controller's uid.
-    pub(crate) fn pod_counts_by_owner(&self, namespace: &str) -> impl Iterator<Item = (&String, &OwnerCounts)> {
+    pub fn pod_counts_by_owner(&self, namespace: &str) -> impl Iterator<Item = (&String, &OwnerCounts)> {
         let owners = self.counts.namespace(namespace).into_iter().flat_map(|counts| &counts.owners);
         owners.inspect(|(_, counts)| self.count_counter_read(counts.groups.len(), counts.total))
     }
 
-    pub(crate) fn pod_counts_by_template(&self, namespace: &str) -> impl Iterator<Item = &TemplateCounts> {
+    /// The counters of a namespace, one for each template that its Pods share.
+    pub fn pod_counts_by_template(&self, namespace: &str) -> impl Iterator<Item = &TemplateCounts> {
         let templates = self.counts.namespace(namespace).into_iter().flat_map(|counts| counts.templates.values());
         templates.inspect(|counts| self.count_counter_read(1, counts.unfinished))
     }
 
     /// How many Pods the counters that have been read so far stood for.
-    pub(crate) fn pods_counted(&self) -> u64 {
+    pub fn pods_counted(&self) -> u64 {
         self.pods_counted.load(Ordering::Relaxed)
     }
 
@@ -65,17 +66,18 @@ impl Cache {
     }
 }
 
-#[cfg(test)]
+/// For the tests of controllers.
+#[doc(hidden)]
 impl Cache {
     /// Runs a test's own queries, which must not count as reads.
-    pub(crate) fn unmetered<R>(&self, queries: impl FnOnce() -> R) -> R {
+    pub fn unmetered<R>(&self, queries: impl FnOnce() -> R) -> R {
         let before = self.objects_read();
         let result = queries();
         self.objects_read.store(before, Ordering::Relaxed);
         result
     }
 
-    pub(crate) fn assert_counts_match_a_scan(&self) {
+    pub fn assert_counts_match_a_scan(&self) {
         let mut scanned = super::PodCounts::default();
         self.unmetered(|| self.all::<PodSummary>().for_each(|pod| scanned.add(pod, self.is_on_lost_node(pod))));
         assert_eq!(self.counts, scanned, "at revision {}", self.revision);

@@ -125,7 +125,7 @@ pub struct HealthMonitor {
 
 impl HealthMonitor {
     /// Takes effect with the next assessment.
-    pub(crate) fn set_grace_period(&mut self, grace_period: Duration) {
+    pub fn set_grace_period(&mut self, grace_period: Duration) {
         self.grace_period = grace_period;
     }
 
@@ -164,7 +164,7 @@ impl HealthMonitor {
     }
 
     /// Comes with each [`HealthMonitor::set_signals`] of a running leader.
-    pub(crate) fn set_observation(&mut self, observation: &Observation) {
+    pub fn set_observation(&mut self, observation: &Observation) {
         self.signals.observed_at = observation.at;
         for (node, at) in &observation.granted {
             // A node that was lost before this term stays lost.

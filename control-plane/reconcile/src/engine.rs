@@ -8,10 +8,12 @@ use std::time::Instant;
 use rand::{SeedableRng as _, rngs::StdRng};
 use trellis_apiserver::ops::ApiError;
 use trellis_model::Resource;
+use trellis_model::backup::PAUSE_FEATURE_LEVEL;
 use trellis_store::{Event, FIRST_FEATURE_LEVEL, MAX_TRANSACTION_OPS};
 
 use super::cache::{CacheError, MetadataCache};
 use super::controller::{Request, Shared};
+use super::pause::Paused;
 use super::queue::Queue;
 use super::read_budget::{ReadBudget, is_node_loss, may_change_spec, write_surcharge};
 use super::recorder::Recorder;
@@ -25,7 +27,7 @@ use super::{
 /// quorum does not pile them up.
 const MAX_IN_FLIGHT: usize = 64;
 /// A transaction of at most this many writes is retried whole after a conflict.
-pub(crate) const FEW_WRITES: usize = 16;
+pub const FEW_WRITES: usize = 16;
 /// Reconciles per [`Engine::poll`]. A new leader has one for each object, and commits share the thread.
 const RECONCILES_PER_POLL: usize = 256;
 
@@ -126,6 +128,7 @@ pub struct Engine {
     /// How often in a row webhooks or policies have refused a key. Writing the reason to its status must not end the
     /// backoff, because the reason can differ each time.
     denials: HashMap<Request, u32>,
+    paused: Paused,
 }
 
 impl Engine {
@@ -169,6 +172,7 @@ impl Engine {
             wake_now: false,
             write_limits: HashMap::new(),
             denials: HashMap::new(),
+            paused: Paused::default(),
         }
     }
 
@@ -177,8 +181,8 @@ impl Engine {
         &self.cache
     }
 
-    #[cfg(test)]
-    pub(crate) fn into_cache(self) -> Cache {
+    #[doc(hidden)]
+    pub fn into_cache(self) -> Cache {
         self.cache
     }
 
@@ -247,6 +251,7 @@ impl Engine {
     /// Applies one watch event.
     pub fn on_event(&mut self, event: &Event, now: &Now) -> Result<(), CacheError> {
         if let Some(change) = self.cache.apply(event)? {
+            self.paused.release(&change, &self.cache).into_iter().for_each(|request| self.shared.queue.add(request));
             let urgent = is_node_loss(&change);
             self.each_started(now, &mut |entry, cx| {
                 cx.urgent = urgent;
@@ -285,8 +290,8 @@ impl Engine {
     }
 
     /// When the last key that waits for the read budget is due.
-    #[cfg(test)]
-    pub(crate) fn delays_end(&self, now: &Now) -> Option<Instant> {
+    #[doc(hidden)]
+    pub fn delays_end(&self, now: &Now) -> Option<Instant> {
         self.shared.read_budget.delays_end(now.mono)
     }
 
@@ -320,6 +325,11 @@ impl Engine {
 
     fn reconcile(&mut self, request: Request, now: &Now) -> Option<Transaction> {
         let entry = &mut self.controllers[request.controller];
+        let may_pause = entry.controller.pauses_for_restore() && self.feature_level >= Some(PAUSE_FEATURE_LEVEL);
+        if may_pause && self.paused.hold_key(&request, &self.cache) {
+            self.shared.queue.done(&request, None, self.cache.revision());
+            return None;
+        }
         let mut cx = entry.context(&self.cache, &mut self.shared, now);
         let (read_before, counted_before) = (self.cache.objects_read(), self.cache.pods_counted());
         let mut plan = entry.controller.reconcile(&request.key, &mut cx);
@@ -334,7 +344,9 @@ impl Engine {
         if plan.splittable {
             plan.truncate(self.write_limits.get(&request).copied().unwrap_or(MAX_TRANSACTION_OPS), TRANSACTION_BYTES);
         }
-        if plan.writes.iter().all(|write| matches!(write, Write::Check { .. })) || !self.guard_creations(&mut plan) {
+        let is_empty = plan.writes.iter().all(|write| matches!(write, Write::Check { .. }));
+        let is_held = may_pause && self.paused.hold_plan(&request, &plan, &self.cache);
+        if is_empty || is_held || !self.guard_creations(&mut plan) {
             self.write_limits.remove(&request);
             self.denials.remove(&request);
             self.shared.queue.done(&request, None, self.cache.revision());

@@ -1,5 +1,5 @@
 //! Whom a node's netd finds no route to. Kept in the leader's memory beside the leases; what it
-//! means for the Nodes is planned by [`crate::controllers::node::reach`].
+//! means for the Nodes is planned by the node controller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

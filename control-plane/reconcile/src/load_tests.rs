@@ -1,5 +1,4 @@
-//! Lists that are interleaved with writes, cancelled, and begun again; and what a leader does before it has
-//! everything.
+//! Lists that are interleaved with writes, cancelled, and begun again.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -7,17 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
-use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{Namespace, Node};
 use proptest::prelude::*;
 use serde_json::json;
-use trellis_apiserver::ops::Backend as _;
 use trellis_store::{Command, HistoryLimits, Index, Op, Stored, When};
 
 use super::*;
-use crate::controllers::Config;
-use crate::reconcile::{PodSummary, Write};
-use crate::simulation::{Sim, object, pod, stored};
+use crate::{Context, Controller, Plan, PodSummary, Watch};
 
 /// Generous: the machine may be busy.
 const SOON: Duration = Duration::from_secs(30);
@@ -54,8 +50,35 @@ fn write(store: &Store, op: Op) {
     store.apply([(1, &command[..])]);
 }
 
+fn stored(store: &Store, kind: Resource) -> Vec<Arc<Versioned>> {
+    store.list((kind.group(), kind.name()), None, None, 0, None).unwrap().items
+}
+
+/// Makes the cache hold some kinds decoded, and the others as metadata.
+struct Observer;
+
+impl Controller for Observer {
+    fn name(&self) -> &'static str {
+        "observer"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::observed::<Namespace>(),
+            Watch::observed::<Node>(),
+            Watch::observed::<PodSummary>(),
+            Watch::observed::<Deployment>(),
+            Watch::all_metadata(),
+        ]
+    }
+
+    fn reconcile(&mut self, _: &ObjectKey, _: &mut Context<'_>) -> Plan {
+        Plan::default()
+    }
+}
+
 fn engine() -> Engine {
-    Engine::new(crate::leader::all_controllers(&Config::default()), 1, 7)
+    Engine::new(vec![Box::new(Observer)], 1, 7)
 }
 
 fn metadata_reader() -> MetadataReader {
@@ -217,62 +240,7 @@ async fn a_list_whose_revision_is_compacted_begins_again() {
     assert_eq!(watcher.cursor(), store.revision());
 }
 
-/// The next leader of a simulated cluster, after the first phase of its load.
-fn next_leader(sim: &mut Sim) {
-    let (mut engine, watcher) = list(sim.backend.store(), engine(), PAGE).run(|| true).unwrap().unwrap();
-    engine.start(sim.backend.store().feature_level(), &sim.now);
-    (sim.engine, sim.watcher) = (engine, watcher);
-}
-
-#[test]
-fn nothing_is_collected_before_its_owner_could_be_known() {
-    for known in [true, false] {
-        let mut sim = Sim::new();
-        sim.create(object(
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "default", "name": "c"}}),
-        ));
-        let owner = sim.get(&ObjectKey::new(Resource::ConfigMap, "default", "c")).unwrap().0;
-        let mut owned = pod("default", "p");
-        owned.metadata.owner_references = Some(vec![OwnerReference {
-            api_version: "v1".into(),
-            kind: "ConfigMap".into(),
-            name: "c".into(),
-            uid: owner.uid().to_owned(),
-            ..OwnerReference::default()
-        }]);
-        sim.create(owned);
-        next_leader(&mut sim);
-        sim.settle();
-        assert_eq!(sim.engine.queued(), 0);
-        assert!(sim.engine.next_deadline(&sim.now).is_none_or(|at| at > sim.now.mono));
-        assert_eq!(sim.pods().len(), 1);
-        let (rest, _) = list(sim.backend.store(), metadata_reader(), PAGE).run(|| true).unwrap().unwrap();
-        // The control: whoever took what it has for everything would delete the Pod.
-        sim.engine.complete(if known { rest.cache } else { MetadataCache::default() }, &sim.now);
-        sim.settle();
-        assert_eq!(sim.pods().len(), usize::from(known));
-    }
-}
-
-#[test]
-fn what_lost_its_owner_while_the_rest_was_read_is_collected() {
-    let mut sim = Sim::new();
-    sim.create(pod("default", "p"));
-    let owner = sim.pods().remove(0);
-    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "default", "name": "c",
-        "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": owner.metadata.uid}]}});
-    sim.create(object(map));
-    next_leader(&mut sim);
-    let (rest, _) = list(sim.backend.store(), metadata_reader(), PAGE).run(|| true).unwrap().unwrap();
-    let gone = Write::Delete { key: ObjectKey::new(Resource::Pod, "default", "p"), uid: String::new(), revision: None };
-    sim.commit(vec![gone]);
-    sim.deliver();
-    sim.engine.complete(rest.cache, &sim.now);
-    sim.settle();
-    assert!(sim.all(Resource::ConfigMap).is_empty());
-}
-
-/// `cargo test --release -p trellis-control-plane -- --ignored --nocapture half_a_million`
+/// `cargo test --release -p trellis-reconcile -- --ignored --nocapture half_a_million`
 #[test]
 #[ignore = "a measurement"]
 fn what_half_a_million_config_maps_cost() {

@@ -53,7 +53,6 @@ impl ReadBudget {
     }
 
     /// When the last delay ends.
-    #[cfg(test)]
     pub(super) fn delays_end(&self, now: Instant) -> Option<Instant> {
         self.not_before.values().copied().max().filter(|at| *at > now)
     }
@@ -75,49 +74,4 @@ pub(super) fn is_node_loss(change: &Change) -> bool {
 pub(super) fn may_change_spec(change: &Change) -> bool {
     let (Some(old), Some(new)) = (&change.old_meta, &change.new_meta) else { return true };
     new.generation.is_none() || old.generation != new.generation
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use k8s_openapi::api::apps::v1::Deployment;
-
-    use super::*;
-    use crate::reconcile::ObjectKey;
-    use crate::simulation::{Sim, deployment};
-    use trellis_model::Resource;
-
-    /// Runs the controllers without waiting for delayed keys.
-    fn step(sim: &mut Sim) {
-        while sim.deliver() | sim.plan() {
-            while !sim.pending.is_empty() {
-                sim.commit_pending(0);
-            }
-        }
-    }
-
-    #[test]
-    fn a_large_workloads_status_writes_are_paced_and_urgent_changes_do_not_wait() {
-        let mut sim = Sim::with_nodes(10);
-        sim.create(deployment("web", 200, "1m"));
-        sim.settle();
-        let before = sim.commits;
-        for pod in sim.agent_work() {
-            sim.agent(&pod);
-            sim.pass(Duration::from_micros(10));
-            step(&mut sim);
-        }
-        assert!(sim.commits - before <= 110, "{} commits; two for each Pod without the budget", sim.commits - before);
-        assert!(sim.engine.delays_end(&sim.now).is_some(), "the budget is spent");
-        sim.update::<Deployment>("default", "web", |web| web.spec.as_mut().unwrap().replicas = Some(201));
-        step(&mut sim);
-        assert_eq!(sim.engine.cache().count::<PodSummary>(), 201, "a new spec does not wait");
-        // No time passes, so the delays are still in force.
-        sim.delete(&ObjectKey::new(Resource::Node, "", "n0"));
-        step(&mut sim);
-        let ready = |sim: &Sim| sim.list::<k8s_openapi::api::apps::v1::ReplicaSet>()[0].status.clone()?.ready_replicas;
-        assert_eq!(ready(&sim), Some(180), "nor does a lost node");
-        sim.settle();
-        assert_eq!(sim.get_deployment("web").status.unwrap().ready_replicas, Some(180), "delayed keys catch up");
-    }
 }

@@ -15,6 +15,7 @@
 //!
 //! The framework is independent of the kinds that controllers manage. It knows only that Namespaces contain objects,
 //! that Events are recorded, and, in [`builtin`], that Pods run on Nodes.
+#![forbid(unsafe_code)]
 
 pub mod builtin;
 pub mod cache;
@@ -23,8 +24,9 @@ pub mod driver;
 pub mod engine;
 mod grandfathered;
 pub mod input;
-pub(crate) mod load;
+pub mod load;
 pub mod object;
+mod pause;
 pub mod plan;
 pub mod pod_deletion;
 pub mod queue;
@@ -34,7 +36,7 @@ mod review;
 pub mod watch;
 pub mod writer;
 
-pub(crate) use cache::summary::Phase;
+pub use cache::summary::Phase;
 pub use cache::{Cache, Change, Index, PodSummary, bound_since};
 pub use controller::{Context, Controller, Priority};
 pub use engine::{Engine, Transaction};

@@ -18,7 +18,7 @@ const SHRINK_RATE: u32 = 4;
 
 /// How long the news of a join may wait. An assessment reads every lease, so this keeps its share of the leader's time
 /// constant, however fast nodes join. It is a twelfth of the TTL.
-pub(crate) fn join_delay(nodes: usize) -> Duration {
+pub fn join_delay(nodes: usize) -> Duration {
     if nodes <= SMALL_CLUSTER {
         return Duration::ZERO;
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use trellis_model::{AnyObject, Resource, Typed};
 
-use crate::reconcile::{Cached, Item, ObjectKey};
+use crate::{Cached, Item, ObjectKey};
 
 type Name = Arc<str>;
 
@@ -26,7 +26,7 @@ impl AnyItem {
     }
 }
 
-/// A secondary index: declare it with [`Watch::indexed`](crate::reconcile::Watch::indexed) and query it with
+/// A secondary index: declare it with [`Watch::indexed`](crate::Watch::indexed) and query it with
 /// [`Cache::indexed`](super::Cache::indexed).
 pub struct Index<T> {
     pub(super) name: &'static str,

@@ -9,7 +9,7 @@ pub mod meta;
 pub mod metadata;
 pub mod owners;
 mod pods;
-pub(crate) mod summary;
+pub mod summary;
 mod templates;
 pub mod typed;
 
@@ -173,7 +173,7 @@ impl Cache {
     }
 
     /// A custom resource as it is stored, and its revision. Each call parses it.
-    pub(crate) fn custom(&self, key: &ObjectKey) -> Option<(serde_json::Value, u64)> {
+    pub fn custom(&self, key: &ObjectKey) -> Option<(serde_json::Value, u64)> {
         let json = without_managed_fields(self.metadata.custom_json.get(key)?.clone());
         Some((serde_json::from_slice(&json).ok()?, self.meta(key)?.revision))
     }

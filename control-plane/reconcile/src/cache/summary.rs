@@ -13,51 +13,58 @@ use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, Typed as _, conditions, node_loss, storage, workload};
 
 use super::templates::Templates;
-use crate::reconcile::Cached;
+use crate::Cached;
 
 /// What controllers often read of a Pod. [`PodSummary::decode`] has the rest.
 #[derive(Debug, Clone)]
 pub struct PodSummary {
     /// Without the last applied configuration.
-    pub(crate) metadata: ObjectMeta,
+    pub metadata: ObjectMeta,
     /// Holds only [`PodSummary::spec`]: a function that reads more of a Pod gives wrong answers for it.
-    pub(crate) template: Arc<Pod>,
-    pub(crate) node: Option<String>,
-    pub(crate) hostname: Option<String>,
-    pub(crate) claims: Box<[PodClaim]>,
+    pub template: Arc<Pod>,
+    /// `spec.nodeName`, once it is bound.
+    pub node: Option<String>,
+    /// `spec.hostname`, which the template lacks.
+    pub hostname: Option<String>,
+    /// From `spec.volumes`, including ephemeral volumes.
+    pub claims: Box<[PodClaim]>,
     /// What its node must support.
-    pub(crate) capabilities: Capabilities,
-    pub(crate) phase: Phase,
+    pub capabilities: Capabilities,
+    /// From `status.phase`.
+    pub phase: Phase,
     /// Its Ready condition is True, and it is not `lost`.
-    pub(crate) ready: bool,
+    pub ready: bool,
     /// The last transition of its Ready condition.
-    pub(crate) ready_changed: Option<Time>,
+    pub ready_changed: Option<Time>,
     /// When it was bound, or created if it came with a node.
-    pub(crate) bound_since: Option<Time>,
-    pub(crate) start_time: Option<Time>,
+    pub bound_since: Option<Time>,
+    /// From `status.startTime`.
+    pub start_time: Option<Time>,
     /// The latest exit among the containers that are terminated.
-    pub(crate) last_exit: Option<Time>,
+    pub last_exit: Option<Time>,
     /// See [`node_loss::is_lost`].
-    pub(crate) lost: bool,
+    pub lost: bool,
     /// See [`node_loss::is_replaced`].
-    pub(crate) replaced: bool,
+    pub replaced: bool,
     /// False from when it is marked as lost until its agent writes its status again.
-    pub(crate) reported: bool,
+    pub reported: bool,
     /// See [`workload::awaits_stop`].
-    pub(crate) awaits_stop: bool,
+    pub awaits_stop: bool,
     /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
     /// refuses counts as none, so that one Pod's status cannot block its whole Service.
-    pub(crate) ip: Option<Ipv4Addr>,
+    pub ip: Option<Ipv4Addr>,
     /// Of any one container, except init containers.
-    pub(crate) max_restarts: i32,
+    pub max_restarts: i32,
     /// Of all containers together.
-    pub(crate) restarts: i64,
+    pub restarts: i64,
     /// Shares its memory with the store.
     json: Bytes,
 }
 
+/// The values of a Pod's `status.phase`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+#[allow(missing_docs, reason = "Kubernetes defines them")]
+pub enum Phase {
     Pending,
     Running,
     Succeeded,
@@ -67,7 +74,8 @@ pub(crate) enum Phase {
 
 /// A PersistentVolumeClaim that a Pod uses.
 #[derive(Debug, Clone)]
-pub(crate) struct PodClaim {
+pub struct PodClaim {
+    /// In the namespace of the Pod.
     pub name: String,
     /// It is created for this Pod.
     pub ephemeral: bool,
@@ -127,24 +135,27 @@ impl PodSummary {
 
     /// The spec as far as replicas share it. It lacks `nodeName`, `hostname`, ephemeral containers, all volumes but
     /// inline CSI ones, and a bound Pod's node affinity. Containers have only a name, ports, resources and restart policy.
-    pub(crate) fn spec(&self) -> Option<&PodSpec> {
+    pub fn spec(&self) -> Option<&PodSpec> {
         self.template.spec.as_ref()
     }
 
-    pub(crate) fn is_finished(&self) -> bool {
+    /// Whether it has succeeded or failed.
+    pub fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Succeeded | Phase::Failed)
     }
 
     /// Whether it counts as a replica: neither finished, terminating, nor replaced on a lost node.
-    pub(crate) fn is_active(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         !self.is_finished() && self.metadata.deletion_timestamp.is_none() && !self.replaced
     }
 
-    pub(crate) fn claim_names(&self) -> impl Iterator<Item = &str> {
+    /// The names of [`PodSummary::claims`].
+    pub fn claim_names(&self) -> impl Iterator<Item = &str> {
         self.claims.iter().map(|claim| claim.name.as_str())
     }
 
-    pub(crate) fn stored_bytes(&self) -> usize {
+    /// The size of its JSON in the store.
+    pub fn stored_bytes(&self) -> usize {
         self.json.len()
     }
 }
@@ -174,7 +185,7 @@ impl Cached for PodSummary {
 }
 
 /// The statuses of all containers, init containers last.
-pub(crate) fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+pub fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     pod.status.iter().flat_map(|s| s.container_statuses.iter().chain(&s.init_container_statuses).flatten())
 }
 
@@ -183,7 +194,7 @@ fn restarts(pod: &Pod) -> i64 {
 }
 
 /// Whether an endpoint may have this address.
-pub(crate) fn is_routable(ip: Ipv4Addr) -> bool {
+pub fn is_routable(ip: Ipv4Addr) -> bool {
     !(ip.is_unspecified() || ip.is_loopback() || ip.is_link_local() || ip.is_multicast())
 }
 
@@ -200,46 +211,4 @@ fn compact(mut metadata: ObjectMeta) -> ObjectMeta {
     metadata.annotations.take_if(|annotations| annotations.is_empty());
     metadata.owner_references.iter_mut().for_each(Vec::shrink_to_fit);
     metadata
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-
-    use super::*;
-    use crate::reconcile::{Written, pod_deletion};
-    use crate::simulation::Sim;
-
-    #[test]
-    fn replicas_share_a_template_and_a_write_keeps_what_the_summary_lacks() {
-        let labels = json!({"app": "a"});
-        let template = json!({"metadata": {"labels": labels, "annotations": {LAST_APPLIED: "{}"}}, "spec": {
-            "volumes": [{"name": "a", "emptyDir": {}}, {"name": "b", "hostPath": {"path": "/b"}}],
-            "containers": [{"name": "c", "image": "i", "env": [{"name": "A", "value": "b"}]}]}});
-        for (kind, mut spec) in [
-            ("Deployment", json!({"replicas": 3})),
-            ("StatefulSet", json!({"replicas": 3, "serviceName": "a"})),
-            ("DaemonSet", json!({})),
-        ] {
-            let mut sim = Sim::with_nodes(3);
-            spec["selector"] = json!({"matchLabels": labels});
-            spec["template"] = template.clone();
-            let metadata = json!({"namespace": "default", "name": "a"});
-            sim.apply(json!({"apiVersion": "apps/v1", "kind": kind, "metadata": metadata, "spec": spec}));
-            sim.run();
-            let cached: Vec<_> = sim.engine.cache().all::<PodSummary>().cloned().collect();
-            let sharing = cached.iter().filter(|pod| Arc::ptr_eq(&pod.object.template, &cached[0].object.template));
-            assert_eq!(sharing.count(), 3, "{kind}");
-
-            let before = sim.pods().remove(0);
-            let deletion = pod_deletion::delete(&cached[0], &sim.now).unwrap();
-            assert!(matches!(sim.commit(vec![deletion]), Written::Done(_)));
-            let after = sim.pods().remove(0);
-            assert!(after.metadata.deletion_timestamp.is_some());
-            assert!(after.metadata.annotations.unwrap().contains_key(LAST_APPLIED));
-            assert!(after.spec.as_ref().unwrap().containers[0].env.is_some());
-            assert_eq!((after.spec, after.status), (before.spec, before.status));
-        }
-    }
 }

@@ -20,7 +20,7 @@ pub fn delete(pod: &Item<PodSummary>, now: &Now) -> Option<Write> {
 }
 
 /// Like [`delete`] for a running Pod, with a grace period of at least a second: one of 0 would remove it unconfirmed.
-pub(crate) fn delete_once_stopped(pod: &Item<PodSummary>, now: &Now) -> Option<Write> {
+pub fn delete_once_stopped(pod: &Item<PodSummary>, now: &Now) -> Option<Write> {
     (!pod.deleting()).then(|| mark(pod, |pod| own_grace(pod).max(1), now))
 }
 

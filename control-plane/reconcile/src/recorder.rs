@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Event, EventSource};
 use trellis_model::names::event_name;
 use trellis_model::{AnyObject, Resource};
 
-use crate::reconcile::{EventRecord, Now, ObjectKey, Write};
+use crate::{EventRecord, Now, ObjectKey, Write};
 
 /// Events that wait to be written; more are dropped and counted.
 const MAX_PENDING: usize = 4_096;

@@ -15,10 +15,10 @@ use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, LEGACY_
 use trellis_model::{AnyObject, Subresource, merge};
 use trellis_store::{Command, Op, When};
 
-use super::REASON;
 use crate::reconcile::{ObjectKey, Write};
 use crate::simulation::{Sim, admission, latest_level, node, object};
 
+const REASON: &str = "FieldsIgnored";
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
