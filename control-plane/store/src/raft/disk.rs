@@ -1,5 +1,5 @@
 //! The narrow door to the disk: everything Raft must not lose goes through [`Disk`], so that a
-//! test disk can lose and tear whatever was not fsynced ([`SimDisk`](super::simdisk::SimDisk)).
+//! test disk can lose and tear whatever was not fsynced (`tests/raft/simdisk.rs`).
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};

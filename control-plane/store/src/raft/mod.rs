@@ -38,7 +38,6 @@ mod proposer;
 mod reads;
 pub mod salvage;
 mod server;
-pub mod simdisk;
 mod snapshots;
 mod space;
 mod start;

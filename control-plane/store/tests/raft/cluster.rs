@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use trellis_store::raft::disk::SyncSite;
-use trellis_store::raft::simdisk::SimDisk;
 use trellis_store::raft::{LeaderError, MemberError, ProposeError, Tuning};
 use trellis_store::{Command, Op, OpError, Outcome, When};
 
+use crate::simdisk::SimDisk;
 use crate::support::{Cluster, eventually, key, now_millis, object, put, within};
 
 const SOON: Duration = Duration::from_secs(10);

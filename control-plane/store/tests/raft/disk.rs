@@ -15,8 +15,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use trellis_store::Store;
 use trellis_store::raft::disk::{RealDisk, SyncSite};
-use trellis_store::raft::simdisk::SimDisk;
 use trellis_store::raft::{LogStore, Payload, Snapshots, Tuning, TypeConfig};
+
+use crate::simdisk::SimDisk;
 
 type Entry = openraft::alias::EntryOf<TypeConfig>;
 type LogId = openraft::alias::LogIdOf<TypeConfig>;

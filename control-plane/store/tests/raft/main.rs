@@ -5,5 +5,6 @@ mod cluster;
 mod crash;
 mod disk;
 mod salvage;
+mod simdisk;
 mod suite;
 mod support;

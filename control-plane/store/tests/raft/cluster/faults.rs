@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use trellis_store::raft::simdisk::SimDisk;
 use trellis_store::raft::{ProposeError, Tuning};
 use trellis_store::{Command, Op, When};
 
 use super::calm;
+use crate::simdisk::SimDisk;
 use crate::support::{Cluster, eventually, key, put, within};
 
 const LIMIT: Duration = Duration::from_secs(40);

@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-
-use super::disk::{Disk, DiskFile, SyncSite};
+use trellis_store::raft::disk::{Disk, DiskFile, SyncSite};
 
 /// What real disks write as a whole.
 const SECTOR: usize = 512;
