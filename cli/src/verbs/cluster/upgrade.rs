@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tonic::{Code, Response, Status};
+use trellis_proto::api::cluster_client::ClusterClient;
 use trellis_proto::api::upgrades_client::UpgradesClient;
 use trellis_proto::api::{
     DaemonVersion, FinalizeUpgradeRequest, GetUpgradeRequest, HoldUpgradeRequest, NodeVersions, RollbackVerdict,
-    UpgradeStatus,
+    StatusRequest, UpgradeStatus,
 };
 use trellis_proto::client::{Chan, Connection};
 use trellis_proto::patience::stretched;
@@ -44,7 +45,16 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     // This adds missing members to the context, which is therefore opened again: only one of them may be upgraded.
     let cluster = super::members::ask(&Session::open(global)).await?;
     let session = Session::open(global);
-    let Some(status) = call(session.conn()?, action).await? else {
+    let conn = session.conn()?;
+    let status = match action {
+        Action::Status { .. } => report(conn).await?.map(|report| report.status),
+        Action::Hold => match call(conn, action).await? {
+            Some(held) => Some(report(conn).await.ok().flatten().map_or(held, |report| report.status)),
+            None => None,
+        },
+        Action::Finalize { .. } => call(conn, action).await?,
+    };
+    let Some(status) = status else {
         return Err(CliError::Local(format!(
             "no reachable member runs release 0.4.0 or later, and the cluster is at feature level {}; upgrade a member \
              with `install.sh --hold` first",
@@ -63,7 +73,41 @@ pub async fn run(global: &Global, action: Action) -> Result<(), CliError> {
     })
 }
 
-/// Tries the members in turn. `None` if only those of earlier releases answer.
+/// One member's status.
+pub(crate) struct Report {
+    pub status: UpgradeStatus,
+    /// The member supports no level above the cluster's. It keeps the level from rising, and its own verdict is about
+    /// the upgrade before this one.
+    pub is_member_at_level: bool,
+}
+
+/// Prefers a member that has been upgraded. `None` if only those of releases before 0.4.0 answer.
+pub(crate) async fn report(conn: &Connection) -> Result<Option<Report>, Status> {
+    let mut fallback = None;
+    for _ in conn.endpoints() {
+        match conn.call_within(stretched(TIMEOUT), ask_member).await {
+            Ok(mut report) if report.is_member_at_level && report.status.feature_level < report.status.target_level => {
+                report.status.set_rollback(RollbackVerdict::Possible);
+                report.status.rollback_obstacles.clear();
+                fallback = Some(report);
+            }
+            Ok(report) => return Ok(Some(report)),
+            Err(status) if status.code() == Code::Unimplemented => {}
+            Err(status) => return fallback.map(Some).ok_or(status),
+        }
+        conn.next_endpoint();
+    }
+    Ok(fallback)
+}
+
+async fn ask_member(chan: Chan) -> Result<Report, Status> {
+    let status = UpgradesClient::new(chan.clone()).get(GetUpgradeRequest {}).await?.into_inner();
+    let member = ClusterClient::new(chan).status(StatusRequest {}).await?.into_inner();
+    let is_member_at_level = version::feature_level(&member.version) == Some(status.feature_level);
+    Ok(Report { status, is_member_at_level })
+}
+
+/// Tries the members in turn. `None` if only those of releases before 0.4.0 answer.
 pub(crate) async fn call(conn: &Connection, action: Action) -> Result<Option<UpgradeStatus>, Status> {
     let limit = if matches!(action, Action::Finalize { .. }) { FINALIZE_TIMEOUT } else { TIMEOUT };
     for _ in conn.endpoints() {
@@ -100,9 +144,10 @@ fn summary(status: &UpgradeStatus) -> String {
         (false, true) => format!(", not held; it rises to {target} with the last member, which ends the rollback"),
         (false, false) => String::new(),
     };
-    let previous = match version::early_commit(target.saturating_sub(1)) {
+    let previous_level = level.min(target.saturating_sub(1));
+    let previous = match version::early_commit(previous_level) {
         Some(commit) => format!("{}+{commit}", version::EARLY_RELEASES),
-        None => "the previous release".to_owned(),
+        None => version::first_release(previous_level),
     };
     let mut lines = vec![format!("Feature level:  {level}{outlook}")];
     lines.push(format!("Rollback:       {} (to {previous})", verdict(status)));

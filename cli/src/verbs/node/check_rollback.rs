@@ -8,7 +8,7 @@ use trellis_proto::client::Connection;
 use trellis_proto::file;
 use trellis_proto::node_config::NodeConfig;
 use trellis_proto::tls::{ClientTls, Credentials};
-use trellis_proto::version::{HOLD_REQUEST_FILE, ROLLBACK_LEVEL};
+use trellis_proto::version::{HOLD_REQUEST_FILE, OLDEST_ROLLBACK_LEVEL, ROLLBACK_LEVEL};
 
 use crate::error::{CONFLICT, CliError, UNAVAILABLE};
 use crate::output;
@@ -23,6 +23,10 @@ pub struct Args {
     /// Data directory
     #[arg(long, default_value = "/var/lib/trellis", value_name = "DIR")]
     data_dir: PathBuf,
+    /// Highest feature level of the release to return to
+    #[arg(long, default_value_t = ROLLBACK_LEVEL, value_name = "LEVEL",
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(ROLLBACK_LEVEL)))]
+    to_level: u32,
 }
 
 pub async fn run(args: &Args) -> Result<(), CliError> {
@@ -43,39 +47,76 @@ async fn judge(args: &Args) -> Result<(RollbackVerdict, String), CliError> {
     let credentials = credentials.map_err(|error| CliError::Local(format!("{error}: run this as root")))?;
     let member_dir = args.data_dir.join("control-plane");
     let member = file::read::<Value>(&member_dir.join("member.json"), u32::MAX).map_err(CliError::local)?;
-    let recorded_level = member.and_then(|member| member["version"].as_u64());
-    if let Some(level) = recorded_level.filter(|level| *level > u64::from(ROLLBACK_LEVEL)) {
-        let why = format!("this member is at feature level {level}, and that release only supports {ROLLBACK_LEVEL}");
-        return Ok((Impossible, why));
+    let recorded_level = member.and_then(|member| u32::try_from(member["version"].as_u64()?).ok());
+    if let Some(level) = recorded_level.filter(|level| *level > args.to_level) {
+        return Ok(too_high("this member", level, args.to_level));
     }
     // The new control plane may be unable to start, and then cannot be queried.
     let is_only_member = config.members.iter().all(|member| member.name == config.node_name);
-    if is_only_member && recorded_level == Some(ROLLBACK_LEVEL.into()) && member_dir.join(HOLD_REQUEST_FILE).exists() {
-        return Ok((Possible, format!("the only member has stayed at feature level {ROLLBACK_LEVEL}")));
+    let is_pinned = is_only_member && member_dir.join(HOLD_REQUEST_FILE).exists();
+    if let Some(level) = recorded_level.filter(|level| is_pinned && *level >= OLDEST_ROLLBACK_LEVEL) {
+        return Ok((Possible, format!("the only member has stayed at feature level {level}")));
     }
     let tls = ClientTls::to_member(&credentials).map_err(CliError::local)?;
-    ask_cluster(Connection::new(config.api_endpoints(), tls)).await
+    ask_cluster(Connection::new(config.api_endpoints(), tls), args.to_level).await
 }
 
-async fn ask_cluster(conn: Connection) -> Result<(RollbackVerdict, String), CliError> {
-    if let Some(status) = upgrade::call(&conn, upgrade::Action::Status { output: None }).await? {
-        return Ok(match status.rollback() {
-            Possible if status.feature_level == ROLLBACK_LEVEL => (Possible, at_level(ROLLBACK_LEVEL)),
-            // A later member's verdict is about another release.
-            Possible => (Impossible, at_level(status.feature_level)),
-            verdict => (verdict, status.rollback_obstacles.join("; ")),
-        });
+async fn ask_cluster(conn: Connection, to_level: u32) -> Result<(RollbackVerdict, String), CliError> {
+    if let Some(report) = upgrade::report(&conn).await? {
+        return Ok(by_report(&report, to_level));
     }
-    // The level cannot rise past a member of an earlier release.
     let status = members::ask(&Session::with_connection(conn)).await?;
     if !status.note.is_empty() {
         return Ok((Unknown, status.note));
     }
-    let verdict = if status.feature_level == ROLLBACK_LEVEL { Possible } else { Unknown };
-    let level = at_level(status.feature_level.max(1));
-    Ok((verdict, format!("{level}; objects were not checked, because only members of that release answer")))
+    // The level cannot rise past a member of a release before 0.4.0.
+    let level = status.feature_level.max(1);
+    if level > to_level {
+        return Ok(too_high("the cluster", level, to_level));
+    }
+    let verdict = if level == OLDEST_ROLLBACK_LEVEL { Possible } else { Unknown };
+    Ok((verdict, format!("{}; objects were not checked, because only members of that release answer", at_level(level))))
+}
+
+fn by_report(report: &upgrade::Report, to_level: u32) -> (RollbackVerdict, String) {
+    let level = report.status.feature_level;
+    if level > to_level {
+        too_high("the cluster", level, to_level)
+    } else if report.is_member_at_level || report.status.rollback() == Possible {
+        (Possible, at_level(level))
+    } else {
+        (report.status.rollback(), report.status.rollback_obstacles.join("; "))
+    }
+}
+
+fn too_high(subject: &str, level: u32, to_level: u32) -> (RollbackVerdict, String) {
+    (Impossible, format!("{subject} is at feature level {level}, and that release only supports {to_level}"))
 }
 
 fn at_level(level: u32) -> String {
     format!("the cluster is at feature level {level}")
+}
+
+#[cfg(test)]
+mod tests {
+    use trellis_proto::api::UpgradeStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_members_verdict_counts_only_for_the_release_that_it_is_about() {
+        for (feature_level, is_member_at_level, verdict, to_level, expected) in [
+            (4, false, Possible, 4, Possible),
+            (4, false, Unknown, 4, Unknown),
+            (4, false, Possible, 3, Impossible),
+            (4, true, Impossible, 4, Possible),
+            (3, false, Impossible, 3, Impossible),
+            (5, true, Impossible, 4, Impossible),
+            (5, false, Possible, 4, Impossible),
+        ] {
+            let status = UpgradeStatus { feature_level, rollback: verdict.into(), ..UpgradeStatus::default() };
+            let report = upgrade::Report { status, is_member_at_level };
+            assert_eq!(by_report(&report, to_level).0, expected, "{:?} to level {to_level}", report.status);
+        }
+    }
 }
