@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStoreExt as _, RetryConfig};
@@ -20,7 +20,8 @@ use crate::upload::Upload;
 const RETRY: RetryConfig = RetryConfig {
     backoff: BackoffConfig { init_backoff: Duration::from_millis(500), max_backoff: Duration::from_secs(5), base: 3.0 },
     max_retries: 8,
-    retry_timeout: Duration::from_secs(100),
+    // From the first attempt, and a part takes 100 s at 2 Mbit/s. A signature is valid for five minutes.
+    retry_timeout: Duration::from_secs(240),
 };
 const PAGE_KEYS: usize = 250;
 const MAX_PAGES: usize = 1000;
@@ -29,24 +30,43 @@ const MAX_PAGES: usize = 1000;
 #[derive(Clone)]
 pub struct Bucket {
     pub(crate) store: AmazonS3,
+    /// The same, but it sends a checksum with each part of an upload, which Object Lock requires.
+    pub(crate) checksumming_store: AmazonS3,
+    pub(crate) transport: Transport,
     pub(crate) executor: Arc<Executor>,
+}
+
+/// An object in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listed {
+    /// The last segment of its key.
+    pub name: String,
+    /// Its size.
+    pub bytes: u64,
 }
 
 impl Bucket {
     /// Sends no request.
     pub fn new(config: &Config, name: &str) -> Result<Self, Error> {
+        let transport = Transport::new(config)?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(name)
             .with_region(config.region.to_string())
-            .with_http_connector(Transport::new(config)?)
+            .with_http_connector(transport.clone())
             .with_crypto_provider(Arc::new(Ring))
             .with_disable_bulk_delete(true)
             .with_retry(RETRY);
         if let Some(endpoint) = &config.endpoint {
             builder = builder.with_endpoint(endpoint.to_string());
         }
-        let store = config.credentials.apply(builder).build().map_err(|error| Error::Setup(root_cause(&error)))?;
-        Ok(Self { store, executor: Arc::new(Executor::new()?) })
+        let builder = config.credentials.apply(builder);
+        let build = |builder: AmazonS3Builder| builder.build().map_err(|error| Error::Setup(root_cause(&error)));
+        Ok(Self {
+            store: build(builder.clone())?,
+            checksumming_store: build(builder.with_checksum_algorithm(Checksum::SHA256))?,
+            transport,
+            executor: Arc::new(Executor::new()?),
+        })
     }
 
     /// Lets another thread interrupt the blocking calls.
@@ -70,13 +90,20 @@ impl Bucket {
 
     /// Starts an upload, and so checks the endpoint, the bucket and the permission to write.
     pub fn upload(&self, key: &str) -> Result<Upload, Error> {
-        Upload::start(self.clone(), path(key)?)
+        let with_checksums = Self { store: self.checksumming_store.clone(), ..self.clone() };
+        match Upload::start(with_checksums, path(key)?) {
+            // Some servers predate checksums.
+            Err(error) if matches!(error.status(), Some(StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED)) => {
+                Upload::start(self.clone(), path(key)?)
+            }
+            started => started,
+        }
     }
 
-    /// The last segments of the keys that begin with `prefix` and have no slash after it.
-    pub fn list(&self, prefix: &str) -> Result<Vec<String>, Error> {
+    /// The objects whose keys begin with `prefix` and have no slash after it.
+    pub fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
         let directory = &prefix[..prefix.rfind('/').map_or(0, |slash| slash + 1)];
-        let (mut names, mut page_token) = (Vec::new(), None);
+        let (mut listed, mut page_token) = (Vec::new(), None);
         for _ in 0..MAX_PAGES {
             let options = PaginatedListOptions {
                 delimiter: Some("/".into()),
@@ -89,12 +116,12 @@ impl Bucket {
             for object in &page.result.objects {
                 let key: &str = object.location.as_ref();
                 if key.strip_prefix(prefix).is_some_and(|rest| !rest.contains('/')) {
-                    names.push(key[directory.len()..].to_owned());
+                    listed.push(Listed { name: key[directory.len()..].to_owned(), bytes: object.size });
                 }
             }
             page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_none() {
-                return Ok(names);
+                return Ok(listed);
             }
         }
         Err(Error::Limit(MAX_PAGES, "pages in a listing"))

@@ -22,8 +22,9 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 pub enum ConfigError {
     /// Neither the variables nor the profile have any.
     #[error(
-        "no S3 credentials; set {ACCESS_KEY_ID} and {SECRET_ACCESS_KEY} (sudo passes them on with -E), or put them in \
-         ~/.aws/credentials. To use the role of an EC2 instance, set {METADATA_DISABLED}=false"
+        "no S3 credentials; set {ACCESS_KEY_ID} and {SECRET_ACCESS_KEY}, or put them in ~/.aws/credentials. With \
+         sudo, use `sudo env AWS_SHARED_CREDENTIALS_FILE=FILE trellis ...`. To use the role of an EC2 instance, set \
+         {METADATA_DISABLED}=false"
     )]
     NoCredentials,
     /// Only one half of the key pair is given.

@@ -88,6 +88,15 @@ impl<T> Task<T> {
     pub fn wait(self) -> Result<T, Error> {
         self.result.recv().unwrap_or(Err(Error::Cancelled))
     }
+
+    /// `None` if the request is still in flight after `limit`.
+    pub fn wait_for(&self, limit: Duration) -> Option<Result<T, Error>> {
+        match self.result.recv_timeout(limit) {
+            Ok(result) => Some(result),
+            Err(mpsc::RecvTimeoutError::Timeout) => None,
+            Err(mpsc::RecvTimeoutError::Disconnected) => Some(Err(Error::Cancelled)),
+        }
+    }
 }
 
 impl<T> Drop for Task<T> {

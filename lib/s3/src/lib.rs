@@ -10,10 +10,11 @@ mod error;
 mod executor;
 mod object;
 mod profile;
+mod tls;
 mod transport;
 mod upload;
 
-pub use bucket::Bucket;
+pub use bucket::{Bucket, Listed};
 pub use config::{Config, ConfigError, Credentials};
 pub use error::{Error, Rejection};
 pub use executor::CancelOnDrop;

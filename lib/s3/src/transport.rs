@@ -5,9 +5,9 @@
 
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use http::Uri;
@@ -17,14 +17,19 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
-use reqwest::{Body, Certificate, Client, redirect};
+use reqwest::{Body, Client, redirect};
 use tokio::sync::Notify;
 
 use crate::config::Config;
 use crate::error::{Error, Rejection, root_cause};
+use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The kernel may buffer this much of a request, and sending it does not show as progress.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+/// The slowest rate at which those bytes may leave.
+const MIN_BYTES_PER_SECOND: usize = 64 << 10;
 /// Objects are read in smaller ranges, and a page of a listing is under 1 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
@@ -36,20 +41,22 @@ pub(crate) struct Transport {
     stall_timeout: Duration,
     /// Until then, a failure to connect is probably a wrong endpoint or certificate, and is not retried.
     has_connected: Arc<AtomicBool>,
+    last_progress: Arc<Mutex<Instant>>,
 }
 
 impl Transport {
     pub fn new(config: &Config) -> Result<Self, Error> {
         drop(rustls::crypto::ring::default_provider().install_default());
-        let roots = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).unwrap_or_default();
-        if config.ca_pem.is_some() && roots.is_empty() {
-            return Err(Error::Setup("the CA bundle has no valid PEM certificate".into()));
-        }
+        let tls = config.ca_pem.as_deref().map(tls::trusting).transpose()?;
         // Loading the system's certificates fails on a machine that has none.
         let is_plain = config.endpoint.as_ref().is_some_and(|endpoint| endpoint.to_string().starts_with("http:"));
         let builder = || {
             let builder = Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(redirect::Policy::none());
-            if is_plain || !roots.is_empty() { builder.tls_certs_only(roots.clone()) } else { builder }
+            match &tls {
+                Some(tls) => builder.tls_backend_preconfigured(tls.clone()),
+                None if is_plain => builder.tls_certs_only([]),
+                None => builder,
+            }
         };
         let failed = |error: reqwest::Error| Error::Setup(root_cause(&error));
         Ok(Self {
@@ -57,7 +64,13 @@ impl Transport {
             direct: builder().no_proxy().build().map_err(failed)?,
             stall_timeout: STALL_TIMEOUT,
             has_connected: Arc::default(),
+            last_progress: Arc::new(Mutex::new(Instant::now())),
         })
+    }
+
+    /// The time since any request last sent or received data.
+    pub fn idle_time(&self) -> Duration {
+        self.last_progress.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
     async fn exchange(
@@ -103,13 +116,17 @@ impl Transport {
     async fn exchange_unless_stalled(&self, request: HttpRequest) -> Result<HttpResponse, Error> {
         let server = request.uri().authority().map(ToString::to_string).unwrap_or_default();
         let progress = Arc::new(Notify::new());
+        let buffered = request.body().content_length().min(SOCKET_BUFFER_BYTES);
+        let limit = self.stall_timeout + Duration::from_secs((buffered / MIN_BYTES_PER_SECOND) as u64);
         let mut exchange = pin!(self.exchange(request, &server, &progress));
         loop {
             tokio::select! {
                 result = &mut exchange => return result,
-                () = progress.notified() => {}
-                () = tokio::time::sleep(self.stall_timeout) => {
-                    let cause = format!("no progress for {} s", self.stall_timeout.as_secs());
+                () = progress.notified() => {
+                    *self.last_progress.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+                }
+                () = tokio::time::sleep(limit) => {
+                    let cause = format!("no progress for {} s", limit.as_secs());
                     return Err(Error::Connection { server: server.clone(), cause });
                 }
             }

@@ -14,6 +14,7 @@ use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::executor::Task;
 use crate::object::Object;
+use crate::transport::Transport;
 
 const MIB: u64 = 1 << 20;
 /// S3's limit.
@@ -31,6 +32,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// A backup ends in a checksum, so this identifies it.
 const TAIL_BYTES: usize = 32;
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// On a slow link a part takes minutes, and the sender of a backup gives up on a writer that blocks for that long. So
+/// a full buffer still accepts one chunk in this period, up to [`MIN_PART_BYTES`].
+const TRICKLE_PERIOD: Duration = Duration::from_secs(1);
+/// The trickle ends if nothing was sent for this long, so that the sender notices a dead link.
+const TRICKLE_MAX_IDLE: Duration = Duration::from_secs(30);
 
 /// An object that does not exist until [`Upload::finish`]. Dropping it aborts the upload.
 ///
@@ -51,6 +57,8 @@ struct Parts {
     filling: PutPayloadMut,
     in_flight: VecDeque<Task<PartId>>,
     stored: Vec<PartId>,
+    /// What is left of the chunk that a full buffer last accepted.
+    trickle_bytes: usize,
     /// The server would accept an upload that lacks a part.
     failure: Option<Error>,
 }
@@ -69,12 +77,40 @@ impl Parts {
             && self.in_flight.len() > at_most
             && let Some(oldest) = self.in_flight.pop_front()
         {
-            match oldest.wait() {
-                Ok(part) => self.stored.push(part),
-                Err(error) => self.failure = Some(error),
-            }
+            self.record(oldest.wait());
         }
         self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn record(&mut self, sent: Result<PartId, Error>) {
+        match sent {
+            Ok(part) => self.stored.push(part),
+            Err(error) => self.failure = Some(error),
+        }
+    }
+
+    /// Returns how many bytes may be written now.
+    fn wait_for_room(&mut self, transport: &Transport) -> Result<usize, Error> {
+        let size = self.next_size();
+        let (at_most, filled) = (max_in_flight(size), self.filling.content_length());
+        while self.failure.is_none()
+            && self.in_flight.len() > at_most
+            && let Some(oldest) = self.in_flight.front()
+        {
+            let trickle = self.trickle_bytes.min((MIN_PART_BYTES as usize).saturating_sub(filled));
+            if trickle > 0 {
+                return Ok(trickle);
+            }
+            match oldest.wait_for(TRICKLE_PERIOD) {
+                Some(sent) => {
+                    self.in_flight.pop_front();
+                    self.record(sent);
+                }
+                None if transport.idle_time() < TRICKLE_MAX_IDLE => self.trickle_bytes = CHUNK_BYTES,
+                None => {}
+            }
+        }
+        self.failure.clone().map_or(Ok((size as usize - filled).min(CHUNK_BYTES)), Err)
     }
 }
 
@@ -160,14 +196,14 @@ impl Upload {
 impl Write for &Upload {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut parts = self.parts();
-        if parts.filling.content_length() as u64 >= parts.next_size() {
+        let size = parts.next_size();
+        if parts.filling.content_length() as u64 >= size {
+            parts.wait_until_in_flight(max_in_flight(size))?;
             self.send_part(&mut parts)?;
         }
-        let size = parts.next_size();
-        parts.wait_until_in_flight(max_in_flight(size))?;
-
-        let room = size as usize - parts.filling.content_length();
-        let taken = &bytes[..bytes.len().min(room).min(CHUNK_BYTES)];
+        let room = parts.wait_for_room(&self.bucket.transport)?;
+        let taken = &bytes[..bytes.len().min(room)];
+        parts.trickle_bytes = parts.trickle_bytes.saturating_sub(taken.len());
         parts.filling.extend_from_slice(taken);
         parts.written_bytes += taken.len() as u64;
         parts.tail = tail(&[&parts.tail[..], tail(taken)].concat()).to_vec();

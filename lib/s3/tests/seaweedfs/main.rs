@@ -1,16 +1,16 @@
 //! The client against a real S3 server on the loopback interface.
 #![allow(clippy::unwrap_used)]
 
+mod mock;
 mod proxy;
-mod server;
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use trellis_s3::{Bucket, Config, Credentials, Error, Upload};
+use trellis_test_support::seaweedfs::{self, BUCKET, KEY_ID, SECRET_KEY, SeaweedFs, WRITE_ONLY_KEY_ID};
 
 use crate::proxy::{Cut, Proxy};
-use crate::server::{BUCKET, KEY_ID, SECRET_KEY, SeaweedFs, WRITE_ONLY_KEY_ID};
 
 const MIB: usize = 1 << 20;
 
@@ -54,11 +54,11 @@ fn read(bucket: &Bucket, key: &str) -> Vec<u8> {
 /// One test, because the server takes seconds to start.
 #[test]
 fn seaweedfs_stores_whole_objects_or_nothing() {
-    let Some(program) = server::program() else {
-        eprintln!("SKIPPED: seaweedfs_stores_whole_objects_or_nothing: {}", server::NOT_INSTALLED);
+    let Some(program) = seaweedfs::program() else {
+        eprintln!("SKIPPED: seaweedfs_stores_whole_objects_or_nothing: {}", seaweedfs::NOT_INSTALLED);
         return;
     };
-    let ports = std::array::from_fn(|_| trellis_test_ports::reserve().unwrap().port());
+    let ports = std::array::from_fn(|_| trellis_test_support::ports::reserve().unwrap().port());
     let server = &SeaweedFs::start(&program, None, Ipv4Addr::LOCALHOST.into(), ports);
     a_cancelled_upload_is_aborted(server);
     std::thread::scope(|scope| {
@@ -98,6 +98,7 @@ fn objects_round_trip(server: &SeaweedFs) {
         assert!(read(&bucket, key) == data, "{length}");
     }
     assert_eq!(server.keys("trip/"), [key]);
+    assert_eq!(bucket.list("trip/").unwrap()[0].bytes, 24 * MIB as u64 + 1);
 
     write(&bucket, key, b"old").finish().unwrap();
     let mut opened = bucket.open(key).unwrap();
@@ -125,12 +126,13 @@ fn a_listing_has_all_pages(server: &SeaweedFs) {
     server.request("PUT", "/{paged/theirs,paged/ours-nested/ours-1,paged-too/ours-1}");
     let proxy = Proxy::start(server.address, Cut::At("continuation-token="), 1);
     let expected: Vec<_> = (1..=260).map(|number| format!("ours-{number:04}")).collect();
-    assert_eq!(bucket_at(proxy.address).list("paged/ours-").unwrap(), expected);
+    let listed = bucket_at(proxy.address).list("paged/ours-").unwrap();
+    assert_eq!(listed.into_iter().map(|object| object.name).collect::<Vec<_>>(), expected);
     assert_eq!(proxy.remaining_cuts(), 0, "there was no second page");
 }
 
 fn errors_name_their_cause(server: &SeaweedFs) {
-    let closed = trellis_test_ports::reserve().unwrap();
+    let closed = trellis_test_support::ports::reserve().unwrap();
     for (config, bucket, why) in [
         (config(server.address, KEY_ID, SECRET_KEY), BUCKET, "the object does not exist"),
         (config(server.address, KEY_ID, SECRET_KEY), "missing", "does not exist"),
