@@ -68,6 +68,10 @@ impl Controller for NodeController {
         COMPONENT
     }
 
+    fn pauses_for_restore(&self) -> bool {
+        false
+    }
+
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::primary::<Node>(),

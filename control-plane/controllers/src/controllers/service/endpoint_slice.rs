@@ -26,6 +26,11 @@ impl Controller for EndpointSliceController {
         Priority::High
     }
 
+    /// The addresses of the Pods that a restore stops may go to other Pods.
+    fn pauses_for_restore(&self) -> bool {
+        false
+    }
+
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
         selection::observe_node(change, cx);
     }
