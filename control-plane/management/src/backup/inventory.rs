@@ -108,6 +108,7 @@ impl Inventory {
         let end = match usage {
             Ok(usage) if usage.exists => return self.include(id, group, usage),
             Ok(_) if never_used => end(State::Unused, ""),
+            Ok(_) if super::namespace::never_had_data(volume) => end(State::Deleted, ""),
             Ok(_) if backup::awaits_restore(volume) => end(State::Unavailable, "its data has not been restored yet"),
             Ok(_) => end(State::Unavailable, "its data directory is missing"),
             Err(end) => end,

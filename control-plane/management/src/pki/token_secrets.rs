@@ -3,12 +3,14 @@
 //!
 //! Revocation does not depend on this task: authentication looks at the Secret and the account.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
-use serde_json::{Map, Value, json};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Namespace, Secret, ServiceAccount};
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::auth::Caller;
@@ -17,20 +19,21 @@ use trellis_apiserver::auth::token::ObjectRef;
 use trellis_apiserver::keys::KeyState;
 use trellis_apiserver::ops::delete::DeleteArgs;
 use trellis_apiserver::ops::encode::{key_of, kind_of};
-use trellis_apiserver::ops::{ApiError, Ops, Part, Target, WriteOptions};
+use trellis_apiserver::ops::{ApiError, Change, Ops, Part, Target, WriteOptions, now_millis};
+use trellis_model::backup::paused_by;
 use trellis_model::service_account::ROOT_CA_KEY;
 use trellis_model::{Resource, Typed};
-use trellis_proto::pki;
 use trellis_proto::tls::Credentials;
 use trellis_store::raft::Leadership;
-use trellis_store::{Compacted, Versioned, WatchFilter};
+use trellis_store::{Command, Compacted, Op, Versioned, WatchFilter, When};
 
 use crate::leader::while_leading;
+use crate::volumes::snapshot;
 
 const CALLER: Caller = Caller::System("tokens-controller");
-const TYPE: &str = "kubernetes.io/service-account-token";
-const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
-const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+pub(crate) const TYPE: &str = "kubernetes.io/service-account-token";
+pub(crate) const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+pub(crate) const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const NAMESPACE_KEY: &str = "namespace";
 /// How long a new Secret waits for its ServiceAccount, which may come later in the same manifest.
 const ACCOUNT_WAIT: SignedDuration = SignedDuration::from_secs(5);
@@ -60,7 +63,7 @@ pub async fn run(
     stop.run_until_cancelled(while_leading(&ops, leadership, task)).await;
 }
 
-fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+pub(crate) fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     secret.metadata.annotations.as_ref()?.get(key).map(String::as_str).filter(|value| !value.is_empty())
 }
 
@@ -122,8 +125,14 @@ impl TokenSecrets {
         if secret.metadata.deletion_timestamp.is_some() {
             return Ok(Progress::Done);
         }
+        if self.is_paused(stored) {
+            return Ok(Progress::Retry);
+        }
         let Some(account) = self.account_of(&secret) else { return self.delete_orphan(stored, &secret).await };
-        if secret.immutable == Some(true) {
+        let is_immutable = secret.immutable == Some(true);
+        // The restore of a Namespace removes the token, also from a Secret that became immutable after it got one.
+        let was_emptied = annotation(&secret, ACCOUNT_UID).is_some() && value_of(&secret, TOKEN_KEY).is_empty();
+        if is_immutable && !was_emptied {
             return Ok(Progress::Done);
         }
         let account = ObjectRef { name: account.key.name.clone(), uid: account.object.index.uid.clone() };
@@ -131,8 +140,8 @@ impl TokenSecrets {
         let token = self.ops.renew_secret_token(&claims, value_of(&secret, TOKEN_KEY)).await?;
         let ca = KeyState::read(self.ops.store())?.ca_bundle(self.credentials.ca_pem());
 
-        let mut data = Map::new();
-        let mut set = |key: &str, value: &str| data.insert(key.to_owned(), pki::base64(value.as_bytes()).into());
+        let mut data = BTreeMap::new();
+        let mut set = |key: &str, value: &str| data.insert(key.to_owned(), ByteString(value.into()));
         if let Some(token) = token {
             set(TOKEN_KEY, &token);
         }
@@ -142,10 +151,36 @@ impl TokenSecrets {
         if value_of(&secret, NAMESPACE_KEY).is_empty() {
             set(NAMESPACE_KEY, &stored.key.namespace);
         }
+        if is_immutable {
+            return self.refill(stored, secret, data).await;
+        }
         if !data.is_empty() {
             self.patch(stored, json!({"metadata": {"annotations": {ACCOUNT_UID: account.uid}}, "data": data})).await?;
         }
         Ok(Progress::Done)
+    }
+
+    /// Skips validation, which keeps users from changing an immutable Secret.
+    async fn refill(
+        &self,
+        stored: &Versioned,
+        secret: Secret,
+        data: BTreeMap<String, ByteString>,
+    ) -> Result<Progress, ApiError> {
+        let mut filled = secret.clone();
+        filled.data.get_or_insert_default().extend(data);
+        let Change::Put(prepared) = self.ops.admission().prepare_trusted_update(&secret.into(), filled.into())? else {
+            return Ok(Progress::Done);
+        };
+        let put = Op::Put { key: prepared.key, when: When::Revision(stored.revision), object: prepared.stored };
+        let outcome = self.ops.backend().propose(Command::new(now_millis(), vec![put])).await?;
+        Ok(if outcome.done().is_some() { Progress::Done } else { Progress::Retry })
+    }
+
+    /// Whether the Secret's Namespace is being restored, so that its ServiceAccount may be about to change.
+    fn is_paused(&self, secret: &Versioned) -> bool {
+        let namespace = snapshot::get::<Namespace>(self.ops.store(), "", &secret.key.namespace);
+        namespace.is_some_and(|namespace| paused_by(&namespace.object).is_some())
     }
 
     async fn delete_orphan(&self, stored: &Versioned, secret: &Secret) -> Result<Progress, ApiError> {
@@ -176,7 +211,7 @@ impl TokenSecrets {
         let mut references = self.decode::<ServiceAccount>(&account)?.secrets.unwrap_or_default();
         let before = references.len();
         references.retain(|reference| reference.name.as_ref() != Some(&deleted.key.name));
-        if references.len() == before || self.ops.store().get(&deleted.key).is_some() {
+        if references.len() == before || self.is_paused(deleted) || self.ops.store().get(&deleted.key).is_some() {
             return Ok(());
         }
         self.patch(&account, json!({"secrets": Some(references).filter(|rest| !rest.is_empty())})).await

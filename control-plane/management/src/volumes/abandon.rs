@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::WriteOptions;
-use trellis_model::backup::{RESTORE_PENDING, UNLOCATED};
+use trellis_model::backup::{RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED};
 use trellis_model::storage::{self, DIRECTORY_ADOPTED};
 use trellis_model::volume_move;
 use trellis_proto::api::{AbandonVolumeReply, AbandonVolumeRequest, WriteVolumeRequest};
@@ -141,6 +141,7 @@ pub(super) fn assign(volume: &mut PersistentVolume, target: &str, contents: Cont
         volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(RESTORE_PENDING)));
     }
     volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(UNLOCATED)));
+    volume.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(RESTORE_PLACEHOLDER)));
     require_directory(volume);
 }
 

@@ -1,6 +1,10 @@
 //! Cluster IPs, node ports and virtual IPs for the Services of a Namespace that is restored into a running cluster.
 
+use std::collections::BTreeSet;
+
 use trellis_model::k8s_openapi::api::core::v1::{Service, ServiceSpec, ServiceStatus};
+use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::service::cluster_ip;
 use trellis_model::virtual_ip;
 use trellis_store::{Op, Store};
@@ -10,7 +14,7 @@ use super::{
     port_problem,
 };
 use crate::admission::{Admission, Plugin as _, stored};
-use crate::ops::ApiError;
+use crate::error::ApiError;
 use crate::virtual_ips;
 
 /// Replaces the values that are no longer available to the Services' Namespace, and returns a warning for each. A
@@ -71,9 +75,9 @@ fn keep_virtual_ip(store: &Store, service: &mut Service) -> Result<Option<String
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     let name = service.metadata.name.as_deref().unwrap_or_default();
     let current = stored::<Service>(store, namespace, name)?;
-    // A restore leaves the status of a surviving object alone.
-    if let Some(current) = current.filter(|current| current.metadata.uid == service.metadata.uid) {
-        service.status = current.status;
+    let survivor = current.filter(|current| current.metadata.uid == service.metadata.uid);
+    if let Some(survivor) = survivor.as_ref().filter(|survivor| virtual_ip::address(survivor) == Some(ip)) {
+        service.status.clone_from(&survivor.status);
         return Ok(None);
     }
     let why = match Claim::VirtualIp(ip).holder(store) {
@@ -81,10 +85,69 @@ fn keep_virtual_ip(store: &Store, service: &mut Service) -> Result<Option<String
         _ if !virtual_ips::is_allowed(store, &format!("{namespace}/{name}"), ip) => {
             "it is not in load-balancer-pool".to_owned()
         }
-        _ => return Ok(None),
+        _ => {
+            virtual_ip::set_holder(service.status.get_or_insert_default(), None, Time(Timestamp::now()));
+            return Ok(None);
+        }
     };
-    service.status = Some(ServiceStatus { load_balancer: Some(Default::default()), conditions: None });
+    let unassigned = ServiceStatus { load_balancer: Some(Default::default()), conditions: None };
+    service.status = survivor.and_then(|survivor| survivor.status).or(Some(unassigned));
     Ok(Some(format!("Service {name} cannot keep virtual IP {ip}: {why}")))
+}
+
+/// Replaces every cluster IP and node port of Services that are copied to another Namespace. None gets a value of the
+/// originals, even if that is free. A Service that exists keeps its current values.
+///
+/// # Errors
+/// A range is full.
+pub fn allocate_copies(store: &Store, services: &mut [&mut Service]) -> Result<(), ApiError> {
+    let mut taken: BTreeSet<Claim> = services.iter().flat_map(|service| claims(service.spec.as_ref())).collect();
+    for Service { metadata, spec, .. } in services.iter_mut().map(|service| &mut **service) {
+        let Some(spec) = spec else { continue };
+        let namespace = metadata.namespace.as_deref().unwrap_or_default();
+        let name = metadata.name.as_deref().unwrap_or_default();
+        let current: ServiceSpec = stored::<Service>(store, namespace, name)?.and_then(|s| s.spec).unwrap_or_default();
+        if cluster_ip(spec).is_some() {
+            let ip = match cluster_ip(&current) {
+                Some(ip) => ip,
+                None => {
+                    draw(&mut taken, || allocate_ip(store, namespace, name), |ip| BTreeSet::from([Claim::Ip(*ip)]))?
+                }
+            };
+            spec.cluster_ip = Some(ip.to_string());
+            spec.cluster_ips = Some(vec![ip.to_string()]);
+        }
+        for port in spec.ports.iter_mut().flatten().filter(|port| port.node_port.is_some()) {
+            let same =
+                current.ports.iter().flatten().find(|old| (old.port, &old.protocol) == (port.port, &port.protocol));
+            port.node_port = same.and_then(|old| old.node_port);
+        }
+        let kept = claims(Some(spec));
+        let with_ports = || {
+            let mut candidate = spec.clone();
+            allocate_ports(store, metadata, &mut candidate).map(|()| candidate)
+        };
+        *spec = draw(&mut taken, with_ports, |candidate| &claims(Some(candidate)) - &kept)?;
+    }
+    Ok(())
+}
+
+/// Repeats a random allocation until it has nothing that is `taken`, which the store does not know yet.
+fn draw<T>(
+    taken: &mut BTreeSet<Claim>,
+    allocate: impl Fn() -> Result<T, ApiError>,
+    claims_of: impl Fn(&T) -> BTreeSet<Claim>,
+) -> Result<T, ApiError> {
+    const ATTEMPTS: usize = 256;
+    for _ in 0..ATTEMPTS {
+        let value = allocate()?;
+        let mut claims = claims_of(&value);
+        if claims.is_disjoint(taken) {
+            taken.append(&mut claims);
+            return Ok(value);
+        }
+    }
+    Err(ApiError::Precondition("too few cluster IPs or node ports are free for the copy's Services".to_owned()))
 }
 
 /// Whether the two have an address or a node port in common.

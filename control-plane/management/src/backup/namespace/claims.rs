@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
-use trellis_controllers::storage::{has_delete_policy, mark_bound};
-use trellis_model::backup::{RESTORE, RESTORE_PENDING, UNLOCATED, awaits_restore};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
+pub(super) use trellis_controllers::storage::has_delete_policy;
+use trellis_controllers::storage::mark_bound;
+use trellis_model::backup::{RESTORE, RESTORE_PENDING, RESTORE_PLACEHOLDER, UNLOCATED, awaits_restore};
 use trellis_model::storage::{self, csi, deletion};
 use trellis_model::volume_move::{self, Move};
 use trellis_model::{AnyObject, Resource};
@@ -13,10 +14,12 @@ use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestorePlan};
 
 use super::contents::{Contents, Objects, name_of};
 use super::plan::Input;
+use super::retention::restore_policy;
 use super::selection::{is_pod, owners};
 use super::writes::Write;
 
-const RETAIN: &str = "Retain";
+pub(super) const RETAIN: &str = "Retain";
+pub(super) const DELETE: &str = "Delete";
 
 #[derive(Debug, Default)]
 pub(super) struct VolumeWrites {
@@ -39,7 +42,7 @@ pub(super) fn plan(input: &Input<'_>, wanted: &mut Objects, report: &mut Namespa
     }
     for claim in input.current.all::<PersistentVolumeClaim>() {
         let Some(volume) = bound_volume(claim, input.current) else { continue };
-        if !volumes.contains(name_of(volume)) && !owners(&claim.metadata).iter().any(is_pod) {
+        if !volumes.contains(name_of(volume)) && !is_ephemeral(claim, input.current) {
             planner.retain(claim, volume);
         }
     }
@@ -84,10 +87,15 @@ impl Planner<'_> {
         };
         if awaits_restore(&volume) && storage::volume_phase(&volume) != "Bound" && has_delete_policy(old) {
             // It is a placeholder.
-            set_policy(&mut volume, "Delete");
+            set_policy(&mut volume, DELETE);
         }
+        restore_policy(&mut volume);
         if has_archive || (existing.is_none() && !was_unused && storage::provisioned_on(old).is_some()) {
             await_data(&mut volume);
+            if existing.is_none() && self.input.can_pause {
+                let annotations = volume.metadata.annotations.get_or_insert_default();
+                annotations.insert(RESTORE_PLACEHOLDER.to_owned(), "true".to_owned());
+            }
         }
         if existing.is_none() && !has_archive && !was_unused {
             // Its directory may have been retained, and be the only copy.
@@ -110,7 +118,10 @@ impl Planner<'_> {
         if has_archive && existing.is_none() {
             let mut placeholder = volume.clone();
             set_policy(&mut placeholder, RETAIN);
-            placeholder.status.get_or_insert_default().phase = Some("Released".to_owned());
+            let status = placeholder.status.get_or_insert_default();
+            status.phase = Some("Released".to_owned());
+            // In place of the record that it was bound.
+            status.message = Some("created by a restore".to_owned());
             self.writes.placeholders.push(Write::Create(placeholder.into()));
         }
         let write = if existing.is_some() { Write::Update } else { Write::Create };
@@ -122,16 +133,17 @@ impl Planner<'_> {
         if let Some(annotations) = &mut claim.metadata.annotations {
             annotations.remove(storage::SELECTED_NODE);
         }
-        let volume = keep_current(claim, self.input.current)?;
+        let mut volume = keep_current(claim, self.input.current)?.clone();
+        restore_policy(&mut volume);
         self.report_newer_data(name_of(claim));
         self.writes.bindings.insert(name_of(claim).to_owned(), Write::Update(volume.clone().into()));
-        Some(name_of(volume).to_owned())
+        Some(name_of(&volume).to_owned())
     }
 
     /// It may belong to a replica, which must not meet the restored ones.
     fn report_newer_data(&mut self, claim: &str) {
         let fact = format!("claim {claim} was first used after the backup");
-        if self.input.options.archives.is_empty() {
+        if self.input.options.archives.is_empty() || self.input.saved.copy_of.is_some() {
             self.report.warnings.push(format!("{fact}, and keeps its current data"));
         } else {
             self.report.blockers.push(format!(
@@ -150,7 +162,7 @@ impl Planner<'_> {
         meta.uid = Some(new_uid());
         (meta.deletion_timestamp, meta.deletion_grace_period_seconds, meta.owner_references) = (None, None, None);
         // With the first one, the controller could offer a placeholder to any claim.
-        for annotation in [storage::BOUND_BY_CONTROLLER, RESTORE, UNLOCATED] {
+        for annotation in [storage::BOUND_BY_CONTROLLER, RESTORE, RESTORE_PLACEHOLDER, UNLOCATED] {
             meta.annotations.get_or_insert_default().remove(annotation);
         }
 
@@ -201,11 +213,30 @@ impl Planner<'_> {
     }
 }
 
+/// Whether a restore has created the volume, and has not given it any data.
+pub(super) fn is_placeholder(volume: &PersistentVolume) -> bool {
+    volume.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESTORE_PLACEHOLDER))
+}
+
+/// Whether a missing directory is what a restore has left, and not a loss that must fail a backup.
+pub(crate) fn never_had_data(volume: &PersistentVolume) -> bool {
+    // Below feature level 5 a placeholder has no annotation.
+    let never_had_claim = storage::volume_phase(volume) == "Released" && !deletion::was_bound(volume);
+    never_had_claim || (is_placeholder(volume) && !awaits_restore(volume))
+}
+
+/// Whether the claim is an `ephemeral` volume of the Pod that owns it.
+fn is_ephemeral(claim: &PersistentVolumeClaim, contents: &Contents) -> bool {
+    let pods = owners(&claim.metadata).iter().filter(|owner| is_pod(owner));
+    let mut volumes = pods.filter_map(|owner| contents.get::<Pod>(&owner.name)).flat_map(storage::claims_of);
+    volumes.any(|(source, name)| source.ephemeral.is_some() && name == name_of(claim))
+}
+
 fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
     volume.spec.as_ref()?.claim_ref.as_ref()
 }
 
-fn bound_volume<'a>(claim: &PersistentVolumeClaim, contents: &'a Contents) -> Option<&'a PersistentVolume> {
+pub(super) fn bound_volume<'a>(claim: &PersistentVolumeClaim, contents: &'a Contents) -> Option<&'a PersistentVolume> {
     let volume = contents.volumes.get(storage::volume_name(claim)?)?;
     (storage::claim_uid(volume) == claim.metadata.uid.as_deref()).then_some(volume)
 }
@@ -281,7 +312,7 @@ fn rename(volume: &mut PersistentVolume, name: String) {
     volume.metadata.name = Some(name);
 }
 
-fn set_policy(volume: &mut PersistentVolume, policy: &str) {
+pub(super) fn set_policy(volume: &mut PersistentVolume, policy: &str) {
     volume.spec.get_or_insert_default().persistent_volume_reclaim_policy = Some(policy.to_owned());
 }
 

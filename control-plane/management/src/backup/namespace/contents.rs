@@ -1,14 +1,15 @@
 //! One Namespace and what it depends on, decoded from a backup's store or from the cluster's.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use trellis_apiserver::admission::stored_in;
 use trellis_apiserver::crd::CustomResourceDefinition;
 use trellis_apiserver::ops::encode::{decode, key_of, kind_of};
-use trellis_apiserver::ops::{ApiError, Sealer};
+use trellis_apiserver::ops::{ApiError, Ops, Sealer};
 use trellis_model::{AnyObject, Resource, Typed, conditions};
-use trellis_store::{Key, Store};
+use trellis_store::{Key, Store, Versioned};
 
 pub(super) type Objects = BTreeMap<Key, AnyObject>;
 
@@ -16,6 +17,8 @@ pub(super) type Objects = BTreeMap<Key, AnyObject>;
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub name: String,
+    /// The Namespace in the backup, if these are the contents of a [copy](super::copy).
+    pub copy_of: Option<String>,
     pub revision: u64,
     pub namespace: Option<AnyObject>,
     /// Everything in the Namespace but Events.
@@ -25,13 +28,19 @@ pub(super) struct Contents {
     /// Of all Namespaces.
     pub volumes: BTreeMap<String, PersistentVolume>,
     pub definitions: Vec<CustomResourceDefinition>,
-    /// The UID of every cluster-scoped object.
-    pub cluster_uids: BTreeMap<Key, String>,
+    /// Every cluster-scoped object, not decoded.
+    pub cluster: BTreeMap<Key, Arc<Versioned>>,
     pub ready_nodes: BTreeSet<String>,
     pub cordoned_nodes: BTreeSet<String>,
 }
 
 impl Contents {
+    /// Reads the cluster's Namespace on a blocking thread.
+    pub async fn load(ops: &Ops, name: &str) -> Result<Self, ApiError> {
+        let (ops, name) = (ops.clone(), name.to_owned());
+        super::blocking(move || Self::read(ops.store(), ops.admission().sealer(), &name)).await
+    }
+
     pub fn read(store: &Store, sealer: &Sealer, name: &str) -> Result<Self, ApiError> {
         let built_in = Resource::ALL.into_iter().filter(|kind| *kind != Resource::Event);
         let domain_kinds = store.domain_kinds();
@@ -49,7 +58,7 @@ impl Contents {
                 }
                 contents.objects.insert(key.clone(), object);
             } else if key.namespace.is_empty() {
-                contents.cluster_uids.insert(key.clone(), stored.object.index.uid.clone());
+                contents.cluster.insert(key.clone(), Arc::clone(stored));
                 match kind_of(key)? {
                     Resource::Namespace if key.name == name => contents.namespace = Some(decode(stored, sealer)?),
                     Resource::PersistentVolume => {
@@ -83,7 +92,7 @@ impl Contents {
     }
 
     pub fn cluster_uid(&self, kind: Resource, name: &str) -> Option<&String> {
-        self.cluster_uids.get(&key_of(kind, "", name))
+        self.cluster.get(&key_of(kind, "", name)).map(|stored| &stored.object.index.uid)
     }
 
     pub fn definition(&self, kind: Resource) -> Option<&CustomResourceDefinition> {

@@ -4,16 +4,24 @@
 //! plan ─► create volumes ─► [stage their data] ─► replace objects ─► [Pods stop] ─► create Pods ─► [swap the data]
 //! ```
 //! The client drives these steps, and the volume restore does those in brackets. Each step compares
-//! the backup with the cluster again, so any member can repeat it.
+//! the backup with the cluster again, so any member can repeat it. The Namespace's controllers are [paused](pause) from
+//! before the first object is replaced until the Pods are created.
 
 mod claims;
 mod contents;
+mod copy;
+mod dependencies;
+pub(super) mod pause;
 mod plan;
 mod pods;
+mod retention;
 mod selection;
+mod supervisor;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod upload;
+mod verify;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -22,57 +30,83 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::Stream;
-use jiff::Timestamp;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use trellis_apiserver::admission::{random_uid, restored_services};
 use trellis_apiserver::audit;
 use trellis_apiserver::ops::encode::key_of;
-use trellis_apiserver::ops::{ApiError, Ops, now_millis};
+use trellis_apiserver::ops::{ApiError, Ops};
+use trellis_model::backup::{PAUSE_FEATURE_LEVEL, paused_by};
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::api::namespace_restore_claim::Data;
 use trellis_proto::api::namespace_restore_options::Step;
-use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan};
-use trellis_store::{Command, Op, Outcome, Store, When};
+use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan, RunNamespaceRestoreReply};
+use trellis_store::{Op, Store, SysWhen, When};
 
+pub(crate) use self::claims::never_had_data;
 use self::contents::Contents;
+use self::pause::{Phase, Record, Stored};
+pub use self::pause::{cancel, renew, unfinished};
 use self::plan::{Input, Plan};
+pub use self::supervisor::supervise;
+pub use self::verify::verify;
 use self::writes::Write;
 
 /// The level that brought the volume restore.
 const FEATURE_LEVEL: u32 = 4;
 const ATTEMPTS: usize = 32;
 
-/// Takes the step in `options`. The caller must be an administrator.
+/// Takes the step in `options`, for a copy if it has a name. The caller must be an administrator.
 pub async fn restore(
     ops: &Ops,
-    options: NamespaceRestoreOptions,
+    mut options: NamespaceRestoreOptions,
+    copy_name: Option<String>,
     snapshot: impl Stream<Item = io::Result<Bytes>> + Send + Unpin + 'static,
-) -> Result<NamespaceRestorePlan, ApiError> {
+) -> Result<RunNamespaceRestoreReply, ApiError> {
     let step = Step::try_from(options.step).map_err(|error| ApiError::BadRequest(format!("invalid step: {error}")))?;
-    if let Some(why) = trellis_model::names::check_dns1123_label(&options.namespace).first() {
-        return Err(ApiError::BadRequest(format!("invalid Namespace name: {why}")));
-    }
+    check_name(&options.namespace)?;
     audit::annotate("restore.trellis.dev/namespace", &options.namespace);
     audit::annotate("restore.trellis.dev/step", step.as_str_name());
+    if let Some(name) = &copy_name {
+        check_name(name)?;
+        audit::annotate("restore.trellis.dev/copy", name);
+        if *name == options.namespace {
+            return Err(ApiError::BadRequest("a copy needs another name than the original".to_owned()));
+        }
+    }
     ops.backend().read_barrier().await?;
     let level = ops.store().feature_level();
-    if level < FEATURE_LEVEL {
+    let (action, needed) =
+        if copy_name.is_some() { ("copying", PAUSE_FEATURE_LEVEL) } else { ("restoring", FEATURE_LEVEL) };
+    if level < needed {
         return Err(ApiError::Precondition(format!(
-            "restoring a Namespace needs feature level {FEATURE_LEVEL}, but the cluster is at level {level}: upgrade \
-             every control-plane member"
+            "{action} a Namespace needs feature level {needed}, but the cluster is at level {level}: upgrade every \
+             control-plane member"
         )));
     }
     let (snapshot, ops) = (SyncIoBridge::new(StreamReader::new(snapshot)), ops.clone());
-    let read = move || Ok(Restore { saved: upload::read(snapshot, &options, level)?, ops, options });
+    let read = move || {
+        let mut saved = upload::read(snapshot, &options, level)?;
+        let notes = copy_name.map(|name| copy::derive(&mut saved, &mut options, &name)).transpose()?;
+        let id = (level >= PAUSE_FEATURE_LEVEL).then(|| random_uid().to_string());
+        Ok(Restore { ops, options, saved, notes: notes.unwrap_or_default(), id })
+    };
     let restore = Arc::new(blocking(read).await?);
     audit::annotate("restore.trellis.dev/backup-revision", &restore.saved.revision.to_string());
-    let stages: &[Stage] = match step {
-        Step::Plan => &[Stage::Plan],
-        Step::CreateVolumes => &[Stage::CreateVolumes],
-        Step::ReplaceObjects => &[Stage::FreeAddresses, Stage::WriteObjects, Stage::LinkOwners, Stage::StopPods],
-        Step::CreatePods => &[Stage::CreatePods, Stage::LinkPods],
-    };
-    restore.run(stages).await
+    // A task of its own, so that a client that disconnects does not leave the objects half-replaced.
+    let task = tokio::spawn(async move {
+        tokio::select! {
+            reply = restore.take(step) => reply,
+            never = pause::keep_renewing(&restore.ops, &restore.saved.name), if step != Step::Plan => never,
+        }
+    });
+    task.await.map_err(|error| ApiError::Internal(error.to_string()))?
+}
+
+fn check_name(namespace: &str) -> Result<(), ApiError> {
+    match trellis_model::names::check_dns1123_label(namespace).first() {
+        Some(why) => Err(ApiError::BadRequest(format!("invalid Namespace name: {why}"))),
+        None => Ok(()),
+    }
 }
 
 async fn blocking<T: Send + 'static>(
@@ -86,6 +120,8 @@ async fn blocking<T: Send + 'static>(
 enum Stage {
     Plan,
     CreateVolumes,
+    /// Records the restore, and writes the paused Namespace.
+    Begin,
     FreeAddresses,
     WriteObjects,
     LinkOwners,
@@ -98,29 +134,54 @@ struct Restore {
     ops: Ops,
     options: NamespaceRestoreOptions,
     saved: Contents,
+    notes: copy::Notes,
+    /// For the [`Record`]. `None` if the cluster's feature level has no such record.
+    id: Option<String>,
 }
 
 struct Prepared {
-    report: NamespaceRestorePlan,
+    reply: RunNamespaceRestoreReply,
     transactions: Vec<Vec<Op>>,
     revision: u64,
 }
 
+fn is_blocked(reply: &RunNamespaceRestoreReply) -> bool {
+    reply.plan.as_ref().is_some_and(|plan| !plan.blockers.is_empty())
+}
+
 impl Restore {
-    async fn run(self: Arc<Self>, stages: &[Stage]) -> Result<NamespaceRestorePlan, ApiError> {
-        let (mut result, mut written_at) = (NamespaceRestorePlan::default(), 0);
+    async fn take(self: &Arc<Self>, step: Step) -> Result<RunNamespaceRestoreReply, ApiError> {
+        let stages: &[Stage] = match step {
+            Step::Plan => &[Stage::Plan],
+            Step::CreateVolumes => &[Stage::CreateVolumes],
+            Step::ReplaceObjects => {
+                &[Stage::Begin, Stage::FreeAddresses, Stage::WriteObjects, Stage::LinkOwners, Stage::StopPods]
+            }
+            Step::CreatePods => &[Stage::CreatePods, Stage::LinkPods],
+        };
+        let (mut result, mut written_at) = (RunNamespaceRestoreReply::default(), 0);
         for (index, &stage) in stages.iter().enumerate() {
-            let (report, revision) = self.run_stage(stage, written_at).await?;
-            if !report.blockers.is_empty() {
-                return Ok(report);
+            let (reply, revision) = self.run_stage(stage, written_at).await?;
+            if is_blocked(&reply) {
+                return Ok(reply);
             }
             match stage {
                 Stage::WriteObjects => written_at = revision,
-                Stage::StopPods => result.stopping_pods = report.stopping_pods,
-                _ if index == 0 => result = report,
+                Stage::StopPods => {
+                    result.plan.get_or_insert_default().stopping_pods = reply.plan.unwrap_or_default().stopping_pods;
+                }
+                _ if index == 0 => result = reply,
                 _ => {}
             }
         }
+        let advance = |record: &mut Record| match (step, record.phase) {
+            (Step::ReplaceObjects, Phase::Replacing) if self.id.as_ref() == Some(&record.id) => {
+                record.phase = Phase::Stopping;
+            }
+            (Step::CreatePods, Phase::Stopping) => record.phase = Phase::Complete,
+            _ => {}
+        };
+        pause::edit(&self.ops, &self.saved.name, advance).await?;
         Ok(result)
     }
 
@@ -129,34 +190,20 @@ impl Restore {
         self: &Arc<Self>,
         stage: Stage,
         written_at: u64,
-    ) -> Result<(NamespaceRestorePlan, u64), ApiError> {
+    ) -> Result<(RunNamespaceRestoreReply, u64), ApiError> {
         'attempts: for _ in 0..ATTEMPTS {
             self.ops.backend().read_barrier().await?;
             let this = Arc::clone(self);
-            let Prepared { report, transactions, mut revision } =
+            let Prepared { reply, transactions, mut revision } =
                 blocking(move || this.prepare(stage, written_at)).await?;
-            if stage == Stage::FreeAddresses
-                && report.blockers.is_empty()
-                && !self.options.staged_volumes.is_empty()
-                && let Some(mark) = crate::volumes::restore::mark_objects_replaced(self.ops.store())?
-                && self.ops.backend().propose(Command::new(now_millis(), vec![mark])).await?.done().is_none()
-            {
-                continue;
-            }
             for mut transaction in transactions {
                 // The allocations that follow them have revisions of the system keyspace.
                 let objects = transaction.len();
                 restored_services::record_allocations(self.ops.admission(), self.ops.store(), &mut transaction)?;
-                match self.ops.backend().propose(Command::new(now_millis(), transaction)).await? {
-                    Outcome::Done { revisions, .. } => {
-                        revision = revisions.into_iter().take(objects).fold(revision, u64::max)
-                    }
-                    Outcome::Failed { .. } | Outcome::FencedOut { .. } => continue 'attempts,
-                    Outcome::TooLarge(limit) => return Err(ApiError::TooLarge(limit)),
-                    Outcome::Refused(why) => return Err(ApiError::Internal(why)),
-                }
+                let Some(revisions) = writes::propose(&self.ops, transaction).await? else { continue 'attempts };
+                revision = revisions.into_iter().take(objects).fold(revision, u64::max);
             }
-            return Ok((report, revision));
+            return Ok((reply, revision));
         }
         Err(ApiError::Precondition(format!("the objects of Namespace {} keep changing", self.saved.name)))
     }
@@ -164,25 +211,67 @@ impl Restore {
     /// Pods that were created after `written_at` come from the restored objects.
     fn prepare(&self, stage: Stage, written_at: u64) -> Result<Prepared, ApiError> {
         let (store, admission, saved) = (self.ops.store(), self.ops.admission(), &self.saved);
-        let current = &Contents::read(store, admission.sealer(), &saved.name)?;
-        let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
-        let input = Input { saved, current, options: &self.options, now, new_uid: || random_uid().to_string() };
-        let (report, mut groups) = plan_stage(store, &input, stage, written_at)?;
+        let (current, now) = (&Contents::read(store, admission.sealer(), &saved.name)?, writes::now());
+        let (options, can_pause) = (&self.options, self.id.is_some());
+        let input = Input { saved, current, options, can_pause, now, new_uid: || random_uid().to_string() };
+        let (mut reply, mut groups) = plan_stage(store, &input, stage, written_at)?;
+        let report = reply.plan.get_or_insert_default();
+        self.notes.add_to(report);
+        if report.blockers.is_empty() {
+            report.blockers.extend(self.check_record(stage, current)?);
+        }
         if !report.blockers.is_empty() {
-            groups.clear();
+            return Ok(Prepared { reply, transactions: Vec::new(), revision: current.revision });
+        }
+        let mut guards = Vec::new();
+        match stage {
+            Stage::Plan | Stage::CreateVolumes => {}
+            Stage::Begin => {
+                for write in groups.iter_mut().flatten() {
+                    if let Write::Create(namespace) | Write::Update(namespace) = write {
+                        pause::annotate(namespace, self.id.as_deref());
+                    }
+                }
+                if let Some(id) = &self.id {
+                    guards.push(Record::new(id.clone(), saved).to_op(&saved.name, SysWhen::Always)?);
+                }
+                if !options.staged_volumes.is_empty() {
+                    guards.extend(crate::volumes::restore::mark_objects_replaced(store)?);
+                }
+            }
+            // Whatever ends the pause changes the Namespace.
+            _ => {
+                let key = key_of(Resource::Namespace, "", &saved.name);
+                let revision = current.cluster.get(&key).map_or(0, |stored| stored.revision);
+                guards.push(Op::Check { key, when: When::Revision(revision) });
+            }
         }
         let mut transactions = Vec::new();
-        let namespace = key_of(Resource::Namespace, "", &saved.name);
         for batch in writes::pack(groups, current) {
-            let mut ops =
-                batch.into_iter().map(|write| write.into_op(admission, now)).collect::<Result<Vec<_>, _>>()?;
-            let writes_namespace = ops.iter().any(|op| matches!(op, Op::Put { key, .. } if *key == namespace));
-            if !writes_namespace && stage != Stage::CreateVolumes {
-                ops.push(Op::Check { key: namespace.clone(), when: When::Exists });
-            }
-            transactions.push(ops);
+            let ops = batch.into_iter().map(|write| write.into_op(admission, now));
+            transactions.push(ops.chain(guards.iter().cloned().map(Ok)).collect::<Result<_, _>>()?);
         }
-        Ok(Prepared { report, transactions, revision: current.revision })
+        Ok(Prepared { reply, transactions, revision: current.revision })
+    }
+
+    /// Why this run must not write any more.
+    fn check_record(&self, stage: Stage, current: &Contents) -> Result<Option<String>, ApiError> {
+        let Some(id) = &self.id else { return Ok(None) };
+        let may_continue = match stage {
+            Stage::Plan | Stage::CreateVolumes | Stage::Begin => true,
+            Stage::FreeAddresses | Stage::WriteObjects | Stage::LinkOwners | Stage::StopPods => {
+                let namespace = current.namespace.as_ref().and_then(AnyObject::downcast_ref);
+                namespace.and_then(paused_by) == Some(id)
+            }
+            Stage::CreatePods | Stage::LinkPods => {
+                Stored::read(self.ops.store(), &self.saved.name)?.is_none_or(|stored| {
+                    let Record { backup_revision, phase, .. } = stored.record;
+                    backup_revision == self.saved.revision && matches!(phase, Phase::Stopping | Phase::Complete)
+                })
+            }
+        };
+        Ok((!may_continue)
+            .then(|| "the restore was cancelled, has timed out, or another run has taken over".to_owned()))
     }
 }
 
@@ -191,39 +280,46 @@ fn plan_stage(
     input: &Input<'_>,
     stage: Stage,
     written_at: u64,
-) -> Result<(NamespaceRestorePlan, Vec<Vec<Write>>), ApiError> {
+) -> Result<(RunNamespaceRestoreReply, Vec<Vec<Write>>), ApiError> {
     let separately = |writes: Vec<Write>| writes.into_iter().map(|write| vec![write]).collect();
     let mut report = NamespaceRestorePlan::default();
     let mut wanted = selection::select(input, &mut report.warnings);
+    let expected = verify::expected(input.saved, &wanted);
     let writes = match stage {
         Stage::LinkOwners => selection::relink(&wanted, input.current, |owner| !selection::is_pod(owner)),
         Stage::StopPods => pods::stop(input, written_at, &mut report),
         Stage::CreatePods => pods::create(input, &wanted, &mut report),
         Stage::LinkPods => selection::relink(&wanted, input.current, selection::is_pod),
-        Stage::Plan | Stage::CreateVolumes | Stage::FreeAddresses | Stage::WriteObjects => {
+        Stage::Plan | Stage::CreateVolumes | Stage::Begin | Stage::FreeAddresses | Stage::WriteObjects => {
             let services = wanted.values_mut().filter_map(|object| match object {
                 AnyObject::Service(service) => Some(&mut **service),
                 _ => None,
             });
-            report.warnings.extend(restored_services::reallocate(store, &mut services.collect::<Vec<_>>())?);
+            let mut services: Vec<_> = services.collect();
+            if input.saved.copy_of.is_some() {
+                restored_services::allocate_copies(store, &mut services)?;
+            } else {
+                report.warnings.extend(restored_services::reallocate(store, &mut services)?);
+            }
             let mut plan = plan::plan(input, wanted);
             plan.report.warnings.append(&mut report.warnings);
-            if matches!(stage, Stage::FreeAddresses | Stage::WriteObjects) {
+            if !matches!(stage, Stage::Plan | Stage::CreateVolumes) {
                 check_staged(&mut plan, input.options);
             }
             let groups = match stage {
                 Stage::CreateVolumes => separately(plan.placeholders),
+                Stage::Begin => vec![Vec::from_iter(plan.namespace)],
                 Stage::FreeAddresses => separately(plan.displaced),
                 Stage::WriteObjects => plan.groups,
                 _ => Vec::new(),
             };
-            return Ok((plan.report, groups));
+            return Ok((RunNamespaceRestoreReply { plan: Some(plan.report), expected }, groups));
         }
     };
     if input.current.namespace.as_ref().is_none_or(|namespace| namespace.meta().deletion_timestamp.is_some()) {
         report.blockers.push(format!("Namespace {} was deleted during the restore", input.saved.name));
     }
-    Ok((report, separately(writes)))
+    Ok((RunNamespaceRestoreReply { plan: Some(report), expected }, separately(writes)))
 }
 
 fn check_staged(plan: &mut Plan, options: &NamespaceRestoreOptions) {

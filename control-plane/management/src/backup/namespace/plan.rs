@@ -3,23 +3,26 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Secret, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_apiserver::admission::{has_finalizers, restored_services, set_propagation};
-use trellis_model::{AnyObject, Resource, batch};
+use trellis_model::storage::CLAIM_PROTECTION;
+use trellis_model::{AnyObject, Resource, batch, virtual_ip};
 use trellis_proto::api::namespace_restore_change::Action;
 use trellis_proto::api::{NamespaceRestoreChange, NamespaceRestoreOptions, NamespaceRestorePlan};
 
 use super::contents::{Contents, Objects, key, name_of};
 use super::selection::{self, is_derived, is_pod, owners, retain_owners};
 use super::writes::Write;
-use super::{claims, pods};
+use super::{claims, copy, dependencies, pause, pods, retention, tokens};
 
 #[derive(Clone, Copy)]
 pub(super) struct Input<'a> {
     pub saved: &'a Contents,
     pub current: &'a Contents,
     pub options: &'a NamespaceRestoreOptions,
+    /// Whether the cluster's feature level allows pausing the controllers.
+    pub can_pause: bool,
     pub now: Timestamp,
     pub new_uid: fn() -> String,
 }
@@ -29,6 +32,8 @@ pub(super) struct Plan {
     pub report: NamespaceRestorePlan,
     /// See [`claims::VolumeWrites`].
     pub placeholders: Vec<Write>,
+    /// Without the annotation that pauses it.
+    pub namespace: Option<Write>,
     /// Removes the Services that hold another's address. One transaction cannot both free and allocate it.
     pub displaced: Vec<Write>,
     /// Everything else but Pods, in order. The writes of a group commit together.
@@ -48,6 +53,7 @@ pub(super) fn plan(input: &Input<'_>, mut wanted: Objects) -> Plan {
     plan.restore_definitions(input, &wanted);
     pods::stop(input, u64::MAX, &mut plan.report);
     pods::describe(input, &wanted, &mut plan.report);
+    dependencies::report(input, &mut plan.report);
     let mut volumes = claims::plan(input, &mut wanted, &mut plan.report);
     plan.placeholders = volumes.placeholders;
     plan.groups.extend(volumes.retained.into_iter().map(|write| vec![write]));
@@ -71,6 +77,10 @@ pub(super) fn plan(input: &Input<'_>, mut wanted: Objects) -> Plan {
         if services.iter().any(|other| name_of(*other) != name_of(held) && restored_services::overlap(held, other)) {
             plan.displaced.push(Write::Remove(held.clone().into()));
         }
+    }
+    if !input.can_pause {
+        let blocker = retention::unpaused_blocker(input, &plan);
+        plan.report.blockers.extend(blocker);
     }
     plan
 }
@@ -103,8 +113,10 @@ impl Plan {
         let Some(existing) = &input.current.namespace else {
             selection::follow_cluster_owners(&mut saved, input.saved, input.current, &mut self.report.warnings);
             self.report.changes.push(change(Action::Create, &saved));
-            return self.groups.push(vec![Write::Create(saved)]);
+            self.namespace = Some(Write::Create(saved));
+            return;
         };
+        self.report.blockers.extend(copy::blocker(input.saved, input.current));
         if existing.meta().deletion_timestamp.is_some() {
             let name = existing.name();
             self.report.terminating = true;
@@ -112,13 +124,15 @@ impl Plan {
                 "Namespace {name} is terminating; `trellis describe namespace {name}` shows what it is waiting for"
             ));
         }
+        let mut existing = existing.clone();
+        pause::annotate(&mut existing, None);
         let mut restored = existing.clone();
         restored.meta_mut().labels.clone_from(&saved.meta().labels);
         restored.meta_mut().annotations.clone_from(&saved.meta().annotations);
-        if restored != *existing {
+        if restored != existing {
             self.report.changes.push(change(Action::Replace, &restored));
         }
-        self.groups.push(vec![Write::Update(restored)]);
+        self.namespace = Some(Write::Update(restored));
     }
 
     /// Creates the definitions that are gone. One that exists also serves other Namespaces, and is not changed.
@@ -164,16 +178,14 @@ impl Plan {
         undelete(&mut object);
         // Its Pod is about to be replaced.
         retain_owners(object.meta_mut(), |owner| !is_pod(owner));
-        if let AnyObject::Secret(secret) = &mut object {
-            let token = |secret: &Secret| secret.data.as_ref()?.get("token").cloned();
-            let old = token(secret);
-            keep_token_current(secret, same.and_then(AnyObject::downcast_ref));
-            if old.is_some() && token(secret).is_none() {
-                let name = saved.name();
-                self.report
-                    .warnings
-                    .push(format!("Secret {name} gets a new token; update the clients that have the old one"));
-            }
+        if let AnyObject::Secret(secret) = &mut object
+            && tokens::keep_current(secret, same.and_then(AnyObject::downcast_ref))
+            && input.saved.copy_of.is_none()
+        {
+            let name = saved.name();
+            self.report
+                .warnings
+                .push(format!("Secret {name} gets a new token; update the clients that have the old one"));
         }
         let mut object = self.with_status(object, same, input.now);
         if let Some(same) = same {
@@ -219,6 +231,8 @@ impl Plan {
             (AnyObject::CronJob(cron), None) => {
                 cron.status.get_or_insert_default().last_schedule_time = Some(Time(now))
             }
+            // Its allocation is settled already.
+            (AnyObject::Service(service), _) if virtual_ip::address(service).is_some() => {}
             (AnyObject::Custom(_), _) | (_, None) => {}
             (_, Some(same)) => return object.with_status_of(same),
         }
@@ -227,9 +241,15 @@ impl Plan {
 
     fn delete_newer(&mut self, input: &Input<'_>, wanted: &Objects) {
         for (key, object) in &input.current.objects {
-            let goes_by_itself = object.meta().deletion_timestamp.is_some() || owners(object.meta()).iter().any(is_pod);
-            let is_pod = object.kind() == Resource::Pod;
-            if wanted.contains_key(key) || is_pod || goes_by_itself || is_derived(object, input.current) {
+            if wanted.contains_key(key) || object.kind() == Resource::Pod || is_derived(object, input.current) {
+                continue;
+            }
+            let finalizers = object.meta().finalizers.iter().flatten().filter(|name| *name != CLAIM_PROTECTION);
+            for finalizer in finalizers {
+                let (kind, name) = (object.kind().name(), object.name());
+                self.report.warnings.push(format!("{kind} {name} stays until its finalizer {finalizer} is removed"));
+            }
+            if object.meta().deletion_timestamp.is_some() || owners(object.meta()).iter().any(is_pod) {
                 continue;
             }
             self.report.changes.push(change(Action::Delete, object));
@@ -241,18 +261,6 @@ impl Plan {
             };
             self.groups.push(vec![write]);
         }
-    }
-}
-
-/// The keys may have been rotated since the backup. The control plane fills in what is missing.
-fn keep_token_current(secret: &mut Secret, current: Option<&Secret>) {
-    let is_token = secret.type_.as_deref() == Some("kubernetes.io/service-account-token");
-    let Some(data) = secret.data.as_mut().filter(|_| is_token) else { return };
-    for key in ["token", "ca.crt"] {
-        match current.and_then(|current| current.data.as_ref()?.get(key)) {
-            Some(value) => data.insert(key.to_owned(), value.clone()),
-            None => data.remove(key),
-        };
     }
 }
 

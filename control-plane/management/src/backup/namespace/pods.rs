@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use trellis_apiserver::admission::set_propagation;
 use trellis_apiserver::ops::delete::own_grace;
 use trellis_model::batch::{self, TRACKING_FINALIZER};
 use trellis_model::resources::is_finished;
@@ -104,14 +105,15 @@ pub(super) fn stop(input: &Input<'_>, revision: u64, report: &mut NamespaceResto
     writes
 }
 
-/// Keeps the Pod's Job from counting it.
+/// Keeps the Pod's Job from counting it, and the Pod from waiting for a paused controller.
 fn untrack(pod: &mut Pod) {
+    set_propagation(&mut pod.metadata, None);
     let finalizers = &mut pod.metadata.finalizers;
     finalizers.iter_mut().for_each(|all| all.retain(|name| name != TRACKING_FINALIZER));
     finalizers.take_if(|all| all.is_empty());
 }
 
-/// Lists the changes to the Pods that have no built-in controller, and the classes that Pods lack.
+/// Lists the changes to the Pods that have no built-in controller.
 pub(super) fn describe(input: &Input<'_>, wanted: &Objects, report: &mut NamespaceRestorePlan) {
     let is_standalone =
         |object: &AnyObject| object.downcast_ref::<Pod>().is_some_and(|pod| built_in_controller(pod).is_none());
@@ -124,19 +126,6 @@ pub(super) fn describe(input: &Input<'_>, wanted: &Objects, report: &mut Namespa
     }
     let newer = input.current.objects.iter().filter(|(key, pod)| is_standalone(pod) && !wanted.contains_key(key));
     report.changes.extend(newer.map(|(_, pod)| change(Action::Delete, pod)));
-
-    for spec in input.saved.all::<Pod>().filter(|pod| !is_finished(pod)).filter_map(|pod| pod.spec.as_ref()) {
-        let classes =
-            [(Resource::PriorityClass, &spec.priority_class_name), (Resource::RuntimeClass, &spec.runtime_class_name)];
-        for (kind, name) in classes {
-            let Some(name) = name else { continue };
-            if input.saved.cluster_uid(kind, name).is_some() && input.current.cluster_uid(kind, name).is_none() {
-                report.missing.push(format!("{} {name}", kind.name()));
-            }
-        }
-    }
-    report.missing.sort();
-    report.missing.dedup();
 }
 
 /// Creates the restored Pods that do not exist. A node may remember the old UIDs, so they get new ones.
@@ -177,7 +166,7 @@ pub(super) fn create(input: &Input<'_>, wanted: &Objects, report: &mut Namespace
     stop_replacements(input.current, wanted, &controllers).into_iter().chain(writes).collect()
 }
 
-/// Stops the Pods that `controllers` have made since the old ones stopped, or they would delete the restored ones as surplus.
+/// Unpaused `controllers` have replaced the old Pods. Stops those, or they would delete the restored ones as surplus.
 fn stop_replacements(current: &Contents, wanted: &Objects, controllers: &BTreeSet<&str>) -> Vec<Write> {
     let mut writes = Vec::new();
     for pod in current.all::<Pod>().filter(|pod| controller_uid(pod).is_some_and(|uid| controllers.contains(uid))) {

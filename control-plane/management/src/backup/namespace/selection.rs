@@ -103,9 +103,9 @@ pub(super) fn follow_cluster_owners(
     let namespace_uid = saved.namespace.as_ref().map(AnyObject::uid);
     retain_owners(object.meta_mut(), |owner| {
         let key = owner_key(owner, "");
-        if let Some(uid) = current.cluster_uids.get(&key) {
-            owner.uid.clone_from(uid);
-        } else if saved.cluster_uids.contains_key(&key) && namespace_uid != Some(&owner.uid) {
+        if let Some(stored) = current.cluster.get(&key) {
+            owner.uid.clone_from(&stored.object.index.uid);
+        } else if saved.cluster.contains_key(&key) && namespace_uid != Some(&owner.uid) {
             warnings.push(format!("{label} loses its owner {} {}, which no longer exists", owner.kind, owner.name));
             return false;
         }
@@ -113,12 +113,21 @@ pub(super) fn follow_cluster_owners(
     });
 }
 
-/// Adds the owner references that were left out because their owners did not exist yet.
+/// Adds the owner references that were left out because their owners did not exist yet. Removes those that an operator
+/// has added meanwhile, to an owner that the restore has replaced since.
 pub(super) fn relink(wanted: &Objects, current: &Contents, include: fn(&OwnerReference) -> bool) -> Vec<Write> {
+    let cluster_uids = current.cluster.values().map(|stored| stored.object.index.uid.as_str());
+    let live: BTreeSet<&str> = current.objects.values().map(AnyObject::uid).chain(cluster_uids).collect();
     let mut writes = Vec::new();
     for (key, saved) in wanted {
         let Some(existing) = current.objects.get(key) else { continue };
         let mut linked = existing.clone();
+        if existing.kind() != Resource::Pod {
+            retain_owners(linked.meta_mut(), |owner| {
+                let is_saved = owners(saved.meta()).iter().any(|other| other.uid == owner.uid);
+                is_saved || live.contains(owner.uid.as_str())
+            });
+        }
         for owner in owners(saved.meta()).iter().filter(|owner| include(owner)) {
             let Some(found) = current.objects.get(&owner_key(owner, &current.name)) else { continue };
             let conflicts = |other: &OwnerReference| {

@@ -1,13 +1,22 @@
 //! Restores into a store without controllers.
 #![allow(clippy::unwrap_used)]
 
+mod completeness;
+mod copies;
+mod pauses;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
+use trellis_apiserver::auth::secret_token::SecretClaims;
+use trellis_apiserver::auth::token::ObjectRef;
 use trellis_apiserver::ops::encode::{decode, encode};
 use trellis_apiserver::ops::{InMemory, Sealer};
 use trellis_model::backup::RESTORE_PENDING;
 use trellis_model::batch::TRACKING_FINALIZER;
 use trellis_model::{merge, storage};
 use trellis_proto::pki::Key;
+use trellis_store::Command;
 
 use super::*;
 
@@ -21,12 +30,17 @@ struct Cluster(Ops);
 struct Backup {
     snapshot: Bytes,
     options: NamespaceRestoreOptions,
+    copy_name: Option<String>,
 }
 
 impl Cluster {
     fn empty() -> Self {
+        Self::at_level(PAUSE_FEATURE_LEVEL)
+    }
+
+    fn at_level(level: u32) -> Self {
         let cluster = Self(Ops::new(Arc::new(InMemory::new()), Sealer::new(Key::generate())));
-        cluster.apply(Op::SetFeatureLevel(FEATURE_LEVEL));
+        cluster.apply(Op::SetFeatureLevel(level));
         for node in ["n1", "n2"] {
             cluster.put(Resource::Node, node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
         }
@@ -99,12 +113,16 @@ impl Cluster {
             archives: archives.iter().map(|name| (*name).to_owned()).collect(),
             ..NamespaceRestoreOptions::default()
         };
-        Backup { snapshot: snapshot.into(), options }
+        Backup { snapshot: snapshot.into(), options, copy_name: None }
     }
 
     async fn step(&self, backup: &Backup, step: Step) -> Result<NamespaceRestorePlan, ApiError> {
+        Ok(self.reply(backup, step).await?.plan.unwrap())
+    }
+
+    async fn reply(&self, backup: &Backup, step: Step) -> Result<RunNamespaceRestoreReply, ApiError> {
         let options = NamespaceRestoreOptions { step: step.into(), ..backup.options.clone() };
-        restore(&self.0, options, futures::stream::iter([Ok(backup.snapshot.clone())])).await
+        restore(&self.0, options, backup.copy_name.clone(), futures::stream::iter([Ok(backup.snapshot.clone())])).await
     }
 
     /// Up to where the Pods terminate.
@@ -131,6 +149,17 @@ fn owned_by(kind: Resource, name: &str) -> Value {
     let owner =
         json!({"apiVersion": kind.api_version(), "kind": kind.name(), "name": name, "uid": name, "controller": true});
     json!({"metadata": {"ownerReferences": [owner]}})
+}
+
+/// In base64, and without a valid signature.
+fn issued_token() -> String {
+    let account = ObjectRef { name: "robot".into(), uid: "robot".into() };
+    let claims = serde_json::to_vec(&SecretClaims::new("shop", "robot", &account)).unwrap();
+    STANDARD.encode(format!("header.{}.signature", URL_SAFE_NO_PAD.encode(claims)))
+}
+
+fn token_secret(token: &str) -> Value {
+    json!({"type": "kubernetes.io/service-account-token", "data": {"token": token}})
 }
 
 fn owner_uid(object: &Value) -> &Value {
@@ -167,19 +196,22 @@ async fn objects_return_with_their_owners_under_another_key() {
 
     let revision = new.0.store().revision();
     assert_eq!(new.replace(&mut backup).await.unchanged_objects, 4);
-    assert_eq!(new.0.store().revision(), revision);
+    assert_eq!(new.0.store().revision(), revision + 1, "only the Namespace's pause is written");
 }
 
 #[tokio::test]
 async fn a_service_account_token_is_not_put_back() {
     let (cluster, secret) = (Cluster::with_shop(), Resource::Secret);
-    cluster.put(secret, "robot", json!({"type": "kubernetes.io/service-account-token", "data": {"token": "b2xk"}}));
+    cluster.put(secret, "robot", token_secret(&issued_token()));
+    cluster.put(secret, "supplied", token_secret("b2xk"));
     let mut backup = cluster.backup(&[]);
     cluster.put(secret, "robot", json!({"data": {"token": "bmV3"}}));
     assert_eq!(cluster.replace(&mut backup).await.changes, []);
     cluster.delete(secret, "robot");
+    cluster.delete(secret, "supplied");
     let plan = cluster.replace(&mut backup).await;
-    assert_eq!(changes(&plan), ["Create robot"]);
+    assert_eq!(changes(&plan), ["Create robot", "Create supplied"]);
+    assert_eq!(cluster.get(secret, "supplied")["data"]["token"], "b2xk", "it may be the only copy");
     assert!(plan.warnings.concat().contains("Secret robot gets a new token"), "{:?}", plan.warnings);
     assert!(cluster.get(secret, "robot")["data"]["token"].is_null());
 }
@@ -195,12 +227,17 @@ async fn newer_objects_go_and_newer_data_is_retained() {
     cluster.delete(VOLUME, "pv-first");
     cluster.claim("db", "second");
     cluster.claim("logs", "logs");
+    cluster.claim("of-a-pod", "of-a-pod");
+    cluster.put(CLAIM, "of-a-pod", owned_by(Resource::Pod, "newer"));
 
     let plan = cluster.replace(&mut backup).await;
     assert_eq!(changes(&plan), ["Replace db", "Replace settings", "Delete logs", "Delete quota"]);
     assert_eq!(cluster.get(Resource::ConfigMap, "settings")["data"]["a"], "old");
     let policy = |name| cluster.get(VOLUME, name)["spec"]["persistentVolumeReclaimPolicy"].clone();
-    assert_eq!(["pv-first", "pv-second", "pv-logs"].map(policy), ["Delete", "Retain", "Retain"]);
+    assert_eq!(
+        ["pv-first", "pv-second", "pv-logs", "pv-of-a-pod"].map(policy),
+        ["Delete", "Retain", "Retain", "Retain"]
+    );
     assert_eq!(cluster.get(VOLUME, "pv-first")["metadata"]["annotations"][RESTORE_PENDING], "true");
 }
 
@@ -387,7 +424,8 @@ async fn a_refused_restore_changes_nothing() {
 /// See `tests/fixtures/README.md`.
 #[tokio::test]
 async fn every_namespace_of_a_released_backup_restores() {
-    for file in ["level-2/cluster.backup", "level-3/cluster.backup", "level-3/volumes.backup"] {
+    for file in ["level-2/cluster.backup", "level-3/cluster.backup", "level-3/volumes.backup", "level-4/volumes.backup"]
+    {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures").join(file);
         let intact = trellis_proto::backup::Intact::check(std::fs::File::open(path).unwrap()).unwrap();
         let (contents, mut reader) = intact.unlock(b"fixture passphrase").unwrap();
@@ -398,7 +436,8 @@ async fn every_namespace_of_a_released_backup_restores() {
             let keys = store.list(("", kind), None, None, 0, None).unwrap().items.into_iter().map(|o| o.key.clone());
             keys.filter(|key| !key.namespace.starts_with("kube-") && !key.name.starts_with("kube-")).collect()
         };
-        let mut backup = Backup { snapshot: snapshot.into(), options: NamespaceRestoreOptions::default() };
+        let mut backup =
+            Backup { snapshot: snapshot.into(), options: NamespaceRestoreOptions::default(), copy_name: None };
         backup.options.key_encryption_key.clone_from(&contents.manifest.key_encryption_key);
         for namespace in keys(&saved, "Namespace") {
             backup.options.namespace = namespace.name;

@@ -41,7 +41,11 @@ pub(super) fn read(snapshot: impl Read, options: &NamespaceRestoreOptions, level
     let sealer = Sealer::new(key.map_err(|_| ApiError::BadRequest("the backup's encryption key is invalid".into()))?);
     // The backup may have been taken during a rotation.
     keys::open_keys(&store, &sealer, names::PREVIOUS_ENCRYPTION_KEY)?.into_iter().for_each(|key| sealer.add(key));
-    let contents = Contents::read(&store, &sealer, name)?;
+    let mut contents = Contents::read(&store, &sealer, name)?;
+    if let Some(namespace) = &mut contents.namespace {
+        // The backup may have been taken during a restore.
+        super::pause::annotate(namespace, None);
+    }
     match &contents.namespace {
         None => Err(ApiError::BadRequest(format!("the backup has no Namespace {name:?}; {}", choices(&contents)))),
         Some(namespace) if namespace.meta().deletion_timestamp.is_some() => Err(ApiError::BadRequest(format!(
@@ -52,8 +56,7 @@ pub(super) fn read(snapshot: impl Read, options: &NamespaceRestoreOptions, level
 }
 
 fn choices(contents: &Contents) -> String {
-    let keys =
-        contents.cluster_uids.keys().filter(|key| key.group.is_empty() && key.kind == Resource::Namespace.name());
+    let keys = contents.cluster.keys().filter(|key| key.group.is_empty() && key.kind == Resource::Namespace.name());
     let names: Vec<&str> = keys.map(|key| key.name.as_str()).filter(|name| !SYSTEM_NAMESPACES.contains(name)).collect();
     if names.len() > MAX_LISTED {
         return format!("it has {} and {} more", names[..MAX_LISTED].join(", "), names.len() - MAX_LISTED);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Service;
 use trellis_apiserver::ops::encode::encode;
-use trellis_apiserver::ops::{Admission, ApiError};
+use trellis_apiserver::ops::{Admission, ApiError, Ops, now_millis};
 use trellis_model::{AnyObject, Resource};
-use trellis_store::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, When};
+use trellis_store::{Command, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_OPS, Op, Outcome, When};
 
 use super::contents::{Contents, key};
 use super::selection::retain_owners;
@@ -69,8 +69,28 @@ impl Write {
     }
 }
 
-/// Packs the groups into as few transactions as their order allows. The garbage collector runs between transactions, so
-/// an object is written without the owners that a later one creates.
+/// In whole seconds, as objects store it.
+pub(super) fn now() -> Timestamp {
+    Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default()
+}
+
+/// Returns false after a conflict.
+pub(super) async fn commit(ops: &Ops, transaction: Vec<Op>) -> Result<bool, ApiError> {
+    Ok(transaction.is_empty() || propose(ops, transaction).await?.is_some())
+}
+
+/// Returns the revision of each operation, or `None` after a conflict.
+pub(super) async fn propose(ops: &Ops, transaction: Vec<Op>) -> Result<Option<Vec<u64>>, ApiError> {
+    match ops.backend().propose(Command::new(now_millis(), transaction)).await? {
+        Outcome::Done { revisions, .. } => Ok(Some(revisions)),
+        Outcome::Failed { .. } | Outcome::FencedOut { .. } => Ok(None),
+        Outcome::TooLarge(limit) => Err(ApiError::TooLarge(limit)),
+        Outcome::Refused(why) => Err(ApiError::Internal(why)),
+    }
+}
+
+/// Packs the groups into as few transactions as their order allows. A restore can end between two of them, so an object
+/// is written without the owners that a later one creates.
 pub(super) fn pack(groups: Vec<Vec<Write>>, current: &Contents) -> Vec<Vec<Write>> {
     let mut batches: Vec<Vec<Write>> = Vec::new();
     let (mut ops, mut bytes) = (0, 0);

@@ -1,0 +1,256 @@
+//! Turns a Namespace of a backup into a copy under another name, which is then restored like any other.
+//!
+//! The copy must not share anything with the original, take its traffic or act on it. Every step of a restore derives
+//! the copy again, so UIDs and volume names are functions of the originals.
+
+mod pods;
+mod traffic;
+mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::rbac::v1::RoleBinding;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use trellis_apiserver::ops::ApiError;
+use trellis_model::defaults::NAMESPACE_NAME_LABEL;
+use trellis_model::{AnyObject, Resource};
+use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestoreOptions, NamespaceRestorePlan};
+
+use super::contents::{Contents, key};
+use super::selection::{is_derived, retain_owners};
+use super::{dependencies, tokens};
+
+/// The annotation of a copied Namespace; the value is the name of the original.
+const COPY_OF: &str = "trellis.dev/copy-of";
+const POD_SECURITY_LABELS: &str = "pod-security.kubernetes.io/";
+
+/// What the plans of a copy must say in addition.
+#[derive(Debug, Default)]
+pub(super) struct Notes {
+    warnings: BTreeSet<String>,
+    /// The backup's name of each of the copy's volumes.
+    archives: BTreeMap<String, String>,
+    claims_without_data: Vec<NamespaceRestoreClaim>,
+}
+
+impl Notes {
+    pub fn add_to(&self, report: &mut NamespaceRestorePlan) {
+        for claim in &mut report.claims {
+            if let Some(archive) = self.archives.get(&claim.archive) {
+                claim.archive.clone_from(archive);
+            }
+        }
+        report.claims.extend(self.claims_without_data.iter().cloned());
+        report.warnings.extend(self.warnings.iter().cloned());
+    }
+}
+
+/// A restore deletes what the backup does not have, so it only writes to a Namespace that it has made.
+pub(super) fn blocker(saved: &Contents, current: &Contents) -> Option<String> {
+    let (original, existing) = (saved.copy_of.as_ref()?, current.namespace.as_ref()?);
+    let copy_of = existing.meta().annotations.as_ref().and_then(|all| all.get(COPY_OF));
+    (copy_of != Some(original))
+        .then(|| format!("Namespace {} exists, and is not a copy of {original}; choose another name", saved.name))
+}
+
+struct Copier<'a> {
+    original: &'a str,
+    name: &'a str,
+    /// From the original's UIDs to the copy's.
+    uids: BTreeMap<String, String>,
+    notes: Notes,
+}
+
+/// Replaces `saved` by its copy, and the volumes in `options` by the copy's.
+pub(super) fn derive(
+    saved: &mut Contents,
+    options: &mut NamespaceRestoreOptions,
+    name: &str,
+) -> Result<Notes, ApiError> {
+    let original = saved.name.clone();
+    let all = saved.objects.values().chain(&saved.namespace);
+    let uids = all.map(|object| (object.uid().to_owned(), derive_uid(name, object.uid()))).collect();
+    let mut copier = Copier { original: &original, name, uids, notes: Notes::default() };
+
+    let cluster_uids: BTreeSet<&str> = saved.cluster.values().map(|stored| stored.object.index.uid.as_str()).collect();
+    let (mut objects, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+    for object in saved.objects.values().filter(|object| !is_derived(object, saved)) {
+        if copier.leaves_out(object) {
+            continue;
+        }
+        let mut copy = copier.rewrite(object)?;
+        // A cluster-scoped owner manages the original.
+        retain_owners(copy.meta_mut(), |owner| !cluster_uids.contains(owner.uid.as_str()));
+        copier.adapt(&mut copy);
+        if let (AnyObject::PersistentVolumeClaim(claim), Some(old)) = (&mut copy, object.downcast_ref()) {
+            volumes.extend(copier.give_own_volume(claim, old, saved, options));
+        }
+        objects.insert(key(&copy), copy);
+    }
+    if let Some(namespace) = &mut saved.namespace {
+        copier.rename(namespace);
+    }
+    options.archives = volumes.keys().cloned().collect();
+    options.unused_volumes.clear();
+    (saved.name, saved.objects, saved.volumes) = (name.to_owned(), objects, volumes);
+    saved.copy_of = Some(original.clone());
+    Ok(copier.notes)
+}
+
+/// In the form of a UUID of version 8.
+fn derive_uid(namespace: &str, uid: &str) -> String {
+    let hex: String = Sha256::digest(format!("{namespace}/{uid}")).iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
+}
+
+impl Copier<'_> {
+    fn warn(&mut self, object: &AnyObject, text: &str) {
+        self.notes.warnings.insert(format!("{} {} {text}", object.kind().name(), object.name()));
+    }
+
+    fn rename(&mut self, namespace: &mut AnyObject) {
+        let uid = derive_uid(self.name, namespace.uid());
+        let meta = namespace.meta_mut();
+        (meta.name, meta.uid, meta.owner_references) = (Some(self.name.to_owned()), Some(uid), None);
+        meta.annotations.get_or_insert_default().insert(COPY_OF.to_owned(), self.original.to_owned());
+        let labels = meta.labels.get_or_insert_default();
+        labels.insert(NAMESPACE_NAME_LABEL.to_owned(), self.name.to_owned());
+        let shared = labels.keys().filter(|key| *key != NAMESPACE_NAME_LABEL && !key.starts_with(POD_SECURITY_LABELS));
+        let shared = Vec::from_iter(shared.map(String::as_str)).join(", ");
+        if !shared.is_empty() {
+            self.warn(namespace, &format!("has the original's labels, so the same policies select it: {shared}"));
+        }
+    }
+
+    /// The changes that apply to any kind, and to the Pod template of any workload.
+    fn rewrite(&mut self, object: &AnyObject) -> Result<AnyObject, ApiError> {
+        let mut value = object.to_value();
+        value["metadata"]["namespace"] = self.name.into();
+        if matches!(object.kind(), Resource::ConfigMap | Resource::Secret) {
+            self.replace_references(&mut value["metadata"]);
+        } else {
+            self.replace_references(&mut value);
+        }
+        self.isolate_pods(object, &mut value);
+        AnyObject::decode(object.kind(), value.to_string().as_bytes()).map_err(|error| {
+            ApiError::Internal(format!("cannot copy {} {}: {error}", object.kind().name(), object.name()))
+        })
+    }
+
+    /// Replaces UIDs, and the original's name in Service names, `namespaceSelector`s and fields that name Namespaces.
+    fn replace_references(&self, value: &mut Value) {
+        match value {
+            Value::String(text) => match self.uids.get(text) {
+                Some(uid) => text.clone_from(uid),
+                None if text.contains(".svc") => {
+                    *text = text.replace(&format!(".{}.svc", self.original), &format!(".{}.svc", self.name));
+                }
+                None => {}
+            },
+            Value::Array(items) => items.iter_mut().for_each(|item| self.replace_references(item)),
+            Value::Object(fields) => {
+                for (name, field) in fields {
+                    let name = name.to_ascii_lowercase();
+                    if ["namespace", "namespaces", "namespaceselector"].iter().any(|end| name.ends_with(end)) {
+                        self.replace_name(field);
+                    }
+                    self.replace_references(field);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// In a name, in a list of names, or where a selector matches the label with the Namespace's name.
+    fn replace_name(&self, value: &mut Value) {
+        let rename = |name: &mut Value| {
+            if *name == *self.original {
+                *name = self.name.into();
+            }
+        };
+        rename(value);
+        value.as_array_mut().into_iter().flatten().for_each(rename);
+        value
+            .get_mut("matchLabels")
+            .and_then(|labels| labels.get_mut(NAMESPACE_NAME_LABEL))
+            .into_iter()
+            .for_each(rename);
+        for expression in items(value, "matchExpressions").filter(|term| term["key"] == NAMESPACE_NAME_LABEL) {
+            items(expression, "values").for_each(rename);
+        }
+    }
+
+    fn adapt(&mut self, object: &mut AnyObject) {
+        let change = match object {
+            AnyObject::Service(service) => traffic::adapt_service(service, self.original, self.name),
+            AnyObject::Ingress(ingress) => Some(traffic::adapt_ingress(ingress, self.name)),
+            AnyObject::RoleBinding(binding) => {
+                self.rebind(binding);
+                None
+            }
+            AnyObject::CronJob(cron) => {
+                let was_suspended = cron.spec.get_or_insert_default().suspend.replace(true) == Some(true);
+                (!was_suspended).then(|| "is suspended, so that it does not repeat the original's work".to_owned())
+            }
+            AnyObject::Secret(secret) if tokens::is_token(secret) => {
+                secret.data.get_or_insert_default().insert("namespace".to_owned(), ByteString(self.name.into()));
+                None
+            }
+            _ => None,
+        };
+        if let Some(change) = change {
+            self.warn(object, &change);
+        }
+        if self.names_original(object) {
+            self.warn(
+                object,
+                &format!("may name a Service in {}, so the copy may connect to the original", self.original),
+            );
+        }
+        if object.kind().is_custom() {
+            let kind = object.kind().name();
+            self.notes.warnings.insert(format!(
+                "the operator of {kind} acts on the copy too, with the same external resources, such as buckets"
+            ));
+        }
+    }
+
+    /// The original's ServiceAccounts get no rights in the copy, also as a user or a group.
+    fn rebind(&self, binding: &mut RoleBinding) {
+        for subject in binding.subjects.iter_mut().flatten().filter(|s| dependencies::is_of(s, self.original)) {
+            // system:serviceaccount:NAMESPACE:NAME, or system:serviceaccounts:NAMESPACE
+            subject.name = subject
+                .name
+                .split(':')
+                .enumerate()
+                .map(|(index, part)| if index == 2 { self.name } else { part })
+                .collect::<Vec<_>>()
+                .join(":");
+        }
+    }
+
+    /// Whether configuration that is copied unchanged has a host name like `db.ORIGINAL`.
+    fn names_original(&self, object: &AnyObject) -> bool {
+        let suffix = format!(".{}", self.original);
+        let has_host = |text: &str| {
+            let mut rests = text.match_indices(&suffix).map(|(at, _)| &text[at + suffix.len()..]);
+            rests.any(|rest| {
+                rest.starts_with(".svc") || !rest.starts_with(|c: char| c.is_alphanumeric() || "-._".contains(c))
+            })
+        };
+        match object {
+            AnyObject::ConfigMap(map) => map.data.iter().flatten().any(|(_, text)| has_host(text)),
+            AnyObject::Secret(secret) => {
+                secret.data.iter().flatten().any(|(_, bytes)| has_host(&String::from_utf8_lossy(&bytes.0)))
+            }
+            _ => pods::is_top_level(object) && has_host(&object.to_value()["spec"].to_string()),
+        }
+    }
+}
+
+/// The elements of an array field, without creating it.
+fn items<'a>(value: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    value.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}

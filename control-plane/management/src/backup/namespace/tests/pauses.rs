@@ -1,0 +1,144 @@
+//! The pause of the controllers, and the ways in which it ends.
+
+use std::time::Instant;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use trellis_model::Typed as _;
+use trellis_model::backup::PAUSED_BY_RESTORE;
+
+use super::super::supervisor::Supervisor;
+use super::*;
+
+impl Cluster {
+    fn is_paused(&self) -> bool {
+        self.get(Resource::Namespace, "shop")["metadata"]["annotations"][PAUSED_BY_RESTORE].is_string()
+    }
+
+    fn policy(&self) -> Value {
+        self.get(VOLUME, "pv-db")["spec"]["persistentVolumeReclaimPolicy"].clone()
+    }
+
+    /// A StatefulSet with a Pod, and a claim that goes with it.
+    fn with_database(self, policy: Value) -> Self {
+        self.put(Resource::Namespace, "shop", json!({}));
+        self.put(Resource::StatefulSet, "set", json!({"spec": {"persistentVolumeClaimRetentionPolicy": policy}}));
+        self.pod("set-0", "Running", owned_by(Resource::StatefulSet, "set"));
+        self.claim("db", "db");
+        self.put(CLAIM, "db", owned_by(Resource::StatefulSet, "set"));
+        self
+    }
+
+    fn put_many_objects(&self, version: &str) {
+        for number in 0..trellis_store::MAX_TRANSACTION_OPS {
+            self.put(Resource::ConfigMap, &format!("c{number}"), json!({"data": {"version": version}}));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_pause_precedes_every_write_and_ends_with_the_last_step() {
+    let cluster = Cluster::with_shop();
+    cluster.put(Resource::ConfigMap, "settings", json!({}));
+    let mut backup = cluster.backup(&[]);
+    cluster.delete(Resource::ConfigMap, "settings");
+    cluster.replace(&mut backup).await;
+    let revision = |kind, name| cluster.0.store().get(&Cluster::key(kind, name)).unwrap().revision;
+    assert!(cluster.is_paused() && revision(Resource::Namespace, "shop") < revision(Resource::ConfigMap, "settings"));
+    assert!(unfinished(&cluster.0).await.unwrap()[0].paused);
+
+    let mut taken_while_paused = cluster.backup(&[]);
+    assert_eq!(cluster.step(&backup, Step::CreatePods).await.unwrap().blockers, [""; 0]);
+    assert!(!cluster.is_paused() && unfinished(&cluster.0).await.unwrap().is_empty());
+    assert_eq!(cluster.replace(&mut taken_while_paused).await.changes, []);
+    assert!(cluster.step(&backup, Step::CreatePods).await.unwrap().blockers[0].contains("another run"));
+}
+
+#[tokio::test]
+async fn a_pause_that_is_not_renewed_ends_and_retains_the_volumes() {
+    let cluster = Cluster::empty().with_database(json!({"whenScaled": "Delete"}));
+    let mut backup = cluster.backup(&[]);
+    cluster.replace(&mut backup).await;
+    let (mut leader, start) = (Supervisor::default(), Instant::now());
+    leader.step(&cluster.0, start).await.unwrap();
+    renew(&cluster.0, "shop").await.unwrap();
+    leader.step(&cluster.0, start + pause::TIMEOUT).await.unwrap();
+    assert!(cluster.is_paused(), "it was renewed");
+    let mut leader = Supervisor::default();
+    leader.step(&cluster.0, start + pause::TIMEOUT * 2).await.unwrap();
+    assert!(cluster.is_paused(), "a new leader waits again");
+
+    leader.step(&cluster.0, start + pause::TIMEOUT * 3).await.unwrap();
+    assert!(!cluster.is_paused() && !unfinished(&cluster.0).await.unwrap()[0].paused);
+    assert_eq!(cluster.policy(), "Retain");
+    cluster.replace(&mut backup).await;
+    assert_eq!(cluster.policy(), "Delete");
+}
+
+#[tokio::test]
+async fn a_cancelled_restore_does_not_continue() {
+    let cluster = Cluster::empty().with_database(json!({"whenDeleted": "Delete"}));
+    let mut backup = cluster.backup(&[]);
+    cluster.replace(&mut backup).await;
+    assert_eq!(cancel(&cluster.0).await.unwrap()[0].namespace, "shop");
+    assert!(!cluster.is_paused() && unfinished(&cluster.0).await.unwrap().is_empty());
+    assert!(cluster.step(&backup, Step::CreatePods).await.unwrap().blockers[0].contains("was cancelled"));
+}
+
+#[tokio::test]
+async fn an_annotation_without_a_restore_is_removed() {
+    let cluster = Cluster::with_shop();
+    cluster.put(Resource::Namespace, "shop", json!({"metadata": {"annotations": {PAUSED_BY_RESTORE: "forged"}}}));
+    Supervisor::default().step(&cluster.0, Instant::now()).await.unwrap();
+    assert!(!cluster.is_paused());
+}
+
+#[tokio::test]
+async fn a_cancelled_restore_leaves_no_volume_that_fails_a_backup() {
+    for (level, objects_replaced) in [(FEATURE_LEVEL, false), (PAUSE_FEATURE_LEVEL, false), (PAUSE_FEATURE_LEVEL, true)]
+    {
+        let (old, new) = (Cluster::at_level(level).with_database(json!({})), Cluster::at_level(level));
+        let volume = |cluster: &Cluster| PersistentVolume::from_manifest(&cluster.get(VOLUME, "pv-db")).unwrap();
+        assert!(!never_had_data(&volume(&old)));
+        let mut backup = old.backup(&["pv-db"]);
+        new.step(&backup, Step::CreateVolumes).await.unwrap();
+        if objects_replaced {
+            new.replace(&mut backup).await;
+        }
+        Supervisor::default().step(&new.0, Instant::now()).await.unwrap();
+        new.put(VOLUME, "pv-db", json!({"metadata": {"annotations": {RESTORE_PENDING: null}}}));
+        assert!(never_had_data(&volume(&new)));
+        Supervisor::default().step(&new.0, Instant::now()).await.unwrap();
+        assert_eq!(new.get(VOLUME, "pv-db").is_null(), level == PAUSE_FEATURE_LEVEL && !objects_replaced);
+    }
+}
+
+#[tokio::test]
+async fn without_the_pause_a_restore_that_could_lose_a_volume_is_refused() {
+    let cluster = Cluster::at_level(FEATURE_LEVEL).with_database(json!({"whenDeleted": "Delete"}));
+    cluster.put_many_objects("old");
+    let mut backup = cluster.backup(&[]);
+    cluster.replace(&mut backup).await;
+    assert!(!cluster.is_paused() && cluster.0.store().sys_list("restore/").is_empty());
+
+    cluster.put_many_objects("new");
+    cluster.assert_refused(&backup, "could delete volume pv-db").await;
+    cluster.put(VOLUME, "pv-db", json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}));
+    cluster.replace(&mut backup).await;
+
+    let shrinking = Cluster::at_level(FEATURE_LEVEL).with_database(json!({"whenScaled": "Delete"}));
+    shrinking.assert_refused(&shrinking.backup(&[]), "could delete volume pv-db").await;
+}
+
+#[test]
+fn an_operators_reference_to_a_replaced_owner_is_removed() {
+    let read = |cluster: &Cluster| Contents::read(cluster.0.store(), cluster.0.admission().sealer(), "shop").unwrap();
+    let cluster = Cluster::empty().with_database(json!({}));
+    let wanted = read(&cluster).objects;
+    cluster.put(CLAIM, "db", owned_by(Resource::StatefulSet, "replaced"));
+    let writes = selection::relink(&wanted, &read(&cluster), |_| true);
+    let [Write::Update(claim)] = &writes[..] else { panic!("{writes:?}") };
+    assert_eq!(
+        claim.to_value()["metadata"]["ownerReferences"],
+        owned_by(Resource::StatefulSet, "set")["metadata"]["ownerReferences"]
+    );
+}
