@@ -1,12 +1,15 @@
-//! Sends a backup's objects to the NamespaceRestores service.
+//! Sends a backup's objects to the NamespaceRestoreOperations service.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::{Code, Status};
+use trellis_proto::api::namespace_restore_operations_client::NamespaceRestoreOperationsClient;
 use trellis_proto::api::namespace_restore_options::Step;
-use trellis_proto::api::namespace_restores_client::NamespaceRestoresClient;
-use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan, NamespaceRestoreRequest};
+use trellis_proto::api::{
+    ExpectedObject, NamespaceRestoreOptions, NamespaceRestorePlan, RenewNamespaceRestoreRequest,
+    RunNamespaceRestoreReply, RunNamespaceRestoreRequest,
+};
 use trellis_proto::client::Chan;
 use trellis_proto::status::{retryable, throttled};
 
@@ -22,24 +25,33 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 /// From the first failure; long enough for an election.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The leader resumes the controllers after 30 seconds without a renewal.
+const RENEW_PERIOD: Duration = Duration::from_secs(5);
+
+/// The result of a step.
+pub(super) struct Outcome {
+    pub plan: NamespaceRestorePlan,
+    pub expected: Vec<ExpectedObject>,
+}
 
 pub(super) struct Client<'a> {
     pub session: &'a Session,
     pub archives: &'a Archives<'a>,
     pub options: NamespaceRestoreOptions,
+    pub copy_name: Option<&'a str>,
 }
 
 impl Client<'_> {
     /// Fails if the step is blocked.
-    pub async fn take(&self, step: Step) -> Result<NamespaceRestorePlan, CliError> {
-        let plan = self.call(step).await?;
-        if plan.blockers.is_empty() {
-            return Ok(plan);
+    pub async fn take(&self, step: Step) -> Result<Outcome, CliError> {
+        let outcome = self.call(step).await?;
+        if outcome.plan.blockers.is_empty() {
+            return Ok(outcome);
         }
-        Err(CliError::Local(format!("the restore cannot continue:\n{}", bullets(plan.blockers).trim_end())))
+        Err(CliError::Local(format!("the restore cannot continue:\n{}", bullets(outcome.plan.blockers).trim_end())))
     }
 
-    pub async fn call(&self, step: Step) -> Result<NamespaceRestorePlan, CliError> {
+    pub async fn call(&self, step: Step) -> Result<Outcome, CliError> {
         let (connection, mut first_failure) = (self.session.conn()?.for_bulk(), None);
         loop {
             let attempt = tokio::time::timeout(STEP_TIMEOUT, self.attempt(connection.chan(), step)).await;
@@ -56,24 +68,39 @@ impl Client<'_> {
         }
     }
 
-    async fn attempt(&self, channel: Chan, step: Step) -> Result<NamespaceRestorePlan, CliError> {
+    async fn attempt(&self, channel: Chan, step: Step) -> Result<Outcome, CliError> {
         let Archives { source, reader, .. } = self.archives;
         let snapshot = reader.snapshot_data(source.reader()).map_err(source.location().about())?;
         let options = NamespaceRestoreOptions { step: step.into(), ..self.options.clone() };
-        let first = NamespaceRestoreRequest { options: Some(options), ..NamespaceRestoreRequest::default() };
-        let chunk = |data: Vec<u8>| NamespaceRestoreRequest { options: None, snapshot: data.into() };
-        let mut client = NamespaceRestoresClient::new(channel).max_decoding_message_size(MAX_PLAN_BYTES);
+        let copy_name = self.copy_name.unwrap_or_default().to_owned();
+        let first = RunNamespaceRestoreRequest { options: Some(options), copy_name, ..Default::default() };
+        let chunk = |data: Vec<u8>| RunNamespaceRestoreRequest { snapshot: data.into(), ..Default::default() };
+        let mut client = NamespaceRestoreOperationsClient::new(channel).max_decoding_message_size(MAX_PLAN_BYTES);
         let call = |messages| async move { client.run(messages).await.map_err(explain) };
         let progress = Progress::new("objects", 0);
-        let plan = send_archive(first, chunk, snapshot, &progress, call).await;
+        let reply = send_archive(first, chunk, snapshot, &progress, call).await;
         progress.clear();
-        plan
+        let RunNamespaceRestoreReply { plan, expected } = reply?;
+        Ok(Outcome { plan: plan.unwrap_or_default(), expected })
     }
 }
 
+/// Keeps the Namespace's controllers paused. If that fails for too long, the next step says so.
+pub(super) async fn keep_renewing<T>(session: &Session, namespace: &str) -> T {
+    let request = &RenewNamespaceRestoreRequest { namespace: namespace.to_owned() };
+    loop {
+        if let Ok(connection) = session.conn() {
+            let call = |chan| async move { NamespaceRestoreOperationsClient::new(chan).renew(request.clone()).await };
+            let _ = connection.call_within(RENEW_PERIOD, call).await;
+        }
+        tokio::time::sleep(RENEW_PERIOD).await;
+    }
+}
+
+/// A member of an earlier release lets controllers act on a half-restored Namespace, which can delete a volume.
 fn explain(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }
-    Status::failed_precondition("the cluster cannot restore a single Namespace; upgrade its control plane")
+    Status::failed_precondition("this control-plane member cannot restore a single Namespace safely; upgrade it")
 }

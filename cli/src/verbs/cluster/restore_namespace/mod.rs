@@ -3,7 +3,9 @@
 //! The volumes are staged first, so the Namespace is untouched until the nodes have all of its data.
 
 mod client;
+mod readiness;
 mod report;
+pub(super) mod unfinished;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,15 +19,16 @@ use trellis_proto::api::namespace_restore_change::Action;
 use trellis_proto::api::namespace_restore_claim::Data;
 use trellis_proto::api::namespace_restore_options::Step;
 use trellis_proto::api::restore_status::Phase;
-use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan};
+use trellis_proto::api::{NamespaceRestoreOptions, NamespaceRestorePlan, VerifyNamespaceRequest};
 use trellis_proto::backup::Volume;
 
-use self::client::Client;
+use self::client::{Client, Outcome};
 use self::report::Report;
 use super::left_out::bullets;
 use super::location::shell_quoted;
+use super::restore_volumes::checks::{self, Placement};
 use super::restore_volumes::{self, Archives, Target};
-use super::{prompt, restore_status};
+use super::{missing_images, prompt, restore_status};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::kinds::Kind;
@@ -45,9 +48,24 @@ pub(super) fn parse_name(text: &str) -> Result<String, std::io::Error> {
     }
 }
 
+/// The arguments of `cluster restore` that need `--only-namespace`.
+#[derive(clap::Args, Debug)]
+#[group(id = "namespace_options")]
+pub(super) struct Args {
+    /// With --only-namespace: restore a copy under this name, and leave the original as it is
+    #[arg(long = "as", value_name = "NAME", requires = "only_namespace", value_parser = parse_name)]
+    copy_name: Option<String>,
+    /// With --only-namespace: how long to wait until the Pods are ready; 0 skips that
+    #[arg(long, value_name = "DURATION", requires = "only_namespace", default_value = "2m")]
+    #[arg(value_parser = crate::duration::seconds)]
+    ready_timeout: u64,
+}
+
 /// What to restore from a verified backup.
 pub(super) struct Request<'a> {
+    /// In the backup.
     pub namespace: &'a str,
+    pub args: &'a Args,
     pub archives: Archives<'a>,
     /// With or without data.
     pub volumes: &'a [Volume],
@@ -61,14 +79,19 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// `claim` is NAMESPACE/NAME.
+    /// The Namespace that is written.
+    fn destination(&self) -> &str {
+        self.args.copy_name.as_deref().unwrap_or(self.namespace)
+    }
+
+    /// `claim` is NAMESPACE/NAME in the cluster.
     fn has_claim(&self, claim: &str) -> bool {
-        claim.split('/').next() == Some(self.namespace)
+        claim.split('/').next() == Some(self.destination())
     }
 
     fn options(&self) -> NamespaceRestoreOptions {
         let named = |state: State| {
-            let own = self.volumes.iter().filter(|volume| self.has_claim(&volume.id.claim));
+            let own = self.volumes.iter().filter(|volume| volume.id.claim.split('/').next() == Some(self.namespace));
             own.filter(|volume| volume.end.state() == state).map(|volume| volume.id.name.clone()).collect()
         };
         NamespaceRestoreOptions {
@@ -90,10 +113,22 @@ impl Request<'_> {
             .collect()
     }
 
+    fn placements(&self, plan: &NamespaceRestorePlan) -> Vec<Placement> {
+        let restored = plan.claims.iter().filter(|claim| claim.data() == Data::Restored);
+        let placements = restored.filter_map(|claim| {
+            let archive = self.archives.volumes.iter().position(|saved| saved.id.name == claim.archive)?;
+            // A copy goes to the same disk as its original.
+            let volume = if self.args.copy_name.is_some() { &claim.archive } else { &claim.volume };
+            Some(Placement { archive, volume: volume.clone(), node: claim.node.clone() })
+        });
+        placements.collect()
+    }
+
     /// The command line that repeats the restore, in the same cluster.
     fn command(&self, global: &Global) -> String {
         let file = self.archives.source.location().argument();
         let mut words = vec![format!("trellis cluster restore {file} --only-namespace {}", self.namespace)];
+        words.extend(self.args.copy_name.iter().map(|name| format!("--as {name}")));
         words.extend(self.objects_only.then(|| "--objects-only".to_owned()));
         words.extend(self.allow_partial.then(|| "--allow-partial".to_owned()));
         let mappings = self.volume_args.map_node.iter();
@@ -104,21 +139,26 @@ impl Request<'_> {
     }
 
     fn report<'a>(&'a self, plan: &'a NamespaceRestorePlan) -> Report<'a> {
-        Report { namespace: self.namespace, plan, volumes: self.volumes, objects_only: self.objects_only }
+        let copy_of = self.args.copy_name.as_ref().map(|_| self.namespace);
+        Report { namespace: self.destination(), copy_of, plan, volumes: self.volumes, objects_only: self.objects_only }
     }
 }
 
 pub(super) async fn run(global: &Global, request: &Request<'_>) -> Result<(), CliError> {
-    let (session, namespace) = (Session::open(global), request.namespace);
-    let mut client = Client { session: &session, archives: &request.archives, options: request.options() };
+    let (session, namespace) = (Session::open(global), request.destination());
+    let copy_name = request.args.copy_name.as_deref();
+    if copy_name == Some(request.namespace) {
+        return Err(CliError::Usage("--as: a copy needs another name than the original".to_owned()));
+    }
+    let mut client = Client { session: &session, archives: &request.archives, options: request.options(), copy_name };
     if client.options.node_map.len() < request.volume_args.map_node.len() {
         return Err(CliError::Usage("--map-node: a node is given more than once".to_owned()));
     }
     check_idle(&session, request).await?;
-    let mut plan = client.call(Step::Plan).await?;
+    let mut plan = client.call(Step::Plan).await?.plan;
     if plan.terminating && !request.dry_run {
         wait_for_deletion(&session, namespace).await?;
-        plan = client.call(Step::Plan).await?;
+        plan = client.call(Step::Plan).await?.plan;
     }
     if !request.allow_partial {
         let blocker = request.report(&plan).mixed_ages();
@@ -131,16 +171,17 @@ pub(super) async fn run(global: &Global, request: &Request<'_>) -> Result<(), Cl
         return Err(CliError::Local(format!("cannot restore Namespace {namespace}:\n{blockers}Nothing was changed.")));
     }
     if request.dry_run {
-        return Ok(());
+        return checks::check_space(&session, &request.archives, &request.placements(&plan)).await;
     }
     prompt::confirm(request.yes, &report.consequences(request.archives.taken))?;
 
     let command = request.command(global);
     let result = tokio::select! {
         result = restore(&mut client, request, &command) => result,
+        never = client::keep_renewing(&session, namespace) => never,
         _ = tokio::signal::ctrl_c() => Err(CliError::local("interrupted")),
     };
-    let done =
+    let Outcome { plan: done, expected } =
         result.inspect_err(|_| eprintln!("Namespace {namespace} is not restored yet; to finish, run `{command}`."))?;
     for warning in done.warnings.iter().filter(|warning| !plan.warnings.contains(warning)) {
         eprintln!("Warning: {}", output::escaped(warning));
@@ -151,22 +192,29 @@ pub(super) async fn run(global: &Global, request: &Request<'_>) -> Result<(), Cl
         let object = format!("{}/{}", change.kind.to_lowercase(), change.name);
         eprintln!("Warning: {} was created after the plan was made, and was deleted too.", output::escaped(&object));
     }
+    missing_images::warn(&session, Some(namespace)).await;
     let summary = request.report(&done).conclude()?;
-    let targets = request.targets(&done);
-    let claims: Vec<_> =
-        targets.iter().map(|target| request.archives.volumes[target.archive].id.claim.as_str()).collect();
+    let restored = done.claims.iter().filter(|claim| claim.data() == Data::Restored);
+    let claims: Vec<String> = restored.map(|claim| format!("{namespace}/{}", claim.name)).collect();
+    let claims: Vec<&str> = claims.iter().map(String::as_str).collect();
     restore_volumes::await_scheduling(&session, &claims, request.volume_args).await?;
+    let limits = readiness::Limits {
+        ready: Duration::from_secs(request.args.ready_timeout),
+        failure: Duration::from_secs(request.volume_args.node_timeout),
+        ignore_unschedulable: request.volume_args.ignore_unschedulable,
+    };
+    let verification = VerifyNamespaceRequest { namespace: namespace.to_owned(), expected };
+    tokio::select! {
+        result = readiness::wait(&session, &verification, limits) => result?,
+        _ = tokio::signal::ctrl_c() => return Err(CliError::local("interrupted; the restore need not be repeated")),
+    }
     if request.as_json { Ok(()) } else { output::print(&summary) }
 }
 
 /// Returns the plan that was carried out.
-async fn restore(
-    client: &mut Client<'_>,
-    request: &Request<'_>,
-    command: &str,
-) -> Result<NamespaceRestorePlan, CliError> {
+async fn restore(client: &mut Client<'_>, request: &Request<'_>, command: &str) -> Result<Outcome, CliError> {
     let (session, archives, args) = (client.session, &request.archives, request.volume_args);
-    let targets = request.targets(&client.take(Step::CreateVolumes).await?);
+    let targets = request.targets(&client.take(Step::CreateVolumes).await?.plan);
     if !targets.is_empty() {
         restore_volumes::stage(session, archives, &targets, args, command).await?;
         let phase = restore_status::get(session).await?.unwrap_or_default().phase();
@@ -177,13 +225,13 @@ async fn restore(
         }
     }
     client.options.staged_volumes = targets.iter().map(|target| target.volume.clone()).collect();
-    let plan = client.take(Step::ReplaceObjects).await?;
-    wait_for_pods(session, request.namespace, &plan.stopping_pods).await?;
+    let outcome = client.take(Step::ReplaceObjects).await?;
+    wait_for_pods(session, request.destination(), &outcome.plan.stopping_pods).await?;
     client.take(Step::CreatePods).await?;
     if !targets.is_empty() {
         restore_volumes::restore(session, archives, &targets, args, command).await?;
     }
-    Ok(plan)
+    Ok(outcome)
 }
 
 /// Only a restore of this backup and this Namespace may be resumed.

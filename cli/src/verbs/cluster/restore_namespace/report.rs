@@ -12,6 +12,8 @@ use crate::verbs::cluster::left_out::{self, bullets};
 
 pub(super) struct Report<'a> {
     pub namespace: &'a str,
+    /// The Namespace in the backup, if this is a copy.
+    pub copy_of: Option<&'a str>,
     pub plan: &'a NamespaceRestorePlan,
     pub volumes: &'a [Volume],
     pub objects_only: bool,
@@ -47,8 +49,13 @@ impl Report<'_> {
     /// What keeps the restore from being complete, each with what to do about it.
     fn gaps(&self) -> Vec<String> {
         let (namespace, mut gaps) = (self.namespace, Vec::new());
-        for claim in self.claims(Data::Lost) {
+        // A copy's claims do not wait for data.
+        for claim in self.claims(Data::Lost).filter(|_| self.copy_of.is_none() || !self.objects_only) {
             let (name, why) = (&claim.name, self.why_no_archive(claim));
+            if self.copy_of.is_some() {
+                gaps.push(format!("claim {namespace}/{name} gets none of the original's data ({why})"));
+                continue;
+            }
             let next = if claim.volume.is_empty() {
                 format!("provide its data in a free PersistentVolume named {}, or delete the claim", claim.archive)
             } else {
@@ -69,7 +76,10 @@ impl Report<'_> {
             ));
         }
         gaps.extend(
-            self.plan.missing.iter().map(|class| format!("{class} no longer exists, and Pods need it; create it")),
+            self.plan
+                .missing
+                .iter()
+                .map(|object| format!("{object} no longer exists, and the Namespace used it; create it")),
         );
         gaps
     }
@@ -114,7 +124,7 @@ impl Report<'_> {
             let data = claim.data().as_str_name().to_lowercase();
             json!({"name": claim.name, "volume": claim.volume, "node": claim.node, "data": data})
         };
-        json!({"namespace": self.namespace, "create": self.objects(Action::Create),
+        json!({"namespace": self.namespace, "copyOf": self.copy_of, "create": self.objects(Action::Create),
             "replace": self.objects(Action::Replace), "delete": self.objects(Action::Delete),
             "unchanged": self.unchanged(), "claims": self.plan.claims.iter().map(claim).collect::<Vec<_>>(),
             "stoppedPods": self.stopped_pods(), "notRestored": self.gaps(), "warnings": self.plan.warnings,
@@ -122,8 +132,12 @@ impl Report<'_> {
     }
 
     pub fn consequences(&self, taken: Timestamp) -> String {
+        let outcome = match self.copy_of {
+            Some(original) => format!("become a running copy of {original} as of {taken}"),
+            None => format!("be put back to {taken}"),
+        };
         format!(
-            "Namespace {} will be put back to {taken}. This replaces {} and the data of {}, deletes {}, and stops {}.",
+            "Namespace {} will {outcome}. This replaces {} and the data of {}, deletes {}, and stops {}.",
             self.namespace,
             count(self.objects(Action::Replace).len(), "object"),
             count(self.claims(Data::Restored).count(), "volume"),
@@ -157,7 +171,7 @@ mod tests {
         for (other, is_mixed) in [(Data::Restored, false), (Data::Lost, false), (Data::Current, true)] {
             let claim = |data: Data| NamespaceRestoreClaim { data: data.into(), ..Default::default() };
             let plan = NamespaceRestorePlan { claims: vec![claim(Data::Restored), claim(other)], ..Default::default() };
-            let report = Report { namespace: "shop", plan: &plan, volumes: &[], objects_only: false };
+            let report = Report { namespace: "shop", copy_of: None, plan: &plan, volumes: &[], objects_only: false };
             assert_eq!(report.mixed_ages().is_some(), is_mixed, "{other:?}");
         }
     }
@@ -173,7 +187,7 @@ mod tests {
         ] {
             let claim = NamespaceRestoreClaim { data: data.into(), name: "db".into(), ..Default::default() };
             let plan = NamespaceRestorePlan { claims: vec![claim], ..Default::default() };
-            let report = Report { namespace: "shop", plan: &plan, volumes: &[], objects_only };
+            let report = Report { namespace: "shop", copy_of: None, plan: &plan, volumes: &[], objects_only };
             assert_eq!(report.conclude().is_ok(), is_complete, "{data:?}");
             assert_eq!(report.describe().contains("Cannot restore:\n  claim shop/db"), !is_complete, "{data:?}");
         }
