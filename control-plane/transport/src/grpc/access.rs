@@ -39,7 +39,7 @@ fn reply(object: Result<Value, ApiError>) -> Result<Response<api::AccessReply>, 
     Ok(Response::new(api::AccessReply { json: json.into() }))
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Access for AccessService {
     async fn review(&self, request: Request<api::ReviewRequest>) -> Result<Response<api::AccessReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;

@@ -58,7 +58,7 @@ fn row(kind: Resource, object: api::Object, now: Timestamp) -> Result<api::Table
     Ok(api::TableRow { object: Some(object), cells })
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Discovery for DiscoveryService {
     async fn discover(&self, request: Request<api::DiscoverRequest>) -> Result<Response<api::DiscoverReply>, Status> {
         let _call = self.limits.call(&request)?;

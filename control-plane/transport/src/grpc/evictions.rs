@@ -28,7 +28,7 @@ impl EvictionsService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Evictions for EvictionsService {
     async fn evict(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::DeleteReply>, Status> {
         let call = self.limits.call(&request)?;

@@ -36,7 +36,7 @@ impl EvidenceService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Inspections for EvidenceService {
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<PodFacts>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
@@ -57,7 +57,7 @@ impl Inspections for EvidenceService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Refusals for EvidenceService {
     async fn list(&self, request: Request<RefusalsRequest>) -> Result<Response<RefusalsReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;

@@ -38,7 +38,7 @@ impl ImagesService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Images for ImagesService {
     async fn import(
         &self,

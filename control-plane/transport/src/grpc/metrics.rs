@@ -28,7 +28,7 @@ impl MetricsService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Metrics for MetricsService {
     async fn sample(&self, request: Request<SampleRequest>) -> Result<Response<SampleReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;

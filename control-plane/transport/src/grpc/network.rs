@@ -36,7 +36,7 @@ impl NetworkService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Tunnels for NetworkService {
     async fn publish(
         &self,
@@ -59,7 +59,7 @@ impl Tunnels for NetworkService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Flows for NetworkService {
     async fn list(&self, request: Request<api::ListFlowsRequest>) -> Result<Response<api::ListFlowsReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;
@@ -70,7 +70,7 @@ impl Flows for NetworkService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl VirtualIps for NetworkService {
     async fn report_holder(
         &self,
@@ -88,7 +88,7 @@ impl VirtualIps for NetworkService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Probes for NetworkService {
     async fn probe(&self, request: Request<api::ProbeRequest>) -> Result<Response<api::ProbeReply>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;

@@ -28,7 +28,7 @@ impl NodesService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Nodes for NodesService {
     async fn renew_lease(
         &self,

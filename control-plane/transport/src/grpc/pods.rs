@@ -138,7 +138,7 @@ fn missing(what: &str) -> Status {
     status(ApiError::BadRequest(format!("the first message must be {what}")))
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Pods for PodsService {
     type LogsStream = Boxed<api::LogChunk>;
 

@@ -162,7 +162,7 @@ fn batches(watch: WatchStream, client: WatchClient) -> impl Stream<Item = Result
     })
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Resources for ResourcesService {
     async fn create(&self, request: Request<api::CreateRequest>) -> Result<Response<api::ObjectReply>, Status> {
         let call = self.limits.call(&request)?;
@@ -248,7 +248,7 @@ impl Resources for ResourcesService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Watches for ResourcesService {
     type WatchBatchesStream = Pin<Box<dyn Stream<Item = Result<api::WatchBatch, Status>> + Send>>;
 

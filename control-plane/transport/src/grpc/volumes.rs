@@ -72,7 +72,7 @@ impl VolumesService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Volumes for VolumesService {
     type ExportStream = BoxStream<'static, Result<VolumeChunk, Status>>;
 

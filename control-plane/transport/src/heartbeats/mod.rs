@@ -147,7 +147,7 @@ fn check_limits(pods: usize, unconfirmed: usize) -> Result<(), Status> {
     Ok(())
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Heartbeats for HeartbeatService {
     type StreamStream = ReceiverStream<Result<HeartbeatReply, Status>>;
 

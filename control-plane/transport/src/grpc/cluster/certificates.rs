@@ -8,7 +8,7 @@ use super::ClusterService;
 use crate::grpc::status::status;
 use crate::limits::address_of;
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Certificates for ClusterService {
     async fn renew_expired(
         &self,

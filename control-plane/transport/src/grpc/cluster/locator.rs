@@ -45,7 +45,7 @@ impl LocatorService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Locator for LocatorService {
     async fn locate(&self, request: Request<LocateRequest>) -> Result<Response<LocateReply>, Status> {
         let caller = peer(&request).and_then(|peer| peer.identity.as_ref()).map_or("", |identity| identity.name());

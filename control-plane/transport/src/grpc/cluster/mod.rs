@@ -1,6 +1,6 @@
 //! The Cluster service: the control plane about itself.
 
-mod backups;
+pub mod backups;
 mod certificates;
 pub mod locator;
 mod namespace_restores;
@@ -76,7 +76,7 @@ pub async fn refuse_replaced(ops: &Ops, peer: Option<&PeerInfo>) -> Result<(), S
     membership::refuse_replaced(ops, peer).await.map_err(status)
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<api::StatusRequest>) -> Result<Response<api::StatusReply>, Status> {
         // Daemons of every role learn the members' addresses from it, to fail over to.

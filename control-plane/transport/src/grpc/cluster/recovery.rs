@@ -67,7 +67,7 @@ impl ClusterService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Recovery for ClusterService {
     type BackupStream = ReceiverStream<Result<api::BackupChunk, Status>>;
 

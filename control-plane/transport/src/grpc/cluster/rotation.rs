@@ -17,7 +17,7 @@ use super::ClusterService;
 use crate::grpc::status::status;
 use crate::limits::forbidden;
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl KeyRotation for ClusterService {
     async fn get(&self, request: Request<api::GetRotationRequest>) -> Result<Response<RotationStatus>, Status> {
         let (caller, _permit) = self.limits.call(&request)?;

@@ -28,7 +28,7 @@ impl UpgradesService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Upgrades for UpgradesService {
     async fn get(&self, request: Request<GetUpgradeRequest>) -> Result<Response<UpgradeStatus>, Status> {
         let (caller, _permit) = self.service.limits.call(&request)?;
