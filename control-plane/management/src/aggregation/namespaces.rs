@@ -14,8 +14,8 @@ use trellis_apiserver::admission::AGGREGATED_CONTENT;
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Ops, Target, WriteOptions};
 use trellis_apiserver::outbound::CallError;
-use trellis_model::Resource;
 use trellis_model::k8s_openapi::api::core::v1::Namespace;
+use trellis_model::{Resource, Typed as _};
 use trellis_store::raft::Leadership;
 use trellis_store::{Versioned, WatchFilter};
 
@@ -68,7 +68,7 @@ async fn finalize(aggregator: &Aggregator, ops: &Ops, stored: &Versioned) -> Res
     let holds = |namespace: &Namespace| {
         namespace.spec.iter().flat_map(|spec| spec.finalizers.iter().flatten()).any(|held| held == AGGREGATED_CONTENT)
     };
-    if !serde_json::from_slice(&stored.object.json).is_ok_and(|namespace| holds(&namespace)) {
+    if !Namespace::from_json(&stored.object.json).is_ok_and(|namespace| holds(&namespace)) {
         return Ok(());
     }
     let mut result = Ok(());

@@ -1,6 +1,7 @@
 //! An APIService that has a Service.
 
 use trellis_apiserver::outbound::ServicePort;
+use trellis_model::Typed as _;
 use trellis_model::k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceCondition};
 use trellis_model::resource::is_custom_group;
 use trellis_store::Versioned;
@@ -36,7 +37,7 @@ pub(super) fn can_be_remote(group: &str) -> bool {
 impl Registration {
     /// `None` if the group version is served locally.
     pub(super) fn of(stored: &Versioned) -> Option<Self> {
-        let APIService { spec, status, .. } = serde_json::from_slice(&stored.object.json).ok()?;
+        let APIService { spec, status, .. } = APIService::from_json(&stored.object.json).ok()?;
         let spec = spec?;
         let (service, group) = (spec.service?, spec.group.filter(|group| can_be_remote(group))?);
         let port = u16::try_from(service.port?).ok()?;

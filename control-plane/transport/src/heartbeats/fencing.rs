@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
-use trellis_model::{Resource, node_loss};
+use trellis_model::{Resource, Typed as _, node_loss};
 use trellis_proto::api::{FenceConfirmation, FencedPod, FencedPodState};
 use trellis_proto::heartbeat::MAX_FENCED_PODS;
 use trellis_store::raft::Consensus;
@@ -63,7 +63,7 @@ impl Pods {
         if let Some((_, state)) = self.known.get(&asked.uid).filter(|(revision, _)| *revision == stored.revision) {
             return *state;
         }
-        let state = match serde_json::from_slice::<Pod>(&stored.object.json) {
+        let state = match Pod::from_json(&stored.object.json) {
             Ok(pod) if node_loss::is_lost(&pod) => FencedPodState::Lost,
             Ok(_) => FencedPodState::Confirmed,
             Err(_) => FencedPodState::Unknown,

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Node, Pod};
 use trellis_apiserver::admission::stored_in;
 use trellis_controllers::reconcile::builtin::ready_status;
-use trellis_model::{Resource, node_loss};
+use trellis_model::{Resource, Typed as _, node_loss};
 use trellis_proto::monitoring::Metrics;
 use trellis_store::Store;
 
@@ -40,5 +40,5 @@ fn count(store: &Store) -> Counts {
 /// Searches before it decodes, since few Pods are lost.
 fn is_lost(json: &[u8]) -> bool {
     std::str::from_utf8(json).is_ok_and(|text| text.contains(node_loss::CONDITION))
-        && serde_json::from_slice::<Pod>(json).is_ok_and(|pod| node_loss::is_lost(&pod))
+        && Pod::from_json(json).is_ok_and(|pod| node_loss::is_lost(&pod))
 }
