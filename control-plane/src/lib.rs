@@ -5,8 +5,10 @@
 
 pub mod api;
 pub mod config;
+mod program;
 pub mod run;
 
+pub use program::main;
 pub use trellis_apiserver::{admission, auth, crd, disruption, settings};
 pub use trellis_controllers::{controllers, leader, nodes, reconcile, scheduler, storage};
 pub use trellis_store::{self as store, THREAD_STACK_BYTES, raft};

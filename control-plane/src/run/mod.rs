@@ -20,6 +20,7 @@ mod rebuild;
 mod servers;
 mod serving_names;
 mod startup;
+mod tasks;
 mod tree;
 mod upkeep;
 
@@ -29,7 +30,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use ipnetwork::IpNetwork;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::cluster_config::{ClusterConfig, seed};
@@ -54,6 +54,7 @@ use trellis_store::raft::disk::RealDisk;
 use trellis_store::raft::{Consensus, Member, Options, StartError, TlsDialer};
 use trellis_transport::cluster::locator::LocatorService;
 
+use self::tasks::Tasks;
 use crate::config::{ConfigError, Settings};
 
 /// Leadership moves in milliseconds; who cannot take it within this time will win an election.
@@ -116,7 +117,7 @@ pub struct Running {
     pub consensus: Consensus,
     /// The operations.
     pub ops: Ops,
-    tasks: JoinSet<()>,
+    tasks: Tasks,
     servers: CancellationToken,
     controllers: apart::Pulse,
     heartbeats: heartbeats::Heartbeats,
@@ -145,7 +146,7 @@ pub async fn start(mut settings: Settings, stop: CancellationToken) -> Result<Ru
     let (identity, consensus, peers) = started.ok_or(RunError::Stopped)??;
     let ops = Ops::new(Arc::new(consensus.clone()), keys::sealer(&settings)?);
     let servers = CancellationToken::new();
-    let mut tasks = JoinSet::new();
+    let mut tasks = Tasks::default();
     let port = |text: &str| {
         let parsed = text.parse::<SocketAddr>().map_err(|_| RunError::Address(text.to_owned()));
         parsed.map(|a| SocketAddr::new(settings.listen, a.port()))
@@ -192,7 +193,7 @@ async fn negotiate_feature_level(
     identity: identity::Identity,
     consensus: &Consensus,
     stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Tasks,
 ) {
     let (s, c, stop) = (settings.clone(), consensus.clone(), stop.clone());
     tasks.spawn(async move {
@@ -216,7 +217,7 @@ fn beside(
     registry: NodeRegistry,
     gossip: SharedGossip,
     stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Tasks,
 ) -> Result<apart::Pulse, RunError> {
     let controllers = Controllers {
         store: ops.store().clone(),
@@ -374,7 +375,7 @@ impl Running {
             }
         }
         self.servers.cancel();
-        let ending = async { while self.tasks.join_next().await.is_some() {} };
+        let ending = self.tasks.join();
         if tokio::time::timeout(END_WITHIN, ending).await.is_err() {
             self.tasks.shutdown().await;
         }

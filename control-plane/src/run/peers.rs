@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 
 use futures::StreamExt as _;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
@@ -25,6 +24,7 @@ use trellis_transport::limits::{caller, forbidden};
 
 use super::RunError;
 use super::servers::{KEEPALIVE_TIMEOUT, listen_error, server};
+use super::tasks::Tasks;
 use crate::config::Settings;
 
 /// Members send each other a batch of entries in one frame, and so with one system call.
@@ -60,7 +60,7 @@ pub(super) async fn serve(
     consensus: &Consensus,
     ops: &Ops,
     stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Tasks,
 ) -> Result<(), RunError> {
     let tls = server_config(&settings.credentials, ClientAuth::Required)?;
     let listening = consensus.runtime().spawn(async move { listen(&Listen::Tcp(at), tls).await });

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use rustls::ServerConfig;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -36,16 +35,20 @@ use trellis_proto::api::flows_server::FlowsServer;
 use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::key_rotation_server::KeyRotationServer;
 use trellis_proto::api::metrics_server::MetricsServer;
+use trellis_proto::api::namespace_restore_operations_server::NamespaceRestoreOperationsServer;
 use trellis_proto::api::namespace_restores_server::NamespaceRestoresServer;
 use trellis_proto::api::nodes_server::NodesServer;
 use trellis_proto::api::pods_server::PodsServer;
 use trellis_proto::api::probes_server::ProbesServer;
 use trellis_proto::api::recovery_server::RecoveryServer;
 use trellis_proto::api::resources_server::ResourcesServer;
+use trellis_proto::api::restore_checks_server::RestoreChecksServer;
 use trellis_proto::api::restores_server::RestoresServer;
+use trellis_proto::api::scheduled_backups_server::ScheduledBackupsServer;
 use trellis_proto::api::tunnels_server::TunnelsServer;
 use trellis_proto::api::upgrades_server::UpgradesServer;
 use trellis_proto::api::virtual_ips_server::VirtualIpsServer;
+use trellis_proto::api::volume_trash_server::VolumeTrashServer;
 use trellis_proto::api::volumes_server::VolumesServer;
 use trellis_proto::api::watches_server::WatchesServer;
 use trellis_proto::evidence::inspections_server::InspectionsServer;
@@ -55,6 +58,7 @@ use trellis_proto::patience::stretched;
 use trellis_proto::server::{Incoming, Listen, listen_split};
 use trellis_proto::tls::{ClientAuth, Credentials, server_config};
 use trellis_store::raft::Consensus;
+use trellis_transport::cluster::backups::ScheduledBackupsService;
 use trellis_transport::cluster::upgrades::UpgradesService;
 use trellis_transport::cluster::{ClusterService, refuse_replaced};
 use trellis_transport::grpc::access::AccessService;
@@ -76,6 +80,7 @@ use trellis_transport::observer::Observer;
 use trellis_transport::rest;
 
 use super::heartbeats::Heartbeats;
+use super::tasks::Tasks;
 use super::{RunError, http_server};
 use crate::config::{ConfigError, Settings};
 
@@ -203,13 +208,7 @@ fn parted(mut incoming: Incoming, ops: Ops, credentials: Arc<Credentials>) -> [I
 }
 
 /// On the API's ports.
-fn serve_all(
-    settings: &Settings,
-    handler: &Handler,
-    incoming: Incoming,
-    stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
-) {
+fn serve_all(settings: &Settings, handler: &Handler, incoming: Incoming, stop: &CancellationToken, tasks: &mut Tasks) {
     let [people, machines, others] = parted(incoming, handler.0.ops.clone(), settings.credentials.clone());
     let interval = Some(stretched(KEEPALIVE_INTERVAL_OF_PEOPLE));
     let for_people = server(KEEPALIVE_TIMEOUT_OF_PEOPLE).http2_keepalive_interval(interval);
@@ -219,7 +218,7 @@ fn serve_all(
 }
 
 /// HTTP/2 only.
-fn serve(handler: Handler, incoming: Incoming, server: Server, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
+fn serve(handler: Handler, incoming: Incoming, server: Server, stop: &CancellationToken, tasks: &mut Tasks) {
     let service = tower::service_fn(move |request: http::Request<Body>| {
         let handler = handler.clone();
         async move { Ok::<_, Infallible>(handler.handle(request).await) }
@@ -240,7 +239,7 @@ pub(super) async fn serve_api(
     ops: &Ops,
     heartbeats: &Heartbeats,
     stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Tasks,
 ) -> Result<Option<Auditor>, RunError> {
     let dialer = Dialer::new(settings.credentials.clone(), stop.clone());
     let aggregator = Aggregator::new(ops.clone(), dialer.clone());
@@ -271,7 +270,7 @@ pub(super) async fn serve_api(
 }
 
 /// Opens the audit log, if there is a policy. A member that stops waits a moment for its last events.
-fn observer(settings: &Settings, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Result<Observer, RunError> {
+fn observer(settings: &Settings, stop: &CancellationToken, tasks: &mut Tasks) -> Result<Observer, RunError> {
     let Some((policy, log)) = settings.audit.clone() else { return Ok(Observer::default()) };
     let path = log.path.clone();
     let auditor = Auditor::open(policy, log).map_err(|source| ConfigError::Io { path: path.clone(), source })?;
@@ -309,7 +308,7 @@ fn api_routes(
     ops: &Ops,
     limits: &Limits,
     stop: &CancellationToken,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut Tasks,
 ) -> Result<Routes, RunError> {
     let credentials = settings.credentials.clone();
     let agents = Agents::new(ops.clone(), credentials.clone());
@@ -326,8 +325,11 @@ fn api_routes(
     let resources = ResourcesService::new(ops.clone(), limits.clone(), consensus.leadership(), stop.clone());
     let discovery = DiscoveryServer::new(DiscoveryService::new(ops.clone(), limits.clone(), resources.clone()));
     let backups = BackupsServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
+    let scheduler = super::backup_scheduler(settings, consensus, ops, None);
+    let scheduled_backups = ScheduledBackupsServer::new(ScheduledBackupsService::new(cluster.clone(), scheduler));
     let recovery = RecoveryServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let namespace_restores = NamespaceRestoresServer::new(cluster.clone());
+    let namespace_restore_operations = NamespaceRestoreOperationsServer::new(cluster.clone());
     let certificates = CertificatesServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let rotation = KeyRotationServer::new(cluster.clone()).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES);
     let evidence = EvidenceService::new(&cluster, agents.clone(), limits.clone());
@@ -341,10 +343,13 @@ fn api_routes(
     let metrics = MetricsServer::new(MetricsService::new(agents.clone(), limits.clone()));
     let network = NetworkService::new(agents.clone(), limits.clone());
     tasks.spawn(token_secrets::run(ops.clone(), settings.credentials.clone(), consensus.leadership(), stop.clone()));
+    tasks.spawn(trellis_management::backup::namespace::supervise(ops.clone(), consensus.leadership(), stop.clone()));
     tasks.spawn(signer::run(ops.clone(), settings.credentials.clone(), consensus.leadership(), stop.clone()));
     let volumes = VolumeOps::new(agents.clone());
     tasks.spawn(mover::run(volumes.clone(), consensus.leadership(), stop.clone()));
+    let restore_checks = RestoreChecksServer::new(VolumesService::new(volumes.clone(), limits.clone()));
     let restores = RestoresServer::new(VolumesService::new(volumes.clone(), limits.clone()));
+    let trash = VolumeTrashServer::new(VolumesService::new(volumes.clone(), limits.clone()));
     let volumes = VolumesServer::new(VolumesService::new(volumes, limits.clone()));
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
@@ -357,8 +362,11 @@ fn api_routes(
         .add_service(InterceptedService::new(InspectionsServer::new(evidence.clone()), require_identity))
         .add_service(InterceptedService::new(RefusalsServer::new(evidence), require_identity))
         .add_service(InterceptedService::new(backups, require_identity))
+        .add_service(InterceptedService::new(scheduled_backups, require_identity))
+        .add_service(InterceptedService::new(restore_checks, require_identity))
         .add_service(InterceptedService::new(recovery, require_identity))
         .add_service(InterceptedService::new(namespace_restores, require_identity))
+        .add_service(InterceptedService::new(namespace_restore_operations, require_identity))
         .add_service(InterceptedService::new(rotation, require_identity))
         .add_service(InterceptedService::new(upgrades, require_identity))
         .add_service(InterceptedService::new(nodes, require_identity))
@@ -370,6 +378,7 @@ fn api_routes(
         .add_service(InterceptedService::new(TunnelsServer::new(network), require_identity))
         .add_service(InterceptedService::new(images, require_identity))
         .add_service(InterceptedService::new(restores, require_identity))
+        .add_service(InterceptedService::new(trash, require_identity))
         .add_service(InterceptedService::new(volumes, require_identity))
         .add_service(InterceptedService::new(metrics, require_identity))
         .add_service(InterceptedService::new(health_service, require_identity))
