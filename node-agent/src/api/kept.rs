@@ -14,12 +14,13 @@ use crate::runtime::spec::env::RefKind;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeSet, HashMap},
-    fs::{self, File, OpenOptions, Permissions},
+    fs::{self, Permissions},
     io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
+use trellis_atomic_file::AtomicFile;
 use trellis_proto::pki::{Key, open, seal};
 
 /// First byte of a file in the clear; the envelope of [`seal`] has a version of its own.
@@ -216,13 +217,9 @@ fn private(folder: &Path) -> io::Result<()> {
 fn replace(folder: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     // Begins with a dot, as no object's name does; the sweep gets one that a crash left.
     let next = folder.join(format!(".{}", uuid::Uuid::new_v4().simple()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
-    let done = file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&next, path));
-    if done.is_err() {
-        drop(fs::remove_file(&next));
-    }
-    done?;
-    File::open(folder)?.sync_all()
+    let mut replacement = AtomicFile::create(next, 0o600)?;
+    replacement.write_all(bytes)?;
+    replacement.persist(path)
 }
 
 fn load_key(path: &Path) -> Result<Key, KeptError> {

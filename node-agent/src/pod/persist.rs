@@ -5,9 +5,11 @@ use super::machine::Machine;
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
-    fs, io,
+    fs,
+    io::{self, Write as _},
     path::{Path, PathBuf},
 };
+use trellis_atomic_file::AtomicFile;
 use trellis_proto::node_config::write_private;
 
 /// What went wrong with which file.
@@ -178,9 +180,9 @@ fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), PersistError> 
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(fail)?;
     }
-    let next = path.with_extension("json.new");
-    fs::write(&next, bytes).map_err(fail)?;
-    fs::rename(&next, path).map_err(fail)
+    let mut replacement = AtomicFile::recreate(&path.with_extension("json.new"), 0o666).map_err(fail)?;
+    replacement.write_all(&bytes).map_err(fail)?;
+    replacement.rename(path).map_err(fail)
 }
 
 /// The uids that have a folder below `<data>/pods`.

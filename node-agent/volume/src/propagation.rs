@@ -7,7 +7,7 @@
 //! The container's other volumes inside it are carried over. The clone leaves its peer group while each of them is
 //! attached, so they never appear on the node, where nothing would unmount them.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use serde::Deserialize;
+use trellis_sandbox::mountinfo::MountTable;
 use trellis_sandbox::subpath;
 use trellis_shim_protocol::{CreateContainer, SubPath};
 
@@ -239,11 +240,7 @@ impl Bind {
 
 fn is_on_shared_mount(file: &OwnedFd) -> io::Result<bool> {
     let id = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id;
-    let table = fs::read("/proc/self/mountinfo")?;
-    let (table, prefix) = (String::from_utf8_lossy(&table), format!("{id} "));
-    let line = table.lines().find(|line| line.starts_with(&prefix)).unwrap_or_default();
-    let mut optional_fields = line.split(' ').skip(6).take_while(|field| *field != "-");
-    Ok(optional_fields.any(|field| field.starts_with("shared:")))
+    Ok(MountTable::own()?.by_id(id).is_some_and(|mount| mount.is_shared))
 }
 
 #[cfg(test)]

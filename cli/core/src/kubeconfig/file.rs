@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use trellis_atomic_file::AtomicFile;
 use trellis_model::yaml::Reader;
 
 use super::entries::{self, LISTS};
 use super::text;
 use crate::error::CliError;
-use crate::machine::durable;
 use crate::{output, yaml};
 
 const MAX_BYTES: u64 = 16 << 20;
@@ -71,7 +71,7 @@ impl Kubeconfig {
         let target = std::iter::successors(Some(self.path.clone()), follow).take(MAX_SYMLINKS).last();
         let target = target.as_deref().unwrap_or(&self.path);
         let directory = target.parent().unwrap_or(target);
-        let mut replacement = tempfile::NamedTempFile::new_in(directory)?;
+        let mut replacement = AtomicFile::create_for(target, 0o600)?;
         if let Ok(old) = fs::metadata(target) {
             if old.permissions().readonly() {
                 return Err(io::Error::other("the file is read-only"));
@@ -84,16 +84,14 @@ impl Kubeconfig {
                 );
             }
             let mode = if !gains_key && old.mode() & 0o007 == 0 { old.mode() & 0o770 } else { 0o600 };
-            let owned = fchown(replacement.as_file(), Some(old.uid()), Some(old.gid()));
-            if mode & 0o070 != 0 || old.uid() != replacement.as_file().metadata()?.uid() {
+            let owned = fchown(replacement.file(), Some(old.uid()), Some(old.gid()));
+            if mode & 0o070 != 0 || old.uid() != replacement.file().metadata()?.uid() {
                 owned?;
             }
-            replacement.as_file().set_permissions(Permissions::from_mode(mode))?;
+            replacement.file().set_permissions(Permissions::from_mode(mode))?;
         }
         replacement.write_all(self.render(new, directory)?.as_bytes())?;
-        replacement.as_file().sync_all()?;
-        replacement.persist(target)?;
-        durable::sync(directory)
+        replacement.persist(target)
     }
 
     /// If the text cannot be edited in place, the original is saved in `directory`.

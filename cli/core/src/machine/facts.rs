@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use trellis_proto::node_config::Role;
+use trellis_sandbox::mountinfo::MountTable;
 
 use super::ports;
 
@@ -127,15 +128,13 @@ fn built_in(module: &str) -> bool {
 fn controllers() -> (BTreeSet<String>, BTreeSet<String>) {
     let words = |text: &str| text.split([' ', ',', '\n']).filter(|w| !w.is_empty()).map(str::to_owned).collect();
     let (mut v1, mut v2) = (BTreeSet::new(), BTreeSet::new());
-    for line in fs::read_to_string("/proc/self/mountinfo").unwrap_or_default().lines() {
-        let Some((left, right)) = line.split_once(" - ") else { continue };
-        let (Some(at), mut fields) = (left.split(' ').nth(4), right.split(' ')) else { continue };
-        match fields.next() {
-            Some("cgroup2") => {
-                let text = fs::read_to_string(Path::new(at).join("cgroup.controllers")).unwrap_or_default();
+    for mount in MountTable::own().unwrap_or_default().mounts() {
+        match mount.fs_type.as_str() {
+            "cgroup2" => {
+                let text = fs::read_to_string(mount.mount_point.join("cgroup.controllers")).unwrap_or_default();
                 v2.append(&mut words(&text));
             }
-            Some("cgroup") => v1.append(&mut words(fields.nth(1).unwrap_or_default())),
+            "cgroup" => v1.append(&mut words(&mount.super_options)),
             _ => {}
         }
     }

@@ -8,7 +8,7 @@ use ipnetwork::Ipv4Network;
 use super::ports::Needed;
 
 /// netd's DNS server, to which the cluster's DNS address is redirected.
-pub const DNS_PORT: u16 = 553;
+pub const DNS_PORT: u16 = trellis_proto::ports::DNS_SERVER;
 
 /// One of the user's IPv4 rules.
 #[derive(Debug)]

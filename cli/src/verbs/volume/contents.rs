@@ -2,13 +2,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal as _, Read, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use trellis_atomic_file::AtomicFile;
 use trellis_model::storage::SELECTED_NODE;
 use trellis_proto::api::volumes_client::VolumesClient;
 use trellis_proto::api::{ExportVolumesRequest, ImportVolumeRequest, VolumeSummary};
@@ -66,7 +66,7 @@ async fn download(
     let mut chunks = call(session, request, |mut client, request| async move { client.export(request).await }).await?;
     let (mut summary, mut received) = (None, 0);
     while let Some(chunk) = chunks.message().await? {
-        output::at_the_readers_pace(|| to.file.write_all(&chunk.data)).map_err(file_error(&to.path))?;
+        output::at_the_readers_pace(|| to.write_all(&chunk.data)).map_err(file_error(&to.path))?;
         received += chunk.data.len() as u64;
         progress.set(received);
         summary = chunk.end;
@@ -78,14 +78,19 @@ async fn download(
 
 /// A regular file is replaced only by a complete archive.
 struct Destination {
-    file: File,
+    output: Output,
     path: PathBuf,
-    temporary: Option<PathBuf>,
+}
+
+enum Output {
+    /// Standard output, a pipe or a device.
+    Direct(File),
+    Replacement(AtomicFile),
 }
 
 impl Destination {
     fn open(path: &Path) -> io::Result<Self> {
-        let direct = |file| Ok(Self { file, path: path.to_owned(), temporary: None });
+        let direct = |file| Ok(Self { output: Output::Direct(file), path: path.to_owned() });
         if is_standard_stream(path) {
             return direct(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?.into());
         }
@@ -94,22 +99,21 @@ impl Destination {
         }
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let temporary = path.with_file_name(format!(".trellis-export-{}", trellis_proto::client::request_id()));
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        Ok(Self { file, path, temporary: Some(temporary) })
+        Ok(Self { output: Output::Replacement(AtomicFile::create(temporary, 0o600)?), path })
+    }
+
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match &mut self.output {
+            Output::Direct(file) => file.write_all(bytes),
+            Output::Replacement(file) => file.write_all(bytes),
+        }
     }
 
     fn finish(self) -> io::Result<()> {
-        let Some(temporary) = &self.temporary else { return Ok(()) };
-        self.file.sync_all()?;
-        std::fs::rename(temporary, &self.path)?;
-        self.path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-    }
-}
-
-impl Drop for Destination {
-    fn drop(&mut self) {
-        // It no longer exists after `finish`.
-        let _ = self.temporary.as_ref().map(std::fs::remove_file);
+        match self.output {
+            Output::Direct(_) => Ok(()),
+            Output::Replacement(file) => file.persist(&self.path),
+        }
     }
 }
 
@@ -142,18 +146,22 @@ pub(super) async fn import(
             return Err(CliError::Usage(format!("claim {claim} has no volume yet; choose its node with --node")));
         }
     };
-    let progress = Progress::new(claim, total);
+    let (progress, started) = (Progress::new(claim, total), Instant::now());
     let first = ImportVolumeRequest { volume, replace, node, ..ImportVolumeRequest::default() };
     let summary = upload(session, first, input, &progress).await?;
     progress.clear();
     if !has_checksum {
         eprintln!("Warning: the archive is not a Trellis export and has no checksum, so its data was not verified.");
     }
-    output::print(&format!("persistentvolumeclaim/{claim} imported ({})\n", describe(&summary)))
+    output::print(&format!("persistentvolumeclaim/{claim} imported ({})\n", describe(&summary)))?;
+    if replace {
+        super::trash::print_undo(session, &[format!("{}/{claim}", session.namespace)], started).await;
+    }
+    Ok(())
 }
 
 /// Has the claim's volume created on `node`.
-async fn provision(session: &Session, claim: &str, node: &str) -> Result<String, CliError> {
+pub(super) async fn provision(session: &Session, claim: &str, node: &str) -> Result<String, CliError> {
     session.get(Kind::NODE, "", node).await?;
     let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
     session.patch(Kind::CLAIM, &session.namespace, claim, &patch, false).await?;

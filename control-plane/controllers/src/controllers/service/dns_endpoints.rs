@@ -16,7 +16,7 @@ use crate::reconcile::{Cache, Change, Context, Controller, ObjectKey, Plan, Watc
 const COMPONENT: &str = "dns-endpoints-controller";
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 /// Where netd listens, on the first address of its node's pod CIDR.
-const SERVER_PORT: i32 = 553;
+const SERVER_PORT: i32 = trellis_proto::ports::DNS_SERVER as i32;
 /// Every netd receives every change of them, so a large cluster lists only its first nodes.
 const MAX_ADDRESSES: usize = 16;
 

@@ -14,8 +14,6 @@ use crate::reconcile::{Cache, Index, Item};
 /// Its message is the list of ports. netd serves only these.
 pub(super) const PORTS_ASSIGNED: &str = "trellis.dev/LoadBalancerPortsAssigned";
 pub(super) const SEPARATOR: &str = ", ";
-/// The default ports of the API, Raft, the node agent and gossip. netd does not forward them, whatever the protocol.
-const RESERVED: [&str; 4] = ["6443/", "2380/", "10250/", "7946/"];
 
 pub(super) const BY_PORT: Index<Service> = Index::new("load-balancer-port", on_nodes);
 
@@ -80,7 +78,8 @@ pub(super) fn assign(service: &Item<Service>, cache: &Cache) -> Assignment {
 }
 
 fn conflict(service: &Item<Service>, port: &String, is_held: bool, cache: &Cache) -> Option<String> {
-    if RESERVED.iter().any(|number| port.starts_with(number)) {
+    let number = port.split_once('/').and_then(|(number, _protocol)| number.parse().ok());
+    if number.is_some_and(trellis_proto::ports::is_reserved) {
         return Some(format!("Port {port} of the nodes is reserved for Trellis; choose another port"));
     }
     let age = |service: &Item<Service>| (cache.meta(&service.key()).map(|meta| meta.created), service.key());
