@@ -229,11 +229,6 @@ impl LeaseTable {
         due.map(|(node, _)| node.to_string()).collect()
     }
 
-    /// The term it serves, if any.
-    pub fn term(&self) -> Option<u64> {
-        self.term
-    }
-
     /// Grants every node in `nodes` that has no lease yet a whole one; forgets leases of nodes
     /// that do not exist and went silent long ago. Costs O(nodes).
     pub fn adopt<'a>(&mut self, nodes: impl Iterator<Item = &'a Arc<str>> + Clone, now: Instant) {

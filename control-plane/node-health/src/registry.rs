@@ -120,11 +120,6 @@ impl NodeRegistry {
         self.with(|t| t.reach())
     }
 
-    /// The least revision that all live netds have in their kernels.
-    pub fn network_floor(&self) -> u64 {
-        self.with(|t| t.floor(Instant::now()))
-    }
-
     /// Resolves when a lease that was overdue is renewed, or a netd says something new of its routes.
     pub async fn news(&self) {
         self.inner.news.notified().await;

@@ -62,11 +62,6 @@ impl Recorder {
         self.pending.is_empty()
     }
 
-    /// Events dropped because too many waited.
-    pub fn dropped(&self) -> u64 {
-        self.dropped
-    }
-
     /// The next transaction of Events; its writes are independent of each other. `namespaces`
     /// says whether Events may still be made in a namespace.
     pub fn batch(&mut self, now: &Now, namespaces: impl Fn(&str) -> bool) -> Vec<Write> {
@@ -167,7 +162,7 @@ mod tests {
         assert_eq!(count(&second[0]), 2);
         assert_eq!(second[0].key(), first[0].key());
         r.record((0..MAX_PENDING + 7).map(|i| event("a", &i.to_string())));
-        assert_eq!(r.dropped(), 7);
+        assert_eq!(r.dropped, 7);
         r.record([event("z", "gone")]);
         while !r.is_empty() {
             assert!(r.batch(&now, |_| false).is_empty());

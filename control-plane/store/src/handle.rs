@@ -177,11 +177,6 @@ impl Store {
         self.read(|s| s.objects().get(key).cloned())
     }
 
-    /// One object and the revision it was looked at.
-    pub fn get_at(&self, key: &Key) -> (Option<Arc<Versioned>>, u64) {
-        self.read(|s| (s.objects().get(key).cloned(), s.revision()))
-    }
-
     /// A page of a kind's objects in key order. `limit` 0: all. Later pages: `after` the last
     /// key, `at_revision` the first page's.
     pub fn list(

@@ -234,7 +234,10 @@ fn the_revision_is_spliced_into_metadata() {
     let bytes = encoded(vec![put(key("Pod", "ns", "a"), When::Always, stored("u", "1"))]);
     store.apply([(1, &bytes[..])]);
     let found = store.get(&key("Pod", "ns", "a")).unwrap();
-    assert_eq!(found.json_with_revision(), &br#"{"metadata":{"resourceVersion":"1","name":"x"},"t":"1"}"#[..]);
+    assert_eq!(
+        found.json_at_revision(found.revision),
+        &br#"{"metadata":{"resourceVersion":"1","name":"x"},"t":"1"}"#[..]
+    );
 }
 
 #[tokio::test]

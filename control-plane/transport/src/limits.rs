@@ -188,15 +188,11 @@ impl Limits {
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED, RESOURCE_EXHAUSTED.
     pub fn trusted<T>(&self, request: &Request<T>, what: &'static str) -> Result<(Caller, Permit), Status> {
-        trusted(self.call(request)?, what)
-    }
-
-    /// The same for a stream that may stay: it takes no place of a call.
-    ///
-    /// # Errors
-    /// Those of [`Limits::trusted`].
-    pub fn trusted_stream<T>(&self, request: &Request<T>, what: &'static str) -> Result<(Caller, Permit), Status> {
-        trusted(self.watch(request)?, what)
+        let (caller, permit) = self.call(request)?;
+        if !caller.may_administer() {
+            return Err(forbidden(&caller, what));
+        }
+        Ok((caller, permit))
     }
 
     /// A place for a call without a certificate.
@@ -206,13 +202,6 @@ impl Limits {
     pub fn anonymous(&self) -> Result<Permit, Status> {
         self.take(None, What::Calls).map_err(status)
     }
-}
-
-fn trusted((caller, permit): (Caller, Permit), what: &'static str) -> Result<(Caller, Permit), Status> {
-    if !caller.may_administer() {
-        return Err(forbidden(&caller, what));
-    }
-    Ok((caller, permit))
 }
 
 /// The calls of one caller.

@@ -96,11 +96,6 @@ impl AddressRanges {
         &self.ranges
     }
 
-    /// Is a plain set of addresses enough?
-    pub fn is_single(&self) -> bool {
-        self.single
-    }
-
     /// No address at all?
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()

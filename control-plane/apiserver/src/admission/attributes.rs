@@ -77,7 +77,8 @@ impl Notes {
     }
 
     /// Sorted by key.
-    pub fn annotations(&self) -> Vec<(String, String)> {
+    #[cfg(test)]
+    pub(crate) fn annotations(&self) -> Vec<(String, String)> {
         self.lock().annotations.clone().into_iter().collect()
     }
 

@@ -17,7 +17,6 @@ mod version;
 pub use catalog::{Catalog, Definition};
 pub use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 pub use scale::{CustomScale, ScaleError};
-pub use version::check_versions;
 
 /// Every problem in the versions of a definition that replaces `old`. The work is done on another thread.
 pub(crate) async fn check_change(

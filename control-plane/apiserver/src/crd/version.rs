@@ -238,11 +238,6 @@ impl SpecChange {
     }
 }
 
-/// Every problem in the schemas, columns, selectable fields and subresources of a definition.
-pub fn check_versions(crd: &CustomResourceDefinition) -> Vec<FieldError> {
-    SpecChange::new(crd, None).check()
-}
-
 /// A served version. Its schema is parsed and compiled on first use, as many definitions are large and unused.
 pub(super) struct VersionSchema {
     version: Version,

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::{AnyObject, conditions, node_loss};
 
 pub use crate::reconcile::bound_since;
@@ -28,11 +27,6 @@ pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
 /// Whether its Ready condition is True and it is not marked as lost.
 pub fn ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|c| c.status == "True") && !node_loss::is_lost(pod)
-}
-
-/// Since when it is ready.
-pub fn ready_since(pod: &Pod) -> Option<&Time> {
-    condition(pod, "Ready").filter(|c| c.status == "True").and_then(|c| c.last_transition_time.as_ref())
 }
 
 /// Whether a Pod counts as available, or how long until it will.

@@ -8,6 +8,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 use trellis_model::node_loss::is_replaced;
@@ -18,6 +19,11 @@ use crate::controllers::pods;
 use crate::reconcile::builtin::is_dead;
 use crate::reconcile::{ObjectKey, controller_of};
 use crate::simulation::{Sim, deployment};
+
+fn ready_since(pod: &Pod) -> &Time {
+    let ready = pods::condition(pod, "Ready").filter(|condition| condition.status == "True");
+    ready.unwrap().last_transition_time.as_ref().unwrap()
+}
 
 fn apply(sim: &mut Sim, kind: Resource, spec: Value) {
     let metadata = json!({"namespace": "default", "name": kind.name().to_lowercase()});
@@ -86,7 +92,7 @@ fn assert_statuses(sim: &Sim) {
             count(&|pod| living(pod) && !deleting(pod)),
             count(&|pod| living(pod) && deleting(pod)),
             count(&|pod| living(pod) && healthy(pod)),
-            count(&|pod| living(pod) && healthy(pod) && sim.now.since(pods::ready_since(pod).unwrap()) >= needed),
+            count(&|pod| living(pod) && healthy(pod) && sim.now.since(ready_since(pod)) >= needed),
         ];
         let found =
             [Some(status.replicas), status.terminating_replicas, status.ready_replicas, status.available_replicas];

@@ -288,13 +288,9 @@ impl Scheduler {
         self.waiting.len()
     }
 
-    /// How often a node was evaluated for a Pod, for tests and metrics.
-    pub fn nodes_scored(&self) -> u64 {
-        self.scored
-    }
-
     /// Whether this Pod is waiting.
-    pub fn is_waiting(&self, key: &PodKey) -> bool {
+    #[cfg(test)]
+    pub(super) fn is_waiting(&self, key: &PodKey) -> bool {
         self.pods.get(key).is_some_and(|e| matches!(e.state, State::Waiting(..)))
     }
 

@@ -60,13 +60,7 @@ pub struct Versioned {
 }
 
 impl Versioned {
-    /// The JSON with metadata.resourceVersion in it. Sealed objects must be unsealed first:
-    /// their ciphertext is answered as it is.
-    pub fn json_with_revision(&self) -> Bytes {
-        self.json_at_revision(self.revision)
-    }
-
-    /// The same with another revision: a deleted object is told at its deletion's revision.
+    /// The JSON with `revision` as its metadata.resourceVersion. A sealed object's ciphertext is returned unchanged.
     pub fn json_at_revision(&self, revision: u64) -> Bytes {
         if self.object.sealed {
             return self.object.json.clone();

@@ -11,13 +11,12 @@
 
 use std::{fs::File, net::Ipv4Addr, os::fd::OwnedFd, sync::Arc, time::Duration};
 
-use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::Handle;
 
 use super::{filter, netem, state::Rule};
 use crate::{
     Error, Result,
-    netlink::{add_address, add_bridge, add_veth, connect, get, index_of, set_controller, up_by_name},
+    netlink::{add_address, add_bridge, add_veth, connect, index_of, set_controller, up_by_name},
     netns,
 };
 
@@ -188,30 +187,6 @@ impl Underlay {
             Some(pid) => netns::inside_async(pid, move || async move { netem::apply(NODE_INTERFACE, by).await }),
             None => Ok(()),
         }
-    }
-
-    /// Which switch a node's port is on: 0 the main one, 1.. a partition's; none when silenced.
-    pub fn switch_of(self, index: usize) -> Result<Option<usize>> {
-        netns::inside_async(self.pid, move || async move {
-            let net = connect()?;
-            let Some(port) = get(&net, &port_name(index)).await? else { return Ok(None) };
-            let controller = port.attributes.iter().find_map(|a| match a {
-                LinkAttribute::Controller(index) => Some(*index),
-                _ => None,
-            });
-            let Some(controller) = controller.filter(|c| *c != 0) else { return Ok(None) };
-            if index_of(&net, MAIN_BRIDGE).await? == Some(controller) {
-                return Ok(Some(0));
-            }
-            for number in 0.. {
-                match index_of(&net, &group_bridge(number)).await? {
-                    Some(found) if found == controller => return Ok(Some(number + 1)),
-                    Some(_) => {}
-                    None => break,
-                }
-            }
-            Ok(None)
-        })
     }
 }
 

@@ -55,17 +55,6 @@ async fn cached_tokens(step: &Step) -> Tokens {
     Tokens::cached(step.ctx.conn.clone(), Arc::clone(step.ctx.refs.kept()), Arc::clone(&step.pod)).await
 }
 
-/// [`prepare_sources`] with the result that [`keep_fresh`] takes.
-pub async fn prepare(step: &Step) -> Result<Held, String> {
-    prepare_sources(step).await.map(|sources| sources.held)
-}
-
-/// [`keep_sources_fresh`] with the tokens in the disk cache.
-pub async fn keep_fresh(step: Step, held: Held, object: watch::Receiver<Arc<Pod>>) {
-    let tokens = cached_tokens(&step).await;
-    keep_sources_fresh(step, Sources { held, tokens, shown: None, is_exposed: false }, object).await;
-}
-
 /// Makes all volumes ready; what it answers is to be held for [`keep_sources_fresh`].
 pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let mut held = step.ctx.refs.hold(step.namespace(), volume::references(&step.pod));
