@@ -1,7 +1,9 @@
 //! State written by released programs (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
-use std::{fs, net::Ipv4Addr, path::Path};
+use std::net::Ipv4Addr;
+
+use trellis_test_support::files;
 
 use crate::store::Store;
 
@@ -10,13 +12,7 @@ const POD_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
 
 /// A copy, because the store renames a file that it cannot parse.
 fn fixture(level: u32) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}/netd"));
-    for file in fs::read_dir(source).unwrap() {
-        let file = file.unwrap();
-        fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
-    }
-    dir
+    files::copy_of(&files::fixture(&format!("level-{level}/netd")))
 }
 
 #[test]
@@ -79,6 +75,22 @@ fn released_state_opens_during_a_key_rotation() {
     assert_eq!(store.load_epoch().unwrap(), 1_798_404_375_841);
     assert_eq!(store.load_heard().unwrap().iter().map(|heard| heard.counter).sum::<u64>(), 177 + 391);
 
-    let etc = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-3/etc");
+    let etc = files::fixture("level-3/etc");
     assert_eq!(crate::keys::GossipKeys::load(&etc).unwrap().secondary.len(), 1);
+}
+
+#[test]
+fn released_state_keeps_its_virtual_ips() {
+    let uid = "4f58c8d9-1887-4dc0-8602-c3433f9f479b";
+    let dir = fixture(4);
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!(store.load_ipam().unwrap().unwrap().in_use().collect::<Vec<_>>(), [(uid, Ipv4Addr::new(10, 244, 3, 2))]);
+
+    let mut cluster = store.load_cluster().unwrap().unwrap();
+    assert!(cluster.restored().is_empty());
+    assert!(cluster.is_complete() && cluster.shows_pod(uid));
+    let addresses = cluster.services.virtual_ips().map(|(address, key, _)| format!("{key} {address}"));
+    assert_eq!(addresses.collect::<Vec<_>>(), ["default/kubernetes 172.30.0.199", "shop/web 172.30.0.200"]);
+    assert_eq!(store.load_epoch().unwrap(), 1_798_588_377_930);
+    assert_eq!(store.load_heard().unwrap().len(), 3);
 }

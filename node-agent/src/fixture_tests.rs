@@ -1,13 +1,14 @@
 //! State written by released programs (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
-use std::{fs, path::Path, process::Command, sync::Arc};
+use std::{fs, sync::Arc};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, Pod, Secret};
 use serde_json::Value;
 use tempfile::TempDir;
 use trellis_image::{ImageStore, Options};
 use trellis_proto::client::{Connection, Contexts};
+use trellis_test_support::files;
 
 use crate::{
     api::{kept::Kept, services::ServiceCache, tokens::Tokens},
@@ -20,13 +21,12 @@ const LEVEL_2_POD: &str = "bde74cad-8e8e-4133-8425-89c4e45241f3";
 const LEVEL_2_VOLUME: &str = "pvc-4184c853-828f-47d8-a30b-43aba4ecea0f";
 const LEVEL_3_POD: &str = "c8fb7696-7c40-440d-ac9f-b69c4f5f5db2";
 const LEVEL_3_VOLUME: &str = "pvc-2aef460d-8145-447a-995d-1913a6bb8240";
+const LEVEL_4_POD: &str = "4f58c8d9-1887-4dc0-8602-c3433f9f479b";
+const LEVEL_4_VOLUME: &str = "pvc-57555b8c-42cb-4633-83c4-d8a5edd57dea";
 
 /// A copy, because opening the image store writes to it.
 fn fixtures(level: u32) -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
-    assert!(Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap().success());
-    dir
+    files::copy_of(&files::fixture(&format!("level-{level}")))
 }
 
 /// Asserts that `new` has every field of `old` with the same value.
@@ -45,6 +45,7 @@ fn a_released_pod_checkpoint_opens() {
     assert_checkpoint_opens(&fixtures(1), "132bb8a5-0e7f-4f93-b03d-a0f079e5be8f");
     assert_checkpoint_opens(&fixtures(2), LEVEL_2_POD);
     assert_checkpoint_opens(&fixtures(3), LEVEL_3_POD);
+    assert_checkpoint_opens(&fixtures(4), LEVEL_4_POD);
 }
 
 fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
@@ -62,7 +63,7 @@ fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
 
 #[test]
 fn a_released_config_map_and_encrypted_secret_open() {
-    for dir in [1, 2, 3].map(fixtures) {
+    for dir in [1, 2, 3, 4].map(fixtures) {
         let cache = Kept::open(&dir.path().join("node-agent"), &dir.path().join("etc"));
         let settings: ConfigMap = cache.load(&(RefKind::ConfigMap, "shop".into(), "settings".into())).unwrap().unwrap();
         assert_eq!(settings.data.unwrap()["color"], "blue");
@@ -73,7 +74,7 @@ fn a_released_config_map_and_encrypted_secret_open() {
 
 #[test]
 fn a_released_image_store_opens() {
-    for dir in [1, 2, 3].map(fixtures) {
+    for dir in [1, 2, 3, 4].map(fixtures) {
         let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
         let image = store.get("trellis.local/fixture:1").unwrap().unwrap();
         assert!(image.imported);
@@ -96,6 +97,7 @@ fn no_control_plane(dir: &TempDir) -> Connection {
 async fn released_tokens_and_services_are_used_without_a_control_plane() {
     assert_caches_open(fixtures(2), LEVEL_2_POD, "tcp://10.96.80.168:8080").await;
     assert_caches_open(fixtures(3), LEVEL_3_POD, "tcp://10.96.56.16:8080").await;
+    assert_caches_open(fixtures(4), LEVEL_4_POD, "tcp://10.96.114.109:8080").await;
 }
 
 async fn assert_caches_open(dir: TempDir, uid: &str, web_port: &str) {
@@ -116,6 +118,7 @@ async fn assert_caches_open(dir: TempDir, uid: &str, web_port: &str) {
 fn a_released_volume_is_found_with_its_data() {
     assert_volume_opens(&fixtures(2), LEVEL_2_POD, LEVEL_2_VOLUME);
     assert_volume_opens(&fixtures(3), LEVEL_3_POD, LEVEL_3_VOLUME);
+    assert_volume_opens(&fixtures(4), LEVEL_4_POD, LEVEL_4_VOLUME);
 }
 
 fn assert_volume_opens(dir: &TempDir, uid: &str, name: &str) {

@@ -50,7 +50,7 @@ impl Drop for Member {
 }
 
 fn free_address() -> SocketAddr {
-    trellis_test_ports::reserve().unwrap()
+    trellis_test_support::ports::reserve().unwrap()
 }
 
 async fn serve(ca: &CertificateAuthority, number: u64, auth: ClientAuth, unix: Option<&Path>) -> Member {

@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn the_server_is_a_member_that_is_up() {
-        let (up, down) = (TcpListener::bind("127.0.0.1:0").unwrap(), trellis_test_ports::reserve().unwrap());
+        let (up, down) = (TcpListener::bind("127.0.0.1:0").unwrap(), trellis_test_support::ports::reserve().unwrap());
         let endpoints = [down, up.local_addr().unwrap()].map(|address| format!("https://{address}"));
         assert_eq!(server(&endpoints).unwrap(), endpoints[1]);
         assert_eq!(server(&endpoints[..1]).unwrap(), endpoints[0]);

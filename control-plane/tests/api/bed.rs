@@ -23,7 +23,7 @@ pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Two ports that stay free for a member, also while it is stopped.
 pub fn free_ports() -> [u16; 2] {
-    [(); 2].map(|()| trellis_test_ports::reserve().unwrap().port())
+    [(); 2].map(|()| trellis_test_support::ports::reserve().unwrap().port())
 }
 
 pub struct Bed {

@@ -2,6 +2,7 @@
 
 mod level_2;
 mod level_3;
+mod level_4;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use trellis_proto::pki::{self, CertificateAuthority};
 use trellis_store::raft::disk::RealDisk;
 use trellis_store::raft::{self, Consensus, Dialer, LogStore, Options, Tuning};
 use trellis_store::{Command, HistoryLimits, Key, Store, WatchFilter, snapshot};
+use trellis_test_support::files::copy_of;
 use trellis_transport::cluster::{ClusterConfig, MemberRecord, Registration};
 
 /// The other members of the fixture's cluster do not exist.
@@ -33,14 +35,6 @@ impl Dialer for NoNetwork {
 
 fn fixture(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-1").join(path)
-}
-
-/// Opening a log writes to it.
-fn copy_of(source: &Path) -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let copied = std::process::Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap();
-    assert!(copied.success());
-    dir
 }
 
 fn kek() -> pki::Key {

@@ -264,7 +264,7 @@ async fn many_writes_follow_the_leader() {
 
 /// A way to a member that breaks when the guard is dropped, and is refused from then on.
 async fn breakable(to: String) -> (String, tokio::task::JoinSet<()>) {
-    let listener = tokio::net::TcpListener::bind(trellis_test_ports::reserve().unwrap()).await.unwrap();
+    let listener = tokio::net::TcpListener::bind(trellis_test_support::ports::reserve().unwrap()).await.unwrap();
     let endpoint = format!("https://{}", listener.local_addr().unwrap());
     let mut all = tokio::task::JoinSet::new();
     all.spawn(async move {

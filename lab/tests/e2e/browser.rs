@@ -2,7 +2,7 @@
 
 use std::{
     io::{BufRead, BufReader, Write},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
@@ -35,12 +35,6 @@ const FLAGS: &[&str] = &[
     "--disable-sync",
     "--window-size=1440,1000",
 ];
-
-pub fn find() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let in_directory = |directory: PathBuf| ["chromium", "chromium-browser"].map(|name| directory.join(name));
-    std::env::split_paths(&path).flat_map(in_directory).find(|program| program.is_file())
-}
 
 /// Runs `body` on a thread whose sockets and child processes have no network but their own loopback.
 pub fn on_loopback_only<T: Send>(body: impl FnOnce() -> T + Send) -> T {

@@ -237,7 +237,7 @@ proptest! {
 
 #[test]
 fn the_health_check_port_reports_local_endpoints() {
-    let port = trellis_test_ports::reserve().unwrap().port();
+    let port = trellis_test_support::ports::reserve().unwrap().port();
     let (checks, receiver) = tokio::sync::watch::channel(HealthChecks::new());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(serve_health_checks(receiver));

@@ -1,16 +1,47 @@
 //! State written by released programs (see `tests/fixtures/README.md`).
 #![allow(clippy::unwrap_used)]
 
-use std::{path::Path, process::Command};
-
 use tempfile::TempDir;
+use trellis_test_support::files;
 
 pub(crate) const LEVEL_3_LIMITED_VOLUME: &str = "pvc-8e3232ad-538c-44e3-8a0b-a1350f10ea61";
 
 /// A copy that the test may change.
 pub(crate) fn fixtures(level: u32) -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/fixtures/level-{level}"));
-    assert!(Command::new("cp").arg("-rT").arg(source).arg(dir.path()).status().unwrap().success());
-    dir
+    files::copy_of(&files::fixture(&format!("level-{level}")))
+}
+
+#[test]
+fn a_released_restore_is_found_held_and_can_be_swapped() {
+    let dir = fixtures(4);
+    let data = dir.path().join("node-agent");
+    let name = "pvc-fe4be682-c453-4410-a06d-6bd323b42a6a";
+    let volume = data.join("persistent-volumes").join(name);
+    std::fs::write(volume.join("note"), "written since the backup").unwrap();
+
+    let store = crate::store::Store::new(&data);
+    let replacement = store.replacements().unwrap().remove(0);
+    assert_eq!(
+        (&*replacement.owner.restore_id, &*replacement.owner.volume),
+        ("dfb5065e50cb44bdaf5621a4284d681c", name)
+    );
+    assert!(replacement.target.is_held() && !replacement.is_swapped() && crate::pending::is_set(&store, &volume));
+    replacement.swap().unwrap();
+    assert_eq!(std::fs::read_to_string(volume.join("note")).unwrap(), "from the Pod\n");
+}
+
+#[test]
+fn released_records_of_a_move_a_takeover_and_a_kubelet_directory_open() {
+    let dir = fixtures(4);
+    let data = dir.path().join("node-agent");
+    let store = crate::store::Store::new(&data);
+    let volume =
+        |name, uid| serde_json::from_value(serde_json::json!({"metadata": {"name": name, "uid": uid}})).unwrap();
+
+    let moved = volume("pvc-047619ea-4d8f-4e1f-a738-a3a7864f01bc", "412a9efe-df4f-49be-973e-e60cd3155766");
+    assert_eq!(crate::departure::recorded(&store, &moved).unwrap().as_deref(), Some("n1"));
+    let lost = volume("pvc-783220a1-1a8d-4710-a80b-01d33f90f38b", "972b146d-f6b3-44bf-afb4-1cbcbd174697");
+    let takeover = crate::departure::takeover(&store, &lost).unwrap().unwrap();
+    assert_eq!((&*takeover.node, takeover.revision), ("n1", 244));
+    assert_eq!(crate::kubelet::recorded(&data), ["4f58c8d9-1887-4dc0-8602-c3433f9f479b"]);
 }

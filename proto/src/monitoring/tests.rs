@@ -54,7 +54,7 @@ async fn it_serves_checks_and_metrics_while_another_client_stalls() {
 
 #[tokio::test]
 async fn a_port_that_is_taken_is_served_once_it_is_free() {
-    let other = TcpListener::bind(trellis_test_ports::reserve().unwrap()).await.unwrap();
+    let other = TcpListener::bind(trellis_test_support::ports::reserve().unwrap()).await.unwrap();
     let address = other.local_addr().unwrap();
     let mut server = Box::pin(serve(Address::Ip(address.ip()), address.port(), Unready));
     assert!(timeout(Duration::from_millis(50), &mut server).await.is_err(), "it keeps trying");

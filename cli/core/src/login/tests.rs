@@ -1,14 +1,11 @@
 #![allow(clippy::unwrap_used)]
 
-#[path = "../../../../lib/oidc/src/tests/provider.rs"]
-mod provider;
-
 use std::os::unix::fs::PermissionsExt as _;
 
-use provider::{CLIENT_ID, Provider};
 use serde_json::json;
 use trellis_oidc::Issuer;
 use trellis_oidc::login::Registration;
+use trellis_test_support::oidc::{CLIENT_ID, Provider};
 
 use super::*;
 use crate::error::CliError;

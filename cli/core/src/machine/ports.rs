@@ -96,7 +96,8 @@ mod tests {
         assert!(is_taken(needed));
         let told = words(needed);
         assert!(told.contains("is taken by ") && told.contains(&std::process::id().to_string()), "{told}");
-        let free = Needed { port: trellis_test_ports::reserve().unwrap().port(), udp: false, what: "this test" };
+        let free =
+            Needed { port: trellis_test_support::ports::reserve().unwrap().port(), udp: false, what: "this test" };
         assert!(!is_taken(free));
     }
 

@@ -410,7 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_that_refuses_connections_is_not_dialled_without_end() {
-        let peer_address = trellis_test_ports::reserve().unwrap().to_string();
+        let peer_address = trellis_test_support::ports::reserve().unwrap().to_string();
         let network = Network { peers: Peers::new(Arc::new(Plain)) };
         let mut link = network.link(&Member { peer_address, ..Member::default() }, Purpose::Append);
         let begun = Instant::now();

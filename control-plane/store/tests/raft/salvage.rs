@@ -13,6 +13,7 @@ use trellis_store::raft::disk::{Disk, RealDisk};
 use trellis_store::raft::salvage::{self, Salvaged};
 use trellis_store::raft::{LogStore, Payload, Snapshots, Tuning, TypeConfig, offline};
 use trellis_store::{Command, Op, Store, SysWhen};
+use trellis_test_support::files::flip_bits;
 
 type Entry = openraft::alias::EntryOf<TypeConfig>;
 type LogId = openraft::alias::LogIdOf<TypeConfig>;
@@ -92,19 +93,13 @@ fn position(path: &Path, name: &str) -> usize {
     fs::read(path).unwrap().windows(5).position(|bytes| bytes == format!("key-{name}").as_bytes()).unwrap()
 }
 
-fn flip(path: &Path, at: usize, bits: u8) {
-    let mut bytes = fs::read(path).unwrap();
-    bytes[at] ^= bits;
-    fs::write(path, bytes).unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_damaged_byte_leaves_a_prefix_and_an_account_of_the_rest() {
     let data = five_writes().await;
     let path = data.segment(0);
     let mut outcomes = std::collections::BTreeSet::new();
     for at in 0..fs::read(&path).unwrap().len() {
-        flip(&path, at, 1);
+        flip_bits(&path, at, 1);
         let damaged = fs::read(&path).unwrap();
         assert_eq!(data.refusal().await, ErrorKind::InvalidData, "byte {at}");
         match data.salvage() {
@@ -118,11 +113,11 @@ async fn any_damaged_byte_leaves_a_prefix_and_an_account_of_the_rest() {
             Err(error) => assert!(error.to_string().contains("nothing can be salvaged"), "byte {at}: {error}"),
         }
         assert_eq!(fs::read(&path).unwrap(), damaged);
-        flip(&path, at, 1);
+        flip_bits(&path, at, 1);
     }
     assert!(["a", "ab", "abcde"].iter().all(|kept| outcomes.contains(*kept)), "{outcomes:?}");
 
-    flip(&path, position(&path, "c"), 1);
+    flip_bits(&path, position(&path, "c"), 1);
     let loss = data.salvage().unwrap().loss;
     assert_eq!((loss.unreadable_entries, loss.ends_in_damage), (1, false));
     assert_eq!(loss.writes, ["write cluster record key-d", "write cluster record key-e"]);
@@ -153,11 +148,11 @@ async fn the_snapshot_and_the_log_cover_for_each_other() {
     let data = five_writes().await;
     let (snapshot, segment) = (data.snapshot(), data.segment(0));
     let first_entry = position(&segment, "a");
-    flip(&segment, first_entry, 1);
+    flip_bits(&segment, first_entry, 1);
     assert_eq!(kept(&data.salvage().unwrap()), "abcde");
-    flip(&snapshot, position(&snapshot, "a"), 1);
+    flip_bits(&snapshot, position(&snapshot, "a"), 1);
     assert_eq!(data.salvage().unwrap_err().kind(), ErrorKind::InvalidData);
-    flip(&segment, first_entry, 1);
+    flip_bits(&segment, first_entry, 1);
     assert_eq!(kept(&data.salvage().unwrap()), "abcde");
 }
 
@@ -168,12 +163,12 @@ async fn a_damaged_format_byte_is_told_from_a_newer_format() {
     let inner = fs::read(&snapshot).unwrap().windows(8).position(|bytes| bytes == b"TRLSTORE").unwrap();
     for (path, format) in [(data.segment(0), 7), (data.segment(1), 7), (snapshot.clone(), 7), (snapshot, inner + 8)] {
         for bits in [0x01, 0x03, 0x40] {
-            flip(&path, format, bits);
+            flip_bits(&path, format, bits);
             assert_eq!(data.refusal().await, ErrorKind::InvalidData, "{} {bits}", path.display());
-            flip(&path, format, bits);
+            flip_bits(&path, format, bits);
         }
         // In another format the first checksum differs too.
-        let other_format = || [(format, 0x03), (format + 5, 0x01)].map(|(at, bits)| flip(&path, at, bits));
+        let other_format = || [(format, 0x03), (format + 5, 0x01)].map(|(at, bits)| flip_bits(&path, at, bits));
         other_format();
         assert_eq!(data.refusal().await, ErrorKind::Unsupported, "{}", path.display());
         assert_eq!(data.salvage().unwrap_err().kind(), ErrorKind::Unsupported);

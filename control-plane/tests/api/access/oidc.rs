@@ -1,12 +1,8 @@
 //! Login with OpenID Connect, against a provider on the loopback interface.
 
-#[path = "../../../../lib/oidc/src/tests/provider.rs"]
-mod provider;
-
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
-use provider::{DISCOVERY, Provider};
 use tonic::{Code, Status};
 use trellis_apiserver::auth::Caller;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
@@ -14,6 +10,7 @@ use trellis_proto::api::{CreateRequest, SettingChange, UpdateSettingsRequest};
 use trellis_proto::client::TokenSource;
 use trellis_proto::identity::Identity;
 use trellis_proto::tls::ClientTls;
+use trellis_test_support::oidc::{DISCOVERY, Provider};
 
 use super::*;
 use crate::bed::{config, key};

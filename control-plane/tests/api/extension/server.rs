@@ -52,7 +52,7 @@ impl Server {
         let key = PrivateKeyDer::from_pem_slice(request.key_pem.as_bytes()).unwrap();
         let tls =
             ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![der(&certificate)], key);
-        let listener = TcpListener::bind(trellis_test_ports::reserve().unwrap()).await.unwrap();
+        let listener = TcpListener::bind(trellis_test_support::ports::reserve().unwrap()).await.unwrap();
         let (port, state) = (listener.local_addr().unwrap().port(), Arc::<State>::default());
         let task = tokio::spawn(accept(listener, Arc::new(tls.unwrap()).into(), Arc::clone(&state)));
         Self {

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -287,12 +287,6 @@ onload = () => {
 };
 </script>"#;
 
-fn chromium() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let in_directory = |directory: PathBuf| ["chromium", "chromium-browser"].map(|name| directory.join(name));
-    std::env::split_paths(&path).flat_map(in_directory).find(|program| program.is_file())
-}
-
 fn dump_dom(chromium: &Path, directory: &Path, page: &str) -> String {
     let output = directory.join("dom.html");
     let mut command = Command::new(chromium);
@@ -314,7 +308,7 @@ fn dump_dom(chromium: &Path, directory: &Path, page: &str) -> String {
 
 #[test]
 fn the_page_renders_in_chromium() {
-    let Some(chromium) = chromium() else {
+    let Some(chromium) = trellis_test_support::files::chromium() else {
         eprintln!("SKIPPED: the chaos report's page: chromium is not on PATH");
         return;
     };

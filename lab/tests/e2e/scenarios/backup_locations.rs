@@ -1,8 +1,5 @@
 //! Backups through pipes and in S3. SeaweedFS and the CLI run in a node's network namespace.
 
-#[path = "../../../../lib/s3/tests/seaweedfs/server.rs"]
-mod seaweedfs;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -14,10 +11,11 @@ use std::{
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use trellis_lab::{backend::Backend, node::NODE_BIN, wait};
+use trellis_test_support::seaweedfs::{self, KEY_ID, NOT_INSTALLED, SECRET_KEY, SeaweedFs, WRITE_ONLY_KEY_ID};
 
-use self::seaweedfs::{KEY_ID, NOT_INSTALLED, SECRET_KEY, SeaweedFs, WRITE_ONLY_KEY_ID};
 use super::volume_backup::{
-    PASSPHRASE, agent, assert_says, create_passphrase, pod, shell, small_lab, start_application, until, wait_status,
+    PASSPHRASE, agent, assert_says, create_passphrase, listed_backups, pod, shell, small_lab, start_application, until,
+    wait_status,
 };
 use crate::{
     cluster::{Cluster, LIMIT, Ran, run},
@@ -30,6 +28,7 @@ pub const LONG: &[Scenario] = &[
     Scenario { name: "backup_location_may_be_a_pipe_but_not_a_terminal", body: pipes },
     Scenario { name: "backup_location_pipe_restores_volumes_and_a_lab", body: piped_volumes },
     Scenario { name: "backup_location_s3_holds_manual_and_scheduled_backups", body: s3 },
+    Scenario { name: "backup_location_may_be_both_a_disk_and_s3", body: disk_and_s3 },
     Scenario { name: "backup_location_s3_restores_etcd_although_the_leader_is_killed", body: etcd },
 ];
 
@@ -144,6 +143,39 @@ fn s3(_: &mut Cluster) -> Outcome {
     manual_backups(&admin, &server);
     broken_uploads(&admin, &server);
     scheduled_backups(&admin, &server);
+    Outcome::Passed
+}
+
+fn disk_and_s3(_: &mut Cluster) -> Outcome {
+    let Some(program) = seaweedfs::program() else { return Outcome::Skipped(NOT_INSTALLED.into()) };
+    let cluster = &small_lab();
+    let (admin, server) = Admin::with_s3(cluster, "n2", &program);
+    let set = |settings: &str| admin.sh(&format!("trellis cluster settings set {settings}"));
+    let back_up = || admin.sh("trellis cluster backup --now");
+    let members = || listed_backups(cluster).iter().map(|backup| backup["member"].clone()).collect::<Vec<_>>();
+    create_passphrase(cluster);
+    let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| format!("--from-literal={name}=${name}"));
+    admin.sh(&format!("trellis -n kube-system create secret generic backup-s3 {}", keys.join(" "))).ok();
+    set("backup-s3-endpoint=$AWS_ENDPOINT_URL backup-s3-copy=s3://backups/home backup-retention=1").ok();
+    assert!(set("backup-directory=s3://backups/other").stderr.contains("must be auto or a directory"));
+
+    for _ in 0..2 {
+        assert!(back_up().ok().contains("uploaded a copy to s3://backups/home/"));
+    }
+    let [copy, file] = &listed_backups(cluster)[..] else { panic!("{:?}", members()) };
+    assert_eq!((&copy["started"], &copy["bytes"]), (&file["started"], &file["bytes"]));
+    admin.sh(&format!("trellis cluster restore {} --dry-run", copy["path"])).ok();
+
+    set("backup-directory=/proc/backups").ok();
+    assert_says(&back_up(), 1, &["cannot write to /proc/backups"]);
+    assert_eq!(members(), ["n1", ""], "the newest is in S3");
+
+    set("backup-directory=auto").ok();
+    drop(server);
+    assert_says(&back_up(), 1, &["it is on disk, but not in s3://backups/home"]);
+    assert_says(&admin.sh("trellis cluster backups"), 0, &["cannot list s3://backups/home"]);
+    let [newest] = &listed_backups(cluster)[..] else { panic!("{:?}", members()) };
+    assert_ne!(newest["started"], file["started"]);
     Outcome::Passed
 }
 

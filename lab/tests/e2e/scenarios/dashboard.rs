@@ -15,7 +15,7 @@ use trellis_lab::{
 use trellis_proto::patience::stretched;
 
 use crate::{
-    browser::{self, Browser, on_loopback_only},
+    browser::{Browser, on_loopback_only},
     cluster::{self, Cluster, LIMIT},
     harness::{Outcome, Scenario},
 };
@@ -111,7 +111,9 @@ impl Drop for Server {
 }
 
 fn with_browser(cluster: &Cluster, body: impl FnOnce(&mut Browser) + Send) -> Outcome {
-    let Some(chromium) = browser::find() else { return Outcome::Skipped("chromium is not on PATH".to_owned()) };
+    let Some(chromium) = trellis_test_support::files::chromium() else {
+        return Outcome::Skipped("chromium is not on PATH".to_owned());
+    };
     on_loopback_only(|| {
         let server = Server::of_lab(cluster);
         let mut browser = Browser::start(&chromium);

@@ -17,6 +17,7 @@ use trellis_lab::{
     workload::web,
 };
 use trellis_proto::{api::CreateRequest, client::Contexts};
+use trellis_test_support::files::flip_bits;
 
 use super::{
     members::{through, trellis},
@@ -107,12 +108,6 @@ fn processes(cluster: &Cluster, node: &str, name: &str) -> Vec<String> {
     found.ok().lines().map(str::to_owned).collect()
 }
 
-pub fn flip_a_bit(path: &Path, at: usize) {
-    let mut bytes = fs::read(path).unwrap();
-    bytes[at] ^= 1;
-    fs::write(path, bytes).unwrap();
-}
-
 pub fn oldest_file(cluster: &Cluster, node: &str, dir: &str) -> PathBuf {
     let files = fs::read_dir(data_dir(cluster, node).join("raft").join(dir)).unwrap();
     files.map(|entry| entry.unwrap().path()).min().unwrap()
@@ -131,7 +126,7 @@ pub fn damaged_log(cluster: &mut Cluster) -> Outcome {
     cluster.api.apply(&config_map("before-damage")).unwrap();
     ["n2", "n3"].iter().for_each(|member| control_plane(cluster, "stop", member));
     let segment = oldest_file(cluster, "n3", "log");
-    flip_a_bit(&segment, 20);
+    flip_bits(&segment, 20, 1);
     let log = Log::of(cluster, "n3");
     control_plane(cluster, "start", "n3");
     let advice = log.wait_for("the Raft log is damaged");
@@ -243,7 +238,7 @@ pub fn lost_majority(cluster: &mut Cluster) -> Outcome {
     // Every member now has a snapshot.
     let before = voters(&cluster.api);
     control_plane(cluster, "stop", "n3");
-    flip_a_bit(&oldest_file(cluster, "n3", "snapshots"), 2_000);
+    flip_bits(&oldest_file(cluster, "n3", "snapshots"), 2_000, 1);
     control_plane(cluster, "start", "n3");
     wait_for_resync(cluster, "n3", before["n3"], "after-recovery");
     Outcome::Passed
@@ -299,7 +294,7 @@ pub fn backup_and_restore(cluster: &mut Cluster) -> Outcome {
     let other = Restored(format!("{}r", cluster.name), cluster.folder().to_owned());
     let damaged = cluster.folder().join("damaged.backup");
     fs::copy(&file, &damaged).unwrap();
-    flip_a_bit(&damaged, 3_000);
+    flip_bits(&damaged, 3_000, 1);
     refused(other.up(&damaged), "the backup is damaged");
     assert!(!Layout::of(&other.0).root.exists());
     other.up(&file).ok();

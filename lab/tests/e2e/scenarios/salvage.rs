@@ -4,8 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 use trellis_lab::{wait, workload::web};
+use trellis_test_support::files::flip_bits;
 
-use super::recovery::{Log, config_map, control_plane, data_dir, flip_a_bit, oldest_file, refused, shell};
+use super::recovery::{Log, config_map, control_plane, data_dir, oldest_file, refused, shell};
 use crate::{
     cluster::{Cluster, LIMIT},
     harness::{Outcome, Scenario},
@@ -41,7 +42,7 @@ fn only_member(_: &mut Cluster) -> Outcome {
     control_plane(cluster, "stop", "n1");
     let segment = oldest_file(cluster, "n1", "log");
     let written = fs::read(&segment).unwrap();
-    flip_a_bit(&segment, memchr::memmem::find(&written, b"damaged-write").unwrap());
+    flip_bits(&segment, memchr::memmem::find(&written, b"damaged-write").unwrap(), 1);
     let damaged = fs::read(&segment).unwrap();
     let log = Log::of(cluster, "n1");
     control_plane(cluster, "start", "n1");

@@ -1,5 +1,6 @@
+use trellis_test_support::oidc::{CLIENT_ID, Provider};
+
 use super::issuer;
-use super::provider::{CLIENT_ID, Provider};
 use crate::InvalidToken;
 use crate::login::{BrowserLogin, Client, DeviceLogin, Error, Registration};
 

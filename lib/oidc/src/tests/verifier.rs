@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use trellis_test_support::oidc::{CLIENT_ID, DISCOVERY, Provider, now};
 
 use super::issuer;
-use super::provider::{CLIENT_ID, DISCOVERY, Provider, now};
 use crate::verifier::Timing;
 use crate::{InvalidToken, Issuer, ProviderError, UnverifiedToken, Verifier, VerifyError};
 

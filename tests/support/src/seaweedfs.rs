@@ -1,6 +1,7 @@
-//! A private SeaweedFS with one bucket. The lab's scenarios use this file too.
+//! A private SeaweedFS with one bucket.
 //!
 //! Tests inspect it with curl, anonymously, so that they do not rely on the client under test.
+#![allow(missing_docs)]
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};

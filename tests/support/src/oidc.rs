@@ -1,5 +1,5 @@
-//! An OpenID provider on the loopback interface. The tests of the control plane and the CLI include this file too.
-#![allow(dead_code, clippy::unwrap_used)]
+//! An OpenID provider on the loopback interface.
+#![allow(missing_docs)]
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
