@@ -85,6 +85,8 @@ fn refuse(settings: &Settings, id: String, why: String) -> Result<bool, RunError
 async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
     let request = &file.request;
     let (data, tuning) = (&settings.data_dir, &settings.tuning);
+    let replaced = if request.source == Source::Backup { read_replaced(settings).await } else { None };
+    let replaced = replaced.unwrap_or_default();
     let (old, term, loss) = match request.source {
         Source::LocalData => read_local(settings, file).await.context("cannot read this member's data")?,
         Source::Backup => (read_backup(settings).context("cannot read the backup's snapshot")?, 0, None),
@@ -95,9 +97,10 @@ async fn build(settings: &Settings, file: &RequestFile) -> anyhow::Result<()> {
         let backup_key = read_keys(&settings.config_dir.join(SNAPSHOT_KEY_FILE))?.pop();
         saved::adopt(&settings.config_dir, &old, &sealer, backup_key)?;
         restored::prepare(&old, &sealer, &file.pending_volumes)?;
+        replaced.carry_over(&old)?;
         super::hold::carry_over(data, &old)?;
     }
-    let store = old.renumbered(now_millis() * 1_000);
+    let store = old.renumbered(now_millis() * 1_000, replaced.revision);
     drop(old);
     let me = settings.me()?.clone();
     let highest_id = settings.node.members.iter().map(|member| member.id).max().unwrap_or(me.id);
@@ -139,6 +142,16 @@ async fn read_local(settings: &Settings, request: &RequestFile) -> anyhow::Resul
             Ok((salvaged.store, salvaged.term, Some(salvaged.loss)))
         }
     }
+}
+
+/// `None` on a new machine, and if the files are damaged, which must not prevent a restore.
+async fn read_replaced(settings: &Settings) -> Option<restored::Replaced> {
+    let dir = settings.data_dir.join(RAFT);
+    if !dir.exists() {
+        return None;
+    }
+    let (store, _) = offline::read(Arc::new(RealDisk), &dir, &settings.tuning).await.ok()?;
+    Some(restored::Replaced::of(&store))
 }
 
 fn read_backup(settings: &Settings) -> anyhow::Result<Store> {

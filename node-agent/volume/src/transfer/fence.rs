@@ -49,6 +49,12 @@ impl Fence {
     /// Checks `revision`, and durably refuses older ones from now on.
     pub fn raise(&self, revision: u64) -> Result<(), TransferError> {
         self.check(revision)?;
+        self.reset(revision)
+    }
+
+    /// For a restore, whose staged data already shows that it is current. A higher revision can only be from a history
+    /// that the cluster has lost, and must not keep the restore from finishing.
+    pub fn reset(&self, revision: u64) -> Result<(), TransferError> {
         let directory = self.path.parent().unwrap_or(&self.path);
         std::fs::create_dir_all(directory).map_err(FileError::io(directory))?;
         Ok(file::write(&self.path, &Record { version: VERSION, uid: self.uid.clone(), revision })?)
@@ -79,6 +85,8 @@ mod tests {
         fence("a").check(20).unwrap();
         fence("b").check(1).unwrap();
         assert_eq!(fence("b").installed_at().unwrap(), 20);
+        fence("a").reset(5).unwrap();
+        fence("a").raise(6).unwrap();
     }
 
     #[test]

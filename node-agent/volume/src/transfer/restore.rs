@@ -17,8 +17,8 @@ use super::error::{TransferError, blocking};
 use super::fence::Fence;
 use super::gate::Key;
 use super::volume::{User, Volume};
-use super::{freeze, write};
-use crate::store::{Location, Owner, Replacement, Store};
+use super::{freeze, trash, write};
+use crate::store::{Location, Owner, Replacement, Store, TrashReason};
 use crate::{arrival, departure, reuse};
 
 /// How often staged data is compared with the restore in progress.
@@ -39,8 +39,8 @@ impl Job {
         archive: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     ) -> Result<Summary, TransferError> {
         let (chunks, received) = mpsc::channel(4);
-        let location = self.volume.location.clone();
-        let unpacked = blocking(move || write::unpack(&location, Bytes::new(), received));
+        let (ctx, location) = (Arc::clone(&self.ctx), self.volume.location.clone());
+        let unpacked = blocking(move || write::unpack(&ctx, &location, Bytes::new(), received));
         let forwarded = write::forward(archive, chunks).await;
         let unpacked = unpacked.await;
         let locked = self.ctx.gate.lock([Key::volume(&self.volume.object)].into()).await;
@@ -72,7 +72,9 @@ impl Job {
         .await
     }
 
-    pub async fn swap(self) -> Result<(), TransferError> {
+    pub async fn swap(mut self) -> Result<(), TransferError> {
+        let record = trash::new_record(&self.ctx.conn, &self.volume.object, TrashReason::Restore).await?;
+        self.volume.location = self.volume.location.with_trash(record);
         self.with_replacement(|job, replacement| {
             let (store, object) = (Store::new(&job.ctx.data_dir), &job.volume.object);
             if !replacement.is_swapped() {
@@ -80,7 +82,7 @@ impl Job {
                 if let Some(pod) = job.suspend_users()?.pop() {
                     return Err(TransferError::InUse(pod));
                 }
-                Fence::new(&job.ctx.data_dir, object).raise(job.fence)?;
+                Fence::new(&job.ctx.data_dir, object).reset(job.fence)?;
             }
             replacement.swap()?;
             departure::forget(&store, object);
