@@ -7,6 +7,8 @@ use trellis_proto::file::FileError;
 use trellis_sandbox::SandboxError;
 
 use super::archive::ArchiveError;
+use super::space_guard::Shortage;
+use super::trash::PolicyError;
 use crate::store::StoreError;
 
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +27,12 @@ pub(super) enum TransferError {
     Fenced,
     #[error("the node has no staged data of this restore")]
     NotStaged,
+    #[error("the entry is no longer in the trash")]
+    NotInTrash,
+    #[error("the entry is being undeleted; see `trellis cluster restore-status`")]
+    BeingUndeleted,
+    #[error(transparent)]
+    TrashPolicy(#[from] PolicyError),
     #[error("cannot freeze Pod {pod}: {cause}")]
     Freeze { pod: String, cause: Arc<Self> },
     #[error("a container of Pod {0} was killed while the volume was being read; try again")]
@@ -39,6 +47,8 @@ pub(super) enum TransferError {
     Disconnected,
     #[error("the node agent is shutting down")]
     Stopping,
+    #[error(transparent)]
+    Shortage(#[from] Shortage),
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error(transparent)]

@@ -15,6 +15,8 @@ mod read;
 mod restore;
 mod service;
 mod space;
+mod space_guard;
+pub(crate) mod trash;
 mod volume;
 mod write;
 
@@ -23,3 +25,4 @@ pub use self::freeze::thaw_abandoned;
 pub use self::gate::Gate;
 pub use self::restore::release_abandoned;
 pub use self::service::Service;
+pub use self::trash::{maintain_trash, make_room, trash_can_free_space};
