@@ -12,7 +12,7 @@ use trellis_proto::export::ExportReport;
 
 use super::destination::{Destination, Output};
 use super::location::{self, Location};
-use super::{left_out, prompt};
+use super::{backups, left_out, prompt};
 use crate::error::CliError;
 use crate::global::Global;
 use crate::output;
@@ -25,7 +25,11 @@ use crate::verbs::volume::report;
 #[command(after_help = location::HELP)]
 pub struct Args {
     /// Where to write: a file, s3://BUCKET/PATH, or - for standard output
-    file: Location,
+    #[arg(required_unless_present = "now")]
+    file: Option<Location>,
+    /// Run the scheduled backup now, with the cluster's backup settings, and wait until it is stored
+    #[arg(long, conflicts_with_all = ["file", "force", "stale", "volumes", "skip_unavailable"])]
+    now: bool,
     /// Replace the file or object if it exists
     #[arg(long)]
     force: bool,
@@ -56,7 +60,8 @@ pub fn explain(status: Status) -> CliError {
 
 /// Makes the backup.
 pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
-    let destination = Destination::check(&args.file, args.force)?;
+    let Some(file) = &args.file else { return backups::run_now(global).await };
+    let destination = Destination::check(file, args.force)?;
     let session = Session::open(global);
     session.conn()?;
     let passphrase = prompt::new_passphrase()?;
@@ -73,7 +78,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
         "backed up {} objects{and_volumes} of cluster {:?} at revision {}",
         manifest.objects, manifest.cluster_name, manifest.revision
     );
-    match &args.file {
+    match file {
         Location::Stdio => eprintln!("{summary} to standard output"),
         location => output::print(&format!("{summary} to {location}\n"))?,
     }

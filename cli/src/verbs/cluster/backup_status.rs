@@ -36,7 +36,7 @@ pub async fn run(global: &Global, args: &Args) -> Result<(), CliError> {
     output::print(&text)
 }
 
-fn time(unix_seconds: i64) -> String {
+pub(super) fn time(unix_seconds: i64) -> String {
     Timestamp::from_second(unix_seconds).unwrap_or_default().to_string()
 }
 

@@ -3,6 +3,7 @@
 mod admin;
 mod backup;
 mod backup_status;
+mod backups;
 mod check;
 mod context;
 mod destination;
@@ -11,6 +12,7 @@ mod join;
 mod left_out;
 mod location;
 pub(super) mod members;
+mod missing_images;
 pub mod prompt;
 mod rebuild;
 mod recover;
@@ -56,9 +58,12 @@ pub const EXAMPLES: &str = "Examples:
   sudo trellis cluster restore home.backup
   trellis cluster restore home.backup --volumes-only    # once the other nodes have joined
   trellis cluster restore home.backup --only-namespace shop
+  trellis cluster restore home.backup --only-namespace shop --as shop-copy
   trellis cluster restore-status
   trellis cluster restore-cancel
   trellis cluster settings set backup-schedule=@daily
+  trellis cluster backup --now         # runs the scheduled backup
+  trellis cluster backups
   trellis cluster backup-status
   sudo trellis cluster recover         # on a surviving member, after the majority is lost for good
   trellis cluster replace n3           # lets another machine join under that name
@@ -114,6 +119,8 @@ enum Action {
     Context(context::Args),
     /// Write an encrypted backup of all objects, the cluster's keys, and optionally the volumes
     Backup(backup::Args),
+    /// List the scheduled backups on the members and in S3
+    Backups(backups::Args),
     /// Show the schedule and the last results of scheduled backups
     BackupStatus(backup_status::Args),
     /// Restore a backup, on a new machine or on a member (as root)
@@ -122,7 +129,8 @@ enum Action {
     RestoreStatus(restore_status::Args),
     /// Cancel the restore of volumes, unless it has begun to replace data
     RestoreCancel {
-        /// Also if --only-namespace has replaced objects; they stay those of the backup
+        /// Also if --only-namespace has replaced objects, which stay those of the backup, or if the swap has begun;
+        /// volumes that it has not reached then stay closed to Pods
         #[arg(long)]
         force: bool,
     },
@@ -193,6 +201,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Action::Settings(a) => settings::run(global, a).await,
         Action::Context(a) => context::run(global, &a).await,
         Action::Backup(a) => backup::run(global, &a).await,
+        Action::Backups(a) => backups::list(global, &a).await,
         Action::BackupStatus(a) => backup_status::run(global, &a).await,
         Action::Restore(a) => restore::run(global, &a).await,
         Action::RestoreStatus(a) => restore_status::show(global, &a).await,

@@ -1,7 +1,9 @@
 //! Writes a scheduled backup to a directory or to S3, and applies the retention. Everything here blocks.
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Write};
+use std::path::Path;
 
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot};
@@ -10,11 +12,11 @@ use trellis_proto::api::backup_part::Part;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::backup::{Contents, Cost, Error, Partial, Writer};
 use trellis_proto::export::ExportReport;
-use trellis_s3::{Bucket, CancelOnDrop};
+use trellis_s3::{Bucket, CancelOnDrop, Listed};
 use zeroize::Zeroizing;
 
 use super::directory::{Directory, GuardedFile, check_space};
-use super::retention::{Kind, Names};
+use super::retention::{Kind, Names, Retention};
 
 #[derive(Clone)]
 pub(super) enum Destination {
@@ -30,14 +32,19 @@ impl Destination {
         }
     }
 
+    /// It may include files that are not backups.
+    pub fn list(&self, names: &Names) -> io::Result<Vec<Listed>> {
+        match self {
+            Self::Directory(directory) => directory.list(),
+            Self::S3 { bucket, prefix } => Ok(bucket.list(prefix.join(&names.prefix).key())?),
+        }
+    }
+
     /// One backup that cannot be deleted, such as a locked object, does not keep the others.
-    fn prune(&self, names: &Names, written: &str, keep: usize) -> io::Result<()> {
-        let listed = match self {
-            Self::Directory(directory) => directory.list()?,
-            Self::S3 { bucket, prefix } => bucket.list(prefix.join(&names.prefix).key())?,
-        };
+    pub fn prune(&self, names: &Names, written: &str, retention: Retention) -> io::Result<()> {
+        let listed = self.list(names)?.into_iter().map(|file| file.name).collect();
         let mut outcome = Ok(());
-        for name in names.expired(listed, written, keep) {
+        for name in names.expired(listed, written, retention) {
             let removed = match self {
                 Self::Directory(directory) => directory.remove(&name),
                 Self::S3 { bucket, prefix } => match bucket.delete(prefix.join(&name).key()) {
@@ -50,7 +57,7 @@ impl Destination {
         outcome
     }
 
-    fn path_of(&self, name: &str) -> String {
+    pub fn path_of(&self, name: &str) -> String {
         match self {
             Self::Directory(directory) => directory.path.join(name).display().to_string(),
             Self::S3 { prefix, .. } => prefix.join(name).to_string(),
@@ -76,7 +83,6 @@ pub(super) struct Job {
     pub started: Timestamp,
     pub with_volumes: bool,
     pub skip_unavailable: bool,
-    pub retention: usize,
 }
 
 /// The job's end of the backup stream.
@@ -87,10 +93,10 @@ pub(super) struct Input {
 }
 
 pub(super) struct Written {
+    pub name: String,
     pub path: String,
     pub bytes: u64,
     pub contents: Contents,
-    pub pruned: io::Result<()>,
     /// Added by the side that read the volumes.
     pub report: Option<ExportReport>,
 }
@@ -107,8 +113,7 @@ impl Job {
             Destination::Directory(directory) => self.write_file(directory, input)?,
             Destination::S3 { bucket, prefix } => self.upload(bucket, prefix, input)?,
         };
-        let pruned = self.destination.prune(&self.names, &name, self.retention);
-        Ok(Written { report: None, path: self.destination.path_of(&name), bytes, contents, pruned })
+        Ok(Written { report: None, path: self.destination.path_of(&name), name, bytes, contents })
     }
 
     fn write_file(&self, directory: &Directory, input: Input) -> Result<Stored, Error> {
@@ -154,6 +159,15 @@ impl Job {
     fn name(&self, kind: Kind) -> String {
         self.names.name(self.started, kind)
     }
+}
+
+pub(super) fn upload_file(path: &Path, bucket: &Bucket, url: &Url) -> io::Result<()> {
+    let mut file = File::open(path)?;
+    let upload = bucket.upload(url.key())?;
+    upload.expect_size(file.metadata()?.len());
+    io::copy(&mut file, &mut &upload)?;
+    upload.finish()?;
+    Ok(())
 }
 
 fn kind_of(contents: &Contents) -> Kind {

@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
+use trellis_s3::Listed;
+
 use super::retention::{Kind, Names};
 
 /// A backup leaves 11% or 11 GiB free, whichever is less. By default, agents evict Pods at 10% or 10 GiB.
@@ -25,20 +27,22 @@ impl Directory {
     /// Creates it, and removes what a crash has left of this cluster's backups.
     pub fn prepare(&self, names: &Names) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
-        let mut partial = self.list()?.into_iter().filter(|name| names.kind_of(name) == Some(Kind::Partial));
-        partial.try_for_each(|name| self.remove(&name))
+        let mut partial = self.list()?.into_iter().filter(|file| names.kind_of(&file.name) == Some(Kind::Partial));
+        partial.try_for_each(|file| self.remove(&file.name))
     }
 
-    /// The names of the regular files.
-    pub fn list(&self) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
+    /// The regular files.
+    pub fn list(&self) -> io::Result<Vec<Listed>> {
+        let mut files = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
-            if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-                names.extend(entry.file_name().into_string());
+            if let (Ok(name), Ok(metadata)) = (entry.file_name().into_string(), entry.metadata())
+                && metadata.is_file()
+            {
+                files.push(Listed { name, bytes: metadata.len() });
             }
         }
-        Ok(names)
+        Ok(files)
     }
 
     pub fn remove(&self, name: &str) -> io::Result<()> {
@@ -105,7 +109,8 @@ mod tests {
         let file = |names: &Names| dir.path().join(names.name(jiff::Timestamp::UNIX_EPOCH, Kind::Complete));
         fs::write(file(&ours), "").unwrap();
         let _in_progress = Partial::create(&file(&theirs)).unwrap();
-        let files = || std::collections::BTreeSet::from_iter(directory.list().unwrap());
+        let files =
+            || std::collections::BTreeSet::from_iter(directory.list().unwrap().into_iter().map(|file| file.name));
         let before = files();
         let _crashed = Partial::create(&file(&ours)).unwrap();
         assert_eq!(files().len(), 3);

@@ -1,6 +1,7 @@
 //! Backups: the stream of a cluster's objects and volumes, the leader's scheduled backups, and the changes that a
 //! restore makes to old objects. [`trellis_proto::backup`] is the file format.
 
+mod catalog;
 mod destination;
 mod directory;
 mod inventory;
@@ -21,3 +22,5 @@ pub use stream::{BackupError, Chunks, Snapshot, Source};
 pub const FEATURE_LEVEL: u32 = 3;
 /// The first level whose leaders write scheduled backups to S3.
 pub const S3_FEATURE_LEVEL: u32 = 4;
+/// The first level whose leaders run a backup on request, and copy scheduled backups to S3.
+pub const TRIGGER_AND_COPY_FEATURE_LEVEL: u32 = 5;

@@ -12,15 +12,45 @@ use serde::Deserialize;
 use trellis_apiserver::admission::stored_in;
 use trellis_apiserver::ops::encode::{encode, key_of};
 use trellis_apiserver::ops::{Sealer, now_millis};
+use trellis_apiserver::settings;
 use trellis_model::backup::{RESTORE_PENDING, UNLOCATED};
+use trellis_model::settings::VOLUME_TRASH_TTL;
 use trellis_model::{AnyObject, Resource, storage, volume_move};
-use trellis_store::{Command, Key, Op, Store, When};
+use trellis_store::{Command, Key, Op, Store, SysWhen, When};
 
-use super::schedule::Record;
+use super::schedule::{self, Record};
 use crate::volumes::restore::Obsolete;
 
 /// Longer chains of owners, and cycles, count as being deleted.
 const MAX_OWNERS: usize = 32;
+const TRASH_FEATURE_LEVEL: u32 = 5;
+
+/// What a restore keeps of the state that it replaces on a member.
+#[derive(Debug, Default)]
+pub struct Replaced {
+    pub revision: u64,
+    /// An older, shorter value would make the nodes empty their trash.
+    trash_ttl: Option<String>,
+}
+
+impl Replaced {
+    pub fn of(store: &Store) -> Self {
+        let settings = settings::read(store);
+        let trash_ttl = settings.text(VOLUME_TRASH_TTL.name).unwrap_or(VOLUME_TRASH_TTL.default);
+        Self { revision: store.revision(), trash_ttl: Some(trash_ttl.to_owned()) }
+    }
+
+    pub fn carry_over(&self, restored: &Store) -> anyhow::Result<()> {
+        let Some(ttl) = self.trash_ttl.as_deref() else { return Ok(()) };
+        if Self::of(restored).trash_ttl == self.trash_ttl || restored.feature_level() < TRASH_FEATURE_LEVEL {
+            return Ok(());
+        }
+        let ops = settings::update([(VOLUME_TRASH_TTL.name, Some(ttl))])?;
+        let outcomes = restored.apply_commands(vec![(0, Command::new(now_millis(), ops))]);
+        ensure!(outcomes.iter().all(|outcome| outcome.done().is_some()), "cannot keep a setting: {outcomes:?}");
+        Ok(())
+    }
+}
 
 /// Rewrites a store that is not replicated yet. `pending` names the volumes whose data the CLI restores.
 pub fn prepare(store: &Store, sealer: &Sealer, pending: &[String]) -> anyhow::Result<()> {
@@ -59,9 +89,9 @@ pub fn prepare(store: &Store, sealer: &Sealer, pending: &[String]) -> anyhow::Re
             ops.push(Op::Put { key: encoded.key, when: When::Always, object: encoded.stored });
         }
     }
-    let record = Record::read(store);
-    if record != Record::default() {
-        ops.push(record.after_restore().to_op()?);
+    ops.push(Record::read(store).after_restore(store, (now_millis() / 1_000).cast_signed()).to_op()?);
+    if schedule::last_ticket(store).is_some() {
+        ops.push(Op::SysDelete { key: schedule::TRIGGER_KEY.to_owned(), when: SysWhen::Always });
     }
     let commands = ops.into_iter().map(|op| (0, Command::new(now_millis(), vec![op])));
     for outcome in store.apply_commands(commands.collect()) {
@@ -162,6 +192,18 @@ mod tests {
         json!({"metadata": {"name": name, "annotations": annotations}, "status": {"phase": "Bound"},
             "spec": {"persistentVolumeReclaimPolicy": "Delete",
                 "claimRef": {"namespace": namespace, "name": name, "uid": name}}})
+    }
+
+    #[test]
+    fn the_trash_ttl_of_the_replaced_state_stays() {
+        let (backup, name) = (Store::default(), VOLUME_TRASH_TTL.name);
+        let mut ops = settings::update([(name, Some("0s"))]).unwrap();
+        ops.push(Op::SetFeatureLevel(TRASH_FEATURE_LEVEL));
+        backup.apply_commands(vec![(0, Command::new(1, ops))]);
+        Replaced::default().carry_over(&backup).unwrap();
+        assert_eq!(settings::read(&backup).text(name), Some("0s"), "on a new machine");
+        Replaced::of(&Store::default()).carry_over(&backup).unwrap();
+        assert_eq!(settings::read(&backup).text(name), Some(VOLUME_TRASH_TTL.default));
     }
 
     #[test]

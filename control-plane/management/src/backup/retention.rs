@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use sha2::{Digest as _, Sha256};
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
@@ -15,6 +16,19 @@ pub(super) enum Kind {
     Incomplete,
     /// Left by a member that crashed.
     Partial,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retention {
+    pub keep: usize,
+    /// Backups up to this Unix time are neither counted nor deleted.
+    pub exempt_until: Option<i64>,
+}
+
+impl Retention {
+    pub fn exempts(self, started: Timestamp) -> bool {
+        self.exempt_until.is_some_and(|until| started.as_second() <= until)
+    }
 }
 
 /// Recognizes one cluster's scheduled backups among other files or objects.
@@ -37,36 +51,42 @@ impl Names {
     }
 
     pub fn kind_of(&self, name: &str) -> Option<Kind> {
+        self.parse(name).map(|(_, kind)| kind)
+    }
+
+    /// The inverse of [`Self::name`].
+    pub fn parse(&self, name: &str) -> Option<(Timestamp, Kind)> {
         let rest = name.strip_prefix(&self.prefix)?;
         let (time, suffix) = rest.split_at(rest.find('.')?);
-        DateTime::strptime(TIME_FORMAT, time).ok()?;
-        match suffix {
-            COMPLETE => Some(Kind::Complete),
-            INCOMPLETE => Some(Kind::Incomplete),
+        let started = TimeZone::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
+        let kind = match suffix {
+            COMPLETE => Kind::Complete,
+            INCOMPLETE => Kind::Incomplete,
             _ => {
                 let process = suffix.strip_prefix(".backup.")?.strip_suffix(".partial")?;
-                process.parse::<u32>().is_ok().then_some(Kind::Partial)
+                process.parse::<u32>().is_ok().then_some(Kind::Partial)?
             }
-        }
+        };
+        Some((started, kind))
     }
 
     /// The names to delete, oldest first.
     ///
     /// Keeps `keep` backups of the kind that was just `written`, which counts as the newest even if the clock went
     /// back. An incomplete backup never displaces a complete one, and goes when `keep` complete ones are newer.
-    pub fn expired(&self, mut listed: Vec<String>, written: &str, keep: usize) -> Vec<String> {
+    pub fn expired(&self, mut listed: Vec<String>, written: &str, retention: Retention) -> Vec<String> {
         let Some(written_kind) = self.kind_of(written) else { return Vec::new() };
         listed.sort();
         // A name on two pages of a listing would be both kept and deleted.
         listed.dedup();
         let (mut kept, mut expired) = (1, Vec::new());
         for name in listed.into_iter().rev() {
-            let Some(kind) = self.kind_of(&name) else { continue };
+            let Some((started, kind)) = self.parse(&name) else { continue };
             let superseded = kind == written_kind || (kind, written_kind) == (Kind::Incomplete, Kind::Complete);
-            if name == written || !superseded {
+            if name == written || !superseded || retention.exempts(started) {
                 continue;
             }
-            if kept >= keep {
+            if kept >= retention.keep {
                 expired.push(name);
             } else if kind == written_kind {
                 kept += 1;
@@ -98,7 +118,8 @@ mod tests {
         let mut step = |second, kind| {
             let written = ours.name(at(second), kind);
             stored.push(written.clone());
-            let expired = ours.expired([&stored[..], &foreign, &stored].concat(), &written, 2);
+            let retention = Retention { keep: 2, exempt_until: None };
+            let expired = ours.expired([&stored[..], &foreign, &stored].concat(), &written, retention);
             assert!(expired.iter().all(|name| stored.contains(name)), "{expired:?}");
             stored.retain(|name| !expired.contains(name));
             stored.iter().map(|name| name.rsplit_once("T00000").unwrap().1.replace(".backup", "")).collect::<Vec<_>>()
@@ -110,5 +131,13 @@ mod tests {
         assert_eq!(step(6, Kind::Complete), ["2Z", "4Z.incomplete", "5Z.incomplete", "6Z"]);
         assert_eq!(step(7, Kind::Complete), ["6Z", "7Z"]);
         assert_eq!(step(0, Kind::Complete), ["7Z", "0Z"], "the clock went back");
+    }
+
+    #[test]
+    fn backups_from_before_a_restore_stay_while_later_ones_rotate() {
+        let names = Names::of_cluster("our CA");
+        let name = |second| names.name(Timestamp::from_second(second).unwrap(), Kind::Complete);
+        let retention = Retention { keep: 2, exempt_until: Some(20) };
+        assert_eq!(names.expired((1..=23).map(name).collect(), &name(23), retention), [name(21)]);
     }
 }

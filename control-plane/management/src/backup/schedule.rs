@@ -7,11 +7,16 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use trellis_model::batch::Schedule;
-use trellis_model::settings::{BACKUP_SCHEDULE, Settings};
+use trellis_model::settings::{BACKUP_RETENTION, BACKUP_SCHEDULE, Settings};
 use trellis_proto::export::ExportReport;
 use trellis_store::{Op, Store, SysWhen};
 
+use super::retention::Retention;
+
 const KEY: &str = "backups/scheduled";
+/// Written to ask for a run. It has no value: its revision is the ticket.
+pub(super) const TRIGGER_KEY: &str = "backups/trigger";
+const RETENTION_KEY: &str = "settings/backup-retention";
 /// Each attempt may freeze Pods, so a failure that lasts waits for the next scheduled time.
 const MAX_RETRIES: u32 = 2;
 const RETRY_SECONDS: i64 = 60;
@@ -31,6 +36,20 @@ pub struct Run {
     /// `None` if no file was written, or an earlier release wrote it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report: Option<ExportReport>,
+    /// The URL of its copy in S3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy: Option<String>,
+    /// The last ticket that was issued before it started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<u64>,
+}
+
+/// A restore may bring back a lower retention than the one under which the existing backups were kept. They are
+/// therefore exempt until an administrator sets the retention again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Exemption {
+    restored_at: i64,
+    setting_revision: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +65,16 @@ pub struct Record {
     pub last_success: Option<Run>,
     /// The last run, if it failed.
     pub failure: Option<Run>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exemption: Option<Exemption>,
+}
+
+fn revision_of(store: &Store, key: &str) -> Option<u64> {
+    store.sys_get(key).map(|entry| entry.revision)
+}
+
+pub(super) fn last_ticket(store: &Store) -> Option<u64> {
+    revision_of(store, TRIGGER_KEY)
 }
 
 /// The schedule as it is set.
@@ -96,7 +125,27 @@ impl Record {
         active.next_after(self.since).into_iter().chain(retry).min()
     }
 
-    pub(super) fn next_step(&self, active: Option<&Active>, now: i64) -> Step {
+    /// The last run, if it started after `ticket` was issued.
+    pub fn result_of(&self, ticket: u64) -> Option<&Run> {
+        let last = self.failure.as_ref().or(self.last_success.as_ref())?;
+        (last.ticket >= Some(ticket)).then_some(last)
+    }
+
+    pub(super) fn retention(&self, store: &Store, settings: &Settings) -> Retention {
+        let exemption = self.current_exemption(store);
+        Retention { keep: settings.get(&BACKUP_RETENTION), exempt_until: exemption.map(|all| all.restored_at) }
+    }
+
+    /// Otherwise resetting the setting would bring the exemption back.
+    pub(super) fn drop_ended_exemption(&mut self, store: &Store) {
+        self.exemption = self.current_exemption(store);
+    }
+
+    fn current_exemption(&self, store: &Store) -> Option<Exemption> {
+        self.exemption.filter(|exemption| exemption.setting_revision == revision_of(store, RETENTION_KEY))
+    }
+
+    pub(super) fn next_step(&self, active: Option<&Active>, ticket: Option<u64>, now: i64) -> Step {
         if let Some(run) = &self.running {
             return Step::Abandon(Box::new(run.clone()));
         }
@@ -104,6 +153,9 @@ impl Record {
         let clock_went_back = self.since > now + RETRY_SECONDS;
         if self.schedule != active.map_or("", |active| &active.text) || clock_went_back {
             return Step::Restart;
+        }
+        if ticket.is_some_and(|ticket| self.result_of(ticket).is_none()) {
+            return Step::Start;
         }
         match active.and_then(|active| self.next_run(active)) {
             Some(due) if due <= now => Step::Start,
@@ -132,8 +184,9 @@ impl Record {
     }
 
     /// A scheduled backup contains its own run as unfinished, and its schedule as overdue.
-    pub(super) fn after_restore(self) -> Self {
-        Self { last_success: self.last_success, ..Self::default() }
+    pub(super) fn after_restore(self, store: &Store, now: i64) -> Self {
+        let exemption = Exemption { restored_at: now, setting_revision: revision_of(store, RETENTION_KEY) };
+        Self { last_success: self.last_success, exemption: Some(exemption), ..Self::default() }
     }
 }
 
@@ -150,7 +203,7 @@ mod tests {
 
     fn started(schedule: Option<&Active>, now: i64) -> Record {
         let mut record = Record::default();
-        assert_eq!(record.next_step(schedule, now), Step::Restart);
+        assert_eq!(record.next_step(schedule, None, now), Step::Restart);
         record.restart(schedule, now);
         record
     }
@@ -161,18 +214,18 @@ mod tests {
 
     #[test]
     fn runs_start_at_the_scheduled_time_and_missed_ones_are_made_up_once() {
-        assert_eq!(Record::default().next_step(active("off").as_ref(), HOUR), Step::Wait);
+        assert_eq!(Record::default().next_step(active("off").as_ref(), None, HOUR), Step::Wait);
         let hourly = active("@hourly");
         let hourly = hourly.as_ref();
         let mut record = started(hourly, 10 * HOUR + 5);
-        assert_eq!(record.next_step(hourly, 11 * HOUR - 1), Step::Wait);
-        assert_eq!(record.next_step(hourly, 11 * HOUR), Step::Start);
-        assert_eq!(record.next_step(hourly, 50 * HOUR), Step::Start);
+        assert_eq!(record.next_step(hourly, None, 11 * HOUR - 1), Step::Wait);
+        assert_eq!(record.next_step(hourly, None, 11 * HOUR), Step::Start);
+        assert_eq!(record.next_step(hourly, None, 50 * HOUR), Step::Start);
         record.finish(run("/a", ""), 50 * HOUR + 9);
         assert_eq!(record.next_run(hourly.unwrap()), Some(51 * HOUR));
 
         for (schedule, now) in [(active("@daily").as_ref(), 99 * HOUR), (None, 99 * HOUR), (hourly, HOUR)] {
-            assert_eq!(record.next_step(schedule, now), Step::Restart);
+            assert_eq!(record.next_step(schedule, None, now), Step::Restart);
         }
     }
 
@@ -202,7 +255,35 @@ mod tests {
     fn a_new_leader_reports_an_unfinished_run_and_a_restored_cluster_does_not() {
         let hourly = active("@hourly");
         let record = Record { running: Some(Run::default()), ..started(hourly.as_ref(), 0) };
-        assert_eq!(record.next_step(hourly.as_ref(), 9 * HOUR), Step::Abandon(Box::default()));
-        assert_eq!(record.after_restore().next_step(hourly.as_ref(), 9 * HOUR), Step::Restart);
+        assert_eq!(record.next_step(hourly.as_ref(), None, 9 * HOUR), Step::Abandon(Box::default()));
+        let restored = record.after_restore(&Store::default(), 9 * HOUR);
+        assert_eq!(restored.next_step(hourly.as_ref(), None, 9 * HOUR), Step::Restart);
+    }
+
+    #[test]
+    fn a_ticket_is_served_once_by_a_run_that_started_after_it() {
+        let mut record = Record::default();
+        record.finish(Run { ticket: Some(4), ..run("/earlier", "") }, 0);
+        assert_eq!((record.result_of(5), record.next_step(None, Some(5), 1)), (None, Step::Start));
+        let failed = Run { ticket: Some(5), ..run("", "disk full") };
+        record.finish(failed.clone(), 2);
+        assert_eq!((record.result_of(5), record.next_step(None, Some(5), HOUR)), (Some(&failed), Step::Wait));
+    }
+
+    #[test]
+    fn setting_the_retention_ends_the_exemption_of_a_restore() {
+        let store = Store::default();
+        let change = |value| {
+            let ops = trellis_apiserver::settings::update([(BACKUP_RETENTION.name, value)]).unwrap();
+            assert!(store.apply_commands(vec![(1, trellis_store::Command::new(0, ops))])[0].done().is_some());
+        };
+        let exempt_until = |record: &Record| record.retention(&store, &Settings::default()).exempt_until;
+        let mut record = Record::default().after_restore(&store, HOUR);
+        assert_eq!(exempt_until(&record), Some(HOUR));
+        change(Some("7"));
+        assert_eq!(exempt_until(&record), None);
+        record.drop_ended_exemption(&store);
+        change(None);
+        assert_eq!(exempt_until(&record), None);
     }
 }

@@ -4,36 +4,45 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use trellis_apiserver::audit::Auditor;
 use trellis_apiserver::auth::Caller;
-use trellis_apiserver::ops::{Target, WriteOptions, now_millis};
+use trellis_apiserver::ops::{ApiError, Target, WriteOptions, now_millis};
 use trellis_apiserver::settings;
 use trellis_model::Resource;
 use trellis_model::backup::NAMESPACE;
-use trellis_model::settings::{BACKUP_DESTINATION, BACKUP_RETENTION, BACKUP_VOLUMES, BackupDestination, Settings};
+use trellis_model::s3::Url;
+use trellis_model::settings::{BACKUP_DESTINATION, BACKUP_S3_COPY, BACKUP_VOLUMES, BackupDestination, Settings};
 use trellis_proto::api::CreateBackupRequest;
 use trellis_proto::api::backup_volume_end::State;
 use trellis_proto::backup::Contents;
 use trellis_s3::Bucket;
-use trellis_store::Command;
 use trellis_store::raft::Consensus;
+use trellis_store::{Command, Op, SysWhen};
 
-use super::destination::{Destination, Input, Job, Written};
+use super::destination::{Destination, Input, Job, Written, upload_file};
 use super::directory::Directory;
 use super::inventory::explain_unavailable;
 use super::retention::Names;
-use super::schedule::{Active, Record, Run, Step};
-use super::{BackupError, FEATURE_LEVEL, Requester, Source, secrets};
+use super::schedule::{self, Active, Record, Run, Step};
+use super::{BackupError, FEATURE_LEVEL, Requester, Source, TRIGGER_AND_COPY_FEATURE_LEVEL, secrets};
 use crate::leader::while_leading;
+use crate::volumes::restore;
 
 const POLL: Duration = Duration::from_secs(1);
 const DEFAULT_DIRECTORY: &str = "backups";
 const COMPONENT: &str = "scheduled-backup";
 const MAX_ERROR_BYTES: usize = 1024;
+
+/// The destination failed, and not the cluster.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot write to {destination}: {error}{}", advice(.error))]
+struct WriteError {
+    destination: String,
+    error: trellis_proto::backup::Error,
+}
 
 /// This member's scheduled backups.
 #[derive(Clone)]
@@ -56,6 +65,34 @@ impl Scheduler {
         while_leading(&self.source.ops, self.consensus.leadership(), task).await;
     }
 
+    /// Asks the leader for a run. Returns the ticket for [`Record::result_of`].
+    pub async fn trigger(&self) -> Result<u64, ApiError> {
+        let backend = self.source.ops.backend();
+        backend.read_barrier().await?;
+        if backend.store().feature_level() < TRIGGER_AND_COPY_FEATURE_LEVEL {
+            return Err(ApiError::Precondition(format!(
+                "starting a scheduled backup needs feature level {TRIGGER_AND_COPY_FEATURE_LEVEL}; upgrade every \
+                 control-plane member, and finalize the upgrade"
+            )));
+        }
+        let put =
+            Op::SysPut { key: schedule::TRIGGER_KEY.to_owned(), when: SysWhen::Always, value: bytes::Bytes::new() };
+        let outcome = backend.propose(Command::new(now_millis(), vec![put])).await?;
+        let ticket = outcome.done().and_then(|revisions| revisions.first().copied());
+        ticket.ok_or_else(|| ApiError::Internal(format!("cannot record the request: {outcome:?}")))
+    }
+
+    /// Why no old backup may be deleted now. A restore does not record which file it reads.
+    pub(super) fn retention_pause(&self) -> Option<&'static str> {
+        let store = self.source.ops.store();
+        (restore::needs_its_backup(store) || super::namespace::pause::any_unfinished(store))
+            .then_some("a restore is unfinished and may need one of the backups; see `trellis cluster restore-status`")
+    }
+
+    pub(super) fn names(&self) -> Names {
+        Names::of_cluster(&self.source.first_ca())
+    }
+
     async fn lead(self) {
         // Only this task writes the record during its term. What it cannot store yet, it keeps here.
         let store = self.source.ops.store();
@@ -65,9 +102,12 @@ impl Scheduler {
             if store.feature_level() < FEATURE_LEVEL {
                 continue;
             }
+            // Read first, so that the run sees every change of the settings that preceded the request.
+            let ticket = schedule::last_ticket(store);
             let settings = settings::read(store);
             let active = Active::of(&settings);
-            match record.next_step(active.as_ref(), now().as_second()) {
+            record.drop_ended_exemption(store);
+            match record.next_step(active.as_ref(), ticket, now().as_second()) {
                 Step::Wait => {}
                 Step::Restart => record.restart(active.as_ref(), now().as_second()),
                 Step::Abandon(run) => {
@@ -76,16 +116,12 @@ impl Scheduler {
                 }
                 Step::Start => {
                     let started = now();
-                    let run = Run { member: self.member.clone(), started: started.as_second(), ..Run::default() };
+                    let member = self.member.clone();
+                    let run = Run { member, started: started.as_second(), ticket, ..Run::default() };
                     record.running = Some(run.clone());
                     self.save(&record).await;
-                    let result = self.back_up(&settings, started).await;
-                    if let Ok(Written { pruned: Err(error), .. }) = &result {
-                        tracing::warn!(%error, "cannot delete old backups");
-                        let message = format!("Cannot delete old backups: {error}");
-                        self.record_warning("BackupRetentionFailed", &message).await;
-                    }
-                    self.finish(&mut record, conclude(run, result)).await;
+                    let run = self.back_up(run, &record, &settings, started).await;
+                    self.finish(&mut record, run).await;
                 }
             }
             self.save(&record).await;
@@ -103,7 +139,8 @@ impl Scheduler {
         }
     }
 
-    async fn finish(&self, record: &mut Record, run: Run) {
+    async fn finish(&self, record: &mut Record, mut run: Run) {
+        run.error.truncate(run.error.floor_char_boundary(MAX_ERROR_BYTES));
         if run.error.is_empty() {
             tracing::info!(path = run.path, bytes = run.bytes, volumes = run.volumes, "wrote a scheduled backup");
             for namespace in run.report.iter().flat_map(|report| &report.unsynchronized_namespaces) {
@@ -136,18 +173,52 @@ impl Scheduler {
         }
     }
 
-    async fn back_up(&self, settings: &Settings, started: Timestamp) -> anyhow::Result<Written> {
+    /// With a copy in S3, a failure of either destination still leaves a backup in the other.
+    async fn back_up(&self, run: Run, record: &Record, settings: &Settings, started: Timestamp) -> Run {
+        let primary = self.write(settings.get(&BACKUP_DESTINATION), record, settings, started).await;
+        match (primary, settings.get(&BACKUP_S3_COPY)) {
+            (Ok(written), Some(prefix)) => {
+                let copied = self.copy(&written, &prefix, record, settings).await;
+                let mut run = conclude(run, Ok(written));
+                match copied {
+                    Ok(url) => run.copy = Some(url),
+                    Err(error) => add_error(&mut run, &format!("it is on disk, but not in {prefix}: {error:#}")),
+                }
+                run
+            }
+            (Err(error), Some(prefix)) if error.is::<WriteError>() => {
+                let mut run = conclude(run, self.write(BackupDestination::S3(prefix), record, settings, started).await);
+                add_error(&mut run, &error.to_string());
+                run
+            }
+            (result, _) => conclude(run, result),
+        }
+    }
+
+    async fn write(
+        &self,
+        place: BackupDestination,
+        record: &Record,
+        settings: &Settings,
+        started: Timestamp,
+    ) -> anyhow::Result<Written> {
         let job = Job {
             passphrase: secrets::passphrase(&self.source.ops, settings)?,
-            destination: self.destination(settings).await?,
-            names: Names::of_cluster(&self.source.first_ca()),
+            destination: self.open(place, settings).await?,
+            names: self.names(),
             started,
             with_volumes: settings.get(&BACKUP_VOLUMES),
             // One dead node must not stop the backups of everything else.
             skip_unavailable: true,
-            retention: settings.get(&BACKUP_RETENTION),
         };
-        let _cancel = job.destination.cancel_on_drop();
+        let destination = job.destination.clone();
+        let _cancel = destination.cancel_on_drop();
+        let written = self.write_job(job).await?;
+        self.prune(destination, &written.name, record).await;
+        Ok(written)
+    }
+
+    async fn write_job(&self, job: Job) -> anyhow::Result<Written> {
         // S3 cannot rename an object that turns out to be incomplete. A dead node fails this attempt before any freeze.
         if matches!(job.destination, Destination::S3 { .. }) {
             match self.attempt(Job { skip_unavailable: false, ..job.clone() }).await {
@@ -158,17 +229,45 @@ impl Scheduler {
         self.attempt(job).await
     }
 
-    async fn destination(&self, settings: &Settings) -> anyhow::Result<Destination> {
-        match settings.get(&BACKUP_DESTINATION) {
-            BackupDestination::S3(prefix) => {
-                let (config, name) = (secrets::s3_config(&self.source.ops, settings)?, prefix.bucket().to_owned());
-                // It reads the system's certificates.
-                let bucket = tokio::task::spawn_blocking(move || Bucket::new(&config, &name)).await??;
-                Ok(Destination::S3 { bucket, prefix })
-            }
-            BackupDestination::Directory(path) => Ok(Destination::Directory(Directory { path })),
-            _ => Ok(Destination::Directory(Directory { path: self.data_dir.join(DEFAULT_DIRECTORY) })),
+    /// Uploads a file, and returns its URL. No Pod is frozen meanwhile.
+    async fn copy(&self, file: &Written, prefix: &Url, record: &Record, settings: &Settings) -> anyhow::Result<String> {
+        let bucket = self.bucket(prefix, settings).await?;
+        let _cancel = bucket.cancel_on_drop();
+        let destination = Destination::S3 { bucket: bucket.clone(), prefix: prefix.clone() };
+        let (path, url) = (PathBuf::from(&file.path), prefix.join(&file.name));
+        tokio::task::spawn_blocking(move || upload_file(&path, &bucket, &url)).await??;
+        let url = destination.path_of(&file.name);
+        self.prune(destination, &file.name, record).await;
+        Ok(url)
+    }
+
+    async fn prune(&self, destination: Destination, written: &str, record: &Record) {
+        if let Some(why) = self.retention_pause() {
+            return self.record_warning("BackupRetentionPaused", &format!("Keeping old backups: {why}")).await;
         }
+        let store = self.source.ops.store();
+        // The setting may have been raised during the run.
+        let retention = record.retention(store, &settings::read(store));
+        let (names, written) = (self.names(), written.to_owned());
+        let pruned = tokio::task::spawn_blocking(move || destination.prune(&names, &written, retention)).await;
+        if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
+            tracing::warn!(%error, "cannot delete old backups");
+            self.record_warning("BackupRetentionFailed", &format!("Cannot delete old backups: {error}")).await;
+        }
+    }
+
+    pub(super) async fn open(&self, place: BackupDestination, settings: &Settings) -> anyhow::Result<Destination> {
+        Ok(match place {
+            BackupDestination::S3(prefix) => Destination::S3 { bucket: self.bucket(&prefix, settings).await?, prefix },
+            BackupDestination::Directory(path) => Destination::Directory(Directory { path }),
+            _ => Destination::Directory(Directory { path: self.data_dir.join(DEFAULT_DIRECTORY) }),
+        })
+    }
+
+    async fn bucket(&self, prefix: &Url, settings: &Settings) -> anyhow::Result<Bucket> {
+        let (config, name) = (secrets::s3_config(&self.source.ops, settings)?, prefix.bucket().to_owned());
+        // It reads the system's certificates.
+        Ok(tokio::task::spawn_blocking(move || Bucket::new(&config, &name)).await??)
     }
 
     async fn attempt(&self, job: Job) -> anyhow::Result<Written> {
@@ -188,7 +287,7 @@ impl Scheduler {
         match writing.await? {
             Ok(written) => Ok(Written { report: produced.ok(), ..written }),
             Err(error @ trellis_proto::backup::Error::Incomplete) => Err(produced.err().unwrap_or(error.into())),
-            Err(error) => Err(anyhow!("cannot write to {destination}: {error}{}", advice(&error))),
+            Err(error) => Err(WriteError { destination, error }.into()),
         }
     }
 }
@@ -214,8 +313,14 @@ fn conclude(mut run: Run, result: anyhow::Result<Written>) -> Run {
         }
         Err(error) => run.error = format!("{error:#}"),
     }
-    run.error.truncate(run.error.floor_char_boundary(MAX_ERROR_BYTES));
     run
+}
+
+fn add_error(run: &mut Run, error: &str) {
+    if !run.error.is_empty() {
+        run.error.push_str("; also, ");
+    }
+    run.error.push_str(error);
 }
 
 fn advice(error: &trellis_proto::backup::Error) -> &'static str {

@@ -87,6 +87,8 @@ fn access_of(path: &str) -> Option<Access> {
         ("Nodes", _) | ("Resources", "Write") => None,
         // It waits for minutes, and costs nothing meanwhile.
         ("KeyRotation", "Sync") => None,
+        // It waits for other members and for S3.
+        ("ScheduledBackups", "List") => None,
         // These only relay, and a client could not send its input again.
         ("Pods", _) | ("Images" | "Volumes", "Import") | ("Restores", "Stage") => None,
         ("Resources", "Get" | "List" | "Watch") | ("Watches" | "Discovery" | "Metrics", _) => Some(Access::Read),

@@ -7,8 +7,8 @@ use trellis_apiserver::{settings, virtual_ips};
 use trellis_management::backup;
 use trellis_model::s3;
 use trellis_model::settings::{
-    API_ADDRESS, BACKUP_DESTINATION, BACKUP_S3_ENDPOINT, BACKUP_S3_REGION, BACKUP_S3_SECRET, BUILTIN_LOAD_BALANCER,
-    LOAD_BALANCER_POOL, NODE_MONITOR_GRACE_PERIOD, Settings, oidc,
+    API_ADDRESS, BACKUP_DESTINATION, BACKUP_S3_COPY, BACKUP_S3_ENDPOINT, BACKUP_S3_REGION, BACKUP_S3_SECRET,
+    BUILTIN_LOAD_BALANCER, BackupDestination, LOAD_BALANCER_POOL, NODE_MONITOR_GRACE_PERIOD, Settings, oidc,
 };
 use trellis_proto::api;
 use trellis_proto::api::cluster_settings_server::ClusterSettings;
@@ -30,9 +30,11 @@ const LATER_SETTINGS: &[(&str, u32)] = &[
     (BACKUP_S3_ENDPOINT.name, backup::S3_FEATURE_LEVEL),
     (BACKUP_S3_REGION.name, backup::S3_FEATURE_LEVEL),
     (BACKUP_S3_SECRET.name, backup::S3_FEATURE_LEVEL),
+    (BACKUP_S3_COPY.name, backup::TRIGGER_AND_COPY_FEATURE_LEVEL),
     (BUILTIN_LOAD_BALANCER.name, 4),
     (LOAD_BALANCER_POOL.name, 4),
     (API_ADDRESS.name, 4),
+    (trellis_model::settings::VOLUME_TRASH_TTL.name, trellis_model::storage::trash::FEATURE_LEVEL),
 ];
 
 /// The level that a change needs beyond [`FEATURE_LEVEL`], if any.
@@ -77,13 +79,18 @@ impl SettingsService {
     }
 
     /// These settings decide where the cluster's keys are written, and under which passphrase.
-    fn check_backup_change(&self, caller: &Caller) -> Result<(), Status> {
+    fn check_backup_change(&self, caller: &Caller, changes: &[api::SettingChange]) -> Result<(), Status> {
         if !matches!(caller, Caller::Peer(Identity::Admin(_))) {
             return Err(forbidden(caller, "changing the settings of scheduled backups"));
         }
         if self.consensus.store().feature_level() < backup::FEATURE_LEVEL {
             let why = "backups cannot be scheduled until every control-plane member has been upgraded";
             return Err(status(ApiError::Precondition(why.to_owned())));
+        }
+        let after = self.settings_after(changes);
+        if after.get(&BACKUP_S3_COPY).is_some() && matches!(after.get(&BACKUP_DESTINATION), BackupDestination::S3(_)) {
+            let why = "backup-s3-copy uploads a local file, so backup-directory must be auto or a directory";
+            return Err(status(ApiError::BadRequest(why.to_owned())));
         }
         Ok(())
     }
@@ -118,7 +125,7 @@ impl SettingsService {
     }
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl ClusterSettings for SettingsService {
     async fn list(&self, request: Request<api::ListSettingsRequest>) -> Result<Response<api::SettingsReply>, Status> {
         let (_, _permit) = self.limits.call(&request)?;
@@ -151,7 +158,7 @@ impl ClusterSettings for SettingsService {
             }
         }
         if changes.iter().any(|change| change.name.starts_with(BACKUP_PREFIX)) {
-            self.check_backup_change(&caller)?;
+            self.check_backup_change(&caller, &changes)?;
         }
         if changes.iter().any(|change| change.name.starts_with(oidc::NAME_PREFIX)) {
             self.check_oidc_changes(&caller, &changes)?;

@@ -2,6 +2,7 @@
 
 mod instant;
 mod operation;
+mod safeguards;
 
 use std::{
     collections::BTreeMap,
@@ -35,6 +36,7 @@ pub const LONG: &[Scenario] = &[
     Scenario { name: "a_restore_survives_its_client_its_leader_and_a_power_cut", body: operation::interrupted },
     Scenario { name: "a_restore_finds_moved_volumes_and_replaces_a_lost_node", body: operation::relocated },
     Scenario { name: "a_restore_does_not_trust_what_a_dead_node_may_hold", body: operation::dead_node },
+    Scenario { name: "a_restore_spares_backups_and_disks_and_can_be_ended", body: safeguards::all },
 ];
 
 pub(super) const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "correct horse battery");
@@ -140,6 +142,12 @@ pub(super) fn wait_status(cluster: &Cluster, what: &str, holds: impl Fn(&Value) 
     })
 }
 
+#[track_caller]
+pub(super) fn listed_backups(cluster: &Cluster) -> Vec<Value> {
+    let listing: Value = serde_json::from_str(&cluster.trellis(&["cluster", "backups", "-o", "json"]).ok()).unwrap();
+    listing["items"].as_array().unwrap().clone()
+}
+
 pub(super) fn create_passphrase(cluster: &Cluster) {
     // As from a file that an editor wrote.
     let literal = format!("--from-literal=passphrase={}\n", PASSPHRASE.1);
@@ -187,6 +195,13 @@ fn scheduled(cluster: &mut Cluster) -> Outcome {
     let idle = wait_status(cluster, "the last run to end", |status| status["running"].is_null());
     let last = &idle["lastSuccess"];
     with_file(cluster, "restore", &file_of(cluster, last), &["--dry-run"]).ok();
+
+    let listed = listed_backups(cluster);
+    assert!(listed.iter().any(|backup| backup["member"] == first["member"]), "{listed:?}");
+    assert!(
+        ["path", "member", "bytes", "started"].iter().all(|key| listed.last().unwrap()[key] == last[key]),
+        "{listed:?}"
+    );
 
     cluster.lab_command(&["daemon", "restart", successor, "control-plane"]).ok();
     let started: jiff::Timestamp = last["started"].as_str().unwrap().parse().unwrap();

@@ -1,4 +1,4 @@
-//! The Backups service.
+//! The Backups and ScheduledBackups services.
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -9,13 +9,15 @@ use trellis_apiserver::auth::Caller;
 use trellis_apiserver::settings;
 use trellis_management::backup::Requester;
 use trellis_management::backup::schedule::{Active, Record, Run};
+use trellis_management::backup::scheduled::Scheduler;
+use trellis_proto::api::scheduled_backups_server::ScheduledBackups;
 use trellis_proto::api::{self, backups_server::Backups};
 use trellis_proto::identity::Identity;
 
 use super::ClusterService;
 use crate::grpc::status::{backup_status, status};
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Backups for ClusterService {
     type CreateStream = BoxStream<'static, Result<api::BackupPart, Status>>;
 
@@ -64,6 +66,46 @@ impl Backups for ClusterService {
             report.attach(reply.metadata_mut());
         }
         Ok(reply)
+    }
+}
+
+/// The ScheduledBackups service.
+pub struct ScheduledBackupsService {
+    cluster: ClusterService,
+    scheduler: Scheduler,
+}
+
+impl ScheduledBackupsService {
+    /// On this member.
+    pub fn new(cluster: ClusterService, scheduler: Scheduler) -> Self {
+        Self { cluster, scheduler }
+    }
+}
+
+#[trellis_grpc_service::implement]
+impl ScheduledBackups for ScheduledBackupsService {
+    async fn trigger(
+        &self,
+        request: Request<api::TriggerBackupRequest>,
+    ) -> Result<Response<api::BackupTicket>, Status> {
+        let call = self.cluster.admin_call(&request, "starting a scheduled backup")?;
+        let number = self.scheduler.trigger().await.map_err(status)?;
+        tracing::info!(caller = call.name, "requested a scheduled backup");
+        Ok(Response::new(api::BackupTicket { number }))
+    }
+
+    async fn get_result(&self, request: Request<api::BackupTicket>) -> Result<Response<api::BackupResult>, Status> {
+        let (_, _permit) = self.cluster.limits.trusted(&request, "reading the status of backups")?;
+        let backend = self.scheduler.source.ops.backend();
+        backend.read_barrier().await.map_err(status)?;
+        let run = Record::read(backend.store()).result_of(request.get_ref().number).cloned();
+        let copy = run.as_ref().and_then(|run| run.copy.clone()).unwrap_or_default();
+        Ok(Response::new(api::BackupResult { run: run.map(describe), copy }))
+    }
+
+    async fn list(&self, request: Request<api::ListBackupsRequest>) -> Result<Response<api::ListBackupsReply>, Status> {
+        let (_, _permit) = self.cluster.limits.trusted(&request, "listing backups")?;
+        Ok(Response::new(self.scheduler.list(request.into_inner()).await))
     }
 }
 
