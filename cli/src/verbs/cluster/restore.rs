@@ -25,7 +25,8 @@ use super::restore_volumes::{self, Archives, Consent};
 use super::source::{Source, SourceReader};
 use super::staging::Staging;
 use super::{
-    Machine, api_address, left_out, peer_address, ports_free, prompt, rebuild, restore_namespace, roles, start,
+    Machine, api_address, backups, left_out, missing_images, peer_address, ports_free, prompt, rebuild,
+    restore_namespace, roles, start,
 };
 use crate::error::CliError;
 use crate::global::Global;
@@ -40,7 +41,8 @@ use crate::verbs::volume::report::warn_of_instants;
 pub struct Args {
     /// A backup: a file, s3://BUCKET/PATH, or - for standard input
     file: Location,
-    /// Only verify and describe the backup; works on any machine
+    /// Only verify and describe the backup, which works on any machine; if the cluster is reachable, also check that
+    /// its nodes have room for the volumes
     #[arg(long)]
     dry_run: bool,
     /// Print the description of the backup as JSON
@@ -57,6 +59,8 @@ pub struct Args {
     #[arg(long, value_name = "NAME", value_parser = restore_namespace::parse_name)]
     #[arg(conflicts_with_all = ["volumes_only", "claim", "node_name", "advertise_address", "no_start", "no_worker"])]
     only_namespace: Option<String>,
+    #[command(flatten)]
+    namespace_options: restore_namespace::Args,
     /// Replace volumes although other replicas keep their current data, because the backup lacks theirs
     #[arg(long, conflicts_with_all = ["volumes_only", "objects_only"])]
     allow_partial: bool,
@@ -119,6 +123,7 @@ impl Backup {
         Archives {
             source: &self.source,
             revision: self.manifest.revision,
+            ca_certificate: &self.manifest.ca_certificate,
             reader: &self.reader,
             volumes: self.included(),
             taken: self.taken(),
@@ -188,6 +193,7 @@ async fn restore_only(namespace: &str, global: &Global, args: &Args, backup: &Ba
     warn_of_instants(backup.to_restore(args).into_iter().filter(is_in_namespace));
     let request = restore_namespace::Request {
         namespace,
+        args: &args.namespace_options,
         archives: backup.archives(),
         volumes: backup.volumes.as_deref().unwrap_or_default(),
         key_encryption_key: &backup.manifest.key_encryption_key,
@@ -213,11 +219,20 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     }
     warn_of_instants(backup.to_restore(args));
     if args.dry_run {
-        return Ok(());
+        if backup.to_restore(args).is_empty() {
+            return Ok(());
+        }
+        return restore_volumes::checks::dry_run(&Session::open(global), &backup.archives(), &args.volumes).await;
     }
     if args.volumes.volumes_only {
         let consent = if args.yes { Consent::Given } else { Consent::Ask };
-        return restore_volumes::run(&Session::open(global), &backup.archives(), &args.volumes, consent).await;
+        let session = Session::open(global);
+        restore_volumes::run(&session, &backup.archives(), &args.volumes, consent).await?;
+        // With named claims, the workloads are not part of the restore.
+        if args.volumes.claim.is_empty() {
+            missing_images::warn(&session, None).await;
+        }
+        return Ok(());
     }
     if !args.objects_only {
         restore_volumes::replicas::check_left_out(backup.volumes.as_deref().unwrap_or_default(), args.allow_partial)?;
@@ -246,17 +261,25 @@ async fn restore(global: &Global, args: &Args, mut backup: Backup) -> Result<(),
     rebuild::finish(&config, &credentials, &rebuilt, "restored").await?;
 
     let session = Session::with_connection(context::connect(&config, &credentials)?);
+    // On a new machine nobody was asked, and the backup's nodes may still be running with newer data.
+    let consent = if is_member || args.yes { Consent::Given } else { Consent::Ask };
+    let restored = restore_data(&session, args, &backup, consent).await;
+    backups::note_exemption(&session).await;
+    missing_images::warn(&session, None).await;
+    restored
+}
+
+/// The second half of a whole restore, once the cluster serves the backup's objects.
+async fn restore_data(session: &Session, args: &Args, backup: &Backup, consent: Consent) -> Result<(), CliError> {
     if backup.volumes.is_none() {
-        left_out::warn_from_cluster(&session).await;
+        left_out::warn_from_cluster(session).await;
     }
     if backup.to_restore(args).is_empty() {
         let saved = backup.volumes.as_deref().unwrap_or_default();
-        let located = restore_volumes::report_moves(&session, saved, &args.volumes).await;
+        let located = restore_volumes::report_moves(session, saved, &args.volumes).await;
         return located.inspect_err(|_| eprintln!("The objects were restored, but the check of the volumes failed."));
     }
-    // On a new machine nobody was asked, and the backup's nodes may still be running with newer data.
-    let consent = if is_member || args.yes { Consent::Given } else { Consent::Ask };
-    let restored = restore_volumes::run(&session, &backup.archives(), &args.volumes, consent).await;
+    let restored = restore_volumes::run(session, &backup.archives(), &args.volumes, consent).await;
     if let Err(CliError::Server(_)) = restored {
         let command = restore_volumes::command(&args.file, &args.volumes);
         eprintln!("The objects were restored, but not the volumes. To continue, run `{command}`.");
@@ -289,6 +312,19 @@ fn confirm_on_member(args: &Args, backup: &Backup) -> Result<(), CliError> {
             "this machine is already node {:?} at {}; a restore does not change that",
             config.node_name, config.advertise_address
         )));
+    }
+    for (flag, is_given) in [
+        ("--labels", !m.labels.is_empty()),
+        ("--taints", !m.taints.is_empty()),
+        ("--insecure-registries", !m.insecure_registries.is_empty()),
+        ("--api-unix-socket", m.api_unix_socket.is_some()),
+        ("--no-worker", args.no_worker),
+        ("--context-out", args.place.context_out.is_some()),
+        ("--context-name", args.place.context_name.is_some()),
+    ] {
+        if is_given {
+            eprintln!("Warning: {flag} has no effect: a member keeps its configuration and contexts");
+        }
     }
     rebuild::check_idle(&m.config_dir)?;
     let mut consequences = format!(
@@ -422,7 +458,8 @@ mod tests {
         let places = ["restore", &path, "--config-dir", &etc, "--context-out", &context];
         let args = Line::parse_from([&places[..], &machine, more].concat()).args;
         let backup = Backup::open(&args.file, || Ok(PASSPHRASE.to_vec().into())).map_err(|e| e.to_string())?;
-        restore(&Global::default(), &args, backup).await.map_err(|e| e.to_string())
+        let global = Global { config: Some(dir.join("no-contexts.json")), ..Global::default() };
+        restore(&global, &args, backup).await.map_err(|e| e.to_string())
     }
 
     #[tokio::test]
@@ -505,8 +542,8 @@ mod tests {
 
     #[tokio::test]
     async fn released_backups_restore_with_and_without_volumes() {
-        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/level-3");
-        for (name, volumes) in [("cluster.backup", 0), ("volumes.backup", 1)] {
+        for (level, name, volumes) in [(3, "cluster.backup", 0), (3, "volumes.backup", 1), (4, "volumes.backup", 1)] {
+            let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fixtures/level-{level}"));
             let dir = tempfile::tempdir().unwrap();
             restore_in(dir.path(), &fs::read(fixtures.join(name)).unwrap(), &[]).await.unwrap();
             let etc = dir.path().join("etc");

@@ -6,10 +6,12 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 use trellis_proto::api::restore_status::Phase;
+use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::restores_client::RestoresClient;
 use trellis_proto::api::{CancelRestoreRequest, GetRestoreRequest, RestoreStatus, RestoreVolume};
 
 use super::left_out::{bullets, count};
+use super::restore_namespace::unfinished;
 use crate::error::CliError;
 use crate::global::Global;
 use crate::output::{self, escaped, table};
@@ -31,17 +33,33 @@ pub struct Args {
 }
 
 pub async fn show(global: &Global, args: &Args) -> Result<(), CliError> {
-    let status = get(&Session::open(global)).await?.ok_or_else(unsupported)?;
-    output::print(&if args.output.is_some() { output::json_text(&to_json(&status)) } else { to_text(&status) })
+    let session = Session::open(global);
+    let status = get(&session).await?.ok_or_else(unsupported)?;
+    let namespaces = unfinished::list(&session).await?;
+    if args.output.is_some() {
+        let mut json = to_json(&status);
+        json["inProgress"] = (is_in_progress(&status) || namespaces.iter().any(|restore| restore.paused)).into();
+        json["namespaces"] = namespaces.iter().map(unfinished::to_json).collect();
+        return output::print(&output::json_text(&json));
+    }
+    let mut text: String = namespaces.iter().map(unfinished::to_text).collect();
+    if text.is_empty() || status.phase() != Phase::None || !status.pending_volumes.is_empty() {
+        text += &to_text(&status);
+    }
+    output::print(&text)
 }
 
 pub async fn cancel(global: &Global, force: bool) -> Result<(), CliError> {
     let session = Session::open(global);
     let before = get(&session).await?.ok_or_else(unsupported)?;
+    let had_namespaces = unfinished::cancel(&session, force).await?;
     if !is_in_progress(&before) && before.pending_volumes.is_empty() {
-        return output::print("no restore is in progress\n");
+        return if had_namespaces { Ok(()) } else { output::print("no restore is in progress\n") };
     }
     let after = cancel_and_wait(&session, CancelRestoreRequest { force, ..Default::default() }).await?;
+    if force && is_in_progress(&before) && after.id == before.id && has_given_up(&after) {
+        return output::print(&format!("the restore was ended after the swap had begun\n{}", to_text(&after)));
+    }
     if is_in_progress(&before) && after.id == before.id && after.phase() == Phase::Completed {
         return Err(tonic::Status::aborted("the restore completed before it could be cancelled").into());
     }
@@ -49,6 +67,12 @@ pub async fn cancel(global: &Global, force: bool) -> Result<(), CliError> {
         eprintln!("Warning: the objects stay those of the backup. Pods whose volume had been deleted cannot start.");
     }
     output::print("the restore was cancelled; its volumes keep their current data\n")
+}
+
+/// Whether a forced cancellation met a restore that was already committed.
+fn has_given_up(status: &RestoreStatus) -> bool {
+    let has_skipped = status.volumes.iter().any(|volume| volume.state() == State::Skipped);
+    status.phase() == Phase::Releasing || (status.phase() == Phase::Completed && has_skipped)
 }
 
 pub(super) async fn cancel_and_wait(
@@ -122,6 +146,8 @@ fn to_text(status: &RestoreStatus) -> String {
         text += &format!(
             "\nIf its command has ended, run `trellis cluster restore FILE --only-namespace {namespace}` again.\n"
         );
+    } else if is_in_progress(status) && status.backup.starts_with("trash ") {
+        text += "\nThis is an undelete. If its command has failed, repeat `trellis volume undelete`.\n";
     } else if is_in_progress(status) || !pending.is_empty() {
         text += &format!("\nIf its command has ended, continue the restore with `{CONTINUE}`.\n");
     }

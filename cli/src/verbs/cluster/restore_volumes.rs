@@ -2,6 +2,7 @@
 //!
 //! This module chooses the volumes and asks for consent. The control plane then restores them as one [`operation`].
 
+pub(super) mod checks;
 mod imports;
 mod moves;
 mod operation;
@@ -48,16 +49,16 @@ pub struct Args {
     pub volumes_only: bool,
     /// With --volumes-only: restore this claim, even if it has data; can be repeated
     #[arg(long, value_name = "NAMESPACE/NAME", requires = "volumes_only")]
-    claim: Vec<String>,
+    pub claim: Vec<String>,
     /// Put the volumes of a lost node on another node; can be repeated
     #[arg(long, value_name = "OLD=NEW", value_parser = node_mapping)]
     pub map_node: Vec<(String, String)>,
     /// How long to wait for the nodes of the volumes
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::seconds)]
-    node_timeout: u64,
+    pub node_timeout: u64,
     /// Only warn if the Pods of restored volumes cannot be scheduled
     #[arg(long)]
-    ignore_unschedulable: bool,
+    pub ignore_unschedulable: bool,
 }
 
 fn node_mapping(text: &str) -> Result<(String, String), &'static str> {
@@ -106,6 +107,8 @@ pub struct Archives<'a> {
     pub volumes: Vec<&'a Volume>,
     pub taken: Timestamp,
     pub revision: u64,
+    /// Identifies the backup's cluster.
+    pub ca_certificate: &'a str,
 }
 
 impl Archives<'_> {
@@ -194,8 +197,14 @@ async fn complete(operation: Operation<'_>) -> Result<(), CliError> {
     if operation.targets.is_empty() && operation.id.is_none() {
         return Ok(());
     }
+    let started = std::time::Instant::now();
     let outdated = match operation.run(Goal::Restored).await? {
-        Outcome::Reached => return Ok(()),
+        Outcome::Reached => {
+            let status = restore_status::get(operation.session).await.ok().flatten().unwrap_or_default();
+            let claims: Vec<String> = status.volumes.into_iter().map(|volume| volume.claim).collect();
+            crate::verbs::volume::trash::print_undo(operation.session, &claims, started).await;
+            return Ok(());
+        }
         Outcome::OldControlPlane => "the cluster is below feature level 4".to_owned(),
         Outcome::OldNode { restore_id, node } => {
             withdraw(operation.session, restore_id).await?;
@@ -269,6 +278,7 @@ async fn select_and_restore(
     resume: &str,
 ) -> Result<(), CliError> {
     let current = in_progress(session, archives).await?;
+    checks::warn_of_other_cluster(session, archives).await?;
     if let Some(namespace) = current.as_ref().and_then(restore_status::unfinished_namespace) {
         let file = archives.source.location().argument();
         return Err(Status::aborted(format!(

@@ -83,7 +83,7 @@ pub enum Refusal {
     OtherRestore,
     #[error(
         "the restore has begun to replace data, and cannot be cancelled; `trellis cluster restore-status` shows what \
-         it is waiting for"
+         it is waiting for. From feature level 5, `restore-cancel --force` gives up the remaining volumes"
     )]
     RestoreCommitted,
     #[error(
@@ -150,4 +150,21 @@ pub enum Refusal {
     Submount { claim: String, mount_point: String },
     #[error("node {node} is up and has the data of claim {claim}; use `trellis volume move`, or delete the claim")]
     NotLost { claim: String, node: String },
+    #[error(
+        "the volume trash needs feature level {needed}, but the cluster is at level {level}: upgrade every \
+         control-plane member, and finalize the upgrade"
+    )]
+    TrashLevel { needed: u32, level: u32 },
+    #[error("Namespace {0} does not exist or is being deleted; create it again first")]
+    NamespaceDeleted(String),
+    #[error("claim {0} exists; pass --replace to move its data to the trash, or choose another name with --as")]
+    ClaimExists(String),
+    #[error("claim {0} is being deleted; wait until it is gone, or choose another name with --as")]
+    ClaimDeleting(String),
+    #[error("claim {0} is not bound to a volume; see `trellis why pvc/{0}`")]
+    ClaimUnbound(String),
+    #[error("cannot undelete: {0}")]
+    UndeleteFailed(String),
+    #[error("{0}; the undelete has begun to replace data and continues, see `trellis cluster restore-status`")]
+    UndeleteContinues(String),
 }

@@ -250,7 +250,10 @@ async fn no_grpc_method_is_open_to_invalid_or_unprivileged_credentials() {
             }
             let is_open = matches!(
                 (service, method),
-                ("Cluster", "Status") | ("KeyRotation" | "Restores", "Get") | ("Discovery", "Discover" | "GetSchema")
+                ("Cluster", "Status")
+                    | ("KeyRotation" | "Restores", "Get")
+                    | ("Discovery", "Discover" | "GetSchema")
+                    | ("RestoreChecks", "CheckOrigin")
             );
             for message in messages {
                 let expected = if is_open { Code::Ok } else { Code::PermissionDenied };

@@ -5,16 +5,18 @@ use futures::StreamExt as _;
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::auth::Caller;
 use trellis_management::volumes::{CONTENT, LOCATION, MAX_VOLUMES_PER_RESTORE};
+use trellis_proto::api::restore_checks_server::RestoreChecks;
 use trellis_proto::api::restore_volume::State;
 use trellis_proto::api::restores_server::Restores;
 use trellis_proto::api::{
-    BeginRestoreRequest, CancelRestoreRequest, GetRestoreRequest, ListStagedReply, ListStagedRequest, RestoreStatus,
-    StageRestoreRequest, VolumeSummary,
+    BeginRestoreRequest, CancelRestoreRequest, CheckOriginReply, CheckOriginRequest, CheckSpaceReply,
+    CheckSpaceRequest, GetRestoreRequest, ListStagedReply, ListStagedRequest, RestoreStatus, StageRestoreRequest,
+    VolumeSummary,
 };
 use trellis_proto::identity::Identity;
 
 use super::proxy;
-use super::status::volume_status;
+use super::status::{status, volume_status};
 use super::volumes::VolumesService;
 
 impl VolumesService {
@@ -59,7 +61,7 @@ fn unfinished(status: &RestoreStatus) -> Vec<String> {
     status.volumes.iter().filter(|volume| volume.state() < State::Restored).map(|volume| volume.name.clone()).collect()
 }
 
-#[tonic::async_trait]
+#[trellis_grpc_service::implement]
 impl Restores for VolumesService {
     async fn begin(&self, request: Request<BeginRestoreRequest>) -> Result<Response<RestoreStatus>, Status> {
         let (caller, _permit) = self.caller(&request)?;
@@ -118,5 +120,19 @@ impl Restores for VolumesService {
             return Err(Status::permission_denied("only a node agent can list its staged volumes"));
         };
         self.volumes.staged_on(&node).await.map_err(volume_status).map(Response::new)
+    }
+}
+
+#[trellis_grpc_service::implement]
+impl RestoreChecks for VolumesService {
+    async fn check_origin(&self, request: Request<CheckOriginRequest>) -> Result<Response<CheckOriginReply>, Status> {
+        let (_, _permit) = self.caller(&request)?;
+        let same_cluster = self.volumes.has_had_ca(&request.get_ref().ca_certificate).map_err(status)?;
+        Ok(Response::new(CheckOriginReply { same_cluster }))
+    }
+
+    async fn check_space(&self, request: Request<CheckSpaceRequest>) -> Result<Response<CheckSpaceReply>, Status> {
+        let (_, _permit) = self.limits.trusted(&request, "checking the space of nodes")?;
+        self.volumes.check_restore_space(&request.get_ref().volumes).await.map(Response::new).map_err(volume_status)
     }
 }

@@ -222,7 +222,8 @@ fn describe_remaining(status: &RestoreStatus, errors: &BTreeMap<String, String>,
              cluster restore-cancel`."
         ),
         Phase::Swapping => {
-            format!("Their Pods stay stopped until all are replaced. To continue, run `{resume}`. {remap}")
+            let give_up = "To give up the remaining volumes, run `trellis cluster restore-cancel --force`.";
+            format!("Their Pods stay stopped until all are replaced. To continue, run `{resume}`. {remap} {give_up}")
         }
         Phase::Releasing => format!("The data was replaced, but their Pods cannot start yet. To wait, run `{resume}`."),
         _ => {

@@ -3,7 +3,11 @@
 //! Any member records a restore and relays its archives. The leader's [`driver`] takes the other steps that [`plan`]
 //! decides. The annotations of the PersistentVolumes are derived from the [`record`].
 
+mod checks;
 mod driver;
+#[cfg(test)]
+mod fixture_tests;
+mod from_trash;
 mod locate;
 mod nodes;
 mod plan;
@@ -15,10 +19,11 @@ mod strays;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use trellis_apiserver::ops::ApiError;
 use trellis_controllers::reconcile::Item;
-use trellis_model::backup::{RESTORE, awaits_restore};
+use trellis_model::backup::{RESTORE, RESTORE_PENDING, awaits_restore};
 use trellis_model::storage;
 use trellis_store::{Op, Store, SysWhen};
 
+pub(super) use self::from_trash::TrashSource;
 use self::record::{Decision, Record};
 pub use self::requests::MAX_VOLUMES_PER_RESTORE;
 use super::snapshot::{self, node_of_pod, running_users};
@@ -27,6 +32,8 @@ use super::{Volume, VolumeError, VolumeOps, node_of};
 
 /// An older leader would ignore the record.
 const FEATURE_LEVEL: u32 = 4;
+/// An older leader would open the volumes that a forced cancellation leaves closed.
+const ABORT_FEATURE_LEVEL: u32 = 5;
 /// Leaves room in the transaction for their Events and Pods.
 const VOLUMES_PER_TRANSACTION: usize = 64;
 
@@ -40,6 +47,13 @@ pub(crate) fn commits(store: &Store) -> u64 {
     Record::read(store).map_or(0, |record| record.commits())
 }
 
+/// Whether some volume still has to get its data from a backup.
+pub(crate) fn needs_its_backup(store: &Store) -> bool {
+    let is_unfinished = |record: Record| !record.is_cancelled() && record.slowest() < record::State::Releasing;
+    let marked = snapshot::list::<PersistentVolume>(store, None, RESTORE_PENDING);
+    Record::read(store).map_or(true, is_unfinished) || marked.iter().any(|volume| awaits_restore(&volume.object))
+}
+
 /// The write that must precede the replacement of a Namespace's objects, unless it has been made.
 pub(crate) fn mark_objects_replaced(store: &Store) -> Result<Option<Op>, ApiError> {
     let (record, unchanged) = Record::read_for_update(store)?;
@@ -48,6 +62,14 @@ pub(crate) fn mark_objects_replaced(store: &Store) -> Result<Option<Op>, ApiErro
     }
     let is_due = record.is_in_progress() && !record.objects_replaced;
     is_due.then(|| Record { objects_replaced: true, ..record }.to_op(unchanged)).transpose()
+}
+
+/// The write that lets the staged volumes of a Namespace go on without their client, once its objects are replaced.
+pub(crate) fn continue_staged(store: &Store, namespace: &str) -> Result<Option<Op>, ApiError> {
+    let (record, unchanged) = Record::read_for_update(store)?;
+    let is_own = record.volumes.values().all(|entry| entry.claim.split('/').next() == Some(namespace));
+    let is_due = is_own && record.is_in_progress() && record.objects_replaced && record.decision == Decision::StageOnly;
+    is_due.then(|| Record { decision: Decision::Prepare, ..record }.to_op(unchanged)).transpose()
 }
 
 /// A restore that was recorded in a backup, and must not continue in the restored cluster.

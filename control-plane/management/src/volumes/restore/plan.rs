@@ -93,6 +93,18 @@ pub(super) fn cancel(record: &mut Record, keep_pending: bool) -> Result<(), Refu
     Ok(())
 }
 
+/// Ends a committed restore that cannot finish. Swapped volumes are released, and the others stay closed to Pods.
+pub(super) fn abort(record: &mut Record) {
+    for entry in record.volumes.values_mut() {
+        *entry = match entry.state {
+            State::Swapped => entry.entering(State::Releasing),
+            State::Releasing if entry.delay.is_some() => entry.skipped("its node did not confirm the release"),
+            State::Releasing | State::Restored | State::Skipped => continue,
+            _ => Entry { stays_closed: true, ..entry.skipped("the restore was cancelled during the swap") },
+        };
+    }
+}
+
 /// Why the restore goes on without a volume.
 pub(super) fn reason_to_skip(
     decision: Decision,
@@ -133,6 +145,9 @@ pub(super) fn apply_to(record: &Record, volume: &mut PersistentVolume) {
         return;
     }
     unmark(volume, RESTORE);
+    if entry.stays_closed {
+        return;
+    }
     match (is_marked, entry.was_pending, record.decision) {
         (false, ..) | (true, true, Decision::Cancel { keep_pending: true }) => {}
         (true, true, _) => stop_waiting(volume),

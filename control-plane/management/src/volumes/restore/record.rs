@@ -56,6 +56,9 @@ pub(super) struct Entry {
     pub bytes: u64,
     /// It was closed to Pods before the restore began.
     pub was_pending: bool,
+    /// It was given up while others were being swapped, so it must not run beside them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays_closed: bool,
     pub state: State,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay: Option<Delay>,

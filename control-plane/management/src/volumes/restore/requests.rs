@@ -10,8 +10,7 @@ use trellis_model::names::check_dns1123_subdomain;
 use trellis_proto::api::{BeginRestoreRequest, CancelRestoreRequest, ListStagedReply, RestoreStatus, VolumeSummary};
 
 use super::record::{Decision, Entry, Record, State};
-use super::{FEATURE_LEVEL, VOLUMES_PER_TRANSACTION, plan};
-use crate::volumes::abandon::{self, Contents};
+use super::{ABORT_FEATURE_LEVEL, FEATURE_LEVEL, VOLUMES_PER_TRANSACTION, plan};
 use crate::volumes::admission::{Action, Operation, annotate};
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, names, node_of, refuse_if_moving, snapshot};
 
@@ -61,18 +60,10 @@ impl VolumeOps {
         Ok(begun.record.status(Vec::new()))
     }
 
-    /// Admission sees an import. A webhook may be down for want of this very data, so only its verdict, and not its
-    /// failure, stops an administrator.
+    /// Admission sees an import.
     async fn admit_restore(&self, caller: &Caller, volume: &Volume, target: &str) -> Result<(), ApiError> {
         let operation = Operation::begin(caller, Action::Import { replace: true }, false);
-        let outcome = |object: &mut PersistentVolume| abandon::assign(object, target, Contents::Imported);
-        match self.admit(&operation, std::slice::from_ref(volume), target, &outcome).await {
-            Err(ApiError::Denied(denial)) if denial.is_failure() && caller.is_trusted() => {
-                annotate("ignored-webhook-failure", &denial.message);
-                Ok(())
-            }
-            verdict => verdict,
-        }
+        self.admit_replacement(&operation, volume, target).await
     }
 
     /// Relays a volume's archive to its node, which has synced and verified it when this returns.
@@ -117,8 +108,11 @@ impl VolumeOps {
     pub async fn cancel_restore(&self, request: &CancelRestoreRequest, pending: &[String]) -> Result<(), VolumeError> {
         let id = request.id.as_str();
         annotate("restore", id);
+        let may_abort = request.force && self.ops().store().feature_level() >= ABORT_FEATURE_LEVEL;
         self.edit_restore(|record| {
-            if record.id == id {
+            if record.id == id && record.decision == Decision::Commit && may_abort {
+                plan::abort(record);
+            } else if record.id == id {
                 if !request.force {
                     plan::check_harmless_to_cancel(record)?;
                 }
@@ -156,7 +150,7 @@ impl VolumeOps {
     }
 }
 
-fn new_entry(volume: &Volume, bytes: u64) -> Entry {
+pub(super) fn new_entry(volume: &Volume, bytes: u64) -> Entry {
     Entry {
         uid: volume.uid().to_owned(),
         claim: claim_of(volume).map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default(),

@@ -60,3 +60,25 @@ async fn a_mount_inside_a_volume_is_reported_by_an_export_and_prevents_a_move() 
     let why = bed.refusal(bed.start_move(move_to("n2"))).await.to_string();
     assert!(why.contains("mounted inside claim data at n1:/v/share"), "{why}");
 }
+
+#[tokio::test]
+async fn a_dry_run_adds_up_existing_and_deleted_volumes() {
+    let bed = Bed::start().await;
+    bed.disk(2).available_inodes = Some(99);
+    let footprint = |name: &str, node: &str| trellis_proto::api::VolumeFootprint {
+        name: name.into(),
+        node: node.into(),
+        bytes: 600 << 20,
+        inodes: 100,
+    };
+    let volumes =
+        [footprint("pv-data", "n1"), footprint("pv-a", "n1"), footprint("pv-b", "n2"), footprint("pv-c", "n9")];
+    assert_eq!(bed.volumes.check_restore_space(&volumes[..1]).await.unwrap(), Default::default());
+    let reply = bed.volumes.check_restore_space(&volumes).await.unwrap();
+    let [bytes, inodes] = &reply.shortages[..] else { panic!("{reply:?}") };
+    assert!(
+        bytes.contains("n1 has too little space: 1200 MiB") && inodes.contains("n2 has too few inodes"),
+        "{reply:?}"
+    );
+    assert_eq!(reply.unchecked, ["node n9 does not exist"]);
+}

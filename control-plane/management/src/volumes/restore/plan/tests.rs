@@ -137,3 +137,18 @@ fn replaced_objects_make_cancelling_harmful() {
         assert_eq!(check_harmless_to_cancel(&replaced), Err(Refusal::ObjectsReplaced));
     }
 }
+
+#[test]
+fn an_aborted_restore_ends_and_opens_only_swapped_volumes() {
+    for state in UNFINISHED {
+        let mut volume = volume("n1");
+        apply_to(&record(Decision::Commit, [State::Stopped; 2]), &mut volume);
+        let mut stuck = record(Decision::Commit, [state, State::Restored]);
+        stuck.volumes.get_mut("a").unwrap().delay = Some(Delay::Failing);
+        abort(&mut stuck);
+        let next = if state == State::Swapped { Step::Call(Call::Release) } else { Step::Done };
+        assert_eq!(next_step(&stuck), next, "{state:?}");
+        apply_to(&stuck, &mut volume);
+        assert_eq!((restore_of(&volume), awaits_restore(&volume)), (None, state < State::Swapped), "{state:?}");
+    }
+}
