@@ -121,6 +121,7 @@ pub async fn run_monitored(
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
     tokio::spawn(crate::transfer::release_abandoned(crate::pod::transfers::context(&ctx)));
+    tokio::spawn(crate::transfer::maintain_trash(crate::pod::transfers::context(&ctx)));
     tokio::spawn(ctx.csi.clone().run());
     tokio::spawn(manager::run(ctx.clone(), network_tx));
     notify(READY);

@@ -59,6 +59,10 @@ impl Agent for Context {
         self.recorder.note(pod, note);
     }
 
+    fn record_node_event(&self, note: Note) {
+        self.recorder.node(note);
+    }
+
     fn reserved_bytes(&self, capacity: u64) -> u64 {
         self.pressure.threshold(Signal::DiskBytes, capacity)
     }

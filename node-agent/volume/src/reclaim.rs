@@ -16,7 +16,8 @@ use trellis_proto::api::ObjectKey;
 use trellis_proto::client::Connection;
 
 use super::persistent::write_status;
-use super::store::{Scratch, Store, StoreError};
+use super::store::{Scratch, Store, StoreError, TrashReason};
+use super::transfer::trash;
 use super::{arrival, departure, expand, pending};
 use crate::api::watch::{Item, follow};
 use crate::api::{self, ApiError};
@@ -146,8 +147,12 @@ impl Reclaimer {
                 return Ok(());
             }
         };
+        let record = match step {
+            Step::RemoveData => trash::new_record(&self.conn, volume, TrashReason::Deleted).await?,
+            _ => None,
+        };
         let work = move || -> Result<(), StoreError> {
-            if step == Step::RemoveData { location.remove() } else { location.check_unused() }
+            if step == Step::RemoveData { location.with_trash(record).remove() } else { location.check_unused() }
         };
         tokio::task::spawn_blocking(work).await?.context("cannot delete its data")
     }

@@ -6,12 +6,14 @@
 //! | `.images/NAME`, `.mounts/NAME` | the image of a size-limited volume, and where it is mounted |
 //! | `.growing/NAME` | marks an image that is larger than its file system |
 //! | `.restores/NAME` | what a restore has staged for a volume |
+//! | `.trash/ID` | data that was deleted or replaced |
 //! | `.staging/ID` | a volume that is being filled or deleted; removed when the agent starts |
 
 mod disks;
 mod locks;
 mod replacement;
 mod submounts;
+mod trash;
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -29,6 +31,7 @@ use self::locks::PathLock;
 pub use self::locks::Pin;
 pub(crate) use self::replacement::{Owner, Replacement};
 pub(crate) use self::submounts::Contents;
+pub(crate) use self::trash::{TRASH_CHANGED, TrashEntry, TrashReason, TrashRecord, TrashSize};
 use super::disk_image::DiskImage;
 use super::layout::Layout;
 
@@ -86,6 +89,7 @@ pub struct Location {
     /// `None` outside the store.
     name: Option<String>,
     limit_bytes: Option<u64>,
+    trash_record: Option<Box<TrashRecord>>,
 }
 
 /// An empty volume that is filled and then installed. Dropping it removes it.
@@ -142,7 +146,7 @@ impl Store {
             (None, Some(inside)) => self.root.join(inside),
             (None, None) => path.to_owned(),
         };
-        Location { store: self.clone(), path, name, limit_bytes: None }
+        Location { store: self.clone(), path, name, limit_bytes: None, trash_record: None }
     }
 
     /// The volume that a path is, or is inside of.
@@ -164,6 +168,7 @@ impl Store {
     fn unmount_images(&self) -> Result<(), StoreError> {
         let Ok(real_root) = self.root.canonicalize() else { return Ok(()) };
         mounts::detach_below(&real_root.join(STAGING))?;
+        mounts::detach_below(&real_root.join(trash::DIRECTORY))?;
         for mount_point in entries(&self.root.join(MOUNTS))? {
             let name = mount_point.file_name().unwrap_or_default();
             self.at(&self.root.join(name)).image().map_or(Ok(()), |image| image.unmount())?;
@@ -282,13 +287,14 @@ impl Location {
         if self.store.is_unused_disk() {
             return Ok(());
         }
-        let trash = self.trash()?;
-        self.move_image_to(&trash)?;
+        let scratch = self.scratch_for_removal()?;
+        self.add_pending_entry(&scratch.0)?;
+        self.move_image_to(&scratch)?;
         if self.path.symlink_metadata().is_ok() {
-            rename(&self.path, &trash.0.join("old"))?;
+            rename(&self.path, &scratch.0.join("old"))?;
         }
         drop(lock);
-        trash.remove()
+        scratch.remove()
     }
 
     /// Grows a size-limited volume to its capacity: while mounted if the kernel allows it, or else while unused.
@@ -372,7 +378,7 @@ impl Location {
     }
 
     /// On a full disk no directory can be created, and a deletion must work there too.
-    fn trash(&self) -> Result<Scratch, StoreError> {
+    fn scratch_for_removal(&self) -> Result<Scratch, StoreError> {
         self.store.scratch().or_else(|error| {
             if let Some(image) = self.image() {
                 image.unmount()?;
@@ -386,10 +392,10 @@ impl Location {
         })
     }
 
-    fn move_image_to(&self, trash: &Scratch) -> Result<(), StoreError> {
+    fn move_image_to(&self, scratch: &Scratch) -> Result<(), StoreError> {
         let Some(image) = self.image_paths().filter(|image| image.file.exists()) else { return Ok(()) };
         image.unmount()?;
-        rename(&image.file, &trash.0.join("old-image"))?;
+        rename(&image.file, &scratch.0.join("old-image"))?;
         remove_file(&image.growing_marker)
     }
 
@@ -431,6 +437,7 @@ impl Staging {
     /// Returns the directory that now holds the old content.
     fn install_locked(self) -> Result<Scratch, StoreError> {
         let target = &self.target;
+        target.add_pending_entry(&self.scratch.0)?;
         let Some((staged, installed)) = self.image.as_ref().zip(target.image_paths()) else {
             let flags =
                 if target.path.symlink_metadata().is_ok() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
@@ -444,6 +451,11 @@ impl Staging {
         sync(&staged.file)?;
         if installed.file.exists() {
             installed.unmount()?;
+            if target.trash_record.is_some() {
+                let kept = self.scratch.0.join("old-image");
+                fs::hard_link(&installed.file, &kept).map_err(io_error("link", &installed.file))?;
+                sync_parents(&kept)?;
+            }
         }
         create_parent(&installed.file)?;
         rename(&staged.file, &installed.file)?;
@@ -456,7 +468,7 @@ impl Staging {
     }
 }
 
-/// A directory that is removed when this is dropped.
+/// A directory that is removed when this is dropped, except for data that is on its way to the trash.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 
@@ -464,6 +476,7 @@ impl Scratch {
     fn remove(&self) -> Result<(), StoreError> {
         let Ok(real) = self.0.canonicalize() else { return Ok(()) };
         mounts::detach_below(&real)?;
+        self.complete_pending_entries()?;
         trellis_sandbox::remove_tree(&self.0).map_err(io_error("remove", &self.0))
     }
 }

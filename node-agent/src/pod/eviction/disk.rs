@@ -96,7 +96,9 @@ async fn enforce_limits(evictor: &mut Evictor) {
 async fn relieve(evictor: &mut Evictor, mut breach: Breach, shortage: &mut Shortage) {
     evictor.announce(&breach);
     let pods = evictor.active_pods();
+    let volumes = crate::pod::transfers::context(&evictor.ctx);
     let measured = blocking(&evictor.ctx, move |ctx| {
+        crate::transfer::make_room(&volumes, &ctx.data_dir, breach.target - breach.threshold);
         reclaim(ctx, &breach);
         let candidates: Vec<Candidate> = pods.iter().map(|view| measure(ctx, view, breach.signal)).collect();
         (candidates, node::disk(&ctx.data_dir).remove(&breach.signal))

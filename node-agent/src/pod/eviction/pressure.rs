@@ -105,8 +105,12 @@ impl Pressure {
     pub(super) fn measure(&self, data_dir: &Path) {
         let mut measuring = self.measuring.lock().unwrap_or_else(PoisonError::into_inner);
         let (sampler, tracker) = &mut *measuring;
+        // The trash is emptied first, so a shortage on the disk counts only once that is done.
+        let trash_gives_way = crate::transfer::trash_can_free_space(data_dir);
         let sample = sampler.sample(&self.config, data_dir);
-        let breaches = tracker.observe(&self.config, &sample.observations, self.started.elapsed());
+        let mut judged = sample.observations.clone();
+        judged.retain(|signal, _| !(trash_gives_way && signal.is_disk()));
+        let breaches = tracker.observe(&self.config, &judged, self.started.elapsed());
         let status = NodePressure { conditions: tracker.conditions(), memory: sample.memory };
         self.status.send_if_modified(|old| std::mem::replace(old, status.clone()) != status);
         let mut latest = self.latest();

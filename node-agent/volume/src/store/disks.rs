@@ -68,7 +68,7 @@ impl Store {
         if path.is_dir() { Ok(()) } else { Err(StoreError::NoNodePath(path.to_owned())) }
     }
 
-    fn node_path(&self) -> Option<&Path> {
+    pub(super) fn node_path(&self) -> Option<&Path> {
         self.root.parent().filter(|_| self.root.ends_with(node_path::DIRECTORY))
     }
 

@@ -6,6 +6,7 @@
 //! | `data` or `image` | the new contents, until the swap |
 //! | `held` | marks a volume on which nothing may start |
 //! | `old`, `old-image` | the previous contents, from the swap on |
+//! | `trash-ID` | a pending entry of the [trash](super::trash) |
 //!
 //! The directory appears and disappears in one rename. A swap moves the old contents out and then the new ones in, so
 //! the files alone tell how far it got.
@@ -22,11 +23,11 @@ use super::{
     sync_parents,
 };
 
-const DIRECTORY: &str = ".restores";
+pub(super) const DIRECTORY: &str = ".restores";
 const RECORD: &str = "record";
 const HELD: &str = "held";
-const NEW_DIRECTORY: &str = "data";
-const NEW_IMAGE: &str = "image";
+pub(super) const NEW_DIRECTORY: &str = "data";
+pub(super) const NEW_IMAGE: &str = "image";
 const OLD_DIRECTORY: &str = "old";
 const OLD_IMAGE: &str = "old-image";
 const VERSION: u32 = 1;
@@ -77,6 +78,15 @@ impl Location {
         self.replacement_directory().is_ok_and(|directory| directory.join(HELD).exists())
     }
 
+    /// `scratch` must hold synced contents.
+    pub(super) fn set_replacement(&self, scratch: Scratch, owner: &Owner) -> Result<(), StoreError> {
+        let record = scratch.0.join(RECORD);
+        file::write(&record, owner).map_err(io::Error::other).map_err(io_error("write", &record))?;
+        let directory = self.replacement_directory()?;
+        create_parent(&directory)?;
+        rename(&scratch.0, &directory)
+    }
+
     fn replacement_directory(&self) -> Result<PathBuf, StoreError> {
         Ok(self.store.root.join(DIRECTORY).join(self.managed_name()?))
     }
@@ -91,11 +101,7 @@ impl Staging {
             image.unmount()?;
             sync(&image.file)?;
         }
-        let record = self.scratch.0.join(RECORD);
-        file::write(&record, owner).map_err(io::Error::other).map_err(io_error("write", &record))?;
-        let directory = self.target.replacement_directory()?;
-        create_parent(&directory)?;
-        rename(&self.scratch.0, &directory)
+        self.target.set_replacement(self.scratch, owner)
     }
 }
 
@@ -119,6 +125,7 @@ impl Replacement {
         let image = target.image_paths().ok_or_else(|| StoreError::Unmanaged(target.path.clone()))?;
         if !self.is_swapped() {
             target.check_no_submounts()?;
+            target.add_pending_entry(&self.directory)?;
             if image.file.exists() {
                 image.unmount()?;
                 rename(&image.file, &self.directory.join(OLD_IMAGE))?;
@@ -138,15 +145,16 @@ impl Replacement {
         target.open_locked().map(drop)
     }
 
-    /// Ends the hold. Dropping the result deletes whichever contents the volume does not use.
+    /// Ends the hold. Dropping the result deletes the unused contents, unless they went to the trash.
     pub fn release(self) -> Result<Scratch, StoreError> {
         if !self.is_swapped() && (self.has(OLD_DIRECTORY) || self.has(OLD_IMAGE)) {
             self.swap()?;
         }
         // Creates no directory, so that it works on a full disk.
-        let trash = self.target.store.root.join(super::STAGING).join(uuid::Uuid::new_v4().to_string());
-        rename(&self.directory, &trash)?;
-        Ok(Scratch(trash))
+        let unused = Scratch(self.target.store.root.join(super::STAGING).join(uuid::Uuid::new_v4().to_string()));
+        rename(&self.directory, &unused.0)?;
+        unused.complete_pending_entries()?;
+        Ok(unused)
     }
 
     fn has(&self, name: &str) -> bool {

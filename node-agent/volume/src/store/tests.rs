@@ -16,19 +16,19 @@ fn volume(name: &str, path: &Path, limit: Option<&str>) -> PersistentVolume {
     serde_json::from_value(json!({"metadata": {"name": name, "annotations": annotations}, "spec": spec})).unwrap()
 }
 
-struct Node {
-    store: Store,
+pub(super) struct Node {
+    pub store: Store,
     dir: tempfile::TempDir,
 }
 
 impl Node {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self { store: Store::new(dir.path()), dir }
     }
 
     /// `None` where images cannot be mounted.
-    fn with_loop_devices(test: &str) -> Option<Self> {
+    pub fn with_loop_devices(test: &str) -> Option<Self> {
         let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists();
         if !can_mount {
             eprintln!("SKIPPED: {test}: needs root and loop devices");
@@ -36,7 +36,7 @@ impl Node {
         can_mount.then(Self::new)
     }
 
-    fn locate(&self, limit: Option<&str>) -> Location {
+    pub fn locate(&self, limit: Option<&str>) -> Location {
         self.store.locate(&volume("v", &storage::provisioned_path("v"), limit)).unwrap()
     }
 

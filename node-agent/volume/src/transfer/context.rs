@@ -65,6 +65,9 @@ pub trait Agent: Send + Sync {
     /// Records an Event about the Pod.
     fn record_event(&self, pod: &Pod, note: Note);
 
+    /// Records an Event about the Node.
+    fn record_node_event(&self, note: Note);
+
     /// The free bytes below which a data directory of this capacity is under disk pressure.
     fn reserved_bytes(&self, capacity: u64) -> u64;
 

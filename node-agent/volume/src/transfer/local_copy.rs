@@ -10,6 +10,7 @@ use super::archive::{ArchiveError, Size, Spool};
 use super::context::Context;
 use super::error::blocking;
 use super::space;
+use super::trash::make_room;
 
 /// A copy leaves this much before disk pressure, or before another disk is full. It covers one unchecked step of
 /// every concurrent copy.
@@ -35,7 +36,7 @@ impl Plan {
     /// An empty copy for the tree at `root`: on the volume's own file system, or else in the data directory.
     pub fn place(&mut self, ctx: &Context, root: &Path, size: Size, own_disk: &Path) -> Option<LocalCopy> {
         [own_disk, &ctx.data_dir].into_iter().find_map(|directory| {
-            let space = space::available(ctx, directory).ok()?;
+            let space = space::available_without_trash(ctx, directory).ok()?;
             if space.inodes.is_some_and(|inodes| inodes < SPARE_INODES) {
                 return None;
             }
@@ -62,6 +63,7 @@ impl LocalCopy {
             if is_cancelled() {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
+            make_room(ctx, &self.directory, SPARE_BYTES);
             let space = space::available(ctx, &self.directory).map_err(io::Error::other)?;
             if space.bytes < SPARE_BYTES { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         })
@@ -73,8 +75,10 @@ pub(super) async fn until_space_is_needed(ctx: &Arc<Context>, directories: BTree
     loop {
         tokio::time::sleep(CHECK_PERIOD).await;
         let (ctx, directories) = (Arc::clone(ctx), directories.clone());
-        let has_room =
-            move |directory: &Path| space::available(&ctx, directory).is_ok_and(|space| space.bytes >= YIELD_BYTES);
+        let has_room = move |directory: &Path| {
+            make_room(&ctx, directory, YIELD_BYTES);
+            space::available(&ctx, directory).is_ok_and(|space| space.bytes >= YIELD_BYTES)
+        };
         if let Ok(Some(crowded)) = blocking(move || Ok(directories.into_iter().find(|path| !has_room(path)))).await {
             return crowded;
         }
@@ -87,7 +91,7 @@ mod tests {
 
     #[test]
     fn the_copies_on_one_disk_must_fit_together() {
-        let disk = |device| space::Space { device, bytes: SPARE_BYTES + 100, inodes: None };
+        let disk = |device| space::Space { device, bytes: SPARE_BYTES + 100, inodes: None, is_low: false };
         let mut plan = Plan::default();
         assert!(plan.reserve(&disk(1), 60));
         assert!(!plan.reserve(&disk(1), 41));

@@ -2,6 +2,7 @@
 
 mod captures;
 mod restores;
+mod trash;
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use crate::store::StoreError;
 /// Each holds a blocking thread and a few MB.
 const MAX_OPERATIONS: usize = 16;
 
-/// Serves NodeVolumes, NodeCaptures and NodeRestores.
+/// Serves NodeVolumes, NodeCaptures, NodeRestores and NodeTrash.
 #[derive(Clone)]
 pub struct Service {
     ctx: Arc<Context>,
@@ -119,7 +120,7 @@ fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<V
     }
     let contents = (exists && !skip_size).then(|| volume.location.contents()).transpose()?;
     let size = contents.as_ref().map(|contents| archive::measure(&contents.root)).transpose()?.unwrap_or_default();
-    let space = space::available(ctx, volume.location.file_system())?;
+    let space = space::available_without_trash(ctx, volume.location.file_system())?;
     let mut reply = Response::new(VolumeUsage {
         node: ctx.node_name.clone(),
         exists,
@@ -144,13 +145,13 @@ impl From<Summary> for VolumeSummary {
 
 fn status(prefix: &str, error: &TransferError) -> Status {
     let (code, reason) = match error {
-        TransferError::Store(StoreError::Missing(_)) | TransferError::NotStaged => (Code::NotFound, "NotFound"),
+        TransferError::Store(StoreError::Missing(_)) | TransferError::NotStaged | TransferError::NotInTrash => (Code::NotFound, "NotFound"),
         TransferError::Archive(ArchiveError::File { .. } | ArchiveError::Spool(_))
         | TransferError::Store(_)
         | TransferError::Kernel(_)
         | TransferError::Freeze { .. }
         | TransferError::File(_) => (Code::Internal, "InternalError"),
-        TransferError::Stalled(_) | TransferError::Disconnected | TransferError::Stopping => {
+        TransferError::Stalled(_) | TransferError::Disconnected | TransferError::Stopping | TransferError::TrashPolicy(_) => {
             (Code::FailedPrecondition, "ServiceUnavailable")
         }
         TransferError::BadRequest(_) | TransferError::Archive(_) => (Code::InvalidArgument, "BadRequest"),

@@ -18,7 +18,7 @@ use crate::transfer::restore::{Job, survey};
 
 impl Service {
     /// Also returns what the job does, for its errors.
-    fn job(&self, verb: &str, target: &StagedVolume) -> Result<(String, Job), Status> {
+    pub(super) fn job(&self, verb: &str, target: &StagedVolume) -> Result<(String, Job), Status> {
         let volume = self.decode(&target.volume)?;
         let (what, owner) = (format!("{verb} volume {}", volume.name()), Owner::new(&target.restore_id, volume.name()));
         Ok((what, Job { ctx: Arc::clone(&self.ctx), volume, owner, fence: target.fence }))
