@@ -130,7 +130,9 @@ fn list_volumes(args: &Args) -> Result<(), CliError> {
         paths.extend(disks::own_entries(&root).iter().map(|name| root.join(name)));
     }
     // The agent keeps images and mount points in hidden directories; each volume also has an entry of its own.
-    paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
+    let is_volume = |path: &Path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."));
+    let is_filled_trash = |path: &Path| path.ends_with(".trash") && fs::read_dir(path).is_ok_and(|all| all.count() > 0);
+    paths.retain(|path| is_volume(path) || is_filled_trash(path));
     paths.sort();
     let lines: Vec<String> =
         paths.iter().map(|path| format!("  {}\n", output::escaped(&path.to_string_lossy()))).collect();

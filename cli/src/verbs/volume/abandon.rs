@@ -34,7 +34,7 @@ fn consequences(plan: &AbandonVolumeReply, claims: &[String], deletes: bool) -> 
         text += &format!(" It deletes pod {}; make sure that no such Pod still runs.", pods.join(", "));
     }
     if source != target {
-        let fate = if deletes { "deleted" } else { "left on its disk, but never used again" };
+        let fate = if deletes { "deleted or moved to the trash" } else { "left on its disk, but never used again" };
         text += &format!(" If node {source} returns, the old data is {fate}.");
     }
     text

@@ -5,6 +5,7 @@ mod contents;
 pub mod progress;
 pub mod relocate;
 pub(crate) mod report;
+pub mod trash;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,7 +28,9 @@ pub const EXAMPLES: &str = "Examples:
   trellis volume export data-db-0 db.tar
   trellis volume import data-db-0 db.tar --replace
   trellis volume move data-db-0 --to n2
-  trellis volume abandon data-db-2";
+  trellis volume abandon data-db-2
+  trellis volume trash -A
+  trellis volume undelete data-db-0 --replace";
 
 /// The server may have to walk a volume with millions of files.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -95,6 +98,12 @@ enum Action {
         #[arg(short, long)]
         yes: bool,
     },
+    /// List the deleted and replaced data that nodes still have
+    Trash(trash::ListArgs),
+    /// Bring data back from the trash, as a bound claim
+    Undelete(trash::UndeleteArgs),
+    /// Delete data in the trash for good
+    Purge(trash::PurgeArgs),
 }
 
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
@@ -111,6 +120,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             let volume = bound_volume(&session, claim_name(&claim)).await?;
             relocate::run(&session, &volume, &options).await
         }
+        Action::Trash(args) => trash::list(&session, &args).await,
+        Action::Undelete(args) => trash::undelete(&session, &args).await,
+        Action::Purge(args) => trash::purge(&session, &args).await,
         Action::Abandon { claim, to, yes } => abandon::run(&session, claim_name(&claim), to, yes).await,
     }
 }

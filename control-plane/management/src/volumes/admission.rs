@@ -9,6 +9,7 @@ use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
 use trellis_model::{Resource, storage};
 
+use super::abandon::{self, Contents};
 use super::{Volume, VolumeOps, claim_of, names, node_of};
 
 /// The subresource of exports and imports.
@@ -24,6 +25,8 @@ pub(super) enum Action {
     Move { force: bool },
     CancelMove,
     Abandon,
+    Undelete { replace: bool },
+    Purge,
 }
 
 pub(super) struct Operation<'a> {
@@ -49,13 +52,18 @@ impl<'a> Operation<'a> {
     }
 
     fn replaces(&self) -> bool {
-        matches!(self.action, Action::Import { replace: true })
+        matches!(self.action, Action::Import { replace: true } | Action::Undelete { replace: true })
+    }
+
+    fn updates_volume(&self) -> bool {
+        !matches!(self.action, Action::Export | Action::Backup | Action::Undelete { replace: false } | Action::Purge)
     }
 
     fn subresources(&self, source: &str, target: &str) -> &'static [&'static str] {
         match self.action {
             Action::Import { .. } if source != target => &[CONTENT, LOCATION],
             Action::Export | Action::Backup | Action::Import { .. } => &[CONTENT],
+            Action::Undelete { .. } | Action::Purge => &[CONTENT],
             Action::Move { .. } | Action::CancelMove | Action::Abandon => &[LOCATION],
         }
     }
@@ -68,6 +76,8 @@ impl<'a> Operation<'a> {
             Action::Move { .. } => "Move",
             Action::CancelMove => "CancelMove",
             Action::Abandon => "Abandon",
+            Action::Undelete { .. } => "Undelete",
+            Action::Purge => "Purge",
         };
         json!({"apiVersion": "trellis.dev/v1", "kind": "VolumeOperationOptions", "action": action,
             "volume": volume.name(), "sourceNode": node_of(volume), "targetNode": target,
@@ -83,6 +93,24 @@ impl<'a> Operation<'a> {
 }
 
 impl VolumeOps {
+    /// For an operation that brings back a volume's data. A webhook may be down for want of this very data, so only
+    /// its verdict, and not its failure, stops an administrator.
+    pub(super) async fn admit_replacement(
+        &self,
+        operation: &Operation<'_>,
+        volume: &Volume,
+        target: &str,
+    ) -> Result<(), ApiError> {
+        let outcome = |object: &mut PersistentVolume| abandon::assign(object, target, Contents::Imported);
+        match self.admit(operation, std::slice::from_ref(volume), target, &outcome).await {
+            Err(ApiError::Denied(denial)) if denial.is_failure() && operation.caller.is_trusted() => {
+                annotate("ignored-webhook-failure", &denial.message);
+                Ok(())
+            }
+            verdict => verdict,
+        }
+    }
+
     /// `volumes` are on one node. When the operation ends they are on `target`, and changed as by `outcome`.
     pub(super) async fn admit(
         &self,
@@ -107,7 +135,7 @@ impl VolumeOps {
                     ops.admit_connect(caller, &object, subresource, body, &options).await?;
                 }
             }
-            if !matches!(operation.action, Action::Export | Action::Backup) {
+            if operation.updates_volume() {
                 let mut old = volume.object.clone();
                 old.metadata.resource_version = Some(volume.revision.to_string());
                 let mut new = old.clone();

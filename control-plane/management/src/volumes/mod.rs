@@ -17,6 +17,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod trash;
 
 use std::collections::BTreeSet;
 
@@ -41,6 +42,7 @@ pub use self::restore::MAX_VOLUMES_PER_RESTORE;
 use self::snapshot::{Snapshot, full_name, moving_volumes};
 use self::space::Needs;
 use self::transaction::Transaction;
+pub use self::trash::{MAX_UNDELETED_VOLUMES, TrashAccess};
 use crate::agents::Agents;
 
 /// An older leader would ignore a move, and schedule Pods on a volume that is being copied.

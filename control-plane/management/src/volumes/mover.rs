@@ -51,7 +51,8 @@ async fn lead(ops: VolumeOps) {
         return;
     }
     let changed = Notify::new();
-    tokio::join!(supervise(&ops, &changed), cleanup::run(&ops, &changed), super::restore::lead(&ops));
+    let owners = super::trash::owners::run(&ops);
+    tokio::join!(supervise(&ops, &changed), cleanup::run(&ops, &changed), super::restore::lead(&ops), owners);
 }
 
 /// Keeps one task for each move, and drops that of a cancelled move.

@@ -24,6 +24,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Flows/",
     "Metrics/",
     "Volumes/",
+    "VolumeTrash/",
     "Restores/",
     "Access/Review",
     "Access/RequestToken",

@@ -23,5 +23,6 @@ pub mod response_buffer;
 mod restores;
 pub mod settings;
 pub mod status;
+mod trash;
 pub mod volumes;
 mod writes;

@@ -24,7 +24,10 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Inspections", "[Evidence about a Pod](../security.md) from its node"),
     ("KeyRotation", "[Key rotation](../key-rotation.md)"),
     ("Metrics", "CPU and memory usage of nodes and Pods"),
-    ("NamespaceRestoreOperations", "[Restoring or copying one Namespace](../restore-namespace.md), and checking the result"),
+    (
+        "NamespaceRestoreOperations",
+        "[Restoring or copying one Namespace](../restore-namespace.md), and checking the result",
+    ),
     ("NamespaceRestores", "[Restoring one Namespace](../restore-namespace.md)"),
     ("Pods", "Streams that a member proxies to the Pod's node agent"),
     ("Probes", "A test connection from a Pod's network namespace"),
@@ -35,6 +38,7 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Restores", "[Restoring volumes](../recovery.md)"),
     ("ScheduledBackups", "Listing and starting [scheduled backups](../recovery.md#scheduled-backups)"),
     ("Upgrades", "[Holding an upgrade](../upgrade.md)"),
+    ("VolumeTrash", "[Deleted and replaced volume data](../volume-trash.md)"),
     ("Volumes", "[Volume operations](../volume-operations.md)"),
 ];
 

@@ -1,0 +1,120 @@
+//! A restore whose data comes from the trash. The member that serves the undelete takes the part of the client.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trellis_apiserver::auth::Caller;
+use trellis_proto::api::TrashEntry;
+use trellis_proto::patience::stretched;
+
+use super::record::{Decision, Delay, Record, State};
+use super::requests::new_entry;
+use super::{nodes, plan};
+use crate::volumes::admission::annotate;
+use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, node_of};
+
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// How long a step may keep failing before the caller is told.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An entry of the trash, and the volume that gets its data.
+pub(in crate::volumes) struct TrashSource {
+    pub entry: TrashEntry,
+    pub volume: Volume,
+    /// It must be copied.
+    pub needs_space: bool,
+}
+
+impl VolumeOps {
+    /// Fails if a restore with this description could not begin now.
+    pub(in crate::volumes) fn check_no_other_restore(&self, description: &str) -> Result<(), VolumeError> {
+        Ok(plan::begin(&mut Record::read(self.ops().store())?, new_record(description.to_owned()))?)
+    }
+
+    /// Returns when the restore is complete. After a failure it is cancelled, unless it has begun to replace data.
+    pub(in crate::volumes) async fn restore_from_trash(
+        &self,
+        caller: &Caller,
+        description: String,
+        sources: &[TrashSource],
+    ) -> Result<(), VolumeError> {
+        let mut requested = Record { requested_by: caller.user_name(), ..new_record(description) };
+        for TrashSource { entry, volume, needs_space } in sources {
+            let bytes = if *needs_space { entry.size_bytes } else { 0 };
+            requested.volumes.insert(volume.name().to_owned(), new_entry(volume, bytes));
+        }
+        let id = self.edit_restore(|record| Ok(plan::begin(record, requested.clone())?)).await?.record.id;
+        annotate("restore", &id);
+        let Err(error) = self.follow_restore(&id, sources).await else { return Ok(()) };
+        let cancel = |record: &mut Record| if record.id == id { Ok(plan::cancel(record, true)?) } else { Ok(()) };
+        match self.edit_restore(cancel).await {
+            Err(VolumeError::Refused(Refusal::RestoreCommitted)) if matches!(error, VolumeError::Refused(_)) => {
+                Err(Refusal::UndeleteContinues(error.to_string()).into())
+            }
+            _ => Err(error),
+        }
+    }
+
+    async fn follow_restore(&self, id: &str, sources: &[TrashSource]) -> Result<(), VolumeError> {
+        let mut failing_since = None;
+        let mut is_swapped = false;
+        loop {
+            self.ops().backend().read_barrier().await?;
+            let fence = self.ops().store().revision();
+            let record = Record::read(self.ops().store())?;
+            if record.id != id && is_swapped {
+                return Ok(());
+            }
+            if record.id != id || record.is_cancelled() {
+                return Err(Refusal::UndeleteFailed("its restore was cancelled".to_owned()).into());
+            }
+            is_swapped = record.slowest() >= State::Swapped;
+            if let Some(skipped) = record.volumes.values().find(|entry| entry.state == State::Skipped) {
+                return Err(Refusal::UndeleteFailed(format!("claim {}: {}", skipped.claim, skipped.message)).into());
+            }
+            if !record.is_in_progress() {
+                return Ok(());
+            }
+            match record.volumes.values().find(|entry| entry.delay.is_some_and(|delay| delay != Delay::Waiting)) {
+                Some(failing) if failing_since.get_or_insert_with(Instant::now).elapsed() > stretched(FAILURE_TIMEOUT) => {
+                    return Err(Refusal::UndeleteFailed(format!("claim {}: {}", failing.claim, failing.message)).into());
+                }
+                Some(_) => {}
+                None => failing_since = None,
+            }
+            if record.slowest() == State::AwaitingData {
+                for source in sources {
+                    if awaits_data(&record, id, source) {
+                        self.stage_from_trash(id, source, fence).await?;
+                    }
+                }
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    async fn stage_from_trash(&self, id: &str, source: &TrashSource, fence: u64) -> Result<(), VolumeError> {
+        let TrashSource { entry, volume, needs_space } = source;
+        let target = nodes::staged(id, volume, fence)?;
+        if *needs_space || !self.stage_by_renaming(entry, target.clone()).await? {
+            self.read_trash(entry, |archive| self.stage_on(node_of(volume), target, archive)).await?;
+        }
+        let mark_staged = |record: &mut Record| {
+            if awaits_data(record, id, source) {
+                record.volumes.entry(volume.name().to_owned()).and_modify(|own| *own = own.entering(State::Staged));
+            }
+            Ok(())
+        };
+        self.edit_restore(mark_staged).await.map(drop)
+    }
+}
+
+fn new_record(description: String) -> Record {
+    let id = trellis_proto::client::request_id();
+    Record { id, backup: description, decision: Decision::Prepare, ..Record::default() }
+}
+
+fn awaits_data(record: &Record, id: &str, source: &TrashSource) -> bool {
+    let entry = record.volumes.get(source.volume.name());
+    record.id == id && !record.is_cancelled() && entry.is_some_and(|entry| entry.state == State::AwaitingData)
+}

@@ -1,0 +1,164 @@
+//! The trash, in which nodes keep deleted and replaced volume data. The nodes have the only record of it, so every
+//! operation asks them.
+
+mod nodes;
+mod objects;
+pub(super) mod owners;
+mod undelete;
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt as _};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use tokio::time::{Instant, sleep};
+use trellis_apiserver::auth::Caller;
+use trellis_apiserver::ops::{ApiError, now_millis};
+use trellis_apiserver::settings;
+use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::settings::VOLUME_TRASH_TTL;
+use trellis_model::storage::trash::FEATURE_LEVEL;
+use trellis_model::storage::{self, DIRECTORY_DELETED};
+use trellis_proto::api::{ListTrashReply, PurgeTrashRequest, TrashEntry, TrashPolicy, UnreachableTrash};
+use trellis_proto::patience::stretched;
+
+pub use self::undelete::MAX_UNDELETED_VOLUMES;
+use super::admission::{Action, Operation, annotate};
+use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot};
+
+/// Keeps a reply below gRPC's limit of 4 MiB.
+const MAX_LISTED: usize = 4000;
+const CONCURRENT_LISTS: usize = 64;
+/// How long a list waits for the data of claims that have just been deleted.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+
+/// Whose entries a caller may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrashAccess {
+    /// Those of the Namespace that exists now. An earlier one with the same name had other users.
+    CurrentNamespace,
+    Administrator,
+}
+
+impl VolumeOps {
+    pub async fn trash_policy(&self) -> Result<TrashPolicy, VolumeError> {
+        self.ops().backend().read_barrier().await?;
+        let store = self.ops().store();
+        let ttl = settings::read(store).get(&VOLUME_TRASH_TTL);
+        let enabled = store.feature_level() >= FEATURE_LEVEL && !ttl.is_zero();
+        Ok(TrashPolicy { enabled, ttl_seconds: ttl.as_secs(), now_millis: now_millis() })
+    }
+
+    /// An empty `namespace` stands for all.
+    pub async fn list_trash(&self, namespace: &str, access: TrashAccess) -> Result<ListTrashReply, VolumeError> {
+        self.sync_for_trash().await?;
+        self.wait_for_reclaim(namespace).await;
+        let mut reply = ListTrashReply::default();
+        let (capable, outdated): (Vec<_>, _) = self.agents.nodes().into_iter().partition(|node| self.has_trash(node));
+        reply.outdated_nodes = outdated;
+        let ask = |node: String| async move { (self.trash_of(&node, namespace).await, node) };
+        let answers: Vec<_> = stream::iter(capable).map(ask).buffered(CONCURRENT_LISTS).collect().await;
+        for (answer, node) in answers {
+            match answer {
+                Ok(entries) => reply.entries.extend(entries),
+                Err(error) => reply.unreachable.push(UnreachableTrash { node, error: error.to_string() }),
+            }
+        }
+        reply.entries.retain(|entry| self.may_use(entry, access));
+        reply.entries.sort_by_key(|entry| Reverse(entry.deleted_at_millis));
+        reply.omitted = reply.entries.len().saturating_sub(MAX_LISTED) as u64;
+        reply.entries.truncate(MAX_LISTED);
+        reply.policy = Some(self.trash_policy().await?);
+        Ok(reply)
+    }
+
+    pub async fn purge_trash(
+        &self,
+        caller: &Caller,
+        request: &PurgeTrashRequest,
+        access: TrashAccess,
+    ) -> Result<(), VolumeError> {
+        let PurgeTrashRequest { namespace, id, node, claim } = request;
+        let operation = Operation::begin(caller, Action::Purge, false);
+        annotate("trash-entries", id);
+        self.sync_for_trash().await?;
+        let mut entries = self.usable_trash_of(node, namespace, access).await?.into_iter();
+        let entry = entries.find(|entry| entry.id == *id && entry.claim == *claim).ok_or_else(|| not_found(id))?;
+        let former_volume = objects::for_admission(&entry, &entry.volume, claim);
+        self.admit(&operation, &[former_volume], node, &|_| ()).await?;
+        Ok(self.purge_on_node(&entry).await?)
+    }
+
+    async fn usable_trash_of(
+        &self,
+        node: &str,
+        namespace: &str,
+        access: TrashAccess,
+    ) -> Result<Vec<TrashEntry>, VolumeError> {
+        if namespace.is_empty() {
+            return Err(ApiError::BadRequest("the Namespace is missing".to_owned()).into());
+        }
+        let mut entries = self.trash_of(node, namespace).await?;
+        entries.retain(|entry| self.may_use(entry, access));
+        Ok(entries)
+    }
+
+    fn may_use(&self, entry: &TrashEntry, access: TrashAccess) -> bool {
+        if access == TrashAccess::Administrator {
+            return true;
+        }
+        let namespace = snapshot::get::<Namespace>(self.ops().store(), "", &entry.namespace);
+        namespace.is_some_and(|namespace| namespace.uid() == entry.namespace_uid)
+    }
+
+    fn has_trash(&self, node: &str) -> bool {
+        self.node(node).is_some_and(|node| Capabilities::of_node(&node).contains(Capability::VolumeTrash))
+    }
+
+    async fn sync_for_trash(&self) -> Result<(), VolumeError> {
+        self.ops().backend().read_barrier().await?;
+        let level = self.ops().store().feature_level();
+        if level < FEATURE_LEVEL {
+            return Err(Refusal::TrashLevel { needed: FEATURE_LEVEL, level }.into());
+        }
+        Ok(())
+    }
+
+    /// A claim's data reaches the trash a moment after the claim is gone. Without this, a list right after the deletion
+    /// would miss it, and show an older entry of the claim as its newest.
+    async fn wait_for_reclaim(&self, namespace: &str) {
+        let store = self.ops().store();
+        let deadline = Instant::now() + stretched(RECLAIM_TIMEOUT);
+        let mut volumes = snapshot::list::<PersistentVolume>(store, None, namespace);
+        volumes.retain(|volume| claim_of(volume).is_some_and(|(own, _)| namespace.is_empty() || own == namespace));
+        loop {
+            volumes.retain(|volume| self.is_being_reclaimed(volume));
+            if volumes.is_empty() || Instant::now() >= deadline {
+                return;
+            }
+            sleep(POLL_PERIOD).await;
+            volumes = volumes.iter().filter_map(|volume| snapshot::get(store, "", volume.name())).collect();
+        }
+    }
+
+    fn is_being_reclaimed(&self, volume: &Volume) -> bool {
+        let object = &volume.object;
+        let policy = object.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+        policy == Some("Delete")
+            && ["Bound", "Released"].contains(&storage::volume_phase(object))
+            && storage::directory_state(object) != DIRECTORY_DELETED
+            && !self.has_its_claim(volume)
+            && self.node(node_of(volume)).is_some_and(|node| snapshot::is_ready(&node))
+    }
+
+    fn has_its_claim(&self, volume: &Volume) -> bool {
+        let Some((namespace, name)) = claim_of(volume) else { return false };
+        let claim = snapshot::get::<PersistentVolumeClaim>(self.ops().store(), &namespace, &name);
+        claim.is_some_and(|claim| storage::claim_uid(&volume.object) == Some(claim.uid()))
+    }
+}
+
+fn not_found(id: &str) -> ApiError {
+    ApiError::NotFound { plural: "trash entry".to_owned(), name: id.to_owned() }
+}
