@@ -147,7 +147,7 @@ pub enum Verb {
     /// Import, list and remove images on nodes
     #[command(after_help = image::EXAMPLES)]
     Image(image::Args),
-    /// Export, import, move and abandon volumes
+    /// Export, import, move, abandon and undelete volumes
     #[command(after_help = volume::EXAMPLES)]
     Volume(volume::Args),
     /// Log in, check permissions, and issue certificates for users
@@ -279,6 +279,7 @@ mod tests {
             ("scale pod/a --replicas 2", 2),
             ("rollout status pod/a", 2),
             ("label pod a", 2),
+            ("label pod a b=c --list", 2),
             ("annotate pod a =b", 2),
             ("taint pod a k=v:NoSchedule", 2),
             ("taint node a", 2),

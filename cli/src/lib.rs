@@ -12,6 +12,7 @@
 extern crate trellis_cli_core;
 
 mod cli;
+mod flags;
 #[cfg(test)]
 mod reference;
 mod switches;
@@ -48,11 +49,11 @@ pub fn main(version: &'static str) -> ExitCode {
     if trellis_completion::answer(cli::command, values) {
         return ExitCode::SUCCESS;
     }
-    let command = cli::command();
+    let mut command = cli::command();
     let words = switches::plain(&command, std::env::args_os().collect());
-    let parsed = command.try_get_matches_from(words).and_then(|m| cli::Cli::from_arg_matches(&m));
-    let cli = match parsed {
-        Ok(cli) => cli,
+    let parsed = command.try_get_matches_from_mut(words).and_then(|m| Ok((cli::Cli::from_arg_matches(&m)?, m)));
+    let (cli, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(e) => {
             let e = trellis_completion::with_suggestion(e, cli::command(), std::env::args_os(), completion::suggestion);
             // Nothing better can be done when the terminal is gone.
@@ -67,7 +68,10 @@ pub fn main(version: &'static str) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let result = runtime.block_on(cli.run());
+    let result = flags::check(&command, &matches).and_then(|warnings| {
+        session::warn(&warnings);
+        runtime.block_on(cli.run())
+    });
     // A read of stdin cannot be cancelled: do not wait for it.
     runtime.shutdown_background();
     match result {

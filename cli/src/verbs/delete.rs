@@ -87,6 +87,9 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         eprintln!("No resources found");
         return Ok(());
     }
+    if session.namespace_given && args.source.is_empty() && victims.iter().any(|(kind, ..)| !kind.namespaced()) {
+        eprintln!("Warning: --namespace does not limit the deletion of cluster-scoped objects");
+    }
     let mut leaving = Vec::new();
     for (kind, namespace, name) in victims {
         match session.delete(kind, &namespace, &name, &how).await {
@@ -127,7 +130,7 @@ fn deletion(args: &Args) -> Result<Deletion, CliError> {
     }
     let grace = match (args.now, args.force, args.grace_period) {
         (true, ..) => Some(1),
-        (_, true, None) => Some(0),
+        (_, true, _) => Some(0),
         // As kubectl: without --force the node's word is waited for.
         (_, false, Some(0)) => Some(1),
         (_, _, g) => g.filter(|g| *g >= 0),
@@ -205,6 +208,7 @@ mod tests {
             ("pod a --grace-period=0", Some(Some(1))),
             ("pod a --force", Some(Some(0))),
             ("pod a --force --grace-period=0", Some(Some(0))),
+            ("pod a --force --grace-period=-1", Some(Some(0))),
             ("pod a --force --grace-period=60", None),
             ("pod a --force --now", None),
         ] {

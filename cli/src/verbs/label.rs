@@ -77,6 +77,9 @@ pub async fn run(global: &Global, args: Args, field: Field) -> Result<(), CliErr
     let (resources, words) = target::split_changes(&args.args);
     let changes = changes(&words)?;
     // To list is to look.
+    if args.list && !changes.is_empty() {
+        return Err(CliError::Usage(format!("--list changes nothing; leave it out to set or remove {name}")));
+    }
     let choice = Choice { labels: &args.selector, all: args.all, type_alone: args.list, ..Choice::default() };
     let targets = choice.targets(&session, &resources).await?;
     if changes.is_empty() && !args.list {

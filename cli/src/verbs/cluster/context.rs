@@ -30,10 +30,10 @@ pub struct Args {
 pub struct Place {
     /// File to write the administrator's context to [default: the same as --config]
     #[arg(long, value_name = "FILE")]
-    context_out: Option<PathBuf>,
+    pub context_out: Option<PathBuf>,
     /// Name of the context [default: the cluster's]
     #[arg(long, value_name = "NAME")]
-    context_name: Option<String>,
+    pub context_name: Option<String>,
 }
 
 impl Place {

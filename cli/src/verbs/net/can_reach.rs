@@ -178,6 +178,9 @@ impl Check<'_> {
 
     fn pod(&mut self, pod: &Running, port: Option<&str>) -> Result<Verdict, CliError> {
         let Some(port) = port else {
+            if self.protocol.is_some() {
+                eprintln!("Warning: --protocol has no effect: without a port, every port and protocol is considered");
+            }
             if let Some(why) = self.from.exempt_with(pod) {
                 self.lines.push(format!("allowed, because {why}"));
                 return Ok(Verdict { allowed: true, to: pod.name(), target: None });
