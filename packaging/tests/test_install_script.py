@@ -211,6 +211,15 @@ class InstallScript(unittest.TestCase):
         self.assertFalse((self.root / "opt/trellis/bin/trellis").exists())
         self.assertEqual(list((self.root / "usr/local").iterdir()), [])
 
+    def test_the_download_script_finds_the_installation(self):
+        self.run_script(self.release("0.4.0"), "--prefix", "/opt/trellis")
+        tarball = f"trellis-0.5.0-{os.uname().machine}-linux.tar.gz"
+        pack = f"tar -czf {tarball} {self.release('0.5.0').parent.name} && sha256sum {tarball} >SHA256SUMS"
+        subprocess.run(pack, shell=True, cwd=self.root, check=True)
+        script = shutil.copy(PACKAGING / "get-trellis.sh", self.root)
+        self.run_script("sh", script, "--url", f"file://{self.root}", TMPDIR=self.root)
+        self.assert_installed("0.5.0", "opt/trellis")
+
     def test_roles_select_the_checks_and_the_next_steps(self):
         install = self.release("0.5.0")
         output = self.run_script(install, "--role=control-plane")
