@@ -5,12 +5,12 @@ use std::{
     path::PathBuf,
 };
 
-use clap::{Args as ClapArgs, Parser, Subcommand, builder::FalseyValueParser};
-use trellis_lab::{
+use crate::{
     Error, Result,
     outside::{Outbound, expose},
     topology::Mount,
 };
+use clap::{Args as ClapArgs, Parser, Subcommand, builder::FalseyValueParser};
 
 /// Run a multi-node Trellis cluster on this machine and inject faults.
 ///
@@ -250,10 +250,10 @@ pub enum Command {
         runs: Option<u8>,
         /// Which workloads to run
         #[arg(long, value_delimiter = ',', default_value = "plain,anti-affinity,services")]
-        workloads: Vec<trellis_lab::bench::scale::Variant>,
+        workloads: Vec<crate::bench::scale::Variant>,
         /// Which control planes to measure
         #[arg(long, value_delimiter = ',', default_value = "trellis,kubernetes")]
-        systems: Vec<trellis_lab::bench::scale::System>,
+        systems: Vec<crate::bench::scale::System>,
         /// Give up one run after this long, and report how far it came
         #[arg(long, default_value_t = 600, value_name = "SECONDS")]
         deadline: u32,
@@ -363,7 +363,7 @@ pub struct Up {
 
 impl Up {
     pub fn disk_bytes(&self) -> Option<u64> {
-        let bytes = self.disk_size.map_or(trellis_lab::backend::DEFAULT_DISK_BYTES, |gib| gib << 30);
+        let bytes = self.disk_size.map_or(crate::backend::DEFAULT_DISK_BYTES, |gib| gib << 30);
         (!self.no_disks).then_some(bytes)
     }
 

@@ -4,12 +4,12 @@
 
 use std::{fs, io::Write, path::PathBuf, process::ExitCode, time::Duration};
 
-use trellis_completion::{Position, Shell, Values};
-use trellis_lab::{
+use crate::{
     cluster::{api, contexts},
     layout::Layout,
     lifecycle::snapshot,
 };
+use trellis_completion::{Position, Shell, Values};
 use trellis_proto::{
     api::{Consistency, ListRequest, resources_client::ResourcesClient},
     client::Contexts,

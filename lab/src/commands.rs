@@ -9,8 +9,7 @@ use std::{
     time::Duration,
 };
 
-use nix::sys::stat::{Mode, umask};
-use trellis_lab::{
+use crate::{
     Error, Result,
     backend::{Backend, ChaosBackend, Namespaces},
     bench, cgroup, chaos,
@@ -30,6 +29,7 @@ use trellis_lab::{
     topology::{Mount, Options, Purpose, Topology},
     wait,
 };
+use nix::sys::stat::{Mode, umask};
 
 use crate::args::{Args, Command, Expose, Nodes, Up};
 use crate::{lifecycle_command, sudo, vms};
@@ -72,7 +72,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::ApiPort => api_port::main(open(name)?),
         Command::RegistryForward { port } => registry::forward::main(open(name)?, *port),
         Command::ExposeForward { cluster_ip } => expose::forward::main(open(name)?, *cluster_ip),
-        Command::Expose(options) => expose_service(&open(name)?, options),
+        Command::Expose(options) => expose_service(&open_for_expose(args.name.as_deref())?, options),
         Command::Registry { port, stop: false } => registry::start(&open(name)?, *port).map(|host| println!("{host}")),
         Command::Registry { stop: true, .. } => registry::stop(&open(name)?)
             .map(|had_one| println!("{}", if had_one { "registry stopped" } else { "the lab has no registry" })),
@@ -99,7 +99,7 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
         Command::Heal => {
             let lab = open(name)?;
             lab.heal()?;
-            trellis_lab::chaos::restore_timing(&lab)
+            crate::chaos::restore_timing(&lab)
         }
         Command::Logs { node, daemon, follow } => logs(&open(name)?, node, daemon, *follow),
         Command::Demo { no_kill } => {
@@ -358,6 +358,17 @@ fn remove(name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Users of kubectl type `-n` for the Service's namespace.
+fn open_for_expose(name: Option<&str>) -> Result<Namespaces> {
+    match (open(name.unwrap_or(DEFAULT_NAME)), name) {
+        (Err(Error::NoLab { path, .. }), Some(name)) => Err(Error::Lacking {
+            what: format!("lab {name:?} not found in {}", path.display()),
+            how: "-n and TRELLIS_LAB name a lab; use --namespace for the Service's namespace".to_owned(),
+        }),
+        (opened, _) => opened,
+    }
+}
+
 fn expose_service(lab: &Namespaces, options: &Expose) -> Result<()> {
     let ports = options.port.clone().unwrap_or_default();
     match &options.service {
@@ -442,7 +453,7 @@ fn exec(name: &str, node: &str, env: &[String], command: &[String]) -> Result<Ex
 fn run_outside(lab: &Namespaces, argv: &[String]) -> Result<()> {
     use std::os::unix::process::CommandExt as _;
 
-    trellis_lab::outside::client::OutsideClient::connect(lab)?.enter()?;
+    crate::outside::client::OutsideClient::connect(lab)?.enter()?;
     Err(Error::io(format!("run {}", argv[0]))(std::process::Command::new(&argv[0]).args(&argv[1..]).exec()))
 }
 

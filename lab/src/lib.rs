@@ -1,8 +1,19 @@
-//! The library of `trellis-lab`: the demo, and everything public in the core, chaos and benchmark crates.
+//! The library of `trellis-lab`: its commands, the demo, and everything public in the core, chaos and benchmark crates.
 #![forbid(unsafe_code)]
 
+mod args;
+mod autocomplete;
+mod chaos_command;
+mod cli;
+mod commands;
+mod dashboard;
 pub mod demo;
+mod flags;
+mod lifecycle_command;
+mod sudo;
+mod vms;
 
+pub use cli::main;
 pub use trellis_lab_bench as bench;
 pub use trellis_lab_chaos as chaos;
 pub use trellis_lab_core::{

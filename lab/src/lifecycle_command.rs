@@ -2,9 +2,7 @@
 
 use std::{io::Write, time::Duration};
 
-use clap::{Args, Subcommand, ValueEnum, value_parser};
-use serde::Serialize;
-use trellis_lab::{
+use crate::{
     Error, Result,
     backend::{Backend, Lifecycle, Namespaces},
     lifecycle::{
@@ -14,6 +12,8 @@ use trellis_lab::{
     progress::Progress,
     topology::{Limits, NewNode, parse_memory},
 };
+use clap::{Args, Subcommand, ValueEnum, value_parser};
+use serde::Serialize;
 
 use crate::commands::{open, own_exe};
 

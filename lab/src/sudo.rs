@@ -2,7 +2,7 @@
 
 use std::{os::unix::process::CommandExt, process::Command};
 
-use trellis_lab::{Error, backend::INVOKED_AS, outside::relay::PROXY_VARIABLES};
+use crate::{Error, backend::INVOKED_AS, outside::relay::PROXY_VARIABLES};
 
 /// Kept in addition to the proxy variables, `TRELLIS_*` and, for a backup in S3, `AWS_*`.
 const PRESERVED: [&str; 7] =

@@ -8,7 +8,7 @@ use std::{
     process::ExitCode,
 };
 
-use trellis_lab::{
+use crate::{
     Error, Result,
     backend::{Backend, ChaosBackend, Power, Vagrant},
     cluster::kubeconfig,
@@ -43,7 +43,7 @@ pub fn dispatch(args: &Args) -> Result<ExitCode> {
         Command::Partition { groups, one_way } => partition(&lab, groups, *one_way),
         Command::Loss { node, percent } => lab.lose(node, parse_percent(percent)?),
         Command::Delay { node, by } => lab.delay(node, parse_delay(by)?),
-        Command::Heal => lab.heal().and_then(|()| trellis_lab::chaos::restore_timing(&lab)),
+        Command::Heal => lab.heal().and_then(|()| crate::chaos::restore_timing(&lab)),
         Command::Dashboard { port } => return crate::dashboard::of_vagrant(&folder, *port),
         Command::Exec { node, env, command } => return exec(&lab, node, env, command),
         Command::Daemon { action, node, daemon } => control_daemon(&lab, action, node, daemon),

@@ -2,8 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, value_parser};
-use trellis_lab::{
+use crate::{
     Error, Result,
     backend::Lifecycle,
     chaos::{
@@ -12,6 +11,7 @@ use trellis_lab::{
         series,
     },
 };
+use clap::{Args, value_parser};
 
 use super::{Common, Fresh};
 

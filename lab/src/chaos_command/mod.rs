@@ -5,8 +5,7 @@ mod repeat;
 
 use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{Args, Subcommand};
-use trellis_lab::{
+use crate::{
     Error, Result,
     backend::Lifecycle,
     chaos::{
@@ -16,6 +15,7 @@ use trellis_lab::{
     },
     lifecycle::snapshot::Snapshot,
 };
+use clap::{Args, Subcommand};
 
 use self::{
     explore::Explore,

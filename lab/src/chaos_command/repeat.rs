@@ -2,8 +2,7 @@
 
 use std::{io::Write, path::PathBuf, process::ExitCode};
 
-use clap::{Args, value_parser};
-use trellis_lab::{
+use crate::{
     Result,
     backend::Lifecycle,
     chaos::{
@@ -11,6 +10,7 @@ use trellis_lab::{
         series::{self, EarlierRun, Venue},
     },
 };
+use clap::{Args, value_parser};
 
 use super::{Fresh, run_once};
 

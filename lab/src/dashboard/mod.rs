@@ -21,14 +21,14 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
-use serde_json::{Value, json};
-use trellis_lab::{
+use crate::{
     Error, Result,
     backend::{ChaosBackend, Namespaces, Vagrant},
     cluster::contexts,
     node::enter,
 };
+use serde::Deserialize;
+use serde_json::{Value, json};
 use trellis_proto::client::Contexts;
 
 use self::fault::{Fault, FaultError};
