@@ -8,25 +8,35 @@ use std::{
 
 use crate::{Targeting, Verdict, checks::Status, data::history::History, series::EarlierRun, topology::Topology};
 
-fn report() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-3/chaos")
+fn report(level: u32) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/fixtures/level-{level}/chaos"))
 }
 
 #[test]
 fn a_released_report_can_be_replayed() {
-    let mut run = EarlierRun::load(&report()).unwrap();
-    assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
-    assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
-    run.relocate(&report()).unwrap();
-    for targeting in [Targeting::ByNode, Targeting::ByRole] {
-        let scenario = run.scenario(&Topology::simple("fixtures", 1, 0).unwrap(), targeting).unwrap();
-        assert_eq!((scenario.faults.len(), scenario.data.len()), (1, 1));
+    for report in [3, 4].map(report) {
+        let mut run = EarlierRun::load(&report).unwrap();
+        assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
+        assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
+        run.relocate(&report).unwrap();
+        for targeting in [Targeting::ByNode, Targeting::ByRole] {
+            let scenario = run.scenario(&Topology::simple("fixtures", 1, 0).unwrap(), targeting).unwrap();
+            assert_eq!((scenario.faults.len(), scenario.data.len()), (1, 1));
+        }
     }
 }
 
 #[test]
 fn a_released_history_keeps_its_verdict() {
-    let history: History = serde_json::from_slice(&fs::read(report().join("logs/data-values.json")).unwrap()).unwrap();
-    let result = history.judge("values");
-    assert_eq!((result.outcome.status, result.acknowledged, result.lost), (Status::Failed, 15, 6));
+    for (level, name, expected) in [
+        (3, "values", (Status::Failed, 15, 6)),
+        (4, "values", (Status::Failed, 70, 27)),
+        (4, "transactions", (Status::Passed, 105, 0)),
+        (4, "queue", (Status::Passed, 90, 0)),
+    ] {
+        let file = report(level).join(format!("logs/data-{name}.json"));
+        let history: History = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
+        let result = history.judge(name);
+        assert_eq!((result.outcome.status, result.acknowledged, result.lost), expected, "{name} of level {level}");
+    }
 }

@@ -9,6 +9,7 @@ use crate::{cluster::contexts, layout::Layout, outside::Outbound, topology::Limi
 fn a_released_lab_opens() {
     assert_opens(2);
     assert_opens(3);
+    assert_opens(4);
 }
 
 fn assert_opens(level: u32) {

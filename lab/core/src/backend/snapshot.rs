@@ -180,8 +180,13 @@ mod tests {
     /// See `tests/fixtures/README.md`.
     #[test]
     fn a_released_snapshot_is_complete_and_its_disk_mounts() {
+        assert_mounts(3, &["data/note"]);
+        assert_mounts(4, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
+    }
+
+    fn assert_mounts(level: u32, notes: &[&str]) {
         let dir = tempfile::tempdir().unwrap();
-        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-3/lab/snapshots.tar.gz");
+        let archive = format!("{}/../../tests/fixtures/level-{level}/lab/snapshots.tar.gz", env!("CARGO_MANIFEST_DIR"));
         assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(dir.path()).status().unwrap().success());
         let layout = Layout { root: dir.path().to_owned(), name: "fixtures".to_owned() };
         let snapshot = Snapshot::open(&layout, "saved").unwrap();
@@ -194,10 +199,10 @@ mod tests {
             );
         }
         let node = node_in(snapshot.directory(), "n1");
-        fs::create_dir(node.path("data")).unwrap();
+        fs::create_dir(node.path(if level < 4 { "data" } else { disk::MOUNT_POINT })).unwrap();
         disk::mount(&node).unwrap();
-        let note = fs::read_to_string(node.path("data").join("note"));
+        let found: std::io::Result<String> = notes.iter().map(|note| fs::read_to_string(node.path(note))).collect();
         disk::unmount(&node).unwrap();
-        assert_eq!(note.unwrap(), "on the disk\n");
+        assert_eq!(found.unwrap(), "on the disk\n".repeat(notes.len()));
     }
 }
