@@ -30,7 +30,8 @@ pub const EXAMPLES: &str = "Examples:
   trellis volume move data-db-0 --to n2
   trellis volume abandon data-db-2
   trellis volume trash -A
-  trellis volume undelete data-db-0 --replace";
+  trellis volume undelete data-db-0 --replace
+  trellis volume purge data-db-0";
 
 /// The server may have to walk a volume with millions of files.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
