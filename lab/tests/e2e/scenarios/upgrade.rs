@@ -31,7 +31,7 @@ use crate::{
 
 const MEMBERS: [&str; 3] = ["n1", "n2", "n3"];
 /// The feature level of the current build.
-const LEVEL: u32 = 4;
+const LEVEL: u32 = trellis_proto::version::ROLLBACK_LEVEL + 1;
 /// A Deployment that names a RuntimeClass, from a release that had none.
 const GRANDFATHERED: &str = "grandfathered";
 const WORKER: &str = "n4";
@@ -60,8 +60,17 @@ pub const SCENARIOS: &[(Release, Scenario)] = &[
         Release::Level3,
         Scenario { name: "an_upgrade_from_level_3_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
     ),
-    (Release::Level3, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
-    (Release::Level3, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
+    (
+        Release::Level3,
+        Scenario { name: "a_held_upgrade_from_level_3_is_rolled_back_and_finalized", body: installer::whole_cluster },
+    ),
+    (Release::Level4, Scenario { name: "a_level_4_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
+    (
+        Release::Level4,
+        Scenario { name: "an_upgrade_from_level_4_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
+    ),
+    (Release::Level4, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
+    (Release::Level4, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
 ];
 
 /// A release, by its feature level.
@@ -73,6 +82,8 @@ pub enum Release {
     Level2,
     /// Commit 1df8cd4e.
     Level3,
+    /// Release 0.4.0.
+    Level4,
 }
 
 /// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
@@ -82,13 +93,14 @@ pub struct MixedPrograms {
 }
 
 impl Release {
-    /// Backups came with the second release, and key rotation with the third.
+    /// Backups came with the second release, key rotation with the third, and holds with the fourth.
     fn of(programs: &Path) -> Self {
         let has = |verb| run(Command::new(programs.join("trellis")).args(["cluster", verb, "--help"]), LIMIT).code == 0;
-        match (has("backup"), has("rotate")) {
-            (false, _) => Self::Level1,
-            (true, false) => Self::Level2,
-            (true, true) => Self::Level3,
+        match (has("backup"), has("rotate"), has("upgrade")) {
+            (false, ..) => Self::Level1,
+            (true, false, _) => Self::Level2,
+            (true, true, false) => Self::Level3,
+            (true, true, true) => Self::Level4,
         }
     }
 
@@ -120,7 +132,7 @@ impl MixedPrograms {
 
 /// The released version leads until its member is the last one, and the worker follows the control plane.
 fn old_leader(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster, 0);
+    let mut upgrade = Upgrade::begin(cluster);
     for node in ["n2", "n3"] {
         upgrade.node(node);
         upgrade.check_with_leader("n1");
@@ -146,13 +158,13 @@ fn old_leader(cluster: &mut Cluster) -> Outcome {
     upgrade.cluster.wait_ready("default", "app=host-port", 1);
     upgrade.check_with_leader("n2");
     upgrade.service_works_everywhere(&address);
-    upgrade.downgrade_is_refused("n3", 1);
+    upgrade.downgrade_is_refused("n3");
     Outcome::Passed
 }
 
 /// The worker goes first, and the new version leads while released members follow.
 fn new_leader(cluster: &mut Cluster) -> Outcome {
-    let mut upgrade = Upgrade::begin(cluster, 0);
+    let mut upgrade = Upgrade::begin(cluster);
     upgrade.node(WORKER);
     upgrade.check_with_leader("n1");
     for node in ["n1", "n2"] {
@@ -174,6 +186,7 @@ fn new_leader(cluster: &mut Cluster) -> Outcome {
 
 struct Upgrade<'a> {
     cluster: &'a Cluster,
+    released_level: u32,
     old_cli: PathBuf,
     new_cli: PathBuf,
     /// The Pods that the released version started, one on each node.
@@ -184,24 +197,31 @@ struct Upgrade<'a> {
 }
 
 impl<'a> Upgrade<'a> {
-    /// `level` is what the release reports; the first one reports none.
-    fn begin(cluster: &'a Cluster, level: u32) -> Self {
-        assert_eq!(cluster.api.status().unwrap().feature_level, level, "the lab must start on the released programs");
+    fn begin(cluster: &'a Cluster) -> Self {
+        let released_level = released_level(cluster);
         cluster.import_web_image();
         cluster.trellis(&["create", "secret", "generic", "login", "--from-literal=password=from-the-release"]).ok();
         cluster.wait_all_nodes_ready();
         cluster.apply("web.json", &web::deployment("web", 4).to_string());
         let pods = cluster.wait_ready("default", "app=web", 4);
         assert_eq!(pods.iter().map(|p| &p.node).collect::<BTreeSet<_>>().len(), 4, "{pods:?}");
-        if level < 3 {
+        if released_level < 3 {
             let mut deployment = web::deployment(GRANDFATHERED, 1);
             deployment["spec"]["template"]["spec"]["runtimeClassName"] = "runc".into();
             cluster.apply("grandfathered.json", &deployment.to_string());
             cluster.wait_ready("default", &format!("app={GRANDFATHERED}"), 1);
         }
         let (old_cli, new_cli) = (cluster.program("trellis"), cluster.program(NEW).join("trellis"));
-        let mut upgrade =
-            Self { cluster, old_cli, new_cli, pods, processes: BTreeMap::new(), upgraded: Vec::new(), checks: 0 };
+        let mut upgrade = Self {
+            cluster,
+            released_level,
+            old_cli,
+            new_cli,
+            pods,
+            processes: BTreeMap::new(),
+            upgraded: Vec::new(),
+            checks: 0,
+        };
         upgrade.processes = upgrade.processes();
         upgrade
     }
@@ -359,8 +379,8 @@ impl<'a> Upgrade<'a> {
         assert_eq!(self.processes(), self.processes, "a container was restarted");
     }
 
-    fn downgrade_is_refused(&self, member: &str, released_level: u32) {
-        let lab = &self.cluster.lab;
+    fn downgrade_is_refused(&self, member: &str) {
+        let (lab, released_level) = (&self.cluster.lab, self.released_level);
         lab.stop_daemon(member, "control-plane").unwrap();
         let daemons = up::daemons_of(lab.topology().node(member).unwrap());
         lab.start_daemon(member, daemons.into_iter().find(|d| d.name == "control-plane").unwrap()).unwrap();
@@ -413,6 +433,13 @@ impl<'a> Upgrade<'a> {
         contexts::add(&path, member, context).unwrap();
         path
     }
+}
+
+/// The level of a lab that has not been upgraded yet. The first release reports none.
+fn released_level(cluster: &Cluster) -> u32 {
+    let level = cluster.api.status().unwrap().feature_level;
+    assert!(level < LEVEL, "the lab must start on the released programs");
+    level.max(1)
 }
 
 #[track_caller]

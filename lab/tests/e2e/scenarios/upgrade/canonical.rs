@@ -19,7 +19,7 @@ pub fn restarts_nothing(cluster: &mut Cluster) -> Outcome {
         Ok(home) => home,
         Err(missing) => return Outcome::Skipped(missing),
     };
-    let mut upgrade = Upgrade::begin(cluster, 3);
+    let mut upgrade = Upgrade::begin(cluster);
     let old = Workloads::create(&upgrade, OLD, "n1", "0.01");
 
     // The leader and the Pods' agent are still the release.

@@ -25,7 +25,6 @@ use crate::{
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
 const PREFIX: &str = "/opt/trellis/installed";
 const NODES: [&str; 4] = ["n1", "n2", "n3", WORKER];
-const RELEASED_LEVEL: u32 = 3;
 const REDIS: &str = "redis:7";
 const WRITE_PAUSE: Duration = Duration::from_millis(500);
 
@@ -76,12 +75,15 @@ pub fn one_member(cluster: &mut Cluster) -> Outcome {
     upgrade.install("n1", &["--hold"]);
     // A second run must not keep the new programs as the previous ones.
     upgrade.install("n1", &[]);
-    upgrade.wait_status(RELEASED_LEVEL, "possible", 6);
+    upgrade.wait_status(upgrade.released_level, "possible", 6);
     // The backup is older than the hold.
     let restore = format!("{}='{}' trellis cluster restore /run/lab/before.backup --yes", PASSPHRASE.0, PASSPHRASE.1);
     let restored = upgrade.shell("n1", &restore);
-    assert!(restored.code == 0 && restored.stderr.contains("held at 3"), "{restored:?}");
-    upgrade.wait_status(RELEASED_LEVEL, "possible", 6);
+    assert!(
+        restored.code == 0 && restored.stderr.contains(&format!("held at {}", upgrade.released_level)),
+        "{restored:?}"
+    );
+    upgrade.wait_status(upgrade.released_level, "possible", 6);
     upgrade.fail_to_copy_in_a_rollback("n1");
     upgrade.install_previous("n1");
     upgrade.check_with_leader("n1");
@@ -100,8 +102,8 @@ pub fn one_member(cluster: &mut Cluster) -> Outcome {
     upgrade.shell("n1", "systemctl start trellis-control-plane").ok();
     upgrade.wait_restarted("n1");
     upgrade.install("n1", &[]);
-    upgrade.wait_status(RELEASED_LEVEL, "possible", 6);
-    refused(&upgrade.command(&["finalize"]), "runs 0.1.0");
+    upgrade.wait_status(upgrade.released_level, "possible", 6);
+    refused(&upgrade.command(&["finalize"]), &format!("runs {}", upgrade.release()));
     upgrade.command(&["finalize", "--force"]).ok();
     upgrade.wait_status(LEVEL, "not possible", 6);
     Outcome::Passed
@@ -157,7 +159,7 @@ fn pack(cluster: &Cluster) {
 impl<'a> Upgrade<'a> {
     /// Installs the release on `nodes`, and runs their daemons from there.
     fn installed(cluster: &'a Cluster, nodes: &[&'static str]) -> Self {
-        let mut upgrade = Self::begin(cluster, RELEASED_LEVEL);
+        let mut upgrade = Self::begin(cluster);
         pack(cluster);
         for &node in nodes {
             upgrade.shell(node, "mkdir -pm 1777 /run/services /run/systemd/system").ok();
@@ -173,20 +175,27 @@ impl<'a> Upgrade<'a> {
         upgrade
     }
 
+    fn release(&self) -> String {
+        trellis_proto::version::first_release(self.released_level)
+    }
+
     fn upgrade_under_a_hold(&mut self) {
-        refused(&self.command(&["hold"]), "no reachable member runs release 0.4.0");
+        if self.released_level == 3 {
+            refused(&self.command(&["hold"]), "no reachable member runs release 0.4.0");
+        }
         self.install("n2", &[]);
         self.check_with_leader("n1");
         self.command(&["hold"]).ok();
-        let status = self.wait_status(RELEASED_LEVEL, "possible", 8);
-        assert_eq!(status["nodes"][0]["controlPlane"]["version"], "0.1.0+1df8cd4e");
+        let status = self.wait_status(self.released_level, "possible", 8);
+        let reported = status["nodes"][0]["controlPlane"]["version"].as_str().unwrap();
+        assert!(reported.starts_with(&self.release()), "{reported}");
         eprint!("{}", self.command(&["status"]).ok());
-        refused(&self.command(&["finalize", "--force"]), "member n1 runs 0.1.0");
+        refused(&self.command(&["finalize", "--force"]), &format!("member n1 runs {}", self.release()));
         for node in ["n1", "n3", WORKER] {
             self.install(node, &[]);
         }
         self.check_with_leader("n3");
-        self.wait_status(RELEASED_LEVEL, "possible", 0);
+        self.wait_status(self.released_level, "possible", 0);
         self.shell("n1", "trellis node check-rollback").ok();
     }
 
@@ -197,9 +206,15 @@ impl<'a> Upgrade<'a> {
         for node in NODES {
             self.install_previous(node);
         }
-        assert!(!has_mounts(self));
+        if self.released_level == 3 {
+            assert!(!has_mounts(self), "that agent would never unmount them");
+        } else {
+            until("the released agent to mount the volumes again", || {
+                has_mounts(self).then_some(()).ok_or_else(String::new)
+            });
+        }
         self.check_with_leader("n2");
-        assert!(self.cluster.trellis(&["version"]).ok().contains("Server Version: 0.1.0"));
+        assert!(self.cluster.trellis(&["version"]).ok().contains(&format!("Server Version: {}", self.release())));
 
         // The released agent adopts and removes a Pod of the current one, and mounts its volume again.
         self.assert_never_restarted("during");
@@ -213,14 +228,14 @@ impl<'a> Upgrade<'a> {
         for node in ["n1", "n2", "n3"] {
             self.install(node, &[]);
         }
-        self.wait_status(RELEASED_LEVEL, "possible", 2);
-        refused(&self.command(&["finalize"]), "the netd of n4 runs 0.1.0");
+        self.wait_status(self.released_level, "possible", 2);
+        refused(&self.command(&["finalize"]), &format!("the netd of n4 runs {}", self.release()));
         self.install(WORKER, &["--hold"]);
-        self.wait_status(RELEASED_LEVEL, "possible", 0);
+        self.wait_status(self.released_level, "possible", 0);
         self.command(&["finalize"]).ok();
         assert_eq!(self.wait_status(LEVEL, "not possible", 0)["held"], false);
         for node in ["n1", WORKER] {
-            refused(&self.rollback(node, &["--force"]), "is at feature level 4");
+            refused(&self.rollback(node, &["--force"]), &format!("is at feature level {LEVEL}"));
         }
         self.check_with_leader("n1");
     }

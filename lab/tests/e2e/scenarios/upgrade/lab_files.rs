@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 use trellis_lab::backend::{Backend, ChaosBackend, Durability};
 
-use super::WORKER;
+use super::{WORKER, released_level};
 use crate::{
     cluster::{Cluster, EXE, LIMIT, run},
     harness::Outcome,
 };
 
-/// A released snapshot has only these.
+/// Before level 4, a node's disk and its snapshots had only these.
 const STORED: &str = "/etc/trellis/note /var/lib/trellis/note /var/lib/kubelet/note";
 const ALL: &str = "/etc/trellis/note /var/lib/trellis/note /var/lib/kubelet/note /mnt/upgrade/note /etc/note";
 
@@ -36,7 +36,9 @@ pub fn open_with_their_data(cluster: &mut Cluster) -> Outcome {
         shell(&format!("rm {files}"));
     };
     shell(&format!("mkdir -p /mnt/upgrade /var/lib/kubelet; echo kept | tee {ALL}; sync -f /var/lib/trellis"));
-    assert_eq!(cluster.lab.durability(WORKER, Path::new("/mnt")), Durability::Unaffected);
+    let (durability, in_snapshot) =
+        if released_level(cluster) < 4 { (Durability::Unaffected, STORED) } else { (Durability::Disk, ALL) };
+    assert_eq!(cluster.lab.durability(WORKER, Path::new("/mnt")), durability);
 
     // `stop` and snapshots came with the same release.
     let has_snapshots = lab(&released, "snapshot --help").code == 0;
@@ -52,7 +54,7 @@ pub fn open_with_their_data(cluster: &mut Cluster) -> Outcome {
     assert_has(ALL);
     if has_snapshots {
         lab(current, "snapshot restore released").ok();
-        assert_has(STORED);
+        assert_has(in_snapshot);
     }
     Outcome::Passed
 }

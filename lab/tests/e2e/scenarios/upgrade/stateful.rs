@@ -1,4 +1,4 @@
-//! Upgrades from feature levels 2 and 3, with a volume, a custom resource, a token and backups,
+//! Upgrades from feature level 2 and later, with a volume, a custom resource, a token and backups,
 //! on a lab that the release made.
 
 use std::{fs, path::Path, process::Command};
@@ -12,7 +12,6 @@ use crate::{
     harness::Outcome,
 };
 
-const RELEASED_LEVEL: u32 = 2;
 const CURL: &str = "/usr/bin/curl";
 const NOTE: &str = "written by the release";
 const OBJECTS: &str = "
@@ -39,7 +38,7 @@ spec:
 
 /// The worker's new agent and new followers work under the released leader.
 pub fn old_leader(cluster: &mut Cluster) -> Outcome {
-    let Some(mut state) = State::begin(cluster, RELEASED_LEVEL) else {
+    let Some(mut state) = State::begin(cluster) else {
         return Outcome::Skipped(format!("{CURL} is missing"));
     };
     for node in [WORKER, "n2", "n3"] {
@@ -52,13 +51,13 @@ pub fn old_leader(cluster: &mut Cluster) -> Outcome {
     state.check_with_leader("n1");
     state.upgrade.grandfathered_workload_gets_pods();
     state.backups_include_volumes();
-    state.upgrade.downgrade_is_refused("n3", RELEASED_LEVEL);
+    state.upgrade.downgrade_is_refused("n3");
     Outcome::Passed
 }
 
 /// The released agent and a released follower work under a new leader.
 pub fn new_leader(cluster: &mut Cluster) -> Outcome {
-    let Some(mut state) = State::begin(cluster, RELEASED_LEVEL) else {
+    let Some(mut state) = State::begin(cluster) else {
         return Outcome::Skipped(format!("{CURL} is missing"));
     };
     for node in ["n1", "n2"] {
@@ -96,7 +95,7 @@ pub fn new_leader(cluster: &mut Cluster) -> Outcome {
 
 /// Either release leads the other, and the released daemons run on what the current ones have written.
 pub fn rollback(cluster: &mut Cluster) -> Outcome {
-    let Some(mut state) = State::begin(cluster, 3) else { return Outcome::Skipped(format!("{CURL} is missing")) };
+    let Some(mut state) = State::begin(cluster) else { return Outcome::Skipped(format!("{CURL} is missing")) };
     for node in ["n2", WORKER] {
         state.upgrade.node(node);
     }
@@ -107,7 +106,7 @@ pub fn rollback(cluster: &mut Cluster) -> Outcome {
         assert!(state.verify(reader).ok().contains("1 volume,"));
     }
     state.upgrade.cli(new, Some("n2"), &["cluster", "rotate", "encryption-key"]).ok();
-    // n3 keeps the cluster at level 3.
+    // n3 keeps the cluster at its level.
     state.upgrade.node("n1");
     state.check_with_leader("n2");
 
@@ -115,7 +114,7 @@ pub fn rollback(cluster: &mut Cluster) -> Outcome {
         state.upgrade.roll_back(node);
     }
     state.check_with_leader("n1");
-    // The released agent has no NodeCaptures service.
+    // An agent of level 3 has no NodeCaptures service.
     assert!(state.backup(&state.upgrade.new_cli, "n1", &["--volumes"]).ok().contains("and 1 volume of"));
     state.check_with_leader("n2");
 
@@ -123,7 +122,7 @@ pub fn rollback(cluster: &mut Cluster) -> Outcome {
         state.upgrade.node(node);
     }
     state.upgrade.wait_for_feature_level();
-    state.upgrade.downgrade_is_refused("n3", 3);
+    state.upgrade.downgrade_is_refused("n3");
     Outcome::Passed
 }
 
@@ -133,9 +132,9 @@ struct State<'a> {
 }
 
 impl<'a> State<'a> {
-    fn begin(cluster: &'a Cluster, level: u32) -> Option<Self> {
+    fn begin(cluster: &'a Cluster) -> Option<Self> {
         fs::metadata(CURL).ok()?;
-        let upgrade = Upgrade::begin(cluster, level);
+        let upgrade = Upgrade::begin(cluster);
         cluster.apply("objects.yaml", OBJECTS);
         let widget =
             json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "first"}, "size": 3});
