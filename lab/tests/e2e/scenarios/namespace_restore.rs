@@ -9,8 +9,10 @@ use crate::{
     images::{self, Builder},
 };
 
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "one_namespace_is_restored_and_the_others_stay_current", body: one_namespace }];
+pub const LONG: &[Scenario] = &[
+    Scenario { name: "one_namespace_is_restored_and_the_others_stay_current", body: one_namespace },
+    Scenario { name: "a_namespace_is_copied_and_its_restore_outlives_the_command", body: copy_and_dead_command },
+];
 
 const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "correct horse battery");
 const PODS: [&str; 3] = ["db-0", "db-1", "bare"];
@@ -124,5 +126,50 @@ fn one_namespace(_: &mut Cluster) -> Outcome {
     restore_and_check(cluster);
     cluster.trellis(&["delete", "namespace", "shop", "--wait=false"]).ok();
     restore_and_check(cluster);
+    Outcome::Passed
+}
+
+fn copy_and_dead_command(_: &mut Cluster) -> Outcome {
+    let cluster = &Cluster::up_named("a", &["--control-planes", "1", "--workers", "1"], &[]).unwrap();
+    images::import(cluster, &[Builder::new("busybox")]);
+    deploy(cluster, "shop");
+    cluster.trellis(&["-n", "shop", "create", "service", "nodeport", "db", "--tcp=5432"]).ok();
+    let write = |namespace: &str, note: &str| {
+        for pod in PODS {
+            shell(cluster, namespace, pod, &format!("test -s /data/starts; echo {note} >/data/note"));
+        }
+    };
+    write("shop", "old");
+    with_backup(cluster, "backup", &["--volumes"]).ok();
+    write("shop", "new");
+
+    with_backup(cluster, "restore", &["--only-namespace", "shop", "--as", "drill", "--yes"]).ok();
+    for pod in PODS {
+        assert_eq!(shell(cluster, "drill", pod, "cat /data/note"), "old\n", "{pod}");
+    }
+    let node_port = |namespace| {
+        cluster.trellis(&["-n", namespace, "get", "service", "db", "-o", "jsonpath={.spec.ports[0].nodePort}"]).ok()
+    };
+    assert_ne!(node_port("drill"), node_port("shop"));
+    write("drill", "copy");
+    cluster.trellis(&["delete", "namespace", "drill"]).ok();
+    for pod in PODS {
+        assert_eq!(shell(cluster, "shop", pod, "cat /data/note /data/starts"), "new\n[ old]\n", "{pod}");
+    }
+
+    cluster.trellis(&["-n", "shop", "create", "configmap", "newer"]).ok();
+    interrupt_restore(cluster);
+    let status = cluster.trellis(&["cluster", "restore-status"]).ok();
+    assert!(status.contains("its controllers are paused"), "{status}");
+    let refused = cluster.trellis(&["cluster", "restore-cancel"]);
+    assert!(refused.code != 0 && refused.stderr.contains("--force"), "{refused:?}");
+    let resumed = wait::until("the leader to resume the controllers", LIMIT * 3, || {
+        let status = cluster.trellis(&["cluster", "restore-status"]).ok();
+        if status.contains("was restored except for the Pods") { Ok(()) } else { Err(status) }
+    });
+    resumed.unwrap();
+    for pod in ["db-0", "db-1"] {
+        assert_eq!(shell(cluster, "shop", pod, "cat /data/note"), "old\n", "{pod}");
+    }
     Outcome::Passed
 }
