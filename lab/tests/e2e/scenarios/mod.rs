@@ -69,6 +69,7 @@ mod virtual_ips;
 mod volume_backup;
 mod volume_binding;
 mod volume_transfer;
+mod volume_trash;
 mod webhooks;
 mod why;
 mod wires;
@@ -86,6 +87,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (lab_snapshots::SCENARIOS, lab_snapshots::LONG),
     (volume_binding::SCENARIOS, volume_binding::LONG),
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
+    (volume_trash::SCENARIOS, volume_trash::LONG),
     (volume_backup::SCENARIOS, volume_backup::LONG),
     (&[], namespace_restore::LONG),
     (dashboard::SCENARIOS, dashboard::LONG),

@@ -10,6 +10,7 @@ use trellis_proto::api::volume_trash_client::VolumeTrashClient;
 use trellis_proto::api::{
     ListTrashReply, ListTrashRequest, PurgeTrashRequest, TrashEntry, UndeleteItem, UndeleteRequest,
 };
+use trellis_proto::status::with_details;
 
 use super::progress::size;
 use super::{CALL_TIMEOUT, claim_name, contents};
@@ -214,7 +215,10 @@ fn select<'a>(trash: &'a ListTrashReply, name: &str, namespace: &str) -> Result<
     let nodes: Vec<_> = trash.unreachable.iter().map(|node| node.node.as_str()).collect();
     Err(match nodes.as_slice() {
         [] => Status::not_found(format!("{missing}; see `trellis volume trash -A`")).into(),
-        nodes => Status::unavailable(format!("{missing}, unless it is on node {}", nodes.join(" or "))).into(),
+        nodes => {
+            let message = format!("{missing}, unless it is on node {}", nodes.join(" or "));
+            with_details(Code::Unavailable, message, "ServiceUnavailable", Vec::new()).into()
+        }
     })
 }
 
