@@ -145,15 +145,18 @@ impl From<Summary> for VolumeSummary {
 
 fn status(prefix: &str, error: &TransferError) -> Status {
     let (code, reason) = match error {
-        TransferError::Store(StoreError::Missing(_)) | TransferError::NotStaged | TransferError::NotInTrash => (Code::NotFound, "NotFound"),
+        TransferError::Store(StoreError::Missing(_)) | TransferError::NotStaged | TransferError::NotInTrash => {
+            (Code::NotFound, "NotFound")
+        }
         TransferError::Archive(ArchiveError::File { .. } | ArchiveError::Spool(_))
         | TransferError::Store(_)
         | TransferError::Kernel(_)
         | TransferError::Freeze { .. }
         | TransferError::File(_) => (Code::Internal, "InternalError"),
-        TransferError::Stalled(_) | TransferError::Disconnected | TransferError::Stopping | TransferError::TrashPolicy(_) => {
-            (Code::FailedPrecondition, "ServiceUnavailable")
-        }
+        TransferError::Stalled(_)
+        | TransferError::Disconnected
+        | TransferError::Stopping
+        | TransferError::TrashPolicy(_) => (Code::FailedPrecondition, "ServiceUnavailable"),
         TransferError::BadRequest(_) | TransferError::Archive(_) => (Code::InvalidArgument, "BadRequest"),
         _ => (Code::FailedPrecondition, "Conflict"),
     };

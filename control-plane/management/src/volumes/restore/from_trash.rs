@@ -76,7 +76,9 @@ impl VolumeOps {
                 return Ok(());
             }
             match record.volumes.values().find(|entry| entry.delay.is_some_and(|delay| delay != Delay::Waiting)) {
-                Some(failing) if failing_since.get_or_insert_with(Instant::now).elapsed() > stretched(FAILURE_TIMEOUT) => {
+                Some(failing)
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() > stretched(FAILURE_TIMEOUT) =>
+                {
                     return Err(Refusal::UndeleteFailed(format!("claim {}: {}", failing.claim, failing.message)).into());
                 }
                 Some(_) => {}

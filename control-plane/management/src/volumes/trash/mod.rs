@@ -96,9 +96,6 @@ impl VolumeOps {
         namespace: &str,
         access: TrashAccess,
     ) -> Result<Vec<TrashEntry>, VolumeError> {
-        if namespace.is_empty() {
-            return Err(ApiError::BadRequest("the Namespace is missing".to_owned()).into());
-        }
         let mut entries = self.trash_of(node, namespace).await?;
         entries.retain(|entry| self.may_use(entry, access));
         Ok(entries)

@@ -96,8 +96,12 @@ mod tests {
     use super::*;
 
     fn entry(node: &str, capacity: &str, size_limited: bool, node_path: &str) -> TrashEntry {
-        let spec =
-            TrashedVolumeSpec { capacity: capacity.into(), size_limited, node_path: node_path.into(), ..<_>::default() };
+        let spec = TrashedVolumeSpec {
+            capacity: capacity.into(),
+            size_limited,
+            node_path: node_path.into(),
+            ..<_>::default()
+        };
         TrashEntry { id: "1".into(), node: node.into(), namespace: "shop".into(), spec: Some(spec), ..<_>::default() }
     }
 

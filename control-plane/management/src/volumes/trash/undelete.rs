@@ -219,7 +219,9 @@ impl VolumeOps {
 fn validate(request: &UndeleteRequest) -> Result<(), ApiError> {
     let count = request.items.len();
     if !(1..=MAX_UNDELETED_VOLUMES).contains(&count) {
-        return Err(ApiError::BadRequest(format!("an undelete takes 1 to {MAX_UNDELETED_VOLUMES} entries, not {count}")));
+        return Err(ApiError::BadRequest(format!(
+            "an undelete takes 1 to {MAX_UNDELETED_VOLUMES} entries, not {count}"
+        )));
     }
     let (mut ids, mut claims) = (BTreeSet::new(), BTreeSet::new());
     for item in &request.items {
