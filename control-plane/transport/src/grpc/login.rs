@@ -26,6 +26,7 @@ const SELF_AUTHORIZING: &[&str] = &[
     "Volumes/",
     "VolumeTrash/",
     "Restores/",
+    "RestoreChecks/CheckOrigin",
     "Access/Review",
     "Access/RequestToken",
     "Cluster/Status",
