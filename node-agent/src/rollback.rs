@@ -1,4 +1,4 @@
-//! Undoes what the previous release's agent would neither maintain nor clean up. Pods keep running.
+//! Undoes what an older agent would neither maintain nor clean up. Pods keep running.
 
 use std::path::Path;
 

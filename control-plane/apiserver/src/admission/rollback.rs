@@ -1,5 +1,5 @@
-//! Refuses values that the previous release considers invalid, as long as the cluster can return to it. That release could
-//! read such an object, but not update it.
+//! Refuses values that the release of feature level 3 considers invalid, as long as the cluster can return to it. That
+//! release could read such an object, but not update it.
 
 use trellis_model::AnyObject;
 use trellis_model::k8s_openapi::api::core::v1::{PodSpec, ResourceQuotaSpec};
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_values_that_the_previous_release_refuses_are_new() {
+    fn only_values_that_level_3_refuses_are_new() {
         for (name, scope, seconds, is_new) in
             [("a1", "Terminating", 0, false), ("1a", "VolumeAttributesClass", -1, true)]
         {
