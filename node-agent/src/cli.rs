@@ -22,6 +22,7 @@ const STACK_BYTES: usize = 2 << 20;
 /// Makes this node's Pods as the control plane wants them, and reports them.
 #[derive(Parser)]
 #[command(name = "trellis-node-agent", version = trellis_proto::version::program())]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the comments are help text")]
 struct Arguments {
     /// Where node.json and pki/ lie.
     #[arg(long, env = "TRELLIS_CONFIG_DIR", default_value = "/etc/trellis")]

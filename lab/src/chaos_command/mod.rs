@@ -23,6 +23,7 @@ use self::{
 };
 
 #[derive(Subcommand, Debug)]
+#[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "the comments are help text")]
 pub enum Chaos {
     /// Kill and restart nodes, one at a time, while sending requests to an application
     ///

@@ -1,6 +1,6 @@
 //! Atomic file replacement: write a temporary file, then rename it over the target.
 //!
-//! [`write`] covers the common case. Use [`AtomicFile`] to stream the content, set an owner, choose the temporary name
+//! [`write()`] covers the common case. Use [`AtomicFile`] to stream the content, set an owner, choose the temporary name
 //! or skip the syncs. The crate has no dependencies, so that even the shim can use it.
 
 use std::fs::{self, File, Permissions};

@@ -2,7 +2,7 @@
 //!
 //! clap accepts a global flag on every command. Each program therefore has a table of [`Rule`]s that says, for every
 //! command and every flag that it inherits, whether the flag is accepted, gets a warning or is refused. An inherited
-//! flag without a rule is refused, and [`audit`] reports it in the program's tests. Rules with a condition cover a
+//! flag without a rule is refused, and [`audit()`] reports it in the program's tests. Rules with a condition cover a
 //! command's own flags in the modes that do not use them.
 //!
 //! Only the command line counts: a default or an environment variable never causes a warning or a refusal.
