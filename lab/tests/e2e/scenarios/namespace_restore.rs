@@ -126,6 +126,12 @@ fn one_namespace(_: &mut Cluster) -> Outcome {
     restore_and_check(cluster);
     cluster.trellis(&["delete", "namespace", "shop", "--wait=false"]).ok();
     restore_and_check(cluster);
+    cluster.trellis(&["delete", "namespace", "shop"]).ok();
+    cluster.trellis(&["create", "namespace", "shop"]).ok();
+    let uid = || cluster.trellis(&["get", "namespace", "shop", "-o", "jsonpath={.metadata.uid}"]).ok();
+    let newer = uid();
+    restore_and_check(cluster);
+    assert_ne!(uid(), newer);
     Outcome::Passed
 }
 

@@ -80,7 +80,7 @@ pub async fn restore(
     if level < needed {
         return Err(ApiError::Precondition(format!(
             "{action} a Namespace needs feature level {needed}, but the cluster is at level {level}: upgrade every \
-             control-plane member"
+             control-plane member, and finalize the upgrade"
         )));
     }
     let (snapshot, ops) = (SyncIoBridge::new(StreamReader::new(snapshot)), ops.clone());
@@ -303,6 +303,7 @@ fn plan_stage(
             }
             let mut plan = plan::plan(input, wanted);
             plan.report.warnings.append(&mut report.warnings);
+            plan.report.blockers.extend(check_dependents(store, input));
             if !matches!(stage, Stage::Plan | Stage::CreateVolumes) {
                 check_staged(&mut plan, input.options);
             }
@@ -320,6 +321,18 @@ fn plan_stage(
         report.blockers.push(format!("Namespace {} was deleted during the restore", input.saved.name));
     }
     Ok((RunNamespaceRestoreReply { plan: Some(report), expected }, separately(writes)))
+}
+
+/// The garbage collector would delete what the Namespace owns elsewhere, once it has the backup's UID.
+fn check_dependents(store: &Store, input: &Input<'_>) -> Option<String> {
+    let (name, dependents) = (&input.saved.name, store.by_owner(input.replaced_namespace_uid()?));
+    let key = &dependents.iter().find(|stored| stored.key.namespace != *name)?.key;
+    let place = if key.namespace.is_empty() { String::new() } else { format!(" in Namespace {}", key.namespace) };
+    Some(format!(
+        "{} {}{place} would be deleted with its owner, the present Namespace {name}, which is not the backup's; remove \
+         its owner reference first",
+        key.kind, key.name
+    ))
 }
 
 fn check_staged(plan: &mut Plan, options: &NamespaceRestoreOptions) {

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_apiserver::admission::{has_finalizers, restored_services, set_propagation};
-use trellis_model::storage::CLAIM_PROTECTION;
+use trellis_model::storage::{self, CLAIM_PROTECTION};
 use trellis_model::{AnyObject, Resource, batch, virtual_ip};
 use trellis_proto::api::namespace_restore_change::Action;
 use trellis_proto::api::{NamespaceRestoreChange, NamespaceRestoreOptions, NamespaceRestorePlan};
@@ -25,6 +25,15 @@ pub(super) struct Input<'a> {
     pub can_pause: bool,
     pub now: Timestamp,
     pub new_uid: fn() -> String,
+}
+
+impl Input<'_> {
+    /// The UID of a Namespace that only has the name of the backup's. The restore replaces it, because the UID decides
+    /// whose trash the restored RoleBindings give access to. A cluster that cannot pause has no trash.
+    pub fn replaced_namespace_uid(&self) -> Option<&str> {
+        let (saved, existing) = (self.saved.namespace.as_ref()?, self.current.namespace.as_ref()?);
+        (self.can_pause && self.saved.copy_of.is_none() && saved.uid() != existing.uid()).then(|| existing.uid())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -106,6 +115,14 @@ impl Plan {
         for node in options.node_map.values().filter(|node| !current.ready_nodes.contains(*node)) {
             self.report.blockers.push(format!("--map-node: the cluster has no Ready node {node:?}"));
         }
+        let knows = |contents: &Contents, node: &str| {
+            contents.cluster_uid(Resource::Node, node).is_some()
+                || contents.volumes.values().any(|volume| storage::provisioned_on(volume) == Some(node))
+        };
+        for node in options.node_map.keys().filter(|node| !knows(saved, node) && !knows(current, node)) {
+            let why = format!("neither the backup nor the cluster has a node {node:?}");
+            self.report.warnings.push(format!("--map-node has no effect: {why}"));
+        }
     }
 
     fn restore_namespace(&mut self, input: &Input<'_>) {
@@ -129,6 +146,15 @@ impl Plan {
         let mut restored = existing.clone();
         restored.meta_mut().labels.clone_from(&saved.meta().labels);
         restored.meta_mut().annotations.clone_from(&saved.meta().annotations);
+        if input.replaced_namespace_uid().is_some() {
+            restored.meta_mut().uid.clone_from(&saved.meta().uid);
+            restored.meta_mut().creation_timestamp.clone_from(&saved.meta().creation_timestamp);
+            self.report.warnings.push(format!(
+                "Namespace {} is not the one in the backup, and gets that one's UID; only administrators keep access \
+                 to its present trash",
+                existing.name()
+            ));
+        }
         if restored != existing {
             self.report.changes.push(change(Action::Replace, &restored));
         }

@@ -200,6 +200,31 @@ async fn objects_return_with_their_owners_under_another_key() {
 }
 
 #[tokio::test]
+async fn a_newer_namespace_of_the_same_name_gets_the_backups_uid() {
+    let cluster = Cluster::with_shop();
+    let mut backup = cluster.backup(&[]);
+    cluster.put(Resource::Namespace, "shop", json!({"metadata": {"uid": "newer"}}));
+    let owner = json!({"apiVersion": "v1", "kind": "Namespace", "name": "shop", "uid": "newer"});
+    cluster.put(Resource::ClusterRole, "owned", json!({"metadata": {"ownerReferences": [owner]}}));
+    cluster.assert_refused(&backup, "ClusterRole owned would be deleted").await;
+
+    cluster.delete(Resource::ClusterRole, "owned");
+    assert!(cluster.replace(&mut backup).await.warnings.concat().contains("its present trash"));
+    assert_eq!(cluster.get(Resource::Namespace, "shop")["metadata"]["uid"], "shop");
+    assert_eq!(cluster.replace(&mut backup).await.warnings, [""; 0]);
+}
+
+#[tokio::test]
+async fn mapping_an_unknown_node_gets_a_warning() {
+    let cluster = Cluster::with_shop();
+    let mut backup = cluster.backup(&[]);
+    cluster.delete(Resource::Node, "n1");
+    backup.options.node_map.extend(["n1", "n9"].map(|old| (old.to_owned(), "n2".to_owned())));
+    let warnings = cluster.step(&backup, Step::Plan).await.unwrap().warnings;
+    assert!(matches!(&warnings[..], [one] if one.contains("\"n9\"")), "{warnings:?}");
+}
+
+#[tokio::test]
 async fn a_service_account_token_is_not_put_back() {
     let (cluster, secret) = (Cluster::with_shop(), Resource::Secret);
     cluster.put(secret, "robot", token_secret(&issued_token()));

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use trellis_apiserver::auth::Caller;
 use trellis_apiserver::ops::{ApiError, now_millis};
 use trellis_apiserver::settings;
+use trellis_model::backup::paused_by;
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::settings::VOLUME_TRASH_TTL;
 use trellis_model::storage::trash::FEATURE_LEVEL;
@@ -106,7 +107,9 @@ impl VolumeOps {
             return true;
         }
         let namespace = snapshot::get::<Namespace>(self.ops().store(), "", &entry.namespace);
-        namespace.is_some_and(|namespace| namespace.uid() == entry.namespace_uid)
+        // A restore writes the Namespace's UID before its RoleBindings.
+        let settled = namespace.filter(|namespace| paused_by(&namespace.object).is_none());
+        settled.is_some_and(|namespace| namespace.uid() == entry.namespace_uid)
     }
 
     fn has_trash(&self, node: &str) -> bool {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
 use trellis_model::Resource;
+use trellis_model::backup::paused_by;
 use trellis_model::storage::trash::{self, FEATURE_LEVEL, NAMESPACE_UID};
 use trellis_model::storage::{self, LOCAL_PROVISIONER};
 use trellis_store::WatchFilter;
@@ -52,7 +53,9 @@ async fn annotate(ops: &VolumeOps, name: &str) -> Result<(), VolumeError> {
         let namespace = claim_of(&volume).and_then(|(namespace, _)| snapshot::get::<Namespace>(store, "", &namespace));
         // The claim is read last: if it still exists, that was its Namespace and not a successor.
         let Some(namespace) = namespace.filter(|_| ops.has_its_claim(&volume)) else { return Ok(()) };
-        if trash::namespace_uid(&volume.object) != Some(namespace.uid()) {
+        // A restore may have given the Namespace another UID, and not have removed the former owner's claims yet.
+        let is_restoring = paused_by(&namespace.object).is_some();
+        if trash::namespace_uid(&volume.object).is_none_or(|owner| owner != namespace.uid() && !is_restoring) {
             transaction.update(&volume, |object| {
                 let annotations = object.metadata.annotations.get_or_insert_default();
                 annotations.insert(NAMESPACE_UID.to_owned(), namespace.uid().to_owned());
