@@ -19,7 +19,7 @@ mod recover;
 mod replace;
 mod restore;
 mod restore_namespace;
-mod restore_status;
+pub(super) mod restore_status;
 mod restore_volumes;
 mod rotate;
 mod salvage;

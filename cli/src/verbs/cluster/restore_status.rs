@@ -93,7 +93,7 @@ pub(super) async fn cancel_and_wait(
 }
 
 /// `None` from a control plane of an earlier release.
-pub(super) async fn get(session: &Session) -> Result<Option<RestoreStatus>, CliError> {
+pub async fn get(session: &Session) -> Result<Option<RestoreStatus>, CliError> {
     match session.conn()?.call(|chan| async move { RestoresClient::new(chan).get(GetRestoreRequest {}).await }).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(None),
         reply => Ok(Some(reply?.into_inner())),
@@ -106,6 +106,10 @@ pub(super) fn unsupported() -> CliError {
 
 pub(super) fn is_in_progress(status: &RestoreStatus) -> bool {
     !matches!(status.phase(), Phase::None | Phase::Completed | Phase::Cancelled)
+}
+
+pub fn is_undelete(status: &RestoreStatus) -> bool {
+    status.backup.starts_with("trash ")
 }
 
 fn to_json(status: &RestoreStatus) -> Value {
@@ -146,7 +150,7 @@ fn to_text(status: &RestoreStatus) -> String {
         text += &format!(
             "\nIf its command has ended, run `trellis cluster restore FILE --only-namespace {namespace}` again.\n"
         );
-    } else if is_in_progress(status) && status.backup.starts_with("trash ") {
+    } else if is_in_progress(status) && is_undelete(status) {
         text += "\nThis is an undelete. If its command has failed, repeat `trellis volume undelete`.\n";
     } else if is_in_progress(status) || !pending.is_empty() {
         text += &format!("\nIf its command has ended, continue the restore with `{CONTINUE}`.\n");

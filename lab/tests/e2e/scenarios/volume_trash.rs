@@ -124,6 +124,7 @@ fn undo(cluster: &mut Cluster) -> Outcome {
     assert_eq!((shop.rows("data"), shop.trash()), ("first".to_owned(), vec![format!("data {A} Import")]));
     shop.refused("volume undelete data", "pass --replace");
     shop.run(undo_of(&imported)).ok();
+    shop.refused("volume undelete data --replace", "may have been undeleted already");
     assert_eq!((shop.rows("data"), shop.trash()), ("second".to_owned(), vec![format!("data {A} Restore")]));
 
     shop.delete("data");

@@ -1,6 +1,7 @@
 //! `volume trash`, `volume undelete` and `volume purge`.
 
 mod listing;
+mod newest;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -96,16 +97,24 @@ pub(super) async fn undelete(session: &Session, args: &UndeleteArgs) -> Result<(
     let mut items = Vec::new();
     for name in &args.names {
         let matching = select(&trash, name, namespace)?;
-        let TrashEntry { id, node, claim, .. } = matching[0].clone();
+        let entry @ TrashEntry { id, node, claim, .. } = matching[0];
+        let target = args.new_name.as_deref().map_or(claim.as_str(), claim_name);
+        if id != name {
+            newest::check_listed_fully(&trash, entry)?;
+            if args.replace {
+                newest::check_not_repeated(session, entry, target).await?;
+            }
+        }
         if matching.len() > 1 {
             let note = format!("Claim {claim} has {} entries in the trash; taking the newest, {id}.", matching.len());
             eprintln!("{}", escaped(&note));
         }
-        let claim = args.new_name.as_deref().map_or(claim, |name| claim_name(name).to_owned());
-        if args.replace {
-            bind_if_waiting(session, &claim, &node).await?;
+        items.push(UndeleteItem { id: id.clone(), node: node.clone(), claim: target.to_owned() });
+    }
+    if args.replace {
+        for item in &items {
+            bind_if_waiting(session, &item.claim, &item.node).await?;
         }
-        items.push(UndeleteItem { id, node, claim });
     }
     let request = &UndeleteRequest { namespace: namespace.clone(), items, replace: args.replace };
     let call = |chan| async move { VolumeTrashClient::new(chan).undelete(request.clone()).await };
