@@ -51,7 +51,7 @@ pub fn main(version: &'static str) -> ExitCode {
     }
     let mut command = cli::command();
     let words = switches::plain(&command, std::env::args_os().collect());
-    let parsed = command.try_get_matches_from_mut(words).and_then(|m| Ok((cli::Cli::from_arg_matches(&m)?, m)));
+    let parsed = command.try_get_matches_from_mut(&words).and_then(|m| Ok((cli::Cli::from_arg_matches(&m)?, m)));
     let (cli, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(e) => {
@@ -68,7 +68,7 @@ pub fn main(version: &'static str) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let result = flags::check(&command, &matches).and_then(|warnings| {
+    let result = flags::check(&command, &words, &matches).and_then(|warnings| {
         session::warn(&warnings);
         runtime.block_on(cli.run())
     });

@@ -3,17 +3,22 @@
 //! A flag that would be ignored is refused if the command would then do more or something else than was asked.
 //! Otherwise it gets a warning, since scripts pass `-n` or `--config` to every call, or nothing if kubectl ignores it too.
 
+mod repeated;
 #[cfg(test)]
 mod tests;
+
+use std::ffi::OsString;
 
 use clap::{ArgMatches, Command};
 use trellis_flag_rules::{Invocation, Rule};
 
 use crate::error::CliError;
 
-/// Returns a warning for each flag that has no effect.
-pub fn check(program: &Command, matches: &ArgMatches) -> Result<Vec<String>, CliError> {
-    trellis_flag_rules::check(&rules(), program, matches).map_err(|refusal| CliError::Usage(refusal.to_string()))
+/// Returns a warning for each flag that has no effect. `matches` were parsed from `words`.
+pub fn check(program: &Command, words: &[OsString], matches: &ArgMatches) -> Result<Vec<String>, CliError> {
+    let overridden = repeated::check(program, words)?;
+    let unused = trellis_flag_rules::check(&rules(), program, matches);
+    Ok([overridden, unused.map_err(|refusal| CliError::Usage(refusal.to_string()))?].concat())
 }
 
 fn rules() -> Vec<Rule> {
@@ -26,7 +31,7 @@ const CONNECTION: &str = "--config --context";
 const CLUSTER_WIDE: &str =
     "cluster token create, cluster members, cluster add, cluster remove, cluster transfer-leader,
     cluster status, cluster settings, cluster settings get, cluster backups, cluster backup-status,
-    cluster restore-status, cluster restore-cancel, cluster replace, cluster rotate, cluster upgrade hold,
+    cluster restore-status, cluster replace, cluster rotate, cluster upgrade hold,
     cluster upgrade status, cluster upgrade finalize, cluster admin list, cluster admin create, cluster admin revoke,
     image import, image remove, image list, net tunnels, auth logout, auth credential, auth revoke-user";
 const SETS_UP_MACHINE: &str = "cluster init, cluster context";
@@ -57,7 +62,16 @@ const GLOBAL: &[Rule] = &[
     Rule::warn("config set-context", "--context", "name the context to change as the argument"),
     Rule::accept(CLUSTER_WIDE, CONNECTION),
     Rule::warn(CLUSTER_WIDE, "--namespace", "the command is not limited to a Namespace"),
-    Rule::accept("cluster backup, cluster restore, cluster settings set, cluster settings reset", CONNECTION),
+    Rule::accept(
+        "cluster backup, cluster restore, cluster restore-cancel, cluster settings set, cluster settings reset",
+        CONNECTION,
+    ),
+    Rule::refuse(
+        "cluster restore-cancel",
+        "--namespace",
+        "the command cancels the restores of every Namespace; see `trellis cluster restore-status`, and leave the flag \
+         out",
+    ),
     Rule::refuse(
         "cluster backup",
         "--namespace",

@@ -6,8 +6,9 @@ use crate::error::USAGE;
 
 fn checked(line: &str) -> Result<Vec<String>, CliError> {
     let mut program = command();
-    let matches = program.try_get_matches_from_mut(["trellis"].into_iter().chain(line.split(' '))).unwrap();
-    check(&program, &matches)
+    let words: Vec<OsString> = ["trellis"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+    let matches = program.try_get_matches_from_mut(&words).unwrap();
+    check(&program, &words, &matches)
 }
 
 #[test]
@@ -29,6 +30,7 @@ fn a_flag_that_cannot_narrow_or_redirect_a_command_is_refused() {
         ("cluster restore f --only-namespace shop --labels app=web", "--labels", "whole Namespace"),
         ("cluster backup f -n shop", "--namespace", "--only-namespace"),
         ("cluster backup --now -n shop", "--namespace", "--only-namespace"),
+        ("cluster restore-cancel -n other", "--namespace", "every Namespace"),
         ("cluster settings set a=b -n shop", "--namespace", "leave the flag out"),
         ("-n shop volume purge --all -A", "--namespace", "--all-namespaces"),
         ("--context staging cluster recover", "--context", "this machine"),
@@ -87,5 +89,38 @@ fn flags_with_an_effect_and_those_that_kubectl_ignores_pass_silently() {
         "net can-reach a b --probe --timeout 1s",
     ] {
         assert_eq!(checked(line).expect(line), [""; 0], "{line}");
+    }
+}
+
+#[test]
+fn a_repeated_flag_does_not_silently_change_what_is_restored_or_deleted() {
+    for line in [
+        "cluster restore f --only-namespace shop --only-namespace default -y",
+        "cluster restore f --only-namespace=shop --as a --as=b",
+        "volume undelete db --as a --as b",
+    ] {
+        let error = checked(line).expect_err(line);
+        assert!(error.exit_code() == USAGE && error.to_string().contains("takes one value"), "{line}: {error}");
+    }
+    for (line, flag) in [
+        ("delete pods -l a=b --selector=c=d", "--selector"),
+        ("delete pods -Ala=b -l=c=d", "--selector"),
+        ("-n delete delete pod a --wait=false -nshop", "--namespace"),
+        ("--context a volume --context b purge db", "--context"),
+        ("drain n1 --pod-selector a=b --pod-selector c=d", "--pod-selector"),
+    ] {
+        let warnings = checked(line).expect(line);
+        assert!(matches!(&warnings[..], [one] if one.starts_with(&format!("{flag} is given"))), "{line}: {warnings:?}");
+    }
+    for line in [
+        "cluster restore f --only-namespace shop --only-namespace=shop --map-node a=b --map-node c=d",
+        "-n shop delete -f a -f b -n=shop --timeout 1s --timeout 2s",
+        "-n a get pods -n b -l a=b -l c=d",
+    ] {
+        assert_eq!(checked(line).expect(line), [""; 0], "{line}");
+    }
+    let program = command();
+    for path in repeated::DESTRUCTIVE_COMMANDS {
+        assert!(path.split(' ').try_fold(&program, |parent, name| parent.find_subcommand(name)).is_some(), "{path}");
     }
 }
