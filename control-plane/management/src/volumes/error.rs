@@ -94,7 +94,8 @@ pub enum Refusal {
     #[error("the restore is not waiting for the data of volume {0}")]
     NotAwaitingData(String),
     #[error(
-        "a restore needs feature level {needed}, but the cluster is at level {level}: upgrade every control-plane member"
+        "a restore needs feature level {needed}, but the cluster is at level {level}: upgrade every \
+         control-plane member, and finalize the upgrade"
     )]
     RestoreLevel { needed: u32, level: u32 },
     #[error("claim {claim} is being moved to node {to}; wait, or run `trellis volume move {claim} --cancel`")]

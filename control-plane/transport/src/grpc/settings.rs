@@ -153,7 +153,9 @@ impl ClusterSettings for SettingsService {
                 && self.consensus.store().feature_level() < level
             {
                 let name = &change.name;
-                let why = format!("{name} needs feature level {level}; upgrade every control-plane member first");
+                let why = format!(
+                    "{name} needs feature level {level}; upgrade every control-plane member, and finalize the upgrade"
+                );
                 return Err(status(ApiError::Precondition(why)));
             }
         }
