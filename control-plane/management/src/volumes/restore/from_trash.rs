@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trellis_apiserver::auth::Caller;
+use trellis_model::storage;
 use trellis_proto::api::TrashEntry;
 use trellis_proto::patience::stretched;
 
@@ -11,11 +12,13 @@ use super::record::{Decision, Delay, Record, State};
 use super::requests::new_entry;
 use super::{nodes, plan};
 use crate::volumes::admission::annotate;
-use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, node_of};
+use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of};
 
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a step may keep failing before the caller is told.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How an agent's message shows ENOSPC.
+const NO_SPACE: &str = "(os error 28)";
 
 /// An entry of the trash, and the volume that gets its data.
 pub(in crate::volumes) struct TrashSource {
@@ -99,7 +102,8 @@ impl VolumeOps {
         let TrashSource { entry, volume, needs_space } = source;
         let target = nodes::staged(id, volume, fence)?;
         if *needs_space || !self.stage_by_renaming(entry, target.clone()).await? {
-            self.read_trash(entry, |archive| self.stage_on(node_of(volume), target, archive)).await?;
+            let copied = self.read_trash(entry, |archive| self.stage_on(node_of(volume), target, archive)).await;
+            copied.map_err(|error| explain_size_limit(error, &entry.id, volume))?;
         }
         let mark_staged = |record: &mut Record| {
             if awaits_data(record, id, source) {
@@ -111,6 +115,25 @@ impl VolumeOps {
     }
 }
 
+/// A node reports a full size-limited volume like a full disk. An entry's size does not tell beforehand whether it
+/// fits, because that of an image includes deleted files.
+fn explain_size_limit(error: VolumeError, entry_id: &str, volume: &Volume) -> VolumeError {
+    let is_full = matches!(error, VolumeError::Agent(_)) && error.to_string().contains(NO_SPACE);
+    let limit = volume.object.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage"));
+    match (claim_of(volume), limit) {
+        (Some((_, claim)), Some(limit)) if is_full && storage::is_size_limited(&volume.object) => {
+            let why = format!(
+                "entry {entry_id} does not fit into claim {claim}, which is limited to {}, or onto the disk of node {}; \
+                 expand the claim, or choose a new name with --as",
+                limit.0,
+                node_of(volume)
+            );
+            Refusal::UndeleteFailed(why).into()
+        }
+        _ => error,
+    }
+}
+
 fn new_record(description: String) -> Record {
     let id = trellis_proto::client::request_id();
     Record { id, backup: description, decision: Decision::Prepare, ..Record::default() }
@@ -119,4 +142,30 @@ fn new_record(description: String) -> Record {
 fn awaits_data(record: &Record, id: &str, source: &TrashSource) -> bool {
     let entry = record.volumes.get(source.volume.name());
     record.id == id && !record.is_cancelled() && entry.is_some_and(|entry| entry.state == State::AwaitingData)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::agents::AgentError;
+
+    #[test]
+    fn a_full_volume_is_explained_by_its_limit() {
+        for (errno, is_limited, names_limit) in [(28, true, true), (28, false, false), (5, true, false)] {
+            let mut annotations =
+                json!({storage::PROVISIONED_BY: storage::LOCAL_PROVISIONER, storage::SELECTED_NODE: "n1"});
+            if is_limited {
+                annotations[storage::ENFORCE_SIZE] = "true".into();
+            }
+            let object = json!({"metadata": {"name": "pv", "annotations": annotations},
+                "spec": {"capacity": {"storage": "8Mi"}, "claimRef": {"namespace": "shop", "name": "db"}}});
+            let volume = Volume { revision: 0, object: serde_json::from_value(object).unwrap() };
+            let status = tonic::Status::internal(std::io::Error::from_raw_os_error(errno).to_string());
+            let text = explain_size_limit(AgentError::Replied(status).into(), "e1", &volume).to_string();
+            assert_eq!(text.contains("claim db, which is limited to 8Mi"), names_limit, "{text}");
+        }
+    }
 }
