@@ -21,10 +21,11 @@ use trellis_proto::pki::{self, Key};
 use trellis_proto::recovery::{self, Manifest};
 use trellis_proto::tls::Credentials;
 use trellis_proto::version;
-use trellis_store::Versioned;
 use trellis_store::snapshot::Capture;
+use trellis_store::{Store, Versioned};
 
 use super::inventory::{self, Inventory};
+use super::namespace::pause;
 use super::volumes::GroupSender;
 use super::{FEATURE_LEVEL, Requester};
 use crate::agents::Agents;
@@ -112,7 +113,10 @@ impl Source {
             )));
         }
         let keys = KeyState::read(store)?;
+        // A restore may end just after the capture, or begin just before it.
+        refuse_if_half_restored(store, request)?;
         let capture = store.capture().without_history();
+        refuse_if_half_restored(store, request)?;
         let kind = (Resource::PersistentVolume.group(), Resource::PersistentVolume.name());
         let volumes = store.list(kind, None, None, 0, Some(capture.revision()));
         let volumes = volumes.map_err(|error| ApiError::Internal(format!("cannot list the volumes: {error}")))?;
@@ -257,6 +261,19 @@ impl Source {
         let Some(stored) = self.ops.store().get(&key_of(Resource::PersistentVolume, "", name)) else { return true };
         serde_json::from_slice(&stored.object.json).is_ok_and(|volume| storage::awaits_deletion(&volume))
     }
+}
+
+/// A stale backup is the last resort without a quorum, when no restore can be finished or cancelled.
+pub(super) fn refuse_if_half_restored(store: &Store, request: CreateBackupRequest) -> Result<(), ApiError> {
+    if request.stale {
+        return Ok(());
+    }
+    let with_newer_data = if request.volumes { restore::namespace_awaiting_swap(store)? } else { None };
+    let Some(namespace) = pause::half_restored(store)?.or(with_newer_data) else { return Ok(()) };
+    Err(ApiError::Precondition(format!(
+        "Namespace {namespace} is half restored, so a backup would mix two states; finish or cancel that restore \
+         first, see `trellis cluster restore-status`"
+    )))
 }
 
 pub(super) async fn send(out: &mpsc::Sender<Part>, part: Part) -> Result<(), BackupError> {

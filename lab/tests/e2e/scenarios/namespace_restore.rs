@@ -169,6 +169,8 @@ fn copy_and_dead_command(_: &mut Cluster) -> Outcome {
     assert!(status.contains("its controllers are paused"), "{status}");
     let refused = cluster.trellis(&["cluster", "restore-cancel"]);
     assert!(refused.code != 0 && refused.stderr.contains("--force"), "{refused:?}");
+    let mixed = with_backup(cluster, "backup", &["--volumes", "--force"]);
+    assert!(mixed.code == 4 && mixed.stderr.contains("shop is half restored"), "{mixed:?}");
     let resumed = wait::until("the leader to resume the controllers", LIMIT * 3, || {
         let status = cluster.trellis(&["cluster", "restore-status"]).ok();
         if status.contains("was restored except for the Pods") { Ok(()) } else { Err(status) }

@@ -97,7 +97,8 @@ impl Report<'_> {
     pub fn describe(&self) -> String {
         let namespace = self.namespace;
         let volume = |claim: &NamespaceRestoreClaim| {
-            format!("{namespace}/{} ({} on node {})", claim.name, claim.volume, claim.node)
+            let volume = if claim.volume.is_empty() { "a new volume" } else { &claim.volume };
+            format!("{namespace}/{} ({volume} on node {})", claim.name, claim.node)
         };
         let sections = [
             ("Create", self.objects(Action::Create)),

@@ -86,7 +86,7 @@ pub async fn restore(
     let (snapshot, ops) = (SyncIoBridge::new(StreamReader::new(snapshot)), ops.clone());
     let read = move || {
         let mut saved = upload::read(snapshot, &options, level)?;
-        let notes = copy_name.map(|name| copy::derive(&mut saved, &mut options, &name)).transpose()?;
+        let notes = copy_name.map(|name| copy::derive(ops.store(), &mut saved, &mut options, &name)).transpose()?;
         let id = (level >= PAUSE_FEATURE_LEVEL).then(|| random_uid().to_string());
         Ok(Restore { ops, options, saved, notes: notes.unwrap_or_default(), id })
     };
@@ -308,7 +308,11 @@ fn plan_stage(
                 check_staged(&mut plan, input.options);
             }
             let groups = match stage {
-                Stage::CreateVolumes => separately(plan.placeholders),
+                Stage::CreateVolumes => {
+                    // The later steps derive the names of a copy's volumes from its Namespace.
+                    let is_new_copy = input.saved.copy_of.is_some() && input.current.namespace.is_none();
+                    separately(plan.namespace.filter(|_| is_new_copy).into_iter().chain(plan.placeholders).collect())
+                }
                 Stage::Begin => vec![Vec::from_iter(plan.namespace)],
                 Stage::FreeAddresses => separately(plan.displaced),
                 Stage::WriteObjects => plan.groups,

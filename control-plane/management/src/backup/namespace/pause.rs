@@ -178,6 +178,12 @@ pub(in crate::backup) fn any_unfinished(store: &Store) -> bool {
     Stored::all(store).map_or(true, |all| all.iter().any(|stored| stored.record.is_unfinished()))
 }
 
+/// A Namespace that a restore has left between two states, and that a backup would therefore not bring back.
+pub(in crate::backup) fn half_restored(store: &Store) -> Result<Option<String>, ApiError> {
+    let is_mixed = |stored: &Stored| stored.record.is_paused() || stored.record.phase == Phase::Replacing;
+    Ok(Stored::all(store)?.into_iter().find(is_mixed).map(|stored| stored.namespace))
+}
+
 /// Ends the [`unfinished`] restores, and returns them.
 pub async fn cancel(ops: &Ops) -> Result<Vec<UnfinishedNamespaceRestore>, ApiError> {
     let restores = unfinished(ops).await?;

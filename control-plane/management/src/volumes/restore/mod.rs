@@ -54,6 +54,11 @@ pub(crate) fn needs_its_backup(store: &Store) -> bool {
     Record::read(store).map_or(true, is_unfinished) || marked.iter().any(|volume| awaits_restore(&volume.object))
 }
 
+/// The Namespace that has a backup's objects, while its volumes can still be read with their newer data.
+pub(crate) fn namespace_awaiting_swap(store: &Store) -> Result<Option<String>, ApiError> {
+    Ok(Record::read(store)?.namespace_awaiting_swap().map(str::to_owned))
+}
+
 /// The write that must precede the replacement of a Namespace's objects, unless it has been made.
 pub(crate) fn mark_objects_replaced(store: &Store) -> Result<Option<Op>, ApiError> {
     let (record, unchanged) = Record::read_for_update(store)?;

@@ -158,6 +158,14 @@ impl Record {
         self.slowest() < State::Restored
     }
 
+    /// From [`Decision::Stop`] on, the volumes refuse to be read.
+    pub fn namespace_awaiting_swap(&self) -> Option<&str> {
+        let is_before_stop = matches!(self.decision, Decision::StageOnly | Decision::Prepare);
+        let claim = self.volumes.values().find_map(|entry| entry.claim.split_once('/'));
+        let is_mixed = self.objects_replaced && self.is_in_progress() && is_before_stop;
+        claim.map(|(namespace, _)| namespace).filter(|_| is_mixed)
+    }
+
     pub fn commits(&self) -> u64 {
         self.earlier_commits + u64::from(self.decision == Decision::Commit)
     }

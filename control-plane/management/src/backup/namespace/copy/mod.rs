@@ -1,7 +1,8 @@
 //! Turns a Namespace of a backup into a copy under another name, which is then restored like any other.
 //!
 //! The copy must not share anything with the original, take its traffic or act on it. Every step of a restore derives
-//! the copy again, so UIDs and volume names are functions of the originals.
+//! the copy again, so UIDs and volume names are functions of the originals and of the copy's Namespace UID. That one is
+//! random, so a copy shares no token, volume or trash entry with a deleted copy of the same name.
 
 mod pods;
 mod traffic;
@@ -11,16 +12,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::rbac::v1::RoleBinding;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+use trellis_apiserver::admission::random_uid;
 use trellis_apiserver::ops::ApiError;
+use trellis_apiserver::ops::encode::key_of;
 use trellis_model::defaults::NAMESPACE_NAME_LABEL;
 use trellis_model::{AnyObject, Resource};
+use trellis_proto::api::namespace_restore_options::Step;
 use trellis_proto::api::{NamespaceRestoreClaim, NamespaceRestoreOptions, NamespaceRestorePlan};
+use trellis_store::Store;
 
 use super::contents::{Contents, key};
 use super::selection::{is_derived, retain_owners};
-use super::{dependencies, tokens};
+use super::{dependencies, tokens, writes};
 
 /// The annotation of a copied Namespace; the value is the name of the original.
 const COPY_OF: &str = "trellis.dev/copy-of";
@@ -33,6 +39,8 @@ pub(super) struct Notes {
     /// The backup's name of each of the copy's volumes.
     archives: BTreeMap<String, String>,
     claims_without_data: Vec<NamespaceRestoreClaim>,
+    /// The Namespace is created by a later step, so the volumes will get other names.
+    is_provisional: bool,
 }
 
 impl Notes {
@@ -40,6 +48,9 @@ impl Notes {
         for claim in &mut report.claims {
             if let Some(archive) = self.archives.get(&claim.archive) {
                 claim.archive.clone_from(archive);
+            }
+            if self.is_provisional {
+                claim.volume.clear();
             }
         }
         report.claims.extend(self.claims_without_data.iter().cloned());
@@ -51,8 +62,11 @@ impl Notes {
 pub(super) fn blocker(saved: &Contents, current: &Contents) -> Option<String> {
     let (original, existing) = (saved.copy_of.as_ref()?, current.namespace.as_ref()?);
     let copy_of = existing.meta().annotations.as_ref().and_then(|all| all.get(COPY_OF));
-    (copy_of != Some(original))
-        .then(|| format!("Namespace {} exists, and is not a copy of {original}; choose another name", saved.name))
+    if copy_of != Some(original) {
+        return Some(format!("Namespace {} exists, and is not a copy of {original}; choose another name", saved.name));
+    }
+    (saved.namespace.as_ref()?.uid() != existing.uid())
+        .then(|| format!("another run has created Namespace {} meanwhile", saved.name))
 }
 
 struct Copier<'a> {
@@ -65,14 +79,19 @@ struct Copier<'a> {
 
 /// Replaces `saved` by its copy, and the volumes in `options` by the copy's.
 pub(super) fn derive(
+    store: &Store,
     saved: &mut Contents,
     options: &mut NamespaceRestoreOptions,
     name: &str,
 ) -> Result<Notes, ApiError> {
     let original = saved.name.clone();
-    let all = saved.objects.values().chain(&saved.namespace);
-    let uids = all.map(|object| (object.uid().to_owned(), derive_uid(name, object.uid()))).collect();
-    let mut copier = Copier { original: &original, name, uids, notes: Notes::default() };
+    let existing = store.get(&key_of(Resource::Namespace, "", name)).map(|stored| stored.object.index.uid.clone());
+    let notes = Notes { is_provisional: existing.is_none() && options.step() == Step::Plan, ..Notes::default() };
+    let namespace_uid = existing.unwrap_or_else(|| random_uid().to_string());
+    let old_uids = saved.objects.values().map(AnyObject::uid);
+    let mut uids: BTreeMap<_, _> = old_uids.map(|uid| (uid.to_owned(), derive_uid(&namespace_uid, uid))).collect();
+    uids.extend(saved.namespace.as_ref().map(|namespace| (namespace.uid().to_owned(), namespace_uid.clone())));
+    let mut copier = Copier { original: &original, name, uids, notes };
 
     let cluster_uids: BTreeSet<&str> = saved.cluster.values().map(|stored| stored.object.index.uid.as_str()).collect();
     let (mut objects, mut volumes) = (BTreeMap::new(), BTreeMap::new());
@@ -90,7 +109,7 @@ pub(super) fn derive(
         objects.insert(key(&copy), copy);
     }
     if let Some(namespace) = &mut saved.namespace {
-        copier.rename(namespace);
+        copier.rename(namespace, namespace_uid);
     }
     options.archives = volumes.keys().cloned().collect();
     options.unused_volumes.clear();
@@ -100,8 +119,8 @@ pub(super) fn derive(
 }
 
 /// In the form of a UUID of version 8.
-fn derive_uid(namespace: &str, uid: &str) -> String {
-    let hex: String = Sha256::digest(format!("{namespace}/{uid}")).iter().map(|byte| format!("{byte:02x}")).collect();
+fn derive_uid(namespace_uid: &str, uid: &str) -> String {
+    let hex = trellis_proto::pki::hex(&Sha256::digest(format!("{namespace_uid}/{uid}"))[..]);
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
 }
 
@@ -110,10 +129,10 @@ impl Copier<'_> {
         self.notes.warnings.insert(format!("{} {} {text}", object.kind().name(), object.name()));
     }
 
-    fn rename(&mut self, namespace: &mut AnyObject) {
-        let uid = derive_uid(self.name, namespace.uid());
+    fn rename(&mut self, namespace: &mut AnyObject, uid: String) {
         let meta = namespace.meta_mut();
         (meta.name, meta.uid, meta.owner_references) = (Some(self.name.to_owned()), Some(uid), None);
+        meta.creation_timestamp = Some(Time(writes::now()));
         meta.annotations.get_or_insert_default().insert(COPY_OF.to_owned(), self.original.to_owned());
         let labels = meta.labels.get_or_insert_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), self.name.to_owned());

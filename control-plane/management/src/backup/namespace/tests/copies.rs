@@ -146,3 +146,31 @@ async fn a_copy_never_replaces_another_namespace() {
         cluster.assert_refused(&Backup { copy_name: Some(name.into()), ..cluster.backup(&[]) }, why).await;
     }
 }
+
+#[tokio::test]
+async fn a_copy_shares_no_uid_or_volume_with_a_deleted_copy() {
+    let cluster = Cluster::for_copy();
+    cluster.put(Resource::Namespace, "shop", json!({"metadata": {"creationTimestamp": PAST}}));
+    cluster.create(Resource::ServiceAccount, "robot", json!({}));
+    cluster.claim("db", "uid-db");
+    let objects =
+        [(Resource::ServiceAccount, "copy", "robot"), (CLAIM, "copy", "db"), (Resource::Namespace, "", "copy")];
+    let keys = objects.map(|(kind, namespace, name)| key_of(kind, namespace, name));
+    let copy = async || {
+        let volume = cluster.copy(&["pv-uid-db"]).await.claims[0].volume.clone();
+        let uids = keys.iter().map(|key| cluster.0.store().get(key).unwrap().object.index.uid.clone());
+        uids.chain([volume]).collect::<Vec<_>>()
+    };
+    let backup = Backup { copy_name: Some("copy".into()), ..cluster.backup(&["pv-uid-db"]) };
+    assert_eq!(cluster.step(&backup, Step::Plan).await.unwrap().claims[0].volume, "", "its name is not known yet");
+    assert!(cluster.get(Resource::Namespace, "copy").is_null());
+
+    let first = copy().await;
+    assert_ne!(cluster.get(Resource::Namespace, "copy")["metadata"]["creationTimestamp"], PAST);
+    assert_eq!(cluster.step(&backup, Step::Plan).await.unwrap().claims[0].volume, first[3]);
+    for key in &keys {
+        cluster.apply(Op::Delete { key: key.clone(), when: When::Always });
+    }
+    let second = copy().await;
+    assert!(second.iter().all(|value| !first.contains(value)), "{first:?} {second:?}");
+}

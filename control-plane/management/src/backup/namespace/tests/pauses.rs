@@ -5,9 +5,11 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use trellis_model::Typed as _;
 use trellis_model::backup::PAUSED_BY_RESTORE;
+use trellis_proto::api::CreateBackupRequest;
 
 use super::super::supervisor::Supervisor;
 use super::*;
+use crate::backup::stream::refuse_if_half_restored;
 
 impl Cluster {
     fn is_paused(&self) -> bool {
@@ -82,6 +84,25 @@ async fn a_cancelled_restore_does_not_continue() {
     assert_eq!(cancel(&cluster.0).await.unwrap()[0].namespace, "shop");
     assert!(!cluster.is_paused() && unfinished(&cluster.0).await.unwrap().is_empty());
     assert!(cluster.step(&backup, Step::CreatePods).await.unwrap().blockers[0].contains("was cancelled"));
+}
+
+#[tokio::test]
+async fn a_half_restored_namespace_is_not_backed_up() {
+    let cluster = Cluster::with_shop();
+    let check = |stale| refuse_if_half_restored(cluster.0.store(), CreateBackupRequest { stale, ..Default::default() });
+    let mut backup = cluster.backup(&[]);
+    cluster.replace(&mut backup).await;
+    assert!(check(false).unwrap_err().to_string().contains("Namespace shop is half restored"));
+    check(true).unwrap();
+    cluster.step(&backup, Step::CreatePods).await.unwrap();
+    check(false).unwrap();
+
+    for (phase, is_refused) in [(Phase::Stopping, false), (Phase::Replacing, true)] {
+        pause::edit(&cluster.0, "shop", |record| (record.phase, record.expired) = (phase, true)).await.unwrap();
+        assert_eq!(check(false).is_err(), is_refused, "timed out in {phase:?}");
+    }
+    cancel(&cluster.0).await.unwrap();
+    check(false).unwrap();
 }
 
 #[tokio::test]

@@ -152,3 +152,19 @@ fn an_aborted_restore_ends_and_opens_only_swapped_volumes() {
         assert_eq!((restore_of(&volume), awaits_restore(&volume)), (None, state < State::Swapped), "{state:?}");
     }
 }
+
+#[test]
+fn replaced_objects_meet_newer_data_until_the_pods_stop_or_the_restore_ends() {
+    for (objects_replaced, decision, state, expected) in [
+        (true, Decision::StageOnly, State::Staged, Some("shop")),
+        (true, Decision::Prepare, State::Staged, Some("shop")),
+        (false, Decision::StageOnly, State::Staged, None),
+        (true, CANCEL, State::Staged, None),
+        (true, Decision::Commit, State::Restored, None),
+        (true, Decision::StageOnly, State::Skipped, None),
+    ] {
+        let mut record = Record { objects_replaced, ..record(decision, [state; 2]) };
+        record.volumes.values_mut().for_each(|entry| entry.claim = "shop/db".into());
+        assert_eq!(record.namespace_awaiting_swap(), expected, "{decision:?} {state:?}");
+    }
+}
