@@ -89,7 +89,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-parity test-conformance test-vm test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-parity test-node-parity test-conformance test-vm test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -126,6 +126,12 @@ test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word s
 	@scripts/need build
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@scripts/with-kube-apiserver tests/parity/run $(TARGET)/debug $(SCENARIO)
+
+test-node-parity: ## Compare Pods with those of a real kubelet and containerd (SCENARIO=word, CACHE=dir; see docs/testing.md)
+	@scripts/need build
+	@scripts/need test-node-parity
+	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
+	@$(ROOT) tests/node-parity/run $(TARGET)/debug $(if $(CACHE),--cache $(CACHE)) $(if $(SCENARIO),"$(SCENARIO)")
 
 test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/testing.md)
 	@scripts/need build

@@ -1,8 +1,10 @@
 """A client for one API server that records a comparable form of each response."""
 import base64
+import copy
 import http.client
 import json
 import re
+import select
 import socket
 import ssl
 import subprocess
@@ -22,7 +24,8 @@ CHOSEN = re.compile(r"(uid|resourceVersion|Timestamp|Time|clusterIP|clusterIPs\[
 
 
 class Server:
-    def __init__(self, kubeconfig, apply_command):
+    def __init__(self, kubeconfig, apply_command, timeout=60):
+        self.timeout = timeout
         self.kubeconfig = kubeconfig
         self.apply_command = apply_command
         self.records = {}
@@ -43,19 +46,32 @@ class Server:
                 self.tls.load_cert_chain(pem.name)
         self.connection = http.client.HTTPConnection(self.url.netloc)
 
+    def another(self):
+        """A client with a connection of its own, for another thread."""
+        other = copy.copy(self)
+        other.connection = http.client.HTTPConnection(self.url.netloc)
+        return other
+
     def kubectl(self, *arguments, manifest=None):
         return run(["kubectl", "--kubeconfig", self.kubeconfig, *arguments], manifest)
 
-    def send(self, method, path, body=None, patch=None, **query):
-        """Returns the status code, the parsed body and the warnings."""
+    def request(self, method, path, body=None, patch=None, **query):
+        """Returns the response, which must be read before the next request."""
+        # An idle connection is readable once the server has closed it.
+        if self.connection.sock and select.select([self.connection.sock], [], [], 0)[0]:
+            self.connection.close()
         if self.connection.sock is None:
-            tcp = socket.create_connection((self.url.hostname, self.url.port), timeout=60)
+            tcp = socket.create_connection((self.url.hostname, self.url.port), timeout=self.timeout)
             tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.connection.sock = self.tls.wrap_socket(tcp, server_hostname=self.server_name)
         headers = {**self.headers, "Content-Type": CONTENT_TYPES.get(patch, patch or "application/json")}
         text = body if body is None or isinstance(body, str) else json.dumps(body, separators=(",", ":"))
         self.connection.request(method, f"{path}?{urllib.parse.urlencode(query)}", text, headers)
-        response = self.connection.getresponse()
+        return self.connection.getresponse()
+
+    def send(self, method, path, body=None, patch=None, **query):
+        """Returns the status code, the parsed body and the warnings."""
+        response = self.request(method, path, body, patch, **query)
         text = response.read()
         return response.status, json.loads(text) if text.startswith(b"{") else {}, response.headers.get_all("Warning", [])
 
