@@ -28,6 +28,16 @@ pub fn has_legacy_node_rules(pod: &Pod) -> bool {
     annotation.is_some_and(|value| value == "true")
 }
 
+/// The annotation of a Pod that its node treats as it did below feature level 5, wherever the kubelet's behavior could
+/// stop an application. The Pods of workloads from that time get it.
+pub const LEVEL_4_BEHAVIOR: &str = "trellis.dev/level-4-behavior";
+
+/// Whether the Pod's [`LEVEL_4_BEHAVIOR`] is `true`.
+pub fn has_level_4_behavior(pod: &Pod) -> bool {
+    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(LEVEL_4_BEHAVIOR));
+    annotation.is_some_and(|value| value == "true")
+}
+
 /// A Pod feature that an older node would ignore or fail on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -66,6 +76,8 @@ pub enum Capability {
     ContainerRestartRules,
     /// Keeps deleted and replaced volume data in a trash. No Pod requires it.
     VolumeTrash,
+    /// Enforces `recursiveReadOnly: Enabled`.
+    RecursiveReadOnlyMounts,
 }
 
 impl Capability {
@@ -88,6 +100,7 @@ impl Capability {
         Self::BidirectionalMounts,
         Self::ContainerRestartRules,
         Self::VolumeTrash,
+        Self::RecursiveReadOnlyMounts,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -109,6 +122,7 @@ impl Capability {
             Self::BidirectionalMounts => "BidirectionalMounts",
             Self::VolumeTransfer => "VolumeTransfer",
             Self::VolumeTrash => "VolumeTrash",
+            Self::RecursiveReadOnlyMounts => "RecursiveReadOnlyMounts",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
@@ -128,6 +142,9 @@ impl Capability {
             Self::BidirectionalMounts => containers
                 .flat_map(|c| c.volume_mounts.iter().flatten())
                 .any(|mount| mount.mount_propagation.as_deref() == Some("Bidirectional")),
+            Self::RecursiveReadOnlyMounts => containers
+                .flat_map(|c| c.volume_mounts.iter().flatten())
+                .any(|mount| mount.recursive_read_only.as_deref() == Some("Enabled")),
             Self::ReadinessGates => spec.readiness_gates.as_ref().is_some_and(|list| !list.is_empty()),
             Self::ServiceAccountTokens => crate::service_account::tokens_of(spec).next().is_some(),
             // In the node's network the container listens on the port itself.
@@ -170,6 +187,7 @@ impl Capabilities {
         let fenced = crate::node_loss::fence_after(&pod.metadata).is_some();
         Self::matching(|capability| match capability {
             Capability::Fencing => fenced,
+            Capability::RecursiveReadOnlyMounts if has_level_4_behavior(pod) => false,
             Capability::BidirectionalMounts if has_best_effort_propagation(pod) => false,
             _ => pod.spec.as_ref().is_some_and(|spec| capability.is_required_by(spec)),
         })

@@ -126,6 +126,7 @@ const CONTAINER: &[&str] = &[
     "volumeMounts.[].subPath",
     "volumeMounts.[].subPathExpr",
     "volumeMounts.[].readOnly",
+    "volumeMounts.[].recursiveReadOnly",
     "securityContext.runAsUser",
     "securityContext.runAsGroup",
     "securityContext.runAsNonRoot",

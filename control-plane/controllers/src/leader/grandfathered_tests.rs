@@ -12,6 +12,7 @@ use trellis_model::Resource::{
     self, CronJob, DaemonSet, Deployment, Job, ReplicaSet, ReplicationController, StatefulSet,
 };
 use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, LEGACY_NODE_RULES, has_legacy_node_rules};
+use trellis_model::capabilities::{LEVEL_4_BEHAVIOR, has_level_4_behavior};
 use trellis_model::{AnyObject, Subresource, merge};
 use trellis_store::{Command, Op, When};
 
@@ -436,6 +437,19 @@ fn only_a_released_workload_keeps_the_legacy_node_rules() {
 }
 
 #[test]
+fn only_a_workload_from_below_level_5_keeps_the_behavior_of_level_4() {
+    let opted_out = json!({"metadata": {"annotations": {LEVEL_4_BEHAVIOR: "false"}}});
+    for (template, expected) in [(json!({}), true), (opted_out, false)] {
+        let mut sim = upgraded(4, &manifest(Deployment, &template));
+        assert_eq!(has_level_4_behavior(&running(&mut sim)[0]), expected, "{template}");
+    }
+    let mut sim = cluster(latest_level());
+    sim.run();
+    sim.apply(manifest(Deployment, &json!({})));
+    assert!(!has_level_4_behavior(&running(&mut sim)[0]));
+}
+
+#[test]
 fn an_operators_pod_keeps_the_legacy_node_rules_of_its_released_owner() {
     let owner =
         |name| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "default", "name": name}});
@@ -449,5 +463,6 @@ fn an_operators_pod_keeps_the_legacy_node_rules_of_its_released_owner() {
         let pod = AnyObject::decode(Resource::Pod, pod.to_string().as_bytes()).unwrap();
         let admitted = api(&sim).prepare_create(pod, sim.now.time().0).unwrap().object;
         assert_eq!(admitted.to_value()["metadata"]["annotations"][LEGACY_NODE_RULES] == "true", expected, "{name}");
+        assert_eq!(admitted.to_value()["metadata"]["annotations"][LEVEL_4_BEHAVIOR] == "true", expected, "{name}");
     }
 }

@@ -6,6 +6,7 @@
 
 mod fields;
 mod level_4;
+mod level_5;
 mod lineage;
 
 use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, Capability};
@@ -39,6 +40,7 @@ pub fn adapt_grandfathered(store: &Store, object: &mut AnyObject) -> Option<Igno
     if !matches!(object.kind(), Resource::Pod | Resource::PersistentVolumeClaim) {
         return None;
     }
+    level_5::adapt(store, object);
     let restart_rules = level_4::adapt(store, object);
     let Some(mut ignored) = remove_refused_fields(store, object) else { return restart_rules };
     if let Some(also) = restart_rules {
@@ -135,6 +137,7 @@ impl Plugin for Grandfathered {
     fn mutate(&self, request: &Request<'_>, object: &mut AnyObject) -> Result<(), ApiError> {
         level_4::record_opt_in(request, object);
         level_4::adapt_for_operator(request, object);
+        level_5::adapt_for_operator(request, object);
         let Some(old) = request.old else { return Ok(()) };
         if let AnyObject::Pod(pod) = object {
             // The status that reports a container's exit lets an upgraded agent start it again.
