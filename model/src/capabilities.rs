@@ -78,6 +78,12 @@ pub enum Capability {
     VolumeTrash,
     /// Enforces `recursiveReadOnly: Enabled`.
     RecursiveReadOnlyMounts,
+    /// Enforces a Pod's `spec.resources`.
+    PodLevelResources,
+    /// Reads environment variables from files with `fileKeyRef`.
+    EnvFiles,
+    /// Honors `spec.hostnameOverride`.
+    HostnameOverride,
 }
 
 impl Capability {
@@ -101,6 +107,9 @@ impl Capability {
         Self::ContainerRestartRules,
         Self::VolumeTrash,
         Self::RecursiveReadOnlyMounts,
+        Self::PodLevelResources,
+        Self::EnvFiles,
+        Self::HostnameOverride,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -118,6 +127,9 @@ impl Capability {
             Self::SizeLimitedVolumes => "SizeLimitedVolumes",
             Self::NodePathVolumes => "NodePathVolumes",
             Self::ContainerRestartRules => "ContainerRestartRules",
+            Self::PodLevelResources => "PodLevelResources",
+            Self::EnvFiles => "EnvFiles",
+            Self::HostnameOverride => "HostnameOverride",
             Self::CsiVolumes => "CSIVolumes",
             Self::BidirectionalMounts => "BidirectionalMounts",
             Self::VolumeTransfer => "VolumeTransfer",
@@ -137,6 +149,11 @@ impl Capability {
             }
             Self::EphemeralContainers => spec.ephemeral_containers.as_ref().is_some_and(|list| !list.is_empty()),
             Self::ContainerRestartRules => crate::restart::overriding(spec).next().is_some(),
+            Self::PodLevelResources => crate::pod_resources::of_spec(spec).is_some(),
+            Self::EnvFiles => containers
+                .flat_map(|c| c.env.iter().flatten())
+                .any(|variable| variable.value_from.as_ref().is_some_and(|source| source.file_key_ref.is_some())),
+            Self::HostnameOverride => spec.hostname_override.is_some(),
             Self::ImageVolumes => spec.volumes.iter().flatten().any(|v| v.image.is_some()),
             Self::CsiVolumes => spec.volumes.iter().flatten().any(|v| v.csi.is_some()),
             Self::BidirectionalMounts => containers
@@ -188,6 +205,7 @@ impl Capabilities {
         Self::matching(|capability| match capability {
             Capability::Fencing => fenced,
             Capability::RecursiveReadOnlyMounts if has_level_4_behavior(pod) => false,
+            Capability::PodLevelResources => crate::pod_resources::of_pod(pod).is_some(),
             Capability::BidirectionalMounts if has_best_effort_propagation(pod) => false,
             _ => pod.spec.as_ref().is_some_and(|spec| capability.is_required_by(spec)),
         })

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodSpec, ResourceQuota, Service};
 
+use crate::pod_resources::effective_spec;
 use crate::resources::{Amounts, is_finished, pod_limits, pod_requests, qos_class};
 use crate::service::ServiceType;
 use crate::{Quantity, Resource, storage};
@@ -66,13 +67,13 @@ pub fn of_count(kind: Resource, count: usize) -> Usage {
 /// What a Pod uses. One that has finished only counts as an object.
 pub fn of_pod(pod: &Pod) -> Usage {
     let mut usage = Usage::from([("count/pods".to_owned(), Quantity::from_units(1))]);
-    let Some(spec) = pod.spec.as_ref().filter(|_| !is_finished(pod)) else { return usage };
+    let Some(spec) = effective_spec(pod).filter(|_| !is_finished(pod)) else { return usage };
     usage.insert("pods".to_owned(), Quantity::from_units(1));
-    for (name, amount) in amounts(&pod_requests(spec)) {
+    for (name, amount) in amounts(&pod_requests(&spec)) {
         usage.insert(format!("requests.{name}"), amount);
         usage.insert(name, amount);
     }
-    usage.extend(amounts(&pod_limits(spec)).into_iter().map(|(name, amount)| (format!("limits.{name}"), amount)));
+    usage.extend(amounts(&pod_limits(&spec)).into_iter().map(|(name, amount)| (format!("limits.{name}"), amount)));
     usage
 }
 
@@ -109,7 +110,8 @@ pub fn of_claim(claim: &PersistentVolumeClaim) -> Usage {
 /// Whether the quota counts this Pod, or for `None` an object of another kind. Claims have [`applies_to_claim`].
 pub fn applies(quota: &ResourceQuota, pod: Option<&Pod>) -> bool {
     let Some(spec) = &quota.spec else { return false };
-    let pod = pod.and_then(|pod| pod.spec.as_ref());
+    let pod = pod.and_then(effective_spec);
+    let pod = pod.as_deref();
     let mut expressions = spec.scope_selector.iter().flat_map(|selector| selector.match_expressions.iter().flatten());
     spec.scopes.iter().flatten().all(|scope| pod.is_some_and(|pod| in_scope(pod, scope)))
         && expressions.all(|expression| {

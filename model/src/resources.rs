@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as K8sQuantity;
 
+use crate::pod_resources;
 use crate::quantity::Quantity;
 
 /// Amounts by resource. Values are milli-cores for `cpu`, units (bytes) for all else.
@@ -68,13 +69,34 @@ impl Amounts {
 
 /// What the scheduler reserves for a Pod: the sum over its containers and sidecars, or what an
 /// init container needs beside the sidecars started before it, whichever is more, plus overhead.
+/// A Pod-level request replaces that of the containers; for a stored Pod, pass its [`pod_resources::effective_spec`].
 pub fn pod_requests(spec: &PodSpec) -> Amounts {
+    total(spec, container_requests(spec), pod_resources::requests(spec).as_ref())
+}
+
+/// What the containers request together, without Pod-level requests and overhead.
+pub fn container_requests(spec: &PodSpec) -> Amounts {
     effective(spec, |c| Amounts::from_map(c.resources.as_ref().and_then(|r| r.requests.as_ref())))
 }
 
-/// The same of limits: a resource counts only where a container limits it.
+/// The same as [`pod_requests`] of limits: a resource counts only where a container or the Pod limits it.
 pub fn pod_limits(spec: &PodSpec) -> Amounts {
-    effective(spec, |c| Amounts::from_map(c.resources.as_ref().and_then(|r| r.limits.as_ref())))
+    let of_containers = effective(spec, |c| Amounts::from_map(c.resources.as_ref().and_then(|r| r.limits.as_ref())));
+    total(spec, of_containers, spec.resources.as_ref().and_then(|r| r.limits.as_ref()))
+}
+
+fn total(spec: &PodSpec, mut total: Amounts, pod_level: Option<&BTreeMap<String, K8sQuantity>>) -> Amounts {
+    if let Some(list) = pod_level {
+        let shared = Amounts::from_map(pod_level);
+        if list.contains_key("cpu") {
+            total.cpu_milli = shared.cpu_milli;
+        }
+        if list.contains_key("memory") {
+            total.memory_bytes = shared.memory_bytes;
+        }
+    }
+    total.add(&Amounts::from_map(spec.overhead.as_ref()));
+    total
 }
 
 fn effective(spec: &PodSpec, of: impl Fn(&Container) -> Amounts) -> Amounts {
@@ -93,7 +115,6 @@ fn effective(spec: &PodSpec, of: impl Fn(&Container) -> Amounts) -> Amounts {
         total.add(&of(c));
     }
     total.max(&init_peak);
-    total.add(&Amounts::from_map(spec.overhead.as_ref()));
     total
 }
 
@@ -104,14 +125,17 @@ pub fn node_allocatable(node: &Node) -> Amounts {
 
 /// Kubernetes' QoS class: who is killed first when memory runs out.
 pub fn qos_class(spec: &PodSpec) -> &'static str {
-    let all = || spec.init_containers.iter().flatten().chain(&spec.containers);
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let all: Vec<_> = match pod_resources::of_spec(spec) {
+        Some(shared) => vec![Some(shared)],
+        None => containers.map(|c| c.resources.as_ref()).collect(),
+    };
     let get = |m: Option<&BTreeMap<String, K8sQuantity>>, r: &str| {
         m.and_then(|m| m.get(r)).and_then(|q| Quantity::try_from(q).ok()).filter(|q| !q.is_zero())
     };
     let mut any = false;
     let mut guaranteed = true;
-    for c in all() {
-        let res = c.resources.as_ref();
+    for res in all {
         for r in ["cpu", "memory"] {
             let requests = res.and_then(|r| r.requests.as_ref());
             let request = get(requests, r);

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::resource::Resource;
 
+pub(crate) mod portability;
 #[cfg(test)]
 mod reference;
 mod suspicious;
@@ -58,6 +59,7 @@ const POD_SPEC: &[&str] = &[
     "hostNetwork",
     "hostPID",
     "hostname",
+    "hostnameOverride",
     "imagePullSecrets.**",
     "nodeName",
     "nodeSelector.**",
@@ -67,6 +69,10 @@ const POD_SPEC: &[&str] = &[
     "priority",
     "priorityClassName",
     "readinessGates.**",
+    "resources.limits.cpu",
+    "resources.limits.memory",
+    "resources.requests.cpu",
+    "resources.requests.memory",
     "restartPolicy",
     "runtimeClassName",
     "schedulerName",
@@ -95,6 +101,7 @@ const CONTAINER: &[&str] = &[
     "env.[].valueFrom.resourceFieldRef.**",
     "env.[].valueFrom.configMapKeyRef.**",
     "env.[].valueFrom.secretKeyRef.**",
+    "env.[].valueFrom.fileKeyRef.**",
     "envFrom.**",
     "lifecycle.postStart.**",
     "lifecycle.preStop.**",
@@ -132,7 +139,6 @@ const CONTAINER: &[&str] = &[
     "securityContext.runAsNonRoot",
     "securityContext.capabilities.**",
     "securityContext.privileged",
-    "securityContext.procMount",
     "securityContext.readOnlyRootFilesystem",
     "securityContext.allowPrivilegeEscalation",
     "securityContext.appArmorProfile.**",
@@ -157,7 +163,7 @@ const PROBE: &[&str] = &[
 const FALSE_ASKS: &[&str] = &["hostUsers"];
 
 /// Default values: asking for them asks for nothing.
-const DEFAULTS: &[(&str, &str)] = &[("hostUsers", "true")];
+const DEFAULTS: &[(&str, &str)] = &[("hostUsers", "true"), ("procMount", "\"Default\"")];
 
 /// Fields of patterns, one level deep per name.
 #[derive(Default)]
@@ -250,6 +256,7 @@ pub fn for_manifest(kind: Resource, manifest: &Value) -> Vec<String> {
     let mut out = unacted(kind, manifest);
     if let Some((spec, path)) = pod_spec_in(kind, manifest) {
         suspicious::pod_spec(spec, &path, &mut out);
+        portability::pod_spec(spec, &path, &mut out);
     }
     (kind.descriptor().warnings)(manifest, &mut out);
     out

@@ -99,6 +99,7 @@ impl Context {
             pod_ips: pod_ips.to_vec(),
             service_variables: Vec::new(),
             allocatable_cpu_milli: self.machine.cpus * 1000,
+            allocatable_storage_bytes: i64::try_from(self.machine.disk_bytes / 1024 * 1024).unwrap_or(i64::MAX),
             allocatable_memory_bytes: i64::try_from(self.pressure.memory().allocatable_bytes).unwrap_or(i64::MAX),
         }
     }

@@ -89,7 +89,7 @@ pub(super) fn container(
     );
     ports(c.ports.as_deref().unwrap_or_default(), &path.child("ports"), out);
     for (i, e) in c.env.iter().flatten().enumerate() {
-        env::env(e, &path.child("env").index(i), out);
+        env::env(e, s, &path.child("env").index(i), out);
     }
     for (i, e) in c.env_from.iter().flatten().enumerate() {
         env::env_from(e, &path.child("envFrom").index(i), out);

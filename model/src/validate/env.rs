@@ -1,6 +1,8 @@
 //! Rules for environment variables, and for what of a Pod its containers are shown.
 
-use k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, EnvVarSource, ObjectFieldSelector, ResourceFieldSelector};
+use k8s_openapi::api::core::v1::{
+    EnvFromSource, EnvVar, EnvVarSource, FileKeySelector, ObjectFieldSelector, PodSpec, ResourceFieldSelector,
+};
 
 use super::{complain, volume};
 use crate::field::{FieldError, Path};
@@ -56,7 +58,7 @@ fn env_name(name: &str, path: &Path, out: &mut Vec<FieldError>) {
     }
 }
 
-pub(super) fn env(e: &EnvVar, path: &Path, out: &mut Vec<FieldError>) {
+pub(super) fn env(e: &EnvVar, spec: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
     if e.name.is_empty() {
         out.push(FieldError::required(&path.child("name"), ""));
     } else {
@@ -86,6 +88,29 @@ pub(super) fn env(e: &EnvVar, path: &Path, out: &mut Vec<FieldError>) {
         out.push(FieldError::invalid(&path, "", "may not have more than one field specified at a time"));
     }
     env_source(from, &path, out);
+    if let Some(file) = &from.file_key_ref {
+        file_key_ref(file, spec, &path.child("fileKeyRef"), out);
+    }
+}
+
+fn file_key_ref(file: &FileKeySelector, spec: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
+    for (field, value) in [("key", &file.key), ("volumeName", &file.volume_name), ("path", &file.path)] {
+        if value.is_empty() {
+            out.push(FieldError::required(&path.child(field), ""));
+        }
+    }
+    env_name(&file.key, &path.child("key"), out);
+    if file.path.split('/').any(|step| step == "..") {
+        out.push(FieldError::invalid(&path.child("path"), file.path.as_str(), "must not contain '..'"));
+    }
+    let (name, path) = (file.volume_name.as_str(), path.child("volumeName"));
+    match spec.volumes.iter().flatten().find(|volume| volume.name == name) {
+        None => out.push(FieldError::not_found(&path, name)),
+        Some(volume) if volume.empty_dir.is_none() => {
+            out.push(FieldError::invalid(&path, name, "referenced volume must be of type emptyDir"));
+        }
+        Some(_) => {}
+    }
 }
 
 fn env_source(from: &EnvVarSource, path: &Path, out: &mut Vec<FieldError>) {

@@ -49,6 +49,8 @@ fn pod_spec(s: &PodSpec, of_pod: bool, path: &Path, out: &mut Vec<FieldError>) {
     dns::dns(s, path, out);
     host_namespaces(s, of_pod, path, out);
     pod_names(s, path, out);
+    hostname_override(s, &path.child("hostnameOverride"), out);
+    crate::pod_resources::validate(s, path, out);
     meta::labels(s.node_selector.as_ref(), &path.child("nodeSelector"), out);
     if let Some(v) = s.active_deadline_seconds
         && !(1..=i64::from(i32::MAX)).contains(&v)
@@ -125,6 +127,20 @@ fn pod_names(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
     check("priorityClassName", &s.priority_class_name, names::check_dns1123_subdomain);
     check("runtimeClassName", &s.runtime_class_name, names::check_dns1123_subdomain);
     check("schedulerName", &s.scheduler_name, names::check_qualified_name);
+}
+
+fn hostname_override(s: &PodSpec, path: &Path, out: &mut Vec<FieldError>) {
+    const MAX_BYTES: usize = 64;
+    let Some(name) = &s.hostname_override else { return };
+    for (field, value) in [("setHostnameAsFQDN", s.set_hostname_as_fqdn), ("hostNetwork", s.host_network)] {
+        if value == Some(true) {
+            out.push(FieldError::forbidden(path, &format!("may not be specified when {field} is true")));
+        }
+    }
+    if name.len() > MAX_BYTES {
+        out.push(FieldError::too_long(path, MAX_BYTES));
+    }
+    complain(out, path, name, names::check_dns1123_subdomain(name));
 }
 
 pub(crate) fn toleration(t: &Toleration, path: &Path, out: &mut Vec<FieldError>) {

@@ -3,12 +3,19 @@
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::field::{FieldError, Path};
+use crate::pod_resources;
 use crate::quota::parsed;
 use crate::resources::qos_class;
 
 pub(crate) fn update(old: &Pod, new: &Pod, out: &mut Vec<FieldError>) {
-    let (Some(old), Some(new)) = (&old.spec, &new.spec) else { return };
     let path = Path::new("spec");
+    if pod_resources::of_pod(old).is_some() {
+        return out.push(FieldError::forbidden(&path, "pods with pod-level resources cannot be resized"));
+    }
+    let (Some(old), Some(new)) = (pod_resources::effective_spec(old), pod_resources::effective_spec(new)) else {
+        return;
+    };
+    let (old, new) = (&*old, &*new);
     if qos_class(old) != qos_class(new) {
         out.push(FieldError::invalid(&path, qos_class(new), "Pod QOS Class may not change as a result of resizing"));
     }

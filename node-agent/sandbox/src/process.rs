@@ -42,6 +42,24 @@ pub fn fork_inside(keep: &[RawFd], child: impl FnOnce() -> i32) -> Result<i32, S
     fork(keep, child)
 }
 
+/// Replaces the calling thread's session keyring by that of a container, which is created if it does not exist.
+/// Containers would otherwise share the agent's keys. Returns the keyring's serial number.
+///
+/// # Errors
+/// What the kernel says.
+pub fn join_session_keyring(container: &str) -> io::Result<i64> {
+    /// The default, plus the owner's search permission, which a later process needs to join by name.
+    const PERMISSIONS: libc::c_ulong = 0x3f1b_0000;
+    let name = CString::new(format!("_ses.{container}"))?;
+    // SAFETY: `name` is NUL-terminated and outlives the call.
+    let serial = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, name.as_ptr()) };
+    // SAFETY: the arguments are plain numbers.
+    if serial < 0 || unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_SETPERM, serial, PERMISSIONS) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(serial)
+}
+
 /// This process, or the one it was forked from, had one thread when it first forked here.
 static FORKED: AtomicBool = AtomicBool::new(false);
 
@@ -165,5 +183,23 @@ pub fn trim_heap() {
     // SAFETY: malloc_trim takes a number and touches only free memory.
     unsafe {
         libc::malloc_trim(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_container_has_its_own_session_keyring() -> io::Result<()> {
+        let [a, b] = ["a", "b"].map(|name| format!("test-{}-{name}", std::process::id()));
+        let Ok(first) = join_session_keyring(&a) else {
+            eprintln!("SKIPPED: each_container_has_its_own_session_keyring: no keyrings");
+            return Ok(());
+        };
+        // A keyring belongs to a thread, and lasts while one has joined it.
+        let later = std::thread::spawn(move || [b, a].map(|name| join_session_keyring(&name).ok())).join();
+        assert!(matches!(later, Ok([Some(other), Some(same)]) if other != first && same == first));
+        Ok(())
     }
 }

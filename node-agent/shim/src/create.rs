@@ -80,6 +80,8 @@ impl Create {
     fn make(mut self, notes: &mut Vec<String>) -> Result<(i32, Option<OwnedFd>), String> {
         // A container must not inherit the daemon's blocked and ignored signals.
         process::reset_signals().map_err(|e| format!("cannot reset signals: {e}"))?;
+        // Best effort, as in runc: a kernel may lack keyrings.
+        let _ = process::join_session_keyring(&self.request.id);
         for (file, value) in &self.late_sysctls {
             fs::write(file, value).map_err(|e| format!("cannot set sysctl {}: {e}", file.display()))?;
         }
@@ -122,6 +124,7 @@ impl Create {
             let _ = own_terminal(master, process.user().uid());
         }
         deny_swap(&spec, group.iter().chain(v1_groups.iter().map(|(_, dir)| dir)))?;
+        deny_console(&rules, &v1_groups)?;
         if let Some(dir) = group {
             // Its process waits for its start: no device was opened yet.
             if !rules.is_empty() {
@@ -297,6 +300,16 @@ fn deny_swap<'a>(spec: &Spec, groups: impl Iterator<Item = &'a PathBuf>) -> Resu
     Ok(())
 }
 
+/// On cgroup v1, libcgroups 0.7 always allows the node's system console, which root could reach with `mknod`.
+fn deny_console(rules: &[devices::Rule], v1_groups: &[(String, PathBuf)]) -> Result<(), String> {
+    let Some((_, dir)) = v1_groups.iter().find(|(name, _)| name == "devices") else { return Ok(()) };
+    if rules.is_empty() || devices::decide(rules, devices::Kind::Char, 5, 1, devices::READ) {
+        return Ok(());
+    }
+    let file = dir.join("devices.deny");
+    fs::write(&file, "c 5:1 rwm").map_err(|e| format!("cannot write {}: {e}", file.display()))
+}
+
 /// The console socket's name in the bundle.
 const CONSOLE: &str = "console.sock";
 
@@ -396,6 +409,15 @@ mod tests {
         make_way(&spec, dir.path()).unwrap();
         let there = ["etc/resolv.conf", "etc/hosts", "etc/other"].map(|link| at(link).is_symlink());
         assert_eq!(there, [false, true, true], "the last has nothing mounted on it");
+    }
+
+    #[test]
+    fn the_system_console_is_denied_and_tun_is_allowed() {
+        let dir = tempfile::tempdir().unwrap();
+        let rules = crate::spec::device_rules(&defaults::base_spec(vec!["x".to_owned()]));
+        assert!(devices::decide(&rules, devices::Kind::Char, 10, 200, devices::READ | devices::WRITE));
+        deny_console(&rules, &[("devices".to_owned(), dir.path().to_owned())]).unwrap();
+        assert_eq!(fs::read_to_string(dir.path().join("devices.deny")).unwrap(), "c 5:1 rwm");
     }
 
     #[test]

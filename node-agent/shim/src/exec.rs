@@ -86,6 +86,7 @@ impl ExecJob {
 
     fn join_and_fork(&self) -> Result<i32, String> {
         process::reset_signals().map_err(|e| format!("cannot reset signals: {e}"))?;
+        let _ = process::join_session_keyring(&self.request.id);
         let spec = Spec::load(self.bundle.join(PREPARED)).map_err(|e| chain(&e))?;
         let rules = spec.linux().as_ref().and_then(|l| l.seccomp().as_ref());
         let program = match (&self.filters, rules) {
@@ -139,7 +140,7 @@ impl ExecJob {
             let error = format!("cannot exec in container {}: {e}", self.request.id);
             return NotStarted::Container(error);
         }
-        let env = self.environment(process);
+        let env = self.environment(spec);
         let error = execute_in_path(&self.request.argv, &env);
         let program = self.request.argv.first().map_or("", String::as_str);
         NotStarted::program(program, &error)
@@ -229,8 +230,8 @@ impl ExecJob {
         Ok(())
     }
 
-    fn environment(&self, process: &Process) -> Vec<String> {
-        let base = process.env().clone().unwrap_or_default();
+    fn environment(&self, spec: &Spec) -> Vec<String> {
+        let base = crate::home::environment(spec);
         let mut env = merge_environment(base, &self.request.env);
         if self.request.tty && !env.iter().any(|e| e.starts_with("TERM=")) {
             env.push("TERM=xterm".to_owned());

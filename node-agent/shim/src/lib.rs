@@ -28,6 +28,7 @@ mod diagnostics;
 mod exec;
 mod filter;
 mod helper;
+mod home;
 mod logs;
 mod mount_points;
 mod payload;

@@ -19,6 +19,7 @@ use trellis_shim_protocol::defaults;
 use crate::dev;
 use crate::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use crate::filter::Confined;
+use crate::home;
 
 /// What is left to do when libcontainer has done its part.
 #[derive(Clone, Debug)]
@@ -32,6 +33,8 @@ pub struct Payload {
 impl Executor for Payload {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let refuse = ExecutorValidationError::ArgValidationError;
+        // runc's name for this link. It is missing where the kernel has no /proc/kcore.
+        let _ = fs::rename("/dev/kcore", "/dev/core");
         if self.volume_on_dev {
             dev::put_in_place().map_err(|e| refuse(e.to_string()))?;
         }
@@ -47,7 +50,7 @@ impl Executor for Payload {
         let (args, path) = command(spec);
         let program = args.first().map_or("", String::as_str);
         let file = find(program, path).unwrap_or_else(|_| program.into());
-        let Err(error) = execute(&file, args);
+        let Err(error) = execute(&file, args, &home::environment(spec));
         let (code, why) = match error.kind() {
             io::ErrorKind::NotFound => (
                 NOT_FOUND,
@@ -101,15 +104,16 @@ fn find(program: &str, path: &str) -> Result<PathBuf, String> {
 }
 
 /// Unlike `execvp`, it gives only text to the shell, and not a program for another processor.
-fn execute(file: &Path, args: &[String]) -> io::Result<Infallible> {
-    let args = args.iter().map(|a| CString::new(a.as_str())).collect::<Result<Vec<_>, _>>()?;
+fn execute(file: &Path, args: &[String], env: &[String]) -> io::Result<Infallible> {
+    let c_strings = |list: &[String]| list.iter().map(|a| CString::new(a.as_str())).collect::<Result<Vec<_>, _>>();
+    let (args, env) = (c_strings(args)?, c_strings(env)?);
     let path = CString::new(file.as_os_str().as_bytes())?;
-    let Err(error) = nix::unistd::execv(&path, &args);
+    let Err(error) = nix::unistd::execve(&path, &args, &env);
     if error == nix::errno::Errno::ENOEXEC && start_of(file).is_ok_and(|start| is_plain_script(&start)) {
         let shell = c"/bin/sh";
         let args: Vec<CString> = [shell.to_owned(), path].into_iter().chain(args.into_iter().skip(1)).collect();
         // Without a shell, the first error is the one to report.
-        let Err(_) = nix::unistd::execv(shell, &args);
+        let Err(_) = nix::unistd::execve(shell, &args, &env);
     }
     Err(error.into())
 }

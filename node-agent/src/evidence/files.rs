@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use rustix::fs::FileType;
-use trellis_proto::evidence::{FileKind, Files, PathFacts, Program};
+use trellis_proto::evidence::{FileKind, Files, PathFacts, Program, ProgramFormat};
 
 use super::header::{self, HEADER_BYTES, Header};
 use super::view::{Lookup, Node, Permission, Scope, View};
@@ -26,6 +26,13 @@ pub(crate) fn inspect(layout: &Layout, paths: &[String]) -> Option<Files> {
     let executables = paths.iter().filter(|path| path.contains('/') && executable(&view, Path::new(path)).is_some());
     files.programs = executables.map(|path| program(&view, path, 0)).collect();
     Some(files)
+}
+
+/// Whether the container's command is text without a `#!` line, which only a shell runs. Blocking.
+pub(crate) fn is_script_without_interpreter(layout: &Layout) -> bool {
+    let Some(view) = View::open(layout) else { return false };
+    let file = search(&view, &layout.program);
+    read_header(&view, Path::new(&file.path)).is_some_and(|header| header.format == ProgramFormat::Text)
 }
 
 fn overview(view: &View<'_>) -> Files {

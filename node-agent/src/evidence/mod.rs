@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use trellis_proto::patience::stretched;
 
-pub(crate) use files::inspect;
+pub(crate) use files::{inspect, is_script_without_interpreter};
 pub(crate) use history::{ContainerHistory, History};
 pub(crate) use layout::Layout;
 

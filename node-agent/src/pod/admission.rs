@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use trellis_model::Quantity;
 use trellis_model::capabilities::has_legacy_node_rules;
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::pod_security::is_safe_sysctl;
 use trellis_model::resources::{Amounts, is_finished, pod_requests};
 use trellis_model::settings::ALLOW_UNSAFE_SYSCTLS;
@@ -205,7 +206,7 @@ fn uid(pod: &Pod) -> &str {
 /// Never more than the scheduler counts, or the node would reject Pods that were placed correctly.
 fn counted_requests(pod: &Pod) -> Amounts {
     let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_finished(pod);
-    pod.spec.as_ref().filter(|_| !is_leaving).map(pod_requests).unwrap_or_default()
+    effective_spec(pod).as_deref().filter(|_| !is_leaving).map(pod_requests).unwrap_or_default()
 }
 
 /// The UID and host ports of a Pod that has any.

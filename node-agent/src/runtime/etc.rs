@@ -1,10 +1,11 @@
 //! What a container finds in /etc besides its image's files: hosts, resolv.conf, hostname; made
-//! once a Pod, bind-mounted into each of its containers.
+//! once a Pod, bind-mounted into each of its containers. hosts is written again whenever one of them starts.
 use k8s_openapi::api::core::v1::Pod;
 use std::{
     fs,
     io::{self, Read},
     net::IpAddr,
+    os::unix::fs::PermissionsExt,
     path::Path,
     sync::Once,
 };
@@ -44,15 +45,16 @@ pub fn check_hostname(pod: &Pod) -> Result<(), String> {
 
 /// Only a Pod with a subdomain has one.
 fn fqdn(pod: &Pod) -> Option<String> {
-    let subdomain = pod.spec.as_ref()?.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
+    let spec = pod.spec.as_ref().filter(|spec| spec.hostname_override.is_none())?;
+    let subdomain = spec.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty())?;
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     Some(format!("{}.{subdomain}.{namespace}.svc.{CLUSTER_DOMAIN}", short_hostname(pod)))
 }
 
-/// spec.hostname, else the Pod's name, cut to one DNS label.
+/// spec.hostnameOverride, spec.hostname, else the Pod's name, cut to the length of a DNS label.
 fn short_hostname(pod: &Pod) -> String {
     let spec = pod.spec.as_ref();
-    let set = spec.and_then(|s| s.hostname.clone()).filter(|h| !h.is_empty());
+    let set = spec.and_then(|s| s.hostname_override.clone().or_else(|| s.hostname.clone())).filter(|h| !h.is_empty());
     let name = set.or_else(|| pod.metadata.name.clone()).unwrap_or_default();
     let cut: String = name.chars().take(63).collect();
     cut.trim_end_matches(['-', '.']).to_owned()
@@ -66,9 +68,7 @@ fn host_network(pod: &Pod) -> bool {
 pub fn hosts(pod: &Pod, pod_ips: &[String], node_hosts: Option<&str>) -> String {
     let spec = pod.spec.as_ref();
     let mut out = match node_hosts {
-        Some(text) => {
-            format!("# Kubernetes-managed hosts file (host network).\n{}\n", text.trim_end())
-        }
+        Some(text) => format!("# Kubernetes-managed hosts file (host network).\n{text}"),
         None => {
             let mut own = String::from(
                 "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n\
@@ -85,7 +85,11 @@ pub fn hosts(pod: &Pod, pod_ips: &[String], node_hosts: Option<&str>) -> String 
             own
         }
     };
-    for alias in spec.and_then(|s| s.host_aliases.as_ref()).into_iter().flatten() {
+    let aliases = spec.and_then(|s| s.host_aliases.as_deref()).unwrap_or_default();
+    if !aliases.is_empty() {
+        out += "\n# Entries added by HostAliases.\n";
+    }
+    for alias in aliases {
         out += &format!("{}\t{}\n", alias.ip, alias.hostnames.clone().unwrap_or_default().join("\t"));
     }
     out
@@ -107,6 +111,21 @@ pub fn uses_cluster_dns(pod: &Pod) -> bool {
 /// `/etc/resolv.conf` from the dnsPolicy, the `node`'s file and dnsConfig. While `cluster_dns` is empty, the
 /// ClusterFirst policies act like Default.
 pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
+    let (servers, search, options) = within_limits(wanted_resolv(pod, node, cluster_dns)).0;
+    let mut out = String::new();
+    if !search.is_empty() {
+        out += &format!("search {}\n", search.join(" "));
+    }
+    for server in servers {
+        out += &format!("nameserver {server}\n");
+    }
+    if !options.is_empty() {
+        out += &format!("options {}\n", options.join(" "));
+    }
+    out
+}
+
+fn wanted_resolv(pod: &Pod, node: &str, cluster_dns: &[String]) -> Resolv {
     let spec = pod.spec.as_ref();
     let host_network = host_network(pod);
     let (mut servers, mut search, mut options): Resolv = match dns_policy(pod) {
@@ -125,28 +144,36 @@ pub fn resolv_conf(pod: &Pod, node: &str, cluster_dns: &[String]) -> String {
         search.extend(config.searches.iter().flatten().cloned());
         for o in config.options.iter().flatten() {
             let name = o.name.clone().unwrap_or_default();
-            options.retain(|old| old.split(':').next() != Some(&name));
-            options.push(o.value.as_ref().map_or(name.clone(), |v| format!("{name}:{v}")));
+            let value = o.value.as_ref().filter(|value| !value.is_empty());
+            set_option(&mut options, value.map_or(name.clone(), |value| format!("{name}:{value}")));
         }
     }
-    let mut servers = unique(servers);
-    let mut search = unique(search);
+    (unique(servers), unique(search), options)
+}
+
+/// What fits, and a warning for each list that was cut.
+fn within_limits((mut servers, mut search, options): Resolv) -> (Resolv, Vec<String>) {
+    let wanted = (servers.len(), search.len());
     servers.truncate(NAMESERVERS_MAX);
     search.truncate(SEARCH_DOMAINS_MAX);
     while search.join(" ").len() > SEARCH_BYTES_MAX {
         search.pop();
     }
-    let mut out = String::new();
-    if !search.is_empty() {
-        out += &format!("search {}\n", search.join(" "));
+    let mut warnings = Vec::new();
+    if servers.len() < wanted.0 {
+        warnings.push(format!("resolv.conf holds at most {NAMESERVERS_MAX} nameservers; using {}", servers.join(" ")));
     }
-    for server in servers {
-        out += &format!("nameserver {server}\n");
+    if search.len() < wanted.1 {
+        let limit = format!("{SEARCH_DOMAINS_MAX} search domains in {SEARCH_BYTES_MAX} bytes");
+        warnings.push(format!("resolv.conf holds at most {limit}; using {}", search.join(" ")));
     }
-    if !options.is_empty() {
-        out += &format!("options {}\n", options.join(" "));
-    }
-    out
+    ((servers, search, options), warnings)
+}
+
+/// An option replaces an earlier one of its name.
+fn set_option(options: &mut Vec<String>, option: String) {
+    options.retain(|old| old.split(':').next() != option.split(':').next());
+    options.push(option);
 }
 
 fn unique(mut items: Vec<String>) -> Vec<String> {
@@ -195,8 +222,11 @@ fn parse_resolv(text: &str) -> Resolv {
         match words.next().as_deref() {
             Some("nameserver") => servers.extend(words.next()),
             // systemd-resolved writes `search .` for an empty list.
-            Some("search" | "domain") => search = words.filter(|domain| domain != ".").collect(),
-            Some("options") => options = words.collect(),
+            Some("search" | "domain") => {
+                let domains = words.filter(|domain| domain != ".");
+                search = domains.map(|domain| domain.strip_suffix('.').unwrap_or(&domain).to_owned()).collect();
+            }
+            Some("options") => words.for_each(|option| set_option(&mut options, option)),
             _ => {}
         }
     }
@@ -204,14 +234,20 @@ fn parse_resolv(text: &str) -> Resolv {
 }
 
 /// Writes the three files into `dir`. In place, not by rename: running containers have bound them.
-pub fn write(dir: &Path, pod: &Pod, pod_ips: &[String], cluster_dns: &[String]) -> io::Result<()> {
+/// Returns warnings about what did not fit into resolv.conf.
+pub fn write(dir: &Path, pod: &Pod, pod_ips: &[String], cluster_dns: &[String]) -> io::Result<Vec<String>> {
     fs::create_dir_all(dir)?;
-    let host_network = host_network(pod);
-    let node_hosts = host_network.then(|| fs::read_to_string("/etc/hosts").unwrap_or_default());
-    let node_resolv = node_resolv(host_network, |path| fs::read_to_string(path));
-    write_changed(&dir.join("hosts"), &hosts(pod, pod_ips, node_hosts.as_deref()))?;
+    let node_resolv = node_resolv(host_network(pod), |path| fs::read_to_string(path));
+    write_hosts(dir, pod, pod_ips)?;
     write_changed(&dir.join("resolv.conf"), &resolv_conf(pod, &node_resolv, cluster_dns))?;
-    write_changed(&dir.join("hostname"), &format!("{}\n", hostname(pod)))
+    write_changed(&dir.join("hostname"), &format!("{}\n", hostname(pod)))?;
+    Ok(within_limits(wanted_resolv(pod, &node_resolv, cluster_dns)).1)
+}
+
+/// Writes only hosts, which undoes the containers' edits.
+pub fn write_hosts(dir: &Path, pod: &Pod, pod_ips: &[String]) -> io::Result<()> {
+    let node_hosts = host_network(pod).then(|| fs::read_to_string("/etc/hosts").unwrap_or_default());
+    write_changed(&dir.join("hosts"), &hosts(pod, pod_ips, node_hosts.as_deref()))
 }
 
 /// A file that is written in place is empty for a moment to those who read it: only one that says
@@ -220,7 +256,11 @@ fn write_changed(path: &Path, text: &str) -> io::Result<()> {
     let mut old = Vec::new();
     // Containers write into it, as much as they like: one byte too many says enough.
     let read = fs::File::open(path).and_then(|f| f.take(text.len() as u64 + 1).read_to_end(&mut old));
-    if read.is_ok() && old == text.as_bytes() { Ok(()) } else { fs::write(path, text) }
+    if read.is_err() || old != text.as_bytes() {
+        fs::write(path, text)?;
+    }
+    // Whatever the agent's umask.
+    fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
 #[cfg(test)]

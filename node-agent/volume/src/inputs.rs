@@ -46,6 +46,8 @@ pub struct Facts {
     pub allocatable_cpu_milli: i64,
     /// What a container without a memory limit may use.
     pub allocatable_memory_bytes: i64,
+    /// What a container without an ephemeral-storage limit may use.
+    pub allocatable_storage_bytes: i64,
 }
 
 /// Quotes like Go's `%q`, which readers of downward API files expect.
@@ -114,11 +116,13 @@ pub fn resource(c: &Container, name: &str, divisor: Option<&str>, facts: &Facts)
         "requests" => all.requests.as_ref().and_then(|r| r.get(resource)).or(limit),
         _ => return None,
     };
-    let amount = match value {
-        Some(q) => Quantity::parse(&q.0).ok()?,
-        None if list == "limits" && resource == "cpu" => Quantity::from_milli(facts.allocatable_cpu_milli),
-        None if list == "limits" && resource == "memory" => Quantity::from_bytes(facts.allocatable_memory_bytes),
-        None => Quantity::from_units(0),
+    let own = value.map_or(Ok(Quantity::default()), |q| Quantity::parse(&q.0)).ok()?;
+    let amount = match resource {
+        _ if list != "limits" || !own.is_zero() => own,
+        "cpu" => Quantity::from_milli(facts.allocatable_cpu_milli),
+        "memory" => Quantity::from_bytes(facts.allocatable_memory_bytes),
+        "ephemeral-storage" => Quantity::from_bytes(facts.allocatable_storage_bytes),
+        _ => own,
     };
     let divisor = Quantity::parse(divisor.filter(|d| !d.is_empty() && *d != "0").unwrap_or("1")).ok()?;
     let (amount, divisor) =

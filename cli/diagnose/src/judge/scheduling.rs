@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trellis_model::capabilities::Capabilities;
 use trellis_model::k8s_openapi::api::apps::v1::DaemonSet;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::resources::is_finished;
 use trellis_model::{Quantity, conditions, node_affinity, quota, resources, taints};
 
@@ -59,7 +60,7 @@ fn no_node_fits<'a>(cx: Context<'a>, pod: &'a Pod, cause: String) -> Finding {
         let is_unselected = !obstacles.is_empty();
         if !is_unselected {
             obstacles.extend(tainted(pod.spec(), candidate.node));
-            obstacles.extend(occupied(pod.spec(), candidate));
+            obstacles.extend(occupied(&effective_spec(pod).unwrap_or_default(), candidate));
             obstacles.extend(rules.obstacles(candidate.node));
         }
         verdicts.push(((is_unselected, obstacles.len()), candidate.node.name(), obstacles));
@@ -212,7 +213,8 @@ fn shortages<'a>(spec: &PodSpec, candidate: &Candidate<'a>) -> Vec<Obstacle<'a>>
         usage
     };
     let offered = quota::parsed(candidate.node.status().allocatable.as_ref());
-    let used: Vec<(&Pod, quota::Usage)> = candidate.pods.iter().map(|pod| (*pod, requests(pod.spec()))).collect();
+    let used: Vec<(&Pod, quota::Usage)> =
+        candidate.pods.iter().map(|pod| (*pod, requests(&effective_spec(pod).unwrap_or_default()))).collect();
     let shortage = |(name, wanted): (String, Quantity)| {
         let of = |usage: &quota::Usage| usage.get(&name).copied().unwrap_or_default();
         let total = of(&offered);

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use trellis_model::Typed as _;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::quantity::Quantity;
 use trellis_model::resources::{self, Amounts};
 
@@ -32,7 +33,7 @@ pub async fn describe(session: &Session, node: &Value, out: &mut Description<'_>
 fn allocated(node: &Value, pods: &[Value]) -> String {
     let typed = |v: &Value| Pod::from_manifest(v).ok().filter(|p| !resources::is_finished(p));
     let (mut requests, mut limits) = (Amounts::default(), Amounts::default());
-    for spec in pods.iter().filter_map(typed).filter_map(|p| p.spec) {
+    for spec in pods.iter().filter_map(typed).filter_map(|p| Some(effective_spec(&p)?.into_owned())) {
         requests.add(&resources::pod_requests(&spec));
         limits.add(&resources::pod_limits(&spec));
     }

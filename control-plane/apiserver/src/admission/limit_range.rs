@@ -1,6 +1,7 @@
 //! Applies the defaults and bounds of a Namespace's LimitRanges to Pods and claims.
 
 use trellis_model::k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Pod};
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::quota::{Usage, amounts, parsed};
 use trellis_model::resources::{pod_limits, pod_requests};
 use trellis_model::{AnyObject, Subresource, storage};
@@ -83,7 +84,7 @@ impl Plugin for LimitRanges {
             (AnyObject::Pod(pod), Some(AnyObject::Pod(old))) if of_containers(pod) == of_containers(old) => {}
             (AnyObject::Pod(pod), _) => {
                 for item in items(request, object.namespace())? {
-                    match (item.type_.as_str(), &pod.spec) {
+                    match (item.type_.as_str(), effective_spec(pod).as_deref()) {
                         ("Container", _) => {
                             of_containers(pod).iter().for_each(|(r, l)| check(&item, r, l, &mut problems))
                         }

@@ -2,6 +2,7 @@
 
 use trellis_model::capabilities::{Capabilities, Capability};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::resources::{Amounts, is_finished, node_allocatable, pod_requests};
 use trellis_model::{AnyObject, Quantity, Resource, Subresource};
 
@@ -11,7 +12,7 @@ use crate::error::ApiError;
 pub(super) struct Resize;
 
 fn requests(pod: &Pod) -> Amounts {
-    pod.spec.as_ref().filter(|_| !is_finished(pod)).map(pod_requests).unwrap_or_default()
+    effective_spec(pod).as_deref().filter(|_| !is_finished(pod)).map(pod_requests).unwrap_or_default()
 }
 
 impl Plugin for Resize {

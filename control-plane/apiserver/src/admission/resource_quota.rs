@@ -143,6 +143,10 @@ impl Plugin for ResourceQuotas {
     /// A Pod that states no amount of a limited resource could use any.
     fn validate(&self, request: &Request<'_>, object: &AnyObject, _: &mut Vec<String>) -> Result<(), ApiError> {
         let (AnyObject::Pod(pod), None) = (object, request.old) else { return Ok(()) };
+        // Kubernetes makes this exception whichever resources the Pod names.
+        if trellis_model::pod_resources::of_pod(pod).is_some() {
+            return Ok(());
+        }
         let containers =
             || pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
         for (_, limit) in stored_in::<ResourceQuota>(request.store, object.namespace())? {

@@ -45,6 +45,8 @@ fn rules() -> Vec<Rule> {
     let term = json!({"topologyKey": "zone"});
     let restarting = json!({"name": "c", "image": "web", "restartPolicyRules": [{"action": "Stop"}]});
     vec![
+        spec(4, "/spec/resources", json!({"resources": {"requests": {"cpu": "1000"}, "limits": {"cpu": "1"}}})),
+        spec(4, "/spec/hostnameOverride", json!({"hostnameOverride": "Not_A_Name"})),
         spec(3, "/spec/containers/0/restartPolicyRules", json!({"containers": [restarting]})),
         spec(2, "/spec/runtimeClassName", json!({"runtimeClassName": "runc"})),
         spec(1, "/spec/runtimeClassName", json!({"runtimeClassName": "nvidia", "overhead": {"cpu": "10m"}})),
@@ -465,4 +467,29 @@ fn an_operators_pod_keeps_the_legacy_node_rules_of_its_released_owner() {
         assert_eq!(admitted.to_value()["metadata"]["annotations"][LEGACY_NODE_RULES] == "true", expected, "{name}");
         assert_eq!(admitted.to_value()["metadata"]["annotations"][LEVEL_4_BEHAVIOR] == "true", expected, "{name}");
     }
+}
+
+#[test]
+fn pod_level_resources_and_dropped_capabilities_apply_only_on_request() {
+    let context = json!({"capabilities": {"add": ["ALL"], "drop": ["ALL", "KILL"]}});
+    let template = json!({"spec": {"resources": {"limits": {"cpu": "1"}},
+        "containers": [{"name": "c", "image": "web", "securityContext": context}]}});
+    let seen = |pod: &Pod| {
+        let value = AnyObject::from(pod.clone()).to_value();
+        let dropped = &value["spec"]["containers"][0]["securityContext"]["capabilities"]["drop"];
+        json!([value["spec"]["resources"]["limits"]["cpu"], dropped, has_level_4_behavior(pod)])
+    };
+    let mut sim = upgraded(4, &manifest(Deployment, &template));
+    let first = running(&mut sim).remove(0);
+    assert_eq!(seen(&first), json!([null, ["KILL"], true]));
+    assert_event(&sim, REASON, "Pod-level resources and entries of capabilities.drop");
+    edit_template(&mut sim, json!({"spec": {"resources": {"limits": {"cpu": "2"}}}})).unwrap();
+    assert_eq!(seen(&running(&mut sim)[0]), json!(["2", ["ALL", "KILL"], true]));
+
+    let mut sim = cluster(latest_level());
+    sim.run();
+    sim.apply(manifest(Deployment, &template));
+    assert_eq!(seen(&running(&mut sim)[0]), json!(["1", ["ALL", "KILL"], false]));
+    patch(&mut sim, Deployment, Subresource::Main, json!({"spec": {"replicas": 6}})).unwrap();
+    assert_eq!(running(&mut sim).len(), 4, "the scheduler counts the Pod-level requests");
 }

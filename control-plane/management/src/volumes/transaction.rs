@@ -42,10 +42,15 @@ impl<'a> Transaction<'a> {
     pub fn rebind(&mut self, pod: &Item<Pod>, node: &str) -> Result<(), ApiError> {
         let mut moved = pod.object.clone();
         moved.spec.get_or_insert_default().node_name = Some(node.to_owned());
-        let PodStatus { mut conditions, qos_class, .. } = moved.status.take().unwrap_or_default();
+        let PodStatus { mut conditions, qos_class, resources, .. } = moved.status.take().unwrap_or_default();
         conditions.iter_mut().for_each(|all| all.retain(|condition| condition.type_ == "PodScheduled"));
-        moved.status =
-            Some(PodStatus { phase: Some("Pending".to_owned()), conditions, qos_class, ..PodStatus::default() });
+        moved.status = Some(PodStatus {
+            phase: Some("Pending".to_owned()),
+            conditions,
+            qos_class,
+            resources,
+            ..PodStatus::default()
+        });
         if let Change::Put(prepared) =
             self.ops.admission().prepare_trusted_update(&pod.object.clone().into(), moved.into())?
         {

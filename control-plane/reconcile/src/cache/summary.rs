@@ -10,7 +10,7 @@ use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::capabilities::Capabilities;
 use trellis_model::resources::is_finished;
-use trellis_model::{AnyObject, Typed as _, conditions, node_loss, storage, workload};
+use trellis_model::{AnyObject, Typed as _, conditions, node_loss, pod_resources, storage, workload};
 
 use super::templates::Templates;
 use crate::Cached;
@@ -90,7 +90,10 @@ pub fn bound_since(pod: &Pod) -> Option<&Time> {
 
 impl PodSummary {
     /// `pod` must have been decoded from `json`.
-    pub(super) fn new(pod: Pod, json: Bytes, templates: &mut Templates, previous: Option<&Self>) -> Self {
+    pub(super) fn new(mut pod: Pod, json: Bytes, templates: &mut Templates, previous: Option<&Self>) -> Self {
+        if pod_resources::of_pod(&pod).is_none() {
+            pod.spec.iter_mut().for_each(|spec| spec.resources = None);
+        }
         let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
         let condition = |type_: &str| conditions::find(status?.conditions.as_ref(), type_);
         let containers = status.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();

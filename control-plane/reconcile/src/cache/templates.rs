@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 use trellis_model::AnyObject;
 
-/// Templates by their JSON. A template is a Pod without metadata or status.
+/// Templates by their JSON. A template is a Pod without metadata, whose status has only `resources`.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
     by_json: HashMap<Box<[u8]>, Arc<Pod>>,
@@ -16,7 +16,9 @@ pub(super) struct Templates {
 impl Templates {
     /// The template of `spec`. Most changes keep the Pod's `previous` one, which saves the lookup.
     pub(super) fn intern(&mut self, spec: Option<PodSpec>, previous: Option<&Arc<Pod>>) -> Arc<Pod> {
-        let template = Pod { spec: spec.map(reduce), ..Pod::default() };
+        let resources = spec.as_ref().and_then(|spec| spec.resources.clone());
+        let status = resources.is_some().then(|| PodStatus { resources, ..PodStatus::default() });
+        let template = Pod { spec: spec.map(reduce), status, ..Pod::default() };
         if let Some(previous) = previous.filter(|previous| previous.spec == template.spec) {
             return previous.clone();
         }

@@ -20,6 +20,7 @@ use nix::{
     },
     unistd::Pid,
 };
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{UnixListener, UnixStream},
@@ -36,6 +37,8 @@ use crate::{Error, Result};
 
 /// Who connects speaks at once; a stuck one must not hold the init.
 const REQUEST_LIMIT: Duration = Duration::from_secs(2);
+/// `LimitNOFILE` of the node agent's systemd unit.
+const OPEN_FILES: u64 = 1_048_576;
 /// Where daemons' logs lie on the node.
 const LOGS: &str = "/var/log/trellis";
 
@@ -47,10 +50,17 @@ pub fn main(spec_path: &Path) -> Result<()> {
         .map_err(Error::io(spec_path.display().to_string()))?;
     let spec: NodeSpec = serde_json::from_slice(&bytes)
         .map_err(|e| Error::Format { what: spec_path.display().to_string(), why: e.to_string() })?;
+    raise_open_files().map_err(Error::io("raise the limit of open files"))?;
     rootfs::enter(&spec)?;
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io("start a runtime"))?;
     runtime.block_on(serve())
+}
+
+/// Gives the daemons, and through them the containers, the limit of an installed node as far as this machine allows.
+fn raise_open_files() -> std::io::Result<()> {
+    let set = |limit| setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit });
+    Ok(set(Some(OPEN_FILES)).or_else(|_| set(getrlimit(Resource::Nofile).maximum))?)
 }
 
 async fn serve() -> Result<()> {
@@ -161,5 +171,21 @@ fn reap(supervisor: &mut Supervisor) {
             Ok(WaitStatus::StillAlive) | Err(_) => return,
             Ok(_) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_soft_limit_of_open_files_rises_to_the_hard_one() {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum.map(|limit| limit - 1), maximum }).unwrap();
+        raise_open_files().unwrap();
+        let raised = getrlimit(Resource::Nofile);
+        assert_eq!(raised.current, raised.maximum);
+        assert!(raised.current >= maximum.min(Some(OPEN_FILES)));
     }
 }

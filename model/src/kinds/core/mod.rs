@@ -10,6 +10,8 @@ mod persistent_volume;
 mod persistent_volume_claim;
 mod pod;
 mod pod_template;
+#[cfg(test)]
+mod pod_tests;
 mod replication_controller;
 mod resource_quota;
 mod secret;

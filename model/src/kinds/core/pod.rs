@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use crate::field::FieldError;
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
 use crate::table;
-use crate::{defaults, resources, validate};
+use crate::{defaults, pod_resources, resources, validate};
 
 const COLUMNS: &[Column] = &[
     Column::new("NAME"),
@@ -46,6 +46,7 @@ impl Strategy for Pod {
     }
 
     fn prepare_create(&mut self) {
+        let pod_level = self.spec.as_mut().and_then(pod_resources::prepare_create);
         let spec = self.spec.as_ref();
         let gated = spec.and_then(|s| s.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty());
         let condition = || PodCondition {
@@ -59,6 +60,7 @@ impl Strategy for Pod {
         self.status = Some(PodStatus {
             phase: Some("Pending".to_owned()),
             qos_class: spec.map(|s| resources::qos_class(s).to_owned()),
+            resources: pod_level,
             conditions: gated.then(|| vec![condition()]),
             ..PodStatus::default()
         });

@@ -42,7 +42,8 @@ pub fn capabilities() -> Capabilities {
 }
 
 /// Kubernetes' `securityContext.capabilities` applied to the defaults: names with or without
-/// `CAP_`, `ALL` in either list. Gives the names it does not know beside the set.
+/// `CAP_`, `ALL` in either list. As in containerd, `ALL` is applied first, and `drop` after `add`.
+/// Gives the names it does not know beside the set.
 #[must_use]
 pub fn adjust_capabilities(add: &[String], drop: &[String]) -> (Capabilities, Vec<String>) {
     let mut unknown = Vec::new();
@@ -56,18 +57,18 @@ pub fn adjust_capabilities(add: &[String], drop: &[String]) -> (Capabilities, Ve
     };
     let is_all = |list: &[String]| list.iter().any(|n| n.eq_ignore_ascii_case("ALL"));
     let mut set = match (is_all(add), is_all(drop)) {
-        (true, _) => all_capabilities(),
-        (false, true) => Capabilities::new(),
+        (_, true) => Capabilities::new(),
+        (true, false) => all_capabilities(),
         (false, false) => capabilities(),
     };
-    for name in drop.iter().filter(|n| !n.eq_ignore_ascii_case("ALL")) {
-        if let Some(capability) = parse(name) {
-            set.remove(&capability);
-        }
-    }
     for name in add.iter().filter(|n| !n.eq_ignore_ascii_case("ALL")) {
         if let Some(capability) = parse(name) {
             set.insert(capability);
+        }
+    }
+    for name in drop.iter().filter(|n| !n.eq_ignore_ascii_case("ALL")) {
+        if let Some(capability) = parse(name) {
+            set.remove(&capability);
         }
     }
     (set, unknown)
@@ -169,7 +170,7 @@ pub fn mounts() -> Vec<Mount> {
 }
 
 /// The devices cgroup's rules: none but the usual harmless character devices (null, zero, full,
-/// random, urandom, tty, console, ptmx, pts/*), whose nodes the runtime makes.
+/// random, urandom, tty, ptmx, pts/*), whose nodes the runtime makes, and net/tun, as in runc.
 #[must_use]
 pub fn device_rules() -> Vec<LinuxDeviceCgroup> {
     let rule = |allow: bool, kind, major: Option<i64>, minor: Option<i64>, access: &str| {
@@ -181,7 +182,7 @@ pub fn device_rules() -> Vec<LinuxDeviceCgroup> {
     // A node may be made, as CAP_MKNOD says, but not opened.
     rules.push(rule(true, LinuxDeviceType::C, None, None, "m"));
     rules.push(rule(true, LinuxDeviceType::B, None, None, "m"));
-    for (major, minor) in [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2)] {
+    for (major, minor) in [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200)] {
         rules.push(rule(true, LinuxDeviceType::C, Some(major), Some(minor), "rwm"));
     }
     rules.push(rule(true, LinuxDeviceType::C, Some(136), None, "rwm"));
@@ -248,6 +249,8 @@ mod tests {
         assert_eq!(set.len(), 1);
         let (set, _) = adjust_capabilities(&s(&["ALL"]), &s(&["SYS_ADMIN"]));
         assert!(set.len() > 35 && !set.contains(&Capability::SysAdmin));
+        assert!(adjust_capabilities(&s(&["ALL"]), &s(&["all"])).0.is_empty());
+        assert!(adjust_capabilities(&s(&["KILL"]), &s(&["ALL", "kill"])).0.is_empty());
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod attach;
 pub mod client;
 pub mod codec;
 pub mod defaults;
+pub mod home;
 pub mod launch;
 pub mod pid_target;
 pub mod records;

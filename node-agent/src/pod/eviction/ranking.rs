@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use trellis_model::pod_resources::effective_spec;
 use trellis_model::resources::pod_requests;
 
 use super::config::Signal;
@@ -51,7 +52,7 @@ impl Candidate {
     }
 
     fn requested(&self, signal: Signal) -> u64 {
-        let requests = self.pod.spec.as_ref().map(pod_requests).unwrap_or_default();
+        let requests = effective_spec(&self.pod).as_deref().map(pod_requests).unwrap_or_default();
         let requested = match signal {
             Signal::Memory => requests.memory_bytes,
             Signal::DiskBytes => requests.ephemeral_storage_bytes,

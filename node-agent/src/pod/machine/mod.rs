@@ -71,6 +71,8 @@ pub struct Machine {
     pub(crate) fenceable: bool,
     /// An agent of an earlier release started the Pod, so it keeps that release's restart policy and token permissions.
     pub(crate) is_legacy: bool,
+    /// An agent of 0.4.0 or earlier started the Pod, so its containers are set up as they were then.
+    pub(crate) predates_level_5: bool,
     pub(crate) containers: Vec<Record>,
     restart_all: Option<restart_all::RestartAll>,
     /// How long a running container continues after its image was edited. The driver sets it.
@@ -132,6 +134,7 @@ impl Machine {
             plan,
             fenceable: false,
             is_legacy: false,
+            predates_level_5: false,
             containers,
             restart_all: None,
             image_change_delay: Duration::ZERO,

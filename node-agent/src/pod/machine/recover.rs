@@ -51,6 +51,9 @@ pub struct Persisted {
     /// The opposite of [`Machine::is_legacy`], because earlier releases ignore this field and do not write it.
     #[serde(default)]
     level_4_rules: bool,
+    /// Likewise for [`Machine::predates_level_5`].
+    #[serde(default)]
+    level_5_rules: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restart_all: Option<RestartAll>,
     containers: Vec<PersistedContainer>,
@@ -199,6 +202,7 @@ impl Machine {
             released: self.released.clone(),
             ending: ending.map(|e| PersistedEnding { remove: e.then == Then::Remove, kill_at: e.kill_at }),
             level_4_rules: !self.is_legacy,
+            level_5_rules: !self.predates_level_5,
             restart_all: self.restart_all.clone(),
             containers: containers.collect(),
         }
@@ -246,6 +250,7 @@ impl Machine {
         }
         let mut m = Self::new(plan, now);
         m.is_legacy = !saved.level_4_rules;
+        m.predates_level_5 = !saved.level_5_rules;
         let (shim, last_words) = match shim {
             Some(report) if report.dead => (None, report.containers.as_slice()),
             living => (living, &[][..]),

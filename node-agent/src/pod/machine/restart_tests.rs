@@ -171,6 +171,16 @@ fn a_pod_that_an_earlier_agent_started_keeps_the_pods_policy() {
 }
 
 #[test]
+fn an_agent_remembers_that_a_pod_predates_level_5() {
+    let mut node = Node::new(with_own_policy(Role::Main, Always, Never));
+    node.restart_agent(&[]);
+    assert!(!node.machine.predates_level_5);
+    node.restart_agent(&["level_5_rules"]);
+    node.restart_agent(&[]);
+    assert!(node.machine.predates_level_5);
+}
+
+#[test]
 fn all_containers_restart_once_and_in_order() {
     for (source, crashes) in [("a", false), ("a", true), ("s", false), ("s", true)] {
         let mut node = job(crashes);

@@ -8,7 +8,7 @@ use super::{
     Step, volumes,
 };
 use crate::{
-    evidence::{Layout, pull},
+    evidence::{self, Layout, pull},
     image,
     probe::run as probe,
     runtime::{
@@ -189,16 +189,21 @@ async fn prepare(
     let mut facts = step.ctx.facts(&step.pod_ips());
     let links = step.pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     facts.service_variables = step.ctx.services.read(|known| known.variables(step.namespace(), links)).await?;
-    let env = env::resolve(&step.pod, c, &refs, &facts).map_err(|e| e.to_string())?;
-    for (name, _) in env.iter().filter(|(_, value)| value.contains(char::REPLACEMENT_CHARACTER)) {
-        let text = format!(
-            "Environment variable {name:?} is not valid UTF-8; invalid bytes were replaced. Mount binary data as a volume."
-        );
-        step.note(true, "InvalidEnvironmentVariable", text, Some(&c.name));
+    let (step, mut c, image, id) = (step.clone(), c.clone(), Arc::clone(image), id.to_owned());
+    if step.predates_level_5 {
+        trellis_model::linux_capabilities::keep_added(&mut c);
     }
-    let (step, c, image, id) = (step.clone(), c.clone(), Arc::clone(image), id.to_owned());
-    // Reads the image's user database and makes files.
-    let made = tokio::task::spawn_blocking(move || build(&step, &c, &image, &id, attempt, env));
+    // Reads env files and the image's user database, and makes files.
+    let made = tokio::task::spawn_blocking(move || {
+        let env = env::resolve(&step.pod, &c, &refs, &facts, &volumes::places(&step)).map_err(|e| e.to_string())?;
+        for (name, _) in env.iter().filter(|(_, value)| value.contains(char::REPLACEMENT_CHARACTER)) {
+            let text = format!(
+                "Environment variable {name:?} is not valid UTF-8; invalid bytes were replaced. Mount binary data as a volume."
+            );
+            step.note(true, "InvalidEnvironmentVariable", text, Some(&c.name));
+        }
+        build(&step, &c, &image, &id, attempt, env)
+    });
     made.await.map_err(|e| e.to_string())?
 }
 
@@ -213,7 +218,11 @@ fn build(
     let lower = image.stack();
     let image_user = image.config.config().as_ref().and_then(|c| c.user().clone()).unwrap_or_default();
     let db = user::UserDb::read(&lower);
-    let user = user::resolve(&db, &image_user, &step.pod, c).map_err(|e| e.to_string())?;
+    let mut user = user::resolve(&db, &image_user, &step.pod, c).map_err(|e| e.to_string())?;
+    user.groups.extend(user.namesake_group.filter(|gid| step.has_level_4_behavior() && !user.groups.contains(gid)));
+    for warning in std::mem::take(&mut user.warnings) {
+        step.warn_not_portable(Some(&c.name), warning);
+    }
     if let Err(error) = step.dir.prune_logs(&c.name, attempt) {
         tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot remove logs of earlier runs");
     }
@@ -262,6 +271,12 @@ fn build(
     let signal = image.config.config().as_ref().and_then(|config| config.stop_signal().as_deref());
     image.lend(&upper).map_err(|e| e.to_string())?;
     let layout = Layout::new(c, Arc::clone(image), &spec, &volumes.sub_paths, &upper);
+    if layout.as_ref().is_some_and(evidence::is_script_without_interpreter) {
+        step.warn_not_portable(
+            Some(&c.name),
+            "Kubernetes would not run the command, a script without a #! line".into(),
+        );
+    }
     step.record(&c.name, |history| history.layout = layout.map(Arc::new));
     Ok(CreateContainer {
         id: id.to_owned(),
@@ -283,9 +298,16 @@ fn files(step: &Step, c: &Container, own: &Path) -> std::io::Result<Vec<Mount>> 
     fs::write(&message, "")?;
     fs::set_permissions(&message, fs::Permissions::from_mode(0o666))?;
     let etc = step.dir.etc();
-    let mut out: Vec<Mount> = ["hosts", "resolv.conf", "hostname"]
+    let is_legacy = step.has_level_4_behavior();
+    let pod_ips = step.pod_ips();
+    if !is_legacy && !pod_ips.is_empty() {
+        etc::write_hosts(&etc, &step.pod, &pod_ips)?;
+    }
+    // hosts is the kubelet's mount, and always writable. The others are containerd's, and follow the root.
+    let read_only = !is_legacy && c.security_context.as_ref().and_then(|s| s.read_only_root_filesystem) == Some(true);
+    let mut out: Vec<Mount> = [("hosts", false), ("resolv.conf", read_only), ("hostname", read_only)]
         .iter()
-        .map(|name| defaults::bind(&etc.join(name).to_string_lossy(), &format!("/etc/{name}"), false))
+        .map(|(name, read_only)| defaults::bind(&etc.join(name).to_string_lossy(), &format!("/etc/{name}"), *read_only))
         .collect();
     let place = c.termination_message_path.as_deref().unwrap_or(TERMINATION_LOG);
     out.push(defaults::bind(&message.to_string_lossy(), &mounts::clean(place).to_string_lossy(), false));

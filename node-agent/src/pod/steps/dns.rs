@@ -12,7 +12,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub async fn write_etc(step: &Step, pod_ips: &[String]) -> Result<(), String> {
     let servers = cluster_nameservers(step).await;
     let dir = step.dir.etc();
-    etc::write(&dir, &step.pod, pod_ips, &servers).map_err(|error| format!("{}: {error}", dir.display()))
+    let written = etc::write(&dir, &step.pod, pod_ips, &servers);
+    for warning in written.map_err(|error| format!("{}: {error}", dir.display()))? {
+        step.note(true, "DNSConfigForming", warning, None);
+    }
+    Ok(())
 }
 
 /// Empty if the Pod gets the node's resolvers.

@@ -55,6 +55,8 @@ pub struct Step {
     pub addresses: Vec<String>,
     /// An agent of an earlier release started the Pod.
     pub(crate) is_legacy: bool,
+    /// An agent of 0.4.0 or earlier started the Pod.
+    pub(crate) predates_level_5: bool,
     /// Its worker.
     pub tx: Mailbox,
 }
@@ -93,6 +95,17 @@ impl Step {
         let message = "a backup, export, import or move is using one of the Pod's volumes".to_owned();
         self.note(true, "VolumeBusy", message, None);
         admitted.await
+    }
+
+    /// Whether the Pod's containers are set up as 0.4.0 did, where a change could stop them.
+    pub(crate) fn has_level_4_behavior(&self) -> bool {
+        self.predates_level_5 || trellis_model::capabilities::has_level_4_behavior(&self.pod)
+    }
+
+    /// Warns about something that works here, and that a kubelet refuses or does differently. What a manifest shows
+    /// belongs in the model's `warnings::portability` instead.
+    pub(crate) fn warn_not_portable(&self, container: Option<&str>, message: String) {
+        self.note(true, "NotPortable", message, container);
     }
 
     /// Tells people.

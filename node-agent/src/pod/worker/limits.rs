@@ -150,7 +150,7 @@ fn write(root: &str, pod: &Pod, target: &Target) -> Result<(), SandboxError> {
         let all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         let running = all.filter_map(|c| Some((c, &target.running.iter().find(|(name, _)| *name == c.name)?.1)));
         running
-            .map(|(c, id)| group.child(id).resize(&convert(resources::container_cgroup(c))))
+            .map(|(c, id)| group.child(id).resize(&convert(resources::container_cgroup(pod, c))))
             .fold(Ok(()), Result::and)
     };
     // v1 keeps a child's CPU quota within its parent's. The first round makes the changes that need no other first.

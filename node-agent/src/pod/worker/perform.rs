@@ -68,6 +68,7 @@ impl Worker {
             shim: self.shim.clone(),
             addresses: self.machine.addresses.clone(),
             is_legacy: self.machine.is_legacy,
+            predates_level_5: self.machine.predates_level_5,
             tx: self.tx.clone(),
         }
     }

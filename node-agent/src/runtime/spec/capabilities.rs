@@ -3,13 +3,8 @@
 use k8s_openapi::api::core::v1::Container;
 use oci_spec::runtime::{Capabilities, Spec};
 use std::sync::LazyLock;
+use trellis_model::linux_capabilities::NAMES;
 use trellis_shim_protocol::defaults;
-
-/// In the order of their bit numbers (linux/capability.h).
-const NAMES: &str = "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE \
-    NET_BIND_SERVICE NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO SYS_CHROOT SYS_PTRACE \
-    SYS_PACCT SYS_ADMIN SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL \
-    SETFCAP MAC_OVERRIDE MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE";
 
 /// The agent's bounding set, which its shims inherit.
 pub static AVAILABLE: LazyLock<Capabilities> = LazyLock::new(|| {

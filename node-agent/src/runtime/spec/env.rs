@@ -1,8 +1,11 @@
 //! A container's variables: env and envFrom, resolved against the Pod, its node, ConfigMaps and
-//! Secrets. The driver fetches what [`references`] names; the rest is pure.
+//! Secrets. The driver fetches what [`references`] names.
+use super::env_file::{self, EnvFileError};
 use super::{SpecError, expand::expand};
-use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod};
+use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod};
 use std::collections::BTreeSet;
+use trellis_model::{pod_resources, resources::Amounts};
+use trellis_volume::Places;
 pub use trellis_volume::inputs::{Facts, RefKind, Refs, container_named, field, resource};
 
 /// The ConfigMaps and Secrets that a container's env needs.
@@ -19,8 +22,14 @@ pub fn references(c: &Container) -> BTreeSet<(RefKind, String)> {
     all
 }
 
-/// All variables in order; of a name that comes twice the later one counts.
-pub fn resolve(pod: &Pod, c: &Container, refs: &Refs, facts: &Facts) -> Result<Vec<(String, String)>, SpecError> {
+/// All variables in order; of a name that comes twice the later one counts. Blocks to read the files of `fileKeyRef`.
+pub fn resolve(
+    pod: &Pod,
+    c: &Container,
+    refs: &Refs,
+    facts: &Facts,
+    places: &Places,
+) -> Result<Vec<(String, String)>, SpecError> {
     let mut out = facts.service_variables.clone();
     for from in c.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
@@ -48,6 +57,7 @@ pub fn resolve(pod: &Pod, c: &Container, refs: &Refs, facts: &Facts) -> Result<V
     for var in c.env.iter().flatten() {
         let value = match &var.value_from {
             None => Some(expand(var.value.as_deref().unwrap_or_default(), &out)),
+            Some(EnvVarSource { file_key_ref: Some(file), .. }) => from_file(file, pod, places)?,
             Some(source) => from_source(&var.name, source, pod, c, refs, facts)?,
         };
         if let Some(value) = value {
@@ -76,6 +86,33 @@ fn missing(kind: &'static str, name: &str) -> SpecError {
     SpecError::MissingObject { kind, name: name.to_owned() }
 }
 
+fn from_file(file: &FileKeySelector, pod: &Pod, places: &Places) -> Result<Option<String>, SpecError> {
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    // Earlier releases stored Pods that name any volume, also a hostPath.
+    let found = volumes.find(|volume| volume.name == file.volume_name && volume.empty_dir.is_some());
+    let bytes = found.ok_or(EnvFileError::NoVolume).and_then(|volume| env_file::read(&places.of(volume), &file.path));
+    let (volume, path) = (file.volume_name.clone(), file.path.clone());
+    match bytes.and_then(|bytes| env_file::value(&text(&bytes), &file.key)) {
+        Ok(None) if file.optional != Some(true) => {
+            Err(SpecError::MissingFileKey { volume, path, key: file.key.clone() })
+        }
+        Ok(value) => Ok(value),
+        Err(error) => Err(SpecError::EnvFile { volume, path, error }),
+    }
+}
+
+/// A container without a limit is told the Pod-level one, if there is one, instead of the node's allocatable amount.
+fn default_limits(pod: &Pod, node: &Facts) -> Facts {
+    let shared = Amounts::from_map(pod_resources::of_pod(pod).and_then(|resources| resources.limits.as_ref()));
+    let or_node = |limit: i64, allocatable| if limit > 0 { limit } else { allocatable };
+    Facts {
+        allocatable_cpu_milli: or_node(shared.cpu_milli, node.allocatable_cpu_milli),
+        allocatable_memory_bytes: or_node(shared.memory_bytes, node.allocatable_memory_bytes),
+        allocatable_storage_bytes: node.allocatable_storage_bytes,
+        ..Facts::default()
+    }
+}
+
 fn from_source(
     variable: &str,
     source: &EnvVarSource,
@@ -95,7 +132,9 @@ fn from_source(
             None => c,
         };
         let divisor = r.divisor.as_ref().map(|q| q.0.as_str());
-        return resource(owner, &r.resource, divisor, facts).map(Some).ok_or_else(|| no_field(&r.resource));
+        return resource(owner, &r.resource, divisor, &default_limits(pod, facts))
+            .map(Some)
+            .ok_or_else(|| no_field(&r.resource));
     }
     if let Some(r) = &source.config_map_key_ref {
         let optional = r.optional == Some(true);

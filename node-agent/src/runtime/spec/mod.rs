@@ -6,7 +6,10 @@
 pub mod capabilities;
 pub mod devices;
 pub mod env;
+pub mod env_file;
 pub use trellis_volume::variables as expand;
+#[cfg(test)]
+mod kubelet_tests;
 pub mod resources;
 pub mod security;
 pub mod service_env;
@@ -19,8 +22,9 @@ use oci_spec::{
     image::ImageConfiguration,
     runtime::{Mount, Spec},
 };
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use trellis_shim_protocol::defaults;
+use trellis_shim_protocol::{defaults, home};
 
 /// Why no spec can be made of a container: a fault of what the user wrote.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -71,16 +75,31 @@ pub enum SpecError {
         /// As written.
         group: String,
     },
-    /// runAsNonRoot, and it would be root.
-    #[error("container has runAsNonRoot and image will run as root (container: {0})")]
+    /// runAsNonRoot, and the image's user is root. The text names the Pod and the container.
+    #[error("container has runAsNonRoot and image will run as root ({0})")]
     Root(String),
-    /// A capability no kernel has.
-    #[error("container {container}: unknown capabilities: {names}")]
-    Capability {
-        /// The container.
-        container: String,
-        /// The names.
-        names: String,
+    /// runAsNonRoot with `runAsUser: 0`.
+    #[error("container's runAsUser breaks non-root policy ({0})")]
+    RunAsRoot(String),
+    /// The file of a `fileKeyRef` cannot be used.
+    #[error("couldn't parse env file {path:?} of volume {volume:?}: {error}")]
+    EnvFile {
+        /// The volume's name.
+        volume: String,
+        /// The path in it.
+        path: String,
+        /// What is wrong.
+        error: env_file::EnvFileError,
+    },
+    /// It has no value for the key.
+    #[error("environment variable key {key:?} not found in file {path:?} of volume {volume:?}")]
+    MissingFileKey {
+        /// The volume's name.
+        volume: String,
+        /// The path in it.
+        path: String,
+        /// The key.
+        key: String,
     },
     /// A seccomp profile that is not there.
     #[error("container {container}: seccomp profile {profile} is not available on this node")]
@@ -117,7 +136,11 @@ pub struct Input<'a> {
 pub fn build(input: Input<'_>) -> Result<Spec, SpecError> {
     let argv = argv(&input)?;
     let config = input.image.config().clone().unwrap_or_default();
-    let env = environment(&input, config.env().as_deref().unwrap_or_default());
+    let mut env = environment(&input, config.env().as_deref().unwrap_or_default());
+    let has_default_home = !env.iter().any(|entry| entry.starts_with("HOME="));
+    if has_default_home {
+        env.push(format!("HOME={}", input.user.home));
+    }
     let c = input.container;
     let cwd = c
         .working_dir
@@ -127,6 +150,9 @@ pub fn build(input: Input<'_>) -> Result<Spec, SpecError> {
         .unwrap_or_else(|| "/".into());
     refuse_nul(&env, &argv, &cwd)?;
     let mut spec = defaults::base_spec(argv);
+    if has_default_home {
+        home::mark_default(&mut spec);
+    }
     let privileged = security::is_privileged(c);
     let mut mounts = spec.mounts().clone().unwrap_or_default();
     security::adjust_mounts(&mut mounts, privileged);
@@ -200,27 +226,20 @@ fn argv(input: &Input<'_>) -> Result<Vec<String>, SpecError> {
 
 /// The image's variables, overridden by the Pod's.
 fn environment(input: &Input<'_>, image: &[String]) -> Vec<String> {
-    let mut all: Vec<(String, String)> = Vec::new();
-    let mut set = |name: &str, value: &str| match all.iter_mut().find(|(n, _)| n == name) {
-        Some(entry) => value.clone_into(&mut entry.1),
-        None => all.push((name.to_owned(), value.to_owned())),
-    };
-    if let Some((name, value)) = defaults::PATH.split_once('=') {
-        set(name, value);
+    let term = (input.container.tty == Some(true)).then_some("TERM=xterm");
+    let hostname = format!("HOSTNAME={}", input.hostname);
+    let lines =
+        [Some(defaults::PATH), term, Some(&hostname)].into_iter().flatten().chain(image.iter().map(String::as_str));
+    // An entry of the image without `=` unsets the variable.
+    let inherited = lines.map(|line| line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value))));
+    let own = input.env.iter().map(|(name, value)| (name.as_str(), Some(value.as_str())));
+    let (mut names, mut values) = (Vec::new(), HashMap::new());
+    for (name, value) in inherited.chain(own).filter(|(name, _)| !name.is_empty()) {
+        if values.insert(name, value).is_none() {
+            names.push(name);
+        }
     }
-    set("HOSTNAME", &input.hostname);
-    if input.container.tty == Some(true) {
-        set("TERM", "xterm");
-    }
-    for line in image {
-        let (name, value) = line.split_once('=').unwrap_or((line, ""));
-        set(name, value);
-    }
-    for (name, value) in &input.env {
-        set(name, value);
-    }
-    if !all.iter().any(|(n, _)| n == "HOME") {
-        all.push(("HOME".into(), input.user.home.clone()));
-    }
-    all.into_iter().filter(|(n, _)| !n.is_empty()).map(|(n, v)| format!("{n}={v}")).collect()
+    let entries = names.into_iter().filter_map(|name| Some(format!("{name}={}", values[name]?)));
+    // runc replaces an empty HOME.
+    entries.filter(|entry| entry != "HOME=").collect()
 }

@@ -1,9 +1,10 @@
 //! Requests and limits as cgroup figures.
 use std::sync::OnceLock;
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxPids, Spec};
-use trellis_model::resources::{Amounts, pod_limits, pod_requests, qos_class};
+use trellis_model::resources::{Amounts, container_requests, pod_limits, pod_requests, qos_class};
+use trellis_model::{Quantity, pod_resources};
 use trellis_shim_protocol::CgroupLimits;
 
 /// CFS period (Kubernetes: 100 ms).
@@ -29,25 +30,21 @@ pub(crate) fn cap_cpu_limits(node_millis: u64) {
 
 fn shares(milli: i64) -> u64 {
     let milli = u64::try_from(milli).unwrap_or(0);
-    (milli * SHARES_PER_CPU / 1000).clamp(SHARES_RANGE.0, SHARES_RANGE.1)
+    (milli.saturating_mul(SHARES_PER_CPU) / 1000).clamp(SHARES_RANGE.0, SHARES_RANGE.1)
 }
 
 fn quota(milli: i64) -> Option<u64> {
     let milli = u64::try_from(milli).ok().filter(|m| *m > 0)?;
     let milli = NODE_CPU_MILLIS.get().map_or(milli, |node| milli.min(*node));
-    Some((milli * PERIOD_MICROS / 1000).max(QUOTA_MIN_MICROS))
+    Some((milli.saturating_mul(PERIOD_MICROS) / 1000).max(QUOTA_MIN_MICROS))
 }
 
 /// Puts a container's limits into its spec.
 pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container, node_memory_bytes: u64) {
-    let resources = c.resources.clone().unwrap_or_default();
-    let limits = Amounts::from_map(resources.limits.as_ref());
-    let requests = Amounts::from_map(resources.requests.as_ref());
-    // A limit without a request is its own request (defaulting says so; files from before may not).
-    let cpu_request = if requests.cpu_milli > 0 { requests.cpu_milli } else { limits.cpu_milli };
+    let limits = container_cgroup(pod, c);
     let mut cpu = LinuxCpu::default();
-    cpu.set_shares(Some(shares(cpu_request)));
-    if let Some(quota) = quota(limits.cpu_milli) {
+    cpu.set_shares(limits.cpu_shares);
+    if let Some(quota) = limits.cpu_quota_micros {
         cpu.set_quota(i64::try_from(quota).ok()).set_period(Some(PERIOD_MICROS));
     }
     let mut pids = LinuxPids::default();
@@ -56,9 +53,9 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container, node_memory_bytes: u64) 
         && let Some(out) = linux.resources_mut()
     {
         out.set_cpu(Some(cpu)).set_pids(Some(pids));
-        if limits.memory_bytes > 0 {
+        if let Some(bytes) = limits.memory_bytes {
             let mut memory = LinuxMemory::default();
-            memory.set_limit(Some(limits.memory_bytes));
+            memory.set_limit(i64::try_from(bytes).ok());
             out.set_memory(Some(memory));
         }
     }
@@ -68,35 +65,55 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container, node_memory_bytes: u64) 
     }
 }
 
-/// A container's limits, for changing them while it runs.
-pub fn container_cgroup(c: &Container) -> CgroupLimits {
-    let resources = c.resources.clone().unwrap_or_default();
-    let [limits, requests] = [resources.limits, resources.requests].map(|map| Amounts::from_map(map.as_ref()));
+fn limits_of(resources: Option<&ResourceRequirements>) -> Amounts {
+    Amounts::from_map(resources.and_then(|resources| resources.limits.as_ref()))
+}
+
+/// `None` if the container names no request for the resource, which is not the same as a request of 0.
+fn request_of(c: &Container, name: &str) -> Option<Quantity> {
+    Quantity::try_from(c.resources.as_ref()?.requests.as_ref()?.get(name)?).ok()
+}
+
+/// A container's limits. Without its own it has the Pod-level ones, so that its runtime can size itself by them.
+pub fn container_cgroup(pod: &Pod, c: &Container) -> CgroupLimits {
+    let (own, shared) = (limits_of(c.resources.as_ref()), limits_of(pod_resources::of_pod(pod)));
+    // An init container may name more than the Pod, and cgroup v1 refuses a quota above that of a parent.
+    let lowest = |limits: [i64; 2]| limits.into_iter().filter(|limit| *limit > 0).min();
+    let cpu_milli = lowest([own.cpu_milli, shared.cpu_milli]).unwrap_or(0);
     CgroupLimits {
-        memory_bytes: u64::try_from(limits.memory_bytes).ok().filter(|bytes| *bytes > 0),
-        cpu_quota_micros: quota(limits.cpu_milli),
+        memory_bytes: lowest([own.memory_bytes, shared.memory_bytes]).map(i64::unsigned_abs),
+        cpu_quota_micros: quota(cpu_milli),
         cpu_period_micros: Some(PERIOD_MICROS),
-        cpu_shares: Some(shares(requests.cpu_milli)),
+        cpu_shares: Some(shares(request_of(c, "cpu").map_or(cpu_milli, |request| request.milli()))),
         pids: None,
     }
 }
 
 fn memory_request(c: &Container) -> i64 {
-    let resources = c.resources.clone().unwrap_or_default();
-    let [requested, limit] = [resources.requests, resources.limits].map(|m| Amounts::from_map(m.as_ref()).memory_bytes);
-    if requested > 0 { requested } else { limit }
+    request_of(c, "memory").map_or_else(|| limits_of(c.resources.as_ref()).memory_bytes, |request| request.bytes())
+}
+
+/// Each container's equal share of the Pod-level memory request that no container has claimed.
+fn unclaimed_memory(spec: &PodSpec) -> i64 {
+    let shared = Amounts::from_map(spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
+    let count = spec.containers.iter().chain(spec.init_containers.iter().flatten()).count();
+    let unclaimed = shared.memory_bytes.saturating_sub(container_requests(spec).memory_bytes).max(0);
+    unclaimed / i64::try_from(count.max(1)).unwrap_or(i64::MAX)
 }
 
 /// A node-critical Pod is protected like a Guaranteed one, and a sidecar at least like a container that it serves.
 fn container_oom_score(pod: &Pod, c: &Container, node_memory_bytes: u64) -> i32 {
-    let Some(spec) = &pod.spec else { return oom_score_adj("BestEffort", 0, node_memory_bytes) };
+    let Some(spec) = pod_resources::effective_spec(pod) else {
+        return oom_score_adj("BestEffort", 0, node_memory_bytes);
+    };
     let is_node_critical = spec.priority_class_name.as_deref() == Some("system-node-critical");
-    let qos = if is_node_critical { "Guaranteed" } else { qos_class(spec) };
+    let qos = if is_node_critical { "Guaranteed" } else { qos_class(&spec) };
     let mut request = memory_request(c);
-    if c.restart_policy.as_deref() == Some("Always") {
+    let is_init = spec.init_containers.iter().flatten().any(|init| init.name == c.name);
+    if is_init && c.restart_policy.as_deref() == Some("Always") {
         request = request.max(spec.containers.iter().map(memory_request).min().unwrap_or(0));
     }
-    oom_score_adj(qos, request, node_memory_bytes)
+    oom_score_adj(qos, request.saturating_add(unclaimed_memory(&spec)), node_memory_bytes)
 }
 
 /// kubelet's `GetContainerOOMScoreAdjust`.
@@ -113,19 +130,19 @@ pub fn oom_score_adj(qos: &str, memory_request_bytes: i64, node_memory_bytes: u6
     }
 }
 
-/// The Pod's own cgroup: limits only where every container has one.
+/// The Pod's own cgroup: limits only where the Pod or every container has one. A limit of 0 is none.
 pub fn pod_cgroup(pod: &Pod) -> CgroupLimits {
-    let Some(spec) = &pod.spec else { return CgroupLimits::default() };
-    let all_limited = |name: &str| {
-        spec.containers
-            .iter()
-            .chain(spec.init_containers.iter().flatten())
-            .all(|c| c.resources.as_ref().and_then(|r| r.limits.as_ref()).is_some_and(|l| l.contains_key(name)))
+    let Some(spec) = pod_resources::effective_spec(pod) else { return CgroupLimits::default() };
+    let is_limited = |amount: fn(Amounts) -> i64| {
+        let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        amount(limits_of(spec.resources.as_ref())) > 0
+            || containers.all(|c| amount(limits_of(c.resources.as_ref())) > 0)
     };
-    let (limits, requests) = (pod_limits(spec), pod_requests(spec));
-    let cpu = quota(limits.cpu_milli).filter(|_| all_limited("cpu"));
+    let (limits, requests) = (pod_limits(&spec), pod_requests(&spec));
+    let cpu = quota(limits.cpu_milli).filter(|_| is_limited(|limits| limits.cpu_milli));
+    let memory = u64::try_from(limits.memory_bytes).ok().filter(|bytes| *bytes > 0);
     CgroupLimits {
-        memory_bytes: u64::try_from(limits.memory_bytes).ok().filter(|b| *b > 0 && all_limited("memory")),
+        memory_bytes: memory.filter(|_| is_limited(|limits| limits.memory_bytes)),
         cpu_quota_micros: cpu,
         cpu_period_micros: cpu.map(|_| PERIOD_MICROS),
         cpu_shares: Some(shares(requests.cpu_milli)),

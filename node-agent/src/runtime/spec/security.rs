@@ -2,7 +2,16 @@
 use super::SpecError;
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile};
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, Mount, Spec};
+use std::{path::Path, sync::LazyLock};
 use trellis_shim_protocol::defaults;
+
+/// The counters of thermal throttling are a side channel between containers.
+static THERMAL_PATHS: LazyLock<Vec<String>> = LazyLock::new(|| thermal_paths(Path::new("/sys/devices/system/cpu")));
+
+pub(super) fn thermal_paths(cpus: &Path) -> Vec<String> {
+    let all = std::fs::read_dir(cpus).into_iter().flatten().flatten().map(|cpu| cpu.path().join("thermal_throttle"));
+    all.filter(|path| path.exists()).map(|path| path.to_string_lossy().into_owned()).collect()
+}
 
 /// `securityContext.privileged`.
 pub fn is_privileged(c: &Container) -> bool {
@@ -27,11 +36,8 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container) -> Result<(), SpecError>
         defaults::all_capabilities()
     } else {
         let (add, drop) = (wanted.add.unwrap_or_default(), wanted.drop.unwrap_or_default());
-        let (set, unknown) = defaults::adjust_capabilities(&add, &drop);
-        if !unknown.is_empty() {
-            return Err(SpecError::Capability { container: c.name.clone(), names: unknown.join(", ") });
-        }
-        set
+        // Unknown names are ignored, as runc does. The API warns about them.
+        defaults::adjust_capabilities(&add, &drop).0
     };
     if let Some(process) = spec.process_mut() {
         process.set_capabilities(Some(defaults::capability_sets(&set)));
@@ -52,8 +58,9 @@ pub fn apply(spec: &mut Spec, pod: &Pod, c: &Container) -> Result<(), SpecError>
                 resources.set_devices(Some(vec![everything()]));
             }
         }
-        if context.proc_mount.as_deref() == Some("Unmasked") {
-            linux.set_masked_paths(None).set_readonly_paths(None);
+        // `procMount: Unmasked` is safe only in a user namespace, and Pods get none.
+        if let Some(masked) = linux.masked_paths().as_ref() {
+            linux.set_masked_paths(Some([masked.as_slice(), &THERMAL_PATHS].concat()));
         }
     }
     Ok(())

@@ -1,11 +1,11 @@
 //! Golden tests of the spec: what a Pod and an image say, what the runtime is told.
 #![allow(clippy::unwrap_used, missing_docs)]
 use super::{env::*, *};
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, PodStatus, Secret};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
 
-fn pod(spec: Value) -> Pod {
+pub(super) fn pod(spec: Value) -> Pod {
     serde_json::from_value(json!({
         "metadata": {"name": "web-1", "namespace": "shop", "uid": "u1", "labels": {"app": "web"},
                      "annotations": {"note": "n"}},
@@ -21,7 +21,7 @@ fn image(config: Value) -> ImageConfiguration {
     .unwrap()
 }
 
-fn facts() -> Facts {
+pub(super) fn facts() -> Facts {
     Facts {
         node_name: "n1".into(),
         host_ip: "172.30.0.11".into(),
@@ -29,6 +29,7 @@ fn facts() -> Facts {
         service_variables: Vec::new(),
         allocatable_cpu_milli: 2000,
         allocatable_memory_bytes: 1 << 30,
+        allocatable_storage_bytes: 5 << 30,
     }
 }
 
@@ -42,15 +43,17 @@ fn refs() -> Refs {
     }
 }
 
-fn built(spec: Value, config: Value) -> Result<Value, SpecError> {
+pub(super) fn built(spec: Value, config: Value) -> Result<Value, SpecError> {
     built_with(vec![], spec, config)
 }
 
 fn built_with(mounts: Vec<Mount>, spec: Value, config: Value) -> Result<Value, SpecError> {
-    let pod = pod(spec);
+    let mut pod = pod(spec);
+    let resources = pod.spec.as_ref().unwrap().resources.clone();
+    pod.status = Some(PodStatus { resources, ..PodStatus::default() });
     let c = pod.spec.as_ref().unwrap().containers[0].clone();
     let image = image(config);
-    let env = resolve(&pod, &c, &refs(), &facts())?;
+    let env = resolve(&pod, &c, &refs(), &facts(), &trellis_volume::Places::default())?;
     let db = user::UserDb {
         passwd: "root:x:0:0:root:/root:/bin/sh\nwww:x:33:33:www:/var/www:/bin/false\n".into(),
         group: "root:x:0:\nwww:x:33:\nmedia:x:44:www,other\n".into(),
@@ -70,7 +73,7 @@ fn built_with(mounts: Vec<Mount>, spec: Value, config: Value) -> Result<Value, S
     Ok(serde_json::to_value(build(input)?).unwrap())
 }
 
-fn one(container: Value) -> Value {
+pub(super) fn one(container: Value) -> Value {
     let mut c = json!({"name": "c", "image": "i"});
     c.as_object_mut().unwrap().extend(container.as_object().unwrap().clone());
     json!({"containers": [c]})
@@ -159,7 +162,10 @@ fn missing_references_are_named() {
 #[test]
 fn users_come_from_spec_and_image() {
     let user = |spec: Value, image: &str| {
-        built(spec, json!({"User": image, "Cmd": ["x"]})).map(|s| s["process"]["user"].clone())
+        built(spec, json!({"User": image, "Cmd": ["x"]})).map(|mut s| {
+            assert_eq!(s["process"]["user"].as_object_mut().unwrap().remove("umask"), Some(json!(0o022)));
+            s["process"]["user"].take()
+        })
     };
     let plain = one(json!({}));
     assert_eq!(user(plain.clone(), "www").unwrap(), json!({"uid": 33, "gid": 33, "additionalGids": [33, 44]}));
@@ -171,7 +177,7 @@ fn users_come_from_spec_and_image() {
     spec["securityContext"] = json!({"runAsGroup": 7, "fsGroup": 9, "supplementalGroups": [8]});
     assert_eq!(user(spec, "").unwrap(), json!({"uid": 33, "gid": 7, "additionalGids": [7, 8, 9, 44]}));
     let root = one(json!({"securityContext": {"runAsNonRoot": true}}));
-    assert_eq!(user(root.clone(), ""), Err(SpecError::Root("c".into())));
+    assert_eq!(user(root.clone(), ""), Err(SpecError::Root("pod: \"web-1_shop(u1)\", container: c".into())));
     assert!(user(root, "33").is_ok());
 }
 
@@ -222,7 +228,7 @@ fn security_contexts_are_applied() {
     let sys = spec["mounts"].as_array().unwrap().iter().find(|m| m["destination"] == "/sys").unwrap();
     assert!(!sys["options"].as_array().unwrap().contains(&json!("ro")));
     let odd = one(json!({"command": ["x"], "securityContext": {"capabilities": {"add": ["FLY"]}}}));
-    assert!(matches!(built(odd, json!({})), Err(SpecError::Capability { .. })));
+    assert_eq!(built(odd, json!({})).unwrap()["process"]["capabilities"]["bounding"].as_array().unwrap().len(), 14);
     let local = one(
         json!({"command": ["x"], "securityContext": {"seccompProfile": {"type": "Localhost", "localhostProfile": "p"}}}),
     );

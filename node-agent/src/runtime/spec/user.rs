@@ -19,6 +19,8 @@ use std::{
 const FILE_LIMIT_BYTES: u64 = 1 << 20;
 /// Symbolic links followed for one file; the kernel's own limit.
 const LINKS_MAX: usize = 40;
+/// runc's default. Without it a container would have the agent's.
+const UMASK: u32 = 0o022;
 
 /// The image's user database.
 #[derive(Clone, Debug, Default)]
@@ -40,13 +42,17 @@ pub struct Resolved {
     pub groups: Vec<u32>,
     /// Home directory, `/` if unknown.
     pub home: String,
+    /// The group that has the user's name and lists the user, which containerd does not count.
+    pub namesake_group: Option<u32>,
+    /// Where a kubelet would decide otherwise.
+    pub warnings: Vec<String>,
 }
 
 impl Resolved {
     /// As the OCI spec has it.
     pub fn to_oci(&self) -> User {
         let mut user = User::default();
-        user.set_uid(self.uid).set_gid(self.gid);
+        user.set_uid(self.uid).set_gid(self.gid).set_umask(Some(UMASK));
         // The primary group is a supplementary one, too, as other runtimes have it.
         let mut groups = vec![self.gid];
         groups.extend(self.groups.iter().filter(|g| **g != self.gid));
@@ -69,7 +75,7 @@ impl UserDb {
     }
 
     fn accounts(&self) -> impl Iterator<Item = Account<'_>> {
-        self.passwd.lines().filter_map(|line| {
+        entries(&self.passwd).filter_map(|line| {
             let f: Vec<&str> = line.split(':').collect();
             let (name, uid, gid) = (f.first()?, f.get(2)?.parse().ok()?, f.get(3)?.parse().ok()?);
             Some(Account { name, uid, gid, home: f.get(5).copied().unwrap_or("/") })
@@ -78,11 +84,15 @@ impl UserDb {
 
     /// (name, gid, members)
     fn groups(&self) -> impl Iterator<Item = (&str, u32, &str)> {
-        self.group.lines().filter_map(|line| {
+        entries(&self.group).filter_map(|line| {
             let f: Vec<&str> = line.split(':').collect();
             Some((*f.first()?, f.get(2)?.parse().ok()?, f.get(3).copied().unwrap_or_default()))
         })
     }
+}
+
+fn entries(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.starts_with('#'))
 }
 
 /// Decides who `c` of `pod` runs as, given the image's USER.
@@ -97,8 +107,8 @@ pub fn resolve(db: &UserDb, image_user: &str, pod: &Pod, c: &Container) -> Resul
         Some(uid) => (uid, db.accounts().find(|a| a.uid == uid)),
         None if user_text.is_empty() => (0, db.accounts().find(|a| a.uid == 0)),
         None => match (db.accounts().find(|a| a.name == user_text), user_text.parse()) {
-            (Some(a), _) => (a.uid, Some(a)),
-            (None, Ok(uid)) => (uid, db.accounts().find(|a| a.uid == uid)),
+            (_, Ok(uid)) => (uid, db.accounts().find(|a| a.uid == uid)),
+            (Some(a), Err(_)) => (a.uid, Some(a)),
             (None, Err(_)) => return Err(SpecError::NoUser { user: user_text.to_owned() }),
         },
     };
@@ -106,27 +116,50 @@ pub fn resolve(db: &UserDb, image_user: &str, pod: &Pod, c: &Container) -> Resul
         Some(gid) => gid,
         None if run_as_user.is_none() && !group_text.is_empty() => {
             let named = db.groups().find(|(name, ..)| *name == group_text).map(|(_, gid, _)| gid);
-            named
-                .or_else(|| group_text.parse().ok())
-                .ok_or_else(|| SpecError::NoGroup { group: group_text.to_owned() })?
+            group_text.parse().ok().or(named).ok_or_else(|| SpecError::NoGroup { group: group_text.to_owned() })?
         }
         None => account.as_ref().map_or(0, |a| a.gid),
     };
-    if context.run_as_non_root.or(pod_context.run_as_non_root) == Some(true) && uid == 0 {
-        return Err(SpecError::Root(c.name.clone()));
+    let non_root = context.run_as_non_root.or(pod_context.run_as_non_root) == Some(true);
+    if non_root && uid == 0 {
+        let meta = &pod.metadata;
+        let [name, namespace, uid] = [&meta.name, &meta.namespace, &meta.uid].map(|v| v.as_deref().unwrap_or_default());
+        let place = format!("pod: \"{name}_{namespace}({uid})\", container: {}", c.name);
+        return Err(if run_as_user.is_some() { SpecError::RunAsRoot(place) } else { SpecError::Root(place) });
+    }
+    let mut warnings = Vec::new();
+    if non_root && run_as_user.is_none() && user_text.parse::<u32>().is_err() {
+        warnings.push(format!(
+            "Kubernetes would not start the container, because runAsNonRoot cannot verify the image's user {user_text:?}; \
+             set runAsUser: {uid}"
+        ));
+    }
+    let account_gid = account.as_ref().map_or(0, |a| a.gid);
+    if run_as_group.is_none() && gid != account_gid {
+        warnings.push(format!(
+            "Kubernetes would ignore the group in the image's USER, and use group {account_gid}; set the container's \
+             runAsGroup: {gid}"
+        ));
     }
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
-    let mut groups: Vec<u32> = Vec::new();
+    let (mut groups, mut namesake_group) = (Vec::new(), None);
     if let Some(name) = account.as_ref().map(|a| a.name).filter(|_| !strict) {
         let member = |members: &str| members.split(',').any(|m| m.trim() == name);
-        groups.extend(db.groups().filter(|(_, _, members)| member(members)).map(|(_, gid, _)| gid));
+        for (group, gid, _) in db.groups().filter(|(_, _, members)| member(members)) {
+            if group == name {
+                namesake_group = Some(gid);
+            } else {
+                groups.push(gid);
+            }
+        }
     }
     let extra = pod_context.supplemental_groups.into_iter().flatten().chain(pod_context.fs_group);
     groups.extend(extra.filter_map(|g| u32::try_from(g).ok()));
     groups.sort_unstable();
     groups.dedup();
     let home = account.map_or("/", |a| a.home);
-    Ok(Resolved { uid, gid, groups, home: if home.is_empty() { "/" } else { home }.to_owned() })
+    let home = if home.is_empty() { "/" } else { home }.to_owned();
+    Ok(Resolved { uid, gid, groups, home, namesake_group, warnings })
 }
 
 fn find(layers: &[PathBuf], name: &str) -> String {

@@ -12,7 +12,6 @@ use trellis_store::Store;
 use super::{IgnoredFields, lineage, reference_to};
 use crate::admission::Request;
 use crate::auth::Caller;
-use crate::encode::key_of;
 use crate::names::LEVEL_4_SINCE;
 use crate::queries::pod_template;
 
@@ -101,10 +100,7 @@ fn has_opted_in(workload: &AnyObject) -> bool {
 }
 
 fn is_earlier(store: &Store, workload: &AnyObject) -> bool {
-    match store.get(&key_of(workload.kind(), workload.namespace(), workload.name())) {
-        Some(stored) => lineage::predates(store, &stored, LEVEL_4_SINCE),
-        None => store.sys_get(LEVEL_4_SINCE).is_none(),
-    }
+    lineage::is_before(store, workload, LEVEL_4_SINCE)
 }
 
 fn overrides(workload: &AnyObject) -> Vec<(Option<String>, Rules)> {

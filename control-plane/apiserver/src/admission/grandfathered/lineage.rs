@@ -25,6 +25,14 @@ pub(super) fn predates(store: &Store, object: &Versioned, record: &str) -> bool 
     serde_json::from_slice::<u64>(&record.value).is_ok_and(|since| object.create_revision <= since)
 }
 
+/// Like [`predates`], for an object that may not be stored yet.
+pub(super) fn is_before(store: &Store, object: &AnyObject, record: &str) -> bool {
+    match store.get(&key_of(object.kind(), object.namespace(), object.name())) {
+        Some(stored) => predates(store, &stored, record),
+        None => store.sys_get(record).is_none(),
+    }
+}
+
 /// Those of a new object's workload and that workload's controller that are grandfathered, in this order.
 pub(super) fn grandfathered_owners(store: &Store, object: &AnyObject) -> Vec<AnyObject> {
     owners_before(store, object, &names::served_since(Resource::RuntimeClass))

@@ -10,8 +10,8 @@ mod level_5;
 mod lineage;
 
 use trellis_model::capabilities::{BEST_EFFORT_PROPAGATION, Capabilities, Capability};
-use trellis_model::k8s_openapi::api::core::v1::{ObjectReference, Pod};
-use trellis_model::{AnyObject, FieldError, Resource, Subresource};
+use trellis_model::k8s_openapi::api::core::v1::{ObjectReference, Pod, PodStatus};
+use trellis_model::{AnyObject, FieldError, Resource, Subresource, pod_resources};
 use trellis_store::Store;
 
 pub(super) use self::level_4::template_spec;
@@ -40,13 +40,11 @@ pub fn adapt_grandfathered(store: &Store, object: &mut AnyObject) -> Option<Igno
     if !matches!(object.kind(), Resource::Pod | Resource::PersistentVolumeClaim) {
         return None;
     }
-    level_5::adapt(store, object);
-    let restart_rules = level_4::adapt(store, object);
-    let Some(mut ignored) = remove_refused_fields(store, object) else { return restart_rules };
-    if let Some(also) = restart_rules {
-        ignored.warning = format!("{}. {}", also.warning, ignored.warning);
-    }
-    Some(ignored)
+    let all = [level_5::adapt(store, object), level_4::adapt(store, object), remove_refused_fields(store, object)];
+    all.into_iter().flatten().reduce(|first, next| IgnoredFields {
+        warning: format!("{}. {}", first.warning, next.warning),
+        workload: next.workload,
+    })
 }
 
 /// A Pod with a workload's spec, and with the restart rules and mount propagation that its Pods would get.
@@ -55,7 +53,10 @@ pub fn next_pod(store: &Store, workload: &AnyObject) -> Option<Pod> {
     if level_4::warning_for(store, workload).is_some() {
         trellis_model::restart::remove_overrides(&mut spec);
     }
-    let mut pod = Pod { spec: Some(spec), ..Pod::default() };
+    level_5::remove_ignored(store, workload, &mut spec);
+    let status =
+        pod_resources::of_spec(&spec).map(|_| PodStatus { resources: spec.resources.clone(), ..PodStatus::default() });
+    let mut pod = Pod { spec: Some(spec), status, ..Pod::default() };
     if is_grandfathered(store, workload) {
         relax_propagation(&mut pod);
     }
@@ -95,7 +96,7 @@ pub(super) fn is_template_copy(store: &Store, caller: &Caller, object: &AnyObjec
     let predates_level_3 = !lineage::grandfathered_owners(store, object).is_empty();
     let adapted = if predates_level_3 { fields::without_ignored(store, object, &|_| false) } else { None };
     let problems = adapted.as_ref().map_or(object, |(adapted, _)| adapted).validate_create();
-    problems.iter().all(|problem| level_4::excuses(store, object, problem))
+    problems.iter().all(|problem| level_4::excuses(store, object, problem) || level_5::excuses(store, object, problem))
 }
 
 fn warning(problems: &[FieldError]) -> String {
@@ -137,6 +138,7 @@ impl Plugin for Grandfathered {
     fn mutate(&self, request: &Request<'_>, object: &mut AnyObject) -> Result<(), ApiError> {
         level_4::record_opt_in(request, object);
         level_4::adapt_for_operator(request, object);
+        level_5::record_opt_in(request, object);
         level_5::adapt_for_operator(request, object);
         let Some(old) = request.old else { return Ok(()) };
         if let AnyObject::Pod(pod) = object {
@@ -161,6 +163,7 @@ impl Plugin for Grandfathered {
         let is_edit = request.old.is_some() && request.subresource == Subresource::Main;
         if is_edit {
             warnings.extend(level_4::warning_for(request.store, object));
+            warnings.extend(level_5::warning_for(request.store, object));
         }
         if is_edit && lineage::is_workload(object.kind()) && is_grandfathered(request.store, object) {
             let ignored = fields::without_ignored(request.store, object, &|class| class == original_class(object));

@@ -110,8 +110,12 @@ fn is_starting(pod: &PodSummary, sample: &PodUsage, now: &Now) -> bool {
     }
 }
 
-/// What the metric's containers request, sidecars included.
+/// The Pod-level request, or else what the metric's containers request, sidecars included.
 fn requests(pod: &Item<PodSummary>, metric: ResourceMetric<'_>) -> Result<f64, String> {
+    let pod_level = pod.object.spec().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get(metric.resource));
+    if let (Some(request), None) = (pod_level.and_then(|request| Quantity::parse(&request.0).ok()), metric.container) {
+        return Ok(request.nano() as f64 / 1e6);
+    }
     let of_container = |container: &Container| {
         let request = container.resources.as_ref().and_then(|r| r.requests.as_ref()?.get(metric.resource));
         let request = request.and_then(|request| Quantity::parse(&request.0).ok());
