@@ -140,6 +140,8 @@ pub enum Action {
         claim: Claim,
         archive: Archive,
     },
+    /// Deletes a claim under a short `volume-trash-ttl`, and watches its trash entry until that is gone.
+    Expire(Claim),
     Rotate(String),
     AddMember,
     RemoveMember,
@@ -165,6 +167,7 @@ pub enum Kind {
     DeleteClaim,
     TrashClaim,
     Undelete,
+    Expire,
     Rotate,
     Membership,
 }
@@ -196,6 +199,7 @@ impl Action {
             Self::DeleteClaim(_) => Kind::DeleteClaim,
             Self::TrashClaim { .. } => Kind::TrashClaim,
             Self::Undelete { .. } => Kind::Undelete,
+            Self::Expire(_) => Kind::Expire,
             Self::Rotate(_) => Kind::Rotate,
             Self::AddMember | Self::RemoveMember => Kind::Membership,
         }
@@ -211,6 +215,7 @@ impl Action {
             | Self::DamagedImport { claim, .. }
             | Self::TrashClaim { claim, .. }
             | Self::Undelete { claim, .. }
+            | Self::Expire(claim)
             | Self::DeleteClaim(claim) => Some(claim),
             Self::Expand => Some(Claim::Full),
             _ => None,
@@ -242,8 +247,8 @@ impl Action {
 
     /// Whether it can delete a claim, or replace it by another of the same name.
     pub fn removes_claims(&self) -> bool {
-        use Kind::{DeleteClaim, RestoreCluster, RestoreNamespace, TrashClaim, Undelete};
-        matches!(self.kind(), DeleteClaim | TrashClaim | Undelete | RestoreNamespace | RestoreCluster)
+        use Kind::{DeleteClaim, Expire, RestoreCluster, RestoreNamespace, TrashClaim, Undelete};
+        matches!(self.kind(), DeleteClaim | TrashClaim | Undelete | Expire | RestoreNamespace | RestoreCluster)
     }
 
     /// Whether its command derives a key for seconds before it calls the cluster.

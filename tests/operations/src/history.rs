@@ -16,6 +16,19 @@ pub struct History {
     pub rounds: Vec<Round>,
     /// In the order of their start.
     pub writers: Vec<Writer>,
+    #[serde(default)]
+    pub expiries: Vec<Expiry>,
+}
+
+/// The life of one trash entry.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Expiry {
+    pub claim: Claim,
+    pub ttl: Time,
+    /// Before the claim was deleted.
+    pub started: Time,
+    /// After the first complete listing that lacked the entry, although the volume was gone.
+    pub missing_at: Time,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

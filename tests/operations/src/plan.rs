@@ -10,6 +10,8 @@ const MAX_DELAY_MS: u64 = 1000;
 /// The backup whose objects are restored. Between the two, the replicas keep their claims and get a new StatefulSet.
 const OBJECTS: Archive = Archive(6);
 const RECREATE_REPLICAS: Action = Action::RecreateSet(Claim::Db0);
+/// What `Action::Expire` prints when it first sees its entry.
+pub const ENTRY_LISTED: &str = "the entry is in the trash";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Round {
@@ -145,6 +147,7 @@ fn actions(rng: &mut StdRng) -> Vec<Action> {
         Action::Backup(OBJECTS),
         RECREATE_REPLICAS,
         Action::RestoreObjects(OBJECTS),
+        Action::Expire(pick(rng, &REPLICAS)),
     ]
 }
 
@@ -157,6 +160,8 @@ fn is_ready(action: &Action, waiting: &[Action]) -> bool {
         Action::Backup(OBJECTS) => !waiting.iter().any(Action::removes_claims),
         Action::RecreateSet(Claim::Db0) => !waiting.contains(&Action::Backup(OBJECTS)),
         Action::RestoreObjects(_) => !waiting.contains(&RECREATE_REPLICAS),
+        // The setting applies to every entry.
+        Action::Expire(_) => waiting.iter().all(|other| other.kind() != Kind::Undelete),
         Action::RemoveMember => !waiting.contains(&Action::AddMember),
         // A machine that joined after the backup would have to be reset.
         Action::Restore { scope: Scope::Cluster(_), .. } => {
@@ -176,6 +181,7 @@ fn excludes(a: &Action, b: &Action) -> bool {
         || (a.kind() == Kind::Backup && (b.removes_claims() || b.kind() == Kind::RestoreObjects))
         || (a.kind() == Kind::RecreateSet && (b.is_restore() || matches!(b.kind(), Kind::Backup | Kind::RecreateSet)))
         || (a.kind() == Kind::TrashClaim && replaces_data)
+        || a.kind() == Kind::Expire
 }
 
 /// Those before the command exits.
@@ -189,6 +195,7 @@ fn phases(action: &Action) -> Vec<Phase> {
             vec![Phase::Staging, Phase::Restore(RestorePhase::Stopping), Phase::Restore(RestorePhase::Swapping)]
         }
         Action::Undelete { .. } => vec![Phase::Restore(RestorePhase::Stopping), Phase::Restore(RestorePhase::Swapping)],
+        Action::Expire(_) => vec![printed(ENTRY_LISTED)],
         Action::Rotate(_) => vec![printed("step 1"), printed("step 2")],
         Action::AddMember => vec![printed("joined")],
         Action::RemoveMember => vec![printed("is drained")],
@@ -203,8 +210,8 @@ fn fault(rng: &mut StdRng, action: &Action) -> Fault {
     let mut kinds = vec![PowerCutNode, PowerCutLeader, PowerCutAll];
     if phase != Phase::Exited {
         kinds.extend([CrashAgent, CrashLeader, PartitionNode, PartitionLeader]);
-        // These commands run on a node, where a power cut kills them.
-        if !matches!(action.kind(), Kind::RestoreCluster | Kind::Membership) {
+        // The first two run on a node, where a power cut kills them. No command runs while an entry ages.
+        if !matches!(action.kind(), Kind::RestoreCluster | Kind::Membership | Kind::Expire) {
             kinds.extend([KillCommand; 2]);
         }
     }

@@ -11,6 +11,7 @@ mod view;
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -72,7 +73,11 @@ pub fn run(args: &Args) -> Result<History> {
     let mut only = args.only.clone();
     if only.is_empty() && !trash::is_supported(lab) {
         eprintln!("these programs have no volume trash, so nothing is undeleted");
-        only.extend(Kind::value_variants().iter().filter(|kind| !matches!(kind, Kind::TrashClaim | Kind::Undelete)));
+        only.extend(
+            Kind::value_variants()
+                .iter()
+                .filter(|kind| !matches!(kind, Kind::TrashClaim | Kind::Undelete | Kind::Expire)),
+        );
     }
     let rounds = plan::generate(args.seed, &only);
     let planned: Vec<_> = rounds.iter().flat_map(|round| &round.steps).map(|step| step.action.clone()).collect();
@@ -128,7 +133,7 @@ impl Driver<'_> {
         lab.log(&title);
         let earlier_restore = until(lab, || RestoreStatus::read(lab))?.id;
         let leader = until(lab, || ControlPlane::read(lab)?.leader().context("the control plane has no leader"))?;
-        let operator = &Operator { lab, before: &before, earlier_restore, is_retry };
+        let operator = &Operator { lab, before: &before, earlier_restore, is_retry, expiries: Mutex::default() };
         let controls: Vec<_> = steps.iter().map(|_| Control::default()).collect();
         // The other operations would be over before this one has begun.
         let slow = actions.iter().zip(&controls).find(|(action, _)| action.starts_slowly());
@@ -153,6 +158,7 @@ impl Driver<'_> {
 
         let ending = self.finish(operator, &mut operations);
         let failed = operations.iter().filter(|each| !each.reached_goal()).map(|each| each.action.clone()).collect();
+        self.history.expiries.append(&mut operator.expiries.lock().unwrap_or_else(PoisonError::into_inner));
         self.history.rounds.push(Round { before, operations, fault, is_retry, ending, ended: now() });
         self.history.writers = lab.writers()?;
         Ok(failed)

@@ -1,6 +1,7 @@
 //! The commands that start and resume each operation.
 
 use std::fs;
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use anyhow::{Result, ensure};
@@ -11,9 +12,11 @@ use super::settle::{self, until};
 use super::view::{RestoreStatus, View};
 use super::{ballast, trash};
 use crate::action::{Action, Archive, CLAIMS, Claim, Damage, EXPANDED_BYTES, EXTRA_NODE, Node, Scope};
-use crate::history::{Exit, Observation, Operation, Outcome};
+use crate::history::{Exit, Expiry, Observation, Operation, Outcome};
 use crate::journal::now;
-use crate::plan::RestorePhase;
+use crate::plan::{ENTRY_LISTED, RestorePhase};
+
+const SHORT_TTL_SECONDS: u64 = 20;
 
 /// Acts for one round.
 pub struct Operator<'a> {
@@ -22,6 +25,7 @@ pub struct Operator<'a> {
     /// The ID of the last restore before the round.
     pub earlier_restore: Option<String>,
     pub is_retry: bool,
+    pub expiries: Mutex<Vec<Expiry>>,
 }
 
 /// Each archive has a directory, in which its command's temporary file can be seen.
@@ -169,6 +173,16 @@ impl Operator<'_> {
                 let entry = trash::find_entry(self.lab, &file(archive))?;
                 run(&format!("trellis -n {} volume undelete {entry} --replace", claim.namespace()))
             }
+            Action::Expire(claim) => {
+                let set_ttl = |ttl: &str| {
+                    let line = format!("trellis cluster settings set volume-trash-ttl={ttl}");
+                    until(self.lab, || self.lab.run(&line).success())
+                };
+                set_ttl(&format!("{SHORT_TTL_SECONDS}s"))?;
+                let exit = self.expire(claim, control);
+                set_ttl("24h")?;
+                exit?
+            }
             Action::Rotate(ref key) if key == "token-key" => run("trellis cluster rotate token-key --grace-period 0"),
             Action::Rotate(ref key) => run(&format!("trellis cluster rotate {key}")),
             Action::AddMember => run(&format!("trellis-lab add {EXTRA_NODE} --control-plane")),
@@ -194,6 +208,29 @@ impl Operator<'_> {
             ensure!(!is_terminating, "{claim} is terminating");
             Ok(())
         })?;
+        Ok(exit)
+    }
+
+    /// Fails if the entry stays, or if a fault hid it for all of its life.
+    fn expire(&self, claim: Claim, control: &Control) -> Result<Exit> {
+        let expected = trash::Expected::read(self.lab, claim)?;
+        let started = now();
+        let exit = self.delete_claim(claim)?;
+        ensure!(exit.outcome == Outcome::Succeeded, "{}", exit.output);
+        until(self.lab, || expected.check_volume_is_gone(self.lab))?;
+        let mut was_listed = false;
+        until(self.lab, || {
+            let is_listed = expected.find(self.lab)?.is_some();
+            if is_listed && !was_listed {
+                was_listed = true;
+                control.printed().push_str(ENTRY_LISTED);
+            }
+            ensure!(!is_listed, "the entry of {claim} has not expired");
+            Ok(())
+        })?;
+        let expiry = Expiry { claim, ttl: SHORT_TTL_SECONDS * 1_000_000, started, missing_at: now() };
+        self.expiries.lock().unwrap_or_else(PoisonError::into_inner).push(expiry);
+        ensure!(was_listed, "the entry of {claim} was never listed");
         Ok(exit)
     }
 

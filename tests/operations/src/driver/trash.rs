@@ -1,4 +1,4 @@
-//! Finds the trash entry of a deleted claim. A run ends long before an entry expires, so a missing one is lost data.
+//! Finds the trash entry of a deleted claim. One that is missing before it expires is lost data.
 
 use std::fs;
 
@@ -26,7 +26,7 @@ struct Entry {
 
 /// A restore of the cluster can bring a deleted volume's name back, so the name alone may match several entries.
 #[derive(Serialize, Deserialize)]
-struct Expected {
+pub struct Expected {
     volume: String,
     earlier_entries: Vec<String>,
 }
@@ -41,19 +41,38 @@ fn list(lab: &Lab) -> Result<Vec<Entry>> {
     Ok(items)
 }
 
+impl Expected {
+    /// For a claim that is about to be deleted.
+    pub fn read(lab: &Lab, claim: Claim) -> Result<Self> {
+        let view = View::of_kinds(lab, "pvc")?;
+        let volume = view.claim(claim).with_context(|| format!("{claim} does not exist"))?.spec.volume_name.clone();
+        let earlier_entries = list(lab)?.into_iter().map(|entry| entry.id).collect();
+        Ok(Self { volume, earlier_entries })
+    }
+
+    /// The PersistentVolume stays until its node has moved the data to the trash.
+    pub fn check_volume_is_gone(&self, lab: &Lab) -> Result<()> {
+        let view = View::of_kinds(lab, "pv")?;
+        ensure!(view.find("PersistentVolume", &self.volume).is_none(), "volume {} still exists", self.volume);
+        Ok(())
+    }
+
+    /// Returns the entry's ID.
+    pub fn find(&self, lab: &Lab) -> Result<Option<String>> {
+        let is_expected = |entry: &Entry| {
+            entry.volume == self.volume && entry.reason == "Deleted" && !self.earlier_entries.contains(&entry.id)
+        };
+        Ok(list(lab)?.into_iter().rfind(is_expected).map(|entry| entry.id))
+    }
+}
+
 /// Records in `file` how to recognize the entry of a claim that is about to be deleted.
 pub fn expect_entry(lab: &Lab, claim: Claim, file: &str) -> Result<()> {
-    let view = View::of_kinds(lab, "pvc")?;
-    let volume = view.claim(claim).with_context(|| format!("{claim} does not exist"))?.spec.volume_name.clone();
-    let earlier_entries = list(lab)?.into_iter().map(|entry| entry.id).collect();
-    Ok(fs::write(lab.output.join(file), serde_json::to_vec(&Expected { volume, earlier_entries })?)?)
+    Ok(fs::write(lab.output.join(file), serde_json::to_vec(&Expected::read(lab, claim)?)?)?)
 }
 
 /// Returns the entry's ID.
 pub fn find_entry(lab: &Lab, file: &str) -> Result<String> {
-    let Expected { volume, earlier_entries } = serde_json::from_slice(&fs::read(lab.output.join(file))?)?;
-    let is_expected =
-        |entry: &Entry| entry.volume == volume && entry.reason == "Deleted" && !earlier_entries.contains(&entry.id);
-    let entry = list(lab)?.into_iter().rfind(is_expected);
-    Ok(entry.with_context(|| format!("the data of volume {volume} is not in the trash"))?.id)
+    let expected: Expected = serde_json::from_slice(&fs::read(lab.output.join(file))?)?;
+    expected.find(lab)?.with_context(|| format!("the data of volume {} is not in the trash", expected.volume))
 }

@@ -32,6 +32,7 @@ impl<'a> Replacement<'a> {
         let applies = match &operation.action {
             Action::Import { claim: target, .. } => *target == claim && !definitely_failed(round, operation),
             Action::DeleteClaim(target)
+            | Action::Expire(target)
             | Action::TrashClaim { claim: target, .. }
             | Action::Undelete { claim: target, .. } => *target == claim,
             Action::Restore { scope, .. } => scope.contains(claim),

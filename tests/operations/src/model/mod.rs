@@ -10,7 +10,7 @@ use std::fmt;
 
 use self::evidence::Evidence;
 use crate::action::{Action, Claim, Node};
-use crate::history::{History, Segment, Time};
+use crate::history::{Expiry, History, Segment, Time};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Violation {
@@ -29,6 +29,8 @@ pub enum Violation {
     ReplicasMet { action: Action, restored: Claim, newer: Claim, overlap_ms: u64 },
     #[error("partial restore: {action:?} replaced {restored} but not {skipped}")]
     PartialRestore { action: Action, restored: Claim, skipped: Claim },
+    #[error("early expiry: the data of {claim} was not in the trash {early_ms} ms before its time was up")]
+    EarlyExpiry { claim: Claim, early_ms: u64 },
     #[error("false success: {action:?} exited with 0, but {but}")]
     FalseSuccess { action: Action, but: String },
     #[error("false failure: {action:?} took effect, but reported: {output}")]
@@ -47,7 +49,13 @@ pub struct Verdict {
 pub fn judge(history: &History) -> Verdict {
     let (mut violations, starts) = data::check(history);
     violations.extend(history.rounds.iter().flat_map(|round| outcomes::check(round, &history.writers)));
+    violations.extend(history.expiries.iter().filter_map(check_expiry));
     Verdict { violations, evidence: Evidence::collect(history, starts) }
+}
+
+fn check_expiry(expiry: &Expiry) -> Option<Violation> {
+    let early = (expiry.started + expiry.ttl).saturating_sub(expiry.missing_at);
+    (early > 0).then_some(Violation::EarlyExpiry { claim: expiry.claim, early_ms: early / 1000 })
 }
 
 impl Verdict {

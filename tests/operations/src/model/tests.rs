@@ -4,7 +4,9 @@ use super::{Violation, judge};
 use crate::action::Claim::{Db0, Db1, Full};
 use crate::action::{Action, Archive, CLAIMS, Claim, Damage, EXPANDED_BYTES, Node, Scope};
 use crate::history::Outcome::{Failed, Succeeded, Unknown};
-use crate::history::{Ending, Exit, History, Injection, Observation, Operation, Outcome, Round, Segment, Time, Writer};
+use crate::history::{
+    Ending, Exit, Expiry, History, Injection, Observation, Operation, Outcome, Round, Segment, Time, Writer,
+};
 use crate::plan::{FaultKind, Phase};
 
 const ARCHIVE: Archive = Archive(1);
@@ -245,6 +247,17 @@ fn every_operation_ends_or_resumes() {
     failed(IMPORT).edit(|round| round.is_retry = true).expect(&["unfinished"]);
     failed(restore(&[Db0])).expect(&["unfinished"]);
     failed(MOVE).edit(|round| round.ending = Ending::Stuck(String::new())).expect(&["stuck"]);
+}
+
+#[test]
+fn deleted_data_stays_in_the_trash_until_it_expires() {
+    let missing_at = |missing_at| {
+        let mut history = exported().round(Action::Expire(Db0), 200, 400, Succeeded).writer(Db0, 210, 500, &[]);
+        history.expiries.push(Expiry { claim: Db0, ttl: 100, started: 200, missing_at });
+        history
+    };
+    missing_at(300).expect(&[]);
+    missing_at(299).expect(&["early expiry"]);
 }
 
 #[test]
