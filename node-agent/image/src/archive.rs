@@ -17,10 +17,10 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use crate::{
-    Image, ImageError, ImageStore, layer,
+    Image, ImageError, ImageStore, json, layer,
     members::Members,
     pull::{LAYERS_MAX, verify},
-    store::{Held, NewImage, parse_config},
+    store::{Held, NewImage, read_config},
     unpack::{Limits, UnpackError},
 };
 
@@ -75,24 +75,32 @@ impl ImageStore {
                 expected,
             });
         }
-        let config: serde_json::Value =
-            serde_json::from_slice(&bytes).map_err(|e| parts.malformed(format!("{}: {e}", image.config)))?;
-        let diff_ids = parse_config(parts.name, &config)?.rootfs().diff_ids().clone();
+        let (parsed, config) = read_config(parts.name, &bytes)?;
+        let diff_ids = parsed.rootfs().diff_ids().clone();
         if diff_ids.len() != image.layers.len() {
             let reason = format!("{} layers, {} in the configuration", image.layers.len(), diff_ids.len());
             return Err(parts.malformed(reason));
         }
         let mut held = Vec::new();
         for ((path, digest), diff_id) in image.layers.iter().zip(&diff_ids) {
-            held.push(match self.shared.hold(diff_id) {
+            held.push(match self.shared.reuse(diff_id) {
                 Some(held) => held,
                 None => self.import_layer(parts, path, digest.as_deref(), diff_id)?,
             });
         }
         let names = image.names.iter().filter_map(|n| crate::normalize(n).ok()).collect();
         let manifest_digest = image.manifest_digest.unwrap_or_else(|| id.clone());
-        let served = BTreeMap::new();
-        self.shared.commit(NewImage { id, manifest_digest, names, served, diff_ids, config, imported: true })
+        let (index_digest, served) = (image.index_digest, BTreeMap::new());
+        self.shared.commit(NewImage {
+            id,
+            manifest_digest,
+            index_digest,
+            names,
+            served,
+            diff_ids,
+            config,
+            imported: true,
+        })
     }
 
     fn import_layer(
@@ -121,6 +129,8 @@ struct Found {
     config: String,
     config_digest: Option<String>,
     manifest_digest: Option<String>,
+    /// What `index.json` names: the manifest, or an index that leads to it.
+    index_digest: Option<String>,
     /// Path, and the blob's digest where the format states one.
     layers: Vec<(String, Option<String>)>,
 }
@@ -239,7 +249,7 @@ impl<'a> Parts<'a> {
     }
 
     fn json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, ImageError> {
-        serde_json::from_slice(&self.document(path)?).map_err(|e| self.malformed(format!("{path}: {e}")))
+        json::from_slice(&self.document(path)?).map_err(|e| self.malformed(format!("{path}: {e}")))
     }
 
     /// A document named by its digest, which is checked.
@@ -251,7 +261,7 @@ impl<'a> Parts<'a> {
             let expected = digest.to_owned();
             return Err(ImageError::Digest { name: self.name.to_owned(), what: "a manifest", found, expected });
         }
-        serde_json::from_slice(&bytes).map_err(|e| self.malformed(format!("{path}: {e}")))
+        json::from_slice(&bytes).map_err(|e| self.malformed(format!("{path}: {e}")))
     }
 
     fn blob_path(&self, digest: &str) -> Result<String, ImageError> {
@@ -290,6 +300,7 @@ fn docker_images(parts: &Parts<'_>) -> Result<Vec<Found>, ImageError> {
             config: image.config,
             config_digest: None,
             manifest_digest: None,
+            index_digest: None,
             layers: image.layers.into_iter().map(|l| (l, None)).collect(),
         })
         .collect())

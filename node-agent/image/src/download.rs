@@ -8,7 +8,7 @@ use reqwest::{Response, StatusCode, header::CONTENT_RANGE};
 
 use crate::{
     registry,
-    remote::{Remote, RemoteError},
+    remote::{Remote, RemoteError, origin},
 };
 
 /// Attempts in a row that bring no new byte.
@@ -86,9 +86,12 @@ impl Download {
                 Ok(Some(chunk)) => chunk,
                 _ if self.size > 0 && self.delivered == self.size => return Ok(None),
                 Ok(None) if self.complete || self.delivered >= self.size => return Ok(None),
-                Ok(None) => break,
-                // The URL may carry a signature.
-                Err(error) => return Err(registry::chain(&error.without_url())),
+                Ok(None) => {
+                    return Err(format!("{} closed the connection before the end of the blob", origin(response.url())));
+                }
+                Err(error) => {
+                    return Err(format!("{}: {}", origin(response.url()), registry::chain(&error.without_url())));
+                }
             };
             self.position += chunk.len() as u64;
             if self.position > self.delivered {
@@ -96,6 +99,6 @@ impl Download {
                 return Ok(Some(chunk.slice(seen as usize..)));
             }
         }
-        Err("the connection closed before the end of the blob".to_owned())
+        Err("no response".to_owned())
     }
 }

@@ -11,25 +11,22 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use oci_client::{
-    Reference,
-    errors::OciDistributionError,
-    manifest::{ImageIndexEntry, OciDescriptor, OciImageManifest, OciManifest},
-};
+use oci_client::{Reference, errors::OciDistributionError};
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::{
-    Image, ImageError, ImageStore,
+    Image, ImageConfiguration, ImageError, ImageStore,
     archive::DOCUMENT_MAX_BYTES,
     download,
     hosts::{Endpoint, Hosts},
-    layer,
+    json, layer,
+    manifest::{Descriptor, Document, Manifest},
     platform::{self, Platform},
     registry,
     remote::{Remote, RemoteError, at_most},
-    store::{Held, NewImage, parse_config},
+    store::{Held, NewImage, read_config},
     unpack::UnpackError,
 };
 
@@ -186,12 +183,13 @@ impl Pull<'_> {
         if found != manifest.config.digest {
             return Err(self.wrong_digest("configuration", found, &manifest.config.digest));
         }
-        let config: serde_json::Value = serde_json::from_slice(&config).map_err(|e| self.malformed(e.to_string()))?;
-        let diff_ids = self.diff_ids(&manifest, &config)?;
+        let (parsed, config) = read_config(self.name, &config)?;
+        let diff_ids = self.diff_ids(&manifest, &parsed)?;
         let held = self.layers(remote, &manifest, &diff_ids).await?;
         let new = NewImage {
             id: manifest.config.digest,
             manifest_digest,
+            index_digest: None,
             names: vec![self.reference.whole()],
             served: BTreeMap::from([(self.reference.whole(), served)]),
             diff_ids,
@@ -213,24 +211,30 @@ impl Pull<'_> {
     async fn unchanged(&self, remote: &Remote) -> Result<Option<Arc<Image>>, ImageError> {
         let Some(known) = self.store.shared.served(&self.reference.whole()) else { return Ok(None) };
         let now = remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))?;
+        if now != Some(known) {
+            return Ok(None);
+        }
         // It may have been collected meanwhile.
-        if now == Some(known) { self.store.take(self.name) } else { Ok(None) }
+        let Some(image) = self.store.take(self.name)? else { return Ok(None) };
+        Ok(self.store.shared.is_complete(&image.id).await.then_some(image))
     }
 
     /// The image's manifest and its digest, of an index the one for this machine; and the digest of what the
     /// registry has under the image's name, the manifest or the index.
-    async fn manifest(&self, remote: &Remote) -> Result<(OciImageManifest, String, String), ImageError> {
+    async fn manifest(&self, remote: &Remote) -> Result<(Manifest, String, String), ImageError> {
         let (mut document, served) = self.document(remote, self.which()).await?;
         let (mut digest, mut depth) = (served.clone(), 0);
         loop {
-            let index = match document {
-                OciManifest::Image(manifest) => return Ok((manifest, digest, served)),
-                OciManifest::ImageIndex(index) if depth <= INDEX_DEPTH_MAX => index,
-                OciManifest::ImageIndex(_) => {
-                    return Err(self.malformed("its indexes are nested too deeply".to_owned()));
+            let entries = match (document.config, document.manifests) {
+                (Some(config), _) => return Ok((Manifest { config, layers: document.layers }, digest, served)),
+                (None, Some(entries)) if depth <= INDEX_DEPTH_MAX => entries,
+                (None, Some(_)) => return Err(self.malformed("its indexes are nested too deeply".to_owned())),
+                (None, None) => {
+                    let reason = "its manifest has no configuration; Docker's schema 1 is not supported";
+                    return Err(self.malformed(reason.to_owned()));
                 }
             };
-            let Some(best) = best_entry(&index.manifests) else {
+            let Some(best) = best_entry(&entries) else {
                 let none = OciDistributionError::ImageManifestNotFoundError("no entry for this platform".into());
                 return Err(self.registry(&none));
             };
@@ -240,7 +244,7 @@ impl Pull<'_> {
     }
 
     /// A manifest or index by tag or digest; its bytes are those that the digest promises.
-    async fn document(&self, remote: &Remote, which: &str) -> Result<(OciManifest, String), ImageError> {
+    async fn document(&self, remote: &Remote, which: &str) -> Result<(Document, String), ImageError> {
         let (bytes, promised) = remote.manifest(which).await.map_err(|e| self.refused("manifest", e))?;
         let found = layer::digest(Sha256::new_with_prefix(&bytes));
         let asked = which.contains(':').then(|| which.to_owned());
@@ -250,12 +254,12 @@ impl Pull<'_> {
         if let Some(expected) = other {
             return Err(self.wrong_digest("manifest", found, &expected));
         }
-        let manifest = serde_json::from_slice(&bytes).map_err(|e| self.malformed(format!("its manifest: {e}")))?;
+        let manifest = json::from_slice(&bytes).map_err(|e| self.malformed(format!("its manifest: {e}")))?;
         Ok((manifest, found))
     }
 
     /// The configuration's bytes: no more of them than the manifest says, and than one may have.
-    async fn config(&self, remote: &Arc<Remote>, descriptor: &OciDescriptor) -> Result<Vec<u8>, ImageError> {
+    async fn config(&self, remote: &Arc<Remote>, descriptor: &Descriptor) -> Result<Vec<u8>, ImageError> {
         let size = u64::try_from(descriptor.size).unwrap_or(u64::MAX);
         if size > DOCUMENT_MAX_BYTES {
             let reason = format!("its configuration has {size} bytes, the limit is {DOCUMENT_MAX_BYTES}");
@@ -275,8 +279,7 @@ impl Pull<'_> {
         }
     }
 
-    fn diff_ids(&self, manifest: &OciImageManifest, config: &serde_json::Value) -> Result<Vec<String>, ImageError> {
-        let config = parse_config(self.name, config)?;
+    fn diff_ids(&self, manifest: &Manifest, config: &ImageConfiguration) -> Result<Vec<String>, ImageError> {
         let diff_ids = config.rootfs().diff_ids().clone();
         if diff_ids.len() != manifest.layers.len() {
             let reason =
@@ -292,7 +295,7 @@ impl Pull<'_> {
     async fn layers(
         &self,
         remote: &Arc<Remote>,
-        manifest: &OciImageManifest,
+        manifest: &Manifest,
         diff_ids: &[String],
     ) -> Result<Vec<Held>, ImageError> {
         let total_bytes = manifest.layers.iter().map(|l| u64::try_from(l.size).unwrap_or(0)).sum();
@@ -309,14 +312,15 @@ impl Pull<'_> {
     async fn layer(
         &self,
         remote: &Arc<Remote>,
-        descriptor: &OciDescriptor,
+        descriptor: &Descriptor,
         diff_id: &str,
         progress: Arc<Mutex<Progress>>,
     ) -> Result<Held, ImageError> {
         let shared = &self.store.shared;
         let lock = Keyed::lock(&shared.unpacking, diff_id.to_owned());
         let _one = lock.mutex.lock().await;
-        let held = match shared.hold(diff_id) {
+        let (store, wanted) = (Arc::clone(shared), diff_id.to_owned());
+        let held = match blocking(move || Ok(store.reuse(&wanted))).await? {
             Some(held) => {
                 self.tell(&progress, |p| p.received_bytes += u64::try_from(descriptor.size).unwrap_or(0));
                 held
@@ -330,7 +334,7 @@ impl Pull<'_> {
     async fn fetch(
         &self,
         remote: &Arc<Remote>,
-        descriptor: &OciDescriptor,
+        descriptor: &Descriptor,
         diff_id: &str,
         progress: &Arc<Mutex<Progress>>,
     ) -> Result<Held, ImageError> {
@@ -400,14 +404,8 @@ impl Pull<'_> {
     }
 }
 
-fn best_entry(entries: &[ImageIndexEntry]) -> Option<&ImageIndexEntry> {
-    let rank = |entry: &ImageIndexEntry| match &entry.platform {
-        Some(p) => {
-            Platform { os: p.os.to_string(), architecture: p.architecture.to_string(), variant: p.variant.clone() }
-                .rank()
-        }
-        None => Some(platform::UNSPECIFIED),
-    };
+fn best_entry(entries: &[Descriptor]) -> Option<&Descriptor> {
+    let rank = |entry: &Descriptor| entry.platform.as_ref().map_or(Some(platform::UNSPECIFIED), Platform::rank);
     entries.iter().filter_map(|entry| Some((rank(entry)?, entry))).min_by_key(|(rank, _)| *rank).map(|(_, entry)| entry)
 }
 

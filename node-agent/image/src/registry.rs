@@ -159,6 +159,7 @@ fn quote(error: &OciDistributionError) -> String {
         other if chain(other).contains("CaUsedAsEndEntity") => "the certificate is self-signed".to_owned(),
         other => chain(other),
     };
+    let text = redact_urls(&text);
     let line: Vec<&str> = text.split_whitespace().collect();
     let line = line.join(" ");
     match line.char_indices().nth(QUOTE_MAX_CHARS) {
@@ -189,7 +190,39 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
         }
         source = inner.source();
     }
-    text
+    redact_urls(&text)
+}
+
+/// Shortens every URL to its scheme and host. The path or query of a download may be a signature that grants access.
+fn redact_urls(mut rest: &str) -> String {
+    let mut text = String::new();
+    while let Some((before, after)) = rest.split_once("://") {
+        let word = after.split(char::is_whitespace).next().unwrap_or_default();
+        let url = word.trim_end_matches([')', '"', '\'', ':', ',', ';', '.']);
+        let authority = url.split(['/', '?', '#']).next().unwrap_or_default();
+        let host = authority.rsplit('@').next().unwrap_or_default();
+        text.extend([before, "://", host]);
+        rest = &after[url.len()..];
+    }
+    text + rest
+}
+
+/// The failure of a host that a registry redirected to. Only error codes are quoted, because object stores repeat the
+/// signed request in their messages.
+pub(crate) fn redirect_failed(host: &str, status: u16, body: &str) -> OciDistributionError {
+    if let Ok(mut envelope) = serde_json::from_str::<OciEnvelope>(body)
+        && !envelope.errors.is_empty()
+        && status < 500
+    {
+        for error in &mut envelope.errors {
+            (error.message, error.detail) = (format!("{:?} from {host}", error.code), serde_json::Value::Null);
+        }
+        return OciDistributionError::RegistryError { envelope, url: host.to_owned() };
+    }
+    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
+    let code = code.filter(|(code, _)| code.len() <= 64 && code.bytes().all(|b| b.is_ascii_alphabetic()));
+    let code = code.map(|(code, _)| format!(" ({code})")).unwrap_or_default();
+    OciDistributionError::GenericError(Some(format!("it redirects to {host}, which answers HTTP {status}{code}")))
 }
 
 #[cfg(test)]
@@ -216,6 +249,22 @@ mod tests {
         assert!(!text.contains("hush"));
         let text = said(&Auth::Anonymous, &error).to_string();
         assert!(text.contains("asks for credentials") && text.contains("dockerconfigjson"), "{text}");
+    }
+
+    #[test]
+    fn only_hosts_and_error_codes_are_shown_of_signed_requests() {
+        let text = "for url (https://u:hush@cdn.test:8/hush?a=(hush)): refused, \"http://b.test?hush\"";
+        assert_eq!(redact_urls(text), "for url (https://cdn.test:8)): refused, \"http://b.test\"");
+        for (body, shown) in [
+            ("<Code>SignatureDoesNotMatch</Code><SignatureProvided>hush", "HTTP 403 (SignatureDoesNotMatch)"),
+            ("cannot GET /blob?signature=hush", "answers HTTP 403"),
+            (r#"{"errors": [{"code": "DENIED", "message": "hush", "detail": "hush"}]}"#, "Denied from"),
+        ] {
+            let error = redirect_failed("https://cdn.test", 403, body);
+            let text = said(&bob(), &error).to_string();
+            assert!(text.contains(shown) && text.contains("https://cdn.test"), "{text}");
+            assert!(!format!("{text} {error:?}").contains("hush"), "{text}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! Whatever is taken into memory as a whole has a limit: manifests, tokens, errors. That is why these
 //! few requests are made here and not by oci-client, which reads each answer to its end however long it
-//! is; names, manifests and errors are its.
+//! is; names and errors are its.
 //!
 //! ```text
 //!  GET ── 200 ──────────────────────────────────► the answer
@@ -45,6 +45,7 @@ use crate::{
     hosts::{Endpoint, Trust},
     pull::IDENTITY_TOKEN_USER,
     rate_limit::{self, Blocked},
+    registry,
     relay::{CONTENT_HEADER, Relay},
     tls,
 };
@@ -249,12 +250,13 @@ impl Remote {
         if let Some(upstream) = &self.upstream {
             url.query_pairs_mut().append_pair("ns", upstream);
         }
+        let requested = url.clone();
         let mut answered = Vec::new();
         loop {
             let known = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let response = self.follow(query, url, &known).await?;
             if response.status() != StatusCode::UNAUTHORIZED {
-                return good(response).await;
+                return good(response, &requested).await;
             }
             // Not known yet, or run out meanwhile: tokens live some minutes, large layers come for longer.
             let asking = origin(response.url());
@@ -264,7 +266,7 @@ impl Remote {
                 None
             };
             let Some(wanted) = wanted else {
-                return if asking == self.origin { good(response).await } else { Err(closed(&asking)) };
+                return if asking == self.origin { good(response, &requested).await } else { Err(closed(&asking)) };
             };
             self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).insert(asking.clone(), wanted);
             answered.push(asking);
@@ -347,7 +349,7 @@ fn parsed(url: &str) -> Result<Url, Error> {
 }
 
 /// Scheme, host and port: what is for one is for no other.
-fn origin(url: &Url) -> String {
+pub(crate) fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
 
@@ -377,8 +379,8 @@ fn closed(asking: &str) -> RemoteError {
 }
 
 /// The answer, or what it says that is wrong.
-async fn good(response: Response) -> Result<Response, RemoteError> {
-    let (status, url) = (response.status(), response.url().to_string());
+async fn good(response: Response, requested: &Url) -> Result<Response, RemoteError> {
+    let (status, url, redirected) = (response.status(), origin(response.url()), response.url() != requested);
     if matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT) {
         return Ok(response);
     }
@@ -386,6 +388,9 @@ async fn good(response: Response) -> Result<Response, RemoteError> {
         return Err(Error::UnauthorizedError { url }.into());
     }
     let message = beginning(response).await;
+    if redirected {
+        return Err(registry::redirect_failed(&url, status.as_u16(), &message).into());
+    }
     Err(match serde_json::from_str::<OciEnvelope>(&message) {
         Ok(envelope) if status.is_client_error() => Error::RegistryError { envelope, url },
         _ => Error::ServerError { code: status.as_u16(), url, message },

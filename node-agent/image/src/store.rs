@@ -4,11 +4,12 @@
 //! unpacked layer. A layer is renamed into place when it is complete; an image's record is written
 //! after `syncfs`, so that after a power cut every layer a record names is whole.
 
+mod audit;
 mod records;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Instant,
@@ -18,6 +19,7 @@ use oci_spec::image::ImageConfiguration;
 use serde::Deserialize;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
+use audit::Integrity;
 use records::Record;
 
 use crate::{
@@ -123,6 +125,17 @@ struct Index {
 }
 
 impl Index {
+    /// The id of the image with this name, id or, whatever the tag, `repository@digest`.
+    fn find(&self, name: &str) -> Result<Option<String>, ImageError> {
+        let reference = crate::parse(name)?;
+        let by_digest = || {
+            let wanted = records::repo_digest(&reference, reference.digest()?);
+            self.by_id.values().find(|record| record.repo_digests.contains(&wanted))
+        };
+        let by_name = self.names.get(&reference.whole());
+        Ok(by_name.or_else(|| self.by_id.get(name).or_else(by_digest).map(|record| &record.id)).cloned())
+    }
+
     /// Gives an image these names; answers which others had one of them until now.
     fn give(&mut self, names: &BTreeSet<String>, id: &str) -> BTreeSet<String> {
         let mut before = BTreeSet::new();
@@ -146,6 +159,7 @@ struct Layer {
     bytes: u64,
     /// Folders that it leaves out.
     implied: Vec<String>,
+    integrity: Integrity,
 }
 
 /// A layer kept from collection until its image has a record; let go when it is dropped, whoever
@@ -165,6 +179,8 @@ impl Drop for Held {
 pub(crate) struct NewImage {
     pub id: String,
     pub manifest_digest: String,
+    /// The index of an archive that led to the manifest.
+    pub index_digest: Option<String>,
     pub names: Vec<String>,
     /// By name, the digest of what its registry has there; of an archive none.
     pub served: BTreeMap<String, String>,
@@ -216,10 +232,9 @@ impl ImageStore {
 
     /// The image of this name (in any form), if the node has it.
     pub fn get(&self, name: &str) -> Result<Option<Arc<Image>>, ImageError> {
-        let full = crate::normalize(name)?;
         let index = self.shared.index();
-        let found = index.names.get(&full).or_else(|| index.by_id.get_key_value(name).map(|(id, _)| id));
-        found.and_then(|id| index.by_id.get(id)).map(|r| self.shared.image(r).map(Arc::new)).transpose()
+        let found = index.find(name)?;
+        found.and_then(|id| index.by_id.get(&id)).map(|r| self.shared.image(r).map(Arc::new)).transpose()
     }
 
     /// All images, ordered by id.
@@ -229,10 +244,8 @@ impl ImageStore {
 
     /// The image of this name for a container that is about to be made: it counts as used now.
     pub fn take(&self, name: &str) -> Result<Option<Arc<Image>>, ImageError> {
-        let full = crate::normalize(name)?;
         let mut index = self.shared.index();
-        let found = index.names.get(&full).or_else(|| index.by_id.get_key_value(name).map(|(id, _)| id));
-        let Some(id) = found.cloned() else { return Ok(None) };
+        let Some(id) = index.find(name)? else { return Ok(None) };
         index.used.insert(id.clone(), Instant::now());
         index.by_id.get(&id).map(|r| self.shared.image(r).map(Arc::new)).transpose()
     }
@@ -317,15 +330,23 @@ impl Shared {
         index.layers.contains_key(diff_id).then(|| self.count(&mut index, diff_id))
     }
 
-    /// Moves an unpacked layer into its place and holds it.
+    /// Moves an unpacked layer into its place, also in place of a doubtful one, and holds it. Blocking.
     pub fn install(self: &Arc<Self>, place: &Path, diff_id: &str, unpacked: &Unpacked) -> Result<Held, ImageError> {
         let to = self.layer(diff_id)?;
-        let mut index = self.index();
-        if !index.layers.contains_key(diff_id) {
-            fs::rename(place, &to).map_err(ImageError::io(to))?;
-            let layer = Layer { bytes: unpacked.bytes, implied: unpacked.implied.clone() };
-            index.layers.insert(diff_id.to_owned(), layer);
+        let integrity = |index: &Index| index.layers.get(diff_id).map(|layer| layer.integrity);
+        let replaces = integrity(&self.index()) == Some(Integrity::Doubtful);
+        if replaces {
+            // Records already name this layer.
+            audit::sync(&self.folder)?;
         }
+        let mut index = self.index();
+        match integrity(&index) {
+            None => fs::rename(place, &to).map_err(ImageError::io(to))?,
+            Some(Integrity::Doubtful) if replaces => audit::replace(&to, place)?,
+            Some(_) => return Ok(self.count(&mut index, diff_id)),
+        }
+        let layer = Layer { bytes: unpacked.bytes, implied: unpacked.implied.clone(), integrity: Integrity::Complete };
+        index.layers.insert(diff_id.to_owned(), layer);
         Ok(self.count(&mut index, diff_id))
     }
 
@@ -347,13 +368,14 @@ impl Shared {
     /// Records a complete image; a name it takes leaves the image that had it before. Blocking:
     /// waits for the disk.
     pub fn commit(&self, new: NewImage) -> Result<Arc<Image>, ImageError> {
-        let root = File::open(&self.folder).map_err(ImageError::io(&self.folder))?;
-        rustix::fs::syncfs(&root).map_err(|e| ImageError::io(&self.folder)(e.into()))?;
+        audit::sync(&self.folder)?;
         let known: Vec<Layer> = {
             let index = self.index();
             new.diff_ids.iter().map(|d| index.layers.get(d).cloned().unwrap_or_default()).collect()
         };
         let layer_bytes: Vec<u64> = known.iter().map(|l| l.bytes).collect();
+        let complete = new.diff_ids.iter().zip(&known).filter(|(_, layer)| layer.integrity == Integrity::Complete);
+        let complete_layers = complete.map(|(diff_id, _)| diff_id.clone()).collect();
         let implied: Vec<Vec<String>> = known.into_iter().map(|l| l.implied).collect();
         let folders: Vec<PathBuf> = new.diff_ids.iter().map(|d| self.layer(d)).collect::<Result<_, _>>()?;
         // Not under the lock; the layers are held.
@@ -361,11 +383,15 @@ impl Shared {
         let implied = new.diff_ids.iter().cloned().zip(implied).filter(|(_, paths)| !paths.is_empty()).collect();
         let mut index = self.index();
         let mut names: BTreeSet<String> = new.names.into_iter().collect();
+        let digests: Vec<&String> =
+            new.served.values().chain(&new.index_digest).chain([&new.manifest_digest]).collect();
+        let mut repo_digests = records::repo_digests(&names, &digests);
         let mut imported = new.imported;
         let mut earlier_manifests = BTreeSet::new();
         let mut served = BTreeMap::new();
         if let Some(before) = index.by_id.get(&new.id) {
             names.extend(before.names.iter().cloned());
+            repo_digests.extend(before.repo_digests.iter().cloned());
             imported |= before.imported;
             earlier_manifests.extend(before.earlier_manifests.iter().chain([&before.manifest_digest]).cloned());
             earlier_manifests.remove(&new.manifest_digest);
@@ -388,6 +414,8 @@ impl Shared {
             imported,
             implied,
             lent,
+            complete_layers,
+            repo_digests,
             config: new.config,
         };
         let image = self.image(&record)?;
@@ -417,6 +445,14 @@ impl Shared {
     }
 }
 
+/// Decodes an image's configuration. The second result is its canonical form, for [`NewImage::config`].
+pub(crate) fn read_config(name: &str, bytes: &[u8]) -> Result<(ImageConfiguration, serde_json::Value), ImageError> {
+    let malformed = |e| ImageError::Malformed { name: name.to_owned(), reason: format!("image configuration: {e}") };
+    let config: ImageConfiguration = crate::json::from_slice(bytes).map_err(malformed)?;
+    let canonical = serde_json::to_value(&config).map_err(malformed)?;
+    Ok((config, canonical))
+}
+
 pub(crate) fn parse_config(name: &str, config: &serde_json::Value) -> Result<ImageConfiguration, ImageError> {
     ImageConfiguration::deserialize(config)
         .map_err(|e| ImageError::Malformed { name: name.to_owned(), reason: format!("image configuration: {e}") })
@@ -439,7 +475,11 @@ fn load(folder: &Path) -> Result<Index, ImageError> {
     for record in records::read(folder)? {
         for (diff_id, bytes) in record.diff_ids.iter().zip(&record.layer_bytes) {
             let implied = record.implied.get(diff_id).cloned().unwrap_or_default();
-            index.layers.insert(diff_id.clone(), Layer { bytes: *bytes, implied });
+            let complete = record.complete_layers.contains(diff_id);
+            if complete || !index.layers.contains_key(diff_id) {
+                let integrity = if complete { Integrity::Complete } else { Integrity::Unchecked };
+                index.layers.insert(diff_id.clone(), Layer { bytes: *bytes, implied, integrity });
+            }
         }
         older.extend(index.give(&record.names, &record.id));
         index.used.insert(record.id.clone(), Instant::now());
@@ -453,11 +493,13 @@ fn load(folder: &Path) -> Result<Index, ImageError> {
 fn sweep(folder: &Path, index: &Index) -> Result<(), ImageError> {
     let used: BTreeSet<PathBuf> =
         index.layers.keys().filter_map(|d| layer::folder(&folder.join("layers"), d).ok()).collect();
+    let retired = audit::retired_prefix();
     for sub in ["ingest", "layers"] {
         let dir = folder.join(sub);
         for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))? {
             let path = entry.map_err(ImageError::io(&dir))?.path();
-            if used.contains(&path) {
+            let may_be_mounted = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&retired));
+            if used.contains(&path) || may_be_mounted {
                 continue;
             }
             let is_dir = path.is_dir() && !path.is_symlink();

@@ -3,13 +3,12 @@
 pub mod gc;
 
 use k8s_openapi::api::core::v1::{Container, Secret};
-use serde::Deserialize;
+use serde_json::Value;
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use trellis_image::{Auth, HUB, HUB_IN_CONFIG, Image, ImageError, ImageStore, Progress, PullPolicy};
+use trellis_image::{Auth, HUB, HUB_IN_CONFIG, Image, ImageError, ImageStore, Progress, PullPolicy, RegistryFailure};
 
 /// Between two words about one pull, and before the first.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
@@ -30,19 +29,11 @@ pub fn policy(c: &Container) -> PullPolicy {
     }
 }
 
-#[derive(Deserialize)]
-struct DockerConfig {
-    #[serde(default)]
-    auths: BTreeMap<String, DockerAuth>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct DockerAuth {
-    username: String,
-    password: String,
-    auth: String,
-    identitytoken: String,
+/// A member of a Docker configuration. The kubelet matches keys in any case, and takes the last.
+fn member<'a>(object: &'a Value, key: &str) -> &'a Value {
+    let members = object.as_object().into_iter().flatten();
+    let found = members.filter(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null()).next_back();
+    found.map_or(&Value::Null, |(_, value)| value)
 }
 
 /// The credentials that the pull secrets hold for the registry of `full_name`, most specific first.
@@ -51,7 +42,7 @@ pub fn credentials(full_name: &str, secrets: &[Arc<Secret>]) -> Vec<Auth> {
     for secret in secrets {
         let data = secret.data.as_ref();
         let auths = if let Some(text) = data.and_then(|d| d.get(".dockerconfigjson")) {
-            serde_json::from_slice::<DockerConfig>(&text.0).map(|c| c.auths)
+            serde_json::from_slice(&text.0).map(|config| member(&config, "auths").clone())
         } else if let Some(text) = data.and_then(|d| d.get(".dockercfg")) {
             serde_json::from_slice(&text.0)
         } else {
@@ -66,26 +57,33 @@ pub fn credentials(full_name: &str, secrets: &[Arc<Secret>]) -> Vec<Auth> {
                 continue;
             }
         };
-        for (registry, auth) in auths {
-            let key = registry_key(&registry);
-            if let Some(auth) = fits(&key, full_name).then(|| basic(auth)).flatten() {
+        for (registry, entry) in auths.as_object().into_iter().flatten() {
+            let key = registry_key(registry);
+            if fits(&key, full_name) {
                 // What a glob leaves open makes no key more specific.
-                found.push((key.bytes().filter(|b| *b != b'*').count(), auth));
+                let specificity = key.bytes().filter(|b| *b != b'*').count();
+                found.extend(entry_credentials(entry).into_iter().map(|auth| (specificity, auth)));
             }
         }
     }
     found.sort_by_key(|(len, _)| std::cmp::Reverse(*len));
-    found.into_iter().map(|(_, auth)| auth).collect()
+    let mut distinct = Vec::new();
+    for (_, auth) in found {
+        if !distinct.contains(&auth) {
+            distinct.push(auth);
+        }
+    }
+    distinct
 }
 
 /// `https://index.docker.io/v1/` is `docker.io`, `https://r.example:5000/team/` `r.example:5000/team`.
 fn registry_key(text: &str) -> String {
     let text = text.trim_start_matches("https://").trim_start_matches("http://").trim_end_matches('/');
     let text = text.trim_end_matches("/v1").trim_end_matches("/v2");
-    match text.strip_prefix(HUB_IN_CONFIG) {
-        Some(rest) => format!("{HUB}{rest}"),
-        None => text.to_owned(),
-    }
+    let (host, path) = text.split_once('/').unwrap_or((text, ""));
+    let host = if host == HUB_IN_CONFIG { HUB } else { host };
+    let path = path.strip_prefix("v1/").or_else(|| path.strip_prefix("v2/")).unwrap_or(path);
+    format!("{host}/{path}")
 }
 
 /// Does a registry in a pull secret mean this image? As a kubelet documents it: `*` stands for any text
@@ -116,14 +114,22 @@ fn part_fits(glob: &str, part: &str) -> bool {
     left.ends_with(last)
 }
 
-fn basic(auth: DockerAuth) -> Option<Auth> {
-    if !auth.identitytoken.is_empty() {
-        return Some(Auth::identity_token(&auth.identitytoken));
+/// The kubelet prefers `auth` to `username` and `password`. If they differ, both are tried.
+fn entry_credentials(entry: &Value) -> Vec<Auth> {
+    let text = |key| member(entry, key).as_str().filter(|text| !text.is_empty());
+    if let Some(token) = text("identitytoken") {
+        return vec![Auth::identity_token(token)];
     }
-    if !auth.username.is_empty() {
-        return Some(Auth::Basic { user: auth.username, password: auth.password });
-    }
-    let text = String::from_utf8(trellis_proto::pki::from_base64(auth.auth.trim()).ok()?).ok()?;
+    let password = text("password").unwrap_or_default();
+    let plain = text("username").map(|user| Auth::Basic { user: user.to_owned(), password: password.to_owned() });
+    text("auth").and_then(decode_auth).into_iter().chain(plain).collect()
+}
+
+/// `user:password` in Base64, which may lack its padding or span several lines.
+fn decode_auth(encoded: &str) -> Option<Auth> {
+    let mut encoded: String = encoded.split_whitespace().collect();
+    encoded += &"=".repeat(encoded.len().next_multiple_of(4) - encoded.len());
+    let text = String::from_utf8(trellis_proto::pki::from_base64(&encoded).ok()?).ok()?;
     let (user, password) = text.split_once(':')?;
     Some(Auth::Basic { user: user.to_owned(), password: password.trim_end_matches('\0').to_owned() })
 }
@@ -160,7 +166,8 @@ pub fn failure(name: &str, error: &ImageError) -> String {
 /// Is told, for people, how far a pull is that takes its time.
 pub type Tell = Arc<dyn Fn(String) + Send + Sync>;
 
-/// Fetches `name` if the policy asks for it, with each credential in turn, nobody's last.
+/// Fetches `name` if the policy asks for it. Like the kubelet, it tries every credential, however the registry failed
+/// the previous one. If the registry refused one, the last attempt is anonymous.
 pub async fn ensure(
     store: ImageStore,
     name: String,
@@ -168,17 +175,30 @@ pub async fn ensure(
     auths: Vec<Auth>,
     tell: Tell,
 ) -> Result<Arc<Image>, ImageError> {
-    let mut last = None;
+    let mut errors: Vec<ImageError> = Vec::new();
     for auth in auths.into_iter().chain([Auth::Anonymous]) {
+        let refused = errors.iter().any(|error| matches!(error, ImageError::Refused { .. }));
+        if auth == Auth::Anonymous && !errors.is_empty() && !refused {
+            break;
+        }
         match one(store.clone(), name.clone(), policy, auth, Arc::clone(&tell)).await {
             Ok(image) => return Ok(image),
-            // The first credential's refusal says more than the anonymous one's. Another failure
-            // would only be repeated.
-            Err(error @ ImageError::Refused { .. }) => last = last.or(Some(error)),
-            Err(error) => return Err(error),
+            Err(error @ (ImageError::Name { .. } | ImageError::Io { .. } | ImageError::Unpack { .. })) => {
+                return Err(error);
+            }
+            Err(error) => errors.push(error),
         }
     }
-    Err(last.unwrap_or(ImageError::NotPresent { name }))
+    Err(errors.into_iter().min_by_key(relevance).unwrap_or(ImageError::NotPresent { name }))
+}
+
+/// Lowest for the attempt that got furthest, whose error says the most.
+fn relevance(error: &ImageError) -> u8 {
+    match error.registry_failure() {
+        Some(RegistryFailure::Credentials) => 2,
+        Some(RegistryFailure::Missing) => 1,
+        _ => 0,
+    }
 }
 
 type Pull = std::pin::Pin<Box<dyn Future<Output = Result<Arc<Image>, ImageError>> + Send>>;
@@ -207,6 +227,9 @@ fn progress(name: String, began: Instant, tell: Tell) -> impl Fn(Progress) + Sen
         tell(format!("pulling {name}: {received} of {total} MB"));
     }
 }
+
+#[cfg(test)]
+mod secret_tests;
 
 #[cfg(test)]
 mod tests {

@@ -3,13 +3,10 @@
 //! `docker save` and `ctr export` write the registry's whole index but only some of its blobs, and list signatures
 //! and attestations beside the images.
 
-use std::collections::HashMap;
-
-use serde::Deserialize;
-
 use super::{DockerImage, Found, IMAGES_MAX, LAYERS_MAX, MANIFESTS_MAX, Parts};
 use crate::{
     ImageError,
+    manifest::{Descriptor, Document},
     platform::{Platform, Rank},
     pull::INDEX_DEPTH_MAX,
 };
@@ -19,34 +16,6 @@ const FULL_NAME: &str = "io.containerd.image.name";
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// Annotations of entries that describe another manifest.
 const REFERRER: [&str; 2] = ["vnd.docker.reference.type", "io.containerd.manifest.subject"];
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Descriptor {
-    digest: String,
-    media_type: Option<String>,
-    annotations: Option<HashMap<String, String>>,
-    platform: Option<Platform>,
-}
-
-impl Descriptor {
-    fn annotation(&self, key: &str) -> Option<&String> {
-        self.annotations.as_ref()?.get(key)
-    }
-
-    /// True also if it states no media type.
-    fn is(&self, kinds: &[&str]) -> bool {
-        self.media_type.as_ref().is_none_or(|media| kinds.iter().any(|kind| media.contains(kind)))
-    }
-}
-
-/// An index (`manifests`) or a manifest (`config`, `layers`).
-#[derive(Deserialize)]
-struct Document {
-    manifests: Option<Vec<Descriptor>>,
-    config: Option<Descriptor>,
-    layers: Option<Vec<Descriptor>>,
-}
 
 /// The platform variants of one image.
 #[derive(Default)]
@@ -72,7 +41,12 @@ pub(super) fn images(parts: &Parts<'_>) -> Result<Vec<Found>, ImageError> {
         if at == groups.len() {
             groups.push((name, own, Variants::default()));
         }
-        collect(parts, descriptor, 0, &mut read, &mut groups[at].2)?;
+        let (variants, top) = (&mut groups[at].2, descriptor.digest.clone());
+        let known = variants.complete.len();
+        collect(parts, descriptor, 0, &mut read, variants)?;
+        for (_, image) in &mut variants.complete[known..] {
+            image.index_digest = Some(top.clone());
+        }
     }
     let (mut found, mut missing) = (Vec::new(), None);
     for (name, _, variants) in groups {
@@ -132,7 +106,7 @@ fn collect(
     for inner in document.manifests.unwrap_or_default() {
         collect(parts, inner, depth + 1, read, variants)?;
     }
-    let layers = document.layers.unwrap_or_default();
+    let layers = document.layers;
     let Some(config) = document.config.filter(|c| c.is(&["image.config", "container.image", "octet-stream"])) else {
         return Ok(());
     };
@@ -146,6 +120,7 @@ fn collect(
         config: parts.blob_path(&config.digest)?,
         config_digest: Some(config.digest),
         manifest_digest: Some(descriptor.digest),
+        index_digest: None,
         layers: layers.collect::<Result<_, ImageError>>()?,
     };
     let blobs = || image.layers.iter().map(|(path, _)| path).chain(std::iter::once(&image.config));

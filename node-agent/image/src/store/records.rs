@@ -10,7 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use trellis_atomic_file::{AtomicFile, directory_of, sync_directory_of};
 
-use crate::{ImageError, layer, lent::Lent};
+use crate::{ImageConfiguration, ImageError, Reference, layer, lent::Lent};
 
 /// What is kept of a complete image.
 #[derive(Serialize, Deserialize)]
@@ -36,7 +36,53 @@ pub(super) struct Record {
     pub(super) implied: BTreeMap<String, Vec<String>>,
     #[serde(default)]
     pub(super) lent: Vec<Lent>,
+    /// Diff ids of the layers that need no [audit](super::audit).
+    #[serde(default)]
+    pub(super) complete_layers: BTreeSet<String>,
+    /// `repository@digest` for each manifest and index that it came with. Unlike a name, these never move on.
+    #[serde(default)]
+    pub(super) repo_digests: BTreeSet<String>,
     pub(super) config: serde_json::Value,
+}
+
+impl Record {
+    /// Brings a record of a release before 0.5.0 up to date, in memory.
+    fn upgrade(&mut self) {
+        if self.repo_digests.is_empty() {
+            let digests: Vec<&String> = self.served.values().chain([&self.manifest_digest]).collect();
+            self.repo_digests = repo_digests(&self.names, &digests);
+        }
+        // Those releases stored the configuration as it came, and ignored keys in another case, such as `user`.
+        let before = super::parse_config(&self.id, &self.config).ok();
+        match super::read_config(&self.id, self.config.to_string().as_bytes()) {
+            Ok((config, canonical)) => {
+                let process = |image: &ImageConfiguration| {
+                    let config = image.config().clone().unwrap_or_default();
+                    (config.user().clone(), config.entrypoint().clone(), config.cmd().clone(), config.env().clone())
+                };
+                if before.is_some_and(|before| process(&before) != process(&config)) {
+                    let message = "an older release misread this image's user, command or environment";
+                    tracing::warn!(image = self.id, names = ?self.names, "{message}; restart its Pods to correct that");
+                }
+                self.config = canonical;
+            }
+            Err(error) => tracing::warn!(%error, names = ?self.names, "ignoring an invalid field; rebuild the image"),
+        }
+    }
+}
+
+/// `repository@digest` for these names with each of the digests, and with their own.
+pub(super) fn repo_digests(names: &BTreeSet<String>, digests: &[&String]) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for name in names.iter().filter_map(|name| crate::parse(name).ok()) {
+        let digests = digests.iter().map(|digest| digest.as_str()).chain(name.digest());
+        all.extend(digests.map(|digest| repo_digest(&name, digest)));
+    }
+    all
+}
+
+pub(super) fn repo_digest(name: &Reference, digest: &str) -> String {
+    format!("{}/{}@{digest}", name.registry(), name.repository())
 }
 
 pub(super) fn path_of(folder: &Path, id: &str) -> Result<PathBuf, ImageError> {
@@ -69,7 +115,7 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Record>, ImageError> {
             continue;
         }
         let bytes = fs::read(&path).map_err(ImageError::io(&path))?;
-        let record: Record = match serde_json::from_slice(&bytes) {
+        let mut record: Record = match serde_json::from_slice(&bytes) {
             Ok(record) => record,
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "an image record does not parse; its image is pulled again when needed");
@@ -83,6 +129,7 @@ pub(super) fn read(folder: &Path) -> Result<Vec<Record>, ImageError> {
             continue;
         }
         let written = fs::metadata(&path).and_then(|m| m.modified()).map_err(ImageError::io(&path))?;
+        record.upgrade();
         records.push((written, record));
     }
     records.sort_by_key(|(written, _)| *written);

@@ -1,4 +1,6 @@
 #![allow(clippy::unwrap_used)]
+use std::fs::File;
+
 use super::*;
 
 fn id(letter: &str) -> String {
@@ -12,7 +14,7 @@ fn web(letter: &str, manifest: &str) -> NewImage {
     let names = vec![crate::normalize("web").unwrap()];
     let manifest_digest = manifest.to_owned();
     let (served, diff_ids) = (BTreeMap::new(), Vec::new());
-    NewImage { id: id(letter), manifest_digest, names, served, diff_ids, config, imported: false }
+    NewImage { id: id(letter), manifest_digest, index_digest: None, names, served, diff_ids, config, imported: false }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Archives of both formats go in, the same images come out, and a crash leaves nothing behind.
 
 mod layouts;
+pub mod upgrade;
 
 use std::{
     collections::BTreeSet,
@@ -211,6 +212,22 @@ fn an_archive_with_a_large_extension_header_is_refused_unread() {
     let e = with_comment(2 << 20).unwrap_err();
     assert!(e.to_string().contains("bytes in an extension header"), "{e}");
     assert_eq!(with_comment(1 << 19).unwrap().len(), 1);
+}
+
+#[test]
+fn an_image_is_found_by_its_repository_and_digest_whatever_the_tag() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || ImageStore::open(&dir.path().join("s"), Options::default()).unwrap();
+    let first = open().import(&write(dir.path(), &oci("web:1", &layers(), false))).unwrap().remove(0);
+    let found = |name: &str| open().get(&format!("{name}@{}", first.manifest_digest)).unwrap().map(|i| i.id.clone());
+    upgrade::as_old_release(&dir.path().join("s"), |_| {});
+    assert_eq!(found("web"), Some(first.id.clone()));
+    open().import(&write(dir.path(), &oci("web:1", &[tar(&[("hello", b"newer")])], false))).unwrap();
+    for name in ["web", "web:1", "docker.io/library/web:2"] {
+        assert_eq!(found(name), Some(first.id.clone()), "{name}");
+    }
+    assert_eq!(found("other:1"), None);
+    assert!(open().get(&format!("web:1@sha256:{}", "0".repeat(64))).unwrap().is_none());
 }
 
 #[test]

@@ -94,6 +94,9 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
             if let Some(warning) = image.platform_warning() {
                 step.note(true, "PlatformMismatch", warning, Some(&c.name));
             }
+            if let Some(warning) = step.ctx.images.unpack_warning(&image).await {
+                step.note(true, "ImageMayBeIncomplete", warning, Some(&c.name));
+            }
             Message::Image(c.name.clone(), name, image)
         }
         Err(error) => failed(image::reason(&error), image::failure(&name, &error)),
@@ -102,7 +105,7 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
 
 pub(super) async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
     let secrets = step.pod.spec.iter().flat_map(|s| s.image_pull_secrets.iter().flatten());
-    let wanted: BTreeSet<_> = secrets.map(|r| (env::RefKind::Secret, r.name.clone())).collect();
+    let wanted: BTreeSet<_> = secrets.clone().map(|r| (env::RefKind::Secret, r.name.clone())).collect();
     let names: Vec<String> = wanted.iter().map(|(_, name)| name.clone()).collect();
     let mut held = step.ctx.refs.hold(step.namespace(), wanted);
     if held.is_empty() {
@@ -119,7 +122,7 @@ pub(super) async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
                 );
                 step.note(true, "FailedToRetrieveImagePullSecret", text, None);
             }
-            refs.secrets.into_values().collect()
+            secrets.filter_map(|r| refs.secrets.get(&r.name).cloned()).collect()
         }
         Err(error) => {
             step.note(true, "FailedToRetrieveImagePullSecret", error, None);

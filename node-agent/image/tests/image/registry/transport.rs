@@ -25,6 +25,35 @@ async fn a_broken_download_is_resumed_whether_or_not_the_registry_knows_ranges()
 }
 
 #[tokio::test]
+async fn a_failed_download_names_its_host_and_cause_but_not_its_signed_url() {
+    // Bound, so that no other test gets the port, but not listening.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let denying = Registry::start(None, [("/hush".to_owned(), Answer::Bare("403 Forbidden"))]).await;
+    for (host, cause) in [(closed.local_addr().unwrap().to_string(), "refused"), (denying.name.clone(), "HTTP 403")] {
+        for blob in [2, 3] {
+            let mut paths = image();
+            paths[blob].1 = Answer::SentOn(format!("http://{host}/hush?signature={}", "hush".repeat(100)));
+            let error = Registry::start(None, paths).await.pull(&Auth::Anonymous).await.unwrap_err();
+            let text = format!("{error} {error:?}");
+            assert!(text.contains(&host) && text.contains(cause) && !text.contains("hush"), "{text}");
+            assert!(matches!(error, ImageError::Registry { .. }), "no Secret can fix this: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pull_replaces_a_doubtful_layer_although_the_tag_has_not_moved() {
+    let (registry, dir) = (Registry::start(None, image_with(&[1; 2000])).await, tempfile::tempdir().unwrap());
+    let pulled = registry.pull_into(&registry.store(dir.path()), &Auth::Anonymous).await.unwrap();
+    let file = pulled.layers[0].join("hello");
+    std::fs::remove_file(&file).unwrap();
+    crate::store::upgrade::as_old_release(&dir.path().join("s"), |_| {});
+    registry.pull_into(&registry.store(dir.path()), &Auth::Anonymous).await.unwrap();
+    assert!(file.exists());
+}
+
+#[tokio::test]
 async fn a_short_rate_limit_is_waited_out_and_a_long_one_remembered() {
     let registry = Registry::start(None, image()).await;
     *registry.retry_after.lock().unwrap() = Some(1);
