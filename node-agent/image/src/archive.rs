@@ -8,7 +8,7 @@ mod oci;
 use std::{
     collections::{BTreeMap, HashMap},
     fs::{self, File},
-    io::{self, BufReader, Read, Seek, SeekFrom, Write},
+    io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -18,10 +18,10 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     Image, ImageError, ImageStore, json, layer,
-    members::Members,
+    members::{EntryType, Members},
     pull::{LAYERS_MAX, verify},
     store::{Held, NewImage, read_config},
-    unpack::{Limits, UnpackError},
+    unpack::{Limits, UnpackError, clean},
 };
 
 /// Manifests, indexes and configurations are a few kilobytes.
@@ -137,15 +137,11 @@ struct Found {
 
 /// Copies the archive to `place` if it is compressed; else it is read where it lies.
 fn decompressed(archive: &Path, place: &Path, room_bytes: u64) -> Result<PathBuf, ImageError> {
-    let mut file = File::open(archive).map_err(ImageError::io(archive))?;
-    let mut head = [0_u8; 4];
-    let n = file.read(&mut head).map_err(ImageError::io(archive))?;
-    file.rewind().map_err(ImageError::io(archive))?;
-    let reader: Box<dyn Read> = match &head[..n] {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(BufReader::new(file))),
-        [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::stream::read::Decoder::new(file).map_err(ImageError::io(archive))?),
-        _ => return Ok(archive.to_owned()),
-    };
+    let file = File::open(archive).map_err(ImageError::io(archive))?;
+    let (compression, reader) = layer::decompress(file).map_err(ImageError::io(archive))?;
+    if compression == layer::Compression::None {
+        return Ok(archive.to_owned());
+    }
     let mut out = File::create(place).map_err(ImageError::io(place))?;
     let copied = io::copy(&mut reader.take(room_bytes + 1), &mut out).map_err(ImageError::io(archive))?;
     out.flush().map_err(ImageError::io(place))?;
@@ -157,6 +153,10 @@ fn decompressed(archive: &Path, place: &Path, room_bytes: u64) -> Result<PathBuf
         return Err(ImageError::Malformed { name: archive.display().to_string(), reason });
     }
     Ok(place.to_owned())
+}
+
+fn normalized(path: &[u8]) -> String {
+    clean(path).to_string_lossy().into_owned()
 }
 
 /// Where each file of the archive lies.
@@ -180,18 +180,19 @@ impl<'a> Parts<'a> {
         let mut parts = Self { path, name, files: HashMap::new(), links: HashMap::new() };
         let mut path_bytes = 0;
         while let Some(member) = members.next().map_err(broken)? {
-            let at = String::from_utf8_lossy(&member.path()).trim_start_matches("./").to_owned();
-            path_bytes += at.len();
-            match member.header.entry_type() {
-                tar::EntryType::Regular | tar::EntryType::Continuous => {
+            let at = normalized(&member.path);
+            path_bytes += at.len() + member.link_target.len();
+            match member.kind {
+                EntryType::File if member.sparse.is_none() => {
                     parts.files.insert(at, (member.offset, member.size));
                 }
                 // `docker save` of old links equal layers to each other.
-                tar::EntryType::Symlink | tar::EntryType::Link => {
-                    if let Some(target) = member.link_name() {
-                        path_bytes += target.len();
-                        parts.links.insert(at, String::from_utf8_lossy(&target).into_owned());
-                    }
+                EntryType::Symlink => {
+                    let target = normalized(&[at.as_bytes(), b"/../", &member.link_target].concat());
+                    parts.links.insert(at, target);
+                }
+                EntryType::HardLink => {
+                    parts.links.insert(at, normalized(&member.link_target));
                 }
                 _ => {}
             }
@@ -210,21 +211,9 @@ impl<'a> Parts<'a> {
     }
 
     fn find(&self, path: &str) -> Result<(u64, u64), ImageError> {
-        let linked = || {
-            let target = self.links.get(path)?;
-            let mut at: Vec<&str> = path.split('/').collect();
-            at.pop();
-            for part in target.split('/') {
-                match part {
-                    ".." => drop(at.pop()),
-                    "." | "" => {}
-                    name => at.push(name),
-                }
-            }
-            // A hard link names its target from the archive's root.
-            self.files.get(&at.join("/")).or_else(|| self.files.get(target))
-        };
-        self.files.get(path).or_else(linked).copied().ok_or_else(|| self.missing(path))
+        let key = normalized(path.as_bytes());
+        let linked = || self.files.get(self.links.get(&key)?);
+        self.files.get(&key).or_else(linked).copied().ok_or_else(|| self.missing(path))
     }
 
     fn missing(&self, path: &str) -> ImageError {

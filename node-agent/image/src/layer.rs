@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufRead, BufReader, Read},
+    io::{self, BufReader, Read},
     path::{Path, PathBuf},
 };
 
@@ -12,6 +12,9 @@ use crate::{
     ImageError,
     unpack::{self, Limits, UnpackError},
 };
+
+/// Inflating in small steps is slow.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// What a finished layer amounts to.
 #[derive(Debug)]
@@ -43,28 +46,42 @@ pub(crate) fn unpack_into(blob: impl Read, into: &Path, limits: &Limits) -> Resu
 
 fn run(blob: impl Read, into: &Path, limits: &Limits) -> Result<Unpacked, UnpackError> {
     let root = File::open(into).map_err(|e| UnpackError::disk(".", e))?;
-    let mut compressed = BufReader::with_capacity(128 << 10, Hashing::new(blob));
-    let head = compressed.fill_buf().map_err(UnpackError::Stream)?.to_vec();
-    let mut reader = Bounded { inner: decoder(&mut compressed, &head)?, hash: Sha256::new(), out: 0, limits };
-    let root = root.into();
-    let implied = unpack::unpack(&mut reader, &root, limits)?;
+    let mut compressed = Hashing::new(blob);
+    let (_, decoder) = decompress(&mut compressed).map_err(UnpackError::Stream)?;
+    let mut reader = Bounded { inner: decoder, hash: Sha256::new(), out: 0, limits };
+    let implied = unpack::unpack(BufReader::with_capacity(BUFFER_BYTES, &mut reader), &root.into(), limits)?;
     // Padding behind the archive's end belongs to the diff id.
     io::copy(&mut reader, &mut io::sink()).map_err(|e| reader.explain(e))?;
     let (diff_id, bytes) = (digest(reader.hash.clone()), reader.out);
     drop(reader);
     io::copy(&mut compressed, &mut io::sink()).map_err(UnpackError::Stream)?;
-    let blob_digest = digest(compressed.into_inner().hash);
-    Ok(Unpacked { diff_id, blob_digest, bytes, implied })
+    Ok(Unpacked { diff_id, blob_digest: digest(compressed.hash), bytes, implied })
 }
 
-fn decoder<'a>(source: &'a mut dyn BufRead, head: &[u8]) -> Result<Box<dyn Read + 'a>, UnpackError> {
-    Ok(match head {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => {
-            Box::new(zstd::stream::read::Decoder::with_buffer(source).map_err(UnpackError::Stream)?)
-        }
-        _ => Box::new(source),
-    })
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Compression {
+    None,
+    Gzip,
+    Zstd,
+}
+
+/// Detects the compression from the first bytes.
+pub(crate) fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<(Compression, Box<dyn Read + 'a>)> {
+    let mut head = Vec::new();
+    source.by_ref().take(4).read_to_end(&mut head)?;
+    let compression = match head[..] {
+        [0x1f, 0x8b, 0x08, _] => Compression::Gzip,
+        // A data frame, or a skippable one.
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Compression::Zstd,
+        _ => Compression::None,
+    };
+    let source = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(head).chain(source));
+    let reader: Box<dyn Read> = match compression {
+        Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
+        Compression::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(source)?),
+        Compression::None => Box::new(source),
+    };
+    Ok((compression, reader))
 }
 
 pub(crate) fn digest(hash: Sha256) -> String {

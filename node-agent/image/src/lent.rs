@@ -22,7 +22,10 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Image, ImageError, unpack::RESOLVE};
+use crate::{
+    Image, ImageError,
+    unpack::{RESOLVE, is_allowed_xattr},
+};
 
 /// Of one image; no more are looked for in the layers below.
 const PATHS_MAX: usize = 4096;
@@ -158,7 +161,7 @@ impl Image {
     }
 }
 
-/// Owner, mode and the users' attributes.
+/// Owner, mode and extended attributes.
 fn alike(from: &OwnedFd, to: &OwnedFd) -> Result<Stat, Errno> {
     let stat = fstat(from)?;
     fchown(to, Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)))?;
@@ -169,7 +172,7 @@ fn alike(from: &OwnedFd, to: &OwnedFd) -> Result<Stat, Errno> {
         Err(Errno::OPNOTSUPP) => 0,
         other => other?,
     };
-    for name in names[..length].split(|b| *b == 0).filter(|name| name.starts_with(b"user.")) {
+    for name in names[..length].split(|b| *b == 0).filter(|name| is_allowed_xattr(name)) {
         let mut value = vec![0_u8; XATTR_MAX_BYTES];
         let length = fgetxattr(from, name, &mut value[..])?;
         fsetxattr(to, name, &value[..length], XattrFlags::empty())?;

@@ -1,246 +1,246 @@
-//! Reading a tar archive member by member, with everything that describes one bounded before it
-//! is read: the `tar` crate takes long names and PAX headers into memory whole, of whatever size
-//! the archive says, and makes up the holes of sparse files, which no limit on the stream sees.
+//! Reads a tar archive entry by entry, with the results of Go's `archive/tar`, which Docker and containerd use.
 //!
-//! The headers themselves are parsed by the `tar` crate.
+//! The `tar` crate disagrees with Go about blank numbers, the sizes of links and PAX records, so the two can see
+//! different files in one archive. It also reads extension headers of any size into memory.
+
+mod block;
+mod pax;
+mod sparse;
 
 use std::io::{self, Read, Seek, SeekFrom};
 
-use tar::{EntryType, Header};
-
 use crate::unpack::UnpackError;
+use block::{BLOCK_BYTES, Block, Format};
+use pax::Pax;
+pub(crate) use sparse::SparseMap;
 
-const BLOCK_BYTES: u64 = 512;
-
-/// A header, with what the extension headers before it say.
-pub(crate) struct Member {
-    pub header: Header,
-    /// Bytes of content.
-    pub size: u64,
-    /// Where the content begins, in bytes from the archive's beginning.
-    pub offset: u64,
-    long_name: Option<Vec<u8>>,
-    long_link: Option<Vec<u8>>,
-    pax: Option<Vec<u8>>,
+/// An entry's type flag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EntryType {
+    File,
+    HardLink,
+    Symlink,
+    CharDevice,
+    BlockDevice,
+    Directory,
+    Fifo,
+    /// PAX records for the whole archive. Go does not apply them.
+    GlobalHeader,
+    Other(u8),
 }
 
-impl Member {
-    /// GNU's long name, PAX' path or the header's, in this order.
-    pub fn path(&self) -> Vec<u8> {
-        self.long_name
-            .clone()
-            .or_else(|| self.pax_value(b"path"))
-            .unwrap_or_else(|| self.header.path_bytes().into_owned())
-    }
-
-    /// Likewise a link's target.
-    pub fn link_name(&self) -> Option<Vec<u8>> {
-        self.long_link
-            .clone()
-            .or_else(|| self.pax_value(b"linkpath"))
-            .or_else(|| self.header.link_name_bytes().map(std::borrow::Cow::into_owned))
-    }
-
-    /// What its PAX header says; nothing without one.
-    pub fn pax(&self) -> Records<'_> {
-        Records(self.pax.as_deref().unwrap_or_default())
-    }
-
-    /// The last of a key counts, as POSIX has it.
-    fn pax_value(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.pax().filter_map(Result::ok).filter(|(k, _)| *k == key).last().map(|(_, value)| value.to_vec())
-    }
-}
-
-/// `<length> <key>=<value>\n`, one after the other; the length counts itself and the newline, so a
-/// value may hold any bytes.
-pub(crate) struct Records<'a>(&'a [u8]);
-
-impl<'a> Iterator for Records<'a> {
-    type Item = io::Result<(&'a [u8], &'a [u8])>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        // Some writers fill up with zeros.
-        if self.0.iter().all(|b| *b == 0) {
-            return None;
+impl EntryType {
+    fn new(flag: u8, path: &[u8]) -> Self {
+        match flag {
+            0 if path.ends_with(b"/") => Self::Directory,
+            0 | b'0' | b'7' | b'S' => Self::File,
+            b'1' => Self::HardLink,
+            b'2' => Self::Symlink,
+            b'3' => Self::CharDevice,
+            b'4' => Self::BlockDevice,
+            b'5' => Self::Directory,
+            b'6' => Self::Fifo,
+            b'g' => Self::GlobalHeader,
+            other => Self::Other(other),
         }
-        let record = record(self.0);
-        self.0 = record.as_ref().map_or(&[][..], |(_, _, rest)| *rest);
-        Some(record.map(|(key, value, _)| (key, value)).ok_or_else(|| io::Error::other("a malformed PAX record")))
+    }
+
+    /// The other types have none, whatever size their header states.
+    fn has_content(self) -> bool {
+        matches!(self, Self::File | Self::GlobalHeader | Self::Other(_))
     }
 }
 
-fn record(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let space = bytes.iter().take(21).position(|b| *b == b' ')?;
-    let length: usize = std::str::from_utf8(&bytes[..space]).ok()?.parse().ok()?;
-    let text = bytes.get(space + 1..length)?.strip_suffix(b"\n")?;
-    let equals = text.iter().position(|b| *b == b'=')?;
-    Some((&text[..equals], &text[equals + 1..], &bytes[length..]))
+/// A header, merged with the extension headers before it. A number that does not parse is `None`.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub kind: EntryType,
+    pub path: Vec<u8>,
+    pub link_target: Vec<u8>,
+    pub mode: Option<i64>,
+    pub uid: Option<i64>,
+    pub gid: Option<i64>,
+    /// Seconds since 1970 and nanoseconds.
+    pub mtime: Option<(i64, i64)>,
+    /// Major and minor number.
+    pub device: Option<(i64, i64)>,
+    /// Names and values.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Bytes of content in the archive.
+    pub size: u64,
+    /// Where the content begins in the archive.
+    pub offset: u64,
+    /// Where the content belongs, if the file has holes.
+    pub sparse: Option<SparseMap>,
 }
 
-/// The members of an archive. Reading from it gives the present member's content.
+/// The extension headers before an entry. A second one of a kind replaces the first.
+#[derive(Default)]
+struct Extensions {
+    long_name: Vec<u8>,
+    long_link: Vec<u8>,
+    pax: Pax,
+}
+
+/// The members of an archive. Reading from it gives the current member's content.
 pub(crate) struct Members<R> {
     source: R,
-    skip: fn(&mut R, u64) -> io::Result<()>,
+    /// Returns how many bytes it skipped.
+    skip: fn(&mut R, u64) -> io::Result<u64>,
     extension_bytes: u64,
-    /// Of the source.
     position: u64,
-    /// Content of the present member that was not read yet, and what fills its last block.
+    /// Content of the current member that was not read yet, and what fills its last block.
     left: u64,
     padding: u64,
 }
 
 impl<R: Read> Members<R> {
-    /// Reads one that comes as a stream. No extension header may be larger than `extension_bytes`.
+    /// Reads a stream. No extension header or sparse map may be larger than `extension_bytes`.
     pub fn new(source: R, extension_bytes: u64) -> Self {
-        let skip = |source: &mut R, bytes: u64| {
-            if io::copy(&mut source.take(bytes), &mut io::sink())? == bytes { Ok(()) } else { Err(cut()) }
-        };
+        let skip = |source: &mut R, bytes: u64| io::copy(&mut source.take(bytes), &mut io::sink());
         Self { source, skip, extension_bytes, position: 0, left: 0, padding: 0 }
     }
 
-    /// Passes over contents by seeking.
+    /// Skips contents by seeking.
     pub fn seeking(source: R, extension_bytes: u64) -> Self
     where
         R: Seek,
     {
         let skip = |source: &mut R, bytes: u64| {
-            let bytes = i64::try_from(bytes).map_err(io::Error::other)?;
-            source.seek(SeekFrom::Current(bytes)).map(drop)
+            let distance = i64::try_from(bytes).map_err(io::Error::other)?;
+            source.seek(SeekFrom::Current(distance)).map(|_| bytes)
         };
         Self { skip, ..Self::new(source, extension_bytes) }
     }
 
-    /// The next member; `None` at the archive's end. What was not read of the one before is passed over.
+    /// The next member; `None` at the end of the archive.
     pub fn next(&mut self) -> Result<Option<Member>, UnpackError> {
-        let (mut long_name, mut long_link, mut pax) = (None, None, None);
-        loop {
-            let Some(header) = self.header().map_err(UnpackError::Stream)? else {
-                if long_name.is_some() || long_link.is_some() || pax.is_some() {
-                    let reason = io::Error::other("the archive ends where an extension header announces an entry");
-                    return Err(UnpackError::Stream(reason));
+        let mut extensions = Extensions::default();
+        while let Some(header) = self.header().map_err(UnpackError::Stream)? {
+            match header.type_flag() {
+                b'L' => extensions.long_name = block::text(&self.extension(&header)?).to_vec(),
+                b'K' => extensions.long_link = block::text(&self.extension(&header)?).to_vec(),
+                b'x' | b'g' => {
+                    let records = Pax::parse(&self.extension(&header)?);
+                    extensions.pax = records.ok_or_else(|| invalid(&header.path(), "PAX record"))?;
+                    if header.type_flag() == b'g' {
+                        return Ok(Some(self.describe(&header, Extensions::default())));
+                    }
                 }
-                return Ok(None);
-            };
-            let known = header.as_gnu().is_some() || header.as_ustar().is_some();
-            let kept = match header.entry_type() {
-                EntryType::GNULongName if known => &mut long_name,
-                EntryType::GNULongLink if known => &mut long_link,
-                EntryType::XHeader if known => &mut pax,
-                _ => return self.member(header, long_name, long_link, pax).map(Some),
-            };
-            if kept.is_some() {
-                let what = "two extension headers of one kind for one entry".to_owned();
-                return Err(UnpackError::Conflict { entry: shown(&header.path_bytes()), what });
+                _ => return self.member(&header, extensions).map(Some),
             }
-            *kept = Some(self.extension(&header)?);
         }
+        Ok(None)
     }
 
-    /// One block; `None` at the end, which is an empty block or the source's own.
-    fn header(&mut self) -> io::Result<Option<Header>> {
+    /// The end marker may be missing, and so may the padding of the last file: `umoci insert` omits both.
+    fn header(&mut self) -> io::Result<Option<Block>> {
         let rest = self.left + self.padding;
-        if rest > 0 {
-            (self.skip)(&mut self.source, rest)?;
-            self.position += rest;
-            (self.left, self.padding) = (0, 0);
+        if rest > 0 && (self.skip)(&mut self.source, rest)? < self.left {
+            return Err(truncated());
         }
-        let mut header = Header::new_old();
-        let block = header.as_mut_bytes();
+        self.position += rest;
+        (self.left, self.padding) = (0, 0);
+        let Some(header) = self.block()? else { return Ok(None) };
+        if header.is_zero() {
+            return match self.block() {
+                Ok(Some(next)) if !next.is_zero() => Err(io::Error::other("data follows an empty header")),
+                Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+                _ => Ok(None),
+            };
+        }
+        if !header.has_valid_checksum() {
+            return Err(io::Error::other("a header's checksum is wrong"));
+        }
+        Ok(Some(header))
+    }
+
+    /// `None` if the source has ended.
+    fn block(&mut self) -> io::Result<Option<Block>> {
+        let mut block = Block([0; BLOCK_BYTES as usize]);
         let mut read = 0;
-        while read < block.len() {
-            match self.source.read(&mut block[read..]) {
+        while read < block.0.len() {
+            match self.source.read(&mut block.0[read..]) {
                 Ok(0) if read == 0 => return Ok(None),
-                Ok(0) => return Err(cut()),
+                Ok(0) => return Err(truncated()),
                 Ok(n) => read += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(e),
             }
         }
         self.position += BLOCK_BYTES;
-        if header.as_bytes().iter().all(|b| *b == 0) {
-            return Ok(None);
-        }
-        let sum = |bytes: &[u8]| bytes.iter().map(|b| u32::from(*b)).sum::<u32>();
-        let bytes = header.as_bytes();
-        // The checksum's own field counts as blanks.
-        if sum(&bytes[..148]) + sum(&bytes[156..]) + 8 * u32::from(b' ') != header.cksum()? {
-            return Err(io::Error::other("a header's checksum is wrong"));
-        }
-        Ok(Some(header))
+        Ok(Some(block))
     }
 
-    /// The content of an extension header, if it is not too large.
-    fn extension(&mut self, header: &Header) -> Result<Vec<u8>, UnpackError> {
-        let size = header.entry_size().map_err(UnpackError::Stream)?;
-        if size > self.extension_bytes {
-            return Err(UnpackError::TooMany {
-                entry: shown(&header.path_bytes()),
-                what: "bytes in an extension header",
-                limit: self.extension_bytes,
-            });
-        }
-        self.content(size)?;
+    fn extension(&mut self, header: &Block) -> Result<Vec<u8>, UnpackError> {
+        let path = header.path();
+        let size = self.expect_content(&path, header.size())?;
+        self.check_extension_size(&path, size)?;
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes).map_err(UnpackError::Stream)?;
-        if !header.entry_type().is_pax_local_extensions() && bytes.last() == Some(&0) {
-            bytes.pop();
-        }
         Ok(bytes)
     }
 
-    fn member(
-        &mut self,
-        header: Header,
-        long_name: Option<Vec<u8>>,
-        long_link: Option<Vec<u8>>,
-        pax: Option<Vec<u8>>,
-    ) -> Result<Member, UnpackError> {
-        let mut member = Member { header, size: 0, offset: self.position, long_name, long_link, pax };
-        let entry = || shown(&member.path());
-        if member.header.entry_type() == EntryType::GNUSparse {
-            return Err(UnpackError::Sparse { entry: entry() });
+    fn check_extension_size(&self, path: &[u8], size: u64) -> Result<(), UnpackError> {
+        let limit = self.extension_bytes;
+        if size > limit {
+            return Err(UnpackError::TooMany { entry: shown(path), what: "bytes in an extension header", limit });
         }
-        let stated = member.header.entry_size().map_err(UnpackError::Stream)?;
-        let mut size = None;
-        for record in member.pax() {
-            let (key, value) = record.map_err(UnpackError::Stream)?;
-            if key.starts_with(b"GNU.sparse.") {
-                return Err(UnpackError::Sparse { entry: entry() });
-            }
-            // What an extension header says is for the entry itself.
-            if key != b"size" || member.header.entry_type() == EntryType::XGlobalHeader {
-                continue;
-            }
-            let text = String::from_utf8_lossy(value);
-            let what = match (text.parse::<u64>(), size) {
-                (Err(_), _) => format!("PAX size {text:?} is no number"),
-                (Ok(now), Some(before)) if now != before => "two PAX sizes".to_owned(),
-                // A PAX size is for what the old field cannot hold. When both are given and differ, two
-                // readers would see two different archives (CVE-2025-62518).
-                (Ok(now), _) if stated != 0 && stated != now => {
-                    format!("size {stated} in the header, {now} in its PAX extension")
-                }
-                (Ok(now), _) => {
-                    size = Some(now);
-                    continue;
-                }
-            };
-            return Err(UnpackError::Conflict { entry: entry(), what });
+        Ok(())
+    }
+
+    /// The member without its content.
+    fn describe(&self, header: &Block, extensions: Extensions) -> Member {
+        let Extensions { long_name, long_link, pax } = extensions;
+        let name = |long: Vec<u8>, key| match long.is_empty() {
+            true => pax.get(key).map(<[u8]>::to_vec),
+            false => Some(long),
+        };
+        let path = name(long_name, "path").unwrap_or_else(|| header.path());
+        Member {
+            kind: EntryType::new(header.type_flag(), &path),
+            path,
+            link_target: name(long_link, "linkpath").unwrap_or_else(|| header.link_target().to_vec()),
+            mode: header.mode(),
+            uid: pax.get("uid").map_or(header.uid(), pax::decimal),
+            gid: pax.get("gid").map_or(header.gid(), pax::decimal),
+            mtime: pax.get("mtime").and_then(pax::time).or(header.mtime().map(|seconds| (seconds, 0))),
+            device: header.device(),
+            xattrs: pax.xattrs(),
+            size: 0,
+            offset: self.position,
+            sparse: None,
         }
-        member.size = size.unwrap_or(stated);
-        self.content(member.size)?;
+    }
+
+    fn member(&mut self, header: &Block, extensions: Extensions) -> Result<Member, UnpackError> {
+        let size = extensions.pax.get("size").map_or(header.size(), pax::decimal);
+        let pax_sparse = sparse::PaxSparse::find(&extensions.pax, size);
+        let mut member = self.describe(header, extensions);
+        if !member.kind.has_content() {
+            return Ok(member);
+        }
+        if header.type_flag() == b'S' {
+            member.sparse = Some(self.gnu_sparse_map(&member.path, header)?);
+        }
+        self.expect_content(&member.path, size)?;
+        if let Some(sparse) = pax_sparse.filter(|_| member.sparse.is_none()) {
+            member.path = sparse.name.clone().unwrap_or(member.path);
+            member.sparse = Some(self.pax_sparse_map(&member.path, sparse)?);
+        }
+        (member.size, member.offset) = (self.left, self.position);
+        if member.sparse.as_ref().is_some_and(|map| map.data_bytes() != member.size) {
+            return Err(invalid(&member.path, "sparse map"));
+        }
         Ok(member)
     }
 
-    /// `size` bytes of content lie ahead.
-    fn content(&mut self, size: u64) -> Result<(), UnpackError> {
-        let blocks = size.checked_next_multiple_of(BLOCK_BYTES);
-        if blocks.and_then(|b| self.position.checked_add(b)).is_none() {
-            return Err(UnpackError::Stream(io::Error::other(format!("an entry of {size} bytes"))));
-        }
+    fn expect_content(&mut self, path: &[u8], size: Option<i64>) -> Result<u64, UnpackError> {
+        let size = size.and_then(|size| u64::try_from(size).ok());
+        let fits = |size: &u64| self.position.checked_add(size + BLOCK_BYTES).is_some_and(|end| end <= i64::MAX as u64);
+        let size = size.filter(fits).ok_or_else(|| invalid(path, "size"))?;
         (self.left, self.padding) = (size, size.next_multiple_of(BLOCK_BYTES) - size);
-        Ok(())
+        Ok(size)
     }
 }
 
@@ -252,7 +252,7 @@ impl<R: Read> Read for Members<R> {
         }
         let n = self.source.read(&mut buffer[..wanted])?;
         if n == 0 {
-            return Err(cut());
+            return Err(truncated());
         }
         self.left -= n as u64;
         self.position += n as u64;
@@ -260,31 +260,15 @@ impl<R: Read> Read for Members<R> {
     }
 }
 
-fn cut() -> io::Error {
+fn truncated() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the archive ends within an entry")
 }
 
-/// A path for an error message.
-fn shown(path: &[u8]) -> String {
-    String::from_utf8_lossy(path).chars().take(80).collect()
+pub(crate) fn invalid(path: &[u8], field: &str) -> UnpackError {
+    UnpackError::Conflict { entry: shown(path), what: format!("invalid {field}") }
 }
 
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn pax_records_go_by_their_length() {
-        let all = |bytes: &[u8]| -> Vec<Option<(Vec<u8>, Vec<u8>)>> {
-            Records(bytes).map(|r| r.ok().map(|(k, v)| (k.to_vec(), v.to_vec()))).collect()
-        };
-        let pair = |k: &str, v: &[u8]| Some((k.as_bytes().to_vec(), v.to_vec()));
-        assert_eq!(all(b"6 a=b\n8 c=\n\n=\n\0\0"), [pair("a", b"b"), pair("c", b"\n\n=")]);
-        assert_eq!(all(b""), []);
-        // Whatever is wrong with one, it is told, and no other follows.
-        for broken in [&b"7 a=b\n6 a=b\n"[..], b"99 a=b\n", b"0 a=b\n", b"x a=b\n", b"6a=b\n", b"5 ab\n", b"-1 a=b\n"] {
-            assert_eq!(all(broken), [None], "{broken:?}");
-        }
-    }
+/// A path for an error message.
+pub(crate) fn shown(path: &[u8]) -> String {
+    String::from_utf8_lossy(path).chars().take(200).collect()
 }

@@ -1,202 +1,146 @@
-//! One tar entry, read and checked before anything is done with it.
+//! What a tar entry means in a layer. Pure.
 
 use std::{
-    ffi::OsString,
-    os::unix::ffi::OsStringExt,
-    path::{Path, PathBuf},
+    ffi::{OsStr, OsString},
+    os::unix::ffi::{OsStrExt, OsStringExt},
+    path::PathBuf,
 };
 
-use super::{Limits, UnpackError, stream};
-use crate::members::Member;
+use super::{Limits, UnpackError};
+use crate::members::{EntryType, Member, SparseMap, invalid, shown};
 
-/// What the entry is.
-#[derive(Debug, PartialEq, Eq)]
+/// `null`, `zero`, `full`, `random` and `urandom`, which images put into chroot directories; and 0:0, a whiteout. Any
+/// other device node in a layer would be usable on the host.
+const HARMLESS_DEVICES: [(i64, i64); 6] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (0, 0)];
+/// Go cannot represent a later time in nanoseconds.
+const MTIME_MAX_SECONDS: i64 = i64::MAX / 1_000_000_000;
+
+#[derive(Debug)]
 pub(super) enum Kind {
-    File,
-    Folder,
+    File(Option<SparseMap>),
+    Directory,
     Symlink(OsString),
     HardLink(PathBuf),
     Fifo,
-    /// A device node below `dev/`.
-    Device,
+    CharDevice(u64),
     /// `.wh.<name>`: hides the name in the layers below.
     Whiteout(OsString),
-    /// `.wh..wh..opq`: hides everything in the folder in the layers below.
+    /// `.wh..wh..opq`: hides everything in its directory in the layers below.
     Opaque,
 }
 
-/// A checked header.
 #[derive(Debug)]
-pub(super) struct Header {
-    /// Relative, of normal components only; empty for the root itself. For whiteouts: the folder
-    /// they lie in.
-    pub path: PathBuf,
+pub(super) struct Entry {
+    /// Relative, and of normal components only.
+    pub parent: PathBuf,
+    /// One normal component.
+    pub name: OsString,
     pub kind: Kind,
+    pub attributes: Attributes,
+    /// The size of a regular file, including its holes.
+    pub file_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Attributes {
     pub mode: u32,
-    pub uid: u32,
-    pub gid: u32,
-    /// Seconds since 1970 (signed) and nanoseconds.
+    /// `None` for -1, which leaves the owner as it is.
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    /// Seconds since 1970 and nanoseconds.
     pub mtime: (i64, i64),
-    pub xattrs: Vec<(String, Vec<u8>)>,
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Header {
-    pub fn shown(&self) -> String {
-        self.path.display().to_string()
-    }
-
-    pub fn read(entry: &Member, limits: &Limits) -> Result<Self, UnpackError> {
-        let raw = entry.path();
-        let shown = String::from_utf8_lossy(&raw).into_owned();
-        if raw.len() > limits.path_bytes {
-            let entry = shown.chars().take(80).collect();
-            return Err(UnpackError::TooMany { entry, what: "bytes in a path", limit: limits.path_bytes as u64 });
+impl Entry {
+    /// `None` for what containerd ignores: the root itself, and global headers.
+    pub fn new(mut member: Member, limits: &Limits) -> Result<Option<Self>, UnpackError> {
+        if member.path.len() > limits.path_bytes {
+            return Err(path_too_long(shown(&member.path), limits));
         }
-        let mut path = clean(&raw).ok_or_else(|| UnpackError::Escapes { entry: shown.clone() })?;
-        let extensions = Extensions::read(entry, &shown, limits)?;
-        let header = &entry.header;
-        let number = |value: std::io::Result<u64>, what: &'static str| {
-            let value =
-                value.map_err(|e| UnpackError::Conflict { entry: shown.clone(), what: format!("{what}: {e}") })?;
-            u32::try_from(value).map_err(|_| UnpackError::Conflict {
-                entry: shown.clone(),
-                what: format!("{what} {value} is too large"),
-            })
+        if member.path.contains(&0) || member.link_target.contains(&0) {
+            return Err(invalid(&member.path, "name: it contains NUL"));
+        }
+        let mut parent = clean(&member.path);
+        let name = parent.file_name().filter(|_| member.kind != EntryType::GlobalHeader);
+        let Some(name) = name.map(OsStr::to_owned) else { return Ok(None) };
+        parent.pop();
+        let file_bytes = member.sparse.as_ref().map_or(member.size, |map| map.file_bytes);
+        // Only the name makes a whiteout. Docker has stored some as hard links to others.
+        let kind = match name.as_bytes().strip_prefix(b".wh.") {
+            Some(b".wh..opq") => Kind::Opaque,
+            Some(b"" | b"." | b"..") => return Err(UnpackError::Escapes { entry: shown(&member.path) }),
+            Some(hidden) => Kind::Whiteout(OsString::from_vec(hidden.to_vec())),
+            None => kind(&mut member)?,
         };
-        // Some writers leave the field blank for root.
-        let blank = |field: &[u8; 8]| field.iter().all(|b| matches!(b, 0 | b' '));
-        let owner = |field: &[u8; 8], value, what| if blank(field) { Ok(0) } else { number(value, what) };
-        let old = header.as_old();
-        let uid = extensions.uid.map_or_else(|| owner(&old.uid, header.uid(), "uid"), Ok)?;
-        let gid = extensions.gid.map_or_else(|| owner(&old.gid, header.gid(), "gid"), Ok)?;
-        // To chown, -1 means "do not change": the file would belong to root, even with a set-uid bit.
-        if uid == u32::MAX || gid == u32::MAX {
-            return Err(UnpackError::Conflict { entry: shown, what: format!("owner {uid}:{gid} is too large") });
-        }
-        let mode =
-            header.mode().map_err(|e| UnpackError::Conflict { entry: shown.clone(), what: format!("mode: {e}") })?;
-        let mtime = extensions.mtime.unwrap_or_else(|| (i64::try_from(header.mtime().unwrap_or(0)).unwrap_or(0), 0));
-        let mut kind = kind(entry, &path, &shown)?;
-        if let Some((folder, whiteout)) = whiteout(&path) {
-            // Docker has stored a second whiteout as a hard link to the first: the name makes it one, and
-            // nobody looks where the link leads.
-            if !matches!(kind, Kind::File | Kind::HardLink(_)) {
-                return Err(UnpackError::Conflict {
-                    entry: shown,
-                    what: "a whiteout that is no plain file".to_owned(),
-                });
-            }
-            (path, kind) = (folder, whiteout?);
-        }
-        Ok(Self { path, kind, mode: mode & 0o7777, uid, gid, mtime, xattrs: extensions.xattrs })
+        Ok(Some(Self { parent, name, kind, attributes: attributes(member, limits)?, file_bytes }))
+    }
+
+    pub fn shown(&self) -> String {
+        self.parent.join(&self.name).display().to_string()
     }
 }
 
-fn kind(entry: &Member, path: &Path, shown: &str) -> Result<Kind, UnpackError> {
-    use tar::EntryType as T;
-    let target = || {
-        entry.link_name().filter(|t| !t.is_empty()).ok_or_else(|| UnpackError::Conflict {
-            entry: shown.to_owned(),
-            what: "a link without a target".to_owned(),
-        })
-    };
-    Ok(match entry.header.entry_type() {
-        T::Regular | T::Continuous => Kind::File,
-        T::Directory => Kind::Folder,
-        T::Symlink => Kind::Symlink(OsString::from_vec(target()?)),
-        T::Link => {
-            let target = target()?;
-            let shown_target = String::from_utf8_lossy(&target).into_owned();
-            let path = clean(&target)
-                .filter(|p| !p.as_os_str().is_empty())
-                .ok_or_else(|| UnpackError::HardLink { entry: shown.to_owned(), target: shown_target })?;
-            Kind::HardLink(path)
+pub(super) fn path_too_long(entry: String, limits: &Limits) -> UnpackError {
+    UnpackError::TooMany { entry, what: "bytes in a path", limit: limits.path_bytes as u64 }
+}
+
+fn kind(member: &mut Member) -> Result<Kind, UnpackError> {
+    let harmless = member.device.filter(|device| HARMLESS_DEVICES.contains(device));
+    Ok(match (member.kind, harmless) {
+        (EntryType::File, _) => Kind::File(member.sparse.take()),
+        (EntryType::Directory, _) => Kind::Directory,
+        (EntryType::Symlink | EntryType::HardLink, _) if member.link_target.is_empty() => {
+            return Err(invalid(&member.path, "link: it has no target"));
         }
-        T::Fifo => Kind::Fifo,
-        T::Char | T::Block if path.parent().is_some_and(|folder| folder.starts_with("dev")) => Kind::Device,
-        T::Char => return Err(UnpackError::Device { entry: shown.to_owned(), kind: "character device" }),
-        T::Block => return Err(UnpackError::Device { entry: shown.to_owned(), kind: "block device" }),
-        other => return Err(UnpackError::UnknownType { entry: shown.to_owned(), kind: char::from(other.as_byte()) }),
+        (EntryType::Symlink, _) => Kind::Symlink(OsString::from_vec(member.link_target.clone())),
+        (EntryType::HardLink, _) => Kind::HardLink(clean(&member.link_target)),
+        (EntryType::Fifo, _) => Kind::Fifo,
+        (EntryType::CharDevice, Some((major, minor))) => {
+            Kind::CharDevice(rustix::fs::makedev(major as u32, minor as u32))
+        }
+        // An empty file still hides what lower layers have there, and can be a hard link's target.
+        (EntryType::CharDevice | EntryType::BlockDevice, _) => Kind::File(None),
+        (EntryType::GlobalHeader, _) => return Err(invalid(&member.path, "type")),
+        (EntryType::Other(flag), _) => {
+            return Err(UnpackError::UnknownType { entry: shown(&member.path), kind: char::from(flag) });
+        }
     })
 }
 
-/// Splits `dir/.wh.name`; None when the name is an ordinary one.
-fn whiteout(path: &Path) -> Option<(PathBuf, Result<Kind, UnpackError>)> {
-    use std::os::unix::ffi::OsStrExt;
-    let name = path.file_name()?.as_bytes();
-    let hidden = name.strip_prefix(b".wh.")?;
-    let folder = path.parent().unwrap_or_else(|| Path::new("")).to_owned();
-    let kind = match hidden {
-        b".wh..opq" => Ok(Kind::Opaque),
-        b"" | b"." | b".." => Err(UnpackError::Escapes { entry: path.display().to_string() }),
-        other => Ok(Kind::Whiteout(OsString::from_vec(other.to_vec()))),
-    };
-    Some((folder, kind))
+fn attributes(member: Member, limits: &Limits) -> Result<Attributes, UnpackError> {
+    // The kernel takes the low 32 bits of each.
+    let number = |value: Option<i64>, field| value.map(|n| n as u32).ok_or_else(|| invalid(&member.path, field));
+    let owner = |value, field| number(value, field).map(|id| (id != u32::MAX).then_some(id));
+    let (mode, uid, gid) = (number(member.mode, "mode")?, owner(member.uid, "uid")?, owner(member.gid, "gid")?);
+    let mtime = member.mtime.filter(|(seconds, _)| (0..=MTIME_MAX_SECONDS).contains(seconds)).unwrap_or_default();
+    let mut xattrs = member.xattrs;
+    let mut room = limits.xattr_bytes;
+    xattrs.retain(|(name, value)| match room.checked_sub(name.len() + value.len()) {
+        Some(left) if is_allowed_xattr(name) => {
+            room = left;
+            true
+        }
+        _ => false,
+    });
+    Ok(Attributes { mode: mode & 0o7777, uid, gid, mtime, xattrs })
 }
 
-/// The path inside the root, of normal components only; `None` if it climbs out of the root or holds a NUL. A leading
-/// slash, as ko, Buildpacks and Nix write it, means the root.
-fn clean(raw: &[u8]) -> Option<PathBuf> {
-    use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
-    if raw.contains(&0) {
-        return None;
-    }
+/// The others would instruct overlayfs (`trusted.*`), or are the host's to set (SELinux labels).
+pub(crate) fn is_allowed_xattr(name: &[u8]) -> bool {
+    name.starts_with(b"user.")
+        || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
+}
+
+/// The path relative to the root, of normal components only. As in a chroot, `..` of the root is the root.
+pub(crate) fn clean(raw: &[u8]) -> PathBuf {
     let mut path = PathBuf::new();
-    for part in raw.split(|b| *b == b'/') {
+    for part in raw.split(|byte| *byte == b'/') {
         match part {
             b"" | b"." => {}
-            b".." => path.pop().then_some(())?,
+            b".." => drop(path.pop()),
             name => path.push(OsStr::from_bytes(name)),
         }
     }
-    Some(path)
-}
-
-/// What a PAX header adds.
-#[derive(Default)]
-struct Extensions {
-    uid: Option<u32>,
-    gid: Option<u32>,
-    mtime: Option<(i64, i64)>,
-    xattrs: Vec<(String, Vec<u8>)>,
-}
-
-impl Extensions {
-    fn read(entry: &Member, shown: &str, limits: &Limits) -> Result<Self, UnpackError> {
-        let mut all = Self::default();
-        let mut bytes = 0;
-        for record in entry.pax() {
-            let (key, value) = record.map_err(stream)?;
-            let Ok(key) = std::str::from_utf8(key) else { continue };
-            let conflict = |what: String| UnpackError::Conflict { entry: shown.to_owned(), what };
-            let text = || std::str::from_utf8(value).map_err(|_| conflict(format!("PAX {key} is not text")));
-            let parsed = |t: &str| t.parse::<u64>().map_err(|_| conflict(format!("PAX {key} {t:?} is no number")));
-            let narrow = |n: u64| u32::try_from(n).map_err(|_| conflict(format!("PAX {key} {n} is too large")));
-            match key {
-                "uid" => all.uid = Some(narrow(parsed(text()?)?)?),
-                "gid" => all.gid = Some(narrow(parsed(text()?)?)?),
-                "mtime" => all.mtime = time(text()?),
-                _ => {
-                    let Some(name) = key.strip_prefix("SCHILY.xattr.") else { continue };
-                    // Others would instruct overlayfs (trusted.*) or are the host's to give (SELinux labels).
-                    let allowed = name == "security.capability" || name.starts_with("user.");
-                    if allowed && bytes + name.len() + value.len() <= limits.xattr_bytes {
-                        bytes += name.len() + value.len();
-                        all.xattrs.push((name.to_owned(), value.to_vec()));
-                    } else {
-                        tracing::debug!(entry = shown, name, "skipping an extended attribute");
-                    }
-                }
-            }
-        }
-        Ok(all)
-    }
-}
-
-/// PAX times are decimal seconds, perhaps with a fraction.
-fn time(text: &str) -> Option<(i64, i64)> {
-    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let seconds = seconds.parse().ok()?;
-    let nanos: String = fraction.chars().chain("000000000".chars()).take(9).collect();
-    Some((seconds, nanos.parse::<u32>().ok()?.into()))
+    path
 }

@@ -1,17 +1,12 @@
-//! Untarring a layer so that nothing in it can touch what lies outside its folder.
+//! Unpacks a layer as containerd does, so that nothing in it can touch what lies outside its directory.
 //!
-//! Every path is resolved by the kernel itself with `openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS)`
-//! from the folder's descriptor: there is no moment between a check and a use. Whiteouts become
-//! overlayfs' own (a 0/0 character device; `trusted.overlay.opaque` on a folder), following the
-//! OCI image specification, "layer.md".
-//!
-//! Refused, with the entry's name: paths that climb out of the root, ancestors that are symbolic links,
-//! hard links out of the layer or through symbolic links, device nodes outside of `dev/` (those in it are
-//! left out), sparse files, headers that contradict each other, more entries
-//! or bytes than the limits. Extended attributes that cannot or must not be set are skipped.
+//! Names and symbolic links are interpreted as if that directory were `/`. The result is then opened with
+//! `openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS)`, so confinement is the kernel's and does not depend on that
+//! interpretation. Whiteouts become overlayfs' own: a 0:0 character device, or `trusted.overlay.opaque` on a directory.
 
+mod attributes;
 mod entry;
-mod padded;
+mod paths;
 mod tree;
 
 use std::{
@@ -19,11 +14,12 @@ use std::{
     os::fd::OwnedFd,
 };
 
-use padded::Padded;
-pub(crate) use tree::RESOLVE;
+use entry::Entry;
+pub(crate) use entry::{clean, is_allowed_xattr};
+pub(crate) use paths::RESOLVE;
 use tree::Tree;
 
-use crate::members::Members;
+use crate::members::{Members, shown};
 
 /// Bounds on one layer.
 #[derive(Clone, Debug)]
@@ -66,29 +62,27 @@ pub enum UnpackError {
         /// What the system said.
         source: io::Error,
     },
-    /// The path leaves the root.
-    #[error("entry {entry:?} has a path that leaves the image's root; rebuild the image without it")]
+    /// A whiteout of `.` or `..`.
+    #[error("entry {entry:?} is an invalid whiteout; rebuild the image without it")]
     Escapes {
         /// Path of the entry.
         entry: String,
     },
-    /// An ancestor is a symbolic link.
-    #[error("entry {entry:?} lies behind a symbolic link of the same layer: refused")]
+    /// Its ancestors are symbolic links that lead nowhere.
+    #[error("entry {entry:?} lies behind a loop of symbolic links")]
     BehindSymlink {
         /// Path of the entry.
         entry: String,
     },
     /// A hard link to something that is not a file of this layer.
-    #[error(
-        "entry {entry:?} is a hard link to {target:?}, which is not a file of the same layer reached without symbolic links: refused"
-    )]
+    #[error("entry {entry:?} is a hard link to {target:?}, which is not a file of the same layer")]
     HardLink {
         /// Path of the entry.
         entry: String,
         /// Where it points.
         target: String,
     },
-    /// A device node that is not below `dev/`.
+    /// No longer returned: device nodes are created, or replaced by empty files.
     #[error("entry {entry:?} is a {kind}: an image may hold none outside of /dev, which the runtime makes")]
     Device {
         /// Path of the entry.
@@ -104,14 +98,14 @@ pub enum UnpackError {
         /// The type byte.
         kind: char,
     },
-    /// A file with holes: a few bytes of archive could stand for any number of them on disk.
+    /// No longer returned: sparse files are unpacked.
     #[error("entry {entry:?} is a sparse file, which no image holds: make the archive without (tar's --sparse)")]
     Sparse {
         /// Path of the entry.
         entry: String,
     },
-    /// Two statements about one entry that cannot both be true.
-    #[error("entry {entry:?} has conflicting headers: {what}")]
+    /// A header is invalid, or contradicts an earlier entry.
+    #[error("entry {entry:?} cannot be unpacked: {what}")]
     Conflict {
         /// Path of the entry.
         entry: String,
@@ -159,30 +153,19 @@ impl UnpackError {
 /// Cost: one pass over the stream; memory grows with the number of folders only (their time
 /// stamps are set at the end).
 pub fn unpack(reader: impl Read, root: &OwnedFd, limits: &Limits) -> Result<Vec<String>, UnpackError> {
-    let mut members = Members::new(Padded::new(reader), limits.extension_bytes);
-    let mut tree = Tree::new(root, limits)?;
+    let mut members = Members::new(reader, limits.extension_bytes);
+    let mut tree = Tree::new(root, limits);
     let mut count = 0_u64;
-    while let Some(entry) = members.next().map_err(unwrapped)? {
-        if entry.header.entry_type() == tar::EntryType::XGlobalHeader {
-            // Words about the archive as a whole (git writes its commit); other readers do not apply
-            // them to its entries either. It counts as an entry: a stream of them has an end.
-            count += 1;
-            within(count, "PAX global header", limits)?;
-            continue;
-        }
-        let header = entry::Header::read(&entry, limits)?;
+    while let Some(member) = members.next().map_err(unwrapped)? {
         count += 1;
-        within(count, &header.shown(), limits)?;
-        tree.add(&header, &mut members)?;
+        if count > limits.entries {
+            return Err(UnpackError::TooMany { entry: shown(&member.path), what: "entries", limit: limits.entries });
+        }
+        if let Some(entry) = Entry::new(member, limits)? {
+            tree.add(&entry, &mut members)?;
+        }
     }
     tree.finish()
-}
-
-fn within(count: u64, entry: &str, limits: &Limits) -> Result<(), UnpackError> {
-    if count > limits.entries {
-        return Err(UnpackError::TooMany { entry: entry.to_owned(), what: "entries", limit: limits.entries });
-    }
-    Ok(())
 }
 
 /// A limit that a wrapped reader hit arrives dressed as an I/O error.

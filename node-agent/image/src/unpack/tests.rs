@@ -1,6 +1,8 @@
 //! Each attack an image may try, and each thing an honest one contains.
 #![allow(clippy::unwrap_used)]
 
+mod formats;
+
 use std::{fs, io::Cursor, os::unix::fs::MetadataExt, path::Path};
 
 use tar::{Builder, EntryType, Header};
@@ -101,19 +103,6 @@ fn files_folders_links_owners_modes_and_times() {
 }
 
 #[test]
-fn an_owner_of_minus_one_is_refused() {
-    for (uid, gid) in [(u32::MAX, 0), (0, u32::MAX)] {
-        let error = bad(|t| {
-            let mut h = header(EntryType::Regular, 0);
-            h.set_uid(uid.into());
-            h.set_gid(gid.into());
-            t.append_data(&mut h, "f", &[][..]).unwrap();
-        });
-        assert!(error.to_string().contains(&format!("owner {uid}:{gid} is too large")), "{error}");
-    }
-}
-
-#[test]
 fn a_pax_time_with_a_negative_fraction_is_ignored() {
     if !root() {
         return;
@@ -138,23 +127,26 @@ fn absolute_paths_resolve_inside_the_root() {
 }
 
 #[test]
-fn climbing_paths_are_refused() {
+fn climbing_paths_stop_at_the_root() {
     for path in ["/../victim", "../victim", "a/../../victim"] {
-        let e = bad(|t| file(t, path, "x"));
-        assert!(matches!(e, UnpackError::Escapes { .. }), "{path}: {e}");
-        assert!(e.to_string().contains(path) && e.to_string().contains("rebuild the image"), "{e}");
+        let dir = good(|t| file(t, path, "x"));
+        assert_eq!(fs::read_to_string(dir.path().join("root/victim")).unwrap(), "x", "{path}");
+    }
+    for path in [".wh..", ".wh...", "a/.wh."] {
+        assert!(matches!(bad(|t| file(t, path, "")), UnpackError::Escapes { .. }), "{path}");
     }
 }
 
 #[test]
-fn the_root_may_be_called_by_a_slash() {
+fn entries_for_the_root_are_ignored() {
     let dir = good(|t| {
         raw(t, "/", EntryType::Directory, None, b"");
+        raw(t, ".", EntryType::Symlink, Some("victim"), b"");
+        file(t, "..", "x");
         file(t, "a", "x");
     });
     assert_eq!(fs::read_to_string(dir.path().join("root/a")).unwrap(), "x");
-    let e = bad(|t| file(t, "/", "x"));
-    assert!(e.to_string().contains("the root is no folder"), "{e}");
+    assert_ne!(fs::metadata(dir.path().join("root")).unwrap().mode() & 0o777, 0o644);
 }
 
 #[test]
@@ -169,30 +161,61 @@ fn an_archive_may_end_with_its_last_byte() {
     let fd = fs::File::open(root.path()).unwrap().into();
     unpack(Cursor::new(&bytes), &fd, &Limits::default()).unwrap();
     assert_eq!(fs::read_to_string(root.path().join("b")).unwrap(), "last");
-    // Cut within a header it is refused.
-    bytes.truncate(bytes.len() - 100);
-    assert!(unpack(Cursor::new(&bytes), &fd, &Limits::default()).is_err());
+    // Cut within the content or a header, it is refused.
+    for missing in [1, 100] {
+        assert!(unpack(&bytes[..bytes.len() - missing], &fd, &Limits::default()).is_err());
+    }
 }
 
 #[test]
-fn nothing_is_written_behind_a_symlink() {
-    for target in ["/", "..", "/etc", "other"] {
-        let e = bad(|t| {
-            raw(t, "way", EntryType::Symlink, Some(target), b"");
-            file(t, "way/victim", "x");
+fn symbolic_links_are_followed_within_the_root() {
+    for (target, directory) in [("/", ""), ("../..", ""), ("/usr/lib", "usr/lib"), ("other", "a/other"), ("../b", "c")]
+    {
+        let dir = good(|t| {
+            raw(t, "b", EntryType::Symlink, Some("c"), b"");
+            raw(t, "a/way", EntryType::Symlink, Some(target), b"");
+            file(t, "a/way/victim", "x");
+            raw(t, "link", EntryType::Link, Some("a/way/victim"), b"");
+            file(t, "a/way/.wh.gone", "");
         });
-        assert!(matches!(e, UnpackError::BehindSymlink { .. }), "{target}: {e}");
+        let (root, inode) = (dir.path().join("root"), |path: &Path| fs::symlink_metadata(path).unwrap().ino());
+        assert_eq!(inode(&root.join(directory).join("victim")), inode(&root.join("link")), "{target}");
+        assert!(root.join(directory).join("gone").exists(), "{target}");
     }
     let e = bad(|t| {
-        raw(t, "way", EntryType::Symlink, Some(".."), b"");
-        file(t, "way/.wh.victim", "");
+        raw(t, "way", EntryType::Symlink, Some("way"), b"");
+        file(t, "way/victim", "x");
     });
     assert!(matches!(e, UnpackError::BehindSymlink { .. }), "{e}");
-    let e = bad(|t| {
-        raw(t, "way", EntryType::Symlink, Some(".."), b"");
-        file(t, "way/.wh..wh..opq", "");
+}
+
+#[test]
+fn a_replaced_link_no_longer_leads_to_its_target() {
+    let dir = good(|t| {
+        raw(t, "way", EntryType::Symlink, Some("."), b"");
+        raw(t, "way/way", EntryType::Symlink, Some("new"), b"");
+        file(t, "way/f", "x");
     });
-    assert!(matches!(e, UnpackError::BehindSymlink { .. }), "{e}");
+    assert!(dir.path().join("root/new/f").exists());
+}
+
+#[test]
+fn a_hard_link_sets_the_owner_and_mode_of_its_file() {
+    let dir = good(|t| {
+        file(t, "first", "x");
+        raw(t, "out", EntryType::Symlink, Some("../victim"), b"");
+        for (name, target) in [("second", "first"), ("again", "out")] {
+            let mut h = header(EntryType::Link, 0);
+            h.set_mode(0o4711);
+            h.set_uid(7);
+            t.append_link(&mut h, name, target).unwrap();
+        }
+    });
+    let owner_and_mode =
+        |path: &str| fs::metadata(dir.path().join(path)).map(|m| (m.uid(), m.mode() & 0o7777)).unwrap();
+    assert_eq!(owner_and_mode("root/first"), (7, 0o4711));
+    assert_eq!(owner_and_mode("victim").0, 0);
+    assert_ne!(owner_and_mode("victim").1, 0o4711);
 }
 
 #[test]
@@ -217,38 +240,27 @@ fn hard_links_reach_only_files_of_the_layer() {
 }
 
 #[test]
-fn device_nodes_are_refused_outside_of_dev() {
-    for kind in [EntryType::Char, EntryType::Block] {
-        for path in ["sda", "dev", "device/sda", "var/dev/sda"] {
-            let e = bad(|t| raw(t, path, kind, None, b""));
-            assert!(matches!(e, UnpackError::Device { .. }), "{e}");
-            assert!(e.to_string().contains(path), "{e}");
-        }
+fn only_harmless_devices_are_created_and_the_others_become_empty_files() {
+    use rustix::fs::makedev;
+    if !root() {
+        return;
     }
-}
-
-#[test]
-fn device_nodes_in_dev_are_left_out_and_counted() {
-    let devices = |t: &mut Tar| {
-        file(t, "dev/null", "a file");
-        raw(t, "dev/null", EntryType::Char, None, b"");
-        raw(t, "./dev/console", EntryType::Char, None, b"");
-        raw(t, "dev/mapper/root", EntryType::Block, None, b"");
-        file(t, "after", "x");
-    };
-    let dir = good(devices);
-    let names = |folder: &str| {
-        let entries = fs::read_dir(dir.path().join(folder)).unwrap();
-        let mut names: Vec<_> = entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
-        names.sort();
-        names
-    };
-    assert_eq!(names("root"), ["after", "dev"]);
-    assert_eq!(names("root/dev"), ["null"]);
-    assert_eq!(fs::read_to_string(dir.path().join("root/dev/null")).unwrap(), "a file");
-    let limits = Limits { entries: 4, ..Limits::default() };
-    let error = try_unpack(devices, &limits).1.unwrap_err();
-    assert!(matches!(error, UnpackError::TooMany { limit: 4, .. }), "{error}");
+    for (kind, major, minor, expected) in [
+        (EntryType::Char, 1, 3, (0o020_666, makedev(1, 3))),
+        (EntryType::Char, 1, 1, (0o100_666, 0)),
+        (EntryType::Block, 1, 3, (0o100_666, 0)),
+        (EntryType::Fifo, 0, 0, (0o010_666, 0)),
+    ] {
+        let dir = good(|t| {
+            file(t, "jail/node", "replaced");
+            let mut h = header(kind, 0);
+            h.set_mode(0o666);
+            h.set_device_major(major).and_then(|()| h.set_device_minor(minor)).unwrap();
+            t.append_data(&mut h, "jail/node", &[][..]).unwrap();
+        });
+        let node = fs::symlink_metadata(dir.path().join("root/jail/node")).unwrap();
+        assert_eq!(((node.mode(), node.rdev()), node.len()), (expected, 0), "{kind:?} {major}:{minor}");
+    }
 }
 
 #[test]
@@ -279,19 +291,12 @@ fn whiteouts_become_overlayfs_own() {
 }
 
 #[test]
-fn a_whiteout_may_be_a_hard_link_to_another_but_no_symlink() {
-    let e = bad(|t| raw(t, ".wh.b", EntryType::Symlink, Some(".wh.a"), b""));
-    assert!(matches!(e, UnpackError::Conflict { .. }), "{e}");
-    let e = bad(|t| {
-        raw(t, "way", EntryType::Symlink, Some(".."), b"");
-        raw(t, "way/.wh.victim", EntryType::Link, Some(".wh.a"), b"");
-    });
-    assert!(matches!(e, UnpackError::BehindSymlink { .. }), "{e}");
+fn a_whiteout_may_have_any_type() {
     if !root() {
         return;
     }
     let dir = good(|t| {
-        file(t, "d/.wh.a", "");
+        raw(t, "d/.wh.a", EntryType::Directory, None, b"");
         raw(t, "d/.wh.b", EntryType::Link, Some("d/.wh.a"), b"");
     });
     for name in ["a", "b"] {
@@ -305,21 +310,14 @@ fn pax(tar: &mut Tar, records: &[(&str, &[u8])]) {
 }
 
 #[test]
-fn a_second_size_that_contradicts_the_first_is_refused() {
-    let e = bad(|t| {
-        pax(t, &[("size", b"7")]);
-        file(t, "f", "three");
+fn an_entry_replaces_a_directory_but_a_file_has_no_children() {
+    let dir = good(|t| {
+        raw(t, "d/e", EntryType::Directory, None, b"");
+        raw(t, "d/e/out", EntryType::Symlink, Some("../../.."), b"");
+        file(t, "d/e/f/g", "x");
+        file(t, "d", "file");
     });
-    assert!(matches!(e, UnpackError::Conflict { .. }), "{e}");
-}
-
-#[test]
-fn a_type_that_contradicts_an_earlier_entry_is_refused() {
-    let e = bad(|t| {
-        file(t, "d/f", "x");
-        file(t, "d", "x");
-    });
-    assert!(matches!(e, UnpackError::Conflict { .. }), "{e}");
+    assert_eq!(fs::read_to_string(dir.path().join("root/d")).unwrap(), "file");
     let e = bad(|t| {
         file(t, "d", "x");
         file(t, "d/f", "x");
@@ -394,40 +392,6 @@ fn a_truncated_layer_is_an_error_not_a_short_layer() {
     let dir = tempfile::tempdir().unwrap();
     let e = crate::layer::unpack_into(&bytes[..2000], &dir.path().join("l"), &Limits::default()).unwrap_err();
     assert!(matches!(e, UnpackError::Stream(_)), "{e}");
-}
-
-#[test]
-fn sparse_files_are_refused_before_their_holes_are_made() {
-    let holes = |extended: bool| {
-        move |t: &mut Tar| {
-            let mut h = Header::new_gnu();
-            h.set_entry_type(EntryType::GNUSparse);
-            h.set_size(0);
-            h.set_mode(0o644);
-            h.set_mtime(0);
-            let gnu = h.as_gnu_mut().unwrap();
-            gnu.name[..6].copy_from_slice(b"sparse");
-            for field in [&mut gnu.realsize, &mut gnu.sparse[0].offset] {
-                field.copy_from_slice(format!("{:011o}\0", 64 << 20).as_bytes());
-            }
-            gnu.sparse[0].numbytes.copy_from_slice(b"00000000000\0");
-            gnu.isextended[0] = u8::from(extended);
-            h.set_cksum();
-            t.append(&h, &[][..]).unwrap();
-        }
-    };
-    for extended in [false, true] {
-        let e = bad(holes(extended));
-        assert!(matches!(e, UnpackError::Sparse { .. }) && e.to_string().contains("sparse"), "{e}");
-    }
-    // The other two formats that GNU tar has for it.
-    for key in ["GNU.sparse.major", "GNU.sparse.map"] {
-        let e = bad(|t| {
-            pax(t, &[(key, b"1")]);
-            file(t, "f", "x");
-        });
-        assert!(matches!(e, UnpackError::Sparse { .. }), "{key}: {e}");
-    }
 }
 
 #[test]

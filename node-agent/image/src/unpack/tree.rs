@@ -1,112 +1,107 @@
-//! Making entries below the layer's folder.
+//! Creates a layer's entries below its root.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::{OsStr, OsString},
+    ffi::OsStr,
     fs::File,
     io::{self, Read},
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::{fd::OwnedFd, unix::fs::FileExt},
     path::{Path, PathBuf},
+    rc::Rc,
 };
 
 use rustix::{
     fs::{
-        AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags, chownat, fchmod,
-        fchown, fsetxattr, linkat, makedev, mkdirat, mknodat, openat2, statat, symlinkat, unlinkat, utimensat,
+        AtFlags, FileType, Mode, OFlags, XattrFlags, fchmod, fsetxattr, futimens, linkat, mkdirat, mknodat, openat2,
+        statat, symlinkat, unlinkat,
     },
     io::Errno,
 };
 
 use super::{
     Limits, UnpackError,
-    entry::{Header, Kind},
+    attributes::times,
+    entry::{Entry, Kind, path_too_long},
+    paths::{RESOLVE, open_directory, remove_all, resolve},
     stream,
 };
+use crate::members::SparseMap;
 
-/// The kernel resolves below the root and follows no link.
-pub(crate) const RESOLVE: ResolveFlags =
-    ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
-
-/// Folders left out that are remembered: an honest archive has a handful.
+/// Implied directories that are remembered; an ordinary archive has a handful.
 const IMPLIED_MAX: usize = 1024;
-/// … and none below so many others: what was left out is looked for in every layer, at each step of its path.
+/// Deeper ones are not remembered: each is looked up in every layer, at each step of its path.
 const IMPLIED_DEPTH_MAX: usize = 64;
-/// Paths of all folders of one layer together: a distribution's have a megabyte.
-const FOLDER_PATHS_MAX_BYTES: u64 = 64 << 20;
+/// Paths of all directories of one layer together; a distribution's have a megabyte.
+const DIRECTORY_PATHS_MAX_BYTES: u64 = 64 << 20;
+const COPY_BUFFER_BYTES: usize = 256 << 10;
+
+/// The directory that an entry goes into.
+struct Parent {
+    /// As the archive names it.
+    named: PathBuf,
+    /// Without symbolic links.
+    resolved: PathBuf,
+    fd: OwnedFd,
+}
 
 pub(super) struct Tree<'a> {
     root: &'a OwnedFd,
     limits: &'a Limits,
-    /// Bytes written into files.
-    written: u64,
-    /// Folders with entries but (so far) none of their own. Those whose name is no UTF-8 are not kept.
+    /// The sizes of all files so far.
+    file_bytes: u64,
+    /// Directories with children but, so far, no entry of their own. Those whose path is not UTF-8 are not kept.
     implied: BTreeSet<String>,
-    /// Times of folders, set last: making entries in them changes them.
-    folders: BTreeMap<PathBuf, (i64, i64)>,
-    /// Bytes of their paths.
-    folder_paths: u64,
-    /// The folder of the entry before: archives are sorted, so most entries share it.
-    last: Option<(PathBuf, OwnedFd)>,
+    /// Set last, because creating a child changes them.
+    directory_times: BTreeMap<PathBuf, (i64, i64)>,
+    directory_path_bytes: u64,
+    /// Archives are sorted, so most entries share it with the previous one.
+    last_parent: Option<Rc<Parent>>,
+    buffer: Vec<u8>,
 }
 
 impl<'a> Tree<'a> {
-    pub fn new(root: &'a OwnedFd, limits: &'a Limits) -> Result<Self, UnpackError> {
-        Ok(Self {
+    pub fn new(root: &'a OwnedFd, limits: &'a Limits) -> Self {
+        Self {
             root,
             limits,
-            written: 0,
+            file_bytes: 0,
             implied: BTreeSet::new(),
-            folders: BTreeMap::new(),
-            folder_paths: 0,
-            last: None,
-        })
-    }
-
-    pub fn add(&mut self, header: &Header, content: &mut impl Read) -> Result<(), UnpackError> {
-        let shown = header.shown();
-        match &header.kind {
-            Kind::Whiteout(name) => self.whiteout(&header.path, name, &shown),
-            Kind::Opaque => self.opaque(&header.path, &shown),
-            // Older images have some. No container would see them: the runtime mounts a /dev of its own over it.
-            Kind::Device => {
-                tracing::debug!(entry = %shown, "skipping a device node in an image");
-                Ok(())
-            }
-            _ if header.path.as_os_str().is_empty() => self.root_itself(header, &shown),
-            _ => {
-                let (parent, name) = self.place(&header.path, &shown)?;
-                match &header.kind {
-                    Kind::File => self.file(&parent, &name, header, content, &shown),
-                    Kind::Folder => self.folder(&parent, &name, header, &shown),
-                    Kind::Symlink(target) => {
-                        clear(parent.as_fd(), &name, &shown)?;
-                        symlinkat(target, &parent, &*name).map_err(disk(&shown))?;
-                        chown_link(parent.as_fd(), &name, header, &shown)
-                    }
-                    Kind::HardLink(target) => self.hard_link(&parent, &name, target, &shown),
-                    Kind::Fifo => {
-                        clear(parent.as_fd(), &name, &shown)?;
-                        let mode = Mode::from_raw_mode(header.mode);
-                        mknodat(&parent, &*name, FileType::Fifo, mode, 0).map_err(disk(&shown))?;
-                        chown_link(parent.as_fd(), &name, header, &shown)
-                    }
-                    Kind::Whiteout(_) | Kind::Opaque | Kind::Device => Ok(()),
-                }
-            }
+            directory_times: BTreeMap::new(),
+            directory_path_bytes: 0,
+            last_parent: None,
+            buffer: vec![0; COPY_BUFFER_BYTES],
         }
     }
 
-    /// Sets the folders' times, deepest first; answers which folders were left out.
+    pub fn add(&mut self, entry: &Entry, content: &mut impl Read) -> Result<(), UnpackError> {
+        let parent = self.parent(entry)?;
+        let (at, name) = (&parent.fd, entry.name.as_os_str());
+        let node = |kind, device| move || mknodat(at, name, kind, Mode::empty(), device);
+        let created = match &entry.kind {
+            Kind::File(sparse) => return self.file(&parent, entry, sparse.as_ref(), content),
+            Kind::Directory => return self.directory(&parent, entry),
+            Kind::Whiteout(hidden) => return whiteout(at, hidden).map_err(disk(entry)),
+            Kind::Opaque => return set_opaque(at).map_err(disk(entry)),
+            Kind::Symlink(target) => self.replacing(&parent, name, || symlinkat(target, at, name)),
+            Kind::Fifo => self.replacing(&parent, name, node(FileType::Fifo, 0)),
+            Kind::CharDevice(device) => self.replacing(&parent, name, node(FileType::CharacterDevice, *device)),
+            Kind::HardLink(target) => {
+                let root = self.root;
+                let linked = self.replacing(&parent, name, || hard_link(root, target, at, name));
+                if let Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::PERM) = linked {
+                    return Err(UnpackError::HardLink { entry: entry.shown(), target: target.display().to_string() });
+                }
+                linked
+            }
+        };
+        created.and_then(|()| entry.apply_at(at, name)).map_err(disk(entry))
+    }
+
+    /// Sets the directories' times, and returns the implied directories.
     pub fn finish(self) -> Result<Vec<String>, UnpackError> {
-        for (path, mtime) in self.folders.iter().rev() {
-            let target: &Path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-            let folder = match openat2(self.root, target, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty(), RESOLVE) {
-                Ok(folder) => folder,
-                // Replaced by a later entry.
-                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => continue,
-                Err(e) => return Err(disk(&path.display().to_string())(e)),
-            };
-            rustix::fs::futimens(&folder, &times(*mtime)).map_err(disk(&path.display().to_string()))?;
+        for (path, mtime) in &self.directory_times {
+            let result = open_directory(self.root, path).and_then(|directory| futimens(&directory, &times(*mtime)));
+            result.map_err(|error| UnpackError::disk(&path.display().to_string(), error.into()))?;
         }
         if self.implied.len() >= IMPLIED_MAX {
             tracing::warn!(
@@ -117,238 +112,171 @@ impl<'a> Tree<'a> {
         Ok(self.implied.into_iter().collect())
     }
 
-    /// The folder an entry goes into, made if the archive left it out, and the entry's name.
-    fn place(&mut self, path: &Path, shown: &str) -> Result<(OwnedFd, OsString), UnpackError> {
-        let name = path.file_name().map(OsStr::to_owned).unwrap_or_default();
-        let parent = path.parent().unwrap_or_else(|| Path::new(""));
-        Ok((self.open_folder(parent, shown)?, name))
+    fn parent(&mut self, entry: &Entry) -> Result<Rc<Parent>, UnpackError> {
+        let named = &entry.parent;
+        if let Some(last) = self.last_parent.as_ref().filter(|last| last.named.as_os_str() == named.as_os_str()) {
+            return Ok(Rc::clone(last));
+        }
+        let opened = open_directory(self.root, named).map(|fd| (named.clone(), fd)).or_else(|_| {
+            let resolved = resolve(self.root, named)?;
+            self.create_implied(&resolved).map(|fd| (resolved, fd))
+        });
+        let (resolved, fd) = opened.map_err(|error| match error {
+            Errno::LOOP => UnpackError::BehindSymlink { entry: entry.shown() },
+            Errno::NOTDIR => {
+                UnpackError::Conflict { entry: entry.shown(), what: "one of its parents is not a directory".to_owned() }
+            }
+            error => disk(entry)(error),
+        })?;
+        let parent = Rc::new(Parent { named: named.clone(), resolved, fd });
+        self.last_parent = Some(Rc::clone(&parent));
+        Ok(parent)
     }
 
-    fn open_folder(&mut self, path: &Path, shown: &str) -> Result<OwnedFd, UnpackError> {
-        if let Some((last, fd)) = &self.last
-            && last == path
-        {
-            return fd.try_clone().map_err(|e| UnpackError::disk(shown, e));
-        }
-        let mut at = self.root.try_clone().map_err(|e| UnpackError::disk(shown, e))?;
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut so_far = PathBuf::new();
-        for (depth, part) in path.iter().enumerate() {
-            so_far.push(part);
-            let open = |at: &OwnedFd| openat2(at, part, flags, Mode::empty(), RESOLVE);
-            at = match open(&at) {
-                Err(Errno::NOENT) => {
-                    mkdirat(&at, part, Mode::from_raw_mode(0o755)).map_err(disk(shown))?;
-                    let remembered = self.implied.len() < IMPLIED_MAX && depth < IMPLIED_DEPTH_MAX;
-                    if let Some(path) = so_far.to_str().filter(|_| remembered) {
-                        self.implied.insert(path.to_owned());
+    /// Opens a resolved path, and creates its missing directories.
+    fn create_implied(&mut self, path: &Path) -> Result<OwnedFd, Errno> {
+        let mut at = open_directory(self.root, "")?;
+        let mut walked = PathBuf::new();
+        for (depth, name) in path.iter().enumerate() {
+            walked.push(name);
+            at = match open_directory(&at, name) {
+                Err(error) if error == Errno::NOENT || is_whiteout(&at, name) => {
+                    let directory = create_directory(&at, name)?;
+                    fchmod(&directory, Mode::from_raw_mode(0o755))?;
+                    if self.implied.len() < IMPLIED_MAX && depth < IMPLIED_DEPTH_MAX {
+                        self.implied.extend(walked.to_str().map(str::to_owned));
                     }
-                    open(&at)
+                    directory
                 }
-                other => other,
-            }
-            .map_err(|e| match e {
-                Errno::LOOP => UnpackError::BehindSymlink { entry: shown.to_owned() },
-                // O_DIRECTORY on a link says ENOTDIR on some kernels.
-                Errno::NOTDIR if is_symlink(at.as_fd(), part) => UnpackError::BehindSymlink { entry: shown.to_owned() },
-                Errno::NOTDIR => UnpackError::Conflict {
-                    entry: shown.to_owned(),
-                    what: format!("{:?} above it is no folder in this layer", part.to_string_lossy()),
-                },
-                e => disk(shown)(e),
-            })?;
+                result => result?,
+            };
         }
-        let kept = at.try_clone().map_err(|e| UnpackError::disk(shown, e))?;
-        self.last = Some((path.to_owned(), kept));
         Ok(at)
     }
 
-    fn root_itself(&mut self, header: &Header, shown: &str) -> Result<(), UnpackError> {
-        if header.kind != Kind::Folder {
-            return Err(UnpackError::Conflict { entry: shown.to_owned(), what: "the root is no folder".to_owned() });
+    /// Calls `create`, and again after removing whatever an earlier entry put under that name.
+    fn replacing<T>(
+        &mut self,
+        parent: &Parent,
+        name: &OsStr,
+        create: impl Fn() -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
+        match create() {
+            Err(Errno::EXIST) => {}
+            result => return result,
         }
-        self.dress(self.root.as_fd(), header, "/")?;
-        self.remember(&PathBuf::new(), header.mtime, shown)
-    }
-
-    /// That a folder gets this time in the end; the last entry for it counts.
-    fn remember(&mut self, path: &PathBuf, mtime: (i64, i64), shown: &str) -> Result<(), UnpackError> {
-        if let Some(known) = self.folders.get_mut(path) {
-            *known = mtime;
-            return Ok(());
+        remove_all(&parent.fd, name)?;
+        // It may have been reached through what was removed.
+        self.last_parent = None;
+        let removed = parent.resolved.join(name);
+        self.implied.retain(|path| !Path::new(path).starts_with(&removed));
+        let below = self.directory_times.range(removed.clone()..).map(|(path, _)| path);
+        for path in below.take_while(|path| path.starts_with(&removed)).cloned().collect::<Vec<_>>() {
+            self.directory_times.remove(&path);
         }
-        self.folder_paths += path.as_os_str().len() as u64;
-        if self.folder_paths > FOLDER_PATHS_MAX_BYTES {
-            let (entry, limit) = (shown.to_owned(), FOLDER_PATHS_MAX_BYTES);
-            return Err(UnpackError::TooMany { entry, what: "bytes of folders' paths", limit });
-        }
-        self.folders.insert(path.clone(), mtime);
-        Ok(())
+        create()
     }
 
     fn file(
         &mut self,
-        parent: &OwnedFd,
-        name: &OsStr,
-        header: &Header,
+        parent: &Parent,
+        entry: &Entry,
+        sparse: Option<&SparseMap>,
         content: &mut impl Read,
-        shown: &str,
     ) -> Result<(), UnpackError> {
-        clear(parent.as_fd(), name, shown)?;
+        // Holes count, because whatever copies the file may fill them.
+        self.file_bytes = self.file_bytes.saturating_add(entry.file_bytes);
+        if self.file_bytes > self.limits.layer_bytes {
+            return Err(UnpackError::TooLarge { limit_bytes: self.limits.layer_bytes });
+        }
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = openat2(parent, name, flags, Mode::from_raw_mode(0o600), RESOLVE).map_err(disk(shown))?;
-        let mut file = File::from(fd);
-        self.copy(content, &mut file, shown)?;
-        self.dress(file.as_fd(), header, shown)?;
-        rustix::fs::futimens(&file, &times(header.mtime)).map_err(disk(shown))
+        let mode = Mode::from_raw_mode(entry.attributes.mode & 0o777);
+        let create = || openat2(&parent.fd, &entry.name, flags, mode, RESOLVE);
+        let file = File::from(self.replacing(parent, &entry.name, create).map_err(disk(entry))?);
+        let failed = |error: io::Error| UnpackError::disk(&entry.shown(), error);
+        let whole = [(0, entry.file_bytes)];
+        for (start, length) in sparse.map_or(&whole[..], |map| &map.extents) {
+            let end = start + length;
+            for offset in (*start..end).step_by(COPY_BUFFER_BYTES) {
+                let chunk = &mut self.buffer[..(end - offset).min(COPY_BUFFER_BYTES as u64) as usize];
+                content.read_exact(chunk).map_err(stream)?;
+                file.write_all_at(chunk, offset).map_err(failed)?;
+            }
+        }
+        if sparse.is_some() {
+            file.set_len(entry.file_bytes).map_err(failed)?;
+        }
+        entry.apply_to(&file).and_then(|()| futimens(&file, &times(entry.attributes.mtime))).map_err(disk(entry))
     }
 
-    /// Writing fails with the disk's error, reading with the stream's. The layer's limit holds for
-    /// what is written, too, whatever the stream made it of.
-    fn copy(&mut self, from: &mut impl Read, to: &mut File, shown: &str) -> Result<(), UnpackError> {
-        use std::io::Write;
-        let limit_bytes = self.limits.layer_bytes;
-        let mut buffer = vec![0_u8; 64 << 10];
-        loop {
-            let n = match from.read(&mut buffer) {
-                Ok(0) => return Ok(()),
-                Ok(n) => n,
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(stream(e)),
-            };
-            self.written += n as u64;
-            if self.written > limit_bytes {
-                return Err(UnpackError::TooLarge { limit_bytes });
-            }
-            to.write_all(&buffer[..n]).map_err(|e| UnpackError::disk(shown, e))?;
+    fn directory(&mut self, parent: &Parent, entry: &Entry) -> Result<(), UnpackError> {
+        let path = parent.resolved.join(&entry.name);
+        if path.as_os_str().len() >= self.limits.path_bytes {
+            return Err(path_too_long(entry.shown(), self.limits));
         }
-    }
-
-    fn folder(&mut self, parent: &OwnedFd, name: &OsStr, header: &Header, shown: &str) -> Result<(), UnpackError> {
-        let mut hides = false;
-        match kind_at(parent.as_fd(), name) {
-            Some(FileType::Directory) => {}
-            Some(other) => {
-                // A whiteout of the same layer came first: what is below stays hidden.
-                hides = other == FileType::CharacterDevice;
-                unlinkat(parent, name, AtFlags::empty()).map_err(disk(shown))?;
-                mkdirat(parent, name, Mode::from_raw_mode(0o700)).map_err(disk(shown))?;
-            }
-            None => mkdirat(parent, name, Mode::from_raw_mode(0o700)).map_err(disk(shown))?,
-        }
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = openat2(parent, name, flags, Mode::empty(), RESOLVE).map_err(disk(shown))?;
-        if hides {
-            set_opaque(fd.as_fd(), shown)?;
-        }
-        self.dress(fd.as_fd(), header, shown)?;
-        self.remember(&header.path, header.mtime, shown)?;
-        if let Some(path) = header.path.to_str() {
+        let create = || match create_directory(&parent.fd, &entry.name) {
+            Err(Errno::EXIST) => open_directory(&parent.fd, &entry.name).map_err(|error| match error {
+                Errno::NOTDIR | Errno::LOOP => Errno::EXIST,
+                other => other,
+            }),
+            result => result,
+        };
+        self.replacing(parent, &entry.name, create).and_then(|fd| entry.apply_to(fd)).map_err(disk(entry))?;
+        if let Some(path) = path.to_str() {
             self.implied.remove(path);
         }
-        Ok(())
-    }
-
-    fn hard_link(&mut self, parent: &OwnedFd, name: &OsStr, target: &Path, shown: &str) -> Result<(), UnpackError> {
-        let refused = || UnpackError::HardLink { entry: shown.to_owned(), target: target.display().to_string() };
-        let folder = target.parent().unwrap_or_else(|| Path::new(""));
-        let target_name = target.file_name().ok_or_else(refused)?;
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let at = if folder.as_os_str().is_empty() {
-            self.root.try_clone().map_err(|e| UnpackError::disk(shown, e))?
-        } else {
-            openat2(self.root, folder, flags, Mode::empty(), RESOLVE).map_err(|_| refused())?
-        };
-        match kind_at(at.as_fd(), target_name) {
-            Some(FileType::RegularFile | FileType::Symlink | FileType::Fifo) => {}
-            _ => return Err(refused()),
+        let path_bytes = path.as_os_str().len() as u64;
+        if self.directory_times.insert(path, entry.attributes.mtime).is_none() {
+            self.directory_path_bytes += path_bytes;
         }
-        if folder == Path::new(shown).parent().unwrap_or_else(|| Path::new("")) && target_name == name {
-            return Err(refused());
-        }
-        clear(parent.as_fd(), name, shown)?;
-        // Without AT_SYMLINK_FOLLOW the link is made to the name itself.
-        linkat(&at, target_name, parent, name, AtFlags::empty()).map_err(disk(shown))
-    }
-
-    fn whiteout(&mut self, folder: &Path, name: &OsStr, shown: &str) -> Result<(), UnpackError> {
-        let parent = self.open_folder(folder, shown)?;
-        match kind_at(parent.as_fd(), name) {
-            // This layer's own entry stands, and hides what is below just as well; a folder must
-            // be told to.
-            Some(FileType::Directory) => {
-                let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let fd = openat2(&parent, name, flags, Mode::empty(), RESOLVE).map_err(disk(shown))?;
-                set_opaque(fd.as_fd(), shown)
-            }
-            Some(_) => Ok(()),
-            None => {
-                let mode = Mode::from_raw_mode(0o000);
-                mknodat(&parent, name, FileType::CharacterDevice, mode, makedev(0, 0)).map_err(disk(shown))
-            }
-        }
-    }
-
-    fn opaque(&mut self, folder: &Path, shown: &str) -> Result<(), UnpackError> {
-        let path = self.open_folder(folder, shown)?;
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let fd = openat2(&path, ".", flags, Mode::empty(), RESOLVE).map_err(disk(shown))?;
-        set_opaque(fd.as_fd(), shown)
-    }
-
-    /// Owner, then mode (a change of owner clears set-uid), then attributes.
-    fn dress(&self, fd: BorrowedFd<'_>, header: &Header, shown: &str) -> Result<(), UnpackError> {
-        debug_assert!(header.xattrs.len() <= self.limits.xattr_bytes);
-        fchown(fd, Some(Uid::from_raw(header.uid)), Some(Gid::from_raw(header.gid))).map_err(disk(shown))?;
-        fchmod(fd, Mode::from_raw_mode(header.mode)).map_err(disk(shown))?;
-        for (name, value) in &header.xattrs {
-            match fsetxattr(fd, name, value, XattrFlags::empty()) {
-                Ok(()) => {}
-                Err(error) if name.starts_with("user.") => {
-                    tracing::debug!(entry = shown, name, %error, "skipping an extended attribute")
-                }
-                Err(error) => tracing::warn!(entry = shown, %error, "cannot set file capabilities; skipping them"),
-            }
+        if self.directory_path_bytes > DIRECTORY_PATHS_MAX_BYTES {
+            let limit = DIRECTORY_PATHS_MAX_BYTES;
+            return Err(UnpackError::TooMany { entry: entry.shown(), what: "bytes of directories' paths", limit });
         }
         Ok(())
     }
 }
 
-/// Makes room for an entry that replaces one of the same layer.
-fn clear(parent: BorrowedFd<'_>, name: &OsStr, shown: &str) -> Result<(), UnpackError> {
-    match kind_at(parent, name) {
-        None => Ok(()),
-        Some(FileType::Directory) => Err(UnpackError::Conflict {
-            entry: shown.to_owned(),
-            what: "the same layer has a folder of this name".to_owned(),
-        }),
-        Some(_) => unlinkat(parent, name, AtFlags::empty()).map_err(disk(shown)),
+/// A directory in the place of a whiteout goes on hiding what the lower layers have there.
+fn create_directory(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
+    let create = || mkdirat(parent, name, Mode::from_raw_mode(0o755)).and_then(|()| open_directory(parent, name));
+    match create() {
+        Err(Errno::EXIST) if is_whiteout(parent, name) => {
+            unlinkat(parent, name, AtFlags::empty())?;
+            let directory = create()?;
+            set_opaque(&directory).map(|()| directory)
+        }
+        result => result,
     }
 }
 
-fn kind_at(parent: BorrowedFd<'_>, name: &OsStr) -> Option<FileType> {
-    statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).ok().map(|s| FileType::from_raw_mode(s.st_mode))
+fn hard_link(root: &OwnedFd, target: &Path, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
+    let (directory, target_name) = target.parent().zip(target.file_name()).ok_or(Errno::PERM)?;
+    let at = open_directory(root, directory).or_else(|_| open_directory(root, resolve(root, directory)?))?;
+    // Without AT_SYMLINK_FOLLOW, a link to a symbolic link is made to that itself.
+    linkat(&at, target_name, parent, name, AtFlags::empty())
 }
 
-fn is_symlink(parent: BorrowedFd<'_>, name: &OsStr) -> bool {
-    kind_at(parent, name) == Some(FileType::Symlink)
+/// Hides only what lower layers have. An entry of this layer stays, and a directory becomes opaque.
+fn whiteout(parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
+    match mknodat(parent, name, FileType::CharacterDevice, Mode::empty(), 0) {
+        Err(Errno::EXIST) => match open_directory(parent, name) {
+            Err(Errno::NOTDIR | Errno::LOOP) => Ok(()),
+            directory => set_opaque(&directory?),
+        },
+        result => result,
+    }
 }
 
-fn set_opaque(fd: BorrowedFd<'_>, shown: &str) -> Result<(), UnpackError> {
-    fsetxattr(fd, "trusted.overlay.opaque", b"y", XattrFlags::empty()).map_err(disk(shown))
+fn is_whiteout(parent: &OwnedFd, name: &OsStr) -> bool {
+    statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0)
 }
 
-fn chown_link(parent: BorrowedFd<'_>, name: &OsStr, header: &Header, shown: &str) -> Result<(), UnpackError> {
-    let (uid, gid) = (Uid::from_raw(header.uid), Gid::from_raw(header.gid));
-    chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(disk(shown))?;
-    utimensat(parent, name, &times(header.mtime), AtFlags::SYMLINK_NOFOLLOW).map_err(disk(shown))
+fn set_opaque(directory: &OwnedFd) -> Result<(), Errno> {
+    fsetxattr(directory, "trusted.overlay.opaque", b"y", XattrFlags::empty())
 }
 
-fn times((tv_sec, tv_nsec): (i64, i64)) -> Timestamps {
-    let stamp = Timespec { tv_sec, tv_nsec };
-    Timestamps { last_access: stamp, last_modification: stamp }
-}
-
-fn disk(shown: &str) -> impl Fn(Errno) -> UnpackError + '_ {
-    move |e| UnpackError::Disk { entry: shown.to_owned(), source: e.into() }
+fn disk(entry: &Entry) -> impl Fn(Errno) -> UnpackError + '_ {
+    move |error| UnpackError::disk(&entry.shown(), error.into())
 }

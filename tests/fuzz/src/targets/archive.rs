@@ -38,7 +38,7 @@ pub fn headers(data: &[u8]) {
         };
         let other = sought.ok().flatten().expect("only the streaming reader found an entry");
         assert_eq!((member.offset, member.size), (other.offset, other.size));
-        assert_eq!((member.path(), member.link_name()), (other.path(), other.link_name()));
+        assert_eq!((&member.path, &member.link_target), (&other.path, &other.link_target));
         // Leave some contents unread, so that both ways to reach the next header are covered.
         let mut content = Vec::new();
         if member.size % 2 == 0 && streaming.read_to_end(&mut content).is_ok() {
