@@ -2,6 +2,9 @@
 //! a `tmp` then, and an overlay shows it with that one's mode and owner, not with those of the layer
 //! below that says what `tmp` is. A container's writable layer, which lies on top, begins with such
 //! folders as they are meant.
+//!
+//! It also has the directories in which the lowest layer has whiteouts. overlayfs would list those whiteouts in a
+//! directory that only one layer has.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +12,7 @@ use std::{
     fs::{self, File},
     io,
     os::fd::{AsFd, OwnedFd},
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -24,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Image, ImageError,
-    unpack::{RESOLVE, is_allowed_xattr},
+    unpack::{RESOLVE, is_allowed_xattr, resolve},
 };
 
 /// Of one image; no more are looked for in the layers below.
@@ -39,60 +42,116 @@ pub struct Lent {
     path: String,
     /// Which layer, counted from the lowest, says what it is like. None does: it is root's, 0755.
     from: Option<usize>,
+    /// Instead of `from`: the layer and the other path, if a symbolic link there leads to the directory to imitate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    linked: Option<(usize, String)>,
 }
 
-/// What the layers of one image say about a folder.
-struct Found {
-    /// The topmost layer that has it has no entry for it.
-    left_out: bool,
-    from: Option<usize>,
+impl Lent {
+    fn source(&self) -> Option<(usize, &str)> {
+        let linked = self.linked.as_ref().map(|(layer, path)| (*layer, path.as_str()));
+        linked.or(self.from.map(|layer| (layer, self.path.as_str())))
+    }
 }
 
 /// The folders that an image's layers (lowest first) need to be lent, parents first; `implied` says
 /// which each of them left out.
 ///
-/// Cost: two system calls for each folder left out and for each one above it, in each layer.
+/// Cost: a listing of the lowest layer's directories, and two system calls for each folder left out and for each one
+/// above it, in each layer.
 pub(crate) fn find(layers: &[PathBuf], implied: &[Vec<String>]) -> io::Result<Vec<Lent>> {
-    let all: BTreeSet<&str> = implied.iter().flatten().map(String::as_str).take(PATHS_MAX).collect();
-    // Below the lowest layer lies nothing.
-    if all.is_empty() || implied.iter().skip(1).all(Vec::is_empty) {
-        return Ok(Vec::new());
-    }
-    let roots: Vec<OwnedFd> = layers.iter().map(|l| File::open(l).map(OwnedFd::from)).collect::<Result<_, _>>()?;
-    let implied: Vec<BTreeSet<&str>> = implied.iter().map(|i| i.iter().map(String::as_str).collect()).collect();
+    let Some(lowest) = layers.first() else { return Ok(Vec::new()) };
+    let with_whiteouts = directories_with_whiteouts(lowest)?;
+    let candidates = implied.iter().skip(1).flatten().chain(&with_whiteouts);
+    let candidates: BTreeSet<&str> = candidates.map(String::as_str).take(PATHS_MAX).collect();
+    let stack = Stack {
+        roots: layers.iter().map(|l| File::open(l).map(OwnedFd::from)).collect::<Result<_, _>>()?,
+        implied: implied.iter().map(|paths| paths.iter().map(String::as_str).collect()).collect(),
+    };
     let mut lent = BTreeMap::new();
-    for path in all {
-        let found = look(&roots, &implied, path)?;
-        if !found.left_out || found.from.is_none() {
+    for path in candidates {
+        let Some(top) = stack.topmost(path)? else { continue };
+        let inherits = stack.is_implied(top, path) && stack.lent(top, path).source().is_some();
+        let shows_whiteouts = top == 0 && with_whiteouts.contains(path);
+        if !inherits && !shows_whiteouts {
             continue;
         }
-        lent.insert(path.to_owned(), found.from);
         // Those above it are made with it, and must show what they would without.
-        for (end, _) in path.match_indices('/') {
-            if !lent.contains_key(&path[..end]) {
-                lent.insert(path[..end].to_owned(), look(&roots, &implied, &path[..end])?.from);
+        for end in path.match_indices('/').map(|(at, _)| at).chain([path.len()]) {
+            let path = &path[..end];
+            if !lent.contains_key(path) {
+                lent.insert(path, stack.lent(stack.topmost(path)?.unwrap_or(top), path));
             }
         }
     }
-    Ok(lent.into_iter().map(|(path, from)| Lent { path, from }).collect())
+    Ok(lent.into_values().collect())
 }
 
-fn look(roots: &[OwnedFd], implied: &[BTreeSet<&str>], path: &str) -> io::Result<Found> {
-    let mut found = Found { left_out: false, from: None };
-    for (number, root) in roots.iter().enumerate().rev() {
-        let Some((is_there, hides)) = seen(root, path)? else { return Ok(found) };
-        if is_there {
-            if !implied.get(number).is_some_and(|i| i.contains(path)) {
-                found.from = Some(number);
-                return Ok(found);
+/// Without the root, which every layer has.
+fn directories_with_whiteouts(layer: &Path) -> io::Result<BTreeSet<String>> {
+    let (mut found, mut pending) = (BTreeSet::new(), vec![PathBuf::new()]);
+    while let Some(directory) = pending.pop() {
+        let entries = match fs::read_dir(layer.join(&directory)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidFilename => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            let kind = entry.file_type()?;
+            if kind.is_dir() {
+                pending.push(directory.join(entry.file_name()));
+            } else if kind.is_char_device() && entry.metadata()?.rdev() == 0 {
+                found.extend(directory.to_str().filter(|path| !path.is_empty()).map(str::to_owned));
             }
-            found.left_out = true;
-        }
-        if hides {
-            return Ok(found);
         }
     }
     Ok(found)
+}
+
+/// An image's layers, lowest first.
+struct Stack<'a> {
+    roots: Vec<OwnedFd>,
+    implied: Vec<BTreeSet<&'a str>>,
+}
+
+impl Stack<'_> {
+    fn is_implied(&self, layer: usize, path: &str) -> bool {
+        self.implied.get(layer).is_some_and(|paths| paths.contains(path))
+    }
+
+    /// The layer whose directory an overlay shows at this path, if it shows one.
+    fn topmost(&self, path: &str) -> io::Result<Option<usize>> {
+        for (layer, root) in self.roots.iter().enumerate().rev() {
+            match seen(root, path)? {
+                Some((true, _)) => return Ok(Some(layer)),
+                Some((false, false)) => {}
+                Some((false, true)) | None => break,
+            }
+        }
+        Ok(None)
+    }
+
+    /// As in containerd, an implied directory imitates the one in the nearest lower layer, following that layer's links.
+    fn lent(&self, top: usize, path: &str) -> Lent {
+        let mut lent = Lent { path: path.to_owned(), from: None, linked: None };
+        let mut wanted = path.to_owned();
+        for (layer, root) in self.roots[..=top].iter().enumerate().rev() {
+            let resolved = resolve(root, Path::new(&wanted)).ok().and_then(|path| path.to_str().map(str::to_owned));
+            let Some(resolved) = resolved.filter(|path| !path.is_empty()) else { break };
+            match open(root, OsStr::new(&resolved)) {
+                Err(Errno::NOENT) => continue,
+                Err(_) => {}
+                Ok(_) if self.is_implied(layer, &resolved) => {
+                    wanted = resolved;
+                    continue;
+                }
+                Ok(_) if resolved == path => lent.from = Some(layer),
+                Ok(_) => lent.linked = Some((layer, resolved)),
+            }
+            break;
+        }
+        lent
+    }
 }
 
 /// Has this layer the folder, and does it hide what the layers below have there? `None` where it has
@@ -143,12 +202,12 @@ impl Image {
                 Err(e) => return Err(failed(e)),
             }
             let made = open(&root, OsStr::new(&lent.path)).map_err(failed)?;
-            let Some(layer) = lent.from.and_then(|n| self.layers.get(n)) else {
+            let Some((layer, source)) = lent.source().and_then(|(n, path)| Some((self.layers.get(n)?, path))) else {
                 fchmod(&made, Mode::from_raw_mode(0o755)).map_err(failed)?;
                 continue;
             };
             let layer = File::open(layer).map_err(ImageError::io(layer))?;
-            let stat = open(&layer, OsStr::new(&lent.path)).and_then(|from| alike(&from, &made)).map_err(failed)?;
+            let stat = open(&layer, OsStr::new(source)).and_then(|from| alike(&from, &made)).map_err(failed)?;
             times.push((lent, made, stat));
         }
         // Last, and deepest first: a folder made in it changes them.

@@ -16,7 +16,7 @@ use std::{
 
 use entry::Entry;
 pub(crate) use entry::{clean, is_allowed_xattr};
-pub(crate) use paths::RESOLVE;
+pub(crate) use paths::{RESOLVE, resolve};
 use tree::Tree;
 
 use crate::members::{Members, shown};

@@ -88,7 +88,9 @@ fn files_folders_links_owners_modes_and_times() {
         t.append_data(&mut h, "usr/bin/su", &b"hi"[..]).unwrap();
         raw(t, "bin", EntryType::Symlink, Some("usr/bin"), b"");
         raw(t, "etc/passwd", EntryType::Symlink, Some("/../../victim"), b"");
-        raw(t, "usr/bin/again", EntryType::Link, Some("usr/bin/su"), b"");
+        h.set_entry_type(EntryType::Link);
+        h.set_size(0);
+        t.append_link(&mut h, "usr/bin/again", "usr/bin/su").unwrap();
         raw(t, "run/pipe", EntryType::Fifo, None, b"");
     });
     let at = |p: &str| fs::symlink_metadata(dir.path().join("root").join(p)).unwrap();

@@ -427,6 +427,27 @@ fn a_folder_that_a_layer_leaves_out_is_as_the_layer_below_says() {
 }
 
 #[test]
+fn links_and_whiteouts_of_lower_layers_have_the_effect_that_they_have_in_containerd() {
+    use std::os::unix::fs::MetadataExt;
+    with_small_disk("links_and_whiteouts_of_lower_layers", 8, |disk| {
+        let mut base = tar::Builder::new(folders(&[("run/lock", 0o1777, 5)], &["etc/.wh.gone"]));
+        let length = base.get_ref().len();
+        base.get_mut().truncate(length - 1024);
+        let mut link = tar::Header::new_gnu();
+        link.set_entry_type(tar::EntryType::Symlink);
+        base.append_link(&mut link, "var/lock", "/run/lock").unwrap();
+        let layers = [base.into_inner().unwrap(), folders(&[], &["var/lock/f"])];
+        let store = ImageStore::open(&disk.join("s"), Options::default()).unwrap();
+        let image = store.import(&write(disk, &oci("x:1", &layers, false))).unwrap().remove(0);
+        image.lend(&disk.join("upper")).unwrap();
+        let root = overlay(disk, &image.stack()).unwrap();
+        let lock = fs::symlink_metadata(root.join("var/lock")).unwrap();
+        assert_eq!((lock.mode(), lock.uid()), (0o041_777, 5), "a directory like the link's target replaces the link");
+        assert_eq!(["var/lock", "run/lock", "etc"].map(|path| entries(&root.join(path))), [1, 0, 0]);
+    });
+}
+
+#[test]
 fn a_full_disk_is_cleared_of_the_images_longest_unused() {
     with_small_disk("a_full_disk_is_cleared_of_the_images_longest_unused", 32, |disk| {
         let archives = tempfile::tempdir().unwrap();
