@@ -23,6 +23,9 @@ use crate::kernel::table::{Table, Update};
 const RESTART_GRACE: Duration = Duration::from_secs(3);
 /// The delay after a failure.
 const BACKOFF: Duration = Duration::from_secs(2);
+/// Listing conntrack takes 10 ms even if it is empty, and attaching Pods wait meanwhile. So changes of TCP frontends
+/// share a list if they come within this time of the last.
+const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Deleting affinity entries fails as a whole if one of them has just expired.
 const AFFINITY_ATTEMPTS: usize = 4;
 
@@ -54,6 +57,9 @@ pub(crate) struct Proxy {
     refused: BTreeSet<Owner>,
     health_checks: watch::Sender<HealthChecks>,
     loopback_ports: watch::Sender<LoopbackPorts>,
+    /// Frontends that changed since conntrack was last listed. A later call checks them, at the latest on a tick.
+    unchecked: BTreeSet<Frontend>,
+    flows_checked: Option<Instant>,
     first_sync: Option<Instant>,
     /// The last error, and when to try again.
     failure: Option<(String, Instant)>,
@@ -74,6 +80,8 @@ impl Proxy {
             refused: BTreeSet::new(),
             health_checks: watch::Sender::default(),
             loopback_ports: watch::Sender::default(),
+            unchecked: BTreeSet::new(),
+            flows_checked: None,
             first_sync: None,
             failure: None,
         })
@@ -270,7 +278,16 @@ impl Proxy {
             (1..AFFINITY_ATTEMPTS)
                 .fold(self.remove_stale_affinity(), |result, _| result.or_else(|_| self.remove_stale_affinity()))?;
         }
-        if touched.is_empty() { Ok(()) } else { self.remove_stale_flows(&touched, conntrack) }
+        let can_wait = touched.iter().all(|frontend| frontend.protocol != UDP)
+            && self.flows_checked.is_some_and(|at| at.elapsed() < HANDSHAKE_CHECK_INTERVAL);
+        self.unchecked.append(&mut touched);
+        if can_wait || self.unchecked.is_empty() {
+            return Ok(());
+        }
+        self.remove_stale_flows(&self.unchecked, conntrack)?;
+        self.unchecked.clear();
+        self.flows_checked = Some(Instant::now());
+        Ok(())
     }
 
     fn endpoints(&self, client: Ipv4Addr, frontend: Frontend) -> Option<&[SocketAddrV4]> {
