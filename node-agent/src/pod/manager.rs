@@ -185,6 +185,7 @@ impl Manager {
         tokio::pin!(stale);
         let mut watchdog = Watchdog::from_env();
         let ctx = Arc::clone(&self.ctx);
+        let heap = super::heap::HeapTrimmer::start();
         loop {
             tokio::select! {
                 () = ctx.imported.notified() => {
@@ -195,10 +196,14 @@ impl Manager {
                 () = crate::monitoring::answer_liveness_check() => {}
                 () = watchdog.due() => notify(ALIVE),
                 item = items.recv() => match item {
-                    Some(item) => self.on_item(item).await,
+                    Some(item) => {
+                        heap.schedule();
+                        self.on_item(item).await;
+                    }
                     None => return,
                 },
                 Some(uid) = over.recv() => {
+                    heap.schedule();
                     self.workers.remove(&uid);
                     if let Some(successor) = self.identities.release(&uid) {
                         self.start(successor);

@@ -6,6 +6,7 @@ pub mod backoff;
 pub(crate) mod clock;
 pub mod event;
 pub mod eviction;
+mod heap;
 mod identity;
 pub mod keeper;
 pub mod log_layout;
