@@ -1,83 +1,196 @@
 //! A simulated Kubernetes node: a kubelet's Node, Lease, watches and status updates, and kube-proxy's watches.
+//!
+//! The periods, timeouts and retries are the kubelet's defaults. It makes fewer requests than a real one: one status
+//! for each Pod, without reading the Pod first, and no Events.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use hyper::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc, watch},
+    time::{Instant, sleep, timeout},
+};
 use trellis_proto::client::ClusterContext;
 
 use super::fleet::{self, Fleet};
-use crate::rest::client::Client;
+use crate::{cluster::api::condition, rest::client::Client, starts::name_of};
 
-/// The kubelet's default.
-const LEASE_PERIOD: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(400);
-const PATCH_ATTEMPTS: usize = 20;
+/// Of the Lease's renewal, of the comparison of the Node's status, and the timeout of their requests.
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(10);
+const HEARTBEAT_ATTEMPTS: usize = 5;
+/// An unchanged Node status is written this often.
+const REPORT_PERIOD: Duration = Duration::from_secs(300);
+/// A Pod status that could not be written waits for the next periodic sync.
+const POD_SYNC_PERIOD: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-pub(super) async fn start(context: &ClusterContext, number: usize, fleet: &Arc<Fleet>) -> Result<(), String> {
+/// `heartbeats` is a runtime that does not wait for the watches of a thousand other nodes.
+pub(super) async fn start(
+    context: &ClusterContext,
+    heartbeats: &Handle,
+    number: usize,
+    fleet: &Arc<Fleet>,
+) -> Result<(), String> {
     let (name, mut context) = (fleet::node_name(number), context.clone());
     let first = number % context.endpoints.len().max(1);
     context.endpoints.rotate_left(first);
     let client = Client::connect(&context, 1).await?;
     client.send(0, Method::POST, "/api/v1/nodes", fleet::node(number).to_string()).await?;
     let lease = json!({"metadata": {"name": name}, "spec": {"holderIdentity": name, "leaseDurationSeconds": 40}});
-    client.send(0, Method::POST, LEASES, lease.to_string()).await?;
-    fleet.spawn(renew_lease(client.clone(), name.clone()));
+    let lease = parse(&client.send(0, Method::POST, LEASES, lease.to_string()).await?);
+
+    let connected = heartbeats.spawn(async move { Client::connect(&context, 1).await });
+    let heartbeat = Heartbeat { client: connected.await.map_err(|error| error.to_string())??, number };
+    let (observed, is_ready) = watch::channel(true);
+    heartbeats.spawn(heartbeat.clone().renew_lease(lease));
+    heartbeats.spawn(heartbeat.report_status(is_ready));
 
     let own_node = format!("/api/v1/nodes?watch=1&fieldSelector=metadata.name%3D{name}");
-    for path in [own_node, "/api/v1/services?watch=1".into(), "/apis/discovery.k8s.io/v1/endpointslices?watch=1".into()]
-    {
-        tokio::spawn(watch(client.clone(), path, |_| {}));
+    tokio::spawn(follow(client.clone(), own_node, move |event| {
+        observed.send_replace(condition(&parse(event)["object"], "Ready") == Some("True"));
+    }));
+    for path in ["/api/v1/services?watch=1", "/apis/discovery.k8s.io/v1/endpointslices?watch=1"] {
+        tokio::spawn(follow(client.clone(), path.to_owned(), |_| {}));
     }
-    let (fleet, mut started) = (Arc::clone(fleet), 0);
-    tokio::spawn(watch(
-        client.clone(),
-        format!("/api/v1/pods?watch=1&fieldSelector=spec.nodeName%3D{name}"),
-        move |line| {
-            let event: Value = serde_json::from_slice(line).unwrap_or_default();
-            let Some(pod) = event["object"]["metadata"]["name"].as_str().filter(|_| fleet.note_bound(&event["object"]))
-            else {
-                return;
-            };
-            let path = format!("/api/v1/namespaces/default/pods/{pod}/status");
-            let patch = json!({"status": fleet::running_status(number, started)}).to_string();
-            started += 1;
-            let (client, counted) = (client.clone(), Arc::clone(&fleet));
-            fleet.spawn(async move {
-                send_patch(&client, &path, &patch).await?;
-                counted.note_running();
-                Ok(())
-            });
-        },
-    ));
+    // It holds each of the node's Pods at most twice.
+    let (queue, queued) = mpsc::unbounded_channel();
+    tokio::spawn(write_statuses(client.clone(), number, queued, Arc::clone(fleet)));
+    let (fleet, mut ready) = (Arc::clone(fleet), HashSet::new());
+    tokio::spawn(follow(client, format!("/api/v1/pods?watch=1&fieldSelector=spec.nodeName%3D{name}"), move |event| {
+        let pod = &parse(event)["object"];
+        let (name, is_new) = (name_of(pod).to_owned(), fleet.note_bound(pod));
+        if condition(pod, "Ready") == Some("True") {
+            ready.insert(name);
+        } else if is_new || ready.remove(&name) {
+            // The node controller marks the Pods of an unreachable node not Ready, and the kubelet corrects that.
+            drop(queue.send(name));
+        }
+    }));
     Ok(())
 }
 
-async fn renew_lease(client: Client, name: String) -> Result<(), String> {
-    loop {
-        let patch = json!({"spec": {"renewTime": format!("{:.6}", jiff::Timestamp::now())}});
-        send_patch(&client, &format!("{LEASES}/{name}"), &patch.to_string()).await?;
-        tokio::time::sleep(LEASE_PERIOD).await;
-    }
+#[derive(Clone)]
+struct Heartbeat {
+    client: Client,
+    number: usize,
 }
 
-/// Retries as a simulated Trellis agent does, because an overloaded etcd times out now and then.
-async fn send_patch(client: &Client, path: &str, patch: &str) -> Result<(), String> {
-    let send = || client.send(0, Method::PATCH, path, patch.to_owned());
-    for _ in 1..PATCH_ATTEMPTS {
-        if send().await.is_ok() {
-            return Ok(());
+impl Heartbeat {
+    async fn send(&self, method: Method, path: &str, body: String) -> Option<Value> {
+        let response = timeout(HEARTBEAT_PERIOD, self.client.send(0, method, path, body)).await;
+        Some(parse(&response.ok()?.ok()?))
+    }
+
+    /// Up to 4% longer than the period, so that the nodes drift apart.
+    async fn pause(&self) {
+        sleep(HEARTBEAT_PERIOD.mul_f64(1.0 + (self.number % 41) as f64 / 1000.0)).await;
+    }
+
+    async fn renew_lease(self, mut lease: Value) {
+        let path = format!("{LEASES}/{}", fleet::node_name(self.number));
+        loop {
+            for _ in 0..HEARTBEAT_ATTEMPTS {
+                lease["spec"]["renewTime"] = json!(format!("{:.6}", jiff::Timestamp::now()));
+                if let Some(renewed) = self.send(Method::PUT, &path, lease.to_string()).await {
+                    lease = renewed;
+                    break;
+                }
+                // A request that timed out may have been applied.
+                lease = self.send(Method::GET, &path, String::new()).await.unwrap_or(lease);
+            }
+            self.pause().await;
         }
-        tokio::time::sleep(RETRY_DELAY).await;
     }
-    send().await.map(drop)
+
+    /// Reports Ready again after the node controller has set the Node to Unknown.
+    async fn report_status(self, is_ready: watch::Receiver<bool>) {
+        let path = format!("/api/v1/nodes/{}/status", fleet::node_name(self.number));
+        // After a change, the first periodic report comes after 0.5 to 1.5 periods.
+        let staggered = REPORT_PERIOD.mul_f64(0.5 + (self.number % 101) as f64 / 100.0);
+        let mut due = Instant::now() + staggered;
+        loop {
+            self.pause().await;
+            let has_changed = !*is_ready.borrow();
+            if !has_changed && Instant::now() < due {
+                continue;
+            }
+            for _ in 0..HEARTBEAT_ATTEMPTS {
+                let now = format!("{:.0}", jiff::Timestamp::now());
+                let ready = json!({"type": "Ready", "status": "True", "reason": "Simulated", "lastHeartbeatTime": now});
+                let patch = json!({"status": {"conditions": [ready]}});
+                if self.send(Method::PATCH, &path, patch.to_string()).await.is_some() {
+                    due = Instant::now() + if has_changed { staggered } else { REPORT_PERIOD };
+                    break;
+                }
+            }
+        }
+    }
 }
 
-/// A broken watch starts again with the current objects.
-async fn watch(client: Client, path: String, mut on_line: impl FnMut(&[u8]) + Send) {
-    loop {
-        drop(client.watch(&path, &mut on_line).await);
-        tokio::time::sleep(RETRY_DELAY).await;
+/// One at a time, as the kubelet's status manager does. It never gives up; the run's deadline comes first.
+async fn write_statuses(client: Client, node: usize, mut queued: mpsc::UnboundedReceiver<String>, fleet: Arc<Fleet>) {
+    let mut indexes = HashMap::new();
+    while let Some(pod) = queued.recv().await {
+        let (path, next) = (format!("/api/v1/namespaces/default/pods/{pod}/status"), indexes.len() as u32);
+        let index = *indexes.entry(pod).or_insert(next);
+        let patch = json!({"status": fleet::running_status(node, index)}).to_string();
+        while client.send(0, Method::PATCH, &path, patch.clone()).await.is_err() {
+            sleep(POD_SYNC_PERIOD).await;
+        }
+        if index == next {
+            fleet.note_running();
+        }
     }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Event {
+    r#type: String,
+    object: Object,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Object {
+    metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    resource_version: String,
+}
+
+/// Passes on added and modified objects. Like an informer, it starts from the API server's cache and resumes a broken
+/// watch.
+async fn follow(client: Client, path: String, mut on_event: impl FnMut(&[u8]) + Send) {
+    let mut version = 0_u64;
+    loop {
+        let request = format!("{path}&allowWatchBookmarks=true&resourceVersion={version}");
+        let on_line = |line: &[u8]| {
+            let event: Event = serde_json::from_slice(line).unwrap_or_default();
+            match event.r#type.as_str() {
+                // The initial objects are not in the order of their versions, so only a bookmark is safe to resume at.
+                "BOOKMARK" => version = event.object.metadata.resource_version.parse().unwrap_or(0),
+                "ERROR" => version = 0,
+                "ADDED" | "MODIFIED" => on_event(line),
+                _ => {}
+            }
+        };
+        drop(client.watch(&request, on_line).await);
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+fn parse(json: &[u8]) -> Value {
+    serde_json::from_slice(json).unwrap_or_default()
 }

@@ -43,9 +43,10 @@ const PEER: &str = "Kubernetes, 3 API servers";
 /// Nodes that register at the same time.
 const JOINS_AT_ONCE: usize = 32;
 const CREATES_AT_ONCE: usize = 64;
-/// Up to this size a run is short, and is repeated by default.
+const TRELLIS_RUNS: usize = 5;
+/// Up to this size a run of Kubernetes takes a minute or two, and is repeated by default.
 const SMALL_CLUSTER: usize = 100;
-const SMALL_CLUSTER_RUNS: usize = 3;
+const SMALL_KUBERNETES_RUNS: usize = 3;
 const WHY_SECONDS_PER_1000_PODS: f64 = 3.0;
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
@@ -59,6 +60,16 @@ pub enum System {
     Kubernetes,
 }
 
+impl System {
+    fn default_runs(self, nodes: usize) -> usize {
+        match self {
+            Self::Trellis => TRELLIS_RUNS,
+            Self::Kubernetes if nodes <= SMALL_CLUSTER => SMALL_KUBERNETES_RUNS,
+            Self::Kubernetes => 1,
+        }
+    }
+}
+
 /// What `bench-scale` is asked for.
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -70,7 +81,7 @@ pub struct Request {
     pub pods_per_node: usize,
     /// Of each Deployment; by default the number of nodes.
     pub replicas: Option<NonZeroUsize>,
-    /// How often each measurement is taken; by default that depends on the size.
+    /// How often each measurement is taken; by default that depends on the system and the size.
     pub runs: Option<usize>,
     /// Each size is measured once for each of these.
     pub workloads: Vec<Variant>,
@@ -153,9 +164,10 @@ fn measure(
     report: &mut Report,
 ) -> [Vec<Measured>; 2] {
     let mut measured = [Vec::new(), Vec::new()];
-    for round in 0..request.runs.unwrap_or(if workload.nodes <= SMALL_CLUSTER { SMALL_CLUSTER_RUNS } else { 1 }) {
+    for round in 0..request.runs.unwrap_or(TRELLIS_RUNS) {
         for (system, runs) in [System::Trellis, System::Kubernetes].into_iter().zip(&mut measured) {
-            if !request.systems.contains(&system) || runs.len() < round {
+            let wanted = request.runs.unwrap_or(system.default_runs(workload.nodes));
+            if !request.systems.contains(&system) || round >= wanted || runs.len() < round {
                 continue;
             }
             let mut peer_too_slow = false;
@@ -244,13 +256,13 @@ fn why_seconds(lab: &Namespaces) -> Option<f64> {
 /// Ten times the objects may cost twelve times as much.
 fn growth(report: &mut Report, (small, before): (Workload, &[Measured]), (large, after): (Workload, &[Measured])) {
     let aim = Aim::AtMost(1.2 * large.nodes as f64 / small.nodes as f64);
-    let factor = |value: fn(&Measured) -> f64| {
-        let median = |runs: &[Measured]| percentile(&runs.iter().map(value).collect::<Vec<_>>(), 0.5);
-        median(after) / median(before)
+    let factors = |value: fn(&Measured) -> f64| {
+        let small_median = percentile(&before.iter().map(value).collect::<Vec<_>>(), 0.5);
+        after.iter().map(|run| value(run) / small_median).collect()
     };
-    for (what, factor) in [("time", factor(|run| run.bound_seconds)), ("memory", factor(|run| run.megabytes))] {
+    for (what, factors) in [("time", factors(|run| run.bound_seconds)), ("memory", factors(|run| run.megabytes))] {
         let name = format!("{}, {what} relative to {} nodes", large.name(), small.nodes);
-        report.add(Figure::limit(name, "x", vec![factor], aim));
+        report.add(Figure::limit(name, "x", factors, aim));
     }
 }
 
@@ -299,7 +311,9 @@ impl<'a> Run<'a> {
         let client = self.connect(&cluster.context)?;
         self.step("creating a ServiceAccount", rest::kubernetes::create_default_account(&client))?;
         cluster.start_controllers(lab, exe, &program)?;
-        let join_seconds = self.join(|number| kubelet::start(&cluster.context, number, &self.fleet))?;
+        let heartbeats = load::runtime()?;
+        let join_seconds =
+            self.join(|number| kubelet::start(&cluster.context, heartbeats.handle(), number, &self.fleet))?;
         let bound_seconds = self.schedule(&client)?;
         let megabytes = cluster.memory().iter().sum::<f64>() + cluster.controller_memory();
         Ok(Measured {
