@@ -166,7 +166,7 @@ fuzz: ## Fuzz the parsers (FUZZ=target, FUZZ_SECONDS=120 for each; see docs/test
 ##@ Benchmarks
 .PHONY: bench bench-scale bench-tables
 
-bench: ## Run the benchmarks, with etcd, kube-apiserver, podman and Nomad for comparison; writes target/bench/latest.json
+bench: ## Run the benchmarks, with etcd, kube-apiserver, a kubelet, podman and Nomad for comparison; writes target/bench/latest.json
 	@scripts/need build
 	@scripts/need bench
 	@$(CARGO) build --release $(PROGRAM_PACKAGES) --bins
@@ -179,7 +179,7 @@ bench-scale: ## Compare the control plane with Kubernetes' at 100 and 1,000 simu
 	@$(CARGO) build --release $(PROGRAM_PACKAGES) --bins
 	@$(TARGET)/release/trellis-lab bench-scale $(if $(NODES),--nodes $(NODES)) $(ARGS)
 
-bench-tables: ## Rewrite the tables of docs/benchmarks.md from a complete run of bench and bench-scale
+bench-tables: ## Rewrite the tables of docs/benchmarks.md that bench and bench-scale have measured (ARGS=REPORT...)
 	@scripts/bench-tables $(ARGS)
 
 ##@ Release

@@ -201,14 +201,15 @@ pub enum Command {
         #[arg(long)]
         faults: bool,
     },
-    /// Run benchmarks in a separate, offline lab, with etcd, kube-apiserver, podman and Nomad for comparison
+    /// Run benchmarks in a separate, offline lab, with etcd, kube-apiserver, a kubelet, podman and Nomad for comparison
     #[command(after_help = "Example:\n  trellis-lab bench --only api-writes")]
     Bench {
         /// Run only the groups whose name contains this (repeatable): memory, idle, memory-with-pods, data-checker,
-        /// data-clients, single-node, leader-memory, earlier-release, rest-api, webhook, nomad,
+        /// data-clients, single-node, kubelet, churn, leader-memory, earlier-release, rest-api, webhook, nomad,
         /// pod-creates, unary-writes, api-writes, pod-start,
         /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
-        /// service-scale, flow-recording, volume-move, backup, snapshot, leader-failover, node-failover, virtual-ip-failover
+        /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
+        /// image-failover, virtual-ip-failover
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
         /// Leave out the groups whose name contains this (repeatable)
@@ -226,12 +227,18 @@ pub enum Command {
         /// File for the results in JSON
         #[arg(long, default_value = "target/bench/latest.json")]
         output: PathBuf,
-        /// Number of runs of each failover benchmark
+        /// Number of runs of each failover benchmark; image-failover has at most 10
         #[arg(long, default_value_t = 20)]
         failovers: usize,
         /// Size of the volume in the backup benchmark, in MiB (1 to 102400)
         #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=102_400))]
         backup_size: u32,
+        /// Compressed size of the image in image-pull and image-failover, in MB (1 to 2000)
+        #[arg(long, value_name = "MB", default_value_t = 320, value_parser = clap::value_parser!(u32).range(1..=2000))]
+        image_size: u32,
+        /// How long Pods come and go in the churn benchmark (10 to 86400)
+        #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(10..=86_400))]
+        churn_duration: u32,
     },
     /// Benchmark the control plane with simulated nodes, with Kubernetes for comparison
     #[command(after_help = "Example:\n  trellis-lab bench-scale --nodes 100")]
@@ -245,7 +252,7 @@ pub enum Command {
         /// Replicas of each Deployment, up to 10,000; the number of Pods stays the same [default: the number of nodes]
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
         replicas: Option<u16>,
-        /// Report the median of this many runs, up to 20 [default: 3 for up to 100 nodes, otherwise 1]
+        /// Report the median of this many runs, up to 20 [default: 5; for Kubernetes 3, or 1 above 100 nodes]
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=20))]
         runs: Option<u8>,
         /// Which workloads to run
@@ -255,7 +262,7 @@ pub enum Command {
         #[arg(long, value_delimiter = ',', default_value = "trellis,kubernetes")]
         systems: Vec<crate::bench::scale::System>,
         /// Give up one run after this long, and report how far it came
-        #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+        #[arg(long, default_value_t = 3600, value_name = "SECONDS")]
         deadline: u32,
         /// Instead of --workloads: plain (false), anti-affinity (true), or both
         #[arg(long, value_delimiter = ',', conflicts_with = "workloads", value_name = "BOOL", action = clap::ArgAction::Append)]

@@ -106,7 +106,18 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
             let lab = open(name)?;
             demo::run(&lab, lab.layout(), lab.bin_dir(), !no_kill)
         }
-        Command::Bench { only, skip, quick, deadline, old_bin_dir, output, failovers, backup_size } => {
+        Command::Bench {
+            only,
+            skip,
+            quick,
+            deadline,
+            old_bin_dir,
+            output,
+            failovers,
+            backup_size,
+            image_size,
+            churn_duration,
+        } => {
             let name = args.name.as_deref().unwrap_or(BENCH_NAME).to_owned();
             let listed = std::env::var_os("TRELLIS_OLD_BIN_DIR").unwrap_or_default();
             let from_environment = std::env::split_paths(&listed).filter(|path| !path.as_os_str().is_empty());
@@ -120,6 +131,8 @@ pub fn dispatch(args: Args) -> Result<ExitCode> {
                 output: output.clone(),
                 failovers: *failovers,
                 backup_mib: *backup_size,
+                image_megabytes: *image_size,
+                churn_duration: Duration::from_secs(u64::from(*churn_duration)),
             };
             let exe = own_exe()?;
             let programs = Programs::of(&exe)?;

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 ROOT = Path(__file__).resolve().parents[2]
 tables = SimpleNamespace(**runpy.run_path(str(ROOT / "scripts/bench-tables")))
-PAGE = "<!-- results: run -->\nold\n<!-- end -->\nMethod.\n<!-- results: dns scale-plain -->\nold\n<!-- end -->\n"
+PAGE = "<!-- results: dns -->\nold\n<!-- end -->\nMethod.\n<!-- results: scale-plain -->\nold\n<!-- end -->\n"
 MISSING = {"group": "scale-plain", "name": "Kubernetes", "why": "3 of 9 bound", "peer_timed_out": False}
 
 
@@ -21,17 +21,40 @@ def report(group, options):
 
 
 def reports():
-    return report("dns", tables.BENCH_OPTIONS), report("scale-plain", tables.SCALE_OPTIONS)
+    return report("dns", tables.BENCH_OPTIONS), report("scale-plain", {**tables.SCALE_OPTIONS, **tables.SHOWN_OPTIONS})
 
 
 class BenchTables(unittest.TestCase):
     def test_replaces_only_the_tables(self):
         page = tables.rewrite(PAGE, *reports())
         self.assertIn(r"| rate | 1,863/s | 0.123 to 2,000 | 521/s (a \| \<b>) | 3.58 | ratio ≥ 6: **missed** |", page)
-        self.assertIn("| `make bench-scale` | 1a2b | release | 2 |", page)
+        self.assertIn("\n`make bench-scale` at 1a2b, 2 cores, 2026-01-02.\n", page)
         self.assertIn("\nMethod.\n", page)
         self.assertNotIn("old", page)
         self.assertEqual(tables.rewrite(page, *reports()), page)
+
+    def test_a_later_run_replaces_only_its_own_tables(self):
+        first, later = reports(), reports()[0]
+        later["run"].update(commit="ffff", program_commits={})
+        later["results"][0]["value"] = 7
+        page = tables.rewrite(tables.rewrite(PAGE, *first), later)
+        self.assertRegex(page, r"(?s)\| 7/s .*`make bench` at ffff.*Method.*\| 1,863/s .*`make bench-scale` at 1a2b")
+        self.assertEqual(page, tables.rewrite(PAGE, *first, later))
+
+    def test_refuses_half_of_a_table(self):
+        with self.assertRaisesRegex(tables.Refused, "no results for idle, in one table with dns"):
+            tables.rewrite(PAGE.replace("dns", "dns idle"), *reports())
+
+    def test_joins_a_separate_run_of_kubernetes(self):
+        ours, theirs = reports()[1], reports()[1]
+        ours["run"]["options"].update(systems=["trellis"])
+        ours["results"][0].update(peer=None, peer_value=None, ratio=None, met=None)
+        theirs["run"]["options"].update(systems=["kubernetes"], nodes=[1000])
+        theirs["results"] = [{**ours["results"][0], "name": "rate, Kubernetes", "value": 100, "aim": "-"}]
+        page = tables.rewrite(PAGE, ours, theirs)
+        self.assertIn("| rate | 1,863/s | 0.123 to 2,000 | 100/s (Kubernetes, 3 API servers) | 18.6 | ratio ≥ 6 |\n\n", page)
+        self.assertIn("`make bench-scale ARGS='--nodes 1000 --systems kubernetes'` at 1a2b", page)
+        self.assertIn("| Compared with |\n|---|---|\n| rate | 100/s (Kubernetes", tables.rewrite(PAGE, theirs))
 
     def test_a_duplicate_figure_is_left_out(self):
         bench, scale = reports()
@@ -44,18 +67,17 @@ class BenchTables(unittest.TestCase):
         scale["results"][0].update(peer=None, peer_value=None, ratio=None, met=None)
         self.assertIn("ratio ≥ 6: not compared |\n| Kubernetes |  |  | 3 of 9 bound |", tables.rewrite(PAGE, bench, scale))
 
-    def test_refuses_what_is_not_one_complete_release_run(self):
+    def test_refuses_what_is_not_a_finished_release_run(self):
         for reason, spoil in [
             ("profile is 'debug'", lambda r: r["run"].update(profile="debug")),
             ("without a commit", lambda r: r["run"].update(commit=None)),
-            ("mixed commits", lambda r: r["run"].update(commit="ffff", program_commits={"trellis": "ffff"})),
             ("trellis is from ffff", lambda r: r["run"].update(program_commits={"trellis": "ffff"})),
             ("numbers of cores", lambda r: r["run"].update(cores=8)),
             ("did not finish", lambda r: r["run"].update(finished=False)),
-            ("not at its default", lambda r: r["run"]["options"].update(quick=True, nodes=[10])),
+            ("not at its default", lambda r: r["run"]["options"].update(quick=True, replicas=10)),
             ("TRELLIS_PATIENCE was set", lambda r: r["run"].update(environment={"TRELLIS_PATIENCE": "5"})),
             ("not measured: Kubernetes", lambda r: r["missing"].append(MISSING)),
-            ("no results for", lambda r: r["results"].clear()),
+            ("nothing was measured", lambda r: r["results"].clear()),
             ("no table for: new", lambda r: r["results"][0].update(group="new")),
             ("malformed field", lambda r: r["results"][0].update(value=None)),
         ]:
@@ -73,4 +95,4 @@ class BenchTables(unittest.TestCase):
         groups = re.findall(r'^    \("([a-z-]+)", ', (ROOT / "lab/bench/src/lib.rs").read_text(), flags=re.M)
         groups += re.findall(r'"(scale-[a-z-]+)"', (ROOT / "lab/bench/src/scale/workload.rs").read_text())
         blocks = tables.BLOCK.findall((ROOT / "docs/benchmarks.md").read_text())
-        self.assertCountEqual([group for names, _ in blocks for group in names.split()], ["run", "startup", *groups])
+        self.assertCountEqual([group for names, _ in blocks for group in names.split()], ["startup", *groups])

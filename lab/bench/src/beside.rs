@@ -25,7 +25,7 @@ const PEER: &str = "podman run in a pod";
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
     let mut podman = Podman::start(bench.lab, bench.exe.to_path_buf())?;
-    let mut client = Client::open(bench)?;
+    let mut client = Client::open(bench.lab)?;
     let from = bench.lab.topology().nodes[0].name.clone();
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for round in 0..UNTIMED + ROUNDS {

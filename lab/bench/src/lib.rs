@@ -7,6 +7,7 @@
 
 mod backup;
 mod beside;
+mod churn;
 mod data_checker;
 mod data_clients;
 mod dns;
@@ -14,7 +15,9 @@ mod etcd;
 mod failover;
 mod flows;
 mod idle;
+mod images;
 mod job;
+mod kubelet;
 mod load;
 mod memory;
 mod netpath;
@@ -41,6 +44,7 @@ mod writes;
 use std::{
     env,
     path::{Path, PathBuf},
+    process::Command,
     sync::{Arc, mpsc},
     thread,
     time::Duration,
@@ -84,6 +88,10 @@ pub struct Request {
     pub failovers: usize,
     /// The size of the volume that is backed up and restored.
     pub backup_mib: u32,
+    /// The compressed size of the large image.
+    pub image_megabytes: u32,
+    /// How long Pods come and go in the group `churn`.
+    pub churn_duration: Duration,
 }
 
 /// What a group of measurements works on.
@@ -107,6 +115,8 @@ impl Bench<'_> {
 
 /// The group that every run measures.
 const STARTUP: &str = "startup";
+/// The group whose duration is an option, and is added to its deadline.
+const CHURN: &str = "churn";
 /// Room for 8,192 nodes.
 const LARGE_POD_CIDR: &str = "10.128.0.0/11";
 
@@ -121,6 +131,8 @@ const GROUPS: &[Group] = &[
     ("memory-with-pods", memory::with_pods),
     ("data-checker", data_checker::run),
     ("single-node", memory::single_node),
+    ("kubelet", kubelet::run),
+    ("churn", churn::run),
     ("leader-memory", rest::leader_memory),
     ("earlier-release", releases::run),
     ("rest-api", rest::run),
@@ -140,9 +152,11 @@ const GROUPS: &[Group] = &[
     ("data-clients", data_clients::run),
     ("volume-move", volume_move::run),
     ("backup", backup::run),
+    ("image-pull", images::pull::run),
     ("snapshot", snapshot::run),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
+    ("image-failover", images::failover::run),
     ("nomad", nomad::run),
     ("virtual-ip-failover", virtual_ip::run),
 ];
@@ -154,9 +168,11 @@ pub fn run(exe: PathBuf, programs: &Programs, request: &Request) -> Result<()> {
     let given =
         Options { name: Some(request.name.clone()), control_planes: Some(3), workers: Some(2), ..Options::default() };
     let bin_dir = programs.bin_dir(&Layout::of(&request.name));
-    let lab = Namespaces::new(Topology::load(None, &given)?, bin_dir, exe.clone())?;
+    let topology = Topology { insecure_registries: vec![images::REGISTRY.to_owned()], ..Topology::load(None, &given)? };
+    let lab = Namespaces::new(topology, bin_dir, exe.clone())?;
     let options = serde_json::json!({"only": request.only, "skip": request.skip, "quick": request.quick,
-        "failovers": request.failovers, "backup-size": request.backup_mib});
+        "failovers": request.failovers, "backup-size": request.backup_mib, "image-size": request.image_megabytes,
+        "churn-duration": request.churn_duration.as_secs()});
     let mut report = Report::new(Provenance::collect(programs, options)?);
     report.begin_group(STARTUP);
     let progress = Arc::new(Progress::new());
@@ -219,8 +235,9 @@ fn measure(
             let measured = group(&mut bench);
             drop(done.send((figures, measured)));
         });
-        let Ok((figures, measured)) = result.recv_timeout(request.deadline) else {
-            let why = format!("it did not finish within {} s", request.deadline.as_secs());
+        let deadline = request.deadline + if name == CHURN { request.churn_duration } else { Duration::ZERO };
+        let Ok((figures, measured)) = result.recv_timeout(deadline) else {
+            let why = format!("it did not finish within {} s", deadline.as_secs());
             report.missing(name, &why);
             return Err(Error::Format { what: format!("the group {name}"), why });
         };
@@ -245,6 +262,16 @@ fn find_peer(program: &str, version: &str, variable: &str) -> Result<PathBuf> {
         what: format!("no {program} on this machine"),
         how: format!("install micromamba and run make bench again, or set {variable}"),
     })
+}
+
+fn run_command(command: &mut Command) -> Result<()> {
+    let what = command.get_program().to_string_lossy().into_owned();
+    let output = command.output().map_err(Error::io(format!("run {what}")))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let printed = format!("\n{}", String::from_utf8_lossy(&output.stderr));
+    Err(Error::Command { what, status: output.status.to_string(), output: printed })
 }
 
 /// Calls `measure` with a new lab of three members that are not started yet, and removes that lab afterwards.

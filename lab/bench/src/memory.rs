@@ -22,6 +22,9 @@ use crate::{
 
 /// The kernel's name of a member's process.
 const MEMBER: &str = "trellis-control";
+pub(super) const AGENT: &str = "trellis-node-ag";
+pub(super) const NETD: &str = "trellis-netd";
+const SHIM: &str = "trellis-shim";
 const PODS: usize = 100;
 const LIMIT: Duration = Duration::from_secs(120);
 /// How long a new cluster idles before it is measured.
@@ -50,22 +53,34 @@ pub(super) fn single_node(bench: &mut Bench<'_>) -> Result<()> {
     let all = of_new_cluster(bench, 1, 0)?;
     let name = |what: &str| format!("PSS of {what}, idle on its own machine");
     bench.report.add(Figure::limit(name("a control plane"), "MB", all.of(MEMBER), Aim::AtMost(30.0)));
-    let worker = all.together("trellis-node-ag", "trellis-netd");
+    let worker = all.together(AGENT, NETD);
     bench.report.add(Figure::limit(name("agent and netd"), "MB", worker, Aim::AtMost(30.0)));
     Ok(())
 }
 
-/// The idle daemons of a new cluster. It runs copies of the programs, so it shares none of their pages with other labs.
+/// The idle daemons of a new cluster.
 pub(super) fn of_new_cluster(bench: &Bench<'_>, members: usize, workers: usize) -> Result<Found> {
-    let name = format!("{}-new", bench.request.name);
-    let bin_dir = Layout::of(&name).root.join("bin");
-    let lab = Namespaces::new(Topology::simple(&name, members, workers)?, bin_dir, bench.exe.to_owned())?;
-    lab.create()?;
-    let copied = copy_programs(bench.programs, lab.bin_dir()).map_err(Error::io("copy the programs"));
-    let measured = copied.and_then(|()| up::bring_up(&lab, lab.layout(), &Progress::quiet())).map(|()| {
+    with_new_cluster(&bench.request.name, bench.exe, bench.programs, (members, workers), |lab| {
         thread::sleep(SETTLE);
-        pss_megabytes(&lab)
-    });
+        Ok(pss_megabytes(lab))
+    })
+}
+
+/// Calls `measure` with a new cluster. It runs copies of the programs, so it shares none of their pages with other labs.
+pub(super) fn with_new_cluster<T>(
+    bench_name: &str,
+    exe: &Path,
+    programs: &Programs,
+    (members, workers): (usize, usize),
+    measure: impl FnOnce(&Namespaces) -> Result<T>,
+) -> Result<T> {
+    let name = format!("{bench_name}-new");
+    let bin_dir = Layout::of(&name).root.join("bin");
+    let lab = Namespaces::new(Topology::simple(&name, members, workers)?, bin_dir, exe.to_owned())?;
+    lab.create()?;
+    let copied = copy_programs(programs, lab.bin_dir()).map_err(Error::io("copy the programs"));
+    let measured =
+        copied.and_then(|()| up::bring_up(&lab, lab.layout(), &Progress::quiet())).and_then(|()| measure(&lab));
     lab.destroy().and(contexts::remove_from_users(&name)).and(measured)
 }
 
@@ -90,8 +105,8 @@ fn measure(bench: &mut Bench<'_>, when: &str) {
         bench.report.add(Figure::limit(format!("PSS of {name}, {when}"), "MB", values, Aim::AtMost(aim)));
     };
     add("a control plane", all.of(MEMBER), 50.0);
-    add("agent and netd", all.together("trellis-node-ag", "trellis-netd"), 30.0);
-    add("a shim", all.of("trellis-shim"), 3.0);
+    add("agent and netd", all.together(AGENT, NETD), 30.0);
+    add("a shim", all.of(SHIM), 3.0);
 }
 
 /// Megabytes of each process, by the kernel's name of it (15 bytes) and the node that it runs on.
@@ -132,13 +147,38 @@ pub(super) fn of_member(lab: &Namespaces, node: &str) -> Vec<f64> {
 /// The PSS of all members and node agents together, in megabytes.
 pub(super) fn of_daemons(lab: &Namespaces) -> f64 {
     let all = pss_megabytes(lab);
-    all.of(MEMBER).into_iter().chain(all.of("trellis-node-ag")).sum()
+    all.of(MEMBER).into_iter().chain(all.of(AGENT)).sum()
+}
+
+/// The PSS of all agents, netds and shims together, in megabytes.
+pub(super) fn of_node_daemons(lab: &Namespaces) -> f64 {
+    let all = pss_megabytes(lab);
+    [AGENT, NETD, SHIM].into_iter().flat_map(|name| all.of(name)).sum()
+}
+
+pub(super) fn has_shims(lab: &Namespaces) -> bool {
+    daemons(lab).iter().any(|daemon| daemon.name == SHIM)
+}
+
+pub(super) fn pid_of(lab: &Namespaces, name: &str) -> Result<String> {
+    let found = daemons(lab).into_iter().find(|daemon| daemon.name == name);
+    found.map(|daemon| daemon.pid).ok_or_else(|| Error::Topology(format!("{name} does not run")))
+}
+
+/// The heap and stacks of a process, in megabytes.
+pub(super) fn anonymous_of(pid: &str) -> Result<f64> {
+    let ended = || Error::Format { what: "measuring memory".to_owned(), why: format!("process {pid} has ended") };
+    rollup_megabytes(pid, "Anonymous:").ok_or_else(ended)
 }
 
 /// The PSS of a process, in megabytes.
 pub(super) fn pss_of(pid: impl std::fmt::Display) -> Option<f64> {
+    rollup_megabytes(pid, "Pss:")
+}
+
+fn rollup_megabytes(pid: impl std::fmt::Display, field: &str) -> Option<f64> {
     let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-    let kilobytes = rollup.lines().find_map(|l| l.strip_prefix("Pss:"))?.trim().trim_end_matches(" kB");
+    let kilobytes = rollup.lines().find_map(|l| l.strip_prefix(field))?.trim().trim_end_matches(" kB");
     Some(kilobytes.trim().parse::<f64>().ok()? / 1024.0)
 }
 

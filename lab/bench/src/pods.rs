@@ -18,12 +18,13 @@ use trellis_proto::{
 };
 
 use super::{
-    Bench, load,
+    Bench, load, memory,
     report::{Aim, Figure},
     writes::connections,
 };
 use crate::{
     Error, Result,
+    backend::Namespaces,
     cluster::{Api, api::key},
     wait, workload,
 };
@@ -111,6 +112,12 @@ pub(super) fn gated(name: &str) -> String {
     let mut pod = pod(name, &json!({}));
     pod["spec"]["schedulingGates"] = json!([{"name": "trellis.dev/bench"}]);
     pod.to_string()
+}
+
+/// Deletes the bench's Pods, and waits until no node runs a Pod any more.
+pub(super) fn stop_all(lab: &Namespaces, api: &Api) -> Result<()> {
+    remove_all(api)?;
+    wait::until_true("the Pods' shims to end", Duration::from_secs(300), || !memory::has_shims(lab))
 }
 
 /// Deletes the bench's Pods and waits until they are gone.

@@ -1,4 +1,4 @@
-//! What a report was measured with. `scripts/bench-tables` publishes only complete release runs of one commit.
+//! What a report was measured with. `scripts/bench-tables` publishes only finished release runs.
 
 use std::{
     collections::BTreeMap,

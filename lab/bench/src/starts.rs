@@ -5,12 +5,13 @@
 //! program in the Pod listens some time after its start, which nobody is told of.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     thread,
     time::{Duration, Instant},
 };
 
+use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::{runtime::Runtime, sync::mpsc};
 use trellis_proto::{
@@ -23,7 +24,12 @@ use super::{
     report::{Aim, Figure, percentile},
     writes::connections,
 };
-use crate::{Error, Result, backend::Backend, cluster::api::key, workload};
+use crate::{
+    Error, Result,
+    backend::{Backend, Namespaces},
+    cluster::api::key,
+    workload,
+};
 
 /// Pods started one after another: so many that p99 is not the slowest one.
 const SINGLES: usize = 110;
@@ -33,7 +39,7 @@ const AT_ONCE: usize = 30;
 const ROUNDS: usize = 5;
 /// Before what is timed: the first Pod of a node reads its image's layers from disk.
 const UNTIMED: usize = 10;
-const LIMIT: Duration = Duration::from_secs(60);
+pub(super) const LIMIT: Duration = Duration::from_secs(300);
 /// Between two tries to reach a Pod.
 const TRY_AGAIN: Duration = Duration::from_micros(500);
 /// Changes that nobody has taken from the watch yet.
@@ -65,7 +71,7 @@ pub(super) struct Client {
 
 pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     workload::provide(bench.lab.layout(), bench.lab.bin_dir())?;
-    let mut client = Client::open(bench)?;
+    let mut client = Client::open(bench.lab)?;
     let from = bench.lab.topology().nodes[0].name.clone();
     for i in 0..UNTIMED {
         client.one(bench, &from, &format!("first{i}"))?;
@@ -95,31 +101,23 @@ fn tell(bench: &mut Bench<'_>, singles: &[Start], rounds: Vec<f64>) {
         of(0.5, |s| s.running),
         of(0.5, |s| s.answered)
     ));
-    let peer = "kubelet with containerd, recorded";
     let answered = || singles.iter().map(|s| s.answered).collect::<Vec<_>>();
     let report = &mut *bench.report;
-    report.add(Figure::beside(
-        "Pod create to first answer, p50",
-        "ms",
-        answered(),
-        peer,
-        vec![480.0],
-        Aim::AtMost(100.0),
-    ));
+    report.add(Figure::limit("Pod create to first answer, p50", "ms", answered(), Aim::AtMost(100.0)));
     report.add(Figure::limit("Pod create to first answer, p99", "ms", answered(), Aim::AtMost(400.0)).at(0.99));
-    report.add(Figure::beside("30 Pods at once, all Running", "s", rounds, peer, vec![4.0], Aim::AtMost(1.0)));
+    report.add(Figure::limit("30 Pods at once, all Running", "s", rounds, Aim::AtMost(1.0)));
 }
 
 impl Client {
     /// Connects and watches; returns when all that exists has been told.
-    pub(super) fn open(bench: &Bench<'_>) -> Result<Self> {
+    pub(super) fn open(lab: &Namespaces) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .map_err(Error::io("start a runtime"))?;
         // One that bears silence: a machine that podman keeps busy is late, not dead, and the watch must not end.
-        let connection = connections(bench.lab, 1)?[0].for_bulk();
+        let connection = connections(lab, 1)?[0].for_bulk();
         let (tx, sights) = mpsc::channel(QUEUE);
         runtime.block_on(watch(connection.clone(), tx))?;
         Ok(Self { runtime, connection, sights })
@@ -129,7 +127,7 @@ impl Client {
     pub(super) fn one(&mut self, bench: &Bench<'_>, from: &str, name: &str) -> Result<Start> {
         let begin = Instant::now();
         let millis = |at: Instant| at.duration_since(begin).as_secs_f64() * 1e3;
-        self.runtime.block_on(create(self.connection.clone(), name.to_owned()))?;
+        self.runtime.block_on(create(&self.connection, &pods::pod(name, &json!({}))))?;
         let stored = millis(Instant::now());
         let mut bound = None;
         let (running, address) = loop {
@@ -156,21 +154,23 @@ impl Client {
 
     /// Seconds until all are Running.
     pub(super) fn many(&mut self, prefix: &str) -> Result<f64> {
+        let pods: Vec<_> = (0..AT_ONCE).map(|i| pods::pod(&format!("{prefix}{i}"), &json!({}))).collect();
+        self.start_pods(&pods)
+    }
+
+    /// Creates the Pods concurrently, and returns the seconds until the watch has shown all of them Running.
+    pub(super) fn start_pods(&mut self, pods: &[Value]) -> Result<f64> {
+        let mut waiting: BTreeSet<&str> = pods.iter().map(name_of).collect();
         let begin = Instant::now();
-        let creates: Vec<_> =
-            (0..AT_ONCE).map(|i| self.runtime.spawn(create(self.connection.clone(), format!("{prefix}{i}")))).collect();
-        let mut running = BTreeMap::new();
-        while running.len() < AT_ONCE {
+        self.runtime.block_on(try_join_all(pods.iter().map(|pod| create(&self.connection, pod))))?;
+        let mut last = begin;
+        while !waiting.is_empty() {
             let sight = self.next(begin)?;
-            if sight.running.is_some() && sight.name.starts_with(prefix) {
-                running.entry(sight.name).or_insert(sight.at);
+            if sight.running.is_some() && waiting.remove(sight.name.as_str()) {
+                last = sight.at;
             }
         }
-        for each in creates {
-            self.runtime.block_on(each).map_err(|e| late(&e.to_string()))??;
-        }
-        let last = running.values().max().map_or(0.0, |at| at.duration_since(begin).as_secs_f64());
-        Ok(last)
+        Ok(last.duration_since(begin).as_secs_f64())
     }
 
     fn next(&mut self, begin: Instant) -> Result<Sight> {
@@ -185,10 +185,11 @@ fn late(why: &str) -> Error {
     Error::Format { what: "starting the bench's Pods".to_owned(), why }
 }
 
-async fn create(connection: Connection, name: String) -> Result<()> {
+async fn create(connection: &Connection, pod: &Value) -> Result<()> {
+    let name = name_of(pod);
     let request = CreateRequest {
-        key: Some(key("Pod", "default", &name)),
-        json: pods::pod(&name, &json!({})).to_string().into(),
+        key: Some(key("Pod", "default", name)),
+        json: pod.to_string().into(),
         request_id: request_id(),
         dry_run: false,
     };
@@ -228,11 +229,18 @@ async fn watch(connection: Connection, tx: mpsc::Sender<Sight>) -> Result<()> {
 
 fn sight(json: &[u8], at: Instant) -> Option<Sight> {
     let pod: Value = serde_json::from_slice(json).ok()?;
-    let address = pod["status"]["podIP"].as_str().and_then(|ip| ip.parse().ok());
     Some(Sight {
         name: pod["metadata"]["name"].as_str()?.to_owned(),
         at,
         bound: pod["spec"]["nodeName"].is_string(),
-        running: address.filter(|_| pod["status"]["phase"] == "Running"),
+        running: running_address(&pod),
     })
+}
+
+pub(super) fn name_of(pod: &Value) -> &str {
+    pod["metadata"]["name"].as_str().unwrap_or_default()
+}
+
+pub(super) fn running_address(pod: &Value) -> Option<IpAddr> {
+    pod["status"]["podIP"].as_str().filter(|_| pod["status"]["phase"] == "Running")?.parse().ok()
 }
