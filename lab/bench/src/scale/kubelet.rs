@@ -10,7 +10,6 @@ use std::{
 };
 
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
     runtime::Handle,
@@ -44,7 +43,9 @@ pub(super) async fn start(
     context.endpoints.rotate_left(first);
     let client = Client::connect(&context, 1).await?;
     client.send(0, Method::POST, "/api/v1/nodes", fleet::node(number).to_string()).await?;
-    let lease = json!({"metadata": {"name": name}, "spec": {"holderIdentity": name, "leaseDurationSeconds": 40}});
+    // Once the node controller has seen a Lease without a renewTime, it takes no later one for newer.
+    let spec = json!({"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": renew_time()});
+    let lease = json!({"metadata": {"name": name}, "spec": spec});
     let lease = parse(&client.send(0, Method::POST, LEASES, lease.to_string()).await?);
 
     let connected = heartbeats.spawn(async move { Client::connect(&context, 1).await });
@@ -97,8 +98,9 @@ impl Heartbeat {
     async fn renew_lease(self, mut lease: Value) {
         let path = format!("{LEASES}/{}", fleet::node_name(self.number));
         loop {
+            self.pause().await;
             for _ in 0..HEARTBEAT_ATTEMPTS {
-                lease["spec"]["renewTime"] = json!(format!("{:.6}", jiff::Timestamp::now()));
+                lease["spec"]["renewTime"] = json!(renew_time());
                 if let Some(renewed) = self.send(Method::PUT, &path, lease.to_string()).await {
                     lease = renewed;
                     break;
@@ -106,7 +108,6 @@ impl Heartbeat {
                 // A request that timed out may have been applied.
                 lease = self.send(Method::GET, &path, String::new()).await.unwrap_or(lease);
             }
-            self.pause().await;
         }
     }
 
@@ -151,44 +152,22 @@ async fn write_statuses(client: Client, node: usize, mut queued: mpsc::Unbounded
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Event {
-    r#type: String,
-    object: Object,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Object {
-    metadata: Metadata,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    resource_version: String,
-}
-
-/// Passes on added and modified objects. Like an informer, it starts from the API server's cache and resumes a broken
-/// watch.
+/// Passes on added and modified objects. Like an informer, it starts from the API server's cache.
 async fn follow(client: Client, path: String, mut on_event: impl FnMut(&[u8]) + Send) {
-    let mut version = 0_u64;
+    let path = format!("{path}&resourceVersion=0");
     loop {
-        let request = format!("{path}&allowWatchBookmarks=true&resourceVersion={version}");
         let on_line = |line: &[u8]| {
-            let event: Event = serde_json::from_slice(line).unwrap_or_default();
-            match event.r#type.as_str() {
-                // The initial objects are not in the order of their versions, so only a bookmark is safe to resume at.
-                "BOOKMARK" => version = event.object.metadata.resource_version.parse().unwrap_or(0),
-                "ERROR" => version = 0,
-                "ADDED" | "MODIFIED" => on_event(line),
-                _ => {}
+            if line.starts_with(br#"{"type":"ADDED""#) || line.starts_with(br#"{"type":"MODIFIED""#) {
+                on_event(line);
             }
         };
-        drop(client.watch(&request, on_line).await);
+        drop(client.watch(&path, on_line).await);
         sleep(RETRY_DELAY).await;
     }
+}
+
+fn renew_time() -> String {
+    format!("{:.6}", jiff::Timestamp::now())
 }
 
 fn parse(json: &[u8]) -> Value {
