@@ -20,7 +20,9 @@ use crate::{
 /// A node has 253 addresses and reuses one after a minute, so it cannot sustain much more than this.
 const BATCH: usize = 15;
 const BATCH_PERIOD: Duration = Duration::from_secs(4);
-const PRINTED_SAMPLES: u32 = 20;
+const BATCHES_PER_SAMPLE: usize = 5;
+/// Until the agent has written its Events, ended its idle threads and returned its free heap.
+const SETTLE: Duration = Duration::from_secs(6);
 const SERVICE: &str = "churn";
 const MAX_KILOBYTES_PER_1000_PODS: f64 = 100.0;
 /// Each with the kernel's name of its process.
@@ -62,21 +64,22 @@ fn churn(bench: &Bench<'_>, lab: &Namespaces) -> Result<Vec<Sample>> {
     let [agent, netd] = DAEMONS.map(|(_, process)| memory::pid_of(lab, process));
     let pids = [agent?, netd?];
     let (mut client, mut samples) = (Client::open(lab)?, Vec::new());
-    let (begin, duration, mut print_at) = (Instant::now(), bench.request.churn_duration, Duration::ZERO);
+    let (begin, mut pods) = (Instant::now(), 0);
     loop {
-        let (next_batch, first) = (Instant::now() + BATCH_PERIOD, samples.len() * BATCH);
-        let batch: Vec<Value> = (first..first + BATCH).map(pod).collect();
-        client.start_pods(&batch)?;
-        pods::stop_all(lab, &api)?;
-        thread::sleep(next_batch.saturating_duration_since(Instant::now()));
-
-        let (pods, agent, netd) = (first + BATCH, memory::anonymous_of(&pids[0])?, memory::anonymous_of(&pids[1])?);
-        samples.push(Sample { pods, megabytes: [agent, netd] });
-        if begin.elapsed() >= print_at.min(duration) {
-            bench.progress.done(&format!("after {pods:>6} Pods: agent {agent:.2} MB, netd {netd:.2} MB"));
-            print_at += duration / PRINTED_SAMPLES;
+        let mut next_batch = Instant::now();
+        for _ in 0..BATCHES_PER_SAMPLE {
+            thread::sleep(next_batch.saturating_duration_since(Instant::now()));
+            next_batch = Instant::now() + BATCH_PERIOD;
+            let batch: Vec<Value> = (pods..pods + BATCH).map(pod).collect();
+            client.start_pods(&batch)?;
+            pods::stop_all(lab, &api)?;
+            pods += BATCH;
         }
-        if begin.elapsed() >= duration {
+        thread::sleep(SETTLE);
+        let (agent, netd) = (memory::anonymous_of(&pids[0])?, memory::anonymous_of(&pids[1])?);
+        bench.progress.done(&format!("after {pods:>6} Pods: agent {agent:.2} MB, netd {netd:.2} MB"));
+        samples.push(Sample { pods, megabytes: [agent, netd] });
+        if begin.elapsed() >= bench.request.churn_duration {
             return Ok(samples);
         }
     }

@@ -5,11 +5,7 @@ mod generated;
 pub(crate) mod pull;
 mod registry;
 
-use std::{
-    fs,
-    path::Path,
-    time::Duration,
-};
+use std::{fs, path::Path, time::Duration};
 
 use self::generated::LargeImage;
 pub(crate) use self::registry::ADDRESS as REGISTRY;

@@ -22,8 +22,8 @@ const AT_ONCE: usize = 50;
 const AT_ONCE_ROUNDS: usize = 3;
 /// The kubelet lists its containers once in this period, and a start ends with such a list.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
-/// Both sides write Events and statuses after a start.
-const AFTERMATH: Duration = Duration::from_secs(3);
+/// After a start, both sides write Events and statuses, and return memory.
+const AFTERMATH: Duration = Duration::from_secs(6);
 const MEMORY_AIM: Aim = Aim::RatioAtMost(1.0 / 7.0);
 
 /// The samples of Trellis and of the kubelet.
@@ -75,13 +75,11 @@ fn compare(bench: &mut Bench<'_>, lab: &Namespaces) -> Result<()> {
     for round in 0..rounds {
         bench.progress.now(&format!("{AT_ONCE} Pods on each side, round {} of {rounds}", round + 1));
         let burst = named(&format!("burst{round}"), AT_ONCE);
-        thread::sleep(AFTERMATH);
         bursts.ours.push(client.start_pods(&burst)?);
         thread::sleep(AFTERMATH);
         loaded.ours.push(memory::of_node_daemons(lab));
         pods::stop_all(lab, &api)?;
 
-        thread::sleep(AFTERMATH);
         bursts.theirs.push(kubelet.start_pods(&burst)?);
         thread::sleep(AFTERMATH);
         loaded.theirs.push(kubelet.memory()?);

@@ -23,7 +23,10 @@ use crate::{
     memory, peer, run_command,
     starts::{self, LIMIT},
     wait,
-    workload::{image::{self, Entry, Image}, web},
+    workload::{
+        image::{self, Entry, Image},
+        web,
+    },
 };
 
 pub(crate) const PEER: &str = "kubelet with containerd";
