@@ -125,6 +125,15 @@ fn a_judge_asks_for_what_it_lacks_until_it_is_answered() {
 }
 
 #[test]
+fn the_source_of_a_volume_is_missed_only_if_a_container_mounts_it() {
+    for (mounts, is_blamed) in [(json!([]), false), (json!([{"name": "v", "mountPath": "/v"}]), true)] {
+        let mut user = pod(json!({"volumeMounts": mounts}), json!({"waiting": {"reason": "ContainerCreating"}}));
+        user["spec"]["volumes"] = json!([{"name": "v", "secret": {"secretName": "absent"}}]);
+        assert_eq!(Case::of_pod(user, &[]).first().cause.contains("absent"), is_blamed);
+    }
+}
+
+#[test]
 fn a_missing_target_is_looked_for_nearby_and_an_unreadable_one_is_not_missing() {
     let waiting = json!({"waiting": {"reason": "CreateContainerConfigError"}});
     let user = pod(json!({"envFrom": [{"configMapRef": {"name": "settings"}}]}), waiting);

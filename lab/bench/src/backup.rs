@@ -91,6 +91,7 @@ fn deploy(bench: &Bench<'_>, node: &str) -> Result<String> {
     }))?;
     let mut spec = pods::pod(NAME, &json!({ "kubernetes.io/hostname": node }))["spec"].take();
     spec["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": NAME } }]);
+    spec["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
     bench.api.apply(&json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata,
         "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": spec } },

@@ -62,6 +62,7 @@ fn provision(bench: &Bench<'_>, node: &str) -> Result<String> {
     }))?;
     let mut pod = pods::pod(CLAIM, &json!({ "kubernetes.io/hostname": node }));
     pod["spec"]["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": CLAIM } }]);
+    pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
     bench.api.apply(&pod)?;
     wait_for(bench, ("Pod", "default", CLAIM), |pod| pod["status"]["phase"] == "Running")?;
     pods::remove_all(bench.api)?;

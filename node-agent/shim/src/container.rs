@@ -189,7 +189,8 @@ impl Shim {
         };
         let pipes = if request.spec["process"]["terminal"] == true { None } else { Some(Pipes::make(&request)?) };
         let (ours, theirs) = UnixStream::pair().map_err(|e| format!("cannot make a socket pair: {e}"))?;
-        let mut keep = vec![theirs.as_raw_fd()];
+        let node_mounts = self.surface.node_mounts.try_clone().map_err(|e| format!("cannot copy a descriptor: {e}"))?;
+        let mut keep = vec![theirs.as_raw_fd(), node_mounts.as_raw_fd()];
         let (stdio, streams, stdin) = match pipes {
             Some(p) => {
                 keep.extend(p.child.iter().map(AsRawFd::as_raw_fd));
@@ -209,6 +210,7 @@ impl Shim {
             late_sysctls: self.surface.late_sysctls.clone(),
             filters: self.config.filters.clone(),
             v2_group: if self.surface.is_v2 { self.containers_v2_dir(&id) } else { None },
+            node_mounts: Some(node_mounts),
             stdio,
             socket: theirs,
         };

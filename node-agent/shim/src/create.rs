@@ -26,6 +26,7 @@ use crate::helper::{Report, report};
 use crate::mount_points;
 use crate::payload::Payload;
 use crate::reason::concise;
+use crate::sources;
 use crate::spec::{Pids, Surroundings, keep_cgroup_options, prepare};
 
 /// What the helper needs.
@@ -50,6 +51,8 @@ pub struct Create {
     pub filters: Option<PathBuf>,
     /// The container's folder in cgroup v2, where that has the controllers.
     pub v2_group: Option<PathBuf>,
+    /// The node's mount namespace. It is closed before a process of the container exists.
+    pub node_mounts: Option<OwnedFd>,
     /// Standard input, output, error; `None` for a container with a terminal.
     pub stdio: Option<[OwnedFd; 3]>,
     /// Where to report.
@@ -101,7 +104,9 @@ impl Create {
             keep_cgroup_options(&mut spec, &mounts::all().map_err(|e| e.to_string())?);
         }
         let volumes = volumes::of(&spec);
-        self.mount_sub_paths(&mut spec, &volumes)?;
+        if let Some(node) = self.node_mounts.take() {
+            sources::stage(&mut spec, &self.request.sub_paths, &node, &self.bundle.join("sources"))?;
+        }
         let volume_on_dev = dev::set_aside(&mut spec)?;
         if matches!(self.request.rootfs, Rootfs::Overlay { .. }) {
             make_way(&spec, &rootfs)?;
@@ -161,28 +166,6 @@ impl Create {
         }
         mounts::overlay(mounts::Overlay { lower, upper, work }, &target).map_err(|e| e.to_string())?;
         Ok(target)
-    }
-
-    /// Mounts each sub path, as it is now, where no container can change it, and lets the spec's
-    /// mount take it from there. What is mounted here goes with the bundle.
-    fn mount_sub_paths(&self, spec: &mut Spec, volumes: &volumes::Volumes) -> Result<(), String> {
-        let own = self.bundle.join("sub-paths");
-        if !self.request.sub_paths.is_empty() {
-            fs::create_dir_all(&own).map_err(|e| format!("cannot make folder {}: {e}", own.display()))?;
-        }
-        for (number, sub) in self.request.sub_paths.iter().enumerate() {
-            let target = own.join(number.to_string());
-            let mut all = spec.mounts_mut().iter_mut().flatten();
-            let mount = all
-                .find(|m| *m.destination() == sub.destination)
-                .ok_or_else(|| format!("no mount at {} for a sub path", sub.destination.display()))?;
-            // Without the path itself: subPathExpr may have put a Secret's value in it.
-            let failed = |why: String| mount_points::failure(volumes, &sub.destination, &why);
-            subpath::mount(&sub.volume, &sub.path, &target)
-                .map_err(|e| failed(format!("cannot open its subPath: {}", e.source)))?;
-            mount.set_source(Some(target));
-        }
-        Ok(())
     }
 
     /// Mounts folders of the root over themselves: these mounts stay writable when the root's own becomes read-only,

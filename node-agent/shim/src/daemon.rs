@@ -153,6 +153,7 @@ fn become_shim(config: SandboxConfig, cgroups: &Cgroups, outer_proc: OwnedFd, re
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .map_err(|e| kernel("read signals of")(e.into()))?;
 
+    let node_mounts = crate::sources::own_namespace().map_err(kernel("open the mount namespace of"))?;
     let late_sysctls = build_sandbox(&config, cgroups)?;
     // Not the shim's own namespace: it has the node's root and every capability.
     let pause = (config.share_pid && !config.host_pid).then(pause::start).transpose()?;
@@ -171,7 +172,7 @@ fn become_shim(config: SandboxConfig, cgroups: &Cgroups, outer_proc: OwnedFd, re
     // The hierarchies were rebased: paths are relative to where they are mounted now.
     let rebased = Cgroups::detect(&CgroupRoot::Mounted)?;
     let (group, is_v2) = (rebased.group(&config.cgroup_path), rebased.is_v2());
-    let surface = Surface { listener, signals, outer_proc, group, is_v2, shm, pause, late_sysctls };
+    let surface = Surface { listener, signals, outer_proc, node_mounts, group, is_v2, shm, pause, late_sysctls };
     let mut shim = Shim::new(config, surface);
     shim.persist().map_err(io_error("cannot write the state in", &log_path))?;
 

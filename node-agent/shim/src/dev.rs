@@ -31,10 +31,8 @@ pub fn set_aside(spec: &mut Spec) -> Result<bool, String> {
             let aside: PathBuf = Path::new(ASIDE).components().chain(inside.components()).collect();
             mount.set_destination(aside);
         } else if inside != Path::new("shm") {
-            let (place, volume) = (mount.destination().display(), volume.display());
-            return Err(format!(
-                "cannot mount at {place}: {volume}, which is mounted on /dev, lacks it: make it there"
-            ));
+            let place = mount.destination().display();
+            return Err(format!("cannot mount at {place}: it does not exist in the volume on /dev; create it there"));
         }
     }
     let usual = defaults::mounts().into_iter().filter(|m| m.destination() == Path::new(DEV));

@@ -36,6 +36,7 @@ mod reap;
 mod reason;
 mod requests;
 mod server;
+mod sources;
 mod spec;
 mod state;
 

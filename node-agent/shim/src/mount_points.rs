@@ -35,12 +35,13 @@ enum Entry {
     Unknown,
 }
 
-/// Creates all mount points and replaces each destination by its resolved path.
+/// Creates all mount points and the working directory, and replaces each destination by its resolved path.
 ///
 /// # Errors
 /// A message that names the volume and its mount path.
 pub fn prepare(spec: &mut Spec, rootfs: &Path, volumes: &Volumes) -> Result<(), String> {
     let mut mounted = vec![Mounted { destination: "/".into(), source: Some(rootfs.to_owned()), may_create: true }];
+    let mut writable = vec![true];
     for mount in spec.mounts_mut().iter_mut().flatten() {
         let wanted = mount.destination().clone();
         let source = mount.source().clone().filter(|_| mount.typ().as_deref() == Some("bind"));
@@ -55,6 +56,12 @@ pub fn prepare(spec: &mut Spec, rootfs: &Path, volumes: &Volumes) -> Result<(), 
         let may_create = !is_read_only(mount) || volumes.get(&wanted).is_some_and(|v| v.pod_owned);
         mount.set_destination(destination.clone());
         mounted.push(Mounted { destination, source, may_create });
+        writable.push(!is_read_only(mount));
+    }
+    // A link may lead the working directory into a mount. If it cannot be created, entering it gives the error.
+    mounted.iter_mut().zip(writable).for_each(|(mount, is_writable)| mount.may_create = is_writable);
+    if let Some(process) = spec.process() {
+        drop(resolve(&mounted, process.cwd(), true));
     }
     Ok(())
 }
@@ -206,6 +213,20 @@ mod tests {
         assert!(
             prepared(dir.path(), &[("outer", "/e"), ("inner", "/e/loop")]).unwrap_err().contains("too many levels")
         );
+    }
+
+    #[test]
+    fn the_working_directory_is_created_in_the_writable_mount_that_its_links_lead_to() {
+        let dir = tree();
+        symlink("/data", dir.path().join("root/link")).unwrap();
+        for (name, read_only) in [("outer", false), ("inner", true)] {
+            let mut spec = defaults::base_spec(vec!["x".to_owned()]);
+            let bind = defaults::bind(dir.path().join(name).to_str().unwrap(), "/data", read_only);
+            spec.mounts_mut().as_mut().unwrap().push(bind);
+            spec.process_mut().as_mut().unwrap().set_cwd("/link/work".into());
+            prepare(&mut spec, &dir.path().join("root"), &[("/data".into(), Volume::new(name, true))].into()).unwrap();
+            assert_eq!(dir.path().join(name).join("work").exists(), !read_only);
+        }
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub struct Surface {
     pub signals: SignalFd,
     /// The /proc of the agent's PID namespace.
     pub outer_proc: OwnedFd,
+    /// The agent's mount namespace.
+    pub node_mounts: OwnedFd,
     /// The Pod's cgroup.
     pub group: Cgroup,
     /// Limits are set through cgroup v2.

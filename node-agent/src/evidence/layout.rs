@@ -40,6 +40,8 @@ pub(super) struct Mount {
     /// Empty unless it is one of the Pod's volumes.
     pub volume: String,
     pub read_only: bool,
+    /// A copy of an image's VOLUME. Once it is removed, the image shows what the next run starts with.
+    pub is_copy: bool,
     /// Only volumes are inspected.
     source: Option<Source>,
 }
@@ -87,6 +89,19 @@ impl Layout {
         })
     }
 
+    /// Adds the mounts of the image's VOLUMEs, which come before all others. Blocking.
+    pub(crate) fn with_image_volumes(mut self, mounts: &[runtime::Mount]) -> Self {
+        let copy = |mount: &runtime::Mount| Mount {
+            destination: mount.destination().clone(),
+            volume: String::new(),
+            read_only: false,
+            is_copy: true,
+            source: mount.source().as_ref().and_then(|root| Source::new(root, None)),
+        };
+        self.mounts.splice(0..0, mounts.iter().map(copy));
+        self
+    }
+
     pub(super) fn without_volumes(&self, last_seen: Files) -> Self {
         let mut layout = Self { released: Some(Box::new(last_seen)), ..self.clone() };
         layout.mounts.iter_mut().for_each(|mount| mount.source = None);
@@ -108,21 +123,25 @@ fn helpers(container: &Container) -> Vec<(&'static str, String)> {
     programs.filter(|(_, program)| !program.contains("$(")).map(|(field, program)| (field, program.clone())).collect()
 }
 
+impl Source {
+    fn new(root: &Path, sub_path: Option<PathBuf>) -> Option<Self> {
+        let metadata = root.metadata().ok()?;
+        Some(Self { root: root.to_owned(), identity: (metadata.dev(), metadata.ino()), sub_path })
+    }
+}
+
 impl Mount {
     fn new(mount: &runtime::Mount, volumes: &volumes::Volumes, sub_paths: &[SubPath]) -> Self {
         let destination = mount.destination().clone();
         let volume = volumes.get(&destination);
         let part = sub_paths.iter().find(|part| part.destination == destination);
         let root = volume.and(part.map(|part| &part.volume).or(mount.source().as_ref()));
-        let source = root.and_then(|root| {
-            let metadata = root.metadata().ok()?;
-            let sub_path = part.map(|part| part.path.clone());
-            Some(Source { root: root.clone(), identity: (metadata.dev(), metadata.ino()), sub_path })
-        });
+        let source = root.and_then(|root| Source::new(root, part.map(|part| part.path.clone())));
         Self {
             volume: volume.map(|volume| volume.name.clone()).unwrap_or_default(),
             read_only: mount.options().iter().flatten().any(|option| option == "ro" || option == "rro"),
             destination,
+            is_copy: false,
             source,
         }
     }

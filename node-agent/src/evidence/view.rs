@@ -98,7 +98,7 @@ impl<'a> View<'a> {
         let layers = layout.image.stack().iter().map(|layer| open_root(layer).ok()).collect::<Option<_>>()?;
         let upper = open_root(&layout.upper).ok();
         let mut view = Self { layout, upper, layers, mounts: Vec::new(), steps_left: Cell::new(MAX_STEPS) };
-        for mount in &layout.mounts {
+        for mount in layout.mounts.iter().filter(|mount| !mount.is_copy || mount.open().is_some()) {
             let place = match view.lookup(&mount.destination, Scope::Runtime) {
                 Lookup::Found(node) | Lookup::Denied(node) => node.path,
                 Lookup::Missing { ancestor, rest } => ancestor.path.join(rest),

@@ -7,3 +7,4 @@ mod mounts;
 mod outlive;
 mod pods;
 mod restore;
+mod volumes;

@@ -28,6 +28,12 @@ fn claimed(name: &str) -> Value {
     json!({"name": name, "persistentVolumeClaim": {"claimName": name}})
 }
 
+fn idle_with(volumes: &[&str]) -> Value {
+    let mut main = container("main", "exec sleep 600");
+    main["volumeMounts"] = volumes.iter().map(|name| json!({"name": name, "mountPath": format!("/{name}")})).collect();
+    main
+}
+
 fn kubelet_path(node: &Node, uid: &str, rest: &str) -> PathBuf {
     node.dir.path().join(format!("kubelet/pods/{uid}/volumes/kubernetes.io~{rest}"))
 }
@@ -53,7 +59,7 @@ async fn volumes_are_at_the_kubelets_paths_until_their_pod_is_gone() {
     node.api.put(&key("Secret", "login"), json!({"data": {"k": "c2VjcmV0"}}));
     let mut main = container("main", "until cat /scratch/in >/data/out; do sleep 0.1; done; exec sleep 600");
     main["volumeMounts"] =
-        json!([{"name": "data", "mountPath": "/data"}, {"name": "scratch", "mountPath": "/scratch"}]);
+        ["data", "scratch", "c", "s"].map(|name| json!({"name": name, "mountPath": format!("/{name}")})).into();
     let volumes = json!([claimed("data"), {"name": "scratch", "emptyDir": {"medium": "Memory"}},
         {"name": "c", "configMap": {"name": "conf"}}, {"name": "s", "secret": {"secretName": "login"}}]);
     let uid = node.api.bind("app", json!({"containers": [main], "volumes": volumes}));
@@ -102,7 +108,7 @@ async fn the_kubelets_path_follows_an_import() {
         let annotations = json!({storage::PROVISIONED_BY: storage::LOCAL_PROVISIONER, storage::SELECTED_NODE: "n1",
             storage::ENFORCE_SIZE: is_limited.to_string()});
         let volume = claim(&node, name, storage::provisioned_path(&format!("pv-{name}")).as_ref(), &annotations);
-        let spec = json!({"containers": [container("main", "exec sleep 600")], "volumes": [claimed(name)]});
+        let spec = json!({"containers": [idle_with(&[name])], "volumes": [claimed(name)]});
         let path = kubelet_path(&node, &node.api.bind(name, spec), &format!("local-volume/pv-{name}"));
         let data = node.data().join(format!("persistent-volumes/pv-{name}"));
         node.api.until(name, "running", running).await;
@@ -136,7 +142,7 @@ async fn fs_group_skips_other_mounts_and_refused_changes() {
     mounts::bind(&other, &data.join("mounted"), false).unwrap();
     claim(&node, "refuses", &read_only, &json!({}));
     claim(&node, "data", &data, &json!({}));
-    let spec = json!({"securityContext": {"fsGroup": 2000}, "containers": [container("main", "exec sleep 600")],
+    let spec = json!({"securityContext": {"fsGroup": 2000}, "containers": [idle_with(&["refuses", "data"])],
         "volumes": [claimed("refuses"), claimed("data")]});
     node.api.bind("app", spec);
     node.api.until("app", "running", running).await;

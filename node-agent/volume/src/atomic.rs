@@ -2,13 +2,14 @@
 //! that watches `..data` works unchanged:
 //!
 //! ```text
-//! volume/..2026_11_21_10_00_00.7/app.conf    the files
-//! volume/..data -> ..2026_11_21_10_00_00.7   replaced by rename: the moment of change
-//! volume/app.conf -> ..data/app.conf         what the container opens
+//! volume/..2026_11_21_10_00_00.123456789/app.conf    the files
+//! volume/..data -> ..2026_11_21_10_00_00.123456789   replaced by rename: the moment of change
+//! volume/app.conf -> ..data/app.conf                 what the container opens
 //! ```
 //!
 //! Removing a mount point unmounts what a container has there. So mount points of nested volumes, and the directories
 //! above them, are real entries outside `..data` that updates leave alone.
+use super::local::{self, Access};
 use super::payload::{File, Payload};
 use rustix::fs::{Gid, Uid, chown};
 use std::{
@@ -27,23 +28,15 @@ pub type MountPoints = BTreeMap<PathBuf, bool>;
 
 /// Makes `dir` hold `payload`; `group` owns it where fsGroup is set. Answers whether anything changed.
 pub fn write(dir: &Path, payload: &Payload, group: Option<u32>, nested: &MountPoints) -> io::Result<bool> {
-    fs::create_dir_all(dir)?;
-    own(dir, group, 0o755, true)?;
+    local::directory(dir, Access { mode: 0o755, group })?;
     if current(dir).as_ref() == Some(&masked(payload, group)) {
         publish(dir, payload, group, nested)?;
         return Ok(false);
     }
-    let stamp = jiff::Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S").to_string();
-    let mut serial = 0u32;
-    let fresh = loop {
-        let name = format!("{stamp}.{serial}");
-        match fs::create_dir(dir.join(&name)) {
-            Ok(()) => break name,
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists && serial < 1000 => serial += 1,
-            Err(e) => return Err(e),
-        }
-    };
+    // No name comes twice: some programs notice a change only by the link's target.
+    let fresh = jiff::Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S.%9f").to_string();
     let root = dir.join(&fresh);
+    fs::create_dir(&root)?;
     own(&root, group, 0o755, true)?;
     for (path, file) in payload {
         let target = root.join(path);

@@ -96,6 +96,11 @@ impl KubeletPods {
         Self { root: kubelet_dir.join("pods"), data_dir: data_dir.to_owned(), pods: Mutex::default() }
     }
 
+    /// The directory that holds them.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// Allows [`Self::expose`] until [`Self::remove`]. Does not block.
     pub fn register(&self, uid: &str) {
         locked(&self.pods).entry(uid.to_owned()).or_insert_with(|| Arc::new(Mutex::new(Some(BTreeMap::new()))));

@@ -9,6 +9,7 @@
 //! | persistentVolumeClaim, ephemeral | `<pod dir>/volumes/<name>` links to the volume's directory |
 //! | csi, and a claim bound to a CSI volume | below the kubelet directory; see [`csi`] |
 //! | image | an overlay mounted at `<pod dir>/volumes/<name>` |
+//! | an image's `VOLUME` | `<pod dir>/containers/<id>/volumes`; see [`declared`] |
 //! | configMap, downwardAPI | `<pod dir>/volumes/<name>` |
 //! | secret, projected | `<run dir>/agent/volumes/<uid>/<name>`: memory on a usual machine |
 //!
@@ -19,6 +20,7 @@ pub mod api;
 pub(crate) mod arrival;
 pub mod atomic;
 pub mod csi;
+pub mod declared;
 pub(crate) mod departure;
 mod disk_image;
 mod expand;
@@ -30,10 +32,13 @@ pub mod kubelet;
 pub(crate) mod layout;
 pub mod local;
 pub mod mounts;
+#[cfg(test)]
+mod mounts_tests;
 mod ownership;
 pub mod payload;
 mod pending;
 pub mod persistent;
+mod portability;
 pub mod propagation;
 pub mod reclaim;
 pub(crate) mod reuse;
@@ -43,6 +48,7 @@ pub mod subpath;
 mod tests;
 pub mod tokens;
 pub mod transfer;
+pub mod used;
 pub mod variables;
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
@@ -141,6 +147,15 @@ pub enum VolumeError {
     },
 }
 
+/// Whose rules apply to a Pod's volumes, where the kubelet's could stop an application that ran before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Behavior {
+    /// The kubelet's and containerd's.
+    Kubelet,
+    /// Those of feature level 4.
+    Level4,
+}
+
 /// Where volumes of one Pod lie.
 #[derive(Clone, Debug, Default)]
 pub struct Places {
@@ -150,6 +165,8 @@ pub struct Places {
     pub memory: PathBuf,
     /// Where CSI drivers have published volumes, by name.
     pub published: BTreeMap<String, PathBuf>,
+    /// The directory of all Pods in [the kubelet's layout](kubelet).
+    pub kubelet: PathBuf,
 }
 
 impl Places {

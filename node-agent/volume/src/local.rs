@@ -1,6 +1,6 @@
 //! Folders: emptyDir on disk or in memory, hostPath's checks; and taking them away again.
-use super::VolumeError;
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource};
+use super::{Behavior, VolumeError};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
 use rustix::{
     fs::{Gid, chown},
     mount::{MountFlags, UnmountFlags},
@@ -16,7 +16,7 @@ use trellis_model::Quantity;
 /// `source` with a sizeLimit of at most `memory_bytes`, if it is in memory.
 pub fn capped(source: &EmptyDirVolumeSource, memory_bytes: i64) -> EmptyDirVolumeSource {
     let mut capped = source.clone();
-    if source.medium.as_deref() == Some("Memory") {
+    if is_in_memory(source) {
         let own = source.size_limit.as_ref().and_then(|q| Quantity::parse(&q.0).ok()).map(Quantity::bytes);
         let bytes = own.filter(|bytes| *bytes > 0).map_or(memory_bytes, |bytes| bytes.min(memory_bytes));
         capped.size_limit.get_or_insert_default().0 = bytes.to_string();
@@ -24,39 +24,73 @@ pub fn capped(source: &EmptyDirVolumeSource, memory_bytes: i64) -> EmptyDirVolum
     capped
 }
 
+/// Who may use a volume's directory.
+#[derive(Clone, Copy, Debug)]
+pub struct Access {
+    /// Without the setgid bit, which comes with the group.
+    pub mode: u32,
+    /// The Pod's `fsGroup`.
+    pub group: Option<u32>,
+}
+
+impl Access {
+    /// For a volume that the agent creates. The kubelet's are 0777, or 1777 as the root of a tmpfs.
+    pub fn of(volume: &Volume, pod: &Pod, behavior: Behavior) -> Self {
+        let group = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group);
+        let is_tmpfs = volume.empty_dir.as_ref().map_or(volume.config_map.is_none(), is_in_memory);
+        let mode = match (behavior, &volume.empty_dir) {
+            (Behavior::Level4, None) => 0o755,
+            (Behavior::Kubelet, _) if is_tmpfs => 0o1777,
+            _ => 0o777,
+        };
+        Self { mode, group: group.and_then(|id| u32::try_from(id).ok()) }
+    }
+
+    fn full_mode(self) -> u32 {
+        if self.group.is_some() { self.mode | 0o2000 } else { self.mode }
+    }
+}
+
+fn is_in_memory(source: &EmptyDirVolumeSource) -> bool {
+    source.medium.as_deref() == Some("Memory")
+}
+
 /// Makes an emptyDir; one that exists is kept with what is in it, and with the owner and mode that
 /// the Pod may have given it.
-pub fn empty_dir(
-    dir: &Path,
-    volume: &str,
-    source: &EmptyDirVolumeSource,
-    group: Option<u32>,
-) -> Result<(), VolumeError> {
-    let fail = |source| VolumeError::Io { volume: volume.to_owned(), path: dir.to_owned(), source };
-    let mode = if group.is_some() { 0o2777 } else { 0o777 };
-    if source.medium.as_deref() == Some("Memory") {
-        fs::create_dir_all(dir).map_err(fail)?;
-        if is_mount_point(dir).map_err(fail)? {
-            return Ok(());
-        }
-        let limit = source.size_limit.as_ref().and_then(|q| Quantity::parse(&q.0).ok()).map(Quantity::bytes);
-        let size = limit.filter(|b| *b > 0).map(|b| format!(",size={b}")).unwrap_or_default();
-        let gid = group.map(|gid| format!(",gid={gid}")).unwrap_or_default();
-        let options = CString::new(format!("mode={mode:o}{gid}{size}")).map_err(|e| fail(e.into()))?;
-        let flags = MountFlags::NOSUID | MountFlags::NODEV;
-        return rustix::mount::mount("tmpfs", dir, "tmpfs", flags, options.as_c_str()).map_err(|e| fail(e.into()));
+pub fn empty_dir(dir: &Path, volume: &str, source: &EmptyDirVolumeSource, access: Access) -> Result<(), VolumeError> {
+    let made = if is_in_memory(source) { tmpfs(dir, source, access) } else { directory(dir, access) };
+    made.map_err(|source| VolumeError::Io { volume: volume.to_owned(), path: dir.to_owned(), source })
+}
+
+fn tmpfs(dir: &Path, source: &EmptyDirVolumeSource, access: Access) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    if is_mount_point(dir)? {
+        return Ok(());
     }
+    let limit = source.size_limit.as_ref().and_then(|q| Quantity::parse(&q.0).ok()).map(Quantity::bytes);
+    let size = limit.filter(|b| *b > 0).map(|b| format!(",size={b}")).unwrap_or_default();
+    let gid = access.group.map(|gid| format!(",gid={gid}")).unwrap_or_default();
+    let mount = |more: &str| -> io::Result<()> {
+        let options = CString::new(format!("mode={:o}{gid}{size}{more}", access.full_mode()))?;
+        Ok(rustix::mount::mount("tmpfs", dir, "tmpfs", MountFlags::empty(), options.as_c_str())?)
+    };
+    // This option needs Linux 6.4.
+    mount(",noswap").or_else(|_| mount(""))
+}
+
+/// Creates a directory, unless it exists.
+pub fn directory(dir: &Path, access: Access) -> io::Result<()> {
     if dir.exists() {
         return Ok(());
     }
     // It gets its name when it is as it should be. No volume's name has a dot.
     let new = dir.with_extension("new");
-    fs::create_dir_all(&new).map_err(fail)?;
-    if let Some(gid) = group {
-        chown(&new, None, Some(Gid::from_raw(gid))).map_err(|e| fail(e.into()))?;
+    fs::create_dir_all(&new)?;
+    if let Some(gid) = access.group {
+        chown(&new, None, Some(Gid::from_raw(gid)))?;
     }
-    fs::set_permissions(&new, fs::Permissions::from_mode(mode)).map_err(fail)?;
-    fs::rename(&new, dir).map_err(fail)
+    fs::set_permissions(&new, fs::Permissions::from_mode(access.full_mode()))?;
+    fs::rename(&new, dir)
 }
 
 /// Is something mounted on this very folder?
@@ -74,7 +108,8 @@ pub fn host_path(volume: &str, source: &HostPathVolumeSource) -> Result<(), Volu
     match kind {
         "" | "DirectoryOrCreate" if !path.exists() => {
             fs::create_dir_all(path).map_err(fail)?;
-            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).map_err(fail)?;
+            let inherited = fs::metadata(path).map_err(fail)?.mode() & 0o2000;
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755 | inherited)).map_err(fail)?;
         }
         "FileOrCreate" if !path.exists() => {
             fs::OpenOptions::new().create(true).append(true).open(path).map_err(fail)?;
@@ -87,7 +122,7 @@ pub fn host_path(volume: &str, source: &HostPathVolumeSource) -> Result<(), Volu
     let (fits, wanted) = match kind {
         "Directory" | "DirectoryOrCreate" => (is(fs::FileType::is_dir), "directory"),
         "File" | "FileOrCreate" => (is(fs::FileType::is_file), "file"),
-        "Socket" => (is(FileTypeExt::is_socket), "socket"),
+        "Socket" => (is(FileTypeExt::is_socket), "socket file"),
         "CharDevice" => (is(FileTypeExt::is_char_device), "character device"),
         "BlockDevice" => (is(FileTypeExt::is_block_device), "block device"),
         _ => return found.map(drop).map_err(fail),

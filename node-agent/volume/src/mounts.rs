@@ -1,9 +1,12 @@
 //! A container's volumeMounts as mounts of its OCI spec, parents before children.
-use super::{Places, VolumeError, atomic::MountPoints, subpath};
+use super::{Behavior, Places, VolumeError, atomic::MountPoints, local, payload, portability};
+use crate::subpath::{self, OnNode};
 use crate::variables::expand_whole;
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, Volume as PodVolume, VolumeMount};
 use oci_spec::runtime::Mount;
+use std::io;
 use std::path::{Component, Path, PathBuf};
+use trellis_sandbox::mountinfo::MountTable;
 use trellis_shim_protocol::{
     SubPath, defaults,
     volumes::{Volume, Volumes},
@@ -18,6 +21,8 @@ pub struct Mounts {
     pub sub_paths: Vec<SubPath>,
     /// The volume behind each of `mounts`.
     pub volumes: Volumes,
+    /// What a kubelet would refuse.
+    pub warnings: Vec<String>,
 }
 
 /// A mount path as the kubelet reads it: relative to the root, without `.`, `..` and extra slashes.
@@ -55,57 +60,148 @@ pub fn nested_in(pod: &Pod, volume: &str) -> MountPoints {
     nested
 }
 
-/// All mounts of `c`.
-pub fn of(pod: &Pod, c: &Container, places: &Places, env: &[(String, String)]) -> Result<Mounts, VolumeError> {
+/// All mounts of `c`. Creates the missing host paths and subPaths.
+pub fn of(
+    pod: &Pod,
+    c: &Container,
+    places: &Places,
+    env: &[(String, String)],
+    behavior: Behavior,
+) -> Result<Mounts, VolumeError> {
     let volumes = pod.spec.as_ref().and_then(|s| s.volumes.as_deref()).unwrap_or_default();
-    let mut out = Vec::new();
-    let mut sub_paths = Vec::new();
-    let mut named = Volumes::new();
+    let mut resolved: Vec<Resolved<'_>> = Vec::new();
     for m in c.volume_mounts.iter().flatten() {
         let volume = volumes.iter().find(|v| v.name == m.name).ok_or_else(|| VolumeError::Unknown(m.name.clone()))?;
-        let root = places.of(volume);
-        let destination = clean(&m.mount_path);
-        let pod_owned = volume.host_path.is_none() && volume.persistent_volume_claim.is_none() && volume.csi.is_none();
-        named.insert(destination.clone(), Volume::new(&m.name, pod_owned));
-        let sub = match (&m.sub_path_expr, &m.sub_path) {
-            (Some(text), _) if !text.is_empty() => {
-                let lacking = |variable| VolumeError::NoValue { volume: m.name.clone(), variable, expr: text.clone() };
+        let mount = Resolved::new(m, volume, places, env)?;
+        // Of two spellings of one path, the later covers the earlier.
+        resolved.retain(|earlier| earlier.destination != mount.destination);
+        resolved.push(mount);
+    }
+    resolved.sort_by_key(|mount| mount.destination.components().count());
+    let mut all = Mounts { warnings: portability::warnings(&resolved), ..Mounts::default() };
+    for mount in resolved {
+        all.mounts.push(mount.to_oci(places, behavior));
+        all.volumes.insert(mount.destination.clone(), Volume::new(&mount.volume.name, mount.is_pod_owned()));
+        all.sub_paths.extend(mount.sub_path);
+    }
+    Ok(all)
+}
+
+/// A volumeMount, and what it refers to on the node.
+pub(crate) struct Resolved<'a> {
+    pub spec: &'a VolumeMount,
+    pub volume: &'a PodVolume,
+    pub source: PathBuf,
+    pub destination: PathBuf,
+    pub sub_path: Option<SubPath>,
+    pub read_only: bool,
+    /// Why the kubelet would not have found the source.
+    pub problem: Option<&'static str>,
+}
+
+impl<'a> Resolved<'a> {
+    fn new(
+        spec: &'a VolumeMount,
+        volume: &'a PodVolume,
+        places: &Places,
+        env: &[(String, String)],
+    ) -> Result<Self, VolumeError> {
+        let expression = spec.sub_path_expr.as_ref().filter(|text| !text.is_empty());
+        let sub = match expression {
+            Some(text) => {
+                let lacking =
+                    |variable| VolumeError::NoValue { volume: spec.name.clone(), variable, expr: text.clone() };
                 expand_whole(text, env).map_err(lacking)?
             }
-            (_, Some(text)) => text.clone(),
-            _ => String::new(),
+            None => spec.sub_path.clone().unwrap_or_default(),
         };
-        let source = if sub.is_empty() {
-            root
-        } else {
-            // A missing subPath is created, except in an image.
-            let exists = if volume.image.is_some() {
-                trellis_sandbox::subpath::open(&root, Path::new(&sub)).map(drop)
-            } else {
-                Ok(())
-            };
-            let real = exists.and_then(|()| subpath::resolve(&root, &sub)).map_err(|source| VolumeError::SubPath {
-                volume: m.name.clone(),
-                // Unexpanded: a variable may hold a Secret's value.
-                sub_path: m.sub_path_expr.clone().filter(|expr| !expr.is_empty()).unwrap_or_else(|| sub.clone()),
-                source,
-            })?;
-            sub_paths.push(SubPath { destination: destination.clone(), volume: root, path: sub.into() });
-            real
-        };
-        // What the control plane writes is not the container's to change, as in Kubernetes.
-        let payload = volume.config_map.is_some()
-            || volume.secret.is_some()
-            || volume.projected.is_some()
-            || volume.downward_api.is_some();
         let read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|c| c.read_only == Some(true));
         let read_only_source = read_only_claim || volume.csi.as_ref().is_some_and(|c| c.read_only == Some(true));
-        let read_only = payload || volume.image.is_some() || read_only_source || m.read_only == Some(true);
-        let in_run = volume.secret.is_some() || volume.projected.is_some();
-        out.push(mount(&source, &destination.to_string_lossy(), read_only, in_run, m.mount_propagation.as_deref()));
+        // What the control plane writes is not the container's to change, as in Kubernetes.
+        let is_fixed = payload::is_payload(volume) || volume.image.is_some();
+        let mut mount = Self {
+            spec,
+            volume,
+            source: places.of(volume),
+            destination: clean(&spec.mount_path),
+            sub_path: None,
+            read_only: is_fixed || read_only_source || spec.read_only == Some(true),
+            problem: None,
+        };
+        if let Some(host) = &volume.host_path {
+            let may_create = matches!(host.type_.as_deref(), None | Some("" | "DirectoryOrCreate"));
+            if may_create && !mount.source.exists() {
+                mount.problem = (!sub.is_empty()).then_some("a hostPath with a subPath must exist, or have a type");
+                local::host_path(&volume.name, host)?;
+            }
+            // Here, so that /proc/self and /proc/net mean a process of the node.
+            mount.source = mount.source.canonicalize().unwrap_or(mount.source);
+        }
+        if !sub.is_empty() {
+            mount.descend(Path::new(&sub)).map_err(|source| VolumeError::SubPath {
+                volume: spec.name.clone(),
+                // Unexpanded: a variable may hold a Secret's value.
+                sub_path: expression.unwrap_or(&sub).clone(),
+                source,
+            })?;
+        }
+        Ok(mount)
     }
-    out.sort_by_key(|m: &Mount| m.destination().components().count());
-    Ok(Mounts { mounts: out, sub_paths, volumes: named })
+
+    fn descend(&mut self, sub: &Path) -> io::Result<()> {
+        let root = self.source.clone();
+        let mut path = sub.to_owned();
+        match subpath::on_node(&root, sub) {
+            OnNode::Same => {}
+            OnNode::Inside(inside) => path = inside,
+            OnNode::Refused => self.problem = Some("a link in its subPath leads out of the volume"),
+        }
+        // A missing subPath is created, except in an image.
+        if self.volume.image.is_some() {
+            trellis_sandbox::subpath::open(&root, &path)?;
+        }
+        self.source = subpath::resolve(&root, &path)?;
+        self.sub_path = Some(SubPath { destination: self.destination.clone(), volume: root, path });
+        Ok(())
+    }
+
+    pub(crate) fn is_pod_owned(&self) -> bool {
+        self.volume.host_path.is_none() && self.volume.persistent_volume_claim.is_none() && self.volume.csi.is_none()
+    }
+
+    fn to_oci(&self, places: &Places, behavior: Behavior) -> Mount {
+        let wants_recursion = matches!(self.spec.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+        let is_recursive = wants_recursion && self.spec.read_only == Some(true) && behavior == Behavior::Kubelet;
+        let propagation = match self.spec.mount_propagation.as_deref() {
+            Some("HostToContainer") => Some("rslave"),
+            Some("Bidirectional") => Some("rshared"),
+            _ if is_recursive => Some("rprivate"),
+            // Nothing is ever mounted in it, and the shim has less to do.
+            _ if payload::is_payload(self.volume) => None,
+            _ if behavior == Behavior::Level4 || self.holds_other_volumes(places) => Some("rslave"),
+            _ => Some("rprivate"),
+        };
+        // The kubelet leaves out the mounts inside a subPath.
+        let is_shallow = self.sub_path.is_some() && behavior == Behavior::Kubelet;
+        let mut options = vec![if is_shallow { "bind" } else { "rbind" }];
+        options.extend(propagation);
+        options.push(if self.read_only { "ro" } else { "rw" });
+        options.extend(is_recursive.then_some("rro"));
+        // These lie in `/run`, where Debian and Ubuntu let nothing be executed. A container's scripts are.
+        options.extend((self.volume.secret.is_some() || self.volume.projected.is_some()).then_some("rexec"));
+        defaults::mount(&self.destination.to_string_lossy(), "bind", &self.source.to_string_lossy(), &options)
+    }
+
+    /// A private copy of other Pods' mounts would keep their volumes busy after the node has unmounted them.
+    fn holds_other_volumes(&self, places: &Places) -> bool {
+        let holds = |path: &Path| path.starts_with(&self.source);
+        let holds_disk_image = |table: MountTable| {
+            let mut images = table.mounts().filter(|mount| mount.source.to_string_lossy().starts_with("/dev/loop"));
+            images.any(|image| image.mount_point != self.source && holds(&image.mount_point))
+        };
+        self.volume.host_path.is_some()
+            && (holds(&places.disk) || holds(&places.kubelet) || MountTable::own().is_ok_and(holds_disk_image))
+    }
 }
 
 /// Can a file of the agent's be mounted where it should be, given the volume that is mounted above it? What is there
@@ -122,19 +218,6 @@ pub fn has_place(file: &Mount, volumes: &[Mount]) -> bool {
             !read_only && volume.destination() != Path::new("/dev")
         }
     }
-}
-
-/// `in_run`: its source lies in `/run`, where Debian and Ubuntu let nothing be executed. A container's scripts are.
-fn mount(source: &Path, destination: &str, read_only: bool, in_run: bool, propagation: Option<&str>) -> Mount {
-    let propagation = match propagation {
-        Some("HostToContainer") => "rslave",
-        Some("Bidirectional") => "rshared",
-        _ => "rprivate",
-    };
-    let mode = if read_only { "ro" } else { "rw" };
-    let mut options = vec!["rbind", propagation, mode];
-    options.extend(in_run.then_some("rexec"));
-    defaults::mount(destination, "bind", &source.to_string_lossy(), &options)
 }
 
 #[cfg(test)]
@@ -174,7 +257,8 @@ mod tests {
                 {"name": "e", "emptyDir": {}}]}}))
         .unwrap();
         let places = Places { disk: "/disk".into(), memory: "/run/memory".into(), ..Places::default() };
-        let mounts = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[]).unwrap().mounts;
+        let mounts =
+            of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &[], Behavior::Kubelet).unwrap().mounts;
         for m in &mounts {
             let freed = m.options().iter().flatten().any(|o| o == "rexec");
             assert_eq!(freed, m.source().as_ref().unwrap().starts_with("/run"), "{m:?}");
@@ -201,7 +285,9 @@ mod tests {
         .unwrap();
         let places = Places { disk: "/disk".into(), memory: "/run/memory".into(), ..Places::default() };
         let env = [("KEY".to_owned(), "../hidden".to_owned())];
-        let error = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env).unwrap_err().to_string();
+        let error = of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env, Behavior::Kubelet)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("$(KEY)") && !error.contains("hidden"), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use rustix::fs::{
@@ -84,16 +84,23 @@ impl Walk {
         Ok(())
     }
 
-    /// Opens a directory or a regular file. Anything else only gets the group.
+    /// Opens a directory or a regular file. Anything else is changed at once.
     fn open_or_change(&mut self, directory: &OwnedFd, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
         let open = |flags: OFlags| {
             openat2(directory, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_XDEV)
         };
         let handle = open(OFlags::PATH)?;
-        if matches!(FileType::from_raw_mode(fstat(&handle)?.st_mode), FileType::Directory | FileType::RegularFile) {
+        let mode = fstat(&handle)?.st_mode;
+        let kind = FileType::from_raw_mode(mode);
+        if matches!(kind, FileType::Directory | FileType::RegularFile) {
             return open(OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY).map(Some);
         }
         self.tolerate(chownat(&handle, "", None, Some(self.group), AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW));
+        if kind != FileType::Symlink {
+            // fchmod takes no O_PATH descriptor, and opening a device could have effects.
+            let by_descriptor = format!("/proc/self/fd/{}", handle.as_raw_fd());
+            self.tolerate(rustix::fs::chmod(by_descriptor, Mode::from_raw_mode(mode | FILE_BITS)));
+        }
         Ok(None)
     }
 
@@ -122,9 +129,12 @@ mod tests {
         make_private(&file);
         make_private(&outside);
         symlink(&outside, root.join("link")).unwrap();
+        let pipe = root.join("pipe");
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRUSR).unwrap();
         let (group, mode) = (rustix::process::getegid().as_raw(), |path| fs::metadata(path).unwrap().mode() & 0o7777);
         super::apply(&root, group, true).unwrap();
         assert_eq!((mode(&file), mode(&outside), mode(&root) & 0o2770), (0o660, 0o600, 0o2770));
+        assert_eq!(mode(&pipe), 0o660);
         make_private(&file);
         super::apply(&root, group, true).unwrap();
         assert_eq!(mode(&file), 0o600, "OnRootMismatch trusts the root");

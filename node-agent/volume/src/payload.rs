@@ -24,6 +24,19 @@ pub struct File {
 /// Files by path relative to the volume.
 pub type Payload = BTreeMap<String, File>;
 
+/// Whether the agent writes the volume's files from objects of the API.
+pub fn is_payload(volume: &Volume) -> bool {
+    volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.projected.is_some()
+        || volume.downward_api.is_some()
+}
+
+/// Without `.` and extra slashes.
+fn clean(path: &str) -> String {
+    path.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/")
+}
+
 /// What `volume` holds; `None` for volumes that are no payload.
 pub fn of(volume: &Volume, pod: &Pod, refs: &Refs, facts: &Facts) -> Result<Option<Payload>, VolumeError> {
     let name = &volume.name;
@@ -53,7 +66,7 @@ pub fn of(volume: &Volume, pod: &Pod, refs: &Refs, facts: &Facts) -> Result<Opti
                 if let Some(token) = issued.and_then(|all| all.get(&tokens::secret_key(s))) {
                     files.add(&s.path, token.0.clone(), mode)?;
                 }
-            } else {
+            } else if source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some() {
                 return Err(VolumeError::Unsupported(name.clone()));
             }
         }
@@ -69,7 +82,7 @@ pub fn restrict_tokens(payload: &mut Payload, volume: &Volume, pod: &Pod) {
         return;
     };
     for token in tokens_in(volume) {
-        if let Some(file) = payload.get_mut(&token.path) {
+        if let Some(file) = payload.get_mut(&clean(&token.path)) {
             file.mode = 0o600;
             file.owner = token_owner(spec).and_then(|user| u32::try_from(user).ok());
         }
@@ -122,7 +135,7 @@ impl Files<'_> {
         mode: Option<i32>,
         optional: bool,
     ) -> Result<(), VolumeError> {
-        let Some(items) = items else {
+        let Some(items) = items.filter(|items| !items.is_empty()) else {
             for (key, value) in data {
                 self.add(key, value.clone(), mode)?;
             }
@@ -174,16 +187,17 @@ impl Files<'_> {
     }
 
     fn add(&mut self, path: &str, data: Vec<u8>, mode: Option<i32>) -> Result<(), VolumeError> {
-        let bad = path.is_empty()
+        let cleaned = clean(path);
+        let bad = cleaned.is_empty()
             || path.starts_with('/')
-            || path.starts_with("..")
-            || path.split('/').any(|part| part == ".." || part.is_empty() || part == ".")
+            || cleaned.starts_with("..")
+            || path.split('/').any(|part| part == "..")
             || path.contains('\0');
         if bad {
             return Err(VolumeError::Path { volume: self.volume.to_owned(), path: path.to_owned() });
         }
         let mode = u32::try_from(mode.unwrap_or(DEFAULT_MODE)).unwrap_or(0o644) & 0o777;
-        self.out.insert(path.to_owned(), File { data, mode, owner: None });
+        self.out.insert(cleaned, File { data, mode, owner: None });
         Ok(())
     }
 }

@@ -9,11 +9,42 @@ use std::{
 };
 use trellis_sandbox::subpath::{make_folders, open};
 
+/// How the kubelet would treat the links in a subPath. It follows them on the node, and refuses to leave the volume.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum OnNode {
+    /// As [`resolve`] does.
+    Same,
+    /// They lead to this path of the volume, by an absolute link that only the node can follow.
+    Inside(PathBuf),
+    /// They lead out of the volume, or nowhere.
+    Refused,
+}
+
+/// The answer may be out of date at once, so the path still has to be opened with the volume as its root.
+pub(crate) fn on_node(root: &Path, sub: &Path) -> OnNode {
+    let Ok(base) = fs::canonicalize(root) else { return OnNode::Same };
+    if !is_descending(sub) {
+        return OnNode::Same;
+    }
+    let existing = sub.ancestors().find(|part| base.join(part).symlink_metadata().is_ok());
+    let Some(existing) = existing else { return OnNode::Same };
+    let real = fs::canonicalize(base.join(existing)).ok();
+    match real.as_ref().and_then(|real| real.strip_prefix(&base).ok()) {
+        None => OnNode::Refused,
+        Some(_) if open(root, &Path::new(".").join(existing)).is_ok() => OnNode::Same,
+        Some(inside) => OnNode::Inside(Path::new(".").join(inside).join(sub.strip_prefix(existing).unwrap_or(sub))),
+    }
+}
+
+fn is_descending(sub: &Path) -> bool {
+    sub.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
 /// The real path of `sub` in `root`. Missing folders are made with the mode of the volume itself, as Kubernetes
 /// does it: who may write to an emptyDir may write to a part of it, root or not.
-pub fn resolve(root: &Path, sub: &str) -> io::Result<PathBuf> {
-    let sub = Path::new(sub);
-    if sub.components().any(|c| !matches!(c, Component::Normal(_) | Component::CurDir)) {
+pub fn resolve(root: &Path, sub: impl AsRef<Path>) -> io::Result<PathBuf> {
+    let sub = sub.as_ref();
+    if !is_descending(sub) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "must be relative and must not contain \"..\""));
     }
     let found = match open(root, sub) {

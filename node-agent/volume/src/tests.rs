@@ -70,7 +70,7 @@ fn a_sub_path_of_a_variable_without_a_value_mounts_nothing() {
     let places = Places { disk: dir.path().into(), memory: dir.path().into(), ..Places::default() };
     let mounted = |env: &[(&str, &str)]| {
         let env: Vec<_> = env.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
-        mounts::of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env)
+        mounts::of(&pod, &pod.spec.as_ref().unwrap().containers[0], &places, &env, Behavior::Kubelet)
     };
     assert!(mounted(&[("TENANT", "one")]).unwrap().mounts[0].source().as_ref().unwrap().ends_with("one"));
     for env in [&[("TENANT", "")][..], &[]] {
@@ -193,21 +193,22 @@ fn host_paths_are_checked_by_type() {
 fn empty_dirs_on_disk_and_in_memory_come_and_go() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = dir.path().join("volumes");
-    local::empty_dir(&volumes.join("disk"), "disk", &EmptyDirVolumeSource::default(), None).unwrap();
+    let open = local::Access { mode: 0o777, group: None };
+    local::empty_dir(&volumes.join("disk"), "disk", &EmptyDirVolumeSource::default(), open).unwrap();
     let mode = |name: &str| fs::metadata(volumes.join(name)).unwrap().permissions().mode() & 0o7777;
     assert_eq!(mode("disk"), 0o777);
     // What the Pod made of it stays when the agent comes back.
     fs::set_permissions(volumes.join("disk"), fs::Permissions::from_mode(0o1700)).unwrap();
-    local::empty_dir(&volumes.join("disk"), "disk", &EmptyDirVolumeSource::default(), None).unwrap();
+    local::empty_dir(&volumes.join("disk"), "disk", &EmptyDirVolumeSource::default(), open).unwrap();
     assert_eq!(mode("disk"), 0o1700);
     let memory = EmptyDirVolumeSource { medium: Some("Memory".into()), size_limit: None };
-    match local::empty_dir(&volumes.join("mem"), "mem", &memory, None) {
+    match local::empty_dir(&volumes.join("mem"), "mem", &memory, open) {
         Ok(()) => {
             assert!(local::is_mount_point(&volumes.join("mem")).unwrap());
             assert_eq!(mode("mem"), 0o777);
             fs::write(volumes.join("mem/x"), "x").unwrap();
             fs::set_permissions(volumes.join("mem"), fs::Permissions::from_mode(0o750)).unwrap();
-            local::empty_dir(&volumes.join("mem"), "mem", &memory, None).unwrap();
+            local::empty_dir(&volumes.join("mem"), "mem", &memory, open).unwrap();
             assert_eq!(mode("mem"), 0o750);
             assert!(volumes.join("mem/x").exists(), "kept over the agent's restart");
         }

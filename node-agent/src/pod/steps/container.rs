@@ -143,10 +143,13 @@ pub async fn start(
     target: Option<String>,
 ) -> Event {
     let container = c.name.clone();
+    if let Err(error) = super::late_volumes::wait_for(&step, c).await {
+        return Event::ConfigFailed { container, attempt, message: error.to_string() };
+    }
     if let Err(error) = volumes::check_restores(&step).await {
         return Event::ConfigFailed { container, attempt, message: error.to_string() };
     }
-    if let Err(message) = volumes::check_csi(&step).await {
+    if let Err(message) = volumes::check_csi(&step, c).await {
         return Event::ConfigFailed { container, attempt, message };
     }
     if let Err(message) = super::fence::renew(&step).await {
@@ -235,7 +238,11 @@ fn build(
     let own = step.dir.containers().join(id);
     let mut all = files(step, c, &own).map_err(|e| format!("{}: {e}", own.display()))?;
     step.ctx.kubelet.refresh(step.uid());
-    let volumes = mounts::of(&step.pod, c, &volumes::places(step), &env).map_err(|e| e.to_string())?;
+    let volumes =
+        mounts::of(&step.pod, c, &volumes::places(step), &env, volumes::behavior(step)).map_err(|e| e.to_string())?;
+    for warning in volumes.warnings {
+        step.warn_not_portable(Some(&c.name), warning);
+    }
     all.retain(|file| mounts::has_place(file, &volumes.mounts));
     all.extend(volumes.mounts);
     // A volume on /etc/hosts or the like is what the Pod wants there.
@@ -269,7 +276,7 @@ fn build(
     if let Some(process) = spec.process_mut() {
         process.set_apparmor_profile(apparmor::profile(&step.pod, c)?);
     }
-    let writable = spec::image_volumes(&image.config, &spec);
+    let mut writable = spec::image_volumes(&image.config, &spec);
     let (upper, work) = (own.join("upper"), own.join("work"));
     let signal = image.config.config().as_ref().and_then(|config| config.stop_signal().as_deref());
     image.lend(&upper).map_err(|e| e.to_string())?;
@@ -280,6 +287,9 @@ fn build(
             "Kubernetes would not run the command, a script without a #! line".into(),
         );
     }
+    let declared = super::image_volumes::add_declared(step, c, image, &upper, &mut spec);
+    writable.retain(|path| declared.in_root.contains(path));
+    let layout = layout.map(|layout| layout.with_image_volumes(&declared.mounts));
     step.record(&c.name, |history| history.layout = layout.map(Arc::new));
     Ok(CreateContainer {
         id: id.to_owned(),

@@ -1,8 +1,10 @@
-//! Pulls and mounts a Pod's image volumes. This precedes the sandbox, whose shim inherits the mounts.
+//! Volumes that come from images: a Pod's `image` volumes, and the `VOLUME`s of a container's own image.
 use super::{Step, container::pull_credentials, volumes::places};
+use crate::volume::declared::{self, Declared};
 use crate::{image, pod::backoff::Backoff, volume};
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource};
-use std::sync::Arc;
+use oci_spec::runtime::Spec;
+use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 use trellis_image::{Image, PullPolicy};
 
@@ -37,6 +39,32 @@ pub async fn mount_all(step: &Step, mut retry: watch::Receiver<()>) -> Result<()
         mounted.map_err(|e| failed(e.to_string()))?.map_err(|e| failed(e.to_string()))?;
     }
     Ok(())
+}
+
+/// Copies the image's `VOLUME`s and adds their mounts to the spec. They lie beside `upper`, the container's writable
+/// layer after [`Image::lend`]. Blocks.
+pub(super) fn add_declared(step: &Step, c: &Container, image: &Image, upper: &Path, spec: &mut Spec) -> Declared {
+    let mut paths = image.config.config().as_ref().and_then(|config| config.volumes().clone()).unwrap_or_default();
+    let own = upper.parent().filter(|_| !paths.is_empty() && !step.has_level_4_behavior());
+    let Some(dir) = own else {
+        return Declared {
+            in_root: paths.iter().map(|path| Path::new("/").join(path)).collect(),
+            ..Declared::default()
+        };
+    };
+    paths.sort();
+    let lent = upper.exists().then(|| upper.to_owned());
+    let layers: Vec<_> = lent.into_iter().chain(image.stack()).collect();
+    let all = spec.mounts_mut().get_or_insert_default();
+    let binds = all.iter().filter(|mount| mount.typ().as_deref() == Some("bind"));
+    let mounted: Vec<_> = binds.map(|mount| mount.destination().clone()).collect();
+    let declared = declared::create(declared::Request { paths: &paths, layers: &layers, mounted: &mounted, dir });
+    // First, so that they cover no other mount.
+    all.splice(0..0, declared.mounts.iter().cloned());
+    for warning in &declared.warnings {
+        step.note(true, "ImageVolumeIgnored", warning.clone(), Some(&c.name));
+    }
+    declared
 }
 
 async fn pull(step: &Step, source: &ImageVolumeSource) -> Result<Arc<Image>, String> {

@@ -6,6 +6,7 @@ mod expose;
 pub mod fence;
 pub mod foreign;
 pub mod image_volumes;
+pub(crate) mod late_volumes;
 pub mod probe;
 pub mod sandbox;
 pub mod volumes;
@@ -57,6 +58,8 @@ pub struct Step {
     pub(crate) is_legacy: bool,
     /// An agent of 0.4.0 or earlier started the Pod.
     pub(crate) predates_level_5: bool,
+    /// The [`late_volumes`] that are ready.
+    pub(crate) late_volumes: tokio::sync::watch::Sender<BTreeSet<String>>,
     /// Its worker.
     pub tx: Mailbox,
 }

@@ -1,5 +1,5 @@
 //! Making a Pod's volumes ready, and keeping what they show of ConfigMaps, Secrets, tokens and the Pod fresh.
-use super::{Step, expose};
+use super::{Step, expose, image_volumes};
 use crate::{
     api::{
         keys::Projected,
@@ -11,11 +11,14 @@ use crate::{
         resources,
     },
     volume::{
-        self, Places, VolumeError, atomic, local, mounts, payload,
+        self, Behavior, Places, VolumeError, atomic,
+        local::{self, Access},
+        mounts, payload,
         persistent::{MountError, Resolver},
+        used,
     },
 };
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Volume};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, ResourceRequirements, Volume};
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_model::service_account::{ROOT_CA_CONFIG_MAP, ROOT_CA_KEY, token_owner};
@@ -26,6 +29,8 @@ const AGAIN: Duration = Duration::from_secs(60);
 /// What a Pod's volumes are made of.
 #[derive(Debug)]
 pub struct Sources {
+    /// The volumes.
+    names: BTreeSet<String>,
     held: Held,
     tokens: Tokens,
     /// What the volumes show; `None` if that is not known. A rotation waits until it is dropped.
@@ -55,10 +60,18 @@ async fn cached_tokens(step: &Step) -> Tokens {
     Tokens::cached(step.ctx.conn.clone(), Arc::clone(step.ctx.refs.kept()), Arc::clone(&step.pod)).await
 }
 
-/// Makes all volumes ready; what it answers is to be held for [`keep_sources_fresh`].
-pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
+/// The step for a Pod that has only these volumes.
+fn narrowed(step: &Step, names: &BTreeSet<String>) -> Step {
+    Step { pod: used::only(&step.pod, names), ..step.clone() }
+}
+
+/// Sets up the named volumes. The result is for [`keep_sources_fresh`], and `retry` for [`image_volumes::mount_all`].
+pub async fn prepare(whole: &Step, names: BTreeSet<String>, retry: watch::Receiver<()>) -> Result<Sources, String> {
+    let step = &narrowed(whole, &names);
+    image_volumes::mount_all(step, retry).await?;
     let mut held = step.ctx.refs.hold(step.namespace(), volume::references(&step.pod));
-    let mut tokens = cached_tokens(step).await;
+    // The disk cache has one entry for all of a Pod's tokens.
+    let mut tokens = cached_tokens(if tokens::are_needed(&step.pod) { whole } else { step }).await;
     let projected = Arc::clone(&step.ctx.projected.borrow());
     renew(step, &mut tokens).await;
     let refs = with_tokens(held.get().await?, step, &tokens, &projected);
@@ -76,7 +89,7 @@ pub async fn prepare_sources(step: &Step) -> Result<Sources, String> {
     let done = tokio::task::spawn_blocking(move || make_all(&copy, &refs));
     done.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
     let is_exposed = expose::begin(step).await;
-    Ok(Sources { held, tokens, shown: tokens_needed.then_some(projected), is_exposed })
+    Ok(Sources { names, held, tokens, shown: tokens_needed.then_some(projected), is_exposed })
 }
 
 fn resolver<'a>(step: &'a Step, links: &'a Path) -> Resolver<'a> {
@@ -89,8 +102,10 @@ pub(super) async fn check_restores(step: &Step) -> Result<(), MountError> {
 }
 
 /// Mounts the CSI volumes again that are not mounted any more, so that no container starts on an empty directory.
-pub async fn check_csi(step: &Step) -> Result<(), String> {
-    mount_csi(step, &step.ctx.csi.volumes_of(step.uid())).await
+pub async fn check_csi(step: &Step, container: &Container) -> Result<(), String> {
+    let mut names = used::at_start(&step.pod);
+    names.extend(used::by_container(container).cloned());
+    mount_csi(&narrowed(step, &names), &step.ctx.csi.volumes_of(step.uid())).await
 }
 
 /// Mounts the Pod's inline CSI volumes and those in `names`.
@@ -109,13 +124,14 @@ async fn mount_csi(step: &Step, names: &BTreeSet<String>) -> Result<(), String> 
 
 /// Rewrites what changed and maintains CSI volumes, as long as it is polled; `object` has the Pod as it is now.
 pub async fn keep_sources_fresh(step: Step, sources: Sources, object: watch::Receiver<Arc<Pod>>) {
+    let step = narrowed(&step, &sources.names);
     let record = |note| step.ctx.recorder.note(&step.pod, note);
     let exposing = expose::maintain(&step, sources.is_exposed);
     tokio::join!(exposing, step.ctx.csi.maintain(&step.pod, &record), rewrite_on_change(step.clone(), sources, object));
 }
 
 async fn rewrite_on_change(mut step: Step, sources: Sources, mut object: watch::Receiver<Arc<Pod>>) {
-    let Sources { mut held, mut tokens, mut shown, .. } = sources;
+    let Sources { names, mut held, mut tokens, mut shown, .. } = sources;
     if held.is_empty() && !volume::show_pod(&step.pod) && !tokens::are_needed(&step.pod) {
         return;
     }
@@ -150,7 +166,7 @@ async fn rewrite_on_change(mut step: Step, sources: Sources, mut object: watch::
         };
         let Some(refs) = refs else { return };
         let refs = with_tokens(refs, &step, &tokens, &wanted);
-        let copy = step.clone();
+        let copy = narrowed(&step, &names);
         let done = tokio::task::spawn_blocking(move || refresh(&copy, &refs)).await;
         let errors = done.unwrap_or_default();
         failed = !errors.is_empty();
@@ -181,6 +197,7 @@ async fn changed(pod: &mut Arc<Pod>, held: &mut Held, object: &mut watch::Receiv
         old.metadata.labels != new.metadata.labels
             || old.metadata.annotations != new.metadata.annotations
             || owner(&old) != owner(new)
+            || (volume::show_pod(&old) && !container_resources(&old).eq(container_resources(new)))
     };
     tokio::select! {
         refs = held.changed() => refs,
@@ -191,10 +208,21 @@ async fn changed(pod: &mut Arc<Pod>, held: &mut Held, object: &mut watch::Receiv
     }
 }
 
+/// They change when the Pod is resized.
+fn container_resources(pod: &Pod) -> impl Iterator<Item = &Option<ResourceRequirements>> {
+    let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
+    containers.map(|container| &container.resources)
+}
+
+pub(super) fn behavior(step: &Step) -> Behavior {
+    if step.has_level_4_behavior() { Behavior::Level4 } else { Behavior::Kubelet }
+}
+
 /// Where this Pod's volumes lie.
 pub fn places(step: &Step) -> Places {
     let memory = volume::memory_dir(&step.ctx.run_dir, step.uid());
-    Places { disk: step.dir.volumes(), memory, published: step.ctx.csi.paths(step.uid()) }
+    let kubelet = step.ctx.kubelet.root().to_owned();
+    Places { disk: step.dir.volumes(), memory, published: step.ctx.csi.paths(step.uid()), kubelet }
 }
 
 /// What all volumes of a Pod are written with.
@@ -203,14 +231,11 @@ struct Writer<'a> {
     refs: &'a Refs,
     facts: Facts,
     places: Places,
-    group: Option<u32>,
 }
 
 impl<'a> Writer<'a> {
     fn new(step: &'a Step, refs: &'a Refs) -> Self {
-        let security = step.pod.spec.as_ref().and_then(|s| s.security_context.as_ref());
-        let group = security.and_then(|c| c.fs_group).and_then(|g| u32::try_from(g).ok());
-        Self { step, refs, facts: step.ctx.facts(&step.pod_ips()), places: places(step), group }
+        Self { step, refs, facts: step.ctx.facts(&step.pod_ips()), places: places(step) }
     }
 
     /// Writes what a volume shows of objects; answers whether it is of that kind.
@@ -221,7 +246,9 @@ impl<'a> Writer<'a> {
         }
         let path = self.places.of(v);
         let failed = |source| VolumeError::Io { volume: v.name.clone(), path: path.clone(), source };
-        atomic::write(&path, &content, self.group, &mounts::nested_in(&self.step.pod, &v.name)).map_err(failed)?;
+        let access = Access::of(v, &self.step.pod, behavior(self.step));
+        local::directory(&path, access).map_err(failed)?;
+        atomic::write(&path, &content, access.group, &mounts::nested_in(&self.step.pod, &v.name)).map_err(failed)?;
         Ok(true)
     }
 }
@@ -231,18 +258,23 @@ fn make_all(step: &Step, refs: &Refs) -> Result<(), VolumeError> {
     private(&writer.places.memory);
     let limit = resources::pod_cgroup(&step.pod).memory_bytes.and_then(|bytes| i64::try_from(bytes).ok());
     let memory_bytes = limit.unwrap_or(i64::MAX).min(writer.facts.allocatable_memory_bytes);
-    for v in step.pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()) {
-        if writer.payload(v)? {
-            continue;
-        } else if let Some(source) = &v.empty_dir {
-            local::empty_dir(&writer.places.of(v), &v.name, &local::capped(source, memory_bytes), writer.group)?;
-        } else if let Some(source) = &v.host_path {
-            local::host_path(&v.name, source)?;
-        } else if v.persistent_volume_claim.is_none() && v.ephemeral.is_none() && v.image.is_none() && v.csi.is_none() {
-            return Err(VolumeError::Unsupported(v.name.clone()));
+    let make = |v: &Volume| match v {
+        _ if writer.payload(v)? => Ok(()),
+        Volume { empty_dir: Some(source), .. } => {
+            let source = local::capped(source, memory_bytes);
+            local::empty_dir(&writer.places.of(v), &v.name, &source, Access::of(v, &step.pod, behavior(step)))
         }
-    }
-    Ok(())
+        // Without a type it is created only for a container's start: an init container may put a file there.
+        Volume { host_path: Some(source), .. } if source.type_.as_deref().is_none_or(str::is_empty) => Ok(()),
+        Volume { host_path: Some(source), .. } => local::host_path(&v.name, source),
+        Volume { persistent_volume_claim: None, ephemeral: None, image: None, csi: None, .. } => {
+            Err(VolumeError::Unsupported(v.name.clone()))
+        }
+        _ => Ok(()),
+    };
+    // One that fails does not hold up the others.
+    let results: Vec<_> = step.pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()).map(make).collect();
+    results.into_iter().collect()
 }
 
 /// The folder of all Pods' secrets is root's alone.
@@ -283,5 +315,17 @@ mod tests {
             assert_eq!(news.is_some(), follows, "{new:?}");
             assert_eq!(shown == new, follows);
         }
+    }
+
+    #[tokio::test]
+    async fn a_downward_api_volume_follows_a_resize() {
+        let sized = |memory: &str| -> Arc<Pod> {
+            let container = json!({"name": "c", "resources": {"limits": {"memory": memory}}});
+            let spec = json!({"containers": [container], "volumes": [{"name": "v", "downwardAPI": {}}]});
+            Arc::new(serde_json::from_value(json!({"spec": spec})).unwrap())
+        };
+        let (_tx, mut object) = watch::channel(sized("2Gi"));
+        let (mut shown, mut held) = (sized("1Gi"), Held::default());
+        assert!(futures::FutureExt::now_or_never(changed(&mut shown, &mut held, &mut object)).is_some());
     }
 }

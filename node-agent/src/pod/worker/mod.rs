@@ -57,6 +57,7 @@ pub struct Worker {
     limits: limits::LiveLimits,
     /// Sending retries failed pulls of image volumes at once; dropping it cancels them.
     volume_pulls: Option<watch::Sender<()>>,
+    late_volumes: watch::Sender<std::collections::BTreeSet<String>>,
     /// The object for whoever keeps volumes fresh: they may show its labels and annotations.
     object: watch::Sender<Arc<Pod>>,
     images: HashMap<String, Arc<Image>>,

@@ -69,6 +69,7 @@ impl Worker {
             addresses: self.machine.addresses.clone(),
             is_legacy: self.machine.is_legacy,
             predates_level_5: self.machine.predates_level_5,
+            late_volumes: self.late_volumes.clone(),
             tx: self.tx.clone(),
         }
     }
@@ -95,14 +96,11 @@ impl Worker {
         self.volume_pulls = Some(pulls);
         // Stays as long as the Pod does where its content may change.
         self.refresher = Some(self.tasks.spawn(async move {
-            let prepared = match steps::image_volumes::mount_all(&snapshot, retry).await {
-                Ok(()) => volumes::prepare_sources(&snapshot).await,
-                Err(message) => Err(message),
-            };
-            match prepared {
+            match volumes::prepare(&snapshot, crate::volume::used::at_start(&snapshot.pod), retry.clone()).await {
                 Ok(sources) => {
                     drop(tx.send(Message::Event(Event::VolumesReady)).await);
-                    volumes::keep_sources_fresh(snapshot, sources, object).await;
+                    let late = steps::late_volumes::maintain(snapshot.clone(), object.clone(), retry);
+                    tokio::join!(volumes::keep_sources_fresh(snapshot, sources, object), late);
                 }
                 Err(message) => drop(tx.send(Message::Event(Event::VolumesFailed { message })).await),
             }

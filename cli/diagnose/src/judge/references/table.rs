@@ -7,6 +7,7 @@ use trellis_model::k8s_openapi::api::rbac::v1::{RoleRef, Subject};
 use trellis_model::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::{AnyObject, Resource, storage};
 
+use crate::judge::mounts::is_mounted;
 use crate::object::{Parts, containers, items, text};
 
 /// What cannot happen without the target.
@@ -129,7 +130,9 @@ pub(crate) fn of_pod(spec: &PodSpec, need: Need) -> Vec<Reference<'_>> {
         table.add("imagePullSecrets", Resource::Secret, &secret.name).need = Need::PullImage;
     }
     containers(spec).for_each(|container| table.variables(container));
-    items(&spec.volumes).for_each(|volume| table.volume(volume));
+    // The scheduler waits for every claim, but the node sets up only what is mounted.
+    let is_needed = |volume: &&Volume| need == Need::SchedulePod || is_mounted(spec, &volume.name);
+    items(&spec.volumes).filter(is_needed).for_each(|volume| table.volume(volume));
     table.0.retain(|reference| reference.need == need);
     table.finish()
 }

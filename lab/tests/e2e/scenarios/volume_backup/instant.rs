@@ -124,7 +124,8 @@ pub(super) fn without_room(_: &mut Cluster) -> Outcome {
     let (mut killed, _) = frozen_backup(&[]);
     let late = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "late"}, "spec": {
         "terminationGracePeriodSeconds": 0, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "b"}}],
-        "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sleep", "3600"]}]}});
+        "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sleep", "3600"],
+            "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}});
     replicas.0.apply("late.json", &late.to_string());
     until("why to name the transfer", || {
         let why = replicas.0.trellis(&["why", "pod/late"]).stdout;

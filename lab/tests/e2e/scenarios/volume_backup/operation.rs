@@ -122,7 +122,8 @@ pub fn dead_node(_: &mut Cluster) -> Outcome {
     let cluster = &lab_with_backup("1", "2", ["n1", "n2"]);
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "host"}, "spec": {"hostNetwork": true,
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "a"}}],
-        "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", SCRIPT]}]}});
+        "containers": [{"name": "main", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", SCRIPT],
+            "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}});
     cluster.apply("host.json", &pod.to_string());
     shell(cluster, "host", "true");
     std::fs::remove_file(backup_file(cluster)).unwrap();

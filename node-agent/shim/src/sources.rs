@@ -1,0 +1,101 @@
+//! Takes the sources of a container's volumes from the node's mount namespace.
+//!
+//! The shim's own namespace would not do: it has the Pod's `/proc` and rebased cgroup hierarchies, and on a node without
+//! shared mounts it lacks what was mounted after the sandbox. Each source is cloned and attached in the bundle, in a
+//! namespace that ends with the helper, and libcontainer mounts it from there. That also sets its propagation, which
+//! libcontainer ignores, and pins a subPath, whose name a running container could exchange for a link.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use libcontainer::oci_spec::runtime::{Mount, Spec};
+use nix::sched::{CloneFlags, setns, unshare};
+use rustix::fs::{CWD, FileType};
+use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
+use trellis_sandbox::{mounts, subpath};
+use trellis_shim_protocol::SubPath;
+use trellis_shim_protocol::volumes::{self, Volumes};
+
+use crate::mount_points::failure;
+
+const CLONE: OpenTreeFlags =
+    OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC).union(OpenTreeFlags::AT_RECURSIVE);
+
+/// The calling process's mount namespace.
+pub fn own_namespace() -> io::Result<OwnedFd> {
+    File::open("/proc/self/ns/mnt").map(OwnedFd::from)
+}
+
+/// Attaches the sources below `dir`, and points the spec's mounts there. Only for a helper: it changes the process's
+/// mount namespace.
+///
+/// # Errors
+/// A message that names the volume and its mount path.
+pub fn stage(spec: &mut Spec, sub_paths: &[SubPath], node: &OwnedFd, dir: &Path) -> Result<(), String> {
+    let volumes = volumes::of(spec);
+    let sub_path_of = |mount: &Mount| sub_paths.iter().find(|sub| sub.destination == *mount.destination());
+    let mut staged: Vec<&mut Mount> = spec.mounts_mut().iter_mut().flatten().collect();
+    staged.retain(|mount| sub_path_of(mount).is_some() || may_hold_mounts(mount, &volumes));
+    if staged.is_empty() {
+        return Ok(());
+    }
+    let shim = own_namespace().map_err(|e| format!("cannot open the Pod's mount namespace: {e}"))?;
+    enter_copy(node).map_err(|e| format!("cannot enter the node's mount namespace: {e}"))?;
+    let mut trees = Vec::new();
+    for mount in &staged {
+        let tree = clone_source(mount, sub_path_of(mount));
+        trees.push(tree.map_err(|why| failure(&volumes, mount.destination(), &why))?);
+    }
+    enter_copy(&shim).map_err(|e| format!("cannot enter the Pod's mount namespace: {e}"))?;
+    fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    for (number, (mount, tree)) in staged.into_iter().zip(trees).enumerate() {
+        let target = dir.join(number.to_string());
+        let attached = attach(&tree, &target, has_option(mount, "rprivate"));
+        attached.map_err(|e| failure(&volumes, mount.destination(), &e.to_string()))?;
+        mount.set_source(Some(target));
+    }
+    Ok(())
+}
+
+/// The agent names no propagation for a volume that has only its own files, such as nearly every Pod's token.
+fn may_hold_mounts(mount: &Mount, volumes: &Volumes) -> bool {
+    volumes.contains_key(mount.destination()) && ["rprivate", "rslave", "rshared"].iter().any(|o| has_option(mount, o))
+}
+
+fn has_option(mount: &Mount, option: &str) -> bool {
+    mount.options().iter().flatten().any(|own| own == option)
+}
+
+/// Every mount of the copy is a slave, and so are its clones: no mount or unmount in them reaches the original.
+fn enter_copy(namespace: &OwnedFd) -> io::Result<()> {
+    setns(namespace, CloneFlags::CLONE_NEWNS)?;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mounts::all_downstream().map_err(|error| error.source)
+}
+
+fn clone_source(mount: &Mount, sub_path: Option<&SubPath>) -> Result<OwnedFd, String> {
+    let Some(sub) = sub_path else {
+        let source = mount.source().clone().unwrap_or_default();
+        let tree = rustix::mount::open_tree(CWD, &source, CLONE);
+        return tree.map_err(|e| format!("{}: {}", source.display(), io::Error::from(e)));
+    };
+    let tree = subpath::open(&sub.volume, &Path::new(".").join(&sub.path))
+        .and_then(|part| Ok(rustix::mount::open_tree(&part, "", CLONE | OpenTreeFlags::AT_EMPTY_PATH)?));
+    // Without the path itself: subPathExpr may have put a Secret's value in it.
+    tree.map_err(|e| format!("cannot open its subPath: {e}"))
+}
+
+fn attach(tree: &OwnedFd, target: &Path, is_private: bool) -> io::Result<()> {
+    if FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode) == FileType::Directory {
+        fs::create_dir(target)?;
+    } else {
+        File::create_new(target)?;
+    }
+    rustix::mount::move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    if is_private {
+        rustix::mount::mount_change(target, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    }
+    Ok(())
+}
