@@ -9,7 +9,7 @@ use std::{
 use sha2::{Digest, Sha256};
 
 use crate::{
-    ImageError,
+    ImageError, pipe,
     unpack::{self, Limits, UnpackError},
 };
 
@@ -49,7 +49,9 @@ fn run(blob: impl Read, into: &Path, limits: &Limits) -> Result<Unpacked, Unpack
     let mut compressed = Hashing::new(blob);
     let (_, decoder) = decompress(&mut compressed).map_err(UnpackError::Stream)?;
     let mut reader = Bounded { inner: decoder, hash: Sha256::new(), out: 0, limits };
-    let implied = unpack::unpack(BufReader::with_capacity(BUFFER_BYTES, &mut reader), &root.into(), limits)?;
+    // Inflating and hashing take about as long as creating the files.
+    let unpacked = pipe::overlap(&mut reader, |tar| unpack::unpack(tar, &root.into(), limits));
+    let implied = unpacked.map_err(|e| reader.explain(e))??;
     // Padding behind the archive's end belongs to the diff id.
     io::copy(&mut reader, &mut io::sink()).map_err(|e| reader.explain(e))?;
     let (diff_id, bytes) = (digest(reader.hash.clone()), reader.out);

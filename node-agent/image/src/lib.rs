@@ -24,6 +24,7 @@ mod lent;
 mod manifest;
 mod members;
 mod name;
+mod pipe;
 mod platform;
 mod pull;
 mod rate_limit;

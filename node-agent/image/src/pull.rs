@@ -306,7 +306,7 @@ impl Pull<'_> {
         for (descriptor, diff_id) in manifest.layers.iter().zip(diff_ids) {
             layers.push(self.layer(remote, descriptor, diff_id, Arc::clone(&progress)));
         }
-        stream::iter(layers).buffered(LAYERS_AT_ONCE).try_collect().await
+        stream::iter(layers).buffer_unordered(LAYERS_AT_ONCE).try_collect().await
     }
 
     async fn layer(

@@ -31,8 +31,8 @@ pub fn policy(c: &Container) -> PullPolicy {
 
 /// A member of a Docker configuration. The kubelet matches keys in any case, and takes the last.
 fn member<'a>(object: &'a Value, key: &str) -> &'a Value {
-    let members = object.as_object().into_iter().flatten();
-    let found = members.filter(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null()).next_back();
+    let mut members = object.as_object().into_iter().flatten();
+    let found = members.rfind(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null());
     found.map_or(&Value::Null, |(_, value)| value)
 }
 

@@ -156,7 +156,7 @@ pub fn unpack(reader: impl Read, root: &OwnedFd, limits: &Limits) -> Result<Vec<
     let mut members = Members::new(reader, limits.extension_bytes);
     let mut tree = Tree::new(root, limits);
     let mut count = 0_u64;
-    while let Some(member) = members.next().map_err(unwrapped)? {
+    while let Some(member) = members.next()? {
         count += 1;
         if count > limits.entries {
             return Err(UnpackError::TooMany { entry: shown(&member.path), what: "entries", limit: limits.entries });
@@ -166,21 +166,6 @@ pub fn unpack(reader: impl Read, root: &OwnedFd, limits: &Limits) -> Result<Vec<
         }
     }
     tree.finish()
-}
-
-/// A limit that a wrapped reader hit arrives dressed as an I/O error.
-fn stream(error: io::Error) -> UnpackError {
-    match error.get_ref().and_then(|inner| inner.downcast_ref::<UnpackError>()) {
-        Some(UnpackError::TooLarge { limit_bytes }) => UnpackError::TooLarge { limit_bytes: *limit_bytes },
-        _ => UnpackError::Stream(error),
-    }
-}
-
-fn unwrapped(error: UnpackError) -> UnpackError {
-    match error {
-        UnpackError::Stream(error) => stream(error),
-        other => other,
-    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ use super::{
     attributes::times,
     entry::{Entry, Kind, path_too_long},
     paths::{RESOLVE, open_directory, remove_all, resolve},
-    stream,
 };
 use crate::members::SparseMap;
 
@@ -199,7 +198,7 @@ impl<'a> Tree<'a> {
             let end = start + length;
             for offset in (*start..end).step_by(COPY_BUFFER_BYTES) {
                 let chunk = &mut self.buffer[..(end - offset).min(COPY_BUFFER_BYTES as u64) as usize];
-                content.read_exact(chunk).map_err(stream)?;
+                content.read_exact(chunk).map_err(UnpackError::Stream)?;
                 file.write_all_at(chunk, offset).map_err(failed)?;
             }
         }
