@@ -132,6 +132,7 @@ test-node-parity: ## Compare Pods with those of a real kubelet and containerd (S
 	@scripts/need test-node-parity
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@$(ROOT) tests/node-parity/run $(TARGET)/debug $(if $(CACHE),--cache $(CACHE)) $(if $(SCENARIO),"$(SCENARIO)")
+	@$(if $(SCENARIO),,$(ROOT) tests/node-parity/layers/run $(TARGET)/debug)
 
 test-conformance: ## Run Kubernetes' conformance suite (E2E_TEST=, E2E_IMAGES=, FOCUS=; see docs/testing.md)
 	@scripts/need build
