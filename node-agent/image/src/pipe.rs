@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, Cursor, Read},
-    sync::mpsc::{Receiver, sync_channel},
+    sync::mpsc::{Receiver, Sender, channel, sync_channel},
     thread,
 };
 
@@ -13,12 +13,15 @@ const CHUNKS_QUEUED: usize = 4;
 /// The consumer's end.
 pub(crate) struct Pipe {
     chunks: Receiver<Vec<u8>>,
+    /// Returns chunks for reuse, because new ones of this size cost page faults.
+    spent: Sender<Vec<u8>>,
     current: Cursor<Vec<u8>>,
 }
 
 impl Read for Pipe {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.current.position() == self.current.get_ref().len() as u64 {
+            drop(self.spent.send(std::mem::take(&mut self.current).into_inner()));
             self.current = Cursor::new(self.chunks.recv().unwrap_or_default());
         }
         self.current.read(buffer)
@@ -29,11 +32,13 @@ impl Read for Pipe {
 /// the end to `consume`, and is returned instead of its result.
 pub(crate) fn overlap<T: Send>(source: &mut impl Read, consume: impl FnOnce(Pipe) -> T + Send) -> io::Result<T> {
     let (sender, chunks) = sync_channel(CHUNKS_QUEUED);
+    let (spent, reusable) = channel();
     thread::scope(|scope| {
-        let pipe = Pipe { chunks, current: Cursor::default() };
+        let pipe = Pipe { chunks, spent, current: Cursor::default() };
         let consumer = thread::Builder::new().name("unpack".into()).spawn_scoped(scope, || consume(pipe))?;
         let read = loop {
-            let mut chunk = vec![0; CHUNK_BYTES];
+            let mut chunk = reusable.try_recv().unwrap_or_default();
+            chunk.resize(CHUNK_BYTES, 0);
             match source.read(&mut chunk) {
                 Ok(0) => break Ok(()),
                 Ok(length) => chunk.truncate(length),
