@@ -194,13 +194,15 @@ impl Image {
         fs::create_dir_all(upper).map_err(ImageError::io(upper))?;
         fs::set_permissions(upper, fs::Permissions::from_mode(0o755)).map_err(ImageError::io(upper))?;
         let root = File::open(upper).map_err(ImageError::io(upper))?;
-        let mut times = Vec::new();
+        // All are created first, so that none inherits its parent's default ACL or group.
         for lent in &self.lent {
-            let failed = |e: Errno| ImageError::io(upper.join(&lent.path))(e.into());
             match mkdirat(&root, &*lent.path, Mode::from_raw_mode(0o700)) {
                 Ok(()) | Err(Errno::EXIST) => {}
-                Err(e) => return Err(failed(e)),
+                Err(e) => return Err(ImageError::io(upper.join(&lent.path))(e.into())),
             }
+        }
+        for lent in &self.lent {
+            let failed = |e: Errno| ImageError::io(upper.join(&lent.path))(e.into());
             let made = open(&root, OsStr::new(&lent.path)).map_err(failed)?;
             let Some((layer, source)) = lent.source().and_then(|(n, path)| Some((self.layers.get(n)?, path))) else {
                 fchmod(&made, Mode::from_raw_mode(0o755)).map_err(failed)?;
@@ -208,13 +210,8 @@ impl Image {
             };
             let layer = File::open(layer).map_err(ImageError::io(layer))?;
             let stat = open(&layer, OsStr::new(source)).and_then(|from| alike(&from, &made)).map_err(failed)?;
-            times.push((lent, made, stat));
-        }
-        // Last, and deepest first: a folder made in it changes them.
-        for (lent, made, stat) in times.iter().rev() {
             let stamp = Timespec { tv_sec: stat.st_mtime, tv_nsec: i64::try_from(stat.st_mtime_nsec).unwrap_or(0) };
-            futimens(made, &Timestamps { last_access: stamp, last_modification: stamp })
-                .map_err(|e| ImageError::io(upper.join(&lent.path))(e.into()))?;
+            futimens(&made, &Timestamps { last_access: stamp, last_modification: stamp }).map_err(failed)?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ import struct
 
 FILE, HARD_LINK, SYMLINK, CHAR, BLOCK, DIRECTORY, FIFO = "0123456"
 END = bytes(1024)
-NAMES = ["a", "b", "c", "lib", "é x", "n" * 120]
+NAMES = ["a", "b", "c", "d.d", "é x", "n" * 120]
 CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in [(1, 7, -1), (2, 5, 9), (4, 5, -1), (16, 5, -1), (32, 0, -1)])
 MAGIC = {"ustar": b"ustar\x0000", "gnu": b"ustar  \0", "v7": b""}
@@ -79,8 +79,8 @@ def sparse(rng):
 class Layer:
     """Remembers what it has written, to avoid most entries that containerd refuses and all deliberate differences."""
 
-    def __init__(self, rng, omits_parents):
-        self.rng, self.omits_parents = rng, omits_parents
+    def __init__(self, rng, omits_parents, lists_parents_late):
+        self.rng, self.omits_parents, self.lists_parents_late = rng, omits_parents, lists_parents_late
         self.kinds, self.targets, self.listed_directories, self.data = {"/": DIRECTORY}, {}, set(), b""
 
     def resolve(self, path, links=0):
@@ -118,7 +118,8 @@ class Layer:
                 self.kinds[path] = kind
                 self.data += entry(posixpath.join(named_parent, f".wh.{name}"), rng.choice([FILE, FILE, HARD_LINK]), link="none")
         elif kind == DIRECTORY and self.kinds.get(path) == DIRECTORY:
-            self.write(path, path, kind)
+            if self.lists_parents_late or path in self.listed_directories:
+                self.write(path, path, kind)
         # containerd sets directories' times last, by name, and fails if they are gone.
         elif self.kinds.get(path) != "whiteout" and not self.listed_directories.intersection(below):
             targets = [known for known, its in self.kinds.items() if its in [FILE, FIFO, SYMLINK] and known not in below]
@@ -140,7 +141,7 @@ class Layer:
             "device": (1, rng.choice([3, 5, 9])) if kind == CHAR else (0, 0),
         }
         optional = [("uid", 77), ("gid", ""), ("mtime", "1234567890.1234567891"), ("comment", "a\n=b"), ("SCHILY.xattr.trusted.overlay.opaque", "y")]
-        if kind in [FILE, DIRECTORY]:
+        if kind == FILE or kind == DIRECTORY and not self.lists_parents_late:
             optional += [("SCHILY.xattr.user.note", rng.choice([b"", b"\0\xff"])), ("SCHILY.xattr.system.posix_acl_access", ACL)]
         if kind == FILE:
             records, data = sparse(rng) if rng.random() < 0.2 else ([], rng.randbytes(rng.choice([0, 1, 512, 1000, 1000, 300000])))
@@ -171,9 +172,9 @@ class Layer:
 
 def random_layers(seed):
     rng, layers = random.Random(seed), []
-    omits_parents = rng.random() < 0.5
+    omits_parents, lists_parents_late = rng.choice([(False, False), (False, False), (True, False), (True, True)])
     for _ in range(rng.randint(1, 4)):
-        layer = Layer(rng, omits_parents)
+        layer = Layer(rng, omits_parents, lists_parents_late)
         layer.data = rng.choice([b"", entry("./", DIRECTORY, mode=0o700), pax([("comment", "global")], "g")])
         for _ in range(rng.randint(3, 25)):
             layer.add()
@@ -200,6 +201,7 @@ SPECIAL = {
     "a directory after its whiteout": [BASE, entry(".wh.d") + entry("d", DIRECTORY)],
     "a hard link without its file's capabilities": [CAPABLE + entry("h", HARD_LINK, link="f")],
     "an omitted directory in an omitted set-group-ID directory": [BASE, entry("d/new/f")],
+    "a directory after its child": [entry("d", DIRECTORY, records=[("SCHILY.xattr.user.old", "x")]), entry("d/f") + entry("d", DIRECTORY)],
     "an old GNU sparse file": [GNU_SPARSE],
     "a contiguous file": [entry("f", "7", b"x")],
 }

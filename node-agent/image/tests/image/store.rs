@@ -448,6 +448,24 @@ fn links_and_whiteouts_of_lower_layers_have_the_effect_that_they_have_in_contain
 }
 
 #[test]
+fn a_default_acl_is_kept_and_does_not_spread_to_existing_directories() {
+    const DEFAULT_ACL: &str = "system.posix_acl_default";
+    // Version 2; then tag, permissions and ID for the owner, the group and others.
+    let entries = [[1, 0, 7, 0], [4, 0, 5, 0], [32, 0, 0, 0]].map(|entry| [entry, [255_u8; 4]].concat());
+    let acl = [vec![2, 0, 0, 0], entries.concat()].concat();
+    let mut with_acl = tar::Builder::new(Vec::new());
+    with_acl.append_pax_extensions([(format!("SCHILY.xattr.{DEFAULT_ACL}").as_str(), &acl[..])]).unwrap();
+    let with_acl = [with_acl.get_ref().clone(), folders(&[("a", 0o755, 0)], &[])].concat();
+    let layers = [folders(&[("a/b", 0o750, 0)], &[]), with_acl, folders(&[], &["a/b/f"])];
+    let dir = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(&dir.path().join("s"), Options::default()).unwrap();
+    let image = store.import(&write(dir.path(), &oci("x:1", &layers, false))).unwrap().remove(0);
+    image.lend(&dir.path().join("upper")).unwrap();
+    let has_acl = |path| rustix::fs::getxattr(dir.path().join(path), DEFAULT_ACL, &mut [0_u8; 64][..]).is_ok();
+    assert_eq!(["upper/a", "upper/a/b"].map(has_acl), [true, false]);
+}
+
+#[test]
 fn a_full_disk_is_cleared_of_the_images_longest_unused() {
     with_small_disk("a_full_disk_is_cleared_of_the_images_longest_unused", 32, |disk| {
         let archives = tempfile::tempdir().unwrap();
