@@ -216,7 +216,7 @@ async fn token_holder(ops: &Ops, token: &str, audiences: &[&str]) -> Result<(Use
     if let Some(user) = ops.oidc_user(token).await? {
         if !audiences.contains(&API_AUDIENCE) {
             return Err(ApiError::Unauthenticated(format!(
-                "an ID token is valid only for the audience {API_AUDIENCE}"
+                "token audiences: an ID token is valid only for {API_AUDIENCE}"
             )));
         }
         return Ok((user.info().clone(), vec![API_AUDIENCE.to_owned()]));

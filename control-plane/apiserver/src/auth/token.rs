@@ -173,7 +173,8 @@ impl Ops {
             .await?
             .ok_or_else(|| invalid("this cluster did not issue it, nor did the provider in oidc-issuer-url"))?;
         if !claims.aud.iter().any(|audience| audiences.contains(&audience.as_str())) {
-            return Err(invalid(&format!("it is for the audiences {:?}", claims.aud)));
+            // Linkerd retries with the default audience only if the error contains "token audiences".
+            return Err(invalid(&format!("token audiences {:?} include none of {audiences:?}", claims.aud)));
         }
         self.check_claims(&claims).await?;
         Ok(claims)

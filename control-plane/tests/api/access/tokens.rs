@@ -32,6 +32,9 @@ async fn a_token_ends_with_its_pod_or_account_and_is_for_its_audiences() {
 
     let for_vault = token(&admin, "app", json!({"audiences": ["vault"]})).await;
     whoami(&anonymous.token(&for_vault)).await.expect(401);
+    let mismatch = json!({"spec": {"token": for_vault, "audiences": ["mesh"]}});
+    let refused = admin.post("/apis/authentication.k8s.io/v1/tokenreviews", &mismatch).await.expect(201);
+    assert!(refused["status"]["error"].as_str().unwrap().contains("token audiences"), "{refused}");
     let review = async |audiences| {
         let spec = json!({"spec": {"token": for_vault, "audiences": audiences}});
         admin.post("/apis/authentication.k8s.io/v1/tokenreviews", &spec).await.expect(201)["status"].clone()
