@@ -83,6 +83,11 @@ async fn requests_are_forwarded_with_the_authenticated_user() {
     fails(&rest.get(&format!("{FLUNDERS}/redirect")).await, 502, "redirect");
 
     assert_eq!(rest.watch(&format!("{FLUNDERS}?watch=true")).await.next().await.unwrap()["type"], "ADDED");
+    let tap = "/apis/wardle.example.com/v1/watch/namespaces/default/flunders/f/tap";
+    fails(&rest.header("impersonate-user", "jane").post(tap, &json!({})).await, 403, "watch");
+    assert_eq!(rest.post(tap, &json!({"b": 2})).await.expect(200)["body"], "{\"b\":2}");
+    rest.post("/api/v1/watch/namespaces/default/configmaps", &json!({})).await.expect(405);
+    rest.get("/api/v1/watch/namespaces/default/pods/p/log").await.expect(405);
     let upgrading = rest.header("connection", "upgrade").header("upgrade", "echo");
     let switched = upgrading.start("GET", &format!("{FLUNDERS}/f/console"), "", Bytes::new()).await;
     let (mut stream, mut echo) = (TokioIo::new(hyper::upgrade::on(switched).await.unwrap()), [0; 4]);

@@ -94,16 +94,17 @@ impl Route {
         self.group.is_empty() && matches!(&*self.subresource, "log" | "exec" | "attach" | "portforward" | "proxy")
     }
 
-    /// What a request with this method does.
+    /// Whether this is a request below `/watch/` that only an extension API server can serve.
+    pub fn is_extension_watch(&self, method: &Method) -> bool {
+        self.watch && !(matches!(*method, Method::GET | Method::HEAD) && self.subresource.is_empty())
+    }
+
+    /// What a request with this method does. Below `/watch/` the method does not matter.
     pub fn verb(&self, method: &Method, query: &Query) -> Result<Verb> {
         let collection = self.name.is_empty();
         Ok(match *method {
-            Method::GET | Method::HEAD
-                if (self.watch && self.subresource.is_empty()) || (collection && query.flag("watch")) =>
-            {
-                Verb::Watch
-            }
-            _ if self.watch => return Err(Error::method_not_allowed()),
+            _ if self.watch => Verb::Watch,
+            Method::GET | Method::HEAD if collection && query.flag("watch") => Verb::Watch,
             Method::GET | Method::HEAD if collection => Verb::List,
             Method::GET | Method::HEAD => Verb::Get,
             Method::OPTIONS if self.subresource == "proxy" => Verb::Get,

@@ -70,6 +70,9 @@ async fn serve(
 ) -> Result<Response> {
     let resource_route = route.as_ref().map(|(_, route)| route);
     let remote = aggregated::find(&state, &head, resource_route);
+    if remote.is_none() && resource_route.is_some_and(|route| route.is_extension_watch(&head.method)) {
+        return Err(Error::method_not_allowed());
+    }
     let long_running = route.as_ref().is_some_and(|(verb, route)| *verb == Verb::Watch || route.is_stream())
         || (remote.is_some() && aggregated::is_stream(&head, resource_route));
     let timeout = if long_running { None } else { Some(deadline::timeout(&query)?) };
