@@ -187,6 +187,7 @@ mod tests {
             mac: Some([2; 6]),
             alias: None,
             operational: true,
+            carrier: true,
             packets,
         }
     }

@@ -42,6 +42,8 @@ pub struct Link {
     pub alias: Option<String>,
     /// Up, and with a carrier: the other side is up as well.
     pub operational: bool,
+    /// Up, and its driver reports no loss of carrier. Unlike `operational`, also true if the driver reports nothing.
+    pub carrier: bool,
     /// Packets that it has received and sent since it was made.
     pub packets: u64,
 }

@@ -107,6 +107,7 @@ fn link(payload: &[u8]) -> Result<Link, DecodeError> {
         mac: None,
         alias: None,
         operational: false,
+        carrier: header.flags.contains(LinkFlags::LowerUp),
         packets: 0,
     };
     for raw in NlasIterator::new(&payload[header.buffer_len()..]) {

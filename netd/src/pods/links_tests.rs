@@ -10,7 +10,17 @@ fn pod(n: u8) -> PodLink {
 }
 
 fn interface(index: u32, name: &str, mtu: u32) -> Link {
-    Link { index, name: name.into(), up: false, mtu, mac: None, alias: None, operational: false, packets: 0 }
+    Link {
+        index,
+        name: name.into(),
+        up: false,
+        mtu,
+        mac: None,
+        alias: None,
+        operational: false,
+        carrier: false,
+        packets: 0,
+    }
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub(super) struct Interface {
 pub(super) struct Candidacy {
     /// `namespace/name`
     pub service: String,
-    /// `None` if this node is not on the address's subnet.
+    /// `None` if this node has no connected interface in the address's subnet.
     pub interface: Option<Interface>,
     pub priority: Priority,
     /// The Service's status names this node as the holder.
@@ -51,7 +51,8 @@ impl Planner {
 
     pub(crate) fn set_host(&mut self, host: &Host) {
         let subnets = host.addresses.iter().filter_map(|address| {
-            let link = host.links.iter().find(|link| link.index == address.index && link.up)?;
+            // Without a carrier it would hear no other holder, claim the address, and dispute it on its return.
+            let link = host.links.iter().find(|link| link.index == address.index && link.carrier)?;
             let mac = link.mac.filter(|mac| *mac != Mac::default())?;
             Some((address.network, Interface { index: link.index, mac }))
         });
@@ -116,5 +117,26 @@ fn priority(inputs: &Inputs<'_>, key: &str, service: &ServiceRecord) -> Priority
         Priority::Forwarding
     } else {
         Priority::Ready
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::kernel::rtnl::{Link, LinkAddress};
+
+    #[test]
+    fn an_interface_without_a_carrier_holds_no_address() {
+        let mut planner = Planner::default();
+        for carrier in [true, false, true] {
+            let (name, mac) = ("eth1".to_owned(), Some([2, 0, 0, 0, 0, 1]));
+            let link =
+                Link { index: 3, name, up: true, mtu: 1500, mac, alias: None, operational: false, carrier, packets: 0 };
+            let address = LinkAddress { index: 3, network: "192.0.2.11/24".parse().unwrap() };
+            planner.set_host(&Host { links: vec![link], addresses: vec![address], underlay: None, mtu: 1500 });
+            assert!(std::mem::take(&mut planner.dirty));
+            assert_eq!(planner.interface_for(Ipv4Addr::new(192, 0, 2, 200)).is_some(), carrier);
+        }
     }
 }
