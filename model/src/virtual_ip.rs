@@ -4,6 +4,7 @@
 //! the Service `default/kubernetes`.
 
 mod pool;
+mod request;
 
 use std::net::Ipv4Addr;
 
@@ -11,6 +12,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 pub use self::pool::{MAX_POOL_ADDRESSES, Pool, PoolError, parse_address};
+pub use self::request::{Request, requests};
 
 /// While this condition is True, its message is the address. While it is False, the message says why there is none.
 pub const ASSIGNED: &str = "trellis.dev/VirtualIPAssigned";
@@ -18,7 +20,7 @@ pub const ASSIGNED: &str = "trellis.dev/VirtualIPAssigned";
 pub const HELD: &str = "trellis.dev/VirtualIPHeld";
 /// The reason of [`ASSIGNED`], and of an Event, when the pool has no free address.
 pub const POOL_EXHAUSTED: &str = "AddressPoolExhausted";
-/// The reason of [`ASSIGNED`], and of an Event, when `spec.loadBalancerIP` is in use or outside the pool.
+/// The reason of [`ASSIGNED`], and of an Event, when the requested address is in use or outside the pool.
 pub const ADDRESS_UNAVAILABLE: &str = "AddressUnavailable";
 /// A Node with this label holds no LoadBalancer Service's address.
 pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

@@ -262,14 +262,19 @@ fn unheld_api_address(service: &Service) -> Option<Finding> {
 
 /// A Service keeps its virtual IP while the one that it requests is unavailable.
 fn unmet_request(cx: Context<'_>, service: &Service) -> Option<Finding> {
-    let (wanted, address) = (text(&service.spec().load_balancer_ip), virtual_ip::address(service)?);
-    if wanted.is_empty() || wanted.parse() == Ok(address) {
+    let (request, address) = (virtual_ip::requests(service).next()?, virtual_ip::address(service)?);
+    if request.address() == Some(address) {
         return None;
     }
-    let cause = format!("spec.loadBalancerIP requests {wanted}, but the Service has {address}");
-    let fix = "set spec.loadBalancerIP to a free address of the pool, or remove it";
+    let cause = format!("{} requests {}, but the Service has {address}", request.source, request.text);
+    let fix = request_fix(service);
     let event = cx.warning(service.uid(), &[virtual_ip::ADDRESS_UNAVAILABLE]).map(str::to_owned);
     Some(Finding::new(Reason::NoLoadBalancer, cause, fix).with(event))
+}
+
+fn request_fix(service: &Service) -> String {
+    let source = virtual_ip::requests(service).next().map_or("spec.loadBalancerIP", |request| request.source);
+    format!("set {source} to a free address of the pool, or remove it")
 }
 
 fn missing_address(cx: Context<'_>, service: &Service) -> Option<Finding> {
@@ -280,9 +285,9 @@ fn missing_address(cx: Context<'_>, service: &Service) -> Option<Finding> {
     if let Some(pending) = virtual_ip::pending(service) {
         let fix = match pending.reason.as_str() {
             virtual_ip::POOL_EXHAUSTED => {
-                "enlarge the pool with `trellis cluster settings set load-balancer-pool=RANGE`, or delete a LoadBalancer Service"
+                "enlarge the pool with `trellis cluster settings set load-balancer-pool=RANGE`, or delete a LoadBalancer Service".to_owned()
             }
-            _ => "set spec.loadBalancerIP to a free address of the pool, or remove it",
+            _ => request_fix(service),
         };
         return Some(Finding::new(Reason::NoLoadBalancer, format!("{CAUSE}: {}", pending.message), fix));
     }

@@ -6,6 +6,7 @@
 //! Cluster IPs come from the range of `cluster init`, and then from the ServiceCIDRs. An IPAddress that a user has
 //! created reserves its address.
 
+mod requested;
 pub mod restored;
 
 use std::cell::LazyCell;
@@ -23,7 +24,6 @@ use trellis_model::service::{
     NODE_PORTS, ServiceType, allocates_node_ports, cluster_ip, ipv4_range, is_allocator_record, is_headless,
     needs_health_check,
 };
-use trellis_model::settings::LOAD_BALANCER_POOL;
 use trellis_model::{AnyObject, FieldError, Resource, Subresource, virtual_ip};
 use trellis_store::{Key, Op, Store, SysWhen, When};
 
@@ -246,13 +246,8 @@ impl Plugin for ServiceAllocation {
 
     fn validate(&self, request: &Request<'_>, object: &AnyObject, warnings: &mut Vec<String>) -> Result<(), ApiError> {
         let Some(spec) = spec_of(object) else { return Ok(()) };
-        if request.subresource == Subresource::Main
-            && spec.load_balancer_ip.is_some()
-            && spec.load_balancer_class.is_none()
-            && settings::read(request.store).get(&LOAD_BALANCER_POOL).addresses().is_empty()
-        {
-            warnings
-                .push("spec.loadBalancerIP: Trellis does not act on this field until load-balancer-pool is set".into());
+        if let (Subresource::Main, AnyObject::Service(service)) = (request.subresource, object) {
+            warnings.extend(requested::warnings(service, || settings::read(request.store)));
         }
         if request.old.is_none()
             && request.store.get(&crate::encode::key_of(Resource::Service, object.namespace(), object.name())).is_some()

@@ -56,6 +56,7 @@ impl LoadBalancerController {
         let shortage = match self.allocator.allocate(service, cx.cache) {
             Ok(address) => {
                 virtual_ip::assign(status, address, cx.now.time());
+                pool::mark_allocated(status);
                 return Addresses::Virtual(address);
             }
             Err(shortage) => shortage,

@@ -278,3 +278,41 @@ fn a_service_keeps_its_addresses_until_it_can_have_the_one_that_it_needs() {
     sim.settle();
     assert_eq!(ips(&sim, "any"), ["192.0.2.200"]);
 }
+
+#[test]
+fn other_load_balancers_annotations_request_an_address() {
+    let mut sim = cluster();
+    with_pool(&mut sim, "192.0.2.200-192.0.2.209");
+    for (name, key, value) in [
+        ("metallb", "metallb.io/loadBalancerIPs", "2001:db8::1, 192.0.2.205"),
+        ("cilium", "lbipam.cilium.io/ips", "192.0.2.206"),
+        ("kube-vip", "kube-vip.io/loadbalancerIPs", "192.0.2.207"),
+        ("outside", "metallb.universe.tf/loadBalancerIPs", "192.0.2.99"),
+        ("invalid", "io.cilium/lb-ipam-ips", "web"),
+    ] {
+        let mut service = balancer(name, 80, json!({}));
+        service["metadata"]["annotations"] = json!({key: value});
+        sim.apply(service);
+    }
+    sim.settle();
+    let assigned = ["metallb", "cilium", "kube-vip", "outside", "invalid"].map(|name| ips(&sim, name).concat());
+    assert_eq!(assigned, ["192.0.2.205", "192.0.2.206", "192.0.2.207", "", ""]);
+    assert_eq!(pending_reason(&sim, "invalid").as_deref(), Some(virtual_ip::ADDRESS_UNAVAILABLE));
+
+    let request = |sim: &mut Sim, address: Option<&str>, reason: Option<&str>| {
+        sim.update::<Service>("default", "cilium", |service| {
+            service.metadata.annotations = address.map(|text| [("lbipam.cilium.io/ips".into(), text.into())].into());
+            for condition in service.status.iter_mut().flat_map(|status| status.conditions.iter_mut().flatten()) {
+                if let Some(reason) = reason {
+                    condition.reason = reason.into();
+                }
+            }
+        });
+        sim.settle();
+        ips(sim, "cilium").concat()
+    };
+    assert_eq!(request(&mut sim, Some("192.0.2.208"), None), "192.0.2.208");
+    assert_eq!(request(&mut sim, Some("192.0.2.209"), Some("Assigned")), "192.0.2.208", "as 0.4.0 left it");
+    assert_eq!(request(&mut sim, None, None), "192.0.2.208");
+    assert_eq!(request(&mut sim, Some("192.0.2.209"), None), "192.0.2.209");
+}
