@@ -3,15 +3,20 @@
 //! ```text
 //! table ip trellis-tunnel {
 //!   chain prerouting { udp dport PORT ip daddr <own> ip saddr @nodes notrack    so no host port can divert it
+//!                      <transit> notrack                                       so no Service can translate it
 //!                      iifname <underlay> ip saddr @encrypted drop }            WireGuard only
 //!   chain input      { udp dport PORT ct state new drop                         a Service translated it to this port
 //!                      udp dport PORT ip daddr <own> ip saddr @nodes accept; udp dport PORT drop
 //!                      iifname <tunnel> SYN-ACK ct original ip daddr @own clamp the MSS }     VXLAN only
-//!   chain forward    { udp dport PORT ip daddr @peers drop }                    it would be masqueraded as this node
+//!   chain forward    { <transit> ct state untracked accept
+//!                      udp dport PORT ip daddr @peers drop }                    it would be masqueraded as this node
 //!   chain output     { udp dport PORT ip daddr @nodes notrack }
 //!   chain postrouting { oifname <tunnel> ip saddr <own> snat to <gateway> }     so the reply takes the tunnel
 //! }
 //! ```
+//! `<transit>` is a tunnel packet between two other nodes that this one routes, as the hub of a VPN does:
+//! `udp dport PORT iifname <an interface that leads to nodes> ip saddr @peers ip daddr @peers`. A Pod's packet to a
+//! Service has its node's source address too, but gets that destination and port only by translation, which is tracked.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -49,6 +54,8 @@ pub(super) struct Local {
     pub(super) gateway: Ipv4Addr,
     /// The name of the interface that has `address`.
     pub(super) underlay: String,
+    /// The underlay, and the other interfaces through which routes lead to nodes.
+    pub(super) uplinks: BTreeSet<String>,
     /// The addresses that serve node ports.
     pub(super) addresses: BTreeSet<Ipv4Addr>,
 }
@@ -80,8 +87,14 @@ fn chains(device: Device, local: &Local) -> Vec<Chain> {
         |action| on_port(&[Expr::In(Field::Destination, local.address.into()), member(Field::Source, NODES), action]);
     let to_node = |set, action| on_port(&[member(Field::Destination, set), action]);
     let deny = || Expr::Verdict(Verdict::Drop);
+    let transit = |uplink: &String, rest: &[Expr]| {
+        let between_peers =
+            [Expr::InputIs(uplink.clone()), member(Field::Source, PEERS), member(Field::Destination, PEERS)];
+        on_port(&[&between_peers, rest].concat())
+    };
 
     let mut prerouting = vec![from_node(Expr::NoTrack)];
+    prerouting.extend(local.uplinks.iter().map(|uplink| transit(uplink, &[Expr::NoTrack])));
     if device == Device::Wireguard {
         prerouting.push(vec![Expr::InputIs(local.underlay.clone()), member(Field::Source, ENCRYPTED), deny()]);
     }
@@ -98,6 +111,9 @@ fn chains(device: Device, local: &Local) -> Vec<Chain> {
             Expr::ClampMss(OWN_PORT_MSS),
         ]);
     }
+    let untranslated = [Expr::State(ct_state::UNTRACKED), Expr::Verdict(Verdict::Accept)];
+    let mut forward: Vec<_> = local.uplinks.iter().map(|uplink| transit(uplink, &untranslated)).collect();
+    forward.push(to_node(PEERS, deny()));
     let own_source = vec![
         Expr::OutputIs(device.interface().into()),
         Expr::In(Field::Source, local.address.into()),
@@ -112,7 +128,7 @@ fn chains(device: Device, local: &Local) -> Vec<Chain> {
     vec![
         chain("prerouting", 0, RAW_PRIORITY, false, prerouting),
         chain("input", 1, 0, false, input),
-        chain("forward", 2, 0, false, vec![to_node(PEERS, deny())]),
+        chain("forward", 2, 0, false, forward),
         chain("output", 3, RAW_PRIORITY, false, vec![to_node(NODES, Expr::NoTrack)]),
         // After the Service table, whose own translation must come first.
         chain("postrouting", 4, 101, true, vec![own_source]),
@@ -129,6 +145,7 @@ mod tests {
             address: Ipv4Addr::new(172, 30, 0, 11),
             gateway: Ipv4Addr::new(10, 244, 1, 1),
             underlay: "eth0".into(),
+            uplinks: BTreeSet::new(),
             addresses: BTreeSet::new(),
         };
         let chains = chains(Device::Vxlan, &local);

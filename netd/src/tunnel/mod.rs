@@ -49,6 +49,17 @@ impl OnLink {
             _ => network.contains(address),
         }
     }
+
+    /// The interface of the route to `address`. A default route does not count: it may lead to the internet, while
+    /// another routing table leads to the nodes.
+    fn interface_to(&self, address: Ipv4Addr) -> Option<u32> {
+        let route = self.routes.iter().find(|route| route.destination.contains(address))?;
+        match route.target {
+            _ if route.destination.prefix() == 0 => None,
+            Target::Link(index) | Target::Gateway(_, index) | Target::OnLink(_, index) => Some(index),
+            _ => None,
+        }
+    }
 }
 
 /// Another node.

@@ -1,6 +1,6 @@
 //! Keeps the tunnel device, its peers and its packet filter in the kernel, and says what to publish.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
@@ -154,8 +154,18 @@ impl Tunnel {
             if let (Some(device), Some(gateway), Some(underlay)) = (plan.device, self.gateway, underlay) {
                 let addresses = host.addresses.iter().map(|address| address.network.ip());
                 let addresses = addresses.filter(|address| !address.is_loopback() && *address != gateway).collect();
-                let local =
-                    Local { address: inputs.config.advertise, gateway, underlay: underlay.name.clone(), addresses };
+                let routed: BTreeSet<u32> =
+                    plan.peers.iter().filter_map(|peer| self.on_link.interface_to(*peer)).collect();
+                let uplinks =
+                    host.links.iter().filter(|link| link.index == underlay.index || routed.contains(&link.index));
+                let uplinks = uplinks.map(|link| link.name.clone()).collect();
+                let local = Local {
+                    address: inputs.config.advertise,
+                    gateway,
+                    underlay: underlay.name.clone(),
+                    uplinks,
+                    addresses,
+                };
                 self.try_set_up(device, &local, &plan, host, rtnl);
             }
             self.plan = Some(plan);

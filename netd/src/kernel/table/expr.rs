@@ -44,6 +44,7 @@ pub mod ct_state {
     pub(crate) const ESTABLISHED: u32 = 2;
     pub(crate) const RELATED: u32 = 4;
     pub(crate) const NEW: u32 = 8;
+    pub(crate) const UNTRACKED: u32 = 64;
 }
 
 /// The bits of [`Expr::TcpFlags`].

@@ -1,7 +1,7 @@
 //! Services and Pod traffic when the nodes use a tunnel.
 
 use std::io::{ErrorKind, Write};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use serde_json::json;
 use trellis_netd::cluster::Kind;
@@ -10,7 +10,7 @@ use trellis_netd::kernel::rtnl::{Route, Target};
 
 use super::fixture::*;
 use super::forwarded_datagrams;
-use crate::support::{NODES, OUTSIDE, eventually, node_object, policy_object};
+use crate::support::{AS_SEEN_OUTSIDE, NODES, Netns, OUTSIDE, eventually, node_object, policy_object};
 
 #[test]
 fn an_upload_to_the_own_node_port_survives_a_narrower_vxlan_path() {
@@ -81,4 +81,46 @@ fn under_wireguard_packets_for_an_unknown_node_do_not_take_the_default_route() {
         assert!(client.netns.connect(address, 80).is_err(), "{address}");
     }
     assert!(tcp(&client.netns, OUTSIDE, 80).starts_with("router "));
+}
+
+#[test]
+fn a_hub_forwards_the_tunnel_packets_of_nodes_and_none_of_pods() {
+    let Some(pair) = Pair::new("a_hub_forwards_the_tunnel_packets_of_nodes_and_none_of_pods") else { return };
+    let (hub, n2, n3) = (&pair.n1, &pair.n2, pair.n1.outside());
+    let route = |netns: &Netns, to: Ipv4Addr, via: Ipv4Addr| {
+        let route =
+            Route { destination: to.into(), target: Target::Gateway(via, 0), source: None, metric: 0, protocol: 4 };
+        netns.rtnl(move |rtnl| rtnl.set_route(&route).unwrap());
+    };
+    route(&n2.netns, OUTSIDE, hub.address);
+    route(&n3, n2.address, AS_SEEN_OUTSIDE);
+    pair.put(Kind::Node, &node_object("n3", &OUTSIDE.to_string(), "10.244.3.0/24"));
+    pair.pod_network("vxlan");
+    let pods = [pair.pod(hub, "near"), pair.pod(n2, "far")];
+    // A Service whose endpoint is the tunnel port of n3.
+    pair.service(json!({}));
+    let slice = slice("web", vec![json!({"addresses": [OUTSIDE]})]);
+    pair.put(Kind::EndpointSlice, &edited(slice, |json| json["ports"][1]["port"] = json!(4789)));
+
+    let tunnel = n3.run(|| UdpSocket::bind("0.0.0.0:4789").unwrap());
+    tunnel.set_read_timeout(Some(LIMIT)).unwrap();
+    let assert_only_the_nodes_packet_arrives = || {
+        udp_flow(&n2.netns, OUTSIDE, 4789).send(b"node").unwrap();
+        let mut received = [0; 16];
+        let (length, from) = tunnel.recv_from(&mut received).unwrap();
+        assert_eq!((&received[..length], from.ip()), (&b"node"[..], n2.address.into()));
+    };
+    assert_only_the_nodes_packet_arrives();
+    for pod in &pods {
+        for (address, port) in [(OUTSIDE, 4789), (VIP, 80), (hub.address, 30080)] {
+            udp_flow(&pod.netns, address, port).send(b"pod").unwrap();
+        }
+    }
+    assert_only_the_nodes_packet_arrives();
+
+    // The reverse direction enters the hub on another interface than its underlay.
+    let received = || n2.netns.rtnl(|rtnl| rtnl.link("trellis-vxlan").unwrap().unwrap().packets);
+    let (before, frame) = (received(), [&[8, 0, 0, 0, 0, 0, 84, 0][..], &[2; 60]].concat());
+    udp_flow(&n3, n2.address, 4789).send(&frame).unwrap();
+    eventually("the packet of n3 arrives", LIMIT, || received() > before);
 }
