@@ -23,6 +23,8 @@ pub const REPLACES: &str = "trellis.dev/replaces";
 pub const FENCE_AFTER: &str = "trellis.dev/fence-after";
 /// The annotation of the Namespace `kube-system` that holds [`settings::NODE_MONITOR_GRACE_PERIOD`] while it is not zero.
 /// netd then keeps a node's routes and endpoints although gossip reports it dead.
+///
+/// On a Node, it replaces the setting for that node.
 pub const MONITOR_GRACE_PERIOD: &str = "trellis.dev/node-monitor-grace-period";
 
 /// The Pod's [`CONDITION`].
@@ -48,6 +50,23 @@ pub fn replaces(pod: &ObjectMeta) -> Option<&str> {
 /// The Pod's [`FENCE_AFTER`].
 pub fn fence_after(pod: &ObjectMeta) -> Option<Duration> {
     parse(pod.annotations.as_ref()?.get(FENCE_AFTER)?).ok()
+}
+
+/// The Node's own [`MONITOR_GRACE_PERIOD`].
+pub fn monitor_grace_period(node: &ObjectMeta) -> Option<Duration> {
+    (settings::NODE_MONITOR_GRACE_PERIOD.parse)(node.annotations.as_ref()?.get(MONITOR_GRACE_PERIOD)?).ok()
+}
+
+pub(crate) fn validate_node(node: &ObjectMeta, out: &mut Vec<FieldError>) {
+    if let Some(text) = node.annotations.as_ref().and_then(|all| all.get(MONITOR_GRACE_PERIOD))
+        && let Err(why) = (settings::NODE_MONITOR_GRACE_PERIOD.parse)(text)
+    {
+        out.push(FieldError::invalid(
+            &Path::new("metadata.annotations").key(MONITOR_GRACE_PERIOD),
+            text.as_str(),
+            &why,
+        ));
+    }
 }
 
 /// The minimum outlasts a leader election, which would otherwise kill the Pod.

@@ -100,6 +100,9 @@ pub struct NodeRecord {
     /// A label keeps the virtual IPs of LoadBalancer Services off it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) excluded: bool,
+    /// Whether its own grace period is above zero; `None` if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ignore_gossip: Option<bool>,
 }
 
 /// A container port that is published on the Pod's node.
@@ -459,7 +462,7 @@ impl Cluster {
         let mut routes = BTreeMap::new();
         for (name, node) in self.nodes.iter().filter(|(name, _)| *name != own) {
             let member = view.member(name);
-            let reported_dead = self.follows_gossip() && member.is_some_and(|m| m.liveness == Liveness::Dead);
+            let reported_dead = self.follows_gossip(name) && member.is_some_and(|m| m.liveness == Liveness::Dead);
             let dead = reported_dead && !(api_is_fresh && node.heard);
             let gossiped = member.and_then(|m| v4(m.identity.address.ip()));
             let Some(address) = node.address.or(gossiped) else { continue };
@@ -527,6 +530,7 @@ fn node_record(node: &Node) -> NodeRecord {
         quarantined: trellis_model::backup::has_missed_restore(node),
         cordoned: spec.is_some_and(|spec| spec.unschedulable == Some(true)),
         excluded: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL)),
+        ignore_gossip: trellis_model::node_loss::monitor_grace_period(&node.metadata).map(|period| !period.is_zero()),
     }
 }
 

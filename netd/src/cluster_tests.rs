@@ -71,6 +71,20 @@ fn gossip_takes_no_route_away_while_a_monitor_grace_period_is_set() {
 }
 
 #[test]
+fn a_nodes_own_grace_period_keeps_its_route() {
+    let mut cluster = two_nodes();
+    for (period, route) in [("30s", "10.244.2.0/24 via 172.30.0.12"), ("0s", "10.244.2.0/24 unreachable")] {
+        let mut annotated = node("n2", "10.244.2.0/24", "172.30.0.12", "True");
+        let mut json: serde_json::Value = serde_json::from_slice(&annotated.json).unwrap();
+        json["metadata"]["annotations"] = json!({trellis_model::node_loss::MONITOR_GRACE_PERIOD: period});
+        annotated.json = json.to_string().into_bytes();
+        cluster.upsert(Kind::Node, &annotated).unwrap();
+        let dead = vec![member("n2", "10.244.2.0/24", "172.30.0.12", Liveness::Dead)];
+        assert_eq!(routes(&cluster, dead, false)[0], route);
+    }
+}
+
+#[test]
 fn a_node_that_missed_a_restore_has_no_route_although_it_is_alive() {
     let (mut cluster, mut tainted) = (two_nodes(), node("n2", "10.244.2.0/24", "172.30.0.12", "True"));
     let mut json: serde_json::Value = serde_json::from_slice(&tainted.json).unwrap();

@@ -16,7 +16,8 @@
 //! nobody's view. `Silent` for 40 s, and absent for 5 s where all that live are known, it is `Dead` too.
 //!
 //! With a grace period (the setting `node-monitor-grace-period`) gossip is ignored, as Kubernetes has none: a node is
-//! `Healthy` until its agent has been silent for that long, and then `Dead`.
+//! `Healthy` until its agent has been silent for that long, and then `Dead`. A node's own grace period replaces the
+//! cluster's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -121,6 +122,7 @@ pub struct HealthMonitor {
     gossip_complete: bool,
     /// Zero: gossip decides.
     grace_period: Duration,
+    node_grace_periods: BTreeMap<Arc<str>, Duration>,
 }
 
 impl HealthMonitor {
@@ -129,9 +131,27 @@ impl HealthMonitor {
         self.grace_period = grace_period;
     }
 
-    /// By how much the grace period lengthens each lease.
-    fn lease_extension(&self) -> Duration {
-        self.grace_period.saturating_sub(lease_ttl())
+    /// Sets or removes a node's own grace period, and returns whether that is a change.
+    pub fn set_node_grace_period(&mut self, node: &Arc<str>, grace_period: Option<Duration>) -> bool {
+        let previous = match grace_period {
+            Some(period) => self.node_grace_periods.insert(node.clone(), period),
+            None => self.node_grace_periods.remove(node),
+        };
+        previous != grace_period
+    }
+
+    fn grace_period(&self, node: &str) -> Duration {
+        self.node_grace_periods.get(node).copied().unwrap_or(self.grace_period)
+    }
+
+    /// By how much the grace period lengthens the node's lease.
+    fn lease_extension(&self, node: &str) -> Duration {
+        self.grace_period(node).saturating_sub(lease_ttl())
+    }
+
+    /// The nodes without a grace period. A lengthened lease does not show that its node lives, so it cannot contradict gossip.
+    fn judged_by_gossip(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.tracks.keys().filter(|node| self.grace_period(node).is_zero())
     }
 
     /// A node exists; `prior` is what an earlier leader wrote into its object. Who was well gets
@@ -150,6 +170,7 @@ impl HealthMonitor {
         self.tracks.remove(node);
         self.signals.renewed.remove(node);
         self.signals.heard.remove(node);
+        self.node_grace_periods.remove(node);
     }
 
     /// What is held of `node`.
@@ -195,7 +216,7 @@ impl HealthMonitor {
         let names: Vec<Arc<str>> = self.tracks.keys().cloned().collect();
         for node in names {
             let age = self.age(&node, now);
-            let gossip = match self.grace_period {
+            let gossip = match self.grace_period(&node) {
                 Duration::ZERO => self.gossip_says(&node),
                 _ if age < lease_ttl() => Liveness::Alive,
                 _ => Liveness::Dead,
@@ -237,7 +258,7 @@ impl HealthMonitor {
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let anybody_lost = self.lost > 0;
         let steps = self.tracks.iter().filter_map(|(node, track)| {
-            let renewed = (*self.signals.renewed.get(node)?)? + self.lease_extension();
+            let renewed = (*self.signals.renewed.get(node)?)? + self.lease_extension(node);
             let age = self.age(node, now);
             let marks: &[Duration] = match track.health {
                 NodeHealth::Dead | NodeHealth::Silent => &[],
@@ -256,7 +277,7 @@ impl HealthMonitor {
     fn age(&self, node: &str, now: Instant) -> Duration {
         let now = self.signals.observed_at.map_or(now, |at| at.min(now));
         match self.signals.renewed.get(node) {
-            Some(Some(at)) => now.saturating_duration_since(*at + self.lease_extension()),
+            Some(Some(at)) => now.saturating_duration_since(*at + self.lease_extension(node)),
             Some(None) => Duration::MAX,
             None => Duration::ZERO,
         }
@@ -274,7 +295,7 @@ impl HealthMonitor {
 
     fn knows_the_living(&self, now: Instant) -> bool {
         let Some(view) = &self.signals.gossip else { return false };
-        let mut living = self.tracks.keys().filter(|node| self.age(node, now) < overdue_after());
+        let mut living = self.judged_by_gossip().filter(|node| self.age(node, now) < overdue_after());
         living.all(|node| view.liveness(node) == Liveness::Alive)
     }
 
@@ -282,7 +303,7 @@ impl HealthMonitor {
         let Some(view) = &self.signals.gossip else { return false };
         let mut living = 0;
         let mut contradicted = 0;
-        for node in self.tracks.keys() {
+        for node in self.judged_by_gossip() {
             if self.age(node, now) < lease_ttl() {
                 living += 1;
                 // A node killed a moment ago still has its lease: only one that renewed lately

@@ -42,9 +42,9 @@ impl Cluster {
         self.tunnels.nodes.get(node)
     }
 
-    /// Whether a node that gossip reports dead loses its routes and endpoints.
-    pub(crate) fn follows_gossip(&self) -> bool {
-        !self.tunnels.ignore_gossip
+    /// Whether this node loses its routes and endpoints when gossip reports it dead.
+    pub(crate) fn follows_gossip(&self, node: &str) -> bool {
+        !self.nodes.get(node).and_then(|node| node.ignore_gossip).unwrap_or(self.tunnels.ignore_gossip)
     }
 
     pub(super) fn set_failure_detection(&mut self, namespace: &str, metadata: &ObjectMeta) {

@@ -187,7 +187,7 @@ impl Proxy {
         let machines = inputs.cluster.nodes.values().filter_map(|node| node.address).chain(members);
         let peers = machines.filter(|address| !addresses.contains(address)).collect();
         let dead = inputs.view.members.iter().filter(|m| m.liveness == Liveness::Dead && m.identity.name != name);
-        let dead = dead.filter(|_| inputs.cluster.follows_gossip());
+        let dead = dead.filter(|member| inputs.cluster.follows_gossip(&member.identity.name));
         let is_heard = |name: &String| inputs.api_is_fresh && inputs.cluster.nodes.get(name).is_some_and(|n| n.heard);
         let dead = dead.map(|member| (member.identity.name.clone(), is_heard(&member.identity.name))).collect();
         Topology { name, pod_cidr: ipam.cidr(), gateway, addresses, peers, dead }

@@ -63,6 +63,7 @@ impl Strategy for Node {
     }
 
     fn validate(&self, out: &mut Vec<FieldError>) {
+        crate::node_loss::validate_node(&self.metadata, out);
         let Some(s) = &self.spec else { return };
         let path = Path::new("spec");
         let mut seen = BTreeSet::new();

@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, ReplicationController, Taint};
-use trellis_model::Resource;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::NO_EXECUTE;
+use trellis_model::{Resource, node_loss};
 use trellis_store::Store;
 
 use super::cidr::{CidrAllocator, NEXT, PodRange};
@@ -166,6 +166,9 @@ impl NodeController {
 
     fn node_changed(&mut self, name: &Arc<str>, node: &Item<Node>, created: bool, cx: &mut Context<'_>) {
         let now = cx.now.mono;
+        if self.monitor.set_node_grace_period(name, node_loss::monitor_grace_period(&node.object.metadata)) {
+            self.request_assessment(cx);
+        }
         if created {
             self.monitor.add(name, prior_health(&node.object), now);
             let delay = join_delay(cx.cache.count::<Node>());

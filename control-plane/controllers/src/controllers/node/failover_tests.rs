@@ -353,6 +353,35 @@ fn a_monitor_grace_period_delays_the_loss_and_is_published_for_netd() {
 }
 
 #[test]
+fn a_nodes_own_grace_period_delays_no_other_failover() {
+    let mut sim = Sim::with_nodes(5);
+    let annotate = |sim: &mut Sim, node: &str, period: Option<&str>| {
+        let annotations = period.map(|text| [(node_loss::MONITOR_GRACE_PERIOD.into(), text.into())].into());
+        sim.update("", node, |node: &mut Node| node.metadata.annotations.clone_from(&annotations));
+        sim.run();
+    };
+    let ready = |sim: &Sim| ["n0", "n1", "n2", "n3"].map(|n| super::ready_status(&sim.get_node(n)) == Some("True"));
+    for (site, period) in [("n0", "20s"), ("n1", "1m"), ("n2", "1m")] {
+        annotate(&mut sim, site, Some(period));
+        kill(&mut sim, site);
+    }
+    wait(&mut sim, 5);
+    kill(&mut sim, "n3");
+    assert_eq!(ready(&sim), [true, true, true, false]);
+    wait(&mut sim, 20);
+    assert_eq!(ready(&sim), [false, true, true, false]);
+    annotate(&mut sim, "n1", None);
+    wait(&mut sim, 2);
+    assert_eq!(ready(&sim), [false, false, true, false]);
+
+    let mut invalid = sim.get_node("n4");
+    invalid.metadata.annotations = Some([(node_loss::MONITOR_GRACE_PERIOD.into(), "60".into())].into());
+    let mut errors = Vec::new();
+    trellis_model::resource::Strategy::validate(&invalid, &mut errors);
+    assert_eq!(errors.len(), 1, "{errors:?}");
+}
+
+#[test]
 fn a_pod_of_an_operator_or_of_nobody_keeps_its_name_until_its_node_confirms_the_stop() {
     let owned = |kind: &str, controller: bool| json!([{"apiVersion": "example.com/v1", "kind": kind, "name": "o", "uid": "1", "controller": controller}]);
     for owner in [owned("PodSet", true), owned("PodSet", false), owned("Job", true), json!([])] {
