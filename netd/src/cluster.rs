@@ -18,6 +18,7 @@ use trellis_model::policy::{NamedPort, NamespaceView, Namespaces, PodView, Polic
 use trellis_model::virtual_ip::EXCLUDE_LABEL;
 
 use crate::routes::Hop;
+use crate::services::DnsServers;
 use crate::services::catalog::{Catalog, port_number};
 
 /// An object that cannot be understood; what was known of it before stays in force.
@@ -276,7 +277,7 @@ impl Cluster {
     /// A complete list of a kind replaces what was known of it.
     pub fn reset(&mut self, kind: Kind, revision: u64, objects: &[Incoming]) -> Vec<ObjectError> {
         self.changes += 1;
-        self.policy_inputs += u64::from(!matches!(kind, Kind::Node | Kind::EndpointSlice));
+        self.policy_inputs += u64::from(kind != Kind::Node);
         match kind {
             Kind::Node => {
                 self.nodes.clear();
@@ -340,10 +341,7 @@ impl Cluster {
                 self.note_pod(&uid, old.as_ref());
             }
             Kind::Service => self.set_service(&key, Some(&decode("Service", &key, &object.json)?)),
-            Kind::EndpointSlice => {
-                let slice: EndpointSlice = decode("EndpointSlice", &key, &object.json)?;
-                self.changes += u64::from(self.services.set_slice(&key, Some(&slice)));
-            }
+            Kind::EndpointSlice => self.set_slice(&key, Some(&decode("EndpointSlice", &key, &object.json)?)),
         }
         Ok(())
     }
@@ -374,15 +372,23 @@ impl Cluster {
                 self.note_pod(&uid, old.as_ref());
             }
             Kind::Service => self.set_service(&key, None),
-            Kind::EndpointSlice => drop(self.services.set_slice(&key, None)),
+            Kind::EndpointSlice => self.set_slice(&key, None),
         }
         Ok(())
     }
 
     fn set_service(&mut self, key: &str, service: Option<&Service>) {
-        let dns = self.services.dns_address();
-        self.changes += u64::from(self.services.set_service(key, service));
-        self.policy_inputs += u64::from(self.services.dns_address() != dns);
+        self.change_services(|services| services.set_service(key, service));
+    }
+
+    fn set_slice(&mut self, key: &str, slice: Option<&EndpointSlice>) {
+        self.change_services(|services| services.set_slice(key, slice));
+    }
+
+    fn change_services(&mut self, change: impl FnOnce(&mut Catalog) -> bool) {
+        let dns = DnsServers::of(&self.services);
+        self.changes += u64::from(change(&mut self.services));
+        self.policy_inputs += u64::from(DnsServers::of(&self.services) != dns);
     }
 
     /// A Pod changed from `old` to what is known now: does any policy look at it?

@@ -4,6 +4,8 @@
 //! `kube-system/kube-dns` to the node's pod gateway on [`DNS_SERVER_PORT`]. That port is below 1024, so no
 //! unprivileged process can take it while netd restarts. The server runs on its own thread. It shares only the zone's
 //! lock with the engine, which holds it for one Service at a time.
+//!
+//! If that Service has a selector, its ready Pods get the queries instead.
 
 mod cache;
 mod clients;

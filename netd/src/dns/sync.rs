@@ -25,7 +25,8 @@ fn service(catalog: &Catalog, key: &str) -> Option<Service> {
         None => Target::ClusterIp(record.cluster_ip?),
     };
     let slices = catalog.slices(key).filter_map(|slice| {
-        let ready = slice.endpoints.iter().filter(|found| found.ready);
+        // The endpoint of `kube-dns` is its own ClusterIP, which has a PTR record already.
+        let ready = slice.endpoints.iter().filter(|found| found.ready && Some(found.address) != record.cluster_ip);
         let endpoints: Vec<Endpoint> = ready
             .map(|found| Endpoint { address: found.address, hostname: found.hostname.as_deref().map(Into::into) })
             .collect();

@@ -332,7 +332,8 @@ impl Engine {
             Kind::Pod => (self.policy.dirty, self.services.pods_dirty) = (true, true),
             // ClusterIPs are routed, and policy depends on the DNS address.
             Kind::Service => (self.routes.dirty, self.policy.dirty) = (true, true),
-            Kind::EndpointSlice => {}
+            // Policy also depends on the endpoints of a user's own DNS server.
+            Kind::EndpointSlice => self.policy.dirty |= self.cluster.services.has_custom_dns(),
         }
     }
 

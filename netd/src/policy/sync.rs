@@ -14,6 +14,7 @@ use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::table::Table;
+use crate::services::DnsServers;
 
 /// The policy of each local Pod, and the table that enforces it.
 #[derive(Debug, PartialEq, Eq)]
@@ -204,18 +205,23 @@ fn delete_connections(
 fn compile(cluster: &Cluster, here: &BTreeMap<String, Ipv4Addr>) -> BTreeMap<Ipv4Addr, PodPolicy> {
     let policies = cluster.policies();
     let namespaces = cluster.namespaces();
+    let dns = DnsServers::of(&cluster.services);
     // A Pod of this node has its address before the API shows it.
     let pods: Vec<PodView> = if policies.is_empty() {
         Vec::new()
     } else {
         let pods = cluster.pods.iter().map(|(uid, record)| record.view(uid, here.get(uid).copied()));
-        pods.chain(cluster.services.dns_address().map(|ip| PodView::dns_server(ip.into()))).collect()
+        pods.chain(dns.iter().flat_map(DnsServers::pods)).collect()
     };
     let mut compiler = Compiler::new(&policies, &pods, &namespaces);
     here.iter()
         .filter_map(|(uid, address)| {
             let view = cluster.local.get(uid)?.view(uid, Some(*address));
-            Some((*address, compiler.compile(&view)))
+            let mut policy = compiler.compile(&view);
+            if let Some(dns) = &dns {
+                dns.open_cluster_ip(&mut policy.egress);
+            }
+            Some((*address, policy))
         })
         .collect()
 }

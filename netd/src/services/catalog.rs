@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use trellis_model::policy::Protocol;
 use trellis_model::virtual_ip;
 
+use super::custom_dns::CustomDns;
+
 /// The Service whose ClusterIP is the address of the DNS server on every node.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -80,6 +82,9 @@ pub struct ServiceRecord {
     /// That node, according to the status.
     #[serde(skip)]
     pub holder: Option<String>,
+    /// Only for [`DNS_SERVICE`], and only if it has a selector.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub custom_dns: Option<Box<CustomDns>>,
 }
 
 /// One endpoint of a slice, with Kubernetes' defaults for absent conditions.
@@ -180,6 +185,11 @@ impl Catalog {
         self.service(DNS_SERVICE)?.cluster_ip
     }
 
+    /// Whether [`DNS_SERVICE`] has a selector.
+    pub(crate) fn has_custom_dns(&self) -> bool {
+        self.service(DNS_SERVICE).is_some_and(|service| service.custom_dns.is_some())
+    }
+
     /// For each /16 that has ClusterIPs, the smallest network that contains them. These networks lie
     /// inside the Service CIDR whatever its size, so netd does not need to be configured with it.
     pub fn cluster_ip_ranges(&self) -> Vec<Ipv4Network> {
@@ -203,7 +213,7 @@ impl Catalog {
 
     /// Stores a Service, or removes it. Returns whether anything changed.
     pub fn set_service(&mut self, key: &str, service: Option<&Service>) -> bool {
-        let record = service.map(service_record);
+        let record = service.map(|service| service_record(key, service));
         if self.service(key) == record.as_ref() {
             return false;
         }
@@ -294,7 +304,7 @@ fn port_record(name: Option<&str>, protocol: Option<&str>, port: Option<i32>) ->
     })
 }
 
-fn service_record(service: &Service) -> ServiceRecord {
+fn service_record(key: &str, service: &Service) -> ServiceRecord {
     let Some(spec) = &service.spec else { return ServiceRecord::default() };
     let is = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
     let ports = spec.ports.iter().flatten().filter_map(|port| {
@@ -325,6 +335,7 @@ fn service_record(service: &Service) -> ServiceRecord {
         other_proxy: has_label(&service.metadata, PROXY_NAME_LABEL),
         virtual_ip: virtual_ip::address(service),
         holder: virtual_ip::holder(service).map(str::to_owned),
+        custom_dns: if key == DNS_SERVICE { CustomDns::of(spec).map(Box::new) } else { None },
     }
 }
 

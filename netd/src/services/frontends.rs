@@ -133,10 +133,14 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         return claims;
     }
     if key == DNS_SERVICE {
-        let server = Action::Forward(vec![SocketAddrV4::new(topology.gateway, DNS_SERVER_PORT)]);
         for protocol in [TCP, UDP] {
-            let target = Target { internal: Some(server.clone()), ..Target::default() };
-            claim(Exposure::ClusterIp, cluster_ip, protocol, DNS_PORT, target);
+            claim(
+                Exposure::ClusterIp,
+                cluster_ip,
+                protocol,
+                DNS_PORT,
+                dns_target(service, protocol, catalog, topology),
+            );
         }
     }
     if let (API_SERVICE, Some(address), Some(port)) = (key, service.virtual_ip, service.ports.first()) {
@@ -150,9 +154,15 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
     // All ports of a virtual IP belong to its Service, also those that it leaves closed.
     let mut external_ips = service.external_ips.clone();
     external_ips.retain(|address| catalog.virtual_ips().all(|(taken, ..)| taken != *address));
-    for port in service.ports.iter().filter(|port| key != DNS_SERVICE || port.port != DNS_PORT) {
+    for port in &service.ports {
+        let is_dns = key == DNS_SERVICE && port.port == DNS_PORT;
+        if is_dns && service.custom_dns.is_none() {
+            continue;
+        }
         let (internal, external) = targets(service, &endpoints(key, port, catalog), topology);
-        claim(Exposure::ClusterIp, cluster_ip, port.protocol, port.port, internal);
+        if !is_dns {
+            claim(Exposure::ClusterIp, cluster_ip, port.protocol, port.port, internal);
+        }
         if let Some(node_port) = port.node_port {
             for address in &topology.addresses {
                 claim(Exposure::NodePort, *address, port.protocol, node_port, external.clone());
@@ -175,6 +185,22 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         }
     }
     claims
+}
+
+/// The ready Pods of a user's own DNS server on live nodes, or else this node's server.
+fn dns_target(service: &ServiceRecord, protocol: u8, catalog: &Catalog, topology: &Topology) -> Target {
+    let port = service.ports.iter().find(|port| (port.protocol, port.port) == (protocol, DNS_PORT));
+    if let Some(port) = port.filter(|_| service.custom_dns.is_some()) {
+        let mut pods = endpoints(DNS_SERVICE, port, catalog);
+        // The ClusterIP is still listed for a moment after the selector is added.
+        pods.retain(|(pod, _)| topology.preference(pod) == Some(0) && Some(pod.address) != service.cluster_ip);
+        let (target, _) = targets(service, &pods, topology);
+        if matches!(target.any, Some(Action::Forward(_))) {
+            return target;
+        }
+    }
+    let server = Action::Forward(vec![SocketAddrV4::new(topology.gateway, DNS_SERVER_PORT)]);
+    Target { internal: Some(server), ..Target::default() }
 }
 
 /// The fewest networks that cover exactly the virtual IPs. Their other ports are rejected: no interface has these

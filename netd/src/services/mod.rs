@@ -8,6 +8,7 @@
 //! A *frontend* is an address, protocol and port that clients connect to. Everything up to `sync` is pure.
 
 pub mod catalog;
+mod custom_dns;
 mod frontends;
 mod health;
 mod loopback;
@@ -18,6 +19,8 @@ mod sync;
 mod tests;
 
 pub use catalog::{Catalog, DNS_SERVICE, EndpointRecord, PortRecord, ServiceRecord, SliceRecord};
+pub use custom_dns::CustomDns;
+pub(crate) use custom_dns::DnsServers;
 pub use health::{HealthCheck, HealthChecks, serve_health_checks};
 pub use loopback::{LoopbackPort, LoopbackPorts, serve_loopback_ports};
 pub use ruleset::TABLE;

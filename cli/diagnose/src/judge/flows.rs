@@ -27,14 +27,15 @@ pub(super) fn unresolved<'a>(cx: Context<'a>, pod: &Pod) -> Vec<&'a str> {
     failures.filter(|failure| failure.pod.view.uid == pod.uid()).map(|failure| failure.name.as_str()).collect()
 }
 
+/// A query is denied at the ClusterIP, or at the Pod of a user's own server.
+fn is_dns(flow: &Flow) -> bool {
+    let is_system_pod = flow.destination.pod().is_some_and(|pod| pod.view.namespace == "kube-system");
+    matches!(flow.destination.peer, Peer::ClusterDns) || (is_system_pod && flow.port == 53)
+}
+
 /// `None` if the nodes cannot tell.
 pub(super) fn dns_was_denied(cx: Context<'_>, pod: &Pod) -> Option<bool> {
-    Some(
-        observed(cx)?
-            .flows
-            .iter()
-            .any(|flow| is(&flow.source, pod) && matches!(flow.destination.peer, Peer::ClusterDns)),
-    )
+    Some(observed(cx)?.flows.iter().any(|flow| is(&flow.source, pod) && is_dns(flow)))
 }
 
 pub(super) fn denied_from(cx: Context<'_>, pod: &Pod) -> Vec<Finding> {

@@ -12,6 +12,7 @@ use trellis_model::service::cluster_ip;
 
 use super::ports::{Endpoint, ServicePort};
 use crate::context::Context;
+use crate::net::dns;
 use crate::net::policies::{Decision, Direction, Policies, Remote};
 use crate::net::ports::protocol_name;
 use crate::object::{Named, Parts, items, template, template_labels, text};
@@ -50,9 +51,29 @@ pub(super) fn load<'a>(cx: Context<'a>, namespaces: &[&'a str]) -> Policies {
     policies
 }
 
+fn dns_service(cx: Context<'_>) -> Option<&Service> {
+    cx.in_namespace("kube-system").get::<Service>("kube-dns").object()
+}
+
 pub(super) fn dns_address(cx: Context<'_>) -> IpAddr {
-    let service = cx.in_namespace("kube-system").get::<Service>("kube-dns").object();
-    service.and_then(|service| cluster_ip(service.spec())).unwrap_or(DEFAULT_DNS_ADDRESS).into()
+    dns_service(cx).and_then(|service| cluster_ip(service.spec())).unwrap_or(DEFAULT_DNS_ADDRESS).into()
+}
+
+/// The Pods and ports that get a query: the Ready ones that `kube-dns` selects, or else those that netd counts as.
+fn dns_servers(cx: Context<'_>, protocol: Protocol) -> Vec<(PodView, u16)> {
+    let (address, service) = (dns_address(cx), dns_service(cx));
+    let stand_in = service.and_then(|service| dns::stand_in(service, address, protocol));
+    let mut servers = Vec::new();
+    if let (Some(service), Some((selected, _))) = (service, &stand_in) {
+        let pods = cx.in_namespace("kube-system").selected_by(&selected.labels).unwrap_or_default();
+        for pod in pods.into_iter().filter(|pod| super::pod_info::is_ready(pod)).map(PodView::from_pod) {
+            servers.extend(dns::target_port(service, &pod, protocol).map(|port| (pod, port)));
+        }
+    }
+    if servers.is_empty() {
+        servers.extend([(PodView::dns_server(address), 53)].into_iter().chain(stand_in));
+    }
+    servers
 }
 
 /// Whether the Pod's egress policies keep it from resolving names.
@@ -61,13 +82,20 @@ pub(super) fn blocked_dns(cx: Context<'_>, pod: &PodView) -> Option<Finding> {
     if !policies.list.iter().any(|policy| policy.egress.is_some() && policy.selects(pod)) {
         return None;
     }
-    let address = dns_address(cx);
-    let server = PodView::dns_server(address);
-    let remote = Remote { address, pod: Some(&server) };
-    let decide = |protocol| policies.decide(pod, Direction::Egress, remote, (protocol, 53));
+    let decide = |protocol| {
+        let decisions = dns_servers(cx, protocol).into_iter().filter_map(|(server, port)| {
+            let remote = Remote { address: *server.addresses.first()?, pod: Some(&server) };
+            Some(policies.decide(pod, Direction::Egress, remote, (protocol, port)))
+        });
+        decisions.max_by_key(Decision::allows).unwrap_or(Decision::Open)
+    };
     let Decision::Denied { policies: names, .. } = decide(Protocol::Udp) else { return None };
-    let cause = format!("NetworkPolicy {} blocks DNS: no egress rule allows UDP port 53", some_of(names));
-    let fix = "add an egress rule for port 53, UDP and TCP, to the Pods with k8s-app=kube-dns in kube-system";
+    let (server, port) = dns_service(cx)
+        .and_then(|service| dns::stand_in(service, dns_address(cx), Protocol::Udp))
+        .unwrap_or_else(|| (PodView::dns_server(dns_address(cx)), 53));
+    let cause = format!("NetworkPolicy {} blocks DNS: no egress rule allows UDP port {port}", some_of(names));
+    let labels = crate::text::labels_text(&server.labels);
+    let fix = format!("add an egress rule for port {port}, UDP and TCP, to the Pods with {labels} in kube-system");
     let detail = "a rule allows port 53 only for TCP, the default protocol; queries use UDP";
     let detail = decide(Protocol::Tcp).allows().then(|| detail.to_owned());
     Some(Finding::new(Reason::BlockedByPolicy, cause, fix).with(detail))

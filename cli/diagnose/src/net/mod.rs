@@ -1,5 +1,6 @@
 //! What NetworkPolicies allow, evaluated with the compiler that netd uses.
 
+pub mod dns;
 pub mod flows;
 pub mod graph;
 pub mod policies;

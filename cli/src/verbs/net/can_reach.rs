@@ -4,6 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use serde_json::Value;
+use trellis_diagnose::net::dns;
+use trellis_model::Typed as _;
+use trellis_model::k8s_openapi::api::core::v1::Service;
 use trellis_model::policy::{PodView, Protocol};
 use trellis_proto::api::ProbeOutcome;
 
@@ -259,7 +262,16 @@ impl Check<'_> {
             Err(error) if error.is_not_found() => return Ok(verdict),
             found => found?,
         };
-        if let Some(address) = cluster_ip(&dns) {
+        if has_selector(&dns) && service_port(&dns, Some("53"), Some(Protocol::Udp)).is_ok() {
+            let (lines, protocol) = (std::mem::take(&mut self.lines), self.protocol.replace(Protocol::Udp));
+            let resolves = self.endpoints(&dns, Some("53")).await?.allowed;
+            let details = std::mem::replace(&mut self.lines, lines).join("\n  ");
+            self.protocol = protocol;
+            let outcome = if resolves { "allowed" } else { "denied, so the Service's name may not resolve" };
+            let details = if resolves { String::new() } else { format!("\n  {details}") };
+            self.lines.insert(0, format!("DNS: service kube-system/kube-dns is {outcome}{details}"));
+            verdict.allowed &= resolves;
+        } else if let Some(address) = cluster_ip(&dns) {
             let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
             let decision = self.policies.decide(&self.from.view, Direction::Egress, remote, (Protocol::Udp, 53));
             let consequence = if decision.allows() { "" } else { ", so the Service's name does not resolve" };
@@ -269,19 +281,25 @@ impl Check<'_> {
         Ok(verdict)
     }
 
+    /// netd's server, which counts as the usual DNS Pod and as one that the Service selects.
+    fn builtin_dns(&mut self, service: &Value, address: IpAddr, to: (Protocol, u16)) -> Verdict {
+        let usual = (PodView::dns_server(address), to.1);
+        let selected = Service::from_manifest(service).ok().and_then(|dns| dns::stand_in(&dns, address, to.0));
+        let outcomes = [usual].into_iter().chain(selected);
+        let outcomes =
+            outcomes.map(|(pod, port)| self.explain(Remote { address, pod: Some(&pod) }, None, (to.0, port)));
+        let (allowed, lines) = outcomes.max_by_key(|(allowed, _)| *allowed).unwrap_or_default();
+        self.lines.extend(lines);
+        Verdict { allowed, to: with_port("service kube-system/kube-dns", to), target: Some((address, to)) }
+    }
+
     /// Policy applies to the endpoint that a connection is sent to, and that may be any of the selected ones.
     async fn endpoints(&mut self, service: &Value, port: Option<&str>) -> Result<Verdict, CliError> {
         let (namespace, name) = identity(service);
         let (port_name, to) = service_port(service, port, self.protocol)?;
-        // Every node's netd answers DNS queries, so this Service has no endpoints.
-        if let Some(address) =
-            cluster_ip(service).filter(|_| (namespace, name, to.1) == ("kube-system", "kube-dns", 53))
-        {
-            let remote = Remote { address, pod: Some(&PodView::dns_server(address)) };
-            let (allowed, lines) = self.explain(remote, None, to);
-            self.lines.extend(lines);
-            let shown = with_port(&format!("service {namespace}/{name}"), to);
-            return Ok(Verdict { allowed, to: shown, target: Some((address, to)) });
+        let dns_address = cluster_ip(service).filter(|_| (namespace, name, to.1) == ("kube-system", "kube-dns", 53));
+        if let Some(address) = dns_address.filter(|_| !has_selector(service)) {
+            return Ok(self.builtin_dns(service, address, to));
         }
         let here = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
         let of_service = Query { labels: format!("kubernetes.io/service-name={name}"), ..here.clone() };
@@ -290,6 +308,10 @@ impl Check<'_> {
             self.session.list(Kind::POD, &here)
         )?;
         let selection = endpoints::select(service, &slices.0, &port_name, &self.from.node);
+        if let Some(address) = dns_address.filter(|_| selection.terminating) {
+            self.lines.push("no Pod of the Service is ready, so netd answers".to_owned());
+            return Ok(self.builtin_dns(service, address, to));
+        }
         let mut results = Vec::new();
         for &Endpoint { address, port } in &selection.endpoints {
             let pod = pods.0.iter().filter(|pod| pod["status"]["podIP"] == address.to_string());
@@ -314,6 +336,10 @@ impl Check<'_> {
         let target = cluster_ip(service).map(|address| (address, to)).or(first);
         Ok(Verdict { allowed, to: with_port(&format!("service {namespace}/{name}"), to), target })
     }
+}
+
+fn has_selector(service: &Value) -> bool {
+    service["spec"]["selector"].as_object().is_some_and(|selector| !selector.is_empty())
 }
 
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -1,5 +1,6 @@
 //! Services and host ports, with real packets between network namespaces.
 
+mod custom_dns;
 mod fixture;
 mod saved_ruleset;
 mod selection;

@@ -1,6 +1,6 @@
 //! Keeps the Service `kube-system/kube-dns`, whose ClusterIP is the Pods' name server.
 //!
-//! It has no selector: each node's netd answers it. Admission assigns its address.
+//! It has no selector unless a user adds one: each node's netd answers it. Admission assigns its address.
 
 use k8s_openapi::api::core::v1::{Namespace, Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

@@ -1,37 +1,22 @@
-//! The Endpoints of `kube-system/kube-dns`, for tools that check whether DNS has any: netd's server on each live node.
+//! The Endpoints of `kube-system/kube-dns` while it has no selector, for clients that dial endpoints, as a mesh's proxy
+//! does, and for tools that check whether DNS has any.
 //!
-//! They do not steer traffic. A Pod's queries always go to its own node.
+//! The only endpoint is the ClusterIP itself. It leads every Pod to its own node's netd, under the Pod's egress policy.
 
-use std::net::Ipv4Addr;
-
-use ipnetwork::Ipv4Network;
-use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, Service};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::Resource;
 
 use super::dns::{NAME, NAMESPACE};
-use super::selection;
-use crate::reconcile::{Cache, Change, Context, Controller, ObjectKey, Plan, Watch, Write};
+use super::{endpoints, selection};
+use crate::reconcile::{Change, Context, Controller, ObjectKey, Plan, Watch, Write};
 
 const COMPONENT: &str = "dns-endpoints-controller";
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
-/// Where netd listens, on the first address of its node's pod CIDR.
-const SERVER_PORT: i32 = trellis_proto::ports::DNS_SERVER as i32;
-/// Every netd receives every change of them, so a large cluster lists only its first nodes.
-const MAX_ADDRESSES: usize = 16;
 
 /// See the module.
 #[derive(Debug)]
 pub struct DnsEndpointsController;
-
-fn key() -> ObjectKey {
-    ObjectKey::new(Resource::Endpoints, NAMESPACE, NAME)
-}
-
-fn server_address(node: &Node) -> Option<Ipv4Addr> {
-    let cidr: Ipv4Network = node.spec.as_ref()?.pod_cidr.as_deref()?.parse().ok()?;
-    cidr.nth(1)
-}
 
 impl Controller for DnsEndpointsController {
     fn name(&self) -> &'static str {
@@ -39,29 +24,32 @@ impl Controller for DnsEndpointsController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::observed::<Service>(), Watch::observed::<Endpoints>(), Watch::observed::<Node>()]
+        vec![Watch::observed::<Service>(), Watch::observed::<Endpoints>()]
     }
 
     fn observe(&mut self, change: &Change, cx: &mut Context<'_>) {
-        let [before, after] = [change.before::<Node>(), change.after::<Node>()].map(|n| server_address(&n?.object));
-        let is_own = (&*change.key.namespace, &*change.key.name) == (NAMESPACE, NAME);
-        if is_own || before != after || change.flips_node_lost() {
-            cx.enqueue(key());
+        if (&*change.key.namespace, &*change.key.name) == (NAMESPACE, NAME) {
+            cx.enqueue(ObjectKey::new(Resource::Endpoints, NAMESPACE, NAME));
         }
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
-        // A selector, or Endpoints that somebody else has written, mean that another DNS server is installed.
-        let service = cx.cache.get::<Service>(NAMESPACE, NAME);
-        if service.is_none_or(|service| selection::selector(&service.object).is_some()) {
+        let service = cx.cache.get::<Service>(NAMESPACE, NAME).map(|service| &service.object);
+        let Some(subset) = service.filter(|service| selection::selector(service).is_none()).and_then(subset) else {
             return Plan::default();
-        }
-        let subsets = subsets(cx.cache);
-        Plan::new(match cx.cache.by_key::<Endpoints>(key) {
-            None => subsets.is_some().then(|| Write::Create(Endpoints { metadata: metadata(), subsets }.into())),
-            Some(item) if item.object.subsets == subsets || item.label(MANAGED_BY) != Some(COMPONENT) => None,
-            Some(item) => Some(item.update(Endpoints { subsets, ..item.object.clone() })),
-        })
+        };
+        let subsets = Some(vec![subset]);
+        let Some(item) = cx.cache.by_key::<Endpoints>(key) else {
+            return Plan::new([Write::Create(Endpoints { metadata: metadata(), subsets }.into())]);
+        };
+        let is_outdated = match item.label(MANAGED_BY) {
+            Some(COMPONENT) => item.object.subsets != subsets,
+            // The selector has been removed.
+            Some(endpoints::COMPONENT) => true,
+            _ => false,
+        };
+        let metadata = ObjectMeta { labels: metadata().labels, ..item.object.metadata.clone() };
+        Plan::new(is_outdated.then(|| item.update(Endpoints { metadata, subsets })))
     }
 }
 
@@ -70,22 +58,21 @@ fn metadata() -> ObjectMeta {
     ObjectMeta { name: Some(NAME.into()), namespace: Some(NAMESPACE.into()), labels, ..ObjectMeta::default() }
 }
 
-fn subsets(cache: &Cache) -> Option<Vec<EndpointSubset>> {
-    let live = cache.all::<Node>().filter(|node| !cache.is_node_lost(node.name()));
-    let addresses = live.filter_map(|node| {
-        let (ip, node_name) = (server_address(&node.object)?.to_string(), Some(node.name().to_owned()));
-        Some(EndpointAddress { ip, node_name, ..EndpointAddress::default() })
-    });
-    let addresses: Vec<_> = addresses.take(MAX_ADDRESSES).collect();
-    let port = |name: &str, protocol: &str| EndpointPort {
-        name: Some(name.into()),
-        port: SERVER_PORT,
-        protocol: Some(protocol.into()),
+fn subset(service: &Service) -> Option<EndpointSubset> {
+    let spec = service.spec.as_ref()?;
+    let address = EndpointAddress { ip: spec.cluster_ip.clone()?, ..EndpointAddress::default() };
+    let ports = spec.ports.iter().flatten().filter(|port| port.port == 53).map(|port| EndpointPort {
+        name: port.name.clone(),
+        port: port.port,
+        protocol: port.protocol.clone(),
         app_protocol: None,
-    };
-    let ports = Some(vec![port("dns", "UDP"), port("dns-tcp", "TCP")]);
-    (!addresses.is_empty())
-        .then(|| vec![EndpointSubset { addresses: Some(addresses), ports, not_ready_addresses: None }])
+    });
+    let ports: Vec<_> = ports.collect();
+    (!ports.is_empty()).then(|| EndpointSubset {
+        addresses: Some(vec![address]),
+        ports: Some(ports),
+        not_ready_addresses: None,
+    })
 }
 
 #[cfg(test)]
@@ -94,21 +81,21 @@ mod tests {
     use super::*;
     use crate::simulation::Sim;
 
-    fn listed(sim: &Sim) -> Vec<(String, String)> {
-        let subset = sim.find::<Endpoints>(NAMESPACE, NAME).unwrap().subsets.unwrap().remove(0);
-        subset.addresses.unwrap().into_iter().map(|address| (address.node_name.unwrap(), address.ip)).collect()
-    }
-
     #[test]
-    fn the_endpoints_follow_the_nodes() {
-        for seed in 0..2 {
-            let mut sim = Sim::with_nodes(3);
-            sim.chaos(seed, 10, |_| {});
+    fn the_endpoint_is_the_cluster_ip_unless_there_is_a_selector() {
+        let mut sim = Sim::with_nodes(3);
+        sim.converge();
+        for has_selector in [false, true, false] {
+            sim.update::<Service>(NAMESPACE, NAME, |service| {
+                let spec = service.spec.as_mut().unwrap();
+                spec.cluster_ip.get_or_insert_with(|| "10.96.0.10".into());
+                spec.selector = has_selector.then(|| [("app".into(), "coredns".into())].into());
+            });
+            sim.chaos(1, 10, |_| {});
             sim.converge();
-            sim.delete(&ObjectKey::new(Resource::Node, "", "n1"));
-            sim.converge();
-            let gateway = |node: &str| sim.get_node(node).spec.unwrap().pod_cidr.unwrap().replace(".0/24", ".1");
-            assert_eq!(listed(&sim), ["n0", "n2"].map(|node| (node.to_owned(), gateway(node))));
+            let subsets = sim.find::<Endpoints>(NAMESPACE, NAME).unwrap().subsets.into_iter().flatten();
+            let listed: Vec<_> = subsets.flat_map(|subset| subset.addresses.unwrap()).map(|a| a.ip).collect();
+            assert_eq!(listed, Vec::from_iter((!has_selector).then_some("10.96.0.10")));
         }
     }
 }

@@ -10,7 +10,7 @@ use super::backends::{self, Group};
 use super::{selection, service_key};
 use crate::reconcile::{Cache, Change, Context, Controller, Item, ObjectKey, Plan, Watch, Write};
 
-const COMPONENT: &str = "endpoint-controller";
+pub(super) const COMPONENT: &str = "endpoint-controller";
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Kubernetes' limit of addresses in one object.
