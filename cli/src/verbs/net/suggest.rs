@@ -5,13 +5,18 @@ use std::io::IsTerminal;
 
 use ipnetwork::Ipv4Network;
 use trellis_diagnose::net::flows::{Scope, Verdict, suggest};
+use trellis_model::Typed as _;
+use trellis_model::k8s_openapi::api::core::v1::{Pod, Service};
 
 use super::observed::{self, Selection, Visible, human};
 use super::policies::Policies;
 use crate::error::CliError;
+use crate::kinds::Kind;
 use crate::output::{self, escaped};
-use crate::session::{Session, identity};
+use crate::session::{Query, Session, identity};
 use crate::yaml;
+
+const MAX_NAMED_PODS: usize = 10;
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -26,11 +31,15 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let request = args.selection.request(session)?;
     let mut observed = observed::fetch(session, request.clone()).await?;
     let (visible, none) = (Visible::read(session, &observed).await?, Policies::default());
+    // Without the right to read it, the policies allow the built-in server.
+    let dns = session.get(Kind::SERVICE, "kube-system", "kube-dns").await.ok();
+    let dns = dns.and_then(|service| Service::from_manifest(&service).ok());
     let scope = Scope {
         namespace: Some(request.namespace.as_str()).filter(|namespace| !namespace.is_empty()),
         // Without every Namespace's labels, an allowed flow can look forbidden.
         policies: if visible.is_complete { &visible.policies } else { &none },
         pod_cidr: args.pod_cidr,
+        dns: dns.as_ref(),
     };
     let mut warnings = observed.gaps(&[Verdict::Allowed]);
     if !visible.is_complete && observed.flows.iter().any(|flow| flow.verdict == Verdict::Unconfirmed) {
@@ -39,6 +48,9 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     }
     let suggestion = suggest(&observed, scope);
     warnings.extend(suggestion.notes);
+    if !suggestion.policies.is_empty() {
+        warnings.push(same_node_warning(session, scope.namespace).await);
+    }
     let written: BTreeSet<(&str, &str)> = suggestion.policies.iter().map(identity).collect();
     let others = visible.policies.list.iter().filter(|policy| {
         let has_rules = policy.ingress.iter().chain(&policy.egress).any(|rules| !rules.is_empty());
@@ -68,4 +80,24 @@ pub async fn run(session: &Session, args: &Args) -> Result<(), CliError> {
     let comment = |line: &String| format!("# {}\n", line.replace(|c: char| !c.is_ascii_graphic(), " "));
     let documents: Vec<String> = suggestion.policies.iter().map(yaml::write).collect();
     output::print(&(lines.iter().map(comment).collect::<String>() + &documents.join("---\n")))
+}
+
+/// Policy does not apply between a Pod and its node, so nothing records those connections.
+async fn same_node_warning(session: &Session, namespace: Option<&str>) -> String {
+    let warning = "connections from a Pod's own node, as from a hostNetwork Pod, are not recorded and get no rule; \
+                   they are denied once the Pod moves to another node";
+    let fields = "spec.hostNetwork=true,status.phase=Running".to_owned();
+    let everywhere = Query { fields, ..Query::default() };
+    let mut listed = session.list(Kind::POD, &everywhere).await;
+    if listed.is_err() && namespace.is_some() {
+        listed = session.list(Kind::POD, &Query { namespace: namespace.map(str::to_owned), ..everywhere }).await;
+    }
+    let pods = listed.iter().flat_map(|listed| &listed.0).filter_map(|pod| Pod::from_manifest(pod).ok());
+    let owners = pods.filter_map(|pod| {
+        let controller =
+            pod.metadata.owner_references.into_iter().flatten().find(|owner| owner.controller == Some(true));
+        Some(format!("{}/{}", pod.metadata.namespace?, controller.map(|owner| owner.name).or(pod.metadata.name)?))
+    });
+    let names: Vec<String> = owners.collect::<BTreeSet<_>>().into_iter().take(MAX_NAMED_PODS).collect();
+    if names.is_empty() { warning.to_owned() } else { format!("{warning}. Possible clients: {}", names.join(", ")) }
 }

@@ -142,6 +142,7 @@ pub fn under_suggested_policies(cluster: &mut Cluster) -> Outcome {
     until("the guestbook", serves_on_every_node);
     let suggested = trellis("net suggest").ok();
     assert!(suggested.starts_with("# Flows were observed for "), "{suggested}");
+    assert!(suggested.contains("a Pod's own node") && !suggested.contains("next revision"), "{suggested}");
     assert_eq!(suggested.matches("kind: NetworkPolicy").count(), 3, "{suggested}");
 
     super::flows::start(cluster, NAMESPACE, "stranger", "n3", "busybox:1.37");

@@ -27,16 +27,16 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REPLY_BYTES: usize = 64 << 20;
 const ICMP: u8 = 1;
 /// Controllers set these, and they differ between the Pods or the revisions of a workload.
-const GENERATED_LABELS: [&str; 8] = [
-    "pod-template-hash",
+const GENERATED_LABELS: [&str; 6] = [
     "pod-template-generation",
-    "controller-revision-hash",
     "controller-uid",
     "statefulset.kubernetes.io/pod-name",
     "apps.kubernetes.io/pod-index",
     "batch.kubernetes.io/controller-uid",
     "batch.kubernetes.io/job-completion-index",
 ];
+/// Every upgrade of a chart changes these.
+const RELEASE_LABELS: [&str; 2] = ["app.kubernetes.io/version", "helm.sh/chart"];
 const JOB_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 
 /// Has a member ask every node.
@@ -246,7 +246,12 @@ impl From<api::FlowPod> for SeenPod {
             |key: &str| GENERATED_LABELS.contains(&key) || (pod.owner_kind == "CronJob" && JOB_LABELS.contains(&key));
         let mut selector = labels.clone();
         selector.retain(|key, _| {
-            if pod.selector_keys.is_empty() { !is_generated(key) } else { pod.selector_keys.contains(key) }
+            let is_selected = match &pod.selector_keys[..] {
+                [] => !is_generated(key) && !RELEASE_LABELS.contains(&key.as_str()),
+                keys => keys.contains(key),
+            };
+            // Such as `pod-template-hash`. A ReplicaSet has it in its selector, whichever controller owns it.
+            is_selected && !key.to_ascii_lowercase().ends_with("hash")
         });
         let ports = pod.ports.into_iter().filter_map(|port| {
             Some(NamedPort { name: port.name, protocol: transport(port.protocol)?, port: port.port.try_into().ok()? })

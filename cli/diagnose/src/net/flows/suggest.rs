@@ -4,17 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::Ipv4Network;
 use serde_json::{Value, json};
+use trellis_model::k8s_openapi::api::core::v1::Service;
 use trellis_model::policy::Protocol;
 
 use super::denial::{denials, sides};
 use super::rule::{DNS_PORTS, RulePeer, rule};
-use super::{End, Flow, Observed, Peer, Verdict};
+use super::{End, Flow, Observed, Peer, SeenPod, Verdict};
+use crate::net::dns;
 use crate::net::policies::{Direction, Policies};
 use crate::net::world::Id;
+use crate::object::{Parts, map, selects};
+use crate::text::labels_text;
 
 /// A port with more outside addresses than this is opened to all of them.
 const MAX_ADDRESSES: usize = 16;
 const MAX_NAME_BYTES: usize = 253;
+/// The kinds whose next Pods are known to have the same selector labels.
+const STABLE_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Pod"];
+/// A label with one of these in its name usually tells revisions apart.
+const REVISION_WORDS: [&str; 6] = ["version", "revision", "generation", "commit", "build", "track"];
 
 type Port = (Protocol, u16);
 type Labels = BTreeMap<String, String>;
@@ -28,6 +36,8 @@ pub struct Scope<'a> {
     pub policies: &'a Policies,
     /// Excluded from a rule for all outside addresses.
     pub pod_cidr: Ipv4Network,
+    /// `kube-system/kube-dns`, if the user may read it.
+    pub dns: Option<&'a Service>,
 }
 
 /// The result of [`suggest`].
@@ -103,6 +113,9 @@ impl<'a> Builder<'a> {
                     let ports =
                         if direction == Direction::Ingress { &mut traffic.ingress } else { &mut traffic.egress };
                     ports.entry(port).or_default().add(peer, &other.peer, direction);
+                    for selected in [Some(pod), other.pod()].into_iter().flatten() {
+                        self.notes.extend(self.instability(&selected.workload));
+                    }
                     continue;
                 }
             };
@@ -110,6 +123,42 @@ impl<'a> Builder<'a> {
             let (from, to) = (name(&flow.source), name(&flow.destination));
             self.notes.insert(format!("no rule for {} from {from} to {to}: {reason}", flow.port_text()));
         }
+    }
+
+    /// A note if the workload's next Pods may lack the labels by which it is selected.
+    fn instability(&self, workload: &Id) -> Option<String> {
+        let labels = self.selectors.get(workload).filter(|labels| !labels.is_empty())?;
+        let names_revision = |key: &String| {
+            let name = key.rsplit('/').next().unwrap_or(key).to_ascii_lowercase();
+            REVISION_WORDS.iter().any(|word| name.contains(word))
+        };
+        let may_change = !STABLE_KINDS.contains(&workload.kind.as_str()) || labels.keys().any(names_revision);
+        may_change.then(|| {
+            format!(
+                "{} is selected by {}; remove any label that its next revision or a failover changes",
+                title(workload),
+                labels_text(labels)
+            )
+        })
+    }
+
+    fn is_dns_server(&self, pod: &SeenPod) -> bool {
+        let selector = self.scope.dns.map(|service| map(&service.spec().selector));
+        pod.view.namespace == "kube-system" && selector.is_some_and(|selector| selects(selector, &pod.view.labels))
+    }
+
+    /// The rule for the Pods of a user's own DNS server, which also covers netd while it stands in for them.
+    fn custom_dns_rule(&self, home: &str) -> Option<Value> {
+        let service = self.scope.dns?;
+        let servers = RulePeer::pods("kube-system", map(&service.spec().selector))?;
+        let ports = dns::ports(service).map(|port| {
+            let target = port.target_port.as_ref().map_or(json!(port.port), |target| json!(target));
+            json!({"port": target, "protocol": port.protocol.as_deref().unwrap_or("TCP")})
+        });
+        let ports: Vec<Value> = ports.collect();
+        let mut rule = rule(Direction::Egress, home, &[servers], &[]);
+        rule["ports"] = Some(ports).filter(|ports| !ports.is_empty())?.into();
+        Some(rule)
     }
 
     fn peer(&self, end: &End) -> Option<RulePeer> {
@@ -123,6 +172,10 @@ impl<'a> Builder<'a> {
 
     fn policy(&mut self, workload: &'a Id) -> Option<Value> {
         let subject = title(workload);
+        if self.observed.pods.iter().any(|pod| pod.workload == *workload && self.is_dns_server(pod)) {
+            self.notes.insert(format!("no policy for {subject}: it is the DNS server, which new workloads need too"));
+            return None;
+        }
         let Some(Traffic { ingress, mut egress }) = self.traffic.remove(workload) else {
             self.notes.insert(format!("no policy for {subject}: it has no flows to allow"));
             return None;
@@ -138,7 +191,8 @@ impl<'a> Builder<'a> {
             }
         }
         // A client may have resolved its names before the observation began.
-        if !egress.is_empty() {
+        let custom_dns = self.custom_dns_rule(&workload.namespace);
+        if !egress.is_empty() && custom_dns.is_none() {
             for port in DNS_PORTS {
                 egress.entry(port).or_default().inside.insert(RulePeer::cluster_dns());
             }
@@ -148,6 +202,9 @@ impl<'a> Builder<'a> {
             if !ports.is_empty() {
                 spec[direction.to_string()] = self.rules(workload, direction, ports);
             }
+        }
+        if let Some(rules) = spec.get_mut("egress").and_then(Value::as_array_mut) {
+            rules.extend(custom_dns);
         }
         let name = format!("observed-{}-{}", workload.kind.to_lowercase(), workload.name);
         let name = name.get(..MAX_NAME_BYTES).unwrap_or(&name).trim_end_matches(['-', '.']);

@@ -62,7 +62,7 @@ fn suggested(flows: &[Flow], existing: &[Value]) -> Suggestion {
     let observed = Observed { flows: flows.to_vec(), pods, nodes, ..Observed::default() };
     suggest(
         &observed,
-        Scope { namespace: None, policies: &compiled(existing), pod_cidr: "10.244.0.0/16".parse().unwrap() },
+        Scope { namespace: None, policies: &compiled(existing), pod_cidr: "10.244.0.0/16".parse().unwrap(), dns: None },
     )
 }
 
@@ -140,6 +140,53 @@ fn a_rule_for_nodes_warns_of_node_ports_and_of_unlisted_nodes() {
     assert_eq!(warned(suggested(&[flow(&web, &node, 6443)], &[])), [false, false]);
     let Peer::Pod(web) = web.peer else { unreachable!() };
     let observed = Observed { flows, pods: vec![web], nodes: vec![FlowNode::default()], ..Observed::default() };
-    let scope = Scope { namespace: None, policies: &compiled(&[]), pod_cidr: "10.244.0.0/16".parse().unwrap() };
+    let scope =
+        Scope { namespace: None, policies: &compiled(&[]), pod_cidr: "10.244.0.0/16".parse().unwrap(), dns: None };
     assert_eq!(warned(suggest(&observed, scope)), [true, true]);
+}
+
+fn owned(namespace: &str, kind: &str, labels: &[(&str, &str)], is_selector: bool) -> End {
+    let pod = api::FlowPod {
+        namespace: namespace.into(),
+        labels: labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),
+        selector_keys: labels.iter().filter(|_| is_selector).map(|(key, _)| (*key).into()).collect(),
+        owner_kind: kind.into(),
+        owner_name: "client".into(),
+        running: true,
+        ..Default::default()
+    };
+    end([10, 244, 1, 9], Peer::Pod(Arc::new(pod.into())))
+}
+
+#[test]
+fn a_label_of_one_revision_is_left_out_or_gets_a_note() {
+    let db = pod("shop", "db", 3);
+    for (kind, key, is_selector, survives, is_noted) in [
+        ("ReplicaSet", "rollouts-pod-template-hash", true, true, true),
+        ("Cluster", "app.kubernetes.io/version", false, true, true),
+        ("Cluster", "role", false, false, true),
+        ("Deployment", "serving.knative.dev/revisionUID", true, false, true),
+        ("StatefulSet", "controller-revision-hash", false, true, false),
+    ] {
+        let [old, new] = ["1", "2"].map(|value| owned("shop", kind, &[("app", "shop"), (key, value)], is_selector));
+        let Suggestion { policies, notes } = suggested(&[flow(&old, &db, 80)], &[]);
+        assert_eq!(denials(&flow(&new, &db, 80), &compiled(&policies)).is_empty(), survives, "{key}");
+        assert_eq!(notes.iter().any(|note| note.contains("next revision")), is_noted, "{key}: {notes:?}");
+    }
+}
+
+#[test]
+fn a_users_dns_server_is_allowed_and_not_isolated() {
+    let (web, db) = (pod("shop", "web", 2), pod("shop", "db", 3));
+    let server = owned("kube-system", "Deployment", &[("app", "coredns")], true);
+    let spec = json!({"selector": {"app": "coredns"}, "ports": [{"port": 53, "targetPort": 1053}]});
+    let service = Typed::from_manifest(&json!({"apiVersion": "v1", "kind": "Service", "spec": spec})).unwrap();
+    let pods = [&web, &db, &server].map(|end| Arc::new(end.pod().unwrap().clone())).to_vec();
+    let flows = vec![flow(&web, &db, 80), flow(&db, &server, 1053)];
+    let observed = Observed { flows, pods, ..Observed::default() };
+    let pod_cidr = "10.244.0.0/16".parse().unwrap();
+    let scope = Scope { namespace: None, policies: &compiled(&[]), pod_cidr, dns: Some(&service) };
+    let policies = compiled(&suggest(&observed, scope).policies);
+    let allowed = [1053, 8181].map(|port| denials(&flow(&web, &server, port), &policies).is_empty());
+    assert_eq!(allowed, [true, false]);
 }
