@@ -67,6 +67,7 @@ pub(crate) enum Reason {
     Misconfigured,
     StaleConfig,
     UnresolvedName,
+    PodNetworkBroken,
 }
 
 /// How well the evidence supports a cause.

@@ -1,6 +1,8 @@
 //! The judges on fixed facts. The end-to-end scenarios check them against real nodes.
 #![allow(clippy::unwrap_used)]
 
+mod pod_network;
+
 use std::sync::Arc;
 
 use jiff::Timestamp;

@@ -18,6 +18,8 @@ const LOG_LINES: u32 = 20;
 const MAX_LOG_BYTES: usize = 1 << 20;
 const MAX_LOG_LINE_CHARS: usize = 300;
 const TCP_PROBE_TIMEOUT_MILLIS: u32 = 2_000;
+/// Long enough for two retransmissions of a lost SYN.
+const REMOTE_PROBE_TIMEOUT_MILLIS: u32 = 3_500;
 /// A Pod's own kernel refuses a closed port at once, and an open one usually stays silent.
 const UDP_PROBE_TIMEOUT_MILLIS: u32 = 200;
 
@@ -93,6 +95,28 @@ impl Question for Listens {
             ProbeOutcome::Refused => Some(false),
             _ => None,
         })
+    }
+}
+
+/// Has a Pod open one TCP connection.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Connects {
+    pub namespace: String,
+    pub pod: String,
+    pub address: IpAddr,
+    pub port: u16,
+}
+
+impl Question for Connects {
+    type Answer = ProbeOutcome;
+    const TOPIC: &'static str = "connections between nodes";
+
+    async fn fetch(&self, conn: &Connection) -> Result<Self::Answer, Status> {
+        let Self { namespace, pod, address, port } = self.clone();
+        let (address, timeout_millis) = (address.to_string(), REMOTE_PROBE_TIMEOUT_MILLIS);
+        let request = ProbeRequest { namespace, pod, address, port: port.into(), udp: false, timeout_millis };
+        let reply = conn.call(|chan| async { ProbesClient::new(chan).probe(request.clone()).await }).await?;
+        Ok(reply.into_inner().outcome())
     }
 }
 

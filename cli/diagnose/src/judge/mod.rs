@@ -30,6 +30,7 @@ mod node;
 mod placement;
 mod pod;
 pub(crate) mod pod_info;
+mod pod_network;
 mod policy;
 mod ports;
 mod privileges;
@@ -55,7 +56,7 @@ use crate::facts::Facts;
 use crate::gather::cluster::Certificates;
 use crate::gather::objects::List;
 use crate::gather::question::OpenQuestion;
-use crate::report::{Finding, Reason, Report};
+use crate::report::{Certainty, Finding, Reason, Report};
 
 /// The report is valid only if no question is open.
 pub(crate) fn judge(facts: &Facts, object: &AnyObject) -> (Result<Report, Error>, Vec<Box<dyn OpenQuestion>>) {
@@ -86,7 +87,7 @@ fn examine<'a>(cx: Context<'a>, object: &'a AnyObject) -> Result<Report, Error> 
     {
         return Err(refusal.clone().into());
     }
-    Ok(match object {
+    let mut report = match object {
         AnyObject::Pod(pod) => pod::examine(cx, pod),
         AnyObject::Service(service) => service::examine(cx, service),
         AnyObject::PersistentVolumeClaim(claim) => claim::examine(cx, claim),
@@ -99,6 +100,7 @@ fn examine<'a>(cx: Context<'a>, object: &'a AnyObject) -> Result<Report, Error> 
         AnyObject::Node(node) => {
             cx.checked("it is Ready, has its network, is under no pressure and is not cordoned");
             let mut report = node::examine(node, cx.now());
+            report.findings.extend(pod_network::of_node(cx, node));
             if !cx.is_survey() {
                 if report.findings.iter().any(|finding| finding.reason == Reason::Cordoned) {
                     report.findings.extend(budget::blocking_drain(cx, object.name()));
@@ -113,5 +115,14 @@ fn examine<'a>(cx: Context<'a>, object: &'a AnyObject) -> Result<Report, Error> 
             let findings = service::follow(cx, &targets);
             about(if findings.is_empty() { "its references resolve" } else { "has a broken reference" }, findings)
         }
-    })
+    };
+    // The network is suspected only if nothing else is certain. A survey reports it for the nodes.
+    let is_explained = report
+        .findings
+        .iter()
+        .any(|finding| finding.certainty == Certainty::Observed && finding.reason != Reason::ProbeFailing);
+    if !cx.is_survey() && !is_explained {
+        report.findings.splice(0..0, pod_network::of_application(cx, object));
+    }
+    Ok(report)
 }
