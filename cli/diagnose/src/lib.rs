@@ -8,6 +8,7 @@
 mod code;
 mod context;
 mod facts;
+pub mod gateway_api;
 mod gather;
 mod judge;
 pub mod net;
@@ -25,6 +26,7 @@ use trellis_model::AnyObject;
 use trellis_proto::client::Connection;
 
 use self::facts::{Extent, Facts};
+use self::judge::Subject;
 pub use self::judge::certificates;
 pub use self::report::{Finding, Origin, Report};
 pub use self::summary::{Problem, Survey};
@@ -35,8 +37,8 @@ pub use self::survey::{Scope, survey};
 pub enum Error {
     /// No judge knows this kind.
     #[error(
-        "cannot diagnose a {0}; name a workload, Pod, Service, Ingress, NetworkPolicy, autoscaler, disruption budget, \
-         claim, volume, role binding, webhook configuration, APIService, Namespace or Node"
+        "cannot diagnose a {0}; name a workload, Pod, Service, Ingress, Gateway, route, NetworkPolicy, autoscaler, \
+         disruption budget, claim, volume, role binding, webhook configuration, APIService, Namespace or Node"
     )]
     UnsupportedKind(&'static str),
     /// The control plane refused, or could not be reached.
@@ -46,8 +48,17 @@ pub enum Error {
 
 /// Diagnoses one object.
 pub async fn examine(conn: &Connection, object: &AnyObject) -> Result<Report, Error> {
+    examine_subject(conn, object.into()).await
+}
+
+/// Diagnoses a GatewayClass, a Gateway or a route.
+pub async fn examine_gateway_api(conn: &Connection, object: &gateway_api::Object) -> Result<Report, Error> {
+    examine_subject(conn, Subject::GatewayApi(object)).await
+}
+
+async fn examine_subject(conn: &Connection, subject: Subject<'_>) -> Result<Report, Error> {
     let mut facts = Facts::new(Extent::Object, Timestamp::now());
-    let Some(report) = gather::judge_all(conn, &mut facts, &[object]).await?.pop() else {
+    let Some(report) = gather::judge_all(conn, &mut facts, &[subject]).await?.pop() else {
         return Err(Status::deadline_exceeded("timed out while gathering evidence").into());
     };
     report

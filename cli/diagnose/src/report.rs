@@ -68,6 +68,9 @@ pub(crate) enum Reason {
     StaleConfig,
     UnresolvedName,
     PodNetworkBroken,
+    NoGatewayController,
+    NotAccepted,
+    ReferenceNotPermitted,
 }
 
 /// How well the evidence supports a cause.
@@ -197,11 +200,16 @@ impl Report {
     }
 
     pub(crate) fn about(kind: Resource, meta: &ObjectMeta, symptom: String, findings: Vec<Finding>) -> Self {
+        Self::about_kind(kind.name(), meta, symptom, findings)
+    }
+
+    /// Also for a custom kind.
+    pub(crate) fn about_kind(kind: &str, meta: &ObjectMeta, symptom: String, findings: Vec<Finding>) -> Self {
         let (namespace, name) = (text(&meta.namespace), text(&meta.name));
         let controller =
-            items(&meta.owner_references).find(|owner| kind == Resource::Pod && owner.controller == Some(true));
+            items(&meta.owner_references).find(|owner| kind == Resource::Pod.name() && owner.controller == Some(true));
         let uid = controller.map_or(text(&meta.uid), |owner| &owner.uid);
-        let kind = kind.name().to_ascii_lowercase();
+        let kind = kind.to_ascii_lowercase();
         let mut report = Self::named(format!("{kind}/{name}"), symptom, findings);
         report.namespace = namespace.to_owned();
         for finding in report.findings.iter_mut().filter(|finding| finding.path.is_empty()) {

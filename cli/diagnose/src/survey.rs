@@ -9,15 +9,16 @@ use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::{AnyObject, Resource, storage};
 use trellis_proto::client::Connection;
 
-use crate::Error;
 use crate::certificates::ControlPlane;
 use crate::facts::{Extent, Facts, Question};
+use crate::gather::gateway_api::{ListKind, Versions};
 use crate::gather::judge_all;
 use crate::gather::objects::{Get, List, Listed};
-use crate::judge::{pod_info, workload};
+use crate::judge::{Subject, pod_info, workload};
 use crate::object::{Named, items};
 use crate::report::{Finding, Reason, Report};
 use crate::summary::Survey;
+use crate::{Error, gateway_api};
 
 const CLUSTER_SCOPED: [Resource; 5] = [
     Resource::Node,
@@ -72,7 +73,10 @@ pub async fn survey(conn: &Connection, scope: Scope) -> Result<Survey, Error> {
     };
     let mut facts = Facts::new(extent, Timestamp::now());
     let lists = list_all(conn, &kinds, &mut facts, &mut survey).await?;
-    let subjects = subjects(lists.iter().flat_map(|listed| listed.iter()).chain(&namespace).collect());
+    let routing = list_gateway_api(conn, &mut facts, &mut survey).await;
+    let built_in = subjects(lists.iter().flat_map(|listed| listed.iter()).chain(&namespace).collect());
+    let mut subjects: Vec<Subject<'_>> = built_in.into_iter().map(Subject::BuiltIn).collect();
+    subjects.extend(routing.iter().flat_map(|listed| listed.iter()).map(Subject::GatewayApi));
     let results = judge_all(conn, &mut facts, &subjects).await?;
     survey.unexamined = subjects.len() - results.len();
     let mut skipped = BTreeSet::new();
@@ -121,6 +125,34 @@ async fn list_all(
         return Err(Status::permission_denied(format!("you may not list workloads or Pods in {place}")));
     }
     Ok(lists)
+}
+
+/// The Gateways and routes, if their definitions are installed.
+async fn list_gateway_api(
+    conn: &Connection,
+    facts: &mut Facts,
+    survey: &mut Survey,
+) -> Vec<Arc<Vec<gateway_api::Object>>> {
+    let (versions, mut lists) = (Versions.fetch(conn).await, Vec::new());
+    for kind in [gateway_api::GATEWAY].into_iter().chain(gateway_api::ROUTES) {
+        let Some(version) = versions.as_ref().ok().and_then(|versions| versions.get(kind)).cloned() else { continue };
+        let question = ListKind { kind, version, namespace: survey.namespace.clone().unwrap_or_default() };
+        let answer = question.fetch(conn).await;
+        match &answer {
+            Ok(listed) if listed.is_empty() => {}
+            Ok(listed) => {
+                survey.checked.push(format!("{}s: {}", kind.to_ascii_lowercase(), listed.len()));
+                lists.push(Arc::clone(listed));
+            }
+            Err(status) if status.code() == Code::PermissionDenied => {
+                survey.skipped.push(format!("{kind}: {}", ListKind::FORBIDDEN));
+            }
+            Err(status) => survey.skipped.push(format!("{kind}: {}", status.message())),
+        }
+        facts.insert(question, answer);
+    }
+    facts.insert(Versions, versions);
+    lists
 }
 
 /// The objects to examine, in order. A workload stands for what it owns.

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use serde_json::Value;
-use trellis_diagnose::{Error, Report, Scope, Survey};
+use trellis_diagnose::{Error, Report, Scope, Survey, gateway_api};
 use trellis_model::{AnyObject, Resource};
 
 use crate::error::CliError;
@@ -22,7 +22,7 @@ pub const EXAMPLES: &str = "Examples:
 /// Arguments of `why`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// A workload, Pod, Service, Ingress, NetworkPolicy, autoscaler, claim, Namespace or Node [default: the whole namespace]
+    /// A workload, Pod, Service, Ingress, Gateway, route, NetworkPolicy, autoscaler, claim, Namespace or Node [default: the whole namespace]
     #[arg(value_name = "TYPE/NAME | TYPE NAME", num_args = 1..=2)]
     object: Vec<String>,
     /// Examine all namespaces, the nodes and the control plane
@@ -61,6 +61,10 @@ pub(super) fn examine<'a>(
     object: &'a Value,
 ) -> BoxFuture<'a, Result<Report, CliError>> {
     Box::pin(async move {
+        if kind.group() == gateway_api::GROUP && gateway_api::is_supported(kind.name()) {
+            let object = serde_json::from_value(object.clone()).map_err(CliError::local)?;
+            return trellis_diagnose::examine_gateway_api(session.conn()?, &object).await.map_err(failure);
+        }
         let resource = Resource::from_group_kind(kind.group(), kind.name())
             .map_err(|_| failure(Error::UnsupportedKind(kind.name())))?;
         let object = AnyObject::decode(resource, object.to_string().as_bytes()).map_err(CliError::local)?;

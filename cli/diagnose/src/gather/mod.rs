@@ -1,6 +1,7 @@
 //! All I/O of a diagnosis: the questions that judges can ask, and the loop that answers them.
 
 pub(crate) mod cluster;
+pub(crate) mod gateway_api;
 pub(crate) mod node;
 pub(crate) mod objects;
 pub(crate) mod pods;
@@ -13,20 +14,20 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-use trellis_model::AnyObject;
 use trellis_proto::client::Connection;
 use trellis_proto::patience::stretched;
 
 use self::question::{Delivery, OBJECT_TIME_LIMIT, OpenQuestion};
 use crate::facts::Facts;
-use crate::{Error, Report, judge};
+use crate::judge::{self, Subject};
+use crate::{Error, Report};
 
 const SURVEY_TIME_LIMIT: Duration = Duration::from_secs(30);
 const OBJECTS_AT_ONCE: usize = 32;
 const CALLS_AT_ONCE: usize = 32;
 
 struct Waiting<'o> {
-    object: &'o AnyObject,
+    object: Subject<'o>,
     open: Vec<Box<dyn OpenQuestion>>,
 }
 
@@ -34,7 +35,7 @@ struct Waiting<'o> {
 pub(crate) async fn judge_all(
     conn: &Connection,
     facts: &mut Facts,
-    objects: &[&AnyObject],
+    objects: &[Subject<'_>],
 ) -> Result<Vec<Result<Report, Error>>, Status> {
     let deadline = Instant::now() + stretched(if objects.len() > 1 { SURVEY_TIME_LIMIT } else { OBJECT_TIME_LIMIT });
     let calls = Semaphore::new(CALLS_AT_ONCE);

@@ -20,6 +20,7 @@ mod dependencies;
 mod environment;
 mod eviction;
 mod flows;
+mod gateway;
 mod hosts;
 mod image;
 mod ingress;
@@ -50,18 +51,37 @@ use std::cell::RefCell;
 
 use trellis_model::{AnyObject, Resource};
 
-use crate::Error;
 use crate::context::Context;
 use crate::facts::Facts;
 use crate::gather::cluster::Certificates;
 use crate::gather::objects::List;
 use crate::gather::question::OpenQuestion;
 use crate::report::{Certainty, Finding, Reason, Report};
+use crate::{Error, gateway_api};
+
+/// An object to examine.
+#[derive(Clone, Copy)]
+pub(crate) enum Subject<'a> {
+    BuiltIn(&'a AnyObject),
+    GatewayApi(&'a gateway_api::Object),
+}
+
+impl<'a> From<&'a AnyObject> for Subject<'a> {
+    fn from(object: &'a AnyObject) -> Self {
+        Self::BuiltIn(object)
+    }
+}
 
 /// The report is valid only if no question is open.
-pub(crate) fn judge(facts: &Facts, object: &AnyObject) -> (Result<Report, Error>, Vec<Box<dyn OpenQuestion>>) {
+pub(crate) fn judge<'a>(
+    facts: &Facts,
+    subject: impl Into<Subject<'a>>,
+) -> (Result<Report, Error>, Vec<Box<dyn OpenQuestion>>) {
     let notes = RefCell::default();
-    let mut result = examine(Context::new(facts, &notes, object.namespace()), object);
+    let mut result = match subject.into() {
+        Subject::BuiltIn(object) => examine(Context::new(facts, &notes, object.namespace()), object),
+        Subject::GatewayApi(object) => Ok(gateway::examine(Context::new(facts, &notes, object.namespace()), object)),
+    };
     let notes = notes.into_inner();
     if let Ok(report) = &mut result {
         report.skipped = notes.skipped;

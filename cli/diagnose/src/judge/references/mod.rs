@@ -161,7 +161,7 @@ pub(super) fn missing_key(target: &AnyObject, key: &str, field: &str) -> Option<
     }
     let file = present.iter().find(|(_, value)| assigns(value, key));
     let fix = match (file, near_match(key, present.keys().copied())) {
-        _ if field == "spec.tls" => {
+        _ if matches!(field, "spec.tls" | "certificateRefs") => {
             "recreate it with `trellis create secret tls`, which sets tls.crt and tls.key".to_owned()
         }
         (Some((file, _)), _) => format!("{key} is a line within the key {file}: recreate it with --from-env-file"),
