@@ -218,6 +218,7 @@ fn up(name: Option<String>, options: &Up) -> Result<()> {
     if let Some(staged) = &backup {
         topology.pod_cidr = staged.pod_cidr;
     }
+    crate::sites::check(&topology)?;
     if outbound == Outbound::Egress {
         egress::check(&topology)?;
     }

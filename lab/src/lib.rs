@@ -18,5 +18,5 @@ pub use trellis_lab_bench as bench;
 pub use trellis_lab_chaos as chaos;
 pub use trellis_lab_core::{
     Error, Result, backend, cgroup, cluster, error, fault, flood, http, layout, lifecycle, netns, node, outside, peer,
-    process, programs, progress, remains, router, status, topology, wait, workload,
+    process, programs, progress, remains, router, sites, status, topology, wait, workload,
 };

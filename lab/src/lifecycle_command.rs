@@ -53,6 +53,9 @@ pub struct Add {
     /// Make it a member of the control plane; it also runs Pods
     #[arg(long)]
     control_plane: bool,
+    /// Put it behind NAT; the lab's topology file must have such a node
+    #[arg(long)]
+    nat: bool,
     /// Limit its CPUs [default: `cpus` of the lab's topology file]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     cpus: Option<u32>,
@@ -176,6 +179,7 @@ impl Add {
         let new = NewNode {
             name: self.node.clone(),
             control_plane: self.control_plane,
+            nat: self.nat,
             labels: self.label.iter().cloned().collect(),
             limits: Limits { cpus: self.cpus, memory_mib: self.memory },
         };

@@ -34,6 +34,7 @@ pub mod programs;
 pub mod progress;
 pub mod remains;
 pub mod router;
+pub mod sites;
 pub mod status;
 pub mod topology;
 pub mod wait;

@@ -53,6 +53,9 @@ pub struct Topology {
     /// Whether a router is between the nodes.
     #[serde(default)]
     pub routing: Routing,
+    /// In a lab with nodes behind NAT, the node that routes between them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub: Option<String>,
     /// Where Pods get their addresses from; the cluster's own default when absent.
     pub pod_cidr: Option<Ipv4Network>,
     /// How long certificates live, as `trellis cluster init` takes it; its default when absent.
@@ -86,6 +89,9 @@ pub struct Node {
     /// How much of this machine it may use.
     #[serde(default)]
     pub limits: Limits,
+    /// It accepts no connection from outside, and reaches the cluster over WireGuard.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub nat: bool,
     /// See [`Topology::port`]. Absent until a node is added or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     port: Option<usize>,

@@ -99,6 +99,7 @@ impl ChaosBackend for Namespaces {
 
     fn outside_client_command(&self) -> Result<Command> {
         self.topology().routing.require_one_link("an outside client")?;
+        crate::sites::refuse(self.topology(), "an outside client")?;
         let mut command = Command::new(self.exe());
         command.args(["--name", &self.topology().name, "outside", "--", "/proc/self/exe", CLIENT_SUBCOMMAND]);
         Ok(command)

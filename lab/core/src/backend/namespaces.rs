@@ -26,6 +26,7 @@ use crate::{
     },
     outside::{self, Outbound, egress, relay},
     process::Process,
+    sites,
     topology::{Mount, Topology},
     wait,
 };
@@ -209,9 +210,12 @@ impl Namespaces {
 
     fn plug(&self, node: &str) -> Result<Plug> {
         let spec = self.topology.node(node)?;
-        let prefix = self.topology.routing.node_prefix(self.topology.subnet);
         let index = self.topology.port(node)?;
-        Ok(Plug { index, address: spec.address, prefix, group: self.wires()?.group_of(index) })
+        let (address, prefix) = match self.topology.hub {
+            Some(_) => (sites::public_address(index)?, sites::INTERNET.prefix()),
+            None => (spec.address, self.topology.routing.node_prefix(self.topology.subnet)),
+        };
+        Ok(Plug { index, address, prefix, group: self.wires()?.group_of(index) })
     }
 
     fn spec(&self, node: &str) -> Result<NodeSpec> {
@@ -302,7 +306,8 @@ impl Backend for Namespaces {
                     layout.log("init").display()
                 );
             }
-            return Ok(());
+            // A node that is on is taken to have its network.
+            return sites::connect_node(self, node, init.pid).inspect_err(|_| drop(self.cut_power(node)));
         }
         Err(Error::Command {
             what: format!("the init of node {node}"),

@@ -77,6 +77,10 @@ pub fn bring_up_from(
     wait_for_answer(&api)?;
     progress.done("the API server is ready");
     super::labels::set_restricted(&api, first)?;
+    if topology.hub.is_some() {
+        // WireGuard drops packets with Pod addresses.
+        api.set_setting("pod-network", Some("vxlan"))?;
+    }
 
     let others: Vec<&Node> = topology.nodes.iter().skip(1).collect();
     in_parallel(&others, |node| {

@@ -10,7 +10,7 @@ pub mod intercept;
 #[doc(hidden)]
 pub mod isolation;
 mod netem;
-mod nft;
+pub(crate) mod nft;
 #[doc(hidden)]
 pub mod ports;
 #[doc(hidden)]

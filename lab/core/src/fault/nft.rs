@@ -19,16 +19,18 @@ const TABLE_OWNED: u32 = 2;
 const REGISTER: u32 = 1;
 const VERDICT_REGISTER: u32 = 0;
 const NETWORK_HEADER: u32 = 1;
+const CT_STATE: u32 = 0;
+const CT_STATE_NEW: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Family {
+pub(crate) enum Family {
     Ipv4 = 2,
     Netdev = 5,
     Bridge = 7,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Hook<'a> {
+pub(crate) enum Hook<'a> {
     /// Of [`Family::Ipv4`].
     Input,
     /// Of [`Family::Ipv4`].
@@ -42,7 +44,7 @@ pub(super) enum Hook<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Meta {
+pub(crate) enum Meta {
     EtherType = 1,
     Mark = 3,
     InputInterface = 6,
@@ -50,7 +52,7 @@ pub(super) enum Meta {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Compare {
+pub(crate) enum Compare {
     Equal = 0,
     NotEqual = 1,
     Less = 2,
@@ -58,7 +60,7 @@ pub(super) enum Compare {
 
 /// The expressions of one rule.
 #[derive(Debug, Default)]
-pub(super) struct Rule(Attributes);
+pub(crate) struct Rule(Attributes);
 
 impl Rule {
     pub fn meta(self, key: Meta, how: Compare, value: &[u8]) -> Self {
@@ -82,6 +84,12 @@ impl Rule {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
         let load = Attributes::default().number(1, REGISTER).number(2, NETWORK_HEADER);
         self.push("payload", load.number(3, offset).number(4, length)).compare(how, value)
+    }
+
+    /// `ct state new`
+    pub fn new_connection(self) -> Self {
+        let state = Attributes::default().number(1, REGISTER).number(2, CT_STATE);
+        self.push("ct", state).compare(Compare::Equal, &CT_STATE_NEW.to_ne_bytes())
     }
 
     /// Matches `share` of every `whole` packets, at random.
@@ -135,7 +143,7 @@ fn padded(interface: &str) -> Vec<u8> {
 }
 
 #[derive(Debug)]
-pub(super) struct Chain<'a> {
+pub(crate) struct Chain<'a> {
     pub name: &'a str,
     pub hook: Hook<'a>,
     pub rules: Vec<Rule>,
@@ -143,7 +151,7 @@ pub(super) struct Chain<'a> {
 
 /// A table in the calling thread's network namespace.
 #[derive(Debug)]
-pub(super) struct Table<'a> {
+pub(crate) struct Table<'a> {
     pub family: Family,
     pub name: &'a str,
     pub chains: Vec<Chain<'a>>,
@@ -151,7 +159,7 @@ pub(super) struct Table<'a> {
 
 /// The kernel removes the table when this is dropped, or when the process dies.
 #[derive(Debug)]
-pub(super) struct OwnedTable {
+pub(crate) struct OwnedTable {
     _socket: OwnedFd,
 }
 

@@ -44,6 +44,10 @@ pub fn remove_node(lab: &Namespaces, name: &str, removal: Removal, progress: &Pr
             format!("add another with `{0} add --control-plane`, or remove the lab with `{0} down`", lab.command());
         return Err(refusal(name, "it is the only control-plane node", how));
     }
+    if lab.topology().hub.as_deref() == Some(name) {
+        let how = format!("remove the lab with `{} down`", lab.command());
+        return Err(refusal(name, "it is the hub of the nodes behind NAT", how));
+    }
     let api = open_cluster(&lab)?;
     if lab.power(name)? == Power::Off {
         // This mounts its disk, which has its configuration and may hold retained directories.

@@ -37,6 +37,7 @@ impl OutsideClient {
     pub fn connect(lab: &Namespaces) -> Result<Self> {
         let (topology, underlay) = (lab.topology(), lab.underlay()?);
         topology.routing.require_one_link("an outside client")?;
+        crate::sites::refuse(topology, "an outside client")?;
         let namespace = Arc::new(netns::inside(underlay.pid(), || {
             unshare(CloneFlags::CLONE_NEWNET).map_err(Error::errno("create a network namespace"))?;
             File::open("/proc/thread-self/ns/net").map_err(Error::io("open the client's network namespace"))

@@ -33,6 +33,7 @@ pub(crate) const ROUTER_MAC: [u8; 6] = [0x02, 0x72, 0, 0, 0, 1];
 /// Fails if this host or topology cannot have egress. Called before anything is created.
 pub fn check(topology: &Topology) -> Result<()> {
     topology.routing.require_one_link("--egress")?;
+    crate::sites::refuse(topology, "--egress")?;
     program()?;
     gateway(topology).map(drop)
 }

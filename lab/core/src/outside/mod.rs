@@ -86,7 +86,7 @@ pub(crate) fn start_helpers(lab: &Namespaces, underlay_pid: i32) -> Result<()> {
 }
 
 /// Finds a program, which Debian's package of the same name installs, for the feature `user`.
-fn find_program(name: &str, user: &str) -> Result<PathBuf> {
+pub(crate) fn find_program(name: &str, user: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).map(|dir| dir.join(name)).find(|p| p.is_file()).ok_or_else(|| Error::Lacking {
         what: format!("{user} needs {name}, which is not on the PATH"),
@@ -94,7 +94,7 @@ fn find_program(name: &str, user: &str) -> Result<PathBuf> {
     })
 }
 
-const fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Network {
+pub(crate) const fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Network {
     match Ipv4Network::new_checked(address, prefix) {
         Some(network) => network,
         None => panic!("invalid prefix length"),

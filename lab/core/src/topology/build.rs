@@ -9,7 +9,7 @@ use super::{
     FIRST_HOST, MAX_NODES, Mount, Node, Options, Purpose, Topology, check_name,
     file::{File, FileNode, Invalid},
 };
-use crate::{outside::cluster_networks, router::Routing};
+use crate::{outside::cluster_networks, router::Routing, sites};
 
 const DEFAULT_SUBNET: &str = "172.30.0.0/24";
 /// Each node's share of the Pod range.
@@ -37,6 +37,7 @@ pub(super) fn build(file: File, directory: &Path, options: &Options) -> Result<T
         name,
         subnet,
         routing,
+        hub: hub(&nodes, subnet, routing)?,
         pod_cidr: file.pod_cidr,
         certificate_lifetime: file.certificate_lifetime,
         insecure_registries: file.insecure_registries,
@@ -55,6 +56,20 @@ pub(super) fn build(file: File, directory: &Path, options: &Options) -> Result<T
         check_capacity(&topology)?;
     }
     Ok(topology)
+}
+
+/// The first public node, if any node is behind NAT.
+fn hub(nodes: &[FileNode], subnet: Ipv4Network, routing: Routing) -> Result<Option<String>, Invalid> {
+    let Some(index) = nodes.iter().position(|node| node.nat) else { return Ok(None) };
+    let invalid = |why: &str| Invalid::new(format!("nodes[{index}].nat"), why);
+    if routing.is_routed() {
+        return Err(invalid("cannot be combined with subnets or host_prefix"));
+    }
+    if subnet.overlaps(sites::INTERNET) {
+        return Err(Invalid::new("subnet", format!("{subnet} overlaps {}, which connects the sites", sites::INTERNET)));
+    }
+    let hub = nodes.iter().find(|node| !node.nat).ok_or_else(|| invalid("one node must be without nat, as the hub"))?;
+    Ok(Some(hub.name.clone()))
 }
 
 fn ignored_counts(file: &File, options: &Options) -> Vec<String> {
@@ -126,7 +141,7 @@ fn listed(nodes: Vec<FileNode>) -> Result<Vec<FileNode>, Invalid> {
 fn next_node(topology: &Topology, node: FileNode) -> Result<Node, Invalid> {
     let (index, subnet, routing) = (topology.nodes.len(), topology.subnet, topology.routing);
     let field = |key: &str| format!("nodes[{index}].{key}");
-    let FileNode { name, roles, address: chosen, labels, limits } = node;
+    let FileNode { name, roles, address: chosen, nat, labels, limits } = node;
     check_name("node name", &name).map_err(Invalid::at(field("name")))?;
     if topology.node(&name).is_ok() {
         return Err(Invalid::new(field("name"), format!("two nodes share the name {name}")));
@@ -140,7 +155,7 @@ fn next_node(topology: &Topology, node: FileNode) -> Result<Node, Invalid> {
     if let Some(other) = topology.nodes.iter().find(|other| other.address == address) {
         return Err(Invalid::new(field("address"), format!("{} and {name} share the address {address}", other.name)));
     }
-    Ok(Node { name, roles, address, labels, limits: limits.or(topology.default_limits), port: None })
+    Ok(Node { name, roles, address, labels, limits: limits.or(topology.default_limits), nat, port: None })
 }
 
 fn mounts(of_file: &[Mount], directory: &Path, options: &Options) -> Result<Vec<Mount>, Invalid> {

@@ -17,6 +17,8 @@ pub struct NewNode {
     pub name: Option<String>,
     /// It is a member of the control plane, and runs Pods too.
     pub control_plane: bool,
+    /// See [`Node::nat`].
+    pub nat: bool,
     /// Labels of its Node.
     pub labels: BTreeMap<String, String>,
     /// What is not set comes from the topology.
@@ -34,7 +36,7 @@ impl Topology {
         let address = address.ok_or_else(|| Error::Topology(format!("no address is left in {}", self.subnet)))?;
         let roles = if new.control_plane { vec![Role::ControlPlane, Role::Worker] } else { vec![Role::Worker] };
         let limits = new.limits.or(self.default_limits);
-        let node = Node { name, roles, address, labels: new.labels.clone(), limits, port: Some(port) };
+        let node = Node { name, roles, address, labels: new.labels.clone(), limits, nat: new.nat, port: Some(port) };
         self.nodes.push(node.clone());
         Ok(node)
     }
@@ -56,6 +58,8 @@ impl Topology {
             format!("lab {} already has a node {name}", self.name)
         } else if [new.limits.memory_mib, new.limits.cpus].contains(&Some(0)) {
             format!("{name}: memory and cpus must be at least 1")
+        } else if new.nat && self.hub.is_none() {
+            format!("lab {} has no hub; create it from a topology file in which a node has `nat: true`", self.name)
         } else if self.nodes.len() >= MAX_NODES {
             format!("a lab has at most {MAX_NODES} nodes")
         } else if new.control_plane && self.control_planes().count() >= MAX_MEMBERS {
@@ -130,6 +134,7 @@ mod tests {
         let label = BTreeMap::from([("a b".to_owned(), "c".to_owned())]);
         for (new, reason) in [
             (named("n1"), "already has a node n1"),
+            (NewNode { nat: true, ..NewNode::default() }, "has no hub"),
             (named("../x"), "lowercase letters"),
             (NewNode { control_plane: true, ..NewNode::default() }, "at most 5 control-plane nodes"),
             (NewNode { labels: label, ..NewNode::default() }, "label \"a b\""),

@@ -69,6 +69,7 @@ pub(super) struct FileNode {
     pub name: String,
     pub roles: Vec<Role>,
     pub address: Option<Ipv4Addr>,
+    pub nat: bool,
     pub labels: BTreeMap<String, String>,
     pub limits: Limits,
 }
@@ -110,6 +111,7 @@ impl FileNode {
             name: fields.take("name")?.unwrap_or_default(),
             roles: fields.list("roles", decode)?.unwrap_or_else(|| vec![Role::Worker]),
             address: fields.take("address")?,
+            nat: fields.take("nat")?.unwrap_or_default(),
             labels: BTreeMap::new(),
             limits: fields.machine()?,
         };

@@ -75,6 +75,7 @@ impl Vagrant {
         }
         let state = std::env::var_os("VAGRANT_DOTFILE_PATH").map_or_else(|| folder.join(".vagrant"), PathBuf::from);
         let topology = topology_with(environment, Options { mounts: mounts::recorded(&state)?, ..Options::default() })?;
+        crate::sites::refuse(&topology, "--vagrant")?;
         let layout = layout(&topology.name, &state, std::env::var_os("TRELLIS_LAB_DIR").is_some());
         fs::create_dir_all(&layout.root).map_err(Error::io(layout.root.display().to_string()))?;
         Ok(Self { topology, folder: folder.to_owned(), state, layout })
