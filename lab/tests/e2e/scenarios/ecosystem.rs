@@ -156,7 +156,7 @@ pub fn install_traefik(cluster: &Cluster) -> Result<PathBuf, String> {
     Ok(on_node)
 }
 
-const TRAEFIK_PATCH: &str = r#"{"spec": {"template": {"spec": {"nodeName": "n4", "terminationGracePeriodSeconds": 0,
+pub const TRAEFIK_PATCH: &str = r#"{"spec": {"template": {"spec": {"nodeName": "n4", "terminationGracePeriodSeconds": 0,
     "containers": [{"name": "traefik", "volumeMounts": [{"name": "program", "mountPath": "/traefik"}]}],
     "volumes": [{"name": "program", "hostPath": {"path": "/var/lib/trellis/traefik", "type": "File"}}]}}}}"#;
 const INGRESS_EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/ingress");

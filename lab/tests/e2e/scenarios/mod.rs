@@ -15,6 +15,7 @@ mod chaos_reports;
 mod cli;
 mod completion;
 mod containers;
+mod coredns;
 mod csi;
 mod custom_resources;
 mod daemons;
@@ -25,6 +26,7 @@ mod dns;
 mod ecosystem;
 mod faults;
 mod flows;
+mod gateway;
 mod guestbook;
 mod hosts;
 mod kubectl;
@@ -58,6 +60,7 @@ mod rotation;
 mod salvage;
 mod services;
 mod shared_images;
+mod sites;
 mod slice;
 mod storage;
 mod streams;
@@ -109,6 +112,9 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (overload::SCENARIOS, &[]),
     (&[], rotation::LONG),
     (&[], virtual_ips::LONG),
+    (&[], coredns::LONG),
+    (&[], gateway::LONG),
+    (&[], sites::LONG),
     (&[], crate::operations::LONG),
 ];
 
