@@ -133,7 +133,10 @@ impl Driver<'_> {
         lab.log(&title);
         let earlier_restore = until(lab, || RestoreStatus::read(lab))?.id;
         let leader = until(lab, || ControlPlane::read(lab)?.leader().context("the control plane has no leader"))?;
-        let operator = &Operator { lab, before: &before, earlier_restore, is_retry, expiries: Mutex::default() };
+        let mut earlier = self.history.rounds.iter().flat_map(|round| &round.operations);
+        let was_rebuilt = earlier.any(|operation| operation.action.kind() == Kind::RestoreCluster);
+        let operator =
+            &Operator { lab, before: &before, earlier_restore, is_retry, was_rebuilt, expiries: Mutex::default() };
         let controls: Vec<_> = steps.iter().map(|_| Control::default()).collect();
         // The other operations would be over before this one has begun.
         let slow = actions.iter().zip(&controls).find(|(action, _)| action.starts_slowly());

@@ -25,6 +25,8 @@ pub struct Operator<'a> {
     /// The ID of the last restore before the round.
     pub earlier_restore: Option<String>,
     pub is_retry: bool,
+    /// An earlier round restored the whole cluster, which forgets the moves since its backup.
+    pub was_rebuilt: bool,
     pub expiries: Mutex<Vec<Expiry>>,
 }
 
@@ -132,9 +134,11 @@ impl Operator<'_> {
         if let Some(archive) = action.output() {
             fs::create_dir_all(self.lab.output.join(directory(archive)))?;
         }
+        // A forgotten move has left a copy on its target, which only `--force` replaces.
+        let force = if self.was_rebuilt && self.is_retry { " --force" } else { "" };
         Ok(match *action {
-            Action::Move { claim, to } => volume("move", claim, &format!("--to {to}")),
-            Action::CancelMove { claim, to } => match volume("move", claim, &format!("--to {to} --no-wait")) {
+            Action::Move { claim, to } => volume("move", claim, &format!("--to {to}{force}")),
+            Action::CancelMove { claim, to } => match volume("move", claim, &format!("--to {to} --no-wait{force}")) {
                 Exit { outcome: Outcome::Succeeded, .. } => volume("move", claim, "--cancel"),
                 not_started => not_started,
             },
