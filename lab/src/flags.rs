@@ -33,7 +33,7 @@ pub const RULES: &[Rule] = &[
     .when("--vagrant"),
     Rule::warn("up", "--egress --no-disks", "VMs always have outbound access and disks of their own").when("--vagrant"),
     Rule::warn("up", "--if-missing", "existing VMs are always reused").when("--vagrant"),
-    Rule::warn("stop", "--grace-period", "VMs always give containers 20 seconds").when("--vagrant"),
+    Rule::warn("stop", "--grace-period", "VMs always give Pods up to 60 seconds").when("--vagrant"),
     Rule::warn("expose", "--namespace", "the published Services of all namespaces are listed").unless("service"),
     Rule::warn("chaos run, chaos explore, chaos replay, chaos shrink", "--name", "--fresh creates labs of its own")
         .when("--fresh"),

@@ -22,7 +22,7 @@ pub enum Command {
     /// Shut all nodes down and keep their data; `start --all` starts them again
     #[command(after_help = "Example:\n  trellis-lab stop && trellis-lab start --all")]
     Stop {
-        /// Seconds that containers get to terminate before they are killed; VMs always give them 20
+        /// The longest grace period that a Pod gets, in seconds; in VMs it is always 60
         #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = value_parser!(u64).range(..=3600))]
         grace_period: u64,
     },

@@ -87,8 +87,8 @@ struct Arguments {
 enum Command {
     /// End all Pods of this machine; the agent must not run, or it starts them again
     EndPods {
-        /// How long containers may take after their stop signal before they are killed
-        #[arg(long, default_value_t = 20)]
+        /// The longest grace period that a Pod gets; critical Pods get theirs after the others have ended
+        #[arg(long, env = "TRELLIS_SHUTDOWN_GRACE_SECONDS", default_value_t = 20)]
         grace_seconds: u64,
         /// Also remove their cgroups, mounts and volumes
         #[arg(long)]
@@ -109,6 +109,7 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
     trellis_proto::version::set(version);
     let arguments = Arguments::parse();
     start_log(arguments.log_format);
+    trellis_proto::tls::install_crypto();
     let log_dir = Some(arguments.log_dir).filter(|dir| dir.as_os_str() != "off");
     if matches!(arguments.command, Some(Command::PrepareRollback)) {
         return crate::rollback::prepare(&arguments.data_dir);
@@ -119,7 +120,9 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
         {
             tracing::warn!(%error, directory = %log_dir.display(), "cannot unmount the container logs");
         }
+        let config = trellis_proto::node_config::NodeConfig::load(&arguments.config_dir).ok();
         let ended = end_pods(&Ending {
+            host_ip: config.map(|config| config.advertise_address.to_string()),
             run_dir: arguments.run_dir,
             data_dir: arguments.data_dir,
             cgroup_root: arguments.cgroup_root,
@@ -132,7 +135,6 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
     if let Err(error) = arguments.eviction.validate() {
         Arguments::command().error(ErrorKind::ValueValidation, error).exit();
     }
-    trellis_proto::tls::install_crypto();
     let shim = match arguments.shim {
         Some(path) => path,
         None => std::env::current_exe()?.with_file_name("trellis-shim"),

@@ -1,6 +1,6 @@
 //! Kubernetes Events: what people see in `describe`. Bounded and rate-limited: a crash loop on a
-//! thousand Pods must not fill the log of the control plane. Repetitions become a count.
-use super::{ApiError, create, key};
+//! thousand Pods must not fill the log of the control plane. Repetitions raise the count of their Event.
+use super::{create, key, update};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{Event, EventSource, ObjectReference, Pod},
@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 use trellis_model::names::event_name;
-use trellis_proto::client::Connection;
+use trellis_proto::{api::ObjectKey, client::Connection};
 use trellis_volume::api::Note;
 
 /// What tools select a node's Events by. `reportingComponent` names the program.
@@ -21,8 +21,8 @@ const SOURCE: &str = "kubelet";
 const QUEUE: usize = 256;
 /// Events remembered for counting repetitions.
 const REMEMBERED: usize = 512;
-/// The same event is written again after this, then after twice that, up to the last.
-const REPEAT_FIRST: Duration = Duration::from_secs(10);
+/// An Event's count is updated after this, then after twice that, up to the last.
+const REPEAT_FIRST: Duration = Duration::from_secs(1);
 const REPEAT_LAST: Duration = Duration::from_secs(600);
 /// Writes a second over all Pods, and how many at once after a quiet time.
 const RATE_PER_SEC: f64 = 20.0;
@@ -56,7 +56,8 @@ impl Recorder {
     pub fn start(conn: Connection, node: String) -> Self {
         let (tx, rx) = mpsc::channel(QUEUE);
         let name = node.clone();
-        tokio::spawn(Writer { conn, node, seen: HashMap::new(), order: VecDeque::new(), tokens: BURST }.run(rx));
+        let (seen, order) = (HashMap::new(), VecDeque::new());
+        tokio::spawn(Writer { conn, node, seen, order, tokens: BURST, refilled: Instant::now() }.run(rx));
         Self { tx, node: name }
     }
 
@@ -114,10 +115,11 @@ impl Recorder {
 }
 
 struct Known {
-    first: Timestamp,
-    count: i32,
-    written: Instant,
-    /// The next repetition is written after this.
+    event: Event,
+    /// It has repetitions that are not written yet.
+    is_outdated: bool,
+    next_write: Instant,
+    /// The time from its last write to `next_write`.
     gap: Duration,
 }
 
@@ -127,26 +129,46 @@ struct Writer {
     seen: HashMap<String, Known>,
     order: VecDeque<String>,
     tokens: f64,
+    refilled: Instant,
 }
 
 impl Writer {
     async fn run(mut self, mut rx: mpsc::Receiver<Taken>) {
-        let mut refilled = Instant::now();
-        while let Some(mut taken) = rx.recv().await {
-            until_due(taken.at, &rx).await;
-            // By when notes were taken: waiting bunches them up, and must not make them too many.
-            let since = taken.at.saturating_duration_since(refilled);
-            self.tokens = (self.tokens + since.as_secs_f64() * RATE_PER_SEC).min(BURST);
-            refilled += since;
-            truncate(&mut taken.note.message, MESSAGE_MAX_BYTES);
-            if let Err(error) = self.write(taken).await {
-                tracing::debug!(%error, "an event was not written");
+        loop {
+            let outdated = self.seen.iter().filter(|(_, known)| known.is_outdated);
+            let next = outdated.map(|(id, known)| (known.next_write, id)).min().map(|(at, id)| (at, id.clone()));
+            let due = async {
+                let (at, id) = next?;
+                tokio::time::sleep_until(at.into()).await;
+                Some(id)
+            };
+            tokio::select! {
+                biased;
+                taken = rx.recv() => {
+                    let Some(mut taken) = taken else { return };
+                    until_due(taken.at, &rx).await;
+                    truncate(&mut taken.note.message, MESSAGE_MAX_BYTES);
+                    self.record(taken).await;
+                }
+                Some(id) = due => self.write_count(&id).await,
             }
         }
     }
 
-    async fn write(&mut self, taken: Taken) -> Result<(), ApiError> {
-        let Taken { time, about: reference, note, .. } = taken;
+    /// Whether a write at `at` is within the rate limit, and leaves `reserve` writes to others.
+    fn take_token(&mut self, at: Instant, reserve: f64) -> bool {
+        let since = at.saturating_duration_since(self.refilled);
+        self.tokens = (self.tokens + since.as_secs_f64() * RATE_PER_SEC).min(BURST);
+        self.refilled += since;
+        let is_allowed = self.tokens >= 1.0 + reserve;
+        if is_allowed {
+            self.tokens -= 1.0;
+        }
+        is_allowed
+    }
+
+    async fn record(&mut self, taken: Taken) {
+        let Taken { at, time, about: reference, note } = taken;
         let id = format!(
             "{}|{}|{}|{}",
             reference.uid.as_deref().unwrap_or_default(),
@@ -154,35 +176,19 @@ impl Writer {
             note.reason,
             note.message
         );
-        let namespace = reference.namespace.clone().unwrap_or_default();
-        let (first, count) = match self.seen.get_mut(&id) {
-            Some(known) => {
-                known.count = known.count.saturating_add(1);
-                if known.written.elapsed() < known.gap {
-                    return Ok(());
-                }
-                (known.first, known.count)
-            }
-            None => (time, 1),
-        };
-        if self.tokens < 1.0 {
-            return Ok(());
-        }
-        self.tokens -= 1.0;
-        // An agent may create Events, not change them: a repetition is a new one that carries the
-        // count, at growing intervals.
-        let event = self.event(reference, &note, (first, time), count);
-        let name = event.metadata.name.clone().unwrap_or_default();
-        create(&self.conn, &key("Event", &namespace, &name), &event).await?;
-        self.remember(id, first, count);
-        Ok(())
-    }
-
-    fn remember(&mut self, id: String, first: Timestamp, count: i32) {
         if let Some(known) = self.seen.get_mut(&id) {
-            known.written = Instant::now();
-            known.gap = (known.gap * 2).min(REPEAT_LAST);
+            known.event.count = known.event.count.map(|count| count.saturating_add(1));
+            known.event.last_timestamp = Some(crate::pod::status::time(time));
+            known.is_outdated = true;
             return;
+        }
+        // By when notes were taken: waiting bunches them up, and must not make them too many.
+        if !self.take_token(at, 0.0) {
+            return;
+        }
+        let event = self.event(reference, &note, time);
+        if let Err(error) = create(&self.conn, &key_of(&event), &event).await {
+            return tracing::debug!(%error, "cannot create an Event");
         }
         while self.order.len() >= REMEMBERED {
             if let Some(old) = self.order.pop_front() {
@@ -190,21 +196,36 @@ impl Writer {
             }
         }
         self.order.push_back(id.clone());
-        self.seen.insert(id, Known { first, count, written: Instant::now(), gap: REPEAT_FIRST });
+        let next_write = Instant::now() + REPEAT_FIRST;
+        self.seen.insert(id, Known { event, is_outdated: false, next_write, gap: REPEAT_FIRST });
     }
 
-    fn event(
-        &self,
-        reference: ObjectReference,
-        note: &Note,
-        (first, now): (Timestamp, Timestamp),
-        count: i32,
-    ) -> Event {
-        let stamp = u64::try_from(now.as_nanosecond()).unwrap_or(0);
-        let pod = reference.name.clone().unwrap_or_default();
+    async fn write_count(&mut self, id: &str) {
+        let now = Instant::now();
+        // Counts must not use up what new Events need.
+        let is_allowed = self.take_token(now, BURST / 2.0);
+        let Some(known) = self.seen.get_mut(id) else { return };
+        known.gap = (known.gap * 2).min(REPEAT_LAST);
+        known.next_write = now + known.gap;
+        if !is_allowed {
+            return;
+        }
+        known.is_outdated = false;
+        let event = &mut known.event;
+        if update(&self.conn, &key_of(event), event, "").await.is_ok() {
+            return;
+        }
+        // The Event has expired, or the control plane is of a release that does not let agents update Events.
+        event.metadata.name = Some(name_of(&event.involved_object, Timestamp::now()));
+        if let Err(error) = create(&self.conn, &key_of(event), event).await {
+            tracing::debug!(%error, "cannot record the repetition of an Event");
+        }
+    }
+
+    fn event(&self, reference: ObjectReference, note: &Note, now: Timestamp) -> Event {
         Event {
             metadata: ObjectMeta {
-                name: Some(event_name(&pod, &format!("{stamp:x}"))),
+                name: Some(name_of(&reference, now)),
                 namespace: reference.namespace.clone(),
                 ..Default::default()
             },
@@ -212,8 +233,8 @@ impl Writer {
             type_: Some(if note.warning { "Warning" } else { "Normal" }.into()),
             reason: Some(note.reason.into()),
             message: Some(note.message.clone()),
-            count: Some(count),
-            first_timestamp: Some(crate::pod::status::time(first)),
+            count: Some(1),
+            first_timestamp: Some(crate::pod::status::time(now)),
             last_timestamp: Some(crate::pod::status::time(now)),
             source: Some(EventSource { component: Some(SOURCE.into()), host: Some(self.node.clone()) }),
             reporting_component: Some("trellis-node-agent".into()),
@@ -221,6 +242,16 @@ impl Writer {
             ..Default::default()
         }
     }
+}
+
+fn name_of(about: &ObjectReference, time: Timestamp) -> String {
+    let stamp = u64::try_from(time.as_nanosecond()).unwrap_or(0);
+    event_name(about.name.as_deref().unwrap_or_default(), &format!("{stamp:x}"))
+}
+
+fn key_of(event: &Event) -> ObjectKey {
+    let meta = &event.metadata;
+    key("Event", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
 /// Returns when a note that was taken `at` is to be written.

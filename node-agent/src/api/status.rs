@@ -6,7 +6,7 @@
 //! for a better one.
 use super::{ApiError, get, key, update};
 use crate::pod::machine::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
-use crate::pod::status::SCHEDULED;
+use crate::pod::status::{SCHEDULED, sort_conditions};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -153,7 +153,8 @@ fn merge(ours: &PodStatus, theirs: Option<&PodStatus>) -> PodStatus {
     let mut conditions: Vec<_> = ours.conditions.iter().flatten().filter(|c| own(&c.type_)).cloned().collect();
     let foreign = theirs.or(Some(ours)).and_then(|s| s.conditions.as_ref());
     conditions.extend(foreign.into_iter().flatten().filter(|c| !own(&c.type_)).cloned());
-    merged.conditions = Some(conditions);
+    sort_conditions(&mut conditions);
+    merged.conditions = (!conditions.is_empty()).then_some(conditions);
     merged
 }
 
@@ -207,7 +208,7 @@ mod tests {
         let merged = merge(&ours, Some(&theirs));
         let pairs: Vec<_> =
             merged.conditions.unwrap().into_iter().map(|c| format!("{}={}", c.type_, c.status)).collect();
-        assert_eq!(pairs, ["Ready=True", "example.com/gate=True"]);
+        assert_eq!(pairs, ["example.com/gate=True", "Ready=True"]);
         assert_eq!(merged.phase.as_deref(), Some("Running"));
     }
 }

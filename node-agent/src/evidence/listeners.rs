@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -59,12 +59,28 @@ fn of_thread() -> Option<Listeners> {
     })
 }
 
+/// The local address of the socket in this thread's network namespace that is connected to `peer`.
+pub(crate) fn accepted_from(peer: SocketAddr) -> Option<(IpAddr, u32)> {
+    let tables = ["tcp", "tcp6"].map(|table| File::open(format!("/proc/thread-self/net/{table}")));
+    let mut rows = tables.into_iter().flatten().flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    rows.find_map(|row| {
+        let mut addresses = row.split_ascii_whitespace().skip(1).map(socket_address);
+        let (local, remote) = (addresses.next()??, addresses.next()??);
+        (remote == (peer.ip(), u32::from(peer.port()))).then_some(local)
+    })
+}
+
 fn local_address(row: &str, state: &str) -> Option<(IpAddr, u32)> {
     let mut columns = row.split_ascii_whitespace();
-    let (address, port) = columns.nth(1)?.split_once(':')?;
+    let local = columns.nth(1)?;
     if columns.nth(1)? != state {
         return None;
     }
+    socket_address(local)
+}
+
+fn socket_address(column: &str) -> Option<(IpAddr, u32)> {
+    let (address, port) = column.split_once(':')?;
     // The address is printed as 32-bit words in the machine's byte order.
     let mut bytes = Vec::new();
     for start in (0..address.len()).step_by(8) {

@@ -5,24 +5,22 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use k8s_openapi::api::node::v1::RuntimeClass;
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use trellis_model::Quantity;
 use trellis_model::capabilities::has_legacy_node_rules;
 use trellis_model::pod_resources::effective_spec;
+use trellis_model::node_affinity;
 use trellis_model::pod_security::is_safe_sysctl;
 use trellis_model::resources::{Amounts, is_finished, pod_requests};
 use trellis_model::settings::ALLOW_UNSAFE_SYSCTLS;
 use trellis_model::validate::dotted_sysctl;
+use trellis_proto::api::ListSettingsRequest;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
-use trellis_proto::api::{ListSettingsRequest, ObjectKey};
 use trellis_proto::client::Connection;
 
 use super::eviction::ranking::is_critical;
-use crate::api::{self, ApiError};
+use crate::api;
 
-/// The RuntimeClass handlers that ask for no more isolation than the built-in runtime gives.
-const HANDLERS: [&str; 4] = ["trellis", "runc", "crun", "youki"];
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a Pod may not run here.
@@ -38,8 +36,6 @@ pub(crate) enum Rejection {
     OperatingSystem(String),
     #[error("sysctl {0} is unsafe, and is not in the --allowed-unsafe-sysctls of this node's agent")]
     Sysctl(String),
-    #[error("RuntimeClass {class} has the handler {handler:?}; this node has only {}", HANDLERS.join(", "))]
-    Handler { class: String, handler: String },
 }
 
 impl Rejection {
@@ -51,7 +47,6 @@ impl Rejection {
             Self::Memory { .. } => "OutOfmemory",
             Self::OperatingSystem(_) => "PodOSNotSupported",
             Self::Sysctl(_) => "SysctlForbidden",
-            Self::Handler { .. } => "UnexpectedAdmissionError",
         }
     }
 }
@@ -95,12 +90,6 @@ impl Admission {
             && !cluster_allows_unsafe_sysctls(conn).await
         {
             return Err(Rejection::Sysctl(name));
-        }
-        if let Some(class) = spec.runtime_class_name.clone().filter(|class| !class.is_empty())
-            && let Some(handler) = handler_of(conn, &class).await
-            && !HANDLERS.contains(&handler.as_str())
-        {
-            return Err(Rejection::Handler { class, handler });
         }
         if self.reserve_requests(pod, allocatable).is_err() {
             // After a partition or a restore, the node hears of new Pods before it learns which ones are gone.
@@ -252,19 +241,16 @@ async fn pods_on(conn: &Connection, node: &str) -> Vec<Pod> {
     }
 }
 
-/// `None` if there is no such class: the Pod is then older than the control plane's support for the kind, or the class
-/// was deleted after it admitted the Pod.
-async fn handler_of(conn: &Connection, class: &str) -> Option<String> {
-    let key = ObjectKey { group: "node.k8s.io".into(), ..api::key("RuntimeClass", "", class) };
-    loop {
-        match api::get::<RuntimeClass>(conn, &key).await {
-            Ok(class) => return Some(class.handler),
-            Err(ApiError::NotFound(_)) => return None,
-            Err(ApiError::Call { status, .. }) if status.code() == tonic::Code::InvalidArgument => return None,
-            Err(error) => tracing::warn!(%error, "cannot read a Pod's RuntimeClass; will retry"),
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+/// Why the kubelet would reject a Pod that runs here all the same. Only one that names its node can have this fault.
+pub(crate) async fn affinity_warning(conn: &Connection, pod: &Pod, node_name: &str) -> Option<String> {
+    let spec = pod.spec.as_ref()?;
+    if spec.node_selector.is_none() && node_affinity::required(spec).is_none() {
+        return None;
     }
+    let node: Node = api::get(conn, &api::key("Node", "", node_name)).await.ok()?;
+    let matches = node_affinity::matches(spec, node_name, &node.metadata.labels.unwrap_or_default());
+    let text = "The node does not match the Pod's nodeSelector or node affinity. Kubernetes would reject the Pod.";
+    (!matches).then(|| text.to_owned())
 }
 
 #[cfg(test)]

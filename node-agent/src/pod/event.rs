@@ -79,6 +79,11 @@ pub enum Event {
         /// What is wrong, for people.
         message: String,
     },
+    /// This node lacks the handler of the Pod's RuntimeClass; the sandbox is tried again.
+    HandlerUnavailable {
+        /// Names the class and its handler.
+        message: String,
+    },
     /// The shim died, with everything it held.
     SandboxLost,
     /// A restore is about to replace one of the Pod's volumes.
@@ -149,6 +154,13 @@ pub enum Event {
         /// What is wrong, for people.
         message: String,
     },
+    /// The hook that [`Effect::PreStop`] started has ended or run out of time.
+    PreStopEnded {
+        /// Container.
+        container: String,
+        /// Which start of it.
+        attempt: u32,
+    },
     /// The preStop hook is over, and the stop signal sent.
     Asked {
         /// Container.
@@ -211,7 +223,7 @@ pub enum Event {
     },
     /// Images were brought to the node: one that could not be had may be among them.
     ImagesImported,
-    /// It exceeds a disk limit of its own, or a node under pressure does not admit it.
+    /// It exceeds a disk limit of its own.
     Evicted {
         /// Why, for people.
         message: String,
@@ -220,7 +232,7 @@ pub enum Event {
     Rejected {
         /// The Pod's `status.reason`.
         reason: &'static str,
-        /// Its `status.message`.
+        /// The cause, for its `status.message`.
         message: String,
     },
     /// The node is short of a resource that it uses.
@@ -239,7 +251,7 @@ pub enum Event {
 pub enum StopKind {
     /// preStop hook first, then the image's stop signal.
     Ask {
-        /// What is left until SIGKILL.
+        /// The time that the hook may take; zero skips it.
         grace: Duration,
     },
     /// SIGKILL.
@@ -273,6 +285,15 @@ pub enum Effect {
         container: String,
         /// Which start of it.
         attempt: u32,
+    },
+    /// Run the preStop hook of a sidecar whose stop signal comes later.
+    PreStop {
+        /// Container.
+        container: String,
+        /// Which start of it.
+        attempt: u32,
+        /// The time that the hook may take.
+        grace: Duration,
     },
     /// Signal a running container.
     Stop {

@@ -17,6 +17,7 @@ pub mod persist;
 pub mod plan;
 pub mod registry;
 mod reserve;
+pub(crate) mod shutdown;
 pub mod status;
 pub mod steps;
 pub(crate) mod terminations;

@@ -5,16 +5,18 @@ use super::{
 };
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, HostIP,
-    Pod, PodCondition, PodIP, PodStatus,
+    Pod, PodCondition, PodIP, PodStatus, VolumeMountStatus,
 };
-use trellis_model::resources::qos_class;
+use trellis_model::{capabilities::has_level_4_behavior, resources::qos_class};
 pub use trellis_volume::api::time;
 
 /// The scheme of container ids in status.
 const ID_SCHEME: &str = "trellis://";
 /// The scheduler sets this condition, and the agent takes it over.
 pub(crate) const SCHEDULED: &str = "PodScheduled";
-/// The order in which conditions are written.
+/// The termination messages of a Pod's containers share this equally.
+const MESSAGES_MAX_BYTES: usize = 12 * 1024;
+/// The conditions that the machine decides.
 const CONDITIONS: [&str; 6] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", ALL_RESTARTING, DISRUPTION_TARGET];
 
@@ -40,11 +42,22 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
     } else {
         machine.addresses.clone()
     };
+    let has_stopped = machine.has_stopped();
     let statuses = |wanted: fn(Role) -> bool| -> Option<Vec<ContainerStatus>> {
-        let all: Vec<_> =
-            machine.containers.iter().filter(|c| wanted(c.plan.role)).map(|c| container(c, machine)).collect();
-        // Clients would show a rejected Pod as ContainerCreating instead of its reason.
-        (!all.is_empty() && machine.rejected.is_none()).then_some(all)
+        let mut records: Vec<_> = machine.containers.iter().enumerate().filter(|(_, c)| wanted(c.plan.role)).collect();
+        if !wanted(Role::Init) {
+            records.sort_by_key(|&(_, c)| &c.plan.name);
+        }
+        let mut all = Vec::new();
+        for (index, c) in records {
+            let mut status = container(c, machine);
+            status.volume_mounts = volume_mounts(pod, &c.plan.name);
+            if has_stopped && was_next_to_start(machine, index) {
+                status.state = Some(never_started());
+            }
+            all.push(status);
+        }
+        (!all.is_empty()).then_some(all)
     };
     let (reason, message) = if let Some(why) = machine.evicted.as_ref().filter(|_| !early) {
         (Some(machine.rejected.as_deref().unwrap_or("Evicted").to_owned()), Some(why.clone()))
@@ -54,7 +67,7 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
     } else {
         (None, None)
     };
-    PodStatus {
+    let status = PodStatus {
         phase: Some(phase.word().to_owned()),
         conditions: Some(conditions(machine, &old, pod)),
         reason,
@@ -70,7 +83,13 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
         qos_class: old.qos_class.clone().or_else(|| pod.spec.as_ref().map(|s| qos_class(s).to_owned())),
         observed_generation: pod.metadata.generation,
         ..old
+    };
+    if machine.rejected.is_none() {
+        return status;
     }
+    // The node has not taken the Pod, so it has no containers, conditions or addresses here.
+    let PodStatus { phase, reason, message, start_time, qos_class, observed_generation, .. } = status;
+    PodStatus { phase, reason, message, start_time, qos_class, observed_generation, ..PodStatus::default() }
 }
 
 fn conditions(machine: &Machine, old: &PodStatus, pod: &Pod) -> Vec<PodCondition> {
@@ -99,7 +118,64 @@ fn conditions(machine: &Machine, old: &PodStatus, pod: &Pod) -> Vec<PodCondition
     });
     let others = old.conditions.iter().flatten().filter(|c| c.type_ != SCHEDULED);
     all.extend(others.filter(|c| !machine.conditions.contains_key(c.type_.as_str())).cloned());
+    sort_conditions(&mut all);
     all
+}
+
+/// Puts conditions in the kubelet's order: those of others come first.
+pub(crate) fn sort_conditions(conditions: &mut [PodCondition]) {
+    const ORDER: [&str; 7] = [
+        "PodResizeInProgress",
+        "PodReadyToStartContainers",
+        "Initialized",
+        "Ready",
+        "ContainersReady",
+        SCHEDULED,
+        ALL_RESTARTING,
+    ];
+    conditions.sort_by_key(|condition| ORDER.iter().position(|kind| *kind == condition.type_));
+}
+
+/// Whether a container that never ran is reported as terminated once its Pod has ended. Those behind an unfinished
+/// init container stay waiting.
+fn was_next_to_start(machine: &Machine, index: usize) -> bool {
+    let c = &machine.containers[index];
+    let has_never_run = c.last.is_none() && matches!(c.state, State::Waiting { .. });
+    let has_init_containers = machine.containers.iter().any(|c| c.plan.role.is_init());
+    has_never_run
+        && match c.plan.role {
+            Role::Main => machine.initialized() || !has_init_containers,
+            Role::Init | Role::Sidecar => index == 0,
+            Role::Ephemeral => false,
+        }
+}
+
+fn never_started() -> ContainerState {
+    let terminated = ContainerStateTerminated {
+        exit_code: 137,
+        reason: Some("ContainerStatusUnknown".to_owned()),
+        message: Some("The container could not be located when the pod was terminated".to_owned()),
+        ..Default::default()
+    };
+    ContainerState { terminated: Some(terminated), ..Default::default() }
+}
+
+fn volume_mounts(pod: &Pod, container: &str) -> Option<Vec<VolumeMountStatus>> {
+    let mounts = trellis_model::ephemeral::any_container(pod.spec.as_ref()?, container)?.volume_mounts?;
+    let mut statuses = Vec::new();
+    for mount in mounts {
+        let read_only = mount.read_only.filter(|read_only| *read_only);
+        let asks_for_recursion = matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+        let mode = if asks_for_recursion && !has_level_4_behavior(pod) { "Enabled" } else { "Disabled" };
+        let recursive_read_only = read_only.map(|_| mode.to_owned());
+        statuses.push(VolumeMountStatus {
+            name: mount.name,
+            mount_path: mount.mount_path,
+            read_only,
+            recursive_read_only,
+        });
+    }
+    (!statuses.is_empty()).then_some(statuses)
 }
 
 fn container(c: &Record, machine: &Machine) -> ContainerStatus {
@@ -108,24 +184,26 @@ fn container(c: &Record, machine: &Machine) -> ContainerStatus {
         (Role::Ephemeral, _) => false,
         _ => c.ready(),
     };
-    let starting = || {
-        if let Some(missing) = &c.config_error {
-            return waiting(CONFIG_ERROR, missing);
-        }
-        let reason = match (c.plan.role, machine.initialized()) {
-            (Role::Main, true) | (Role::Ephemeral, _) => "ContainerCreating",
-            (Role::Main, false) | (Role::Init | Role::Sidecar, _) => "PodInitializing",
-        };
-        waiting(reason, c.pulling.as_deref().unwrap_or_default())
+    // In a Pod with init containers, every container has this reason until it starts.
+    let has_init_containers = machine.containers.iter().any(|c| c.plan.role.is_init());
+    let creating = if has_init_containers { "PodInitializing" } else { "ContainerCreating" };
+    let starting = || match &c.config_error {
+        Some(missing) => waiting(CONFIG_ERROR, missing),
+        None => waiting(creating, c.pulling.as_deref().unwrap_or_default()),
     };
+    let terminated = |ended: &Ended| terminated(ended, MESSAGES_MAX_BYTES / machine.containers.len());
     let settled = machine.is_settled();
     let (state, last) = match (&c.state, &c.last) {
         (State::Waiting { .. }, Some(e)) if settled => (terminated(e), None),
         (State::Waiting { reason, message, .. }, last) if c.pulling.is_none() => {
+            let reason = if reason == "ContainerCreating" { creating } else { reason };
             (waiting(reason, message), last.as_ref())
         }
         // Whatever the last try came to, this one is on its way.
         (State::Waiting { .. } | State::Starting, last) => (starting(), last.as_ref()),
+        (State::Running { .. }, last) if c.awaits_post_start() => {
+            (waiting(creating, "waiting for the postStart hook"), last.as_ref())
+        }
         (State::Running { since }, last) => {
             let running = ContainerStateRunning { started_at: Some(time(*since)) };
             (ContainerState { running: Some(running), ..Default::default() }, last.as_ref())
@@ -138,14 +216,19 @@ fn container(c: &Record, machine: &Machine) -> ContainerStatus {
         _ => &c.id,
     };
     let last_state = last.map(terminated).unwrap_or_default();
-    let main_like = c.plan.role != Role::Init;
+    let started = match c.plan.role {
+        Role::Ephemeral => None,
+        Role::Init | Role::Sidecar | Role::Main => Some(c.started && state.running.is_some()),
+    };
+    // A runtime reports the full name of a container's image.
+    let full_name = trellis_image::normalize(c.current_image()).ok().filter(|_| !id.is_empty());
     ContainerStatus {
         name: c.plan.name.clone(),
-        image: c.current_image().to_owned(),
+        image: full_name.unwrap_or_else(|| c.current_image().to_owned()),
         image_id: c.image_id.clone(),
         container_id: (!id.is_empty()).then(|| format!("{ID_SCHEME}{id}")),
         ready,
-        started: Some(if main_like { c.started && c.alive() } else { c.alive() }),
+        started,
         restart_count: i32::try_from(c.restart_count()).unwrap_or(i32::MAX),
         state: Some(state),
         last_state: Some(last_state),
@@ -161,12 +244,13 @@ fn waiting(reason: &str, message: &str) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..Default::default() }
 }
 
-fn terminated(e: &Ended) -> ContainerState {
+fn terminated(e: &Ended, message_max_bytes: usize) -> ContainerState {
+    let message = &e.exit.message[..e.exit.message.floor_char_boundary(message_max_bytes)];
     let terminated = ContainerStateTerminated {
         exit_code: e.exit.code,
-        signal: e.exit.signal,
+        signal: None,
         reason: Some(e.reason.clone()),
-        message: (!e.exit.message.is_empty()).then(|| e.exit.message.clone()),
+        message: (!message.is_empty()).then(|| message.to_owned()),
         started_at: e.exit.started.map(time),
         finished_at: Some(time(e.exit.finished)),
         container_id: (!e.id.is_empty()).then(|| format!("{ID_SCHEME}{}", e.id)),

@@ -1,29 +1,24 @@
 //! The HTTP GET of probes and lifecycle hooks, with the kubelet's rules.
-use super::run::{Failure, Verdict, connect, sources, timed_out};
-use http_body_util::{BodyExt, Empty};
-use hyper::{
-    Request, Response,
-    body::{Bytes, Incoming},
-    header::{self, HeaderMap, HeaderName, HeaderValue},
-};
-use hyper_util::rt::TokioIo;
+use super::response::{self, Head, ResponseError};
+use super::run::{Failure, Verdict, connect};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme, client::danger as verify, pki_types as pki};
-use std::{error::Error, io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    task::JoinSet,
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader},
     time::{Instant, timeout_at},
 };
 use trellis_proto::evidence::ProbeResult;
 use url::{Position, Url};
 
-/// How much of a response body is read.
-pub(super) const ANSWER_LIMIT: usize = 10 * 1024;
+/// Applications recognize probes and hooks by these names, for example to keep them out of access logs.
+pub(super) const PROBE_AGENT: &str = "kube-probe/1.35";
+const HOOK_AGENT: &str = "kube-lifecycle/1.35";
 /// Requests per attempt, redirects included.
 const REQUESTS_MAX: usize = 10;
 /// Other 3xx statuses are final.
 const REDIRECTS: [u16; 5] = [301, 302, 303, 307, 308];
-const HEADERS_MAX: usize = 1000;
+const TIMEOUT_TEXT: &str = "context deadline exceeded";
 
 /// A GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,27 +37,46 @@ pub struct HttpTry {
     pub hook: bool,
 }
 
+/// A response whose body has not been read.
+struct Response {
+    head: Head,
+    stream: BufReader<Box<dyn AsyncRead + Unpin + Send>>,
+    /// A hook asked for HTTPS, and the server speaks only HTTP.
+    fell_back: bool,
+}
+
 /// Runs one attempt. As in the kubelet, a body that stalls or breaks off is neither a success nor a failure: that is
 /// the outer `Err`.
 pub(super) async fn get(get: &HttpTry, pod_ip: &str, timeout: Duration) -> Result<Verdict, String> {
     let deadline = Instant::now() + timeout;
-    // Dropping it closes the connections.
-    let mut connections = JoinSet::new();
-    let response = match timeout_at(deadline, follow(get, pod_ip, &mut connections)).await {
-        Ok(Ok(response)) => response,
-        Ok(Err(why)) => return Ok(Err(why)),
-        Err(_) => return Ok(Err(timed_out(timeout))),
+    let url = first_url(get, pod_ip)?;
+    let failed = |failure: Failure| {
+        let shown = format!("{}://{}{}", url.scheme(), authority(&url), &url[Position::BeforePath..]);
+        Ok(Err(Failure { message: format!("Get {shown:?}: {failure}"), ..failure }))
     };
-    let status = response.status().as_u16();
-    let body = timeout_at(deadline, read_body(response)).await.unwrap_or_else(|_| Err(timed_out(timeout).message));
+    let Response { head, mut stream, fell_back } = match timeout_at(deadline, follow(get, url.clone())).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(failure)) => return failed(failure),
+        Err(_) => {
+            let message = format!("{TIMEOUT_TEXT} (Client.Timeout exceeded while awaiting headers)");
+            return failed(Failure::new(ProbeResult::TimedOut, message));
+        }
+    };
+    let body = timeout_at(deadline, response::read_body(&mut stream, &head)).await;
     if get.hook {
-        return Ok(Ok(None));
+        let server = authority(&url);
+        let warning = format!("request to HTTPS lifecycle hook {server} got HTTP response, retry with HTTP succeeded");
+        return Ok(Ok(fell_back.then_some(warning)));
     }
-    body.map_err(|why| format!("cannot read the response body: {why}"))?;
-    Ok(match status {
+    let body = match body {
+        Ok(Ok(body)) => body,
+        Ok(Err(error)) => return Err(format!("cannot read the response body: {error}")),
+        Err(_) => return Err(format!("cannot read the response body: {TIMEOUT_TEXT}")),
+    };
+    Ok(match head.status {
         200..300 => Ok(None),
-        300..400 => Ok(Some(format!("Probe terminated redirects with statuscode: {status}"))),
-        _ => Err(Failure {
+        300..400 => Ok(Some(format!("Probe terminated redirects, Response body: {}", String::from_utf8_lossy(&body)))),
+        status => Err(Failure {
             result: ProbeResult::HttpStatus,
             code: status.into(),
             message: format!("HTTP probe failed with statuscode: {status}"),
@@ -71,26 +85,33 @@ pub(super) async fn get(get: &HttpTry, pod_ip: &str, timeout: Duration) -> Resul
 }
 
 /// Follows redirects while they stay on the same host.
-async fn follow(get: &HttpTry, pod_ip: &str, connections: &mut JoinSet<()>) -> Result<Response<Incoming>, Failure> {
-    let (mut url, mut headers) = (first_url(get, pod_ip)?, headers(get)?);
+async fn follow(get: &HttpTry, mut url: Url) -> Result<Response, Failure> {
+    let mut headers = headers(get)?;
+    if let Ok(host) = HeaderValue::from_str(&authority(&url)) {
+        headers.entry(header::HOST).or_insert(host);
+    }
     for _ in 0..REQUESTS_MAX {
-        let response = send(&url, &headers, get.hook, connections).await?;
-        let location = response.headers().get(header::LOCATION).filter(|value| !value.is_empty());
-        let Some(location) = location.filter(|_| REDIRECTS.contains(&response.status().as_u16())) else {
+        let response = send(&url, &headers, get.hook).await?;
+        let Some(location) = response.head.location.as_ref().filter(|_| REDIRECTS.contains(&response.head.status))
+        else {
             return Ok(response);
         };
-        let location = String::from_utf8_lossy(location.as_bytes()).into_owned();
-        let next = url.join(&location).map_err(|e| format!("invalid Location header {location:?}: {e}"))?;
+        let next = url.join(location).map_err(|e| format!("invalid Location header {location:?}: {e}"))?;
         if next.host() != url.host() {
             return Ok(response);
         }
-        if Url::parse(&location).is_ok() {
-            // A custom Host header only survives relative redirects.
+        if Url::parse(location).is_ok() || next.port() != url.port() {
+            // The first Host header only survives relative redirects.
             headers.remove(header::HOST);
         }
         url = next;
     }
     Err(format!("stopped after {REQUESTS_MAX} redirects").into())
+}
+
+/// The host with its port, also if that is the default.
+fn authority(url: &Url) -> String {
+    format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default())
 }
 
 fn first_url(get: &HttpTry, pod_ip: &str) -> Result<Url, String> {
@@ -114,8 +135,7 @@ fn headers(get: &HttpTry) -> Result<HeaderMap, String> {
         let added = parsed.and_then(|(name, value)| headers.try_append(name, value).ok());
         added.ok_or_else(|| format!("invalid HTTP header {name:?}"))?;
     }
-    // Applications recognise probes by these names, for example to keep them out of access logs.
-    let agent = if get.hook { "kube-lifecycle/1.35" } else { "kube-probe/1.35" };
+    let agent = if get.hook { HOOK_AGENT } else { PROBE_AGENT };
     for (name, default) in [(header::USER_AGENT, agent), (header::ACCEPT, "*/*"), (header::CONNECTION, "close")] {
         headers.entry(name).or_insert(HeaderValue::from_static(default));
     }
@@ -127,74 +147,60 @@ fn headers(get: &HttpTry) -> Result<HeaderMap, String> {
     Ok(headers)
 }
 
-async fn send(
-    url: &Url,
-    headers: &HeaderMap,
-    hook: bool,
-    connections: &mut JoinSet<()>,
-) -> Result<Response<Incoming>, Failure> {
+async fn send(url: &Url, headers: &HeaderMap, hook: bool) -> Result<Response, Failure> {
     let ("http" | "https", Some(host), Some(port)) = (url.scheme(), url.host_str(), url.port_or_known_default()) else {
         return Err(format!("redirected to unsupported protocol scheme {:?}", url.scheme()).into());
     };
     let host = host.trim_matches(['[', ']']);
-    let mut request = Request::get(&url[Position::BeforePath..Position::AfterQuery]);
-    if !headers.contains_key(header::HOST) {
-        request = request.header(header::HOST, &url[Position::BeforeHost..Position::AfterPort]);
-    }
-    let mut request = request.body(Empty::new()).map_err(|e| format!("invalid request path: {e}"))?;
-    request.headers_mut().extend(headers.clone());
-    let stream = connect(host, host, port).await?;
+    let stream = connect(host, port).await?;
     if url.scheme() == "http" {
-        return exchange(stream, request, connections).await;
+        return exchange(stream, request(url, headers)).await;
     }
     let name = pki::ServerName::try_from(host.to_owned()).map_err(|e| e.to_string())?;
-    match tokio_rustls::TlsConnector::from(unverified()).connect(name, stream).await {
-        Ok(stream) => exchange(stream, request, connections).await,
-        // The kubelet repeats a hook over HTTP, without credentials, if the server does not speak TLS.
-        Err(e)
-            if hook && matches!(e.get_ref().and_then(|e| e.downcast_ref()), Some(rustls::Error::InvalidMessage(_))) =>
-        {
-            request.headers_mut().remove(header::AUTHORIZATION);
-            exchange(connect(host, host, port).await?, request, connections).await
-        }
-        Err(e) => Err(Failure::new(ProbeResult::Tls, format!("TLS handshake failed: {e}"))),
+    let error = match tokio_rustls::TlsConnector::from(unverified()).connect(name, stream).await {
+        Ok(stream) => return exchange(stream, request(url, headers)).await,
+        Err(error) => error,
+    };
+    let is_plain = matches!(error.get_ref().and_then(|e| e.downcast_ref()), Some(rustls::Error::InvalidMessage(_)));
+    if !(hook && is_plain) {
+        return Err(Failure::new(ProbeResult::Tls, format!("TLS handshake failed: {error}")));
     }
+    // The kubelet repeats a hook over HTTP, without credentials, if the server does not speak TLS.
+    let mut headers = headers.clone();
+    headers.remove(header::AUTHORIZATION);
+    let response = exchange(connect(host, port).await?, request(url, &headers)).await?;
+    Ok(Response { fell_back: true, ..response })
+}
+
+fn request(url: &Url, headers: &HeaderMap) -> Vec<u8> {
+    let own_host = url[Position::BeforeHost..Position::AfterPort].as_bytes();
+    let mut request =
+        format!("GET {} HTTP/1.1\r\nHost: ", &url[Position::BeforePath..Position::AfterQuery]).into_bytes();
+    request.extend(headers.get(header::HOST).map_or(own_host, HeaderValue::as_bytes));
+    for (name, value) in headers.iter().filter(|(name, _)| **name != header::HOST) {
+        request.extend(b"\r\n");
+        // Some servers compare names in Go's spelling, in which each word is capitalized.
+        for word in name.as_str().split_inclusive('-') {
+            let (initial, rest) = word.split_at(1);
+            request.extend(initial.to_ascii_uppercase().bytes().chain(rest.bytes()));
+        }
+        request.extend(b": ");
+        request.extend(value.as_bytes());
+    }
+    request.extend(b"\r\n\r\n");
+    request
 }
 
 async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Empty<Bytes>>,
-    connections: &mut JoinSet<()>,
-) -> Result<Response<Incoming>, Failure> {
-    let failed =
-        |e: hyper::Error| Failure::new(ProbeResult::BadAnswer, format!("HTTP request failed: {}", sources(&e)));
-    let mut builder = hyper::client::conn::http1::Builder::new();
-    builder.title_case_headers(true).max_headers(HEADERS_MAX);
-    builder.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(failed)?;
-    // Queued before the connection is polled, in case the server responds without waiting for the request.
-    let response = sender.send_request(request);
-    // Its errors also reach the response and the body.
-    connections.spawn(async move { drop(connection.await) });
-    response.await.map_err(failed)
-}
-
-async fn read_body(response: Response<Incoming>) -> Result<(), String> {
-    let framed = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].iter().any(|h| response.headers().contains_key(h));
-    let is_eof = |e: &hyper::Error| {
-        e.source().and_then(|e| e.downcast_ref::<io::Error>()).is_some_and(|e| e.kind() == io::ErrorKind::UnexpectedEof)
-    };
-    let (mut body, mut read) = (response.into_body(), 0);
-    while read < ANSWER_LIMIT {
-        match body.frame().await {
-            None => break,
-            Some(Ok(frame)) => read += frame.data_ref().map_or(0, Bytes::len),
-            // Many TLS servers end such a body by closing the socket without close_notify.
-            Some(Err(e)) if !framed && is_eof(&e) => break,
-            Some(Err(e)) => return Err(sources(&e)),
-        }
-    }
-    Ok(())
+    mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Vec<u8>,
+) -> Result<Response, Failure> {
+    let failed = |error: ResponseError| Failure::new(ProbeResult::BadAnswer, error.to_string());
+    stream.write_all(&request).await.map_err(|error| failed(error.into()))?;
+    stream.flush().await.map_err(|error| failed(error.into()))?;
+    let mut stream = BufReader::new(Box::new(stream) as Box<dyn AsyncRead + Unpin + Send>);
+    let head = response::read_head(&mut stream).await.map_err(failed)?;
+    Ok(Response { head, stream, fell_back: false })
 }
 
 /// Kubernetes does not verify a probe's certificate: it asks whether the app answers, not who it is.
@@ -250,7 +256,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use std::sync::Mutex;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
 
     async fn get(request: &HttpTry, pod_ip: &str) -> Result<Option<String>, String> {
         super::get(request, pod_ip, Duration::from_secs(20)).await.unwrap().map_err(|failure| failure.message)
@@ -322,7 +328,7 @@ mod tests {
             "/login" => "HTTP/1.1 302 Found\r\nLocation: /a/../sso?next=http://app.invalid/\r\n\r\n",
             "/good" | "/sso?next=http://app.invalid/" => "HTTP/1.1 200 OK\r\n\r\n",
             "/round" => "HTTP/1.1 307 Again\r\nLocation: /round\r\n\r\n",
-            "/away" => "HTTP/1.1 302 Found\r\nLocation: https://login.example/\r\n\r\n",
+            "/away" => "HTTP/1.1 302 Found\r\nLocation: https://login.example/\r\n\r\nFound.",
             "/bare" => "HTTP/1.1 302 Found\r\n\r\n",
             "/same" => "HTTP/1.1 304 Not Modified\r\nLocation: /bad\r\n\r\n",
             _ => "HTTP/1.1 302 Found\r\nLocation: ftp://127.0.0.1/\r\n\r\n",
@@ -334,11 +340,12 @@ mod tests {
         assert_eq!(get(&try_of(port, "/a/well"), "127.0.0.1").await, Ok(None));
         assert_eq!(*asked.lock().unwrap(), ["/a/well", "/a/next?x=1", "/good"]);
         asked.lock().unwrap().clear();
-        assert_eq!(get(&try_of(port, "/round"), "127.0.0.1").await.unwrap_err(), "stopped after 10 redirects");
+        let error = get(&try_of(port, "/round"), "127.0.0.1").await.unwrap_err();
+        assert_eq!(error, format!("Get \"http://127.0.0.1:{port}/round\": stopped after 10 redirects"));
         assert_eq!(asked.lock().unwrap().len(), 10);
-        for (path, code) in [("/away", 302), ("/bare", 302), ("/same", 304)] {
+        for (path, body) in [("/away", "Found."), ("/bare", ""), ("/same", "")] {
             let warning = get(&try_of(port, path), "127.0.0.1").await.unwrap().unwrap();
-            assert_eq!(warning, format!("Probe terminated redirects with statuscode: {code}"));
+            assert_eq!(warning, format!("Probe terminated redirects, Response body: {body}"));
         }
         assert!(get(&try_of(port, "/ftp"), "127.0.0.1").await.unwrap_err().contains("unsupported protocol"));
         assert_eq!(get(&try_of(port, "/login"), "127.0.0.1").await, Ok(None));
@@ -350,7 +357,7 @@ mod tests {
         let (port, _) = stalling(head.to_owned()).await;
         let error = super::get(&try_of(port, "/"), "127.0.0.1", Duration::from_secs(2)).await.unwrap_err();
         assert!(error.contains("response body"), "{error}");
-        let (port, _) = stalling(format!("{head}{}", "x".repeat(ANSWER_LIMIT))).await;
+        let (port, _) = stalling(format!("{head}{}", "x".repeat(response::BODY_MAX_BYTES))).await;
         assert_eq!(get(&try_of(port, "/"), "127.0.0.1").await, Ok(None));
     }
 
@@ -366,7 +373,8 @@ mod tests {
         assert!(request.starts_with("GET /a%20b?q=%C3%A9 HTTP/1.1\r\n"), "{request}");
         assert!(request.contains("Host: app\r\n") && request.contains("User-Agent: kube-probe/"), "{request}");
         assert!(!request.contains("Accept"), "{request}");
-        assert_eq!(get(&with(&[("Token", "a\r\nb")]), "127.0.0.1").await, Err("invalid HTTP header \"Token\"".into()));
+        let error = get(&with(&[("Token", "a\r\nb")]), "127.0.0.1").await.unwrap_err();
+        assert!(error.ends_with("invalid HTTP header \"Token\""), "{error}");
         assert_eq!(first_url(&try_of(81, "/"), "fd00::1").unwrap().as_str(), "http://[fd00::1]:81/");
     }
 
@@ -375,6 +383,7 @@ mod tests {
         let (port, _) = server(|_| "HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let probe = HttpTry { tls: true, ..try_of(port, "/") };
         assert!(get(&probe, "127.0.0.1").await.unwrap_err().contains("TLS"));
-        assert_eq!(get(&HttpTry { hook: true, ..probe }, "127.0.0.1").await, Ok(None));
+        let warning = get(&HttpTry { hook: true, ..probe }, "127.0.0.1").await.unwrap().unwrap();
+        assert!(warning.ends_with("retry with HTTP succeeded"), "{warning}");
     }
 }

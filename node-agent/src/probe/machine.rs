@@ -14,7 +14,7 @@ const EAGER_FIRST: Duration = Duration::from_millis(20);
 /// The figures of one probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// From the container's start to the first try.
+    /// From the container's start to the first attempt, at least.
     pub initial_delay: Duration,
     /// Between tries.
     pub period: Duration,
@@ -59,16 +59,21 @@ pub struct ProbeMachine {
 
 impl ProbeMachine {
     /// A probe begun at `now` (monotonic) of a container that has run for `age` by then.
+    ///
+    /// The kubelet's timer starts before the container and skips the ticks within the initial delay. So attempts are
+    /// at whole periods after the start, and a container has `failures` full periods to come up.
     pub fn new(timing: Timing, now: Duration, age: Duration) -> Self {
-        let next = now + timing.initial_delay.saturating_sub(age);
-        Self { timing, next, row: 0, last: None, verdict: None, eager: None }
+        let period_secs = timing.period.as_secs().max(1);
+        let elapsed_periods = age.max(timing.initial_delay).as_secs() / period_secs;
+        let first = Duration::from_secs((elapsed_periods + 1) * period_secs);
+        Self { timing, next: now + first.saturating_sub(age), row: 0, last: None, verdict: None, eager: None }
     }
 
-    /// Tries again sooner than after the period, until it has once been healthy: for readiness,
-    /// where failures before that change nothing.
-    pub fn eager(mut self) -> Self {
-        self.eager = Some(EAGER_FIRST);
-        self
+    /// A probe that starts right after the initial delay, and repeats sooner than after the period until it has once
+    /// succeeded. This is for readiness, where early failures change nothing.
+    pub fn eager(timing: Timing, now: Duration, age: Duration) -> Self {
+        let next = now + timing.initial_delay.saturating_sub(age);
+        Self { next, eager: Some(EAGER_FIRST), ..Self::new(timing, now, age) }
     }
 
     /// The next try is one outside the period: a failure before it is nothing to tell.
@@ -170,9 +175,9 @@ mod tests {
     #[test]
     fn tries_follow_the_period_from_their_beginning() {
         let mut m = ProbeMachine::new(timing(1, 1), Duration::from_secs(100), Duration::ZERO);
-        assert_eq!(m.next_deadline(), Duration::from_secs(105));
-        m.on_result(true, at(105));
-        assert_eq!(m.next_deadline(), Duration::from_secs(115));
+        assert_eq!(m.next_deadline(), Duration::from_secs(110));
+        m.on_result(true, at(110));
+        assert_eq!(m.next_deadline(), Duration::from_secs(120));
         m.on_result(true, at(140));
         assert_eq!(m.next_deadline(), Duration::from_secs(150));
     }
@@ -181,7 +186,20 @@ mod tests {
     fn the_initial_delay_counts_from_the_containers_start() {
         let secs = Duration::from_secs;
         for (age, due) in [(0, 105), (3, 102), (5, 100), (4000, 100)] {
-            assert_eq!(ProbeMachine::new(timing(1, 1), secs(100), secs(age)).next_deadline(), secs(due), "{age} s old");
+            assert_eq!(
+                ProbeMachine::eager(timing(1, 1), secs(100), secs(age)).next_deadline(),
+                secs(due),
+                "{age} s old"
+            );
+        }
+    }
+
+    #[test]
+    fn the_first_attempt_is_at_the_first_whole_period_after_the_initial_delay() {
+        let secs = Duration::from_secs;
+        for (delay, age, wait) in [(0, 0, 10), (5, 0, 10), (10, 0, 20), (25, 0, 30), (25, 12, 18), (0, 4003, 7)] {
+            let timing = Timing { initial_delay: secs(delay), ..timing(1, 3) };
+            assert_eq!(ProbeMachine::new(timing, secs(100), secs(age)).next_deadline(), secs(100 + wait));
         }
     }
 
@@ -189,7 +207,7 @@ mod tests {
     fn an_eager_probe_tries_again_soon_until_it_was_healthy_once() {
         let millis = |d: Duration| d.as_millis();
         let tried = |healthy: &[bool]| {
-            let mut m = ProbeMachine::new(timing(1, 3), Duration::ZERO, Duration::ZERO).eager();
+            let mut m = ProbeMachine::eager(timing(1, 3), Duration::ZERO, Duration::ZERO);
             let mut gaps = Vec::new();
             for h in healthy {
                 let began = m.next_deadline();
@@ -207,7 +225,7 @@ mod tests {
     #[test]
     fn an_eager_probe_that_is_slow_itself_leaves_time_between() {
         let secs = Duration::from_secs;
-        let mut m = ProbeMachine::new(timing(1, 3), Duration::ZERO, secs(5)).eager();
+        let mut m = ProbeMachine::eager(timing(1, 3), Duration::ZERO, secs(5));
         let mut dues = Vec::new();
         for _ in 0..3 {
             let began = m.next_deadline();

@@ -1,18 +1,15 @@
-//! One try of a probe over the network. Nodes reach Pods, so the Pod's address is asked straight
-//! from here. (exec probes go through the shim, see `runtime::exec`.)
+//! One attempt of a probe or hook. The node connects to the Pod's address itself; commands go through the shim.
 use super::http::{self, HttpTry};
+use crate::runtime::shim::Shim;
 use k8s_openapi::{
     api::core::v1::{Container, GRPCAction, HTTPGetAction, Probe, TCPSocketAction},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use std::time::Duration;
+use std::{io, time::Duration};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 use trellis_proto::evidence::ProbeResult;
-
-/// How much of an answer is read.
-const ANSWER_LIMIT: usize = http::ANSWER_LIMIT;
 
 /// What a try is made of.
 #[derive(Clone, Debug)]
@@ -111,28 +108,47 @@ impl From<String> for Failure {
     }
 }
 
-/// Runs one attempt over the network. The outer `Err` is an attempt without a result, which the caller discards.
-pub async fn network(action: &Action, pod_ip: &str, timeout: Duration) -> Result<Verdict, String> {
-    let finished = match action {
+/// Runs one attempt on the container `id`. The outer `Err` is an attempt without a result, which the caller discards.
+pub async fn attempt(
+    shim: &Shim,
+    id: &str,
+    action: &Action,
+    pod_ips: &[String],
+    timeout: Duration,
+) -> Result<Verdict, String> {
+    let pod_ip = pod_ips.first().map_or("127.0.0.1", String::as_str);
+    let timed_out = |message| Err(Failure::new(ProbeResult::TimedOut, message));
+    let result = match action {
+        Action::Exec(argv) => return super::exec::run(shim, id, argv, timeout).await,
         Action::Http(get) => return http::get(get, pod_ip, timeout).await,
         Action::Tcp { host, port } => {
-            tokio::time::timeout(timeout, connect(host, pod_ip, *port)).await.map(|r| r.map(drop))
+            let host = if host.is_empty() { pod_ip } else { host };
+            match tokio::time::timeout(timeout, connect(host, *port)).await {
+                Ok(connected) => connected.map(drop),
+                Err(_) => timed_out(format!("dial tcp {host}:{port}: i/o timeout")),
+            }
         }
-        Action::Grpc { port, service } => tokio::time::timeout(timeout, grpc(pod_ip, *port, service)).await,
-        Action::Exec(_) => return Err("an exec probe does not use the network".into()),
+        Action::Grpc { port, service } => match tokio::time::timeout(timeout, grpc(pod_ip, *port, service)).await {
+            Ok(answered) => answered,
+            Err(_) => timed_out(format!("timeout: health rpc did not complete within {}s", timeout.as_secs())),
+        },
     };
-    Ok(finished.unwrap_or_else(|_| Err(timed_out(timeout))).map(|()| None))
+    Ok(result.map(|()| None))
 }
 
-pub(super) fn timed_out(timeout: Duration) -> Failure {
-    Failure::new(ProbeResult::TimedOut, format!("timed out after {} s", timeout.as_secs()))
+pub(super) async fn connect(host: &str, port: u16) -> Result<TcpStream, Failure> {
+    TcpStream::connect((host, port)).await.map_err(|error| {
+        Failure::new(ProbeResult::NoConnection, format!("dial tcp {host}:{port}: connect: {}", describe(&error)))
+    })
 }
 
-pub(super) async fn connect(host: &str, pod_ip: &str, port: u16) -> Result<TcpStream, Failure> {
-    let host = if host.is_empty() { pod_ip } else { host };
-    TcpStream::connect((host, port))
-        .await
-        .map_err(|e| Failure::new(ProbeResult::NoConnection, format!("dial tcp {host}:{port}: {e}")))
+/// An error as Go prints it, which is what alerts and runbooks match.
+pub(super) fn describe(error: &io::Error) -> String {
+    let text = error.to_string();
+    match text.split_once(" (os error") {
+        Some((cause, _)) => cause.to_lowercase(),
+        None => text,
+    }
 }
 
 /// grpc.health.v1 (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>), in clear text
@@ -140,11 +156,12 @@ pub(super) async fn connect(host: &str, pod_ip: &str, port: u16) -> Result<TcpSt
 async fn grpc(pod_ip: &str, port: u16, service: &str) -> Result<(), Failure> {
     let host = if pod_ip.contains(':') { format!("[{pod_ip}]") } else { pod_ip.to_owned() };
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).map_err(|e| e.to_string())?;
+    let endpoint = endpoint.user_agent(http::PROBE_AGENT).map_err(|e| e.to_string())?;
     let channel = endpoint
         .connect()
         .await
         .map_err(|e| Failure::new(ProbeResult::NoConnection, format!("dial tcp {host}:{port}: {}", sources(&e))))?;
-    let mut client = HealthClient::new(channel).max_decoding_message_size(ANSWER_LIMIT);
+    let mut client = HealthClient::new(channel).max_decoding_message_size(super::response::BODY_MAX_BYTES);
     let answer = match client.check(HealthCheckRequest { service: service.to_owned() }).await {
         Ok(answer) => match answer.into_inner().status() {
             ServingStatus::Serving => Ok(()),
@@ -159,7 +176,7 @@ async fn grpc(pod_ip: &str, port: u16, service: &str) -> Result<(), Failure> {
 }
 
 /// The error that lies deepest says what happened.
-pub(super) fn sources(error: &dyn std::error::Error) -> String {
+fn sources(error: &dyn std::error::Error) -> String {
     let mut deepest = error;
     while let Some(inner) = deepest.source() {
         deepest = inner;
@@ -199,7 +216,8 @@ mod tests {
         let ask = |service: &str, port: u16| {
             let grpc = GRPCAction { port: i32::from(port), service: Some(service.to_owned()) };
             let action = action(&Probe { grpc: Some(grpc), ..Default::default() }, &Container::default()).unwrap();
-            async move { network(&action, "127.0.0.1", limit).await.unwrap().map_err(|failure| failure.message) }
+            let shim = Shim::at("/nonexistent".as_ref());
+            async move { attempt(&shim, "", &action, &[], limit).await.unwrap().map_err(|failure| failure.message) }
         };
         assert_eq!(ask("good", port).await, Ok(None));
         assert_eq!(ask("", port).await, Ok(None), "the server as a whole");

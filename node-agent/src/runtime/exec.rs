@@ -56,7 +56,7 @@ pub async fn run(shim: &Shim, id: &str, argv: Vec<String>, timeout: Duration) ->
         }
     };
     match tokio::time::timeout(timeout, waited).await {
-        Ok(exit) => Ok(Outcome::Exited(exit?.code, String::from_utf8_lossy(&text).trim_end().to_owned())),
+        Ok(exit) => Ok(Outcome::Exited(exit?.code, String::from_utf8_lossy(&text).into_owned())),
         Err(_) => {
             if shim.signal_exec(exec_id, KILL_TREE).await.is_err() {
                 // An older shim can only kill the first process.

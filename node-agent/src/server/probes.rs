@@ -10,6 +10,7 @@ use trellis_proto::api::probes_server::Probes;
 use trellis_proto::api::{ProbeOutcome, ProbeReply, ProbeRequest};
 
 use super::service::Service;
+use crate::evidence::listeners;
 use crate::runtime::shim::Shim;
 
 const MAX_TIMEOUT_MILLIS: u32 = 10_000;
@@ -42,13 +43,28 @@ impl Probes for Service {
 
 fn send(to: SocketAddrV4, udp: bool, timeout: Duration) -> io::Result<()> {
     if !udp {
-        return TcpStream::connect_timeout(&to.into(), timeout).map(drop);
+        let stream = TcpStream::connect_timeout(&to.into(), timeout)?;
+        return check_not_intercepted(&stream, to);
     }
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.set_read_timeout(Some(timeout))?;
     socket.connect(to)?;
     socket.send(&[])?;
     socket.recv(&mut [0]).map(drop)
+}
+
+/// A mesh's proxy accepts every connection of its Pod, whether or not the destination would.
+fn check_not_intercepted(stream: &TcpStream, to: SocketAddrV4) -> io::Result<()> {
+    let source = stream.local_addr()?;
+    let Some((address, port)) = listeners::accepted_from(source) else { return Ok(()) };
+    let is_own_address = source.ip() == *to.ip() || to.ip().is_loopback();
+    if is_own_address && port == u32::from(to.port()) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "the connection was redirected to {address}:{port} inside the Pod, probably to a sidecar proxy, so it says \
+         nothing about {to}; omit --probe to check only the policies"
+    )))
 }
 
 fn outcome(sent: io::Result<()>) -> io::Result<ProbeOutcome> {
@@ -58,5 +74,22 @@ fn outcome(sent: io::Result<()>) -> io::Result<ProbeOutcome> {
         ErrorKind::TimedOut | ErrorKind::WouldBlock => Ok(ProbeOutcome::TimedOut),
         ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => Ok(ProbeOutcome::Unreachable),
         _ => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_connection_that_ends_in_the_same_pod_counts_only_if_it_was_meant_to() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let _accepted = listener.accept().unwrap();
+        check_not_intercepted(&stream, SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)).unwrap();
+        let error = check_not_intercepted(&stream, SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), port)).unwrap_err();
+        assert!(error.to_string().contains("sidecar proxy"), "{error}");
     }
 }

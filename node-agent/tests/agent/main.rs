@@ -3,6 +3,7 @@
 
 mod common;
 mod inside;
+mod lifecycle;
 mod mounts;
 mod outlive;
 mod pods;

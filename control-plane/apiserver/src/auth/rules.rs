@@ -3,7 +3,7 @@
 //! | role | may |
 //! |---|---|
 //! | admin, member, this process | everything |
-//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events, TokenReviews and SubjectAccessReviews; keep CSINode n, read CSIDrivers and the VolumeAttachments of n, and report the expansion of its Pods' claims |
+//! | agent of n | read Pods bound to n, and the ConfigMaps, Secrets, claims and volumes they refer to; read and update the status of volumes provisioned on n; read, create and update Node n; update the status of Pods bound to n; remove them once they terminate; read Services; create Events and update its own, create TokenReviews and SubjectAccessReviews; keep CSINode n, read CSIDrivers and the VolumeAttachments of n, and report the expansion of its Pods' claims |
 //! | netd of n | read Nodes, Namespaces, NetworkPolicies, Services, EndpointSlices; read Pods in the network projection |
 //! | nobody | nothing |
 //!
@@ -76,6 +76,8 @@ pub enum Rule {
     Named(String),
     /// Only one object at a time, which a Pod bound to this node refers to.
     ReferencedOn(String),
+    /// Only the Events whose source is this node.
+    ReportedBy(String),
     /// Any Pod, in the network projection.
     NetworkProjection,
 }
@@ -122,6 +124,7 @@ fn agent(node: &str, verb: Verb, kind: Resource) -> Option<Rule> {
         (Resource::CSINode, Verb::Get | Verb::Create | Verb::Update) => Some(Rule::Named(node)),
         (Resource::VolumeAttachment, Verb::Get) => Some(Rule::BoundTo(node)),
         (Resource::Event, Verb::Create) => Some(Rule::Any),
+        (Resource::Event, Verb::Update) => Some(Rule::ReportedBy(node)),
         (Resource::RuntimeClass, Verb::Get) => Some(Rule::Any),
         (Resource::Service, Verb::Get | Verb::List | Verb::Watch) => Some(Rule::Any),
         _ => None,

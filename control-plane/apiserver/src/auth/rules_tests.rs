@@ -2,7 +2,7 @@
 use super::*;
 
 /// The whole matrix of a role, a line a kind, a letter a verb: `a` any, `b` bound, `t`
-/// terminating, `n` named, `r` referenced, `p` projection, `.` forbidden. Verbs in the order of
+/// terminating, `n` named, `r` referenced, `o` its own, `p` projection, `.` forbidden. Verbs in the order of
 /// [`Verb::ALL`]: get list watch create update status delete.
 fn matrix(caller: &Caller) -> Vec<(Resource, String)> {
     let letter = |rule| match rule {
@@ -12,6 +12,7 @@ fn matrix(caller: &Caller) -> Vec<(Resource, String)> {
         Some(Rule::TerminatingOn(n)) if n == "n1" => 't',
         Some(Rule::Named(n)) if n == "n1" => 'n',
         Some(Rule::ReferencedOn(n)) if n == "n1" => 'r',
+        Some(Rule::ReportedBy(n)) if n == "n1" => 'o',
         Some(Rule::NetworkProjection) => 'p',
         Some(other) => panic!("{other:?} names another node"),
     };
@@ -42,7 +43,7 @@ fn an_agent_may_do_what_its_node_needs() {
             Resource::Pod => "bbb..bt",
             Resource::Node => "nnnnnn.",
             Resource::ConfigMap | Resource::Secret => "r.r....",
-            Resource::Event => "...a...",
+            Resource::Event => "...ao..",
             Resource::RuntimeClass => "a......",
             Resource::PersistentVolumeClaim => "r.r..r.",
             Resource::CSIDriver => "a......",

@@ -65,11 +65,19 @@ impl Ops {
             Rule::BoundTo(node) | Rule::TerminatingOn(node) if !bound_to(object, node) => {
                 Err(refuse(caller, verb, target, "it is not bound to the agent's node"))
             }
+            Rule::ReportedBy(node) if !self.is_reported_by(object, node) => {
+                Err(refuse(caller, verb, target, "a node agent can only update the Events of its own node"))
+            }
             Rule::Named(name) if object.key.name != *name => {
                 Err(refuse(caller, verb, target, "a node agent can only access its own Node"))
             }
             _ => Ok(()),
         }
+    }
+
+    fn is_reported_by(&self, event: &Versioned, node: &str) -> bool {
+        let Ok(AnyObject::Event(event)) = encode::decode(event, self.sealer()) else { return false };
+        event.source.as_ref().and_then(|source| source.host.as_deref()) == Some(node)
     }
 
     /// Does the rule allow this very change? An agent tells the status and labels of its Node;

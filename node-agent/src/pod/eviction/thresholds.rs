@@ -164,7 +164,7 @@ pub(super) fn rejection(conditions: &Conditions, pod: &Pod) -> Option<String> {
         return None;
     }
     let names: Vec<&str> = conditions.keys().map(|condition| condition.name()).collect();
-    Some(format!("Pod was rejected: The node had condition: [{}].", names.join(" ")))
+    Some(format!("The node had condition: [{}].", names.join(" ")))
 }
 
 fn tolerates_memory_pressure(pod: &Pod) -> bool {

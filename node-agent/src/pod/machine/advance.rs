@@ -5,7 +5,7 @@ use super::{
         event::{Effect, Event, Now, StopKind},
         plan::{RestartPolicy, Role},
     },
-    DownStep, Ended, Ending, Machine, Record, State, Step, StepAt, Then, note, stop, waiting, warn,
+    DownStep, Drain, Ended, Ending, MIN_GRACE, Machine, Record, State, Step, StepAt, Then, note, stop, waiting, warn,
 };
 use jiff::Timestamp;
 use std::time::Duration;
@@ -35,6 +35,8 @@ impl Machine {
             all.extend(e.step.deadline());
             if e.down == DownStep::Stop {
                 all.extend(self.containers.iter().filter_map(kill_deadline));
+                let awaits_signal = self.containers.iter().any(|c| c.alive() && !c.is_stopping());
+                all.extend(awaits_signal.then_some(e.kill_at));
             }
         } else {
             all.extend([&self.volumes, &self.sandbox, &self.network].iter().filter_map(|s| s.deadline()));
@@ -67,7 +69,7 @@ impl Machine {
             if self.active_deadline().is_some_and(|t| t <= now.mono) {
                 self.deadline_exceeded = true;
                 let text = "Pod was active on the node longer than the specified deadline".to_owned();
-                out.push(warn("DeadlineExceeded", text, None));
+                out.push(note("DeadlineExceeded", text, None));
                 self.end(Then::Keep, self.plan.grace, now);
             } else if self.is_finished() {
                 self.end(Then::Keep, self.plan.grace, now);
@@ -100,30 +102,38 @@ impl Machine {
         self.advance_containers(now, out);
     }
 
-    /// Init containers one after the other, then all the rest.
+    /// Each init container runs to its end; the others start in order, each after the postStart hook before it.
     fn advance_containers(&mut self, now: Now, out: &mut Vec<Effect>) {
         let policy = self.plan.restart;
         let initialized = self.initialized;
         // These wait for no init container: a stuck one may be what is being debugged.
         for c in self.containers.iter_mut().filter(|c| c.plan.role == Role::Ephemeral) {
-            due(c, policy, now, out);
+            due(c, policy, false, now, out);
         }
         if self.restart_blocks_starts(now) {
             return;
         }
-        for c in self.containers.iter_mut().filter(|c| c.plan.role.is_init()) {
+        // A sidecar that exits after its successor has started does not hold up the initialization again.
+        let reached = self.containers.iter().rposition(|c| match c.plan.role {
+            Role::Init => c.alive() || matches!(c.state, State::Ended(_)),
+            Role::Sidecar => c.alive(),
+            Role::Main | Role::Ephemeral => false,
+        });
+        let (is_ordered, mut is_queued) = (!self.plan.has_level_4_order, false);
+        for (index, c) in self.containers.iter_mut().enumerate().filter(|(_, c)| c.plan.role.is_init()) {
             match c.plan.role {
                 Role::Init if initialized => continue,
                 Role::Init if matches!(&c.state, State::Ended(e) if e.exit.code == 0) => continue,
                 Role::Init => {
-                    due(c, policy, now, out);
+                    due(c, policy, is_queued, now, out);
                     return;
                 }
                 _ => {
-                    due(c, policy, now, out);
-                    if !initialized && !c.started {
+                    due(c, policy, is_queued, now, out);
+                    if !initialized && !c.started && Some(index) >= reached {
                         return;
                     }
+                    is_queued |= is_ordered && c.delays_later_starts();
                 }
             }
         }
@@ -136,13 +146,14 @@ impl Machine {
             }
         }
         for c in self.containers.iter_mut().filter(|c| c.plan.role == Role::Main) {
-            due(c, policy, now, out);
+            due(c, policy, is_queued, now, out);
+            is_queued |= is_ordered && c.delays_later_starts();
         }
     }
 
     /// Begins to end the Pod, or hastens and widens an ending under way.
     pub(super) fn end(&mut self, then: Then, grace: Duration, now: Now) {
-        let kill_at = now.mono + grace;
+        let kill_at = now.mono + grace.max(MIN_GRACE);
         match &mut self.ending {
             None => {
                 let (down, step) = (DownStep::Stop, Step::new());
@@ -157,7 +168,7 @@ impl Machine {
                     e.step = Step::new();
                 }
                 for s in self.containers.iter_mut().filter_map(|c| c.stopping.as_mut()) {
-                    s.hasten(kill_at, grace.is_zero());
+                    s.hasten(kill_at);
                 }
             }
         }
@@ -318,24 +329,31 @@ impl Machine {
         }
     }
 
-    /// Asks what runs to stop: a sidecar only once all that were started after it have ended.
+    /// Starts all preStop hooks at once. A sidecar gets its signal only when the regular containers and the later
+    /// sidecars have ended, or the grace period has.
     fn stop_all(&mut self, kill_at: Duration, now: Now, out: &mut Vec<Effect>) {
-        let last = self.containers.iter().rposition(|c| c.alive() && c.plan.role != Role::Ephemeral);
-        for (n, c) in self.containers.iter_mut().enumerate() {
-            if c.plan.role == Role::Sidecar && Some(n) < last && now.mono < kill_at {
-                continue;
-            }
+        let last = self.containers.iter().rposition(|c| c.alive() && matches!(c.plan.role, Role::Main | Role::Sidecar));
+        let has_time = now.mono < kill_at;
+        for (index, c) in self.containers.iter_mut().enumerate() {
             // One that is still being started is stopped when the runtime has answered.
             if !matches!(c.state, State::Running { .. }) {
                 continue;
             }
-            match &mut c.stopping {
-                Some(s) => s.hasten(kill_at, false),
-                None => {
-                    let name = c.plan.name.clone();
-                    stop(c, kill_at, now, out);
-                    out.push(note("Killing", format!("Stopping container {name}"), Some(name)));
-                }
+            if let Some(stopping) = &mut c.stopping {
+                stopping.hasten(kill_at);
+                continue;
+            }
+            let is_needed = c.plan.role == Role::Sidecar && Some(index) < last;
+            if is_needed && has_time && self.plan.has_level_4_order {
+                continue;
+            }
+            if c.drain == Drain::NotStarted {
+                out.push(note("Killing", format!("Stopping container {}", c.plan.name), Some(c.plan.name.clone())));
+            }
+            if !has_time || !(is_needed || c.drain == Drain::InHook) {
+                stop(c, kill_at, now, out);
+            } else if c.drain == Drain::NotStarted {
+                begin_drain(c, kill_at.saturating_sub(now.mono), out);
             }
         }
         self.kill_overdue(now, out);
@@ -353,6 +371,17 @@ impl Machine {
             }
             out.push(Effect::Stop { container: c.plan.name.clone(), attempt, kind: StopKind::Kill });
         }
+    }
+}
+
+fn begin_drain(sidecar: &mut Record, grace: Duration, out: &mut Vec<Effect>) {
+    let container = sidecar.plan.name.clone();
+    out.push(Effect::StopProbes { container: container.clone(), readiness: false });
+    if sidecar.plan.pre_stop {
+        sidecar.drain = Drain::InHook;
+        out.push(Effect::PreStop { container, attempt: sidecar.attempt(), grace });
+    } else {
+        sidecar.drain = Drain::AwaitingTurn;
     }
 }
 
@@ -396,8 +425,9 @@ fn show_pull_backoff(c: &mut Record, until: Duration, why: &str, out: &mut Vec<E
     c.state = State::Waiting { reason: "ImagePullBackOff".into(), message, until: Some(until) };
 }
 
-/// Starts the container if its time has come: first its image, then itself.
-fn due(c: &mut Record, policy: RestartPolicy, now: Now, out: &mut Vec<Effect>) {
+/// Starts the container if its time has come: first its image, then itself. While it `is_queued` behind another
+/// container, only its image is fetched.
+fn due(c: &mut Record, policy: RestartPolicy, is_queued: bool, now: Now, out: &mut Vec<Effect>) {
     match &c.state {
         State::Starting | State::Running { .. } => return,
         State::Waiting { until: Some(t), message, .. } if *t > now.mono => {
@@ -415,7 +445,7 @@ fn due(c: &mut Record, policy: RestartPolicy, now: Now, out: &mut Vec<Effect>) {
         out.push(Effect::EnsureImage { container });
         return;
     }
-    if !c.image.is_done() {
+    if !c.image.is_done() || is_queued {
         return;
     }
     // The next start looks at the image again: its policy may be Always.
@@ -425,6 +455,7 @@ fn due(c: &mut Record, policy: RestartPolicy, now: Now, out: &mut Vec<Effect>) {
     c.begun_with = Some(c.plan.image.clone());
     c.replaced = false;
     c.unhealthy = false;
+    c.drain = Drain::NotStarted;
     if let State::Ended(e) = std::mem::replace(&mut c.state, State::Starting) {
         c.last = Some(e);
     }

@@ -74,7 +74,7 @@ fn a_container_whose_image_changes_while_it_starts_is_asked_once_it_runs() {
 fn a_deletion_goes_on_where_the_last_agent_left_it() {
     let deleted = || {
         let (mut m, _) = tests::up(tests::plan(RestartPolicy::Always, &[("b", Role::Main), ("a", Role::Main)]));
-        for c in ["a", "b"] {
+        for c in ["b", "a"] {
             m.on_event(ready(c), at(0.0));
             m.on_event(started(c, 0, 0.0), at(0.0));
         }

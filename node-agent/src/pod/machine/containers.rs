@@ -6,7 +6,7 @@ use super::{
         plan::{RestartPolicy, Role},
         terminations::Termination,
     },
-    CONFIG_ERROR, Ended, Machine, Record, State, Then, advance, note, restart_all, stop, warn,
+    CONFIG_ERROR, Drain, Ended, Machine, Record, State, Then, advance, note, restart_all, stop, warn,
 };
 use jiff::Timestamp;
 use std::time::Duration;
@@ -19,6 +19,7 @@ const CONFIG_RETRY: Duration = Duration::from_secs(2);
 
 /// It runs, and its postStart hook is over, if it has one.
 fn begin_probes(c: &mut Record, out: &mut Vec<Effect>) {
+    c.post_start_pending = false;
     c.started = !c.plan.startup_probe;
     if c.started {
         return start_probes(c, out);
@@ -35,8 +36,23 @@ fn start_probes(c: &Record, out: &mut Vec<Effect>) {
     }
 }
 
+fn created(name: &str) -> Effect {
+    note("Created", format!("Created container: {name}"), Some(name.to_owned()))
+}
+
+/// The Event for a container that is stopped while its Pod continues.
+fn killing(c: &Record, cause: &str, restarts: bool) -> Effect {
+    let name = &c.plan.name;
+    let text = match (c.plan.role, restarts) {
+        (Role::Sidecar, _) => format!("Init container {name} {cause}"),
+        (_, true) => format!("Container {name} {cause}, will be restarted"),
+        (_, false) => format!("Container {name} {cause}"),
+    };
+    note("Killing", text, Some(name.clone()))
+}
+
 fn tell_start(name: &str, out: &mut Vec<Effect>) {
-    out.push(note("Created", format!("Created container: {name}"), Some(name.to_owned())));
+    out.push(created(name));
     out.push(note("Started", format!("Started container {name}"), Some(name.to_owned())));
 }
 
@@ -87,6 +103,7 @@ impl Machine {
                 }
             }
             Event::StartFailed { container, attempt, message } => {
+                out.push(created(&container));
                 out.push(warn("Failed", format!("Error: {message}"), Some(container.clone())));
                 let exit = Exit {
                     code: START_FAILED_CODE,
@@ -100,6 +117,11 @@ impl Machine {
             }
             Event::Exited { container, attempt, id, exit } => {
                 self.exited(&container, attempt, &id, exit, None, now, out);
+            }
+            Event::PreStopEnded { container, attempt } => {
+                if let Some(c) = self.find(&container).filter(|c| c.is_current(attempt)) {
+                    c.drain = Drain::AwaitingTurn;
+                }
             }
             Event::Asked { container, attempt } => {
                 if let Some(c) = self.find(&container).filter(|c| c.is_current(attempt))
@@ -134,7 +156,12 @@ impl Machine {
             return;
         }
         let until = c.image.deadline();
-        out.push(warn("Failed", message.clone(), Some(container.to_owned())));
+        let event_reason = match reason {
+            "ErrImageNeverPull" => "ErrImageNeverPull",
+            "InvalidImageName" => "InspectFailed",
+            _ => "Failed",
+        };
+        out.push(warn(event_reason, message.clone(), Some(container.to_owned())));
         out.push(warn("Failed", format!("Error: {reason}"), Some(container.to_owned())));
         let state = State::Waiting { reason: reason.to_owned(), message, until };
         // A run that ended stays readable as the last one while its successor waits.
@@ -170,6 +197,7 @@ impl Machine {
         c.probe_ready = false;
         tell_start(container, out);
         if c.plan.post_start {
+            c.post_start_pending = true;
             out.push(Effect::PostStart { container: container.to_owned(), attempt });
         } else {
             begin_probes(c, out);
@@ -188,8 +216,7 @@ impl Machine {
             return begin_probes(c, out);
         }
         stop(c, kill_at, now, out);
-        let text = format!("Container {container} failed its postStart hook");
-        out.push(note("Killing", text, Some(container.to_owned())));
+        out.push(note("Killing", "FailedPostStartHook".to_owned(), Some(container.to_owned())));
     }
 
     /// `id` is empty where the runtime never had the run.
@@ -275,11 +302,9 @@ impl Machine {
             if !is_due || !matches!(c.state, State::Running { .. }) {
                 continue;
             }
-            let name = c.plan.name.clone();
             stop(c, kill_at, now, out);
             if c.replaced {
-                let text = format!("Container {name} definition changed, will be restarted");
-                out.push(note("Killing", text, Some(name)));
+                out.push(killing(c, "definition changed", true));
             }
         }
     }
@@ -316,13 +341,11 @@ impl Machine {
                 }
                 let word = kind.word().to_lowercase();
                 let again = c.plan.restart.unwrap_or(policy) != RestartPolicy::Never;
-                let then = if again || c.plan.role == Role::Sidecar { ", will be restarted" } else { "" };
-                let text = format!("Container {container} failed {word} probe{then}");
                 tracing::debug!(container, message, "probe failed for good");
                 c.unhealthy = true;
                 let own_grace = if kind == ProbeKind::Startup { c.plan.startup_grace } else { c.plan.liveness_grace };
                 stop(c, now.mono + own_grace.unwrap_or(grace), now, out);
-                out.push(note("Killing", text, Some(container.to_owned())));
+                out.push(killing(c, &format!("failed {word} probe"), again));
             }
         }
     }

@@ -27,6 +27,8 @@ mod away;
 mod containers;
 mod ephemeral;
 #[cfg(test)]
+mod kubelet_tests;
+#[cfg(test)]
 mod order;
 mod phase;
 #[cfg(test)]
@@ -43,6 +45,7 @@ mod tests;
 pub(crate) use containers::START_FAILED_CODE;
 pub(crate) use phase::{ALL_RESTARTING, DISRUPTION_TARGET, EVICTED_BY_NODE};
 pub use phase::{Condition, Phase};
+use record::Drain;
 pub(crate) use record::{CONFIG_ERROR, DownStep, Ending, Step, StepAt, Stopping, Then, waiting};
 pub use record::{Ended, Record, State};
 pub use recover::{Persisted, ShimContainer, ShimReport};
@@ -56,9 +59,12 @@ use super::{
 use jiff::Timestamp;
 use std::{collections::BTreeMap, time::Duration};
 
-/// What a Pod gets at least between SIGTERM and SIGKILL when its object is gone already, or its time
-/// was over while the agent was away (Kubernetes: `minimumGracePeriodInSeconds`, 2 s).
+/// What a Pod gets between SIGTERM and SIGKILL if its grace period ended while the agent was away, or its shim
+/// cannot be used (Kubernetes: `minimumGracePeriodInSeconds`).
 pub const GONE_GRACE: Duration = Duration::from_secs(2);
+
+/// A shorter grace period counts as this one, so that preStop hooks still run.
+const MIN_GRACE: Duration = Duration::from_secs(1);
 
 /// What an evicted Pod gets: it goes on writing until its end (kubelet, past a hard threshold: 1 s).
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
@@ -90,6 +96,8 @@ pub struct Machine {
     pub(crate) evicted: Option<String>,
     /// The reason in place of `Evicted`, if the Pod was never admitted.
     pub(crate) rejected: Option<String>,
+    /// Why the Pod waits for a runtime handler, until it has a sandbox.
+    pub(crate) missing_handler: Option<String>,
     /// The eviction was for the node's sake, which makes the Pod a `DisruptionTarget`.
     pub(crate) disrupted: bool,
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
@@ -146,6 +154,7 @@ impl Machine {
             deadline_exceeded: false,
             evicted: None,
             rejected: None,
+            missing_handler: None,
             disrupted: false,
             conditions: BTreeMap::new(),
             unmet_gates: None,
@@ -194,17 +203,25 @@ impl Machine {
             Event::Delete { grace } => self.end(Then::Remove, grace, now),
             Event::Gone => {
                 self.gone = true;
-                self.end(Then::Remove, GONE_GRACE.min(self.plan.grace), now);
+                self.end(Then::Remove, MIN_GRACE, now);
             }
             Event::VolumesReady => self.volumes.done(),
             Event::VolumesFailed { message } => {
                 self.volumes.failed(now);
                 out.push(warn("FailedMount", message, None));
             }
-            Event::SandboxCreated => self.sandbox.done(),
+            Event::SandboxCreated => {
+                self.sandbox.done();
+                self.missing_handler = None;
+            }
             Event::SandboxFailed { message } => {
                 self.sandbox.failed(now);
-                out.push(warn("FailedCreatePodSandBox", message, None));
+                out.push(sandbox_failure(&message));
+            }
+            Event::HandlerUnavailable { message } => {
+                self.sandbox.failed(now);
+                out.push(sandbox_failure(&message));
+                self.missing_handler = Some(message);
             }
             Event::SandboxLost => self.sandbox_lost(now, out),
             Event::Suspend => self.suspend(now, out),
@@ -216,8 +233,7 @@ impl Machine {
             }
             Event::NetworkFailed { message } => {
                 self.network.failed(now);
-                let message = format!("cannot attach the Pod to the network: {message}");
-                out.push(warn("FailedCreatePodSandBox", message, None));
+                out.push(sandbox_failure(&format!("cannot attach the Pod to the network: {message}")));
             }
             Event::NetworkDetached | Event::CleanedUp | Event::ApiDeleted => self.step_down(&event),
             Event::TeardownFailed { message } => {
@@ -229,6 +245,7 @@ impl Machine {
             Event::Evicted { message } => self.evict(message, EVICTION_GRACE, false, now, out),
             Event::Rejected { reason, message } => {
                 out.push(warn(reason, message.clone(), None));
+                let message = format!("Pod was rejected: {message}");
                 (self.evicted, self.rejected) = (Some(message), Some(reason.to_owned()));
                 self.end(Then::Keep, Duration::ZERO, now);
             }
@@ -290,6 +307,11 @@ impl Machine {
         matches!(self.phase(), Phase::Succeeded | Phase::Failed) && !self.containers.iter().any(Record::alive)
     }
 
+    /// Whether any container has been handed to the runtime.
+    pub(crate) fn has_run(&self) -> bool {
+        self.containers.iter().any(|c| c.next > 0)
+    }
+
     fn find(&mut self, name: &str) -> Option<&mut Record> {
         self.containers.iter_mut().find(|c| c.plan.name == name)
     }
@@ -298,16 +320,17 @@ impl Machine {
 /// Asks a running container to stop, with SIGKILL due at `kill_at`.
 pub(crate) fn stop(c: &mut Record, kill_at: Duration, now: Now, out: &mut Vec<Effect>) {
     use super::event::StopKind;
-    // A sidecar's turn may come when the others have used up the time.
-    let moment = c.plan.pre_stop && kill_at > now.mono || c.plan.role == Role::Sidecar;
-    c.stopping = Some(Stopping::until(kill_at, moment));
+    let has_run_hook = c.plan.pre_stop && c.drain != Drain::NotStarted;
+    let grace = if has_run_hook { Duration::ZERO } else { kill_at.saturating_sub(now.mono) };
+    let signal_by = if c.plan.pre_stop { now.mono + grace } else { now.mono };
+    c.stopping = Some(Stopping::until(kill_at, signal_by));
     // It has its verdict; whether it is alive while it goes is of no interest.
     out.push(Effect::StopProbes { container: c.plan.name.clone(), readiness: false });
-    out.push(Effect::Stop {
-        container: c.plan.name.clone(),
-        attempt: c.attempt(),
-        kind: StopKind::Ask { grace: kill_at.saturating_sub(now.mono) },
-    });
+    out.push(Effect::Stop { container: c.plan.name.clone(), attempt: c.attempt(), kind: StopKind::Ask { grace } });
+}
+
+fn sandbox_failure(cause: &str) -> Effect {
+    warn("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {cause}"), None)
 }
 
 pub(crate) fn note(reason: &'static str, message: String, container: Option<String>) -> Effect {

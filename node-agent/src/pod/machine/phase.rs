@@ -73,7 +73,8 @@ impl Machine {
             return if failed { Phase::Failed } else { Phase::Succeeded };
         }
         let started = mains.iter().all(|c| match &c.state {
-            State::Running { .. } | State::Ended(_) => true,
+            State::Running { .. } => !c.awaits_post_start() || c.last.is_some(),
+            State::Ended(_) => true,
             State::Waiting { .. } | State::Starting => c.last.is_some(),
         });
         match (started && self.initialized, going && stopped) {
@@ -97,6 +98,11 @@ impl Machine {
     /// It failed by what it took of time or disk, whatever its containers did.
     fn is_given_up(&self) -> bool {
         self.deadline_exceeded || self.evicted.is_some()
+    }
+
+    /// Whether a failed Pod has only failed because one of its containers never got to run.
+    fn was_deleted_before_start(&self) -> bool {
+        !self.is_finished() && self.containers.iter().any(|c| c.plan.role == Role::Main && c.next == 0)
     }
 
     fn init_failed(&self) -> bool {
@@ -179,7 +185,7 @@ impl Machine {
         let (reason, message) = match phase {
             _ if ready => ("", String::new()),
             Phase::Succeeded => ("PodCompleted", String::new()),
-            Phase::Failed => ("PodFailed", String::new()),
+            Phase::Failed if !self.was_deleted_before_start() => ("PodFailed", String::new()),
             _ => ("ContainersNotReady", format!("containers with unready status: [{}]", unready.join(" "))),
         };
         self.condition("ContainersReady", ready, reason, message.clone(), now);

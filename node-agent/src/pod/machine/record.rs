@@ -100,8 +100,7 @@ pub enum State {
     Ended(Ended),
 }
 
-/// From the signal to SIGKILL at least, where others may have used up the time: a preStop hook, or the
-/// containers that a sidecar waits for (Kubernetes: `minimumGracePeriodInSeconds`, 2 s).
+/// The minimum time from the stop signal to SIGKILL (Kubernetes: `minimumGracePeriodInSeconds`).
 const MOMENT: Duration = Duration::from_secs(2);
 
 /// SIGTERM was sent, or is when the preStop hook is over; SIGKILL follows.
@@ -120,9 +119,9 @@ pub(crate) struct Stopping {
 }
 
 impl Stopping {
-    /// With `moment`, the signal may be sent as late as `kill_at`, and SIGKILL leaves it a moment.
-    pub(super) fn until(kill_at: Duration, moment: bool) -> Self {
-        let not_before = if moment { kill_at + MOMENT } else { Duration::ZERO };
+    /// `signal_by` is the latest time at which the stop signal is sent.
+    pub(super) fn until(kill_at: Duration, signal_by: Duration) -> Self {
+        let not_before = signal_by + MOMENT;
         let (retry_at, backoff) = (Duration::ZERO, Backoff::step());
         Self { kill_at, not_before, asked: false, killed: false, retry_at, backoff }
     }
@@ -134,7 +133,7 @@ impl Stopping {
 
     /// One that an agent before this one asked.
     pub(super) fn resume(kill_at: Duration) -> Self {
-        Self { asked: true, ..Self::until(kill_at, false) }
+        Self { asked: true, not_before: Duration::ZERO, ..Self::until(kill_at, kill_at) }
     }
 
     /// When SIGKILL is to be sent; `None` when it is on its way.
@@ -145,19 +144,14 @@ impl Stopping {
     /// The hook is over, the signal sent.
     pub(super) fn asked(&mut self, now: Now) {
         self.asked = true;
-        if !self.not_before.is_zero() {
-            self.not_before = now.mono + MOMENT;
-        }
+        self.not_before = now.mono + MOMENT;
     }
 
-    /// Less time than before, never more; `at_once` leaves none.
-    pub(super) fn hasten(&mut self, kill_at: Duration, at_once: bool) {
+    /// Less time than before, never more.
+    pub(super) fn hasten(&mut self, kill_at: Duration) {
         if kill_at < self.kill_at {
             self.kill_at = kill_at;
             self.not_before = self.not_before.min(kill_at + MOMENT);
-        }
-        if at_once {
-            self.not_before = Duration::ZERO;
         }
     }
 
@@ -165,6 +159,14 @@ impl Stopping {
         self.killed = false;
         self.retry_at = now.mono + self.backoff.advance();
     }
+}
+
+/// A sidecar's progress between the start of its Pod's termination and its own stop signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Drain {
+    NotStarted,
+    InHook,
+    AwaitingTurn,
 }
 
 /// All the machine knows of one container.
@@ -197,6 +199,9 @@ pub struct Record {
     pub(super) crashed: bool,
     pub(super) crash_backoff: Backoff,
     pub(super) stopping: Option<Stopping>,
+    pub(super) drain: Drain,
+    /// The current run has a postStart hook that has not succeeded yet.
+    pub(super) post_start_pending: bool,
     /// The image that the present run was begun with, as the spec named it then. `None`: not known,
     /// of a run that another release began.
     pub(super) begun_with: Option<String>,
@@ -236,6 +241,8 @@ impl Record {
             crashed: false,
             crash_backoff: Backoff::standard(),
             stopping: None,
+            drain: Drain::NotStarted,
+            post_start_pending: false,
             begun_with: None,
             replaced: false,
             unhealthy: false,
@@ -279,6 +286,16 @@ impl Record {
         present.into_iter().chain(&mut self.last).find(|e| e.id == id)
     }
 
+    /// Its process runs, but it counts as being created until its postStart hook has succeeded.
+    pub(crate) fn awaits_post_start(&self) -> bool {
+        self.post_start_pending && matches!(self.state, State::Running { .. })
+    }
+
+    /// Containers start one at a time, in the order of the spec. One that cannot start now is skipped.
+    pub(super) fn delays_later_starts(&self) -> bool {
+        self.image.is_busy() || self.state == State::Starting || self.awaits_post_start()
+    }
+
     /// It has been asked to end.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.is_some()
@@ -288,9 +305,10 @@ impl Record {
         matches!(self.state, State::Starting | State::Running { .. })
     }
 
-    /// The image of the running instance, or else the one that the next will have.
+    /// The image of the running or ended instance, or else the one that the next will have.
     pub(crate) fn current_image(&self) -> &str {
-        self.begun_with.as_deref().filter(|_| self.alive()).unwrap_or(&self.plan.image)
+        let is_waiting = matches!(self.state, State::Waiting { .. });
+        self.begun_with.as_deref().filter(|_| !is_waiting).unwrap_or(&self.plan.image)
     }
 
     /// It runs, and its image is another one by now.

@@ -29,6 +29,10 @@ pub struct Persisted {
     evicted: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rejected: Option<String>,
+    /// The Pod only waits for a runtime handler, and `evicted` says which. A release that ignores this field then fails
+    /// the Pod, instead of running it without the isolation that it asks for.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    awaits_handler: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     disrupted: bool,
     initialized: bool,
@@ -138,7 +142,7 @@ impl Persisted {
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
-        self.evicted.is_some()
+        self.evicted.is_some() && !self.awaits_handler
     }
 
     /// As releases wrote it that did not keep the image a run was begun with.
@@ -187,7 +191,8 @@ impl Machine {
             uid: self.plan.uid.clone(),
             start_time: self.start_time,
             deadline_exceeded: self.deadline_exceeded,
-            evicted: self.evicted.clone(),
+            evicted: self.evicted.clone().or_else(|| self.missing_handler.clone()),
+            awaits_handler: self.evicted.is_none() && self.missing_handler.is_some(),
             rejected: self.rejected.clone(),
             disrupted: self.disrupted,
             initialized: self.initialized,
@@ -257,7 +262,11 @@ impl Machine {
         };
         m.active_since(saved.start_time, now);
         m.deadline_exceeded = saved.deadline_exceeded;
-        m.evicted.clone_from(&saved.evicted);
+        if saved.awaits_handler {
+            m.missing_handler.clone_from(&saved.evicted);
+        } else {
+            m.evicted.clone_from(&saved.evicted);
+        }
         m.rejected.clone_from(&saved.rejected);
         m.disrupted = saved.disrupted;
         m.initialized = saved.initialized;

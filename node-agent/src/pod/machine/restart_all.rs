@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use trellis_model::restart::Action;
 
-use super::{GONE_GRACE, Machine, Record, State, Stopping, note, stop, warn};
+use super::{GONE_GRACE, Machine, Record, State, note, stop, warn};
 use crate::pod::backoff::{Backoff, RESET_AFTER};
 use crate::pod::event::{Effect, Now};
 use crate::pod::plan::Role;
@@ -68,12 +68,11 @@ impl Machine {
         // One that is being started is stopped when the runtime has answered.
         for c in alive.filter(|c| c.state != State::Starting) {
             if let Some(stopping) = &mut c.stopping {
-                stopping.hasten(now.mono + GONE_GRACE, false);
+                stopping.hasten(now.mono + GONE_GRACE);
                 continue;
             }
             // Without a grace period there is no preStop hook, and only the minimum time until SIGKILL.
             stop(c, now.mono, now, out);
-            c.stopping = Some(Stopping::until(now.mono, true));
             out.push(note("Killing", format!("Stopping container {}", c.plan.name), Some(c.plan.name.clone())));
         }
         if !restart.is_stopping {

@@ -15,6 +15,7 @@ pub(super) fn plan(restart: RestartPolicy, containers: &[(&str, Role)]) -> PodPl
         name: "web".into(),
         restart,
         host_network: false,
+        has_level_4_order: false,
         grace: Duration::from_secs(30),
         active_deadline: None,
         containers: containers
@@ -273,7 +274,7 @@ fn a_second_shorter_deletion_hastens_the_first() {
 #[test]
 fn an_object_that_is_gone_is_not_deleted_again() {
     let mut m = running(RestartPolicy::Always);
-    assert_eq!(acts(m.on_event(Event::Gone, at(1.0))), [ask("a", 0, 2)]);
+    assert_eq!(acts(m.on_event(Event::Gone, at(1.0))), [ask("a", 0, 1)]);
     m.on_event(exited("a", 0, 0, 1.1), at(1.1));
     m.on_event(Event::NetworkDetached, at(1.2));
     assert_eq!(acts(m.on_event(Event::CleanedUp, at(1.3))), [Effect::Finished]);
@@ -1019,11 +1020,12 @@ fn a_hook_that_takes_all_the_time_leaves_two_seconds_for_the_signal() {
     m.on_event(asked(), at(5.0));
     assert_eq!(acts(m.on_event(Event::Tick, at(31.0))), kill());
     assert_eq!(acts(hooked().on_event(Event::Tick, at(33.0))), kill());
-    // Hastened, it has as much less; at once is at once.
+    // Hastened, it has as much less.
     let mut m = hooked();
     m.on_event(delete(5), at(2.0));
     assert_eq!(m.next_deadline(), Some(Duration::from_secs(9)));
-    assert_eq!(acts(m.on_event(delete(0), at(3.0))), kill());
+    m.on_event(delete(0), at(3.0));
+    assert_eq!(acts(m.on_event(Event::Tick, at(6.0))), kill());
 }
 
 #[test]
@@ -1152,4 +1154,5 @@ fn a_rejected_pod_has_a_reason_and_no_containers() {
     m.on_event(Event::Rejected { reason: "OutOfcpu", message: String::new() }, at(0.0));
     let status = status::build(&m, &Pod::default(), "10.0.0.1");
     assert_eq!((status.reason.as_deref(), status.container_statuses), (Some("OutOfcpu"), None));
+    assert_eq!((status.conditions, status.host_ip), (None, None));
 }

@@ -1,24 +1,18 @@
-//! Containers: image, start, stop, last words.
+//! Containers: image, start, stop signal and termination message.
 use super::{
-    super::{
-        event::{Event, StopKind},
-        mailbox::Message,
-        persist::PodDir,
-    },
+    super::{event::Event, mailbox::Message, persist::PodDir},
     Step, volumes,
 };
 use crate::{
     evidence::{self, Layout, pull},
     image,
-    probe::run as probe,
     runtime::{
-        apparmor, etc, exec,
-        shim::{self, Shim},
+        apparmor, etc, shim,
         spec::{self, capabilities, env, user},
     },
     volume::{mounts, propagation},
 };
-use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, Secret};
+use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use oci_spec::runtime::Mount;
 use std::{
     collections::BTreeSet,
@@ -27,11 +21,9 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::Path,
     sync::Arc,
-    time::Duration,
 };
 use trellis_image::{Auth, Image, PullPolicy};
 use trellis_model::capabilities::has_best_effort_propagation;
-use trellis_proto::evidence::ProbeResult;
 use trellis_shim_protocol::{ContainerState, CreateContainer, LogConfig, Rootfs, defaults, pid_target};
 
 /// Kubernetes' bounds on a termination message: from its file, and from the log.
@@ -327,102 +319,6 @@ fn files(step: &Step, c: &Container, own: &Path) -> std::io::Result<Vec<Mount>> 
     Ok(out)
 }
 
-/// Runs the postStart hook beside the container.
-pub async fn post_start(step: Step, c: Container, id: String, attempt: u32) -> Event {
-    let ran = match c.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
-        Some(hook) => run_hook(&step, &c, &id, hook, HOOK_MAX).await,
-        None => Ok(()),
-    };
-    if let Err(why) = &ran {
-        step.note(true, "FailedPostStartHook", format!("PostStartHook failed: {why}"), Some(&c.name));
-    }
-    Event::Hooked { container: c.name, attempt, ok: ran.is_ok() }
-}
-
-/// A postStart hook may take this long; Kubernetes sets no bound, and a Pod that hangs in one is lost.
-const HOOK_MAX: Duration = Duration::from_secs(600);
-
-async fn run_hook(
-    step: &Step,
-    c: &Container,
-    id: &str,
-    hook: &LifecycleHandler,
-    limit: Duration,
-) -> Result<(), String> {
-    if let Some(sleep) = &hook.sleep {
-        let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
-        tokio::time::sleep(wanted.min(limit)).await;
-        return Ok(());
-    }
-    let as_probe = k8s_openapi::api::core::v1::Probe {
-        exec: hook.exec.clone(),
-        http_get: hook.http_get.clone(),
-        tcp_socket: hook.tcp_socket.clone(),
-        ..Default::default()
-    };
-    let mut action = probe::action(&as_probe, c)?;
-    if let probe::Action::Http(get) = &mut action {
-        get.hook = true;
-    }
-    try_action(&step.shim, id, &action, &step.pod_ips(), limit).await?.map(drop).map_err(|failure| failure.message)
-}
-
-/// One try of a probe's or hook's action, and what the container made of it. The outer `Err` says why it could not
-/// be tried: no word on the container.
-pub async fn try_action(
-    shim: &Shim,
-    id: &str,
-    action: &probe::Action,
-    ips: &[String],
-    limit: Duration,
-) -> Result<probe::Verdict, String> {
-    let probe::Action::Exec(argv) = action else {
-        let ip = ips.first().map(String::as_str).unwrap_or("127.0.0.1");
-        return probe::network(action, ip, limit).await;
-    };
-    let began = std::time::Instant::now();
-    let timed_out = |message| probe::Failure::new(ProbeResult::TimedOut, message);
-    Ok(match exec::run(shim, id, argv.clone(), limit).await {
-        Ok(exec::Outcome::Exited(0, _)) => Ok(None),
-        Ok(exec::Outcome::Exited(code, output)) => Err(probe::Failure {
-            result: ProbeResult::ExitCode,
-            code,
-            message: format!("command exited with {code}: {output}"),
-        }),
-        Ok(exec::Outcome::TimedOut) => Err(timed_out(format!("command timed out after {} s", limit.as_secs()))),
-        // It hung before it had begun, short of memory or on a disk that does not answer: so does the container.
-        Err(error) if began.elapsed() >= limit => {
-            Err(timed_out(format!("command timed out after {} s: {error}", limit.as_secs())))
-        }
-        Err(error) => return Err(error.to_string()),
-    })
-}
-
-/// preStop hook, then the signal; `Err` says why that could not be sent.
-pub async fn stop(step: &Step, c: &Container, id: String, signal: i32, kind: StopKind) -> Result<(), String> {
-    let hook = c.lifecycle.as_ref().and_then(|l| l.pre_stop.clone());
-    if let (StopKind::Ask { grace }, Some(hook)) = (kind, hook)
-        && !grace.is_zero()
-    {
-        let run = run_hook(step, c, &id, &hook, grace);
-        match tokio::time::timeout(grace, run).await {
-            Ok(Ok(())) => {}
-            Ok(Err(why)) => step.note(true, "FailedPreStopHook", format!("PreStopHook failed: {why}"), Some(&c.name)),
-            Err(_) => step.note(
-                true,
-                "FailedPreStopHook",
-                "PreStopHook did not finish within the grace period".into(),
-                Some(&c.name),
-            ),
-        }
-    }
-    let everybody = kind == StopKind::Kill;
-    step.shim.signal(id, signal, everybody).await.map_err(|error| {
-        tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot signal");
-        error.to_string()
-    })
-}
-
 /// spec.lifecycle.stopSignal, the image's STOPSIGNAL, or SIGTERM.
 pub fn stop_signal(c: &Container, image: Option<&str>) -> i32 {
     let spec = c.lifecycle.as_ref().and_then(|l| l.stop_signal.as_deref());
@@ -438,6 +334,9 @@ fn parse_signal(text: &str) -> Option<i32> {
     // glibc's SIGRTMIN is 34: the first two belong to its threads.
     if let Some(rest) = name.strip_prefix("RTMIN") {
         return Some(34 + rest.trim_start_matches('+').parse::<i32>().unwrap_or(0));
+    }
+    if let Some(rest) = name.strip_prefix("RTMAX") {
+        return Some(64 - rest.trim_start_matches('-').parse::<i32>().unwrap_or(0));
     }
     format!("SIG{name}").parse::<nix::sys::signal::Signal>().ok().map(|s| s as i32)
 }
@@ -481,8 +380,16 @@ fn end_of(path: &Path, bytes: u64) -> Vec<u8> {
 fn log_tail(path: &Path) -> String {
     let bytes = end_of(path, LOG_TAIL_READ_BYTES);
     let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text.lines().filter_map(|l| l.splitn(4, ' ').nth(3)).collect();
-    let tail = lines[lines.len().saturating_sub(LOG_TAIL_MAX_LINES)..].join("\n");
+    let records: Vec<&str> = text.split_terminator('\n').collect();
+    let mut tail = String::new();
+    for record in &records[records.len().saturating_sub(LOG_TAIL_MAX_LINES)..] {
+        let mut fields = record.splitn(4, ' ').skip(2);
+        let (Some(tag), Some(line)) = (fields.next(), fields.next()) else { continue };
+        tail.push_str(line);
+        if tag != "P" {
+            tail.push('\n');
+        }
+    }
     let mut start = tail.len().saturating_sub(LOG_TAIL_MAX_BYTES);
     while !tail.is_char_boundary(start) {
         start += 1;
@@ -494,41 +401,15 @@ fn log_tail(path: &Path) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::runtime::fake_shim::{hello, serve};
-    use trellis_shim_protocol::{ErrorCode, Exit, Moment, Reply, Request};
 
     #[test]
     fn stop_signals_go_by_name_or_number() {
         for (text, want) in [("SIGQUIT", Some(3)), ("quit", Some(3)), ("9", Some(9)), ("SIGRTMIN+3", Some(37))] {
             assert_eq!(parse_signal(text), want);
         }
+        assert_eq!(parse_signal("SIGRTMAX-2"), Some(62));
         assert_eq!(parse_signal("nonsense"), None);
         assert_eq!(parse_signal("99"), None);
-    }
-
-    #[tokio::test]
-    async fn what_a_shim_cannot_do_is_not_the_containers_fault() {
-        let dir = tempfile::tempdir().unwrap();
-        serve(dir.path(), |request| match request {
-            Request::Hello { .. } => hello(),
-            Request::Exec(exec) if exec.argv == ["sick"] => Reply::ExecStarted { exec_id: 1 },
-            Request::WaitExec { .. } => {
-                Reply::Exited(Exit { code: 3, signal: None, oom_killed: false, at: Moment::default() })
-            }
-            _ => Reply::Error { code: ErrorCode::Failed, message: "cannot fork".into() },
-        });
-        let shim = Shim::at(dir.path());
-        let run = async |program: &str| {
-            let action = probe::Action::Exec(vec![program.to_owned()]);
-            try_action(&shim, "a", &action, &[], Duration::from_secs(20)).await
-        };
-        let sick = run("sick").await.unwrap().unwrap_err();
-        assert_eq!((sick.result, sick.code, &*sick.message), (ProbeResult::ExitCode, 3, "command exited with 3: "));
-        assert_eq!(run("any").await, Err("cannot fork".into()));
-        // As one that hangs until the shim gives it up.
-        let action = probe::Action::Exec(vec!["any".to_owned()]);
-        let late = try_action(&shim, "a", &action, &[], Duration::ZERO).await;
-        assert_eq!(late.unwrap().unwrap_err().message, "command timed out after 0 s: cannot fork");
     }
 
     #[test]
@@ -549,7 +430,7 @@ mod tests {
             "labels": shim::make_labels("a", 0, SIGTERM), "pid": 1, "created_at": moment, "log": {"path": null},
             "cgroup_path": "", "rootfs": ""}))
         .unwrap();
-        for (policy, want) in [(None, ""), (Some("File"), ""), (Some("FallbackToLogsOnError"), "it broke")] {
+        for (policy, want) in [(None, ""), (Some("File"), ""), (Some("FallbackToLogsOnError"), "it broke\n")] {
             let c = serde_json::json!({"name": "a", "terminationMessagePolicy": policy});
             let pod: Pod = serde_json::from_value(serde_json::json!({"spec": {"containers": [c]}})).unwrap();
             assert_eq!(message_of(&pod, &dir, &state, 1), want, "{policy:?}");
@@ -563,7 +444,7 @@ mod tests {
         let path = dir.path().join("0.log");
         fs::write(&path, "2026-01-01T00:00:00Z stdout F hello world\n2026-01-01T00:00:01Z stderr F it broke\n")
             .unwrap();
-        assert_eq!(log_tail(&path), "hello world\nit broke");
+        assert_eq!(log_tail(&path), "hello world\nit broke\n");
         assert_eq!(log_tail(&dir.path().join("none")), "");
     }
 }

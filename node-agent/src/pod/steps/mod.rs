@@ -5,9 +5,11 @@ pub mod dns;
 mod expose;
 pub mod fence;
 pub mod foreign;
+pub(crate) mod hooks;
 pub mod image_volumes;
 pub(crate) mod late_volumes;
 pub mod probe;
+pub(crate) mod runtime_class;
 pub mod sandbox;
 pub mod volumes;
 

@@ -4,7 +4,7 @@ use super::{
         event::{Event, ProbeKind},
         mailbox::Message,
     },
-    Step, container,
+    Step,
 };
 use crate::{
     evidence::listeners,
@@ -38,10 +38,8 @@ pub async fn run(step: Step, c: Container, run: Run, kind: ProbeKind) {
     let now = step.ctx.now();
     // A wall clock that was put back makes it newborn, at most.
     let age = since.map_or(SignedDuration::ZERO, |since| now.wall.duration_since(since).max(SignedDuration::ZERO));
-    let mut machine = ProbeMachine::new(Timing::from_probe(&probe), now.mono, age.unsigned_abs());
-    if kind == ProbeKind::Readiness && !ready {
-        machine = machine.eager();
-    }
+    let schedule = if kind == ProbeKind::Readiness && !ready { ProbeMachine::eager } else { ProbeMachine::new };
+    let mut machine = schedule(Timing::from_probe(&probe), now.mono, age.unsigned_abs());
     let timeout = machine.timing().timeout;
     loop {
         tokio::time::sleep_until(step.ctx.instant(machine.next_deadline()).into()).await;
@@ -51,7 +49,7 @@ pub async fn run(step: Step, c: Container, run: Run, kind: ProbeKind) {
         let was_frozen = || step.ctx.registry.transfers.was_frozen_since(step.uid(), start);
         let tried = match try_once::action(&probe, &c) {
             Ok(_) if was_frozen() => Ok(Ok(None)),
-            Ok(action) => container::try_action(&step.shim, &id, &action, &step.pod_ips(), timeout).await,
+            Ok(action) => try_once::attempt(&step.shim, &id, &action, &step.pod_ips(), timeout).await,
             Err(why) => Err(why),
         };
         if was_frozen() {

@@ -388,7 +388,7 @@ async fn tell_exits(shim: &Shim, tx: &Mailbox) -> Result<(), ()> {
 }
 
 /// A container of a shim's state, for the machine.
-fn shim_container(state: &trellis_shim_protocol::ContainerState, message: String) -> Option<ShimContainer> {
+pub(crate) fn shim_container(state: &trellis_shim_protocol::ContainerState, message: String) -> Option<ShimContainer> {
     let (name, attempt) = shim::labels(state)?;
     if state.phase == trellis_shim_protocol::Phase::Created {
         return None;

@@ -100,7 +100,10 @@ impl Worker {
                 Some(pod) => Some(resources_of(pod, &reported.name)),
                 None => previous.and_then(|status| reported_resources(status, &reported.name)),
             };
-            reported.allocated_resources = wanted.requests;
+            reported.allocated_resources = wanted.requests.filter(|_| reported.container_id.is_some());
+        }
+        for reported in status.ephemeral_container_statuses.iter_mut().flatten() {
+            reported.resources = reported.container_id.as_ref().map(|_| ResourceRequirements::default());
         }
         // Clients take the generation to mean that its resources are in force, unless a condition says otherwise.
         let is_pending = in_force.is_none_or(|pod| pod.metadata.generation != self.pod.metadata.generation);

@@ -7,6 +7,7 @@ mod limits;
 mod perform;
 
 use super::{
+    admission,
     event::{Event, ProbeKind},
     keeper::Keeper,
     machine::{Machine, State},
@@ -123,6 +124,14 @@ impl Worker {
         self.feed(first);
         if !Arc::ptr_eq(&latest, &self.pod) {
             self.on_pod(latest);
+        }
+        if self.is_new && !self.machine.is_ending() {
+            let step = self.snapshot();
+            self.tasks.spawn(async move {
+                if let Some(text) = admission::affinity_warning(&step.ctx.conn, &step.pod, &step.ctx.node_name).await {
+                    step.note(true, "NodeAffinity", text, None);
+                }
+            });
         }
         let fencing = steps::fence::keep_renewing(self.snapshot());
         self.tasks.spawn(fencing);
@@ -369,7 +378,7 @@ impl Worker {
 /// The event that ends a new Pod that may not run here.
 async fn rejection(ctx: &Context, pod: &Pod) -> Option<Event> {
     if let Some(message) = ctx.pressure.rejection(pod) {
-        return Some(Event::Evicted { message });
+        return Some(Event::Rejected { reason: "Evicted", message });
     }
     let node = ctx.facts(&[]);
     let allocatable = Amounts {
@@ -378,7 +387,7 @@ async fn rejection(ctx: &Context, pod: &Pod) -> Option<Event> {
         ..Amounts::default()
     };
     let rejection = ctx.admission.admit(&ctx.conn, pod, &allocatable).await.err()?;
-    Some(Event::Rejected { reason: rejection.reason(), message: format!("Pod was rejected: {rejection}") })
+    Some(Event::Rejected { reason: rejection.reason(), message: rejection.to_string() })
 }
 
 fn deletion(pod: &Pod) -> Option<Duration> {

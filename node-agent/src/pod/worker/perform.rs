@@ -3,7 +3,7 @@ use super::{
     super::{
         event::{Effect, Event, ProbeKind, StopKind},
         machine::{Phase, State},
-        steps::{self, probe, volumes},
+        steps::{self, hooks::Instance, probe, volumes},
     },
     Message, Worker,
 };
@@ -17,7 +17,7 @@ impl Worker {
                 self.ctx.warmth.expect_start();
                 self.prepare_volumes();
             }
-            Effect::CreateSandbox => self.step(|s| Box::pin(steps::sandbox::create(s))),
+            Effect::CreateSandbox => self.create_sandbox(),
             Effect::AttachNetwork => {
                 self.follow_shim();
                 self.attach();
@@ -27,7 +27,16 @@ impl Worker {
                 self.ctx.warmth.expect_start();
                 self.start_container(container, attempt);
             }
-            Effect::PostStart { container, attempt } => self.post_start(&container, attempt),
+            Effect::PostStart { container, attempt } => {
+                if let Some(instance) = self.instance(&container, attempt) {
+                    self.step(|_| Box::pin(instance.post_start()));
+                }
+            }
+            Effect::PreStop { container, attempt, grace } => {
+                if let Some(instance) = self.instance(&container, attempt) {
+                    self.step(move |_| Box::pin(async move { instance.pre_stop(grace).await }));
+                }
+            }
             Effect::Stop { container, attempt, kind } => self.stop(&container, attempt, kind),
             Effect::StartProbe { container, attempt, kind } => self.start_probe(&container, attempt, kind),
             Effect::StopProbes { container, readiness } => {
@@ -105,6 +114,20 @@ impl Worker {
                 Err(message) => drop(tx.send(Message::Event(Event::VolumesFailed { message })).await),
             }
         }));
+    }
+
+    fn create_sandbox(&mut self) {
+        // A Pod that has run here must be able to start again without the control plane.
+        let (has_run, was_refused) = (self.machine.has_run(), self.machine.missing_handler.is_some());
+        self.step(move |s| {
+            Box::pin(async move {
+                if !has_run && let Some(refusal) = steps::runtime_class::refusal(&s.ctx.conn, &s.pod, was_refused).await
+                {
+                    return refusal;
+                }
+                steps::sandbox::create(s).await
+            })
+        });
     }
 
     fn attach(&mut self) {
@@ -202,9 +225,16 @@ impl Worker {
         });
     }
 
-    fn post_start(&mut self, container: &str, attempt: u32) {
-        let (Some(id), Some(spec)) = (self.id_of(container, attempt), self.container(container)) else { return };
-        self.step(move |s| Box::pin(steps::container::post_start(s, spec, id, attempt)));
+    fn instance(&self, container: &str, attempt: u32) -> Option<Instance> {
+        let step = self.snapshot();
+        Some(Instance {
+            shim: self.shim.clone(),
+            spec: self.container(container)?,
+            id: self.id_of(container, attempt)?,
+            attempt,
+            pod_ips: step.pod_ips(),
+            record_event: Arc::new(move |note| step.ctx.recorder.note(&step.pod, note)),
+        })
     }
 
     fn later(&mut self, event: Event) {
@@ -212,32 +242,20 @@ impl Worker {
     }
 
     fn stop(&mut self, container: &str, attempt: u32, kind: StopKind) {
-        let (Some(id), Some(spec)) = (self.id_of(container, attempt), self.container(container)) else {
+        let Some(instance) = self.instance(container, attempt) else {
             if kind == StopKind::Kill {
                 let message = "this instance of the container is unknown".to_owned();
                 self.later(Event::KillFailed { container: container.to_owned(), attempt, message });
             }
             return;
         };
-        let signal = match kind {
-            StopKind::Ask { .. } => {
-                let record = self.machine.containers.iter().find(|c| c.plan.name == container);
-                steps::container::stop_signal(&spec, record.and_then(|c| c.stop_signal.as_deref()))
-            }
-            StopKind::Kill => 9,
-        };
-        let snapshot = self.snapshot();
+        let record = self.machine.containers.iter().find(|c| c.plan.name == container);
+        let signal = steps::container::stop_signal(&instance.spec, record.and_then(|c| c.stop_signal.as_deref()));
         let tx = self.tx.clone();
         self.tasks.spawn(async move {
-            let stopped = steps::container::stop(&snapshot, &spec, id, signal, kind).await;
-            let container = spec.name;
-            let event = match (kind, stopped) {
-                // One that was asked in vain is killed when its time is over.
-                (StopKind::Ask { .. }, _) => Event::Asked { container, attempt },
-                (StopKind::Kill, Err(message)) => Event::KillFailed { container, attempt, message },
-                (StopKind::Kill, Ok(())) => return,
-            };
-            drop(tx.send(Message::Event(event)).await);
+            if let Some(event) = instance.stop(kind, signal).await {
+                drop(tx.send(Message::Event(event)).await);
+            }
         });
     }
 

@@ -112,6 +112,13 @@ impl FakeControlPlane {
         events.map(|(_, v)| v["reason"].as_str().unwrap().to_owned()).collect()
     }
 
+    /// The Events about a Pod that have this reason.
+    pub fn events(&self, pod: &str, reason: &str) -> Vec<Value> {
+        let state = self.state.lock().unwrap();
+        let events = state.objects.iter().filter(|(k, v)| k.kind == "Event" && v["involvedObject"]["name"] == pod);
+        events.filter(|(_, v)| v["reason"] == reason).map(|(_, v)| v.clone()).collect()
+    }
+
     /// Whether an Event with this reason has this text in its message.
     pub fn has_event(&self, reason: &str, text: &str) -> bool {
         let state = self.state.lock().unwrap();
@@ -216,7 +223,8 @@ impl resources_server::Resources for FakeControlPlane {
         let new: Value = serde_json::from_slice(&r.json).unwrap();
         let _changing = self.changing.lock().unwrap();
         let mut old = FakeControlPlane::get(self, &key).ok_or_else(|| Status::not_found("none"))?;
-        if old["metadata"]["resourceVersion"] != new["metadata"]["resourceVersion"] {
+        let wanted = &new["metadata"]["resourceVersion"];
+        if !wanted.is_null() && old["metadata"]["resourceVersion"] != *wanted {
             return Err(Status::aborted("conflict"));
         }
         if r.subresource == "status" {

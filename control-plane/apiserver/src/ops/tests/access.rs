@@ -271,3 +271,17 @@ async fn a_netd_reads_the_network_and_writes_nothing() {
     let patch = json!({"status": {"phase": "Failed"}});
     forbidden(bed.patch(&me, &target(Resource::Pod, "p"), Part::Status, patch).await);
 }
+
+#[tokio::test]
+async fn an_agent_updates_only_the_events_of_its_node() {
+    let bed = Bed::new().await;
+    let event = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e", "namespace": "default"},
+        "involvedObject": {"namespace": "default"}, "source": {"host": "n1"}, "count": 1});
+    bed.create_as(&agent("n1"), Resource::Event, &event).await.unwrap();
+    let target = target(Resource::Event, "e");
+    let updated = bed.patch(&agent("n1"), &target, Part::Main, json!({"count": 2})).await.unwrap();
+    assert_eq!(updated["count"], 2);
+    for patch in [json!({}), json!({"source": {"host": "n2"}})] {
+        forbidden(bed.patch(&agent("n2"), &target, Part::Main, patch).await);
+    }
+}
