@@ -86,8 +86,8 @@ a tcpSocket hook:
   - wait: Ready
   - delete: p
   - wait: Gone
-  - wait: {event: FailedPreStopHook|UnsupportedHook}
-  - events: [FailedPreStopHook, UnsupportedHook]
+  - wait: {event: FailedPreStopHook|NotPortable}
+  - events: [FailedPreStopHook, NotPortable]
 
 no hook runs for a container that ends by itself:
   - pod: {containers: [{sh: "echo done >>/out/log", volumeMounts: *out, lifecycle: *hook}], volumes: *volumes}

@@ -83,7 +83,7 @@ impl Instance {
             return true;
         }
         if hook.tcp_socket.is_some() {
-            self.warn("UnsupportedHook", "A tcpSocket hook runs here, but always fails on Kubernetes".to_owned());
+            self.warn("NotPortable", "A tcpSocket hook runs here, but always fails on Kubernetes".to_owned());
         }
         let as_probe = Probe {
             exec: hook.exec.clone(),
