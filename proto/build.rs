@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/evidence.proto",
         "proto/flows.proto",
         "proto/heartbeats.proto",
+        "proto/image_sharing.proto",
         "proto/locator.proto",
         "proto/metrics.proto",
         "proto/namespace_restores.proto",

@@ -84,6 +84,8 @@ pub enum Capability {
     EnvFiles,
     /// Honors `spec.hostnameOverride`.
     HostnameOverride,
+    /// Lists its images in its Node, and copies images from and to other nodes. No Pod requires it.
+    ImageSharing,
 }
 
 impl Capability {
@@ -110,6 +112,7 @@ impl Capability {
         Self::PodLevelResources,
         Self::EnvFiles,
         Self::HostnameOverride,
+        Self::ImageSharing,
     ];
 
     /// The entry in `status.declaredFeatures`. Names are stored in Node objects and must not change.
@@ -135,6 +138,7 @@ impl Capability {
             Self::VolumeTransfer => "VolumeTransfer",
             Self::VolumeTrash => "VolumeTrash",
             Self::RecursiveReadOnlyMounts => "RecursiveReadOnlyMounts",
+            Self::ImageSharing => "ImageSharing",
             Self::NodeMonitorGracePeriod => "NodeMonitorGracePeriod",
         }
     }
@@ -144,6 +148,7 @@ impl Capability {
         match self {
             Self::Resize | Self::Fencing | Self::VolumeTransfer | Self::NodeMonitorGracePeriod => false,
             Self::VolumePaths | Self::SizeLimitedVolumes | Self::NodePathVolumes | Self::VolumeTrash => false,
+            Self::ImageSharing => false,
             Self::PersistentVolumes => {
                 spec.volumes.iter().flatten().any(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some())
             }

@@ -24,6 +24,7 @@ pub mod duration;
 pub mod ephemeral;
 pub mod field;
 pub mod hash;
+pub mod images;
 pub mod jsonpath;
 mod kinds;
 pub mod linux_capabilities;

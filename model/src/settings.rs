@@ -41,6 +41,8 @@ pub const ALL: &[&dyn Definition] = &[
     &API_ADDRESS,
     &ALLOW_UNSAFE_SYSCTLS,
     &VOLUME_TRASH_TTL,
+    &IMAGE_SHARING,
+    &SPARE_IMAGES,
     &BACKUP_SCHEDULE,
     &BACKUP_VOLUMES,
     &BACKUP_RETENTION,
@@ -173,6 +175,22 @@ pub const VOLUME_TRASH_TTL: Setting<Duration> = Setting {
     default: "24h",
     help: "Time that deleted or replaced volume data stays in the trash; 0 turns the trash off and empties it",
     parse: |text| if text == "0" { Ok(Duration::ZERO) } else { duration(text, 0..=8760 * HOUR) },
+};
+
+/// Whether nodes copy images from each other.
+pub const IMAGE_SHARING: Setting<bool> = Setting {
+    name: "image-sharing",
+    default: "true",
+    help: "Whether nodes copy images from each other; false also turns spare-images off",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
+};
+
+/// Whether workloads' images are kept on a second node.
+pub const SPARE_IMAGES: Setting<bool> = Setting {
+    name: "spare-images",
+    default: "true",
+    help: "Whether each workload's images are kept on another node that could run it",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 
 /// When the leader writes a backup; `None` if it never does.
