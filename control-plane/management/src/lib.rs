@@ -10,6 +10,7 @@ pub mod agents;
 pub mod aggregation;
 pub mod backup;
 mod cluster;
+pub mod images;
 pub mod leader;
 pub mod membership;
 pub mod outbound;

@@ -32,6 +32,8 @@ use trellis_proto::api::cluster_settings_server::ClusterSettingsServer;
 use trellis_proto::api::discovery_server::DiscoveryServer;
 use trellis_proto::api::evictions_server::EvictionsServer;
 use trellis_proto::api::flows_server::FlowsServer;
+use trellis_proto::api::image_catalog_server::ImageCatalogServer;
+use trellis_proto::api::image_pruning_server::ImagePruningServer;
 use trellis_proto::api::images_server::ImagesServer;
 use trellis_proto::api::key_rotation_server::KeyRotationServer;
 use trellis_proto::api::metrics_server::MetricsServer;
@@ -65,6 +67,7 @@ use trellis_transport::grpc::access::AccessService;
 use trellis_transport::grpc::discovery::DiscoveryService;
 use trellis_transport::grpc::evictions::EvictionsService;
 use trellis_transport::grpc::evidence::EvidenceService;
+use trellis_transport::grpc::image_catalog::ImageCatalogService;
 use trellis_transport::grpc::images::ImagesService;
 use trellis_transport::grpc::metrics::MetricsService;
 use trellis_transport::grpc::network::NetworkService;
@@ -351,6 +354,8 @@ fn api_routes(
     let restores = RestoresServer::new(VolumesService::new(volumes.clone(), limits.clone()));
     let trash = VolumeTrashServer::new(VolumesService::new(volumes.clone(), limits.clone()));
     let volumes = VolumesServer::new(VolumesService::new(volumes, limits.clone()));
+    let image_catalog = ImageCatalogServer::new(ImageCatalogService::new(agents.clone(), limits.clone()));
+    let image_pruning = ImagePruningServer::new(ImagesService::new(agents.clone(), limits.clone()));
     let images = ImagesServer::new(ImagesService::new(agents, limits.clone()));
     Ok(Routes::new(InterceptedService::new(resources, require_identity))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(MAX_CLUSTER_REQUEST_BYTES))
@@ -377,6 +382,8 @@ fn api_routes(
         .add_service(InterceptedService::new(VirtualIpsServer::new(network.clone()), require_identity))
         .add_service(InterceptedService::new(TunnelsServer::new(network), require_identity))
         .add_service(InterceptedService::new(images, require_identity))
+        .add_service(InterceptedService::new(image_catalog, require_identity))
+        .add_service(InterceptedService::new(image_pruning, require_identity))
         .add_service(InterceptedService::new(restores, require_identity))
         .add_service(InterceptedService::new(trash, require_identity))
         .add_service(InterceptedService::new(volumes, require_identity))

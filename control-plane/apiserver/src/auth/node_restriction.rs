@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use trellis_model::images::{self, SPARE_IMAGES};
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod};
 use trellis_model::node_labels::{self, CONTROL_PLANE};
 
@@ -27,6 +28,8 @@ pub(crate) enum Violation {
     Lifetime,
     #[error("a node is not allowed to set, change or remove these labels: {}", .0.join(", "))]
     Labels(Vec<String>),
+    #[error("only the control plane can assign spare images to a Node")]
+    SpareImages,
     #[error("an agent may not change the resource claim statuses of a Pod")]
     ResourceClaims,
     #[error("an agent may change only the capacity, conditions and allocatedResourceStatuses in a claim's status")]
@@ -48,6 +51,9 @@ pub(crate) fn check_node(old: Option<&Node>, new: &Node, machine: Machine) -> Re
         || items(&before.owner_references) != items(&after.owner_references)
     {
         return Err(Violation::Lifetime);
+    }
+    if images::listed(old.unwrap_or(&unregistered), SPARE_IMAGES) != images::listed(new, SPARE_IMAGES) {
+        return Err(Violation::SpareImages);
     }
 
     let old_labels = before.labels.clone().unwrap_or_default();

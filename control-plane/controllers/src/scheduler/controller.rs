@@ -1,12 +1,15 @@
 //! Runs the scheduler as a controller: batches its decisions into transactions and reports their results back.
 
+use std::any::Any;
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use trellis_model::Resource;
+use trellis_model::settings::Settings;
 
+use super::images::Spares;
 use super::pod::{PodInfo, PodKey};
 use super::provisioning::{Provisioning, Selection};
 use super::{Decision, Scheduler, write};
@@ -68,6 +71,7 @@ pub struct SchedulerController {
     with_claims: BTreeSet<PodKey>,
     storage_changed: bool,
     provisioning: Provisioning,
+    spares: Spares,
 }
 
 impl Default for SchedulerController {
@@ -82,6 +86,7 @@ impl Default for SchedulerController {
             with_claims: BTreeSet::new(),
             storage_changed: false,
             provisioning: Provisioning::default(),
+            spares: Spares::default(),
         }
     }
 }
@@ -121,6 +126,13 @@ impl Controller for SchedulerController {
         } else {
             self.storage_changed = true;
         }
+        self.spares.changed(&self.scheduler, cx.now.mono);
+    }
+
+    fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
+        if let Some(settings) = input.downcast_ref::<Settings>() {
+            self.spares.configure(settings, &self.scheduler, cx.now.mono);
+        }
     }
 
     fn reconcile(&mut self, _: &ObjectKey, _: &mut Context<'_>) -> Plan {
@@ -149,10 +161,13 @@ impl Controller for SchedulerController {
             }
             self.submit(decisions, cx);
         }
-        self.scheduler.next_deadline().filter(|_| self.has_room())
+        // Bindings go first. A completed transaction causes another call.
+        let spares = if self.in_flight.is_empty() { self.spares.poll(&self.scheduler, cx) } else { None };
+        self.scheduler.next_deadline().filter(|_| self.has_room()).into_iter().chain(spares).min()
     }
 
     fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
+        self.spares.completed(key, &self.scheduler, cx.now.mono);
         let Some(batch) = self.in_flight.remove(key) else { return };
         // The index of a Pod that cannot be written as it is, and must wait for its next version.
         let mut stale = None;

@@ -7,10 +7,11 @@
 mod budget;
 mod choice;
 mod preemption;
+mod spares;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use self::budget::ConditionBudget;
 use super::explain::explain;
 use super::filter;
+use super::images::NodeImages;
 use super::node::{NodeInfo, Offer};
 use super::pod::{PodInfo, PodKey};
 use super::ranking::Rankings;
@@ -33,6 +35,7 @@ use crate::storage::Rival;
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// Waiting Pods whose conditions are brought up to date at a time.
 const REFRESH_BATCH: usize = 200;
+const MAX_LOST_NAMES: usize = 4096;
 
 /// What the machine wants written.
 #[derive(Debug, Clone)]
@@ -121,6 +124,10 @@ pub struct Scheduler {
     rankings: Rankings,
     /// How often a node was evaluated for a Pod.
     scored: u64,
+    /// Of Pods that were last seen on a lost node. A StatefulSet's replacement has no other mark.
+    lost_names: HashSet<PodKey>,
+    /// Some Node has listed images.
+    knows_images: bool,
 }
 
 impl Scheduler {
@@ -135,7 +142,10 @@ impl Scheduler {
     }
 
     /// Like [`Scheduler::pod_changed`], for a Pod whose requirements also depend on other objects.
-    pub fn pod_info_changed(&mut self, key: &PodKey, info: Option<PodInfo>, now: Instant) {
+    pub fn pod_info_changed(&mut self, key: &PodKey, mut info: Option<PodInfo>, now: Instant) {
+        if let Some(info) = &mut info {
+            self.track_lost(info);
+        }
         let info = info.map(Arc::new);
         let old = self.pods.remove(key);
         let Some(info) = info else {
@@ -167,6 +177,27 @@ impl Scheduler {
         self.pods.insert(key.clone(), Entry { info, state });
     }
 
+    fn track_lost(&mut self, info: &mut PodInfo) {
+        if info.pending {
+            info.is_replacement |= self.lost_names.contains(&info.key);
+        } else if info.item.object.lost && !info.item.object.replaced {
+            if self.lost_names.len() >= MAX_LOST_NAMES {
+                self.lost_names.clear();
+            }
+            self.lost_names.insert(info.key.clone());
+        } else if !self.lost_names.is_empty() {
+            self.lost_names.remove(&info.key);
+        }
+    }
+
+    pub(super) fn knows_images(&self) -> bool {
+        self.knows_images
+    }
+
+    pub(super) fn pod_count(&self) -> usize {
+        self.pods.len()
+    }
+
     /// A Node changed; `None`: it is gone.
     pub fn node_changed(&mut self, name: &Arc<str>, node: Option<&Node>, now: Instant) {
         let offer = node.map(Offer::read);
@@ -175,6 +206,12 @@ impl Scheduler {
             None if offer.is_none() => return,
             None => self.new_node(name),
         };
+        let images = node.map(NodeImages::read).unwrap_or_default();
+        if *self.nodes[index].images != images {
+            self.nodes[index].images = Arc::new(images);
+            self.rankings.images_changed(index);
+            self.knows_images = true;
+        }
         if self.nodes[index].offer == offer {
             return;
         }

@@ -22,6 +22,9 @@
 mod controller;
 pub mod explain;
 pub mod filter;
+#[cfg(test)]
+mod image_tests;
+pub mod images;
 pub mod machine;
 pub mod node;
 #[cfg(test)]

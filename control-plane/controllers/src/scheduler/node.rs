@@ -9,6 +9,7 @@ use trellis_model::capabilities::Capabilities;
 use trellis_model::resources::{Amounts, node_allocatable};
 use trellis_model::taints;
 
+use super::images::NodeImages;
 use super::pod::{HostPort, PodInfo, PodKey};
 use crate::reconcile::builtin::ready_status;
 use crate::storage::DriverClaims;
@@ -91,6 +92,8 @@ pub struct NodeInfo {
     pub ports: HashMap<HostPort, u32>,
     /// The claims that count against its CSI drivers' limits.
     pub volumes: DriverClaims,
+    /// Not in `offer`, because a change of these admits no waiting Pod.
+    pub images: Arc<NodeImages>,
 }
 
 impl NodeInfo {

@@ -1,12 +1,13 @@
 //! What of a Pod matters to the scheduler, read once per change.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodSpec, Toleration};
 use trellis_model::capabilities::Capabilities;
 use trellis_model::resources::{Amounts, pod_requests};
-use trellis_model::{node_affinity, node_loss};
+use trellis_model::{images, node_affinity, node_loss};
 
 use super::rules::{Labels, Rules};
 use crate::reconcile::builtin::node_of;
@@ -65,6 +66,10 @@ pub struct PodInfo {
     pub owner: Option<Arc<str>>,
     /// The lost Pod that it was created for.
     pub replaces: Option<PodKey>,
+    /// It has `replaces`, or the name of a lost Pod.
+    pub is_replacement: bool,
+    /// Full names; empty once it is bound.
+    pub images: BTreeSet<String>,
     /// spec.priority
     pub priority: i32,
     /// It waits for this scheduler.
@@ -97,6 +102,8 @@ impl PodInfo {
             ports: spec.map(host_ports).unwrap_or_default(),
             capabilities: pod.capabilities,
             replaces: node_loss::replaces(&pod.metadata).map(|name| (Arc::from(item.namespace()), Arc::from(name))),
+            is_replacement: node_loss::replaces(&pod.metadata).is_some(),
+            images: spec.filter(|_| node.is_none()).map(images::of_pod).unwrap_or_default(),
             pending: node.is_none() && !finished && !item.deleting() && ours && !gated,
             counts: node.is_some() && !finished,
             priority: spec.and_then(|s| s.priority).unwrap_or(0),
@@ -168,6 +175,7 @@ impl PodInfo {
         self.owner == other.owner
             && self.key.0 == other.key.0
             && self.volumes.is_empty()
+            && (self.is_replacement, &self.images) == (other.is_replacement, &other.images)
             && self.same_requirements(other)
             && self.spec().map(|spec| &spec.affinity) == other.spec().map(|spec| &spec.affinity)
     }

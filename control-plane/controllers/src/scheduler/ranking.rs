@@ -15,7 +15,7 @@ use super::pod::PodInfo;
 use super::score::{Score, score, score_by};
 use super::topology::{HOSTNAME, Keys, Nodes, Placement, Topology};
 
-/// Classes that are ranked at a time. Each takes about 150 bytes for each node.
+/// Classes that are ranked at a time. Each takes about 180 bytes for each node.
 const MAX_RANKINGS: usize = 32;
 
 /// The score, the turn among equal nodes, and the node's index.
@@ -71,11 +71,15 @@ impl Ranking {
         }
     }
 
-    /// Returns whether the ranking is still valid.
-    fn pod_moved(&mut self, other: &PodInfo, node: &NodeInfo, index: usize, change: i64, topology: &Topology) -> bool {
+    fn mark_stale(&mut self, index: usize) {
         if !std::mem::replace(&mut self.slots[index].stale, true) {
             self.stale.push(index);
         }
+    }
+
+    /// Returns whether the ranking is still valid.
+    fn pod_moved(&mut self, other: &PodInfo, node: &NodeInfo, index: usize, change: i64, topology: &Topology) -> bool {
+        self.mark_stale(index);
         if self.pod.rules.is_empty() && !other.rules.affect_others() {
             return true;
         }
@@ -141,6 +145,10 @@ impl Rankings {
     /// The best node for the selected class. Adds the number of nodes that it scored to `scored`.
     pub(super) fn best(&mut self, nodes: &[NodeInfo], scored: &mut u64) -> Option<usize> {
         self.classes.last_mut()?.best(nodes, scored)
+    }
+
+    pub(super) fn images_changed(&mut self, index: usize) {
+        self.classes.iter_mut().for_each(|ranking| ranking.mark_stale(index));
     }
 
     /// A Pod came to the node at `index` (`change` 1) or left it (-1).

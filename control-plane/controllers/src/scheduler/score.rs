@@ -11,6 +11,8 @@ use super::topology::{Keys, Placement};
 /// Lower is better; compared from left to right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Score {
+    /// For a replacement, its images that the node lacks: a download takes longer than the rest of a failover.
+    pub downloads: usize,
     /// PreferNoSchedule taints that the Pod does not tolerate.
     pub avoided: usize,
     /// The weights of the preferred affinity terms that it meets.
@@ -23,6 +25,8 @@ pub struct Score {
     pub allocated: i64,
     /// Pods there: decides between Pods that request nothing.
     pub pods: i64,
+    /// Its images that the node lacks.
+    pub missing_images: usize,
 }
 
 /// Scores a node that fits. O(PreferNoSchedule taints · tolerations).
@@ -49,5 +53,8 @@ pub(super) fn score_by(pod: &PodInfo, placement: &Placement, node: &NodeInfo, ke
         let labels = &offer.labels;
         (pod.node_preference(&node.name, labels) + placement.preference(labels, keys), placement.crowding(labels, keys))
     });
-    Score { avoided, preference: Reverse(preference), crowding, siblings, allocated, pods: node.pods }
+    let missing_images = node.images.missing(&pod.images);
+    let downloads = if pod.is_replacement { missing_images } else { 0 };
+    let preference = Reverse(preference);
+    Score { downloads, avoided, preference, crowding, siblings, allocated, pods: node.pods, missing_images }
 }

@@ -137,7 +137,8 @@ impl PodSummary {
     }
 
     /// The spec as far as replicas share it. It lacks `nodeName`, `hostname`, ephemeral containers, all volumes but
-    /// inline CSI ones, and a bound Pod's node affinity. Containers have only a name, ports, resources and restart policy.
+    /// inline CSI and image ones, and a bound Pod's node affinity. Containers have only a name, image, ports, resources and
+    /// restart policy.
     pub fn spec(&self) -> Option<&PodSpec> {
         self.template.spec.as_ref()
     }

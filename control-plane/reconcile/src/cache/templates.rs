@@ -48,11 +48,11 @@ fn reduce(mut spec: PodSpec) -> PodSpec {
     spec.hostname = None;
     spec.ephemeral_containers = None;
     if let Some(volumes) = &mut spec.volumes {
-        volumes.retain(|volume| volume.csi.is_some());
+        volumes.retain(|volume| volume.csi.is_some() || volume.image.is_some());
     }
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-        let Container { name, ports, resources, restart_policy, .. } = std::mem::take(container);
-        *container = Container { name, ports, resources, restart_policy, ..Container::default() };
+        let Container { name, image, ports, resources, restart_policy, .. } = std::mem::take(container);
+        *container = Container { name, image, ports, resources, restart_policy, ..Container::default() };
     }
     spec
 }

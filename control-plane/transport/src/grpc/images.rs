@@ -3,13 +3,16 @@
 use futures::{StreamExt as _, stream};
 use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::ops::ApiError;
+use trellis_management::agents::AgentError;
 use trellis_proto::api;
+use trellis_proto::api::image_pruning_client::ImagePruningClient;
+use trellis_proto::api::image_pruning_server::ImagePruning;
 use trellis_proto::api::images_client::ImagesClient;
 use trellis_proto::api::images_server::Images;
 
 use super::agents::{Agents, explain};
 use super::proxy;
-use super::status::status;
+use super::status::{agent_status, status};
 use crate::limits::Limits;
 
 /// Nodes asked at once for the list of all images.
@@ -93,5 +96,19 @@ impl Images for ImagesService {
         }
         images.sort_by(|a, b| (&a.node, &a.names).cmp(&(&b.node, &b.names)));
         Ok(Response::new(api::ListImagesReply { images }))
+    }
+}
+
+#[trellis_grpc_service::implement]
+impl ImagePruning for ImagesService {
+    async fn prune(
+        &self,
+        request: Request<api::PruneImagesRequest>,
+    ) -> Result<Response<api::PruneImagesReply>, Status> {
+        let (_, _permit) = self.limits.trusted(&request, "pruning images")?;
+        let request = request.into_inner();
+        let (node, channel) = (request.node.clone(), self.agents.of_node(&request.node).await.map_err(status)?);
+        let reply = ImagePruningClient::new(channel).prune(request).await;
+        reply.map_err(|refused| agent_status(AgentError::of_newer_call(&node, refused)))
     }
 }

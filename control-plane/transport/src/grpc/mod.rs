@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod discovery;
 pub mod evictions;
 pub mod evidence;
+pub mod image_catalog;
 pub mod images;
 pub mod login;
 pub mod metrics;

@@ -20,6 +20,8 @@ const FOR_CLIENTS: &[(&str, &str)] = &[
     ("Discovery", "The [served kinds](kinds.md), their schemas, and table rows"),
     ("Evictions", "Deleting a Pod within its [disruption budget](../scheduling.md)"),
     ("Flows", "[Recent connections and failed DNS names](../flows.md)"),
+    ("ImageCatalog", "[Images that nodes copy from each other](../images.md#images-between-nodes)"),
+    ("ImagePruning", "[Removing unused images](../images.md#listing-and-removing)"),
     ("Images", "The image store of one node"),
     ("Inspections", "[Evidence about a Pod](../security.md) from its node"),
     ("KeyRotation", "[Key rotation](../key-rotation.md)"),

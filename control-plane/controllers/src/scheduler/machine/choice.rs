@@ -41,7 +41,8 @@ impl Scheduler {
         }
         let start = self.rotation % n;
         self.rotation = self.rotation.wrapping_add(1);
-        let limit = feasible_limit(n);
+        // A sample could miss the only node that has a replacement's images.
+        let limit = if pod.is_replacement && self.knows_images { n } else { feasible_limit(n) };
         let mut best: Option<(Score, usize)> = None;
         let (mut found, mut skipped) = (0, 0);
         let placement = self.placement(pod);
