@@ -144,7 +144,7 @@ pub enum Verb {
     /// Check or reset this machine
     #[command(after_help = node::EXAMPLES)]
     Node(node::Args),
-    /// Import, list and remove images on nodes
+    /// Import, list, remove and prune images on nodes
     #[command(after_help = image::EXAMPLES)]
     Image(image::Args),
     /// Export, import, move, abandon and undelete volumes

@@ -182,6 +182,9 @@ pub struct Report {
     pub symptom: String,
     /// Causes come before the symptoms that they explain.
     pub findings: Vec<Finding>,
+    /// Risks for an object that works now. They are not problems, and do not change the exit code.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// What was found in order. It is empty if there are findings.
     pub checked: Vec<String>,
     /// What could not be checked.
@@ -224,9 +227,9 @@ impl Report {
         symptom: impl Into<String>,
         findings: impl IntoIterator<Item = Finding>,
     ) -> Self {
-        let (checked, skipped, namespace) = Default::default();
+        let (warnings, checked, skipped, namespace) = Default::default();
         let findings = findings.into_iter().collect();
-        Self { object: object.into(), symptom: symptom.into(), findings, checked, skipped, namespace }
+        Self { object: object.into(), symptom: symptom.into(), findings, warnings, checked, skipped, namespace }
     }
 
     /// The namespaces besides its own in which causes were found, and whose logs the findings may quote.
@@ -261,6 +264,7 @@ impl fmt::Display for Report {
             writeln!(f)?;
         }
         write_checks(f, &self.checked, &self.skipped)?;
+        self.warnings.iter().try_for_each(|warning| writeln!(f, "Warning: {warning}"))?;
         if self.findings.is_empty() {
             writeln!(f, "No problem found.")?;
         }

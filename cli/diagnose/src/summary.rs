@@ -42,6 +42,9 @@ pub struct Survey {
     pub omitted: usize,
     /// Objects that were left when the time ran out.
     pub unexamined: usize,
+    /// Risks for objects that work now, each after its object's name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The kinds that were examined, with their counts.
     pub checked: Vec<String>,
     /// What could not be checked, and why.
@@ -79,6 +82,10 @@ impl Survey {
     pub(crate) fn finish(&mut self, mut reports: Vec<Report>, skipped: BTreeSet<String>) {
         reports.sort_by(|a, b| (&a.namespace, &a.object).cmp(&(&b.namespace, &b.object)));
         self.problems = self.fold(&reports);
+        let warnings = reports.iter().flat_map(|report| report.warnings.iter().map(move |warning| (report, warning)));
+        let named =
+            warnings.map(|(report, warning)| format!("{}: {warning}", self.name(&report.namespace, &report.object)));
+        self.warnings = named.take(MAX_PROBLEMS).collect();
         self.problems.sort_by_key(|problem| {
             let is_transient = matches!(problem.finding.reason, Reason::Starting | Reason::Terminating);
             let is_node = matches!(problem.finding.reason, Reason::NodeLost | Reason::NodeUnhealthy);
@@ -158,6 +165,7 @@ impl fmt::Display for Survey {
         }
         let checked = if self.problems.is_empty() { &self.checked[..] } else { &[] };
         write_checks(f, checked, &self.skipped)?;
+        self.warnings.iter().try_for_each(|warning| writeln!(f, "Warning: {warning}"))?;
         if self.unexamined > 0 {
             writeln!(f, "The time ran out before {} objects were examined; name one, or use -n.", self.unexamined)?;
         }

@@ -33,7 +33,7 @@ const CLUSTER_WIDE: &str =
     cluster status, cluster settings, cluster settings get, cluster backups, cluster backup-status,
     cluster restore-status, cluster replace, cluster rotate, cluster upgrade hold,
     cluster upgrade status, cluster upgrade finalize, cluster admin list, cluster admin create, cluster admin revoke,
-    image import, image remove, image list, net tunnels, auth logout, auth credential, auth revoke-user";
+    image import, image remove, image list, image prune, net tunnels, auth logout, auth credential, auth revoke-user";
 const SETS_UP_MACHINE: &str = "cluster init, cluster context";
 const LOCAL: &str = "cluster join, node check, node check-rollback";
 const LOCAL_AND_DISRUPTIVE: &str = "cluster recover, node reset, node set-address";

@@ -1,8 +1,11 @@
 //! `image`: images on nodes, without a registry.
 
 mod archive;
+mod catalog;
 mod concatenation;
+mod locations;
 mod progress;
+mod prune;
 
 use std::io::Read;
 use std::sync::atomic::Ordering;
@@ -27,10 +30,11 @@ use crate::session::{Query, Session, identity};
 use crate::yaml;
 
 pub const EXAMPLES: &str = "Examples:
-  trellis image import app.tar db.tar --all-nodes
-  docker save app:1 | trellis image import - --all-nodes
-  trellis image list --node n1
-  trellis image remove app:1 --all-nodes";
+  trellis image import app.tar db.tar
+  docker save app:1 | trellis image import - --node n1
+  trellis image list --by-image
+  trellis image remove app:1 --all-nodes
+  trellis image prune --dry-run";
 
 /// Pieces of a file on their way.
 const QUEUE: usize = 4;
@@ -57,10 +61,10 @@ enum Action {
         /// Archive files, or - for stdin
         #[arg(required = true)]
         file: Vec<String>,
-        /// Node name (repeatable)
-        #[arg(long, required_unless_present = "all_nodes")]
+        /// Node name (repeatable) [default: all nodes]
+        #[arg(long)]
         node: Vec<String>,
-        /// Every node
+        /// Every node, also those that are down or join later; this is the default
         #[arg(long, conflicts_with = "node")]
         all_nodes: bool,
     },
@@ -81,28 +85,35 @@ enum Action {
         /// Node name (repeatable) [default: all nodes]
         #[arg(long)]
         node: Vec<String>,
+        /// One row for each image, with the nodes that have it
+        #[arg(long)]
+        by_image: bool,
         /// Output format
         #[arg(short, long, value_enum)]
         output: Option<Format>,
     },
+    /// Remove the images that no Pod or workload uses
+    Prune(prune::Args),
 }
 
-/// Imports, removes or lists.
+/// Imports, removes, lists or prunes.
 pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     let session = Session::open(global);
     match args.action {
         Action::Import { file, node, all_nodes } => {
+            let all_nodes = all_nodes || node.is_empty();
             let nodes = if all_nodes { node_names(&session).await? } else { node };
-            import_all(&session, &file, &nodes).await
+            import_all(&session, &file, &nodes, all_nodes).await
         }
         Action::Remove { image, node, all_nodes } => {
             let nodes = if all_nodes { node_names(&session).await? } else { node };
             remove(&session, &image, &nodes, all_nodes).await
         }
-        Action::List { node, output } => {
+        Action::List { node, by_image, output } => {
             let nodes = if node.is_empty() { node_names(&session).await? } else { node };
-            list(&session, nodes, output).await
+            list(&session, nodes, by_image, output).await
         }
+        Action::Prune(args) => prune::run(&session, args).await,
     }
 }
 
@@ -115,14 +126,25 @@ async fn node_names(session: &Session) -> Result<Vec<String>, CliError> {
 }
 
 /// Checks all files before it sends any. One that a node refuses does not stop the others.
-async fn import_all(session: &Session, files: &[String], nodes: &[String]) -> Result<(), CliError> {
+async fn import_all(session: &Session, files: &[String], nodes: &[String], all_nodes: bool) -> Result<(), CliError> {
     if files.iter().filter(|file| *file == "-").count() > 1 {
         return Err(CliError::Usage("stdin can be imported only once".into()));
     }
     let archives = files.iter().map(|file| Archive::open(file, nodes.len())).collect::<Result<Vec<_>, _>>()?;
     let mut failures = Failures::new();
     for (file, archive) in files.iter().zip(archives) {
-        for (node, error) in import(session, &archive, nodes).await? {
+        let Imported { images, mut failed } = import(session, &archive, nodes).await?;
+        let mut later = catalog::publish(session, images, all_nodes).await?;
+        // A node that has refused the archive may not be able to store a copy either.
+        later.retain(|node| failed.iter().all(|(other, error)| other != node || is_unreachable(error)));
+        failed.retain(|(node, _)| !later.contains(node));
+        for node in later {
+            output::print(&format!(
+                "node {node} cannot be reached, and will get {} later from another node\n",
+                archive.name
+            ))?;
+        }
+        for (node, error) in failed {
             let which = if files.len() > 1 { format!("{file} on ") } else { String::new() };
             eprintln!("{which}node {node}:");
             failures.add(&error);
@@ -131,8 +153,19 @@ async fn import_all(session: &Session, files: &[String], nodes: &[String]) -> Re
     failures.end()
 }
 
-/// Returns the nodes that did not take the archive, with their errors.
-async fn import(session: &Session, archive: &Archive, nodes: &[String]) -> Result<Vec<(String, CliError)>, CliError> {
+fn is_unreachable(error: &CliError) -> bool {
+    let CliError::Server(status) = error else { return false };
+    trellis_proto::status::details(status).is_some_and(|details| details.reason == "ServiceUnavailable")
+}
+
+#[derive(Default)]
+struct Imported {
+    images: Vec<Image>,
+    /// The nodes that did not take the archive.
+    failed: Vec<(String, CliError)>,
+}
+
+async fn import(session: &Session, archive: &Archive, nodes: &[String]) -> Result<Imported, CliError> {
     session.conn()?;
     let mut progress = Progress::new(archive.size, nodes.len());
     let mut tasks = JoinSet::new();
@@ -144,7 +177,7 @@ async fn import(session: &Session, archive: &Archive, nodes: &[String]) -> Resul
             (node, result)
         });
     }
-    let mut failed = Vec::new();
+    let mut imported = Imported::default();
     let mut looks = tokio::time::interval(progress::EVERY);
     loop {
         let done = tokio::select! {
@@ -161,12 +194,13 @@ async fn import(session: &Session, archive: &Archive, nodes: &[String]) -> Resul
                 for i in images {
                     let name = if i.names.is_empty() { i.id.clone() } else { i.names.join(", ") };
                     output::print(&format!("{name} imported to node {node}\n"))?;
+                    imported.images.push(Image { node: node.clone(), ..i });
                 }
             }
-            (node, Err(error)) => failed.push((node, error)),
+            (node, Err(error)) => imported.failed.push((node, error)),
         }
     }
-    Ok(failed)
+    Ok(imported)
 }
 
 /// The member that takes the archive asks now and then whether we live, and our answer waits behind what was sent
@@ -304,6 +338,7 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
     for image in images {
         let mut missing = None;
         let mut found = false;
+        let mut removed = std::collections::BTreeSet::new();
         for node in nodes {
             let request = RemoveImageRequest { node: node.clone(), image: image.clone() };
             let reply = conn
@@ -315,6 +350,7 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
             match reply {
                 Ok(r) => {
                     found = true;
+                    removed.extend(r.get_ref().image.as_ref().map(|i| i.id.clone()));
                     let names = r.into_inner().image.map(|i| i.names.join(", ")).filter(|names| !names.is_empty());
                     output::print(&format!("{} removed from node {node}\n", names.unwrap_or_else(|| image.clone())))?;
                 }
@@ -326,6 +362,9 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
                 }
             }
         }
+        for id in removed.iter().filter(|_| anywhere) {
+            catalog::withdraw(session, id).await?;
+        }
         if let Some(e) = missing.filter(|_| !found) {
             failures.add(&e.into());
         }
@@ -333,7 +372,7 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
     failures.end()
 }
 
-async fn list(session: &Session, nodes: Vec<String>, format: Option<Format>) -> Result<(), CliError> {
+async fn list(session: &Session, nodes: Vec<String>, by_image: bool, format: Option<Format>) -> Result<(), CliError> {
     let mut failures = Failures::new();
     let (mut images, conn) = (Vec::new(), session.conn()?);
     for node in nodes {
@@ -358,7 +397,11 @@ async fn list(session: &Session, nodes: Vec<String>, format: Option<Format>) -> 
         }
     }
     images.sort_by(|a, b| (&a.node, &a.names).cmp(&(&b.node, &b.names)));
-    output::print(&shown(&images, format))?;
+    let text = match by_image {
+        true => locations::shown(&images, &locations::spares(session).await?, format),
+        false => shown(&images, format),
+    };
+    output::print(&text)?;
     failures.end()
 }
 

@@ -19,6 +19,7 @@ mod deletion;
 mod dependencies;
 mod environment;
 mod eviction;
+mod failover;
 mod flows;
 mod gateway;
 mod hosts;

@@ -4,7 +4,7 @@ use trellis_model::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::{AnyObject, Resource};
 
-use super::{admission, job, pod, pod_info, revision, scheduling, stateful_set};
+use super::{admission, failover, job, pod, pod_info, revision, scheduling, stateful_set};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template};
 use crate::report::{Finding, Reason, Report};
@@ -89,7 +89,9 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
         findings.push(Finding::new(Reason::Starting, cause, fix));
     }
     let symptom = format!("{} of {wanted} Pods are Ready", pods.iter().filter(|pod| pod_info::is_ready(pod)).count());
-    Report::about(workload.kind(), workload.meta(), symptom, findings)
+    let is_replaceable = findings.is_empty() && !matches!(workload, AnyObject::DaemonSet(_));
+    let warnings = if is_replaceable { failover::warnings(cx, &pods) } else { Vec::new() };
+    Report { warnings, ..Report::about(workload.kind(), workload.meta(), symptom, findings) }
 }
 
 fn replica_failure(set: &ReplicaSet) -> Option<&str> {

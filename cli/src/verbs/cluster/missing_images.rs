@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use trellis_model::Typed;
+use trellis_model::images::full_name;
 use trellis_model::k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
-use trellis_model::k8s_openapi::api::batch::v1::CronJob;
+use trellis_model::k8s_openapi::api::batch::v1::{CronJob, Job};
 use trellis_model::k8s_openapi::api::core::v1::{Pod, PodSpec};
 use trellis_model::resources::is_finished;
 use trellis_proto::api::images_client::ImagesClient;
@@ -19,7 +20,6 @@ use crate::output::escaped;
 use crate::session::{Query, Session};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
-const DEFAULT_REGISTRY: &str = "docker.io";
 
 /// Checks one Namespace, or all of them.
 pub async fn warn(session: &Session, namespace: Option<&str>) {
@@ -37,14 +37,20 @@ pub async fn warn(session: &Session, namespace: Option<&str>) {
     }
 }
 
-async fn find(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
+/// The images of unfinished Pods and of workloads' templates, as they are written there.
+pub async fn used(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
     let mut used = Used { session, namespace, images: BTreeSet::new() };
     used.add(Kind::POD, |pod: Pod| if is_finished(&pod) { None } else { pod.spec }).await?;
     used.add(Kind::DEPLOYMENT, |owner: Deployment| owner.spec?.template.spec).await?;
     used.add(Kind::STATEFUL_SET, |owner: StatefulSet| owner.spec?.template.spec).await?;
     used.add(Kind::DAEMON_SET, |owner: DaemonSet| owner.spec?.template.spec).await?;
     used.add(Kind::CRON_JOB, |owner: CronJob| owner.spec?.job_template.spec?.template.spec).await?;
-    let mut images = used.images;
+    used.add(Kind::JOB, |owner: Job| owner.spec.filter(|spec| spec.suspend == Some(true))?.template.spec).await?;
+    Ok(used.images)
+}
+
+async fn find(session: &Session, namespace: Option<&str>) -> Result<BTreeSet<String>, CliError> {
+    let mut images = used(session, namespace).await?;
     if !images.is_empty() {
         let list = |chan| async move { ImagesClient::new(chan).list(ListImagesRequest::default()).await };
         let stored = session.conn()?.call_within(stretched(LIST_TIMEOUT), list).await?.into_inner().images;
@@ -66,6 +72,7 @@ impl Used<'_> {
             let Some(spec) = spec_of(T::from_manifest(&object).map_err(CliError::local)?) else { continue };
             let containers = spec.containers.into_iter().chain(spec.init_containers.unwrap_or_default());
             self.images.extend(containers.filter_map(|container| container.image));
+            self.images.extend(spec.volumes.into_iter().flatten().filter_map(|volume| volume.image?.reference));
         }
         Ok(())
     }
@@ -80,18 +87,6 @@ fn is_stored(reference: &str, stored: &[Image]) -> bool {
         Some((_, digest)) => stored.iter().any(|image| has_digest(image, digest)),
         None => stored.iter().any(|image| image.names.contains(&name)),
     }
-}
-
-/// With the registry and the tag, as nodes list it.
-fn full_name(reference: &str) -> String {
-    let (registry, path) = match reference.split_once('/') {
-        Some(("index.docker.io", path)) => (DEFAULT_REGISTRY, path),
-        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
-        _ => (DEFAULT_REGISTRY, reference),
-    };
-    let library = if registry == DEFAULT_REGISTRY && !path.contains('/') { "library/" } else { "" };
-    let tag = if path.contains(':') { "" } else { ":latest" };
-    format!("{registry}/{library}{path}{tag}")
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ mod join;
 mod left_out;
 mod location;
 pub(super) mod members;
-mod missing_images;
+pub(super) mod missing_images;
 pub mod prompt;
 mod rebuild;
 mod recover;
