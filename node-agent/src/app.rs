@@ -32,6 +32,7 @@ use std::{
 };
 use tokio::sync::{Notify, Semaphore, watch};
 use trellis_image::{ImageStore, Options, gc::Limits, unpack};
+use trellis_image_sharing::Sharing;
 use trellis_proto::{
     address,
     client::Connection,
@@ -119,6 +120,7 @@ pub async fn run_monitored(
         tokio::spawn(address::track(settings.config_dir.clone(), settings.data_dir.clone()));
     }
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
+    tokio::spawn(trellis_image_sharing::run(ctx.sharing.clone(), ctx.clone(), settings.image_limits));
     tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
     tokio::spawn(crate::transfer::release_abandoned(crate::pod::transfers::context(&ctx)));
     tokio::spawn(crate::transfer::maintain_trash(crate::pod::transfers::context(&ctx)));
@@ -198,8 +200,10 @@ async fn context(
     insecure.extend(settings.insecure_registries.clone());
     let limits = unpack::Limits { layer_bytes: settings.image_max_layer_bytes, ..unpack::Limits::default() };
     let options = Options { insecure_registries: insecure, limits, ..Options::default() };
-    let images = ImageStore::open(&settings.data_dir.join("images"), options)?
-        .with_registry_config(settings.config_dir.join("registries.json"));
+    let images_dir = settings.data_dir.join("images");
+    let images =
+        ImageStore::open(&images_dir, options)?.with_registry_config(settings.config_dir.join("registries.json"));
+    let sharing = Sharing::new(images.clone(), &images_dir, conn.clone(), credentials.clone(), &config.node_name);
     let node = eviction::pressure::Node {
         data_dir: &settings.data_dir,
         cgroup_root: &settings.cgroup_root,
@@ -216,6 +220,7 @@ async fn context(
         pressure: Arc::new(Pressure::new(settings.eviction.clone(), &node)),
         netd: Netd::new(&settings.run_dir)?,
         images,
+        sharing,
         refs: RefCache::new(conn.clone(), Kept::open(&settings.data_dir, &settings.config_dir)),
         csi: Csi::new(conn.clone(), &config.node_name, &settings.data_dir, &kubelet_dir),
         kubelet: KubeletPods::new(&kubelet_dir, &settings.data_dir),

@@ -28,6 +28,8 @@ pub struct Context {
     pub netd: Netd,
     /// Images.
     pub images: ImageStore,
+    /// Copies of images from and to other nodes.
+    pub sharing: Arc<trellis_image_sharing::Sharing>,
     /// ConfigMaps and Secrets.
     pub refs: Arc<RefCache>,
     /// CSI drivers and their volumes.
@@ -102,5 +104,21 @@ impl Context {
             allocatable_storage_bytes: i64::try_from(self.machine.disk_bytes / 1024 * 1024).unwrap_or(i64::MAX),
             allocatable_memory_bytes: i64::try_from(self.pressure.memory().allocatable_bytes).unwrap_or(i64::MAX),
         }
+    }
+}
+
+impl trellis_image_sharing::Agent for Context {
+    fn users(&self) -> trellis_image_sharing::Users {
+        let mut users = trellis_image_sharing::Users::new();
+        for view in self.registry.all() {
+            for name in view.pod.spec.iter().flat_map(trellis_model::images::used_by_pod) {
+                users.entry(name).or_default().extend(view.pod.metadata.namespace.clone());
+            }
+        }
+        users
+    }
+
+    fn image_arrived(&self) {
+        self.imported.notify_one();
     }
 }

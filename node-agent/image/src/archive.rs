@@ -20,7 +20,11 @@ use crate::{
     Image, ImageError, ImageStore, json, layer,
     members::{EntryType, Members},
     pull::{LAYERS_MAX, verify},
-    store::{Held, NewImage, read_config},
+    store::{
+        Held, NewImage,
+        access::{Origin, PUBLIC},
+        read_config,
+    },
     unpack::{Limits, UnpackError, clean},
 };
 
@@ -100,6 +104,8 @@ impl ImageStore {
             diff_ids,
             config,
             imported: true,
+            origin: Origin::verified(PUBLIC.to_owned()),
+            packed: Vec::new(),
         })
     }
 

@@ -5,6 +5,8 @@
 //! An image that was imported stays as long as it has a name: no registry need have it, and a Pod
 //! that fails over to this node would never start. It goes when its name moves to a newer one.
 //!
+//! A spare copy goes first, however new it is, but only when the file system is full.
+//!
 //! [`plan`] decides and is pure; [`ImageStore::collect`] measures, removes, and measures again.
 
 use std::{
@@ -146,15 +148,19 @@ impl ImageStore {
             return Ok(done);
         }
         let as_of = Instant::now();
-        let used = in_use();
+        let (used, spares) = (in_use(), self.spares());
+        let is_full = before.used_percent() >= limits.high_percent;
         let mut names = BTreeMap::new();
         let mut candidates = Vec::new();
         for (image, last_use) in self.uses()? {
             let layers = image.layers.iter().map(|l| l.display().to_string()).zip(image.layer_bytes.iter().copied());
+            let is_spare = spares.contains(&image.id);
             candidates.push(Candidate {
-                in_use: used.contains(&image.id) || (image.imported && !image.names.is_empty()),
+                in_use: used.contains(&image.id)
+                    || (image.imported && !image.names.is_empty())
+                    || (is_spare && !is_full),
                 layers: layers.collect(),
-                unused_for: as_of.saturating_duration_since(last_use),
+                unused_for: if is_spare { Duration::MAX } else { as_of.saturating_duration_since(last_use) },
                 id: image.id.clone(),
             });
             names.insert(image.id.clone(), image.names.first().cloned().unwrap_or(image.id));
@@ -164,7 +170,7 @@ impl ImageStore {
         let gone = self.remove(&plan.remove, as_of)?;
         done.removed = gone.iter().map(|id| names.remove(id).unwrap_or_else(|| id.clone())).collect();
         done.after = self.disk()?;
-        if before.used_percent() >= limits.high_percent {
+        if is_full {
             done.missing_bytes = done.after.missing_bytes(limits.low_percent);
         }
         Ok(done)

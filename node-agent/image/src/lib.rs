@@ -43,7 +43,7 @@ pub use oci_client::Reference;
 pub use oci_spec::image::ImageConfiguration;
 pub use pull::{Auth, Progress, PullPolicy};
 pub use registry::RegistryFailure;
-pub use store::{Image, ImageStore, Options};
+pub use store::{Image, ImageStore, Options, sharing};
 
 /// Puts a name into its full form: `nginx` is `docker.io/library/nginx:latest`.
 pub fn normalize(name: &str) -> Result<String, ImageError> {

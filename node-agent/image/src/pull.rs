@@ -26,7 +26,11 @@ use crate::{
     platform::{self, Platform},
     registry,
     remote::{Remote, RemoteError, at_most},
-    store::{Held, NewImage, read_config},
+    store::{
+        Held, NewImage,
+        access::{Origin, PUBLIC, grant_for},
+        read_config,
+    },
     unpack::UnpackError,
 };
 
@@ -100,7 +104,7 @@ type OnProgress = Arc<dyn Fn(Progress) + Send + Sync>;
 
 impl ImageStore {
     /// Makes sure that the node has the image, as the policy says. Several callers asking for one
-    /// name share one pull.
+    /// name share one pull. An image that only other credentials have pulled counts as absent.
     pub async fn ensure(
         &self,
         name: &str,
@@ -109,8 +113,9 @@ impl ImageStore {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Arc<Image>, ImageError> {
         let reference = crate::parse(name)?;
-        let present = self.take(name)?;
-        match (policy, present) {
+        let grants = [grant_for(&reference, auth)];
+        let present = || Ok::<_, ImageError>(self.take(name)?.filter(|image| self.permits(&image.id, &grants)));
+        match (policy, present()?) {
             (PullPolicy::Never | PullPolicy::IfNotPresent, Some(image)) => return Ok(image),
             (PullPolicy::Never, None) => return Err(ImageError::NotPresent { name: name.to_owned() }),
             _ => {}
@@ -118,7 +123,7 @@ impl ImageStore {
         let lock = Keyed::lock(&self.shared.pulls, reference.whole());
         let _one = lock.mutex.lock().await;
         if policy == PullPolicy::IfNotPresent
-            && let Some(image) = self.take(name)?
+            && let Some(image) = present()?
         {
             return Ok(image);
         }
@@ -159,12 +164,14 @@ impl Pull<'_> {
 
     /// Falls back to the endpoint's next scheme only if the server has not responded at all.
     async fn try_endpoint(&self, endpoint: &Endpoint) -> Result<Arc<Image>, ImageError> {
+        // A mirror does not see the Pod's credentials, and serves every Pod alike.
+        let grant = if endpoint.upstream.is_some() { PUBLIC.to_owned() } else { grant_for(&self.reference, self.auth) };
         let mut schemes = endpoint.schemes.iter();
         loop {
             let scheme = schemes.next().copied().unwrap_or("https");
             let remote = Remote::new(endpoint, scheme, Arc::clone(&self.store.shared.blocked));
             let remote = Arc::new(remote.map_err(|e| self.registry(&e))?);
-            match self.try_remote(&remote).await {
+            match self.try_remote(&remote, &grant).await {
                 Err(error) if schemes.len() > 0 && !remote.has_responded() => {
                     tracing::debug!(%error, "trying plain HTTP")
                 }
@@ -173,8 +180,9 @@ impl Pull<'_> {
         }
     }
 
-    async fn try_remote(&self, remote: &Arc<Remote>) -> Result<Arc<Image>, ImageError> {
+    async fn try_remote(&self, remote: &Arc<Remote>, grant: &str) -> Result<Arc<Image>, ImageError> {
         if let Some(image) = self.unchanged(remote).await? {
+            self.store.add_grant(&image.id, grant.to_owned()).await?;
             return Ok(image);
         }
         let (manifest, manifest_digest, served) = self.manifest(remote).await?;
@@ -195,6 +203,8 @@ impl Pull<'_> {
             diff_ids,
             config,
             imported: false,
+            origin: Origin::verified(grant.to_owned()),
+            packed: Vec::new(),
         };
         let shared = Arc::clone(&self.store.shared);
         let image = blocking(move || shared.commit(new)).await?;
@@ -443,14 +453,14 @@ type Locks = Mutex<HashMap<String, Arc<AsyncMutex<()>>>>;
 
 /// A lock by name that leaves the table with its last user, so that the table stays as small as
 /// what is under way.
-struct Keyed<'a> {
+pub(crate) struct Keyed<'a> {
     locks: &'a Locks,
     key: String,
-    mutex: Arc<AsyncMutex<()>>,
+    pub mutex: Arc<AsyncMutex<()>>,
 }
 
 impl<'a> Keyed<'a> {
-    fn lock(locks: &'a Locks, key: String) -> Self {
+    pub fn lock(locks: &'a Locks, key: String) -> Self {
         let mut table = locks.lock().unwrap_or_else(PoisonError::into_inner);
         let mutex = Arc::clone(table.entry(key.clone()).or_default());
         Self { locks, key, mutex }

@@ -4,8 +4,10 @@
 //! unpacked layer. A layer is renamed into place when it is complete; an image's record is written
 //! after `syncfs`, so that after a power cut every layer a record names is whole.
 
+pub(crate) mod access;
 mod audit;
 mod records;
+pub mod sharing;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -122,6 +124,8 @@ struct Index {
     held: HashMap<String, usize>,
     /// Image id → when it came or was last taken. Of images from before this process' start: then.
     used: HashMap<String, Instant>,
+    /// Ids of the spare copies.
+    spares: BTreeSet<String>,
 }
 
 impl Index {
@@ -187,6 +191,9 @@ pub(crate) struct NewImage {
     pub diff_ids: Vec<String>,
     pub config: serde_json::Value,
     pub imported: bool,
+    pub origin: access::Origin,
+    /// Empty unless it is a copy.
+    pub packed: Vec<sharing::Packed>,
 }
 
 impl ImageStore {
@@ -275,7 +282,8 @@ impl ImageStore {
                 gone.push(id.clone());
             }
             index.names.retain(|_, id| !gone.contains(id));
-            let used: BTreeSet<String> = index.by_id.values().flat_map(|r| r.diff_ids.iter().cloned()).collect();
+            let used: BTreeSet<String> =
+                index.by_id.values().flat_map(|r| r.diff_ids.iter().chain(&r.former_layers)).cloned().collect();
             let unused: Vec<String> =
                 index.layers.keys().filter(|l| !used.contains(*l) && !index.held.contains_key(*l)).cloned().collect();
             let mut doomed = Vec::new();
@@ -389,7 +397,14 @@ impl Shared {
         let mut imported = new.imported;
         let mut earlier_manifests = BTreeSet::new();
         let mut served = BTreeMap::new();
+        let (mut origin, mut packed, mut former_layers) = (new.origin, new.packed, BTreeSet::new());
         if let Some(before) = index.by_id.get(&new.id) {
+            origin.succeed(&before.origin);
+            if before.diff_ids == new.diff_ids && !before.origin.copied {
+                packed.clone_from(&before.packed);
+            }
+            let layers = before.diff_ids.iter().chain(&before.former_layers);
+            former_layers.extend(layers.filter(|layer| !new.diff_ids.contains(layer)).cloned());
             names.extend(before.names.iter().cloned());
             repo_digests.extend(before.repo_digests.iter().cloned());
             imported |= before.imported;
@@ -416,6 +431,9 @@ impl Shared {
             lent,
             complete_layers,
             repo_digests,
+            origin,
+            packed,
+            former_layers,
             config: new.config,
         };
         let image = self.image(&record)?;
@@ -479,6 +497,15 @@ fn load(folder: &Path) -> Result<Index, ImageError> {
             if complete || !index.layers.contains_key(diff_id) {
                 let integrity = if complete { Integrity::Complete } else { Integrity::Unchecked };
                 index.layers.insert(diff_id.clone(), Layer { bytes: *bytes, implied, integrity });
+            }
+        }
+        for former in &record.former_layers {
+            if layer::folder(&folder.join("layers"), former).is_ok_and(|path| path.is_dir()) {
+                // Nothing else is recorded about it, so it is not reused.
+                index
+                    .layers
+                    .entry(former.clone())
+                    .or_insert(Layer { integrity: Integrity::Doubtful, ..Layer::default() });
             }
         }
         older.extend(index.give(&record.names, &record.id));

@@ -34,6 +34,7 @@ pub async fn run(ctx: Arc<Context>, limits: Limits) {
 fn tell(ctx: &Context, done: &Collected, limits: &Limits) {
     let note = |warning, reason, message| ctx.recorder.node(Note { warning, reason, message, container: None });
     if !done.removed.is_empty() {
+        ctx.sharing.images_changed();
         let freed = done.after.available_bytes.saturating_sub(done.before.available_bytes);
         let text = format!(
             "removed {} unused images, {freed} bytes; the file system was {} % full and is {} % full: {}",

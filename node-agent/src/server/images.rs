@@ -57,6 +57,8 @@ pub async fn import(ctx: &Arc<Context>, mut stream: Streaming<api::ImportRequest
         .map_err(|e| Status::invalid_argument(e.to_string()))?;
     tracing::info!(received, images = images.len(), "archive imported");
     let warnings = images.iter().filter_map(|image| image.platform_warning()).collect();
+    let names: Vec<String> = images.iter().flat_map(|image| image.names.clone()).collect();
+    ctx.sharing.override_imports(&names).await;
     ctx.imported.notify_one();
     Ok(api::ImportReply { images: images.iter().map(|i| describe(ctx, i)).collect(), warnings })
 }
@@ -104,7 +106,36 @@ pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImag
         tracing::info!(image = asked, id = image.id, "removed an image on request");
         Ok(api::RemoveImageReply { image: Some(describe(&own, &image)) })
     });
-    removed.await.map_err(|_| Status::unavailable("the node agent is shutting down"))?
+    let reply = removed.await.map_err(|_| Status::unavailable("the node agent is shutting down"))??;
+    ctx.sharing.override_imports(reply.image.as_ref().map_or(&[][..], |image| &image.names)).await;
+    Ok(reply)
+}
+
+/// Removes the images that neither a Pod of this node nor the request refers to.
+pub async fn prune(ctx: &Arc<Context>, request: api::PruneImagesRequest) -> Result<api::PruneImagesReply, Status> {
+    let own = Arc::clone(ctx);
+    let pruned = tokio::task::spawn_blocking(move || {
+        let (store, as_of) = (&own.images, Instant::now());
+        let mut used = gc::in_use(store, &own.data_dir);
+        used.extend(request.keep.iter().filter_map(|name| Some(store.summary(name)?.id)));
+        let mut unused = store.list()?;
+        unused.retain(|image| {
+            !used.contains(&image.id) && (request.imported || !image.imported || image.names.is_empty())
+        });
+        if !request.dry_run {
+            let gone = store.remove(&unused.iter().map(|image| image.id.clone()).collect::<Vec<_>>(), as_of)?;
+            unused.retain(|image| gone.contains(&image.id));
+            tracing::info!(images = ?gone, "pruned images on request");
+        }
+        Ok::<_, ImageError>((unused, request.dry_run))
+    });
+    let pruned = pruned.await.map_err(|_| Status::unavailable("the node agent is shutting down"))?;
+    let (images, dry_run) = pruned.map_err(|error| Status::internal(error.to_string()))?;
+    if !dry_run {
+        let names: Vec<String> = images.iter().flat_map(|image| image.names.clone()).collect();
+        ctx.sharing.override_imports(&names).await;
+    }
+    Ok(api::PruneImagesReply { images: images.iter().map(|image| describe(ctx, image)).collect() })
 }
 
 fn describe(ctx: &Context, image: &Image) -> api::Image {

@@ -42,7 +42,8 @@ impl Inspections for Service {
             let spec = view.pod.spec.as_ref().and_then(|spec| trellis_model::ephemeral::any_container(spec, name));
             let image = spec.and_then(|spec| self.ctx.images.get(&spec.image?).ok()?);
             // Naming an image that the registry refuses must not reveal another Pod's copy.
-            let is_withheld = pull.as_ref().is_some_and(|pull| pull.outcome() != PullOutcome::Succeeded);
+            let is_private = image.as_ref().is_some_and(|image| !self.ctx.images.permits(&image.id, &[]));
+            let is_withheld = pull.as_ref().map_or(is_private, |pull| pull.outcome() != PullOutcome::Succeeded);
             let image = image.filter(|_| !is_withheld).map(|image| image_facts(&image, history_only));
             containers.push(ContainerFacts { name: name.clone(), pull, image, runs, files: None });
             let own_paths = paths.iter().filter(|query| query.container == *name).map(|query| query.path.clone());

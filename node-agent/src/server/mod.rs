@@ -1,6 +1,6 @@
 //! Port 10250: logs, exec, port-forward, images and volumes, for members of the control plane only. They
 //! have authorised the person who asks; this side makes sure that it is a member who asks. The same port has the
-//! [`kubelet`]'s read-only paths, which also take a token.
+//! [`kubelet`]'s read-only paths, which also take a token, and serves images to other nodes.
 mod attach;
 mod exec;
 mod flows;
@@ -24,11 +24,13 @@ use tower::ServiceExt as _;
 use trellis_proto::{
     api::{
         ExecInput, ExecOutput, ImportReply, ImportRequest, ListImagesReply, ListImagesRequest, LogChunk, LogsRequest,
-        PortForwardData, RemoveImageReply, RemoveImageRequest,
+        PortForwardData, PruneImagesReply, PruneImagesRequest, RemoveImageReply, RemoveImageRequest,
+        image_pruning_server::{ImagePruning, ImagePruningServer},
         images_server::{Images, ImagesServer},
         metrics_server::MetricsServer,
         node_captures_server::NodeCapturesServer,
         node_flows_server::NodeFlowsServer,
+        node_images_server::NodeImagesServer,
         node_restores_server::NodeRestoresServer,
         node_trash_server::NodeTrashServer,
         node_volumes_server::NodeVolumesServer,
@@ -84,6 +86,8 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
             .add_service(NodeCapturesServer::with_interceptor(transfers.clone(), members_only))
             .add_service(NodeTrashServer::with_interceptor(transfers.clone(), members_only))
             .add_service(NodeRestoresServer::with_interceptor(transfers, members_only))
+            .add_service(NodeImagesServer::new(trellis_image_sharing::Service::new(ctx.sharing.clone())))
+            .add_service(ImagePruningServer::with_interceptor(service.clone(), members_only))
             .add_service(ImagesServer::with_interceptor(service, members_only))
             .prepare();
         let kubelet = Arc::new(Kubelet::new(monitor, usage));
@@ -207,5 +211,12 @@ impl Images for Service {
 
     async fn remove(&self, request: Request<RemoveImageRequest>) -> Result<Response<RemoveImageReply>, Status> {
         images::remove(&self.ctx, request.into_inner().image).await.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl ImagePruning for Service {
+    async fn prune(&self, request: Request<PruneImagesRequest>) -> Result<Response<PruneImagesReply>, Status> {
+        images::prune(&self.ctx, request.into_inner()).await.map(Response::new)
     }
 }

@@ -15,12 +15,12 @@ pub(super) fn warnings(cx: Context<'_>, pods: &[&Pod]) -> Vec<String> {
     // A Pod with a claim is usually tied to its node.
     let movable = ready().filter(|pod| trellis_model::storage::claims_of(pod).next().is_none());
     let names: BTreeSet<String> = movable.flat_map(|pod| images::of_pod(pod.spec())).collect();
-    if names.is_empty() || cx.is_dependency {
+    let hosts: BTreeSet<&str> = ready().map(|pod| text(&pod.spec().node_name)).collect();
+    if names.is_empty() || hosts.len() > 1 || cx.is_dependency {
         return Vec::new();
     }
-    let hosts: BTreeSet<&str> = ready().map(|pod| text(&pod.spec().node_name)).collect();
     let nodes = cx.everywhere::<Node>().unwrap_or_default();
-    if hosts.len() > 1 || nodes.len() < 2 {
+    if nodes.len() < 2 {
         return Vec::new();
     }
     names.iter().filter_map(|name| warning(name, &nodes, &hosts)).collect()

@@ -126,12 +126,12 @@ impl Controller for SchedulerController {
         } else {
             self.storage_changed = true;
         }
-        self.spares.changed(&self.scheduler, cx.now.mono);
+        self.spares.changed(&self.scheduler, cx);
     }
 
     fn input(&mut self, input: &dyn Any, cx: &mut Context<'_>) {
         if let Some(settings) = input.downcast_ref::<Settings>() {
-            self.spares.configure(settings, &self.scheduler, cx.now.mono);
+            self.spares.configure(settings, &self.scheduler, cx);
         }
     }
 
@@ -167,7 +167,7 @@ impl Controller for SchedulerController {
     }
 
     fn completed(&mut self, key: &ObjectKey, result: &Written, cx: &mut Context<'_>) {
-        self.spares.completed(key, &self.scheduler, cx.now.mono);
+        self.spares.completed(key, &self.scheduler, cx);
         let Some(batch) = self.in_flight.remove(key) else { return };
         // The index of a Pod that cannot be written as it is, and must wait for its next version.
         let mut stale = None;

@@ -59,24 +59,26 @@ impl Spares {
         ObjectKey::new(Resource::Node, "", "spare-images")
     }
 
-    pub(super) fn changed(&mut self, scheduler: &Scheduler, now: Instant) {
+    pub(super) fn changed(&mut self, scheduler: &Scheduler, cx: &mut Context<'_>) {
         if self.due.is_none() && scheduler.knows_images() {
-            self.due = Some(now + DELAY + DELAY_PER_POD * u32::try_from(scheduler.pod_count()).unwrap_or(u32::MAX));
+            cx.request_input::<Settings>(cx.now.mono);
+            self.due =
+                Some(cx.now.mono + DELAY + DELAY_PER_POD * u32::try_from(scheduler.pod_count()).unwrap_or(u32::MAX));
         }
     }
 
-    pub(super) fn configure(&mut self, settings: &Settings, scheduler: &Scheduler, now: Instant) {
+    pub(super) fn configure(&mut self, settings: &Settings, scheduler: &Scheduler, cx: &mut Context<'_>) {
         let enabled = settings.get(&settings::IMAGE_SHARING) && settings.get(&settings::SPARE_IMAGES);
         if self.enabled.replace(enabled) != Some(enabled) {
-            self.changed(scheduler, now);
+            self.changed(scheduler, cx);
         }
     }
 
     /// Plans again after its own transaction, which may have failed or been partial.
-    pub(super) fn completed(&mut self, key: &ObjectKey, scheduler: &Scheduler, now: Instant) {
+    pub(super) fn completed(&mut self, key: &ObjectKey, scheduler: &Scheduler, cx: &mut Context<'_>) {
         if self.is_writing && *key == Self::key() {
             self.is_writing = false;
-            self.changed(scheduler, now);
+            self.changed(scheduler, cx);
         }
     }
 

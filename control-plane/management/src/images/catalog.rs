@@ -122,7 +122,7 @@ pub(super) fn agreed<'a>(replies: &[&'a Image]) -> BTreeMap<&'a str, (&'a str, B
     let mut votes: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for image in replies {
         for name in &image.names {
-            votes.entry((name, &image.id)).or_default().insert(&image.node);
+            votes.entry((name.as_str(), image.id.as_str())).or_default().insert(&image.node);
         }
     }
     let winners = votes.into_iter().filter(|(_, voters)| voters.len() * 2 > nodes.len());

@@ -10,6 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use trellis_atomic_file::{AtomicFile, directory_of, sync_directory_of};
 
+use super::{access::Origin, sharing::Packed};
 use crate::{ImageConfiguration, ImageError, Reference, layer, lent::Lent};
 
 /// What is kept of a complete image.
@@ -42,6 +43,14 @@ pub(super) struct Record {
     /// `repository@digest` for each manifest and index that it came with. Unlike a name, these never move on.
     #[serde(default)]
     pub(super) repo_digests: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) origin: Origin,
+    /// For each layer, once it is known.
+    #[serde(default)]
+    pub(super) packed: Vec<Packed>,
+    /// The layers of a copy that a pull or import has replaced. Containers may still have them mounted.
+    #[serde(default)]
+    pub(super) former_layers: BTreeSet<String>,
     pub(super) config: serde_json::Value,
 }
 

@@ -14,7 +14,18 @@ fn web(letter: &str, manifest: &str) -> NewImage {
     let names = vec![crate::normalize("web").unwrap()];
     let manifest_digest = manifest.to_owned();
     let (served, diff_ids) = (BTreeMap::new(), Vec::new());
-    NewImage { id: id(letter), manifest_digest, index_digest: None, names, served, diff_ids, config, imported: false }
+    NewImage {
+        id: id(letter),
+        manifest_digest,
+        index_digest: None,
+        names,
+        served,
+        diff_ids,
+        config,
+        imported: false,
+        origin: access::Origin::default(),
+        packed: Vec::new(),
+    }
 }
 
 #[test]

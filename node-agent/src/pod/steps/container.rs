@@ -22,7 +22,7 @@ use std::{
     path::Path,
     sync::Arc,
 };
-use trellis_image::{Auth, Image, PullPolicy};
+use trellis_image::{Auth, Image, ImageError};
 use trellis_model::capabilities::has_best_effort_propagation;
 use trellis_shim_protocol::{ContainerState, CreateContainer, LogConfig, Rootfs, defaults, pid_target};
 
@@ -52,36 +52,18 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
         reason: reason.into(),
         message,
     };
-    let record = |pull| step.record(&c.name, |history| history.pull = Some(pull));
-    let present = match step.ctx.images.get(&name) {
-        Ok(found) => found.is_some(),
-        Err(error) => {
-            record(pull::Attempt { name: &name, policy, was_present: false, credentials: 0 }.ended(Some(&error)));
-            return failed(image::reason(&error), error.to_string());
-        }
-    };
-    let pulls = policy == PullPolicy::Always || (policy == PullPolicy::IfNotPresent && !present);
-    let auths = if pulls { pull_credentials(&step, &name).await } else { Vec::new() };
-    if pulls {
-        step.note(false, "Pulling", format!("Pulling image \"{name}\""), Some(&c.name));
-    }
     let (tx, container) = (step.tx.clone(), c.name.clone());
     let tell = move |message| {
         // Err: its worker has more to do than to hear this, or is over.
         drop(tx.try_send(Message::Event(Event::Pulling { container: container.clone(), message })));
     };
-    let began = std::time::Instant::now();
-    let attempt = pull::Attempt { name: &name, policy, was_present: present, credentials: auths.len() };
-    let result = image::ensure(step.ctx.images.clone(), name.clone(), policy, auths, Arc::new(tell)).await;
-    record(attempt.ended(result.as_ref().err()));
+    let attempt = pull::Attempt { name: &name, policy, was_present: false, credentials: 0 };
+    let mut request = super::images::Request { step: &step, container: Some(&c.name), attempt, tell: Arc::new(tell) };
+    let result = request.obtain().await;
+    let pull = request.attempt.ended(result.as_ref().err());
+    step.record(&c.name, |history| history.pull = Some(pull));
     match result {
-        Ok(image) => {
-            let text = if pulls {
-                let ms = began.elapsed().as_millis();
-                format!("Successfully pulled image \"{name}\" in {ms}ms. Image size: {} bytes.", image.size_bytes)
-            } else {
-                format!("Container image \"{name}\" already present on machine")
-            };
+        Ok((image, text)) => {
             step.note(false, "Pulled", text, Some(&c.name));
             if let Some(warning) = image.platform_warning() {
                 step.note(true, "PlatformMismatch", warning, Some(&c.name));
@@ -91,6 +73,7 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
             }
             Message::Image(c.name.clone(), name, image)
         }
+        Err(error @ ImageError::Name { .. }) => failed(image::reason(&error), error.to_string()),
         Err(error) => failed(image::reason(&error), image::failure(&name, &error)),
     }
 }

@@ -1,12 +1,12 @@
 //! Volumes that come from images: a Pod's `image` volumes, and the `VOLUME`s of a container's own image.
-use super::{Step, container::pull_credentials, volumes::places};
+use super::{Step, images::Request, volumes::places};
 use crate::volume::declared::{self, Declared};
-use crate::{image, pod::backoff::Backoff, volume};
+use crate::{evidence::pull::Attempt, image, pod::backoff::Backoff, volume};
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource};
 use oci_spec::runtime::Spec;
 use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
-use trellis_image::{Image, PullPolicy};
+use trellis_image::Image;
 
 /// Mounts the image volumes that are not mounted yet. A failed pull is retried with back-off, or when `retry`
 /// changes; dropping its sender cancels.
@@ -74,12 +74,8 @@ async fn pull(step: &Step, source: &ImageVolumeSource) -> Result<Arc<Image>, Str
         image_pull_policy: source.pull_policy.clone(),
         ..Container::default()
     });
-    let present = matches!(step.ctx.images.get(&name), Ok(Some(_)));
-    let mut auths = Vec::new();
-    if policy == PullPolicy::Always || (policy == PullPolicy::IfNotPresent && !present) {
-        auths = pull_credentials(step, &name).await;
-        step.note(false, "Pulling", format!("Pulling image {name:?}"), None);
-    }
-    let pulled = image::ensure(step.ctx.images.clone(), name.clone(), policy, auths, Arc::new(|_: String| {})).await;
+    let attempt = Attempt { name: &name, policy, was_present: false, credentials: 0 };
+    let mut request = Request { step, container: None, attempt, tell: Arc::new(|_: String| {}) };
+    let pulled = request.obtain().await.map(|(image, _)| image);
     pulled.map_err(|error| format!("{}: {}", image::reason(&error), image::failure(&name, &error)))
 }

@@ -7,6 +7,7 @@ pub mod fence;
 pub mod foreign;
 pub(crate) mod hooks;
 pub mod image_volumes;
+mod images;
 pub(crate) mod late_volumes;
 pub mod probe;
 pub(crate) mod runtime_class;

@@ -1,0 +1,65 @@
+//! A node's part in sharing images: it copies them from other nodes, serves its own, and reports what it has.
+//!
+//! ```text
+//!  member ◄── Locate ─── this node ─── GetContents, ReadLayer ──► peer ─── Authorize ──► member
+//!         ◄── Sync ─────┘
+//! ```
+//!
+//! The control plane's catalog says which image a name stands for, its content digest, and who may use it. A peer is
+//! trusted with nothing: [`trellis_image::sharing`] verifies all that it sends.
+#![forbid(unsafe_code)]
+
+mod copy;
+mod imports;
+mod peer;
+mod plan;
+mod serve;
+mod sync;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use tokio::sync::Notify;
+use trellis_image::ImageStore;
+use trellis_proto::client::Connection;
+use trellis_proto::tls::Credentials;
+
+pub use copy::{Copied, CopyError, Need};
+pub use peer::Pace;
+pub use plan::{Users, namespace_grant};
+pub use serve::Service;
+pub use sync::{Agent, run};
+
+/// The state that Pods' starts, the server and the background loop share.
+#[derive(Debug)]
+pub struct Sharing {
+    store: ImageStore,
+    conn: Connection,
+    credentials: Arc<Credentials>,
+    node: String,
+    imports: imports::Imports,
+    changed: Notify,
+    /// Copies that a Pod is waiting for.
+    urgent: Arc<AtomicUsize>,
+}
+
+impl Sharing {
+    /// `directory` is that of `store`.
+    pub fn new(
+        store: ImageStore,
+        directory: &Path,
+        conn: Connection,
+        credentials: Arc<Credentials>,
+        node: &str,
+    ) -> Arc<Self> {
+        let imports = imports::Imports::open(directory);
+        let (changed, urgent) = Default::default();
+        Arc::new(Self { store, conn, credentials, node: node.to_owned(), imports, changed, urgent })
+    }
+
+    /// Reports the node's images soon, because they may have changed.
+    pub fn images_changed(&self) {
+        self.changed.notify_one();
+    }
+}

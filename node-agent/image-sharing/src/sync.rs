@@ -1,0 +1,292 @@
+//! The background loop: offers the Pods' images to the catalog, lists the node's images in its Node, and copies missed
+//! imports and spare copies, one at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::OptionFuture;
+use k8s_openapi::api::core::v1::Node;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tonic::{Code, Status};
+use trellis_image::gc::Limits;
+use trellis_model::images::{self, DECLINED_IMAGES, MAX_PER_NODE, SPARE_IMAGES};
+use trellis_proto::api::image_catalog_client::ImageCatalogClient;
+use trellis_proto::api::{SharedImage, SyncImagesReply, SyncImagesRequest};
+use trellis_proto::client::MESSAGE_LIMIT_BYTES;
+use trellis_proto::patience::stretched;
+use trellis_volume::api::watch::{Item, follow};
+use trellis_volume::api::{self, ApiError};
+
+use crate::plan::{self, Backoff, Spares, Users};
+use crate::{CopyError, Pace, Sharing};
+
+/// A change of the Node or of the store also starts a round.
+const PERIOD: Duration = Duration::from_secs(60);
+/// The least time between rounds, and the first after a failure.
+const PAUSE: Duration = Duration::from_millis(250);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the loop needs of the node agent.
+pub trait Agent: Send + Sync {
+    /// The images of its Pods.
+    fn users(&self) -> Users;
+    /// Pods that wait for an image should try again.
+    fn image_arrived(&self);
+}
+
+impl Sharing {
+    /// Also finds the missed imports, of which those in `overridden` count as applied.
+    pub(crate) async fn sync(
+        &self,
+        offers: Vec<SharedImage>,
+        overridden: &[String],
+    ) -> Result<SyncImagesReply, Status> {
+        let request = SyncImagesRequest { offers };
+        let call =
+            self.conn.call_within(stretched(SYNC_TIMEOUT), |chan| {
+                let request = request.clone();
+                async move {
+                    ImageCatalogClient::new(chan).max_decoding_message_size(MESSAGE_LIMIT_BYTES).sync(request).await
+                }
+            });
+        let reply = match call.await {
+            Err(status) if status.code() == Code::Unimplemented => SyncImagesReply::default(),
+            reply => reply?.into_inner(),
+        };
+        let is_here = |import: &SharedImage| {
+            self.store.summary(&import.name).is_some_and(|own| own.id == import.id && own.imported)
+        };
+        if reply.sharing {
+            self.imports.update(&reply.imports, |import| overridden.contains(&import.name) || is_here(import));
+        } else {
+            self.imports.clear_missed();
+        }
+        Ok(reply)
+    }
+
+    /// `room` is `None` under disk pressure.
+    async fn copy_in_background(
+        &self,
+        name: &str,
+        is_import: bool,
+        room: Option<Limits>,
+    ) -> Result<Outcome, CopyError> {
+        let location = self.locate(name, &[]).await?;
+        if !is_import && !self.lacks(&location.image) {
+            return Ok(Outcome::UpToDate);
+        }
+        let disk = self.store.disk()?;
+        let has_room = room.is_some_and(|limits| plan::has_room(disk, &limits, location.image.size_bytes));
+        if !has_room && self.store.summary(&location.image.id).is_none() {
+            return Ok(Outcome::NoRoom);
+        }
+        self.fetch(location, Pace::Background).await.map(|_| Outcome::Copied)
+    }
+}
+
+enum Outcome {
+    Copied,
+    UpToDate,
+    NoRoom,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RoundError {
+    #[error("{}", .0.message())]
+    Catalog(#[from] Status),
+    #[error(transparent)]
+    Node(#[from] ApiError),
+}
+
+type Job = JoinHandle<(String, Result<Outcome, CopyError>)>;
+
+struct Driver {
+    sharing: Arc<Sharing>,
+    agent: Arc<dyn Agent>,
+    limits: Limits,
+    /// The watch of this node's Node. It begins once the feature level allows reports.
+    nodes: Option<mpsc::Receiver<Item<Node>>>,
+    node: Option<Node>,
+    is_sharing: bool,
+    spares: Spares,
+    failures: Backoff,
+    /// When each spare copy was last compared with the catalog, whose tag may have moved.
+    checked: BTreeMap<String, Instant>,
+    job: Option<Job>,
+}
+
+/// Runs forever. `limits` are those of garbage collection.
+pub async fn run(sharing: Arc<Sharing>, agent: Arc<dyn Agent>, limits: Limits) {
+    let (spares, failures, checked) = (Spares::new(), Backoff::for_failures(), BTreeMap::new());
+    let mut driver = Driver {
+        sharing,
+        agent,
+        limits,
+        nodes: None,
+        node: None,
+        is_sharing: false,
+        spares,
+        failures,
+        checked,
+        job: None,
+    };
+    let mut retry = PAUSE;
+    loop {
+        let wait = match driver.round().await {
+            Ok(()) => {
+                retry = PAUSE;
+                PERIOD
+            }
+            Err(error) => {
+                tracing::debug!(%error, "cannot report this node's images");
+                retry = (retry * 2).min(PERIOD / 4);
+                retry
+            }
+        };
+        driver.start_copy();
+        let due = Instant::now() + wait;
+        tokio::time::sleep(PAUSE).await;
+        while !driver.wait_for_change(due).await {
+            driver.start_copy();
+        }
+    }
+}
+
+impl Driver {
+    async fn round(&mut self) -> Result<(), RoundError> {
+        let sharing = Arc::clone(&self.sharing);
+        // Before the offers, so that the Node lists no image in use that other nodes cannot copy yet.
+        let stored = sharing.store.summaries();
+        let reply = sharing.sync(Vec::new(), &[]).await?;
+        self.is_sharing = reply.sharing;
+        let users = self.agent.users();
+        let offers = if reply.sharing { self.offers(&users, &reply.imports).await } else { Vec::new() };
+        if !offers.is_empty() {
+            sharing.sync(offers, &[]).await?;
+        }
+        if !reply.report_images {
+            return Ok(());
+        }
+        self.follow_node();
+        let (assigned, now) = (self.assigned(), Instant::now());
+        let id_of = |name: &String| Some((name.clone(), sharing.store.summary(name)?.id));
+        sharing.store.set_spares(assigned.iter().filter_map(id_of).map(|(_, id)| id).collect());
+        self.spares.observe(&assigned, |name| sharing.store.summary(name).is_some(), now);
+        self.checked.retain(|name, at| assigned.contains(name) && now < *at + PERIOD);
+
+        let Some(mut node) = self.node.clone() else { return Ok(()) };
+        let key = api::key("Node", "", &sharing.node);
+        let declined: BTreeSet<String> = self.spares.declined.waiting(now).into_iter().take(MAX_PER_NODE).collect();
+        if images::listed(&node, DECLINED_IMAGES) != declined {
+            images::set_listed(&mut node, DECLINED_IMAGES, &declined);
+            node = api::update(&sharing.conn, &key, &node, "").await?;
+        }
+        let inventory = plan::inventory(stored, &users.keys().chain(&assigned).filter_map(id_of).collect());
+        if images::of_node(&node) != inventory {
+            node.status.get_or_insert_default().images = Some(inventory);
+            node = api::update(&sharing.conn, &key, &node, "status").await?;
+        }
+        self.node = Some(node);
+        Ok(())
+    }
+
+    async fn offers(&self, users: &Users, imports: &[SharedImage]) -> Vec<SharedImage> {
+        let (store, mut offers) = (&self.sharing.store, Vec::new());
+        for (name, namespaces) in users.iter().take(MAX_PER_NODE) {
+            let Some(image) = store.summary(name) else { continue };
+            if imports.iter().any(|import| import.name == *name && import.id == image.id) {
+                continue;
+            }
+            match store.contents(&image.id).await {
+                Ok(contents) => offers.push(plan::offer(name, &image, contents.digest(), namespaces)),
+                Err(error) => tracing::debug!(image = name, %error, "cannot offer an image to other nodes"),
+            }
+        }
+        offers
+    }
+
+    /// Starts the watch if necessary, and takes its latest Node.
+    fn follow_node(&mut self) {
+        let nodes = self.nodes.get_or_insert_with(|| {
+            let (items, nodes) = mpsc::channel(2);
+            tokio::spawn(follow(
+                self.sharing.conn.clone(),
+                api::key("Node", "", &self.sharing.node),
+                String::new(),
+                items,
+            ));
+            nodes
+        });
+        while let Ok(item) = nodes.try_recv() {
+            if let Item::Present(node) = item {
+                self.node = Some(node);
+            }
+        }
+    }
+
+    fn assigned(&self) -> BTreeSet<String> {
+        self.node.as_ref().map(|node| images::listed(node, SPARE_IMAGES)).unwrap_or_default()
+    }
+
+    fn start_copy(&mut self) {
+        if self.job.is_some() || !self.is_sharing {
+            return;
+        }
+        let now = Instant::now();
+        let (failed, declined) = (self.failures.waiting(now), self.spares.declined.waiting(now));
+        let imports = self.sharing.imports.missed().into_iter().map(|name| (name, true));
+        let spares = self.assigned().into_iter().map(|name| (name, false));
+        let is_due = |(name, _): &(String, bool)| !failed.contains(name) && !declined.contains(name);
+        let mut wanted = imports.chain(spares.filter(|(name, _)| !self.checked.contains_key(name)));
+        let Some((name, is_import)) = wanted.find(is_due) else { return };
+        let mut conditions = self.node.iter().flat_map(|node| node.status.as_ref()?.conditions.as_ref()).flatten();
+        let is_pressed = conditions.any(|condition| condition.type_ == "DiskPressure" && condition.status == "True");
+        let (sharing, room) = (Arc::clone(&self.sharing), (!is_pressed).then_some(self.limits));
+        self.job = Some(tokio::spawn(async move {
+            let outcome = sharing.copy_in_background(&name, is_import, room).await;
+            (name, outcome)
+        }));
+    }
+
+    /// Returns whether another round is needed.
+    async fn wait_for_change(&mut self, due: Instant) -> bool {
+        let now = Instant::now();
+        let due = self.failures.next_end(now).map_or(due, |retry| retry.min(due));
+        let item: OptionFuture<_> = self.nodes.as_mut().map(mpsc::Receiver::recv).into();
+        let job: OptionFuture<_> = self.job.as_mut().into();
+        tokio::select! {
+            () = tokio::time::sleep_until(due.into()) => true,
+            () = self.sharing.changed.notified() => true,
+            Some(item) = item => match item {
+                Some(Item::Present(node)) => self.node.replace(node) != self.node,
+                Some(_) => false,
+                // The watch was refused. The next round starts another.
+                None => self.nodes.take().is_none(),
+            },
+            Some(ended) = job => {
+                self.job = None;
+                ended.is_ok_and(|(name, outcome)| self.copy_ended(name, outcome))
+            }
+        }
+    }
+
+    /// Returns whether there is something to report.
+    fn copy_ended(&mut self, name: String, outcome: Result<Outcome, CopyError>) -> bool {
+        let now = Instant::now();
+        match &outcome {
+            Ok(Outcome::Copied) => self.agent.image_arrived(),
+            Ok(Outcome::UpToDate) => drop(self.checked.insert(name, now)),
+            Ok(Outcome::NoRoom) => {
+                tracing::warn!(image = name, "not copying an image in advance, because the disk is too full");
+                self.spares.declined.strike(&name, now);
+            }
+            Err(error) => {
+                tracing::debug!(image = name, %error, "cannot copy an image in advance");
+                self.failures.strike(&name, now);
+            }
+        }
+        matches!(outcome, Ok(Outcome::Copied | Outcome::NoRoom))
+    }
+}

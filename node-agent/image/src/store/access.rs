@@ -1,0 +1,109 @@
+//! Who may use an image.
+//!
+//! An image's record lists *grants*, one for each way in which a registry has delivered it. A Pod may use the image if
+//! it holds one of them. Otherwise it has to ask the registry, which adds its grant.
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::{ImageStore, Shared, records, records::Record};
+use crate::{Auth, ImageError, Reference, layer, pull::blocking};
+
+/// The grant of an image that was imported, or pulled without a Pod's credentials. Every Pod holds it.
+pub const PUBLIC: &str = "public";
+/// The grant of an image that a release before 0.5.0 pulled. Every Pod on this node holds it, but none elsewhere.
+pub const PRELOADED: &str = "preloaded";
+/// The oldest are dropped.
+const MAX_GRANTS: usize = 64;
+
+/// The grant of these credentials for the repository of `name`.
+pub fn grant(name: &str, auth: &Auth) -> Result<String, ImageError> {
+    Ok(grant_for(&crate::parse(name)?, auth))
+}
+
+pub(crate) fn grant_for(reference: &Reference, auth: &Auth) -> String {
+    let Auth::Basic { user, password } = auth else { return PUBLIC.to_owned() };
+    let mut hash = Sha256::new();
+    for part in [reference.registry(), reference.repository(), user, password] {
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    layer::digest(hash).replacen("sha256", "credential", 1)
+}
+
+/// How an image was obtained.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub grants: Vec<String>,
+    /// When the first node pulled or imported it.
+    pub unix_millis: u64,
+    /// Another node vouches for its contents, which were not verified against its ID.
+    pub copied: bool,
+}
+
+/// For records that have none.
+impl Default for Origin {
+    fn default() -> Self {
+        Self { grants: vec![PRELOADED.to_owned()], unix_millis: 0, copied: false }
+    }
+}
+
+impl Origin {
+    /// For a pull or import that ends now.
+    pub fn verified(grant: String) -> Self {
+        let unix_millis = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0);
+        Self { grants: vec![grant], unix_millis, copied: false }
+    }
+
+    /// Keeps the grants of the record that this one replaces, unless those were for contents that only claimed this ID.
+    pub(super) fn succeed(&mut self, before: &Origin) {
+        if self.copied || !before.copied {
+            let own = std::mem::replace(&mut self.grants, before.grants.clone());
+            self.add(&own);
+        }
+    }
+
+    /// Returns whether any was new.
+    fn add(&mut self, grants: &[String]) -> bool {
+        let before = self.grants.clone();
+        for grant in grants {
+            if !self.grants.iter().any(|known| known == grant || known == PUBLIC) {
+                self.grants.push(grant.clone());
+            }
+            if self.grants.len() > MAX_GRANTS {
+                self.grants.remove(usize::from(self.grants[0] == PRELOADED));
+            }
+        }
+        self.grants != before
+    }
+}
+
+impl Record {
+    pub(super) fn grants(&self) -> Vec<String> {
+        if self.imported { vec![PUBLIC.to_owned()] } else { self.origin.grants.clone() }
+    }
+}
+
+impl ImageStore {
+    /// Whether a Pod with these grants may use the image.
+    #[must_use]
+    pub fn permits(&self, id: &str, grants: &[String]) -> bool {
+        let is_held = |grant: &String| grant == PUBLIC || grant == PRELOADED || grants.contains(grant);
+        let index = self.shared.index();
+        index.by_id.get(id).is_some_and(|record| record.imported || record.origin.grants.iter().any(is_held))
+    }
+
+    pub(crate) async fn add_grant(&self, id: &str, grant: String) -> Result<(), ImageError> {
+        let (shared, id) = (self.shared.clone(), id.to_owned());
+        blocking(move || shared.update(&id, |record| record.origin.add(&[grant]))).await
+    }
+}
+
+impl Shared {
+    /// Writes the record if `change` returns true. Blocking.
+    pub(super) fn update(&self, id: &str, change: impl FnOnce(&mut Record) -> bool) -> Result<(), ImageError> {
+        let mut index = self.index();
+        let Some(record) = index.by_id.get_mut(id) else { return Ok(()) };
+        if change(record) { records::write(&self.record(id)?, record) } else { Ok(()) }
+    }
+}
