@@ -29,6 +29,7 @@ mod flows;
 mod gateway;
 mod guestbook;
 mod hosts;
+mod image_peers;
 mod kubectl;
 mod kubectl_verbs;
 mod lab_lifecycle;
@@ -99,6 +100,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (&[], why::table::LONG),
     (csi::SCENARIOS, csi::LONG),
     (shared_images::SCENARIOS, &[]),
+    (image_peers::SCENARIOS, &[]),
     (flows::SCENARIOS, flows::LONG),
     (hosts::SCENARIOS, &[]),
     (salvage::SCENARIOS, &[]),

@@ -1,0 +1,188 @@
+//! Images that nodes copy from each other, in a lab without a route to any registry.
+
+use std::{fs, path::PathBuf, process::Command};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+use trellis_lab::backend::Backend;
+
+use super::private_registry::{PASSWORD, USER, pull_secret};
+use crate::{
+    cluster::{Cluster, LIMIT, REGISTRY, run},
+    harness::{Outcome, Scenario},
+    images::Builder,
+    own_lab::{OwnLab, until},
+    web_server::{Answer, Request, WebServer},
+};
+
+pub const SCENARIOS: &[Scenario] =
+    &[Scenario { name: "nodes_copy_images_from_each_other_and_private_ones_stay_private", body: copies }];
+
+const IMPORTED: &str = "trellis.local/imported:1";
+
+fn copies(_: &mut Cluster) -> Outcome {
+    let lab = OwnLab::up("peers", &format!("control_planes = 1\nworkers = 2\ninsecure_registries = [{REGISTRY:?}]\n"));
+    lab.restore_settings().unwrap();
+    imports(&lab);
+    private_image(&lab);
+    Outcome::Passed
+}
+
+fn spec(image: &str, policy: &str, secret: Option<&str>) -> Value {
+    json!({"terminationGracePeriodSeconds": 0, "imagePullSecrets": secret.map(|name| [json!({"name": name})]),
+        "containers": [{"name": "c", "image": image, "imagePullPolicy": policy, "command": ["sleep", "1000"]}]})
+}
+
+fn start_pod(lab: &OwnLab, namespace: &str, name: &str, node: &str, mut spec: Value) {
+    spec["nodeName"] = node.into();
+    let pod =
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": namespace}, "spec": spec});
+    lab.apply("pod.json", &pod.to_string());
+}
+
+#[track_caller]
+fn wait_for(lab: &OwnLab, command: &str, expected: &str) -> String {
+    until(&format!("{expected:?} from `trellis {command}`"), || {
+        let output = lab.trellis(&command.split(' ').collect::<Vec<_>>()).stdout;
+        if output.contains(expected) { Ok(output) } else { Err(output) }
+    })
+}
+
+fn store(lab: &OwnLab, node: &str) -> PathBuf {
+    lab.lab.layout().node(node).path("data").join("node-agent/images")
+}
+
+fn imports(lab: &OwnLab) {
+    let import = |version: &str| {
+        let archive = Builder::new(IMPORTED).file("version", version).write(lab.folder());
+        lab.trellis(&["image", "import", archive.to_str().unwrap()]).ok()
+    };
+    assert!(!import("one").contains("later"));
+    lab.lab.kill("n3").unwrap();
+    assert!(import("two").contains("node n3 cannot be reached, and will get"));
+    lab.start("n3");
+    lab.wait_all_nodes_ready();
+    start_pod(lab, "default", "was-off", "n3", spec(IMPORTED, "IfNotPresent", None));
+    assert_eq!(lab.in_pod("was-off", "cat /version"), "two");
+    lab.trellis(&["delete", "pod", "was-off"]).ok();
+
+    // As empty as a machine that has just joined. `trellis-lab add` would copy the images itself.
+    lab.lab.kill("n3").unwrap();
+    fs::remove_dir_all(store(lab, "n3")).unwrap();
+    lab.start("n3");
+    wait_for(lab, "image list --node n3", IMPORTED);
+    start_pod(lab, "default", "new", "n3", spec(IMPORTED, "Never", None));
+    assert_eq!(lab.in_pod("new", "cat /version"), "two");
+
+    let pruned = lab.trellis(&["image", "prune", "--imported"]).ok();
+    assert!(pruned.contains("removed from node n1") && !pruned.contains(IMPORTED), "only the first version: {pruned}");
+    lab.trellis(&["delete", "pod", "new"]).ok();
+    assert_eq!(lab.trellis(&["image", "prune"]).ok(), "");
+    wait_for(lab, "image prune --imported --dry-run", "node n3 (dry run)");
+    assert_eq!(lab.trellis(&["image", "prune", "--imported"]).ok().matches(IMPORTED).count(), 3);
+}
+
+/// Serves one image under every name, to one user.
+fn registry(lab: &OwnLab) -> WebServer {
+    let archive = Builder::new("private:1").file("secret", "genuine").write(lab.folder());
+    let layout = lab.folder().join("layout");
+    fs::create_dir(&layout).unwrap();
+    run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&layout), LIMIT).ok();
+    let index: Value = serde_json::from_slice(&fs::read(layout.join("index.json")).unwrap()).unwrap();
+    let manifest = index["manifests"][0]["digest"].as_str().unwrap().to_owned();
+    let login = format!("Basic {}", STANDARD.encode(format!("{USER}:{PASSWORD}")));
+    WebServer::start(lab, "n1", REGISTRY, move |request: &Request| {
+        if request.authorization != login {
+            let mut refusal = Answer::new(401, "application/json", "{}");
+            refusal.headers.push(("WWW-Authenticate", "Basic realm=\"test\"".to_owned()));
+            return refusal;
+        }
+        let digest = request.path.split_once("/blobs/").map_or(manifest.as_str(), |(_, digest)| digest);
+        let blob = fs::read(layout.join("blobs").join(digest.replace(':', "/"))).unwrap();
+        Answer::new(200, "application/vnd.oci.image.manifest.v1+json", blob)
+    })
+}
+
+fn private_image(lab: &OwnLab) {
+    let (registry, image) = (registry(lab), format!("{REGISTRY}/private:1"));
+    lab.api.set_setting("spare-images", Some("false")).unwrap();
+    lab.apply("secret.json", &pull_secret("login", REGISTRY, USER, PASSWORD).to_string());
+    let hosts = |names: &[&str]| json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": names}]});
+    for (name, policy) in [("pinned", "IfNotPresent"), ("always", "Always")] {
+        let mut spec = spec(&image, policy, Some("login"));
+        spec["affinity"] = json!({"nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [hosts(&["n2", "n3"])]},
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": hosts(&["n2"])}]}});
+        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
+            "selector": {"matchLabels": {"app": name}}, "template": {"metadata": {"labels": {"app": name}}, "spec": spec}}});
+        lab.apply("deployment.json", &deployment.to_string());
+        assert_eq!(lab.wait_ready("default", &format!("app={name}"), 1)[0].node, "n2");
+    }
+    wait_for(lab, "why deployment/pinned", &format!("Warning: only node n2 has the image {image}"));
+    drop(registry);
+    lab.api.set_setting("spare-images", None).unwrap();
+    wait_for(lab, "get node n3 -o jsonpath={.status.images}", &image);
+    let listed: Value =
+        serde_json::from_str(&lab.trellis(&["image", "list", "--by-image", "-o", "json"]).ok()).unwrap();
+    let location = &listed["images"][0];
+    assert_eq!((&location["nodes"], &location["spareNodes"]), (&json!(["n2", "n3"]), &json!(["n3"])), "{listed}");
+    assert!(!lab.trellis(&["why", "deployment/pinned"]).ok().contains("Warning"));
+
+    other_namespace(lab, &image, location["id"].as_str().unwrap());
+    corrupt_peer(lab, &image);
+
+    lab.lab.kill("n2").unwrap();
+    for name in ["pinned", "always"] {
+        let replacement = until("a replacement", || {
+            let pods = lab.ready_pods("default", &format!("app={name}"));
+            pods.into_iter().find(|pod| pod.node == "n3").ok_or_else(|| lab.describe("default", &format!("app={name}")))
+        });
+        assert_eq!(lab.in_pod(&replacement.name, "cat /secret"), "genuine");
+    }
+    wait_for(lab, "events", "RegistrySkipped");
+}
+
+/// n1 lacks the image, n2 has pulled it, and n3 has a spare copy.
+fn other_namespace(lab: &OwnLab, image: &str, id: &str) {
+    lab.trellis(&["create", "namespace", "other"]).ok();
+    let mut guess = pull_secret("login", REGISTRY, USER, "a guess");
+    guess["metadata"]["namespace"] = "other".into();
+    lab.apply("secret.json", &guess.to_string());
+    let attempts = [
+        ("n1", spec(image, "IfNotPresent", None)),
+        ("n1", spec(image, "IfNotPresent", Some("login"))),
+        ("n2", spec(image, "IfNotPresent", None)),
+        ("n3", spec(image, "IfNotPresent", Some("login"))),
+        ("n3", spec(image, "Never", None)),
+        ("n3", spec(id, "Never", None)),
+    ];
+    for (number, (node, spec)) in attempts.iter().enumerate() {
+        start_pod(lab, "other", &format!("p{number}"), node, spec.clone());
+    }
+    for number in 0..attempts.len() {
+        let reason = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
+        wait_for(lab, &format!("-n other get pod p{number} -o {reason}"), "Image");
+    }
+    assert!(!lab.trellis(&["image", "list", "--node", "n1"]).ok().contains(image));
+}
+
+/// Peers are tried in random order, so at first both are corrupt.
+fn corrupt_peer(lab: &OwnLab, image: &str) {
+    let write = |node: &str, text: &str| {
+        let layers = fs::read_dir(store(lab, node).join("layers")).unwrap();
+        let path = layers.map(|layer| layer.unwrap().path().join("secret")).find(|path| path.exists()).unwrap();
+        let modified = fs::metadata(&path).unwrap().modified().unwrap();
+        fs::write(&path, text).unwrap();
+        fs::File::open(path).unwrap().set_modified(modified).unwrap();
+    };
+    write("n2", "altered");
+    write("n3", "altered");
+    start_pod(lab, "default", "refuses", "n1", spec(image, "IfNotPresent", Some("login")));
+    let events = wait_for(lab, "events --for=pod/refuses", "ImageCopyFailed");
+    assert!(events.contains("node n2: ") && events.contains("node n3: ") && events.contains("digest"), "{events}");
+    lab.trellis(&["delete", "pod", "refuses"]).ok();
+    write("n3", "genuine");
+    start_pod(lab, "default", "copies", "n1", spec(image, "IfNotPresent", Some("login")));
+    assert_eq!(lab.in_pod("copies", "cat /secret"), "genuine");
+    wait_for(lab, "events --for=pod/copies", "from node n3");
+}
