@@ -88,6 +88,29 @@ fn only_some_fields_of_a_job_can_change() {
 }
 
 #[test]
+fn resources_can_change_while_a_job_is_suspended_and_has_no_pods() {
+    let with_container = |container: Value| job(json!({"template": {"spec": {"containers": [container]}}}));
+    let resized = with_container(json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "1"}}}));
+    let invalid = with_container(json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "-1"}}}));
+    let other_image = with_container(json!({"name": "c", "image": "j"}));
+    let (started, suspended) = ("2026-01-01T00:00:00Z", json!([{"type": "Suspended", "status": "True"}]));
+    for (suspend, status, new, is_allowed) in [
+        (true, json!({}), &resized, true),
+        (true, json!({"startTime": started, "conditions": suspended}), &resized, true),
+        (true, json!({"conditions": suspended, "active": 1}), &resized, false),
+        (true, json!({"startTime": started}), &resized, false),
+        (false, json!({}), &resized, false),
+        (true, json!({}), &invalid, false),
+        (true, json!({}), &other_image, false),
+    ] {
+        let mut old = job(json!({"suspend": suspend})).to_value();
+        old["status"] = status;
+        let errors = fields(new.validate_update(&AnyObject::from_value(Resource::Job, &old).unwrap().0));
+        assert_eq!(errors.is_empty(), is_allowed, "{errors}: {old}");
+    }
+}
+
+#[test]
 fn invalid_cron_jobs_name_the_field() {
     for (patch, want) in [
         (json!({}), ""),

@@ -265,6 +265,7 @@ impl<'a> Planner<'a> {
             (true, false) => {
                 self.set_condition("Suspended", "True", "JobSuspended", "Job suspended");
                 self.plan.events.push(event(job, "Suspended", "Job suspended".to_owned()));
+                self.status.start_time = None;
             }
             (false, true) => {
                 self.set_condition("Suspended", "False", "JobResumed", "Job resumed");

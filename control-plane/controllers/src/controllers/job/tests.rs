@@ -123,6 +123,7 @@ fn suspension_counts_no_failure_and_restarts_the_deadline() {
         sim.run();
         wait(&mut sim, if suspend { 100 } else { 25 });
         assert_eq!((sim.pods().len(), status(&sim).failed), (if suspend { 0 } else { 2 }, None));
+        assert_eq!(status(&sim).start_time.is_none(), suspend);
     }
     sim.pass(Duration::from_secs(6));
     sim.settle();

@@ -8,7 +8,7 @@ use crate::batch::{Indexes, is_indexed};
 use crate::field::{FieldError, Path};
 use crate::selector::LabelSelector;
 use crate::validate::{IMMUTABLE, complain, meta, not_negative, one_of, pod, shown};
-use crate::{alike, names};
+use crate::{alike, conditions, names};
 
 /// Bounds the size of the index lists in the status.
 const MAX_INDEXES: i32 = 100_000;
@@ -259,21 +259,34 @@ pub(super) fn update(job: &Job, old_job: &Job, out: &mut Vec<FieldError>) {
             out.push(FieldError::invalid(&path.child(field), new, IMMUTABLE));
         }
     }
-    let unstarted = old.suspend == Some(true) && old_job.status.as_ref().is_none_or(|s| s.start_time.is_none());
-    let fixed = |template: &PodTemplateSpec| if unstarted { without_placement(template) } else { template.clone() };
+    let is_mutable = has_mutable_template(old_job);
+    let fixed =
+        |template: &PodTemplateSpec| if is_mutable { without_mutable_fields(template) } else { template.clone() };
     if new.template != old.template && !alike(&fixed(&new.template), &fixed(&old.template)) {
         let why = format!("{IMMUTABLE}; delete the Job and create it again");
         out.push(FieldError::invalid(&path.child("template"), shown(&new.template), &why));
     }
 }
 
-/// Clears what may change in a suspended Job that has never started.
-fn without_placement(template: &PodTemplateSpec) -> PodTemplateSpec {
+/// Whether the Job is suspended, and the controller has stopped its Pods or never started any.
+fn has_mutable_template(job: &Job) -> bool {
+    let is_idle = job.status.as_ref().is_none_or(|status| {
+        let is_stopped = status.start_time.is_none() || conditions::is_true(status.conditions.as_ref(), "Suspended");
+        is_stopped && status.active.unwrap_or_default() == 0
+    });
+    is_idle && job.spec.as_ref().is_some_and(|spec| spec.suspend == Some(true))
+}
+
+/// Clears what may change in a suspended Job.
+fn without_mutable_fields(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     let meta = template.metadata.get_or_insert_default();
     (meta.labels, meta.annotations) = (None, None);
     let pod = template.spec.get_or_insert_default();
     (pod.node_selector, pod.tolerations, pod.scheduling_gates) = (None, None, None);
     pod.affinity.get_or_insert_default().node_affinity = None;
+    for container in pod.containers.iter_mut().chain(pod.init_containers.iter_mut().flatten()) {
+        container.resources = None;
+    }
     template
 }
