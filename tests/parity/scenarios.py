@@ -75,6 +75,27 @@ def ordinary_writes(base, server):
     server.record("delete", code, {"answer": deleted.get("kind")})
 
 
+def version_zero(base, server):
+    """Most kinds take the resourceVersion "0" as none."""
+    collection, subresources = server.resource(base)
+    new = named(base, "zero", resourceVersion="0")
+    path = f"{collection}/{new['metadata']['name']}"
+
+    def step(name, *request, **query):
+        server.record(name, server.send(*request, **query)[0], {})
+
+    step("create", "POST", collection, new)
+    for part in ["", *(f"/{name}" for name in ["status", "scale"] if name in subresources)]:
+        current = server.get(path + part)
+        current["metadata"]["resourceVersion"] = "0"
+        step(f"update {part}", "PUT", path + part, current, dryRun="All")
+        step(f"patch {part}", "PATCH", path + part, {"metadata": {"resourceVersion": "0"}}, "merge")
+    step("JSON patch", "PATCH", path, [{"op": "replace", "path": "/metadata/resourceVersion", "value": "0"}], "json")
+    step("apply", "PATCH", path, new, "apply", fieldManager="a", force="true")
+    step("delete", "DELETE", path, {"preconditions": {"resourceVersion": "0"}})
+    server.send("DELETE", path)
+
+
 def server_side_apply(base, server):
     collection, subresources = server.resource(base)
     config = named(base, "applied", labels={"a": "1", "b": "1"}, annotations={"a": "1"})
@@ -338,5 +359,5 @@ def openapi(server):
 SCENARIOS = {
     f"{base['apiVersion']} {base['kind']} {scenario.__name__}": functools.partial(scenario, base)
     for base in OBJECTS
-    for scenario in [ordinary_writes, server_side_apply, random_changes, zero_values]
+    for scenario in [ordinary_writes, version_zero, server_side_apply, random_changes, zero_values]
 } | {scenario.__name__: scenario for scenario in [patches, respelling, shared_objects, taking_turns, openapi]}

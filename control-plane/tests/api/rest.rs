@@ -89,6 +89,26 @@ async fn a_client_that_stalls_for_seconds_keeps_its_connection() {
 }
 
 #[tokio::test]
+async fn resource_version_zero_is_unconditional_for_most_kinds() {
+    let bed = Bed::start().await;
+    let rest = Rest::admin(&bed);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "a"}});
+    for (collection, mut object, code) in [(MAPS, config("a"), 200), (leases, lease, 422)] {
+        let path = format!("{collection}/a");
+        object["metadata"]["resourceVersion"] = "0".into();
+        rest.post(collection, &object).await.expect(201);
+        object["metadata"]["labels"] = json!({"changed": "yes"});
+        rest.put(&path, &object).await.expect(code);
+        assert_eq!(rest.get(&path).await.expect(200)["metadata"]["labels"]["changed"] == "yes", code == 200);
+        rest.patch(&path, MERGE, &object).await.expect(code);
+        rest.patch(&format!("{path}?fieldManager=m"), "application/apply-patch+yaml", &object).await.expect(code);
+        let options = json!({"preconditions": {"resourceVersion": "0"}}).to_string();
+        rest.send("DELETE", &path, "application/json", options).await.expect(409);
+    }
+}
+
+#[tokio::test]
 async fn everything_that_discovery_lists_is_served() {
     let bed = Bed::start().await;
     let rest = Rest::admin(&bed);

@@ -7,7 +7,7 @@ use trellis_model::{AnyObject, FieldError, conditions, names};
 use trellis_store::{Op, When};
 
 use super::create::place;
-use super::modify::revision_of;
+use super::modify::{parse_revision, revision_of};
 use super::review::Reviewer;
 use super::{Answer, ApiError, CONTENDED_ATTEMPTS, Call, Change, Committed, Denial, Effect, Ops, Target, WriteOptions};
 use super::{access, admit, encode, now};
@@ -65,7 +65,7 @@ impl Ops {
         let meta = &binding.metadata;
         refuse_invalid(target, causes)?;
         let preconditions =
-            Preconditions { uid: meta.uid.as_deref(), revision: revision_of(meta.resource_version.as_deref())? };
+            Preconditions { uid: meta.uid.as_deref(), revision: parse_revision(meta.resource_version.as_deref())? };
         let assign = |object: &mut AnyObject| {
             let AnyObject::Pod(pod) = object else { return Err(ApiError::BadRequest("only Pods can be bound".into())) };
             let spec = pod.spec.get_or_insert_default();

@@ -93,8 +93,7 @@ impl Ops {
             let rule = self.rule(caller, Verb::Create, target)?;
             let call = Call { caller, target, options };
             self.require_served(target.kind).await?;
-            let has_resource_version =
-                object.meta().resource_version.as_ref().is_some_and(|version| !version.is_empty());
+            let has_resource_version = !matches!(object.meta().resource_version.as_deref(), None | Some("" | "0"));
             let reviewer = Reviewer::new(self, call.attributes(Operation::Create, ""));
             if let Some(reviewer) = &reviewer {
                 match Box::pin(self.mutate_new(&call, &rule, reviewer, &object)).await {

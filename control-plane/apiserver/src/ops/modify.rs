@@ -366,7 +366,12 @@ enum Write {
     Remove(Bytes),
 }
 
+/// The revision that a written object must replace. As in Kubernetes, "0" names none.
 pub(super) fn revision_of(text: Option<&str>) -> Result<Option<u64>, ApiError> {
+    Ok(parse_revision(text)?.filter(|revision| *revision != 0))
+}
+
+pub(super) fn parse_revision(text: Option<&str>) -> Result<Option<u64>, ApiError> {
     match text {
         None | Some("") => Ok(None),
         Some(text) => text

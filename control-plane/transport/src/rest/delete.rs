@@ -79,6 +79,10 @@ impl Deletion {
         let preconditions = body.preconditions.unwrap_or_default();
         let revision = match preconditions.resource_version.as_deref() {
             None | Some("") => 0,
+            Some("0") => {
+                let why = "Precondition failed: no object has the resourceVersion 0";
+                return Err(Error::new(StatusCode::CONFLICT, "Conflict", why));
+            }
             Some(text) => text.parse().ok().filter(|revision| *revision > 0).ok_or_else(|| {
                 Error::bad_request(format!("preconditions.resourceVersion {text:?} is not a resource version"))
             })?,

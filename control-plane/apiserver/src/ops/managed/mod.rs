@@ -14,7 +14,7 @@ use trellis_model::schema::Schema;
 use trellis_model::{AnyObject, FieldError, Resource, merge, warnings};
 use trellis_store::LimitExceeded;
 
-use super::modify::{Edit, revision_of};
+use super::modify::{Edit, parse_revision, revision_of};
 use super::{Answer, ApiError, Call, Ops, Part, Target, WriteOptions, admit, ownership, scale};
 use crate::auth::Caller;
 
@@ -129,15 +129,12 @@ impl Edit for Write {
         } else {
             self.decode(self.applied_to(old.to_value())?)?
         };
-        if check_revision(old, &new)?.is_none() && self.form == Form::Whole && needs_revision(self.kind) {
-            let cause = FieldError::required(&Path::new("metadata.resourceVersion"), "must be specified for an update");
-            return Err(ApiError::Invalid { kind: self.kind, name: old.name().to_owned(), causes: vec![cause] });
-        }
+        check_revision(old, &new, self.form == Form::Whole)?;
         Ok((new, warnings))
     }
 
     fn revision(&self) -> Option<u64> {
-        self.body.value["metadata"]["resourceVersion"].as_str()?.parse().ok()
+        revision_of(self.body.value["metadata"]["resourceVersion"].as_str()).ok().flatten()
     }
 
     fn record_owners(&self, old: &AnyObject, new: &mut AnyObject, part: Part) {
@@ -249,12 +246,17 @@ fn type_errors(causes: &[FieldError]) -> String {
     causes.iter().map(FieldError::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The revision that `new` names, which must be that of `old`.
-fn check_revision(old: &AnyObject, new: &AnyObject) -> Result<Option<u64>, ApiError> {
-    let [stored, given] = [old, new].map(|object| revision_of(object.meta().resource_version.as_deref()));
+/// The revision that `new` names must be that of `old`. Some kinds need one in a whole object, and refuse "0" in a patch.
+fn check_revision(old: &AnyObject, new: &AnyObject, is_whole: bool) -> Result<(), ApiError> {
+    let [stored, given] = [old, new].map(|object| parse_revision(object.meta().resource_version.as_deref()));
     match given? {
-        given @ Some(_) if given != stored? => Err(ApiError::modified(old.kind(), old.name())),
-        given => Ok(given),
+        None if !is_whole => Ok(()),
+        None | Some(0) if needs_revision(old.kind()) => {
+            let cause = FieldError::required(&Path::new("metadata.resourceVersion"), "must be specified for an update");
+            Err(ApiError::Invalid { kind: old.kind(), name: old.name().to_owned(), causes: vec![cause] })
+        }
+        given @ Some(1..) if given != stored? => Err(ApiError::modified(old.kind(), old.name())),
+        _ => Ok(()),
     }
 }
 

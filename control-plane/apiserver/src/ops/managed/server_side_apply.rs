@@ -6,7 +6,7 @@ use trellis_model::{AnyObject, Resource, warnings};
 
 use super::body::{Body, MAX_REPORTED_FIELDS};
 use super::{FieldOptions, check_revision, type_errors, type_of};
-use crate::ops::modify::Edit;
+use crate::ops::modify::{Edit, revision_of};
 use crate::ops::ownership::{owners, with_schema};
 use crate::ops::{Answer, ApiError, Call, Ops, Part, WRITE_ATTEMPTS, admit, now, scale};
 
@@ -140,12 +140,12 @@ fn writable(kind: Resource, part: Part, mut config: Value) -> Value {
 impl Edit for Configuration {
     fn edit(&self, old: &AnyObject) -> Result<(AnyObject, Vec<String>), ApiError> {
         let new = self.applied_to(Some(old))?;
-        check_revision(old, &new)?;
+        check_revision(old, &new, false)?;
         Ok((new, self.warnings.clone()))
     }
 
     fn revision(&self) -> Option<u64> {
-        self.value["metadata"]["resourceVersion"].as_str()?.parse().ok()
+        revision_of(self.value["metadata"]["resourceVersion"].as_str()).ok().flatten()
     }
 
     // Applying has recorded them.
