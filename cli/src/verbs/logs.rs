@@ -104,14 +104,15 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         eprintln!("No resources found in {} namespace.", session.namespace);
     }
     let prefix = args.prefix;
+    let sink = if sources.len() > 1 { Sink::SharedStdout } else { Sink::Stdout };
     let mut failures = Failures::new();
     // Followed together; one after the other otherwise, in order.
     if args.follow && sources.len() > 1 {
         let mut tasks = tokio::task::JoinSet::new();
         for (pod, container) in sources {
-            let session = session.clone();
+            let (session, sink) = (session.clone(), sink.clone());
             let (request, tag) = request(pod, &container, &args);
-            tasks.spawn(async move { stream(&session, request, prefix.then_some(tag)).await });
+            tasks.spawn(async move { copy(&session, request, prefix.then_some(tag), &sink).await });
         }
         while let Some(done) = tasks.join_next().await {
             match done.unwrap_or_else(|e| Err(CliError::local(e))) {
@@ -125,7 +126,7 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
     }
     for (pod, container) in sources {
         let (request, tag) = request(pod, &container, &args);
-        if let Err(e) = stream(&session, request, prefix.then_some(tag)).await {
+        if let Err(e) = copy(&session, request, prefix.then_some(tag), &sink).await {
             if matches!(e, CliError::Exit(_)) {
                 return Err(e);
             }
@@ -164,11 +165,7 @@ fn request(pod: &Value, container: &str, args: &Args) -> (LogsRequest, String) {
 pub async fn print(session: &Session, pod: &Value, container: &str, follow: bool) -> Result<(), CliError> {
     let (namespace, name) = identity(pod);
     let (namespace, pod, container) = (namespace.to_owned(), name.to_owned(), container.to_owned());
-    stream(session, LogsRequest { namespace, pod, container, follow, ..Default::default() }, None).await
-}
-
-async fn stream(session: &Session, request: LogsRequest, tag: Option<String>) -> Result<(), CliError> {
-    copy(session, request, tag, &Sink::Stdout).await
+    copy(session, LogsRequest { namespace, pod, container, follow, ..Default::default() }, None, &Sink::Stdout).await
 }
 
 /// Sends a log to a channel instead of printing it.
@@ -176,15 +173,18 @@ pub(super) async fn send(session: &Session, request: LogsRequest, to: mpsc::Send
     copy(session, request, None, &Sink::Channel(to)).await
 }
 
+#[derive(Clone)]
 enum Sink {
     Stdout,
+    /// Other logs are printed too, so a last line that has no newline gets one.
+    SharedStdout,
     Channel(mpsc::Sender<Vec<u8>>),
 }
 
 impl Sink {
     async fn write(&self, data: Vec<u8>) -> Result<(), CliError> {
         match self {
-            Self::Stdout => output::write(&data),
+            Self::Stdout | Self::SharedStdout => output::write(&data),
             Self::Channel(sender) => sender.send(data).await.map_err(CliError::local),
         }
     }
@@ -242,7 +242,12 @@ async fn attempt(
         let chunk = chunks.message().await;
         // Silence of a container is no reason to give up: the time runs from the break.
         *heard = Instant::now();
-        let Some(chunk) = chunk? else { return Ok(()) };
+        let Some(chunk) = chunk? else {
+            if printer.mid_line && matches!(sink, Sink::SharedStdout) {
+                sink.write(b"\n".to_vec()).await?;
+            }
+            return Ok(());
+        };
         sink.write(printer.shown(&chunk.data)).await?;
     }
 }

@@ -71,7 +71,11 @@ impl Pods for Agent {
         Ok(Response::new(tokio_stream::wrappers::UnboundedReceiverStream::new(receiver).boxed()))
     }
 
-    async fn attach(&self, _: Request<Streaming<ExecInput>>) -> Answer<ExecOutput> {
+    async fn attach(&self, request: Request<Streaming<ExecInput>>) -> Answer<ExecOutput> {
+        let first = request.into_inner().message().await?.and_then(|message| message.input);
+        if matches!(first, Some(Input::Start(start)) if start.stdin) {
+            return Err(Status::failed_precondition("it takes no input"));
+        }
         Err(Status::failed_precondition("it is not running"))
     }
 
@@ -211,7 +215,8 @@ async fn exec_carries_its_channels_and_ends_with_its_client() {
     drop(socket);
     tokio::time::timeout(DEADLINE, breaks.recv()).await.expect("the call is broken off, and not ended");
 
-    let mut socket = WebSocket::connect(&rest, V4, "/attach?stderr=true").await;
+    // The container has no stdin, so the agent is not asked for it.
+    let mut socket = WebSocket::connect(&rest, V4, "/attach?stderr=true&stdin=true").await;
     socket.expect(2, b"").await;
     assert_eq!(socket.status().await["message"], "it is not running");
 }
@@ -285,13 +290,18 @@ async fn logs_take_options_and_bad_requests_name_their_cause() {
     let (bed, rest, _) = start().await;
     assert_eq!(rest.get(&format!("{POD}/log?tailLines=2&follow=true")).await.body, "c Some(2) true\n");
     assert_eq!(rest.get(&format!("{POD}/log?limitBytes=3")).await.body, "c N");
+    let spec = json!({"schedulerName": "absent", "containers": [{"name": "c", "image": "i:1"}]});
+    let pending = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pending"}, "spec": spec});
+    rest.post("/api/v1/namespaces/default/pods", &pending).await.expect(201);
+    assert_eq!(rest.get("/api/v1/namespaces/default/pods/pending/log").await.code, 204);
 
     let (websocket, old) = (offering(&rest, V4), offering(&rest, "v9.channel.k8s.io"));
     let node_agent = offering(&Rest::as_identity(&bed, &Identity::Agent("w1".into())), V4);
     for (client, path, code, message) in [
         (&rest, "x/log", 404, "pods \"px\" not found"),
         (&rest, "/log?container=x", 400, "choose one of: [c]"),
-        (&rest, "/log?tailLines=-1", 400, "tailLines must be at least 0"),
+        (&rest, "/log?tailLines=-1", 422, "must be at least 0"),
+        (&rest, "/log?sinceSeconds=1&sinceTime=2026-01-01T00:00:00Z", 422, "at most one"),
         (&rest, "/log?sinceTime=yesterday", 400, "RFC 3339"),
         (&rest, "/exec?command=a&stdout=1", 400, "Upgrade request required"),
         (&old, "/exec?command=a&stdout=1", 400, "must be v5.channel.k8s.io or v4.channel.k8s.io"),

@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::sys::signal::{SigHandler, SigSet, Signal};
+use nix::sys::signal::SigSet;
 use rustix::process::{Pid, PidfdFlags};
 
 use crate::SandboxError;
@@ -84,12 +84,16 @@ fn fork(keep: &[RawFd], child: impl FnOnce() -> i32) -> Result<i32, SandboxError
 /// # Errors
 /// What the kernel says.
 pub fn reset_signals() -> io::Result<()> {
-    for signal in Signal::iterator() {
-        if matches!(signal, Signal::SIGKILL | Signal::SIGSTOP) {
-            continue;
+    const LAST_SIGNAL: libc::c_int = 64;
+    // The kernel's `struct sigaction`, in which zero means the default action. The C library would refuse the two
+    // signals that it reserves, although its `posix_spawn` leaves them ignored.
+    let default = [0_u64; 4];
+    for signal in (1..=LAST_SIGNAL).filter(|signal| ![libc::SIGKILL, libc::SIGSTOP].contains(signal)) {
+        let no_old = std::ptr::null_mut::<u64>();
+        // SAFETY: `default` is as large as the kernel's struct, and names no handler that could run at a bad moment.
+        if unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), no_old, size_of::<u64>()) } < 0 {
+            return Err(io::Error::last_os_error());
         }
-        // SAFETY: SIG_DFL is no handler function, so none can run at a bad moment.
-        unsafe { nix::sys::signal::signal(signal, SigHandler::SigDfl) }?;
     }
     SigSet::empty().thread_set_mask()?;
     Ok(())

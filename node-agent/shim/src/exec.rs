@@ -233,8 +233,8 @@ impl ExecJob {
     fn environment(&self, spec: &Spec) -> Vec<String> {
         let base = crate::home::environment(spec);
         let mut env = merge_environment(base, &self.request.env);
-        if self.request.tty && !env.iter().any(|e| e.starts_with("TERM=")) {
-            env.push("TERM=xterm".to_owned());
+        if self.request.tty && !self.request.env.iter().any(|e| e.starts_with("TERM=")) {
+            env = merge_environment(env, &["TERM=xterm".to_owned()]);
         }
         if !env.iter().any(|e| e.starts_with("HOME=")) {
             env.push("HOME=/".to_owned());

@@ -1,7 +1,7 @@
 //! Containers' output, written in CRI format with rotation.
 //!
-//! A line longer than 16 KiB is cut into parts tagged `P`, the last one `F`; a last line without
-//! newline is written when the stream ends. A full disk never blocks a container: what cannot
+//! As in containerd, a line ends with LF or CRLF, and one longer than 16 KiB is cut into parts tagged `P`, the last one
+//! `F`. A last line without a newline is written as `P` when the stream ends. A full disk never blocks a container: what cannot
 //! be written is counted and dropped.
 
 use std::fs::{self, File};
@@ -26,56 +26,52 @@ pub struct Stream {
     pub fd: OwnedFd,
     name: &'static str,
     pending: Vec<u8>,
-    partial: bool,
 }
 
 impl Stream {
     /// `name` is `stdout` or `stderr`.
     pub fn new(fd: OwnedFd, name: &'static str) -> Self {
-        Self { fd, name, pending: Vec::new(), partial: false }
+        Self { fd, name, pending: Vec::new() }
     }
 
     /// Adds what was read; writes to `out` the log lines that are complete.
     pub fn push(&mut self, bytes: &[u8], wall_nanos: u64, out: &mut Vec<u8>) {
-        let mut rest = bytes;
-        while let Some(end) = rest.iter().position(|b| *b == b'\n') {
-            let (line, tail) = rest.split_at(end);
-            self.take(line, wall_nanos, out);
-            self.line(wall_nanos, "F", out);
-            self.partial = false;
-            rest = &tail[1..];
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.pending.extend_from_slice(piece);
+            if self.pending.pop_if(|byte| *byte == b'\n').is_some() {
+                self.pending.pop_if(|byte| *byte == b'\r');
+                self.write_pending(wall_nanos, "F", out);
+            }
         }
-        self.take(rest, wall_nanos, out);
+        // A carriage return may turn out to be part of the line's end.
+        while self.pending.len() - usize::from(self.pending.ends_with(b"\r")) > MAX_PART {
+            self.write_record(MAX_PART, wall_nanos, "P", out);
+        }
         if self.pending.is_empty() {
             self.pending = Vec::new();
         }
     }
 
-    /// The stream has ended: a last line without newline is whole now.
+    /// The stream has ended: writes a last line that has no newline.
     pub fn end(&mut self, wall_nanos: u64, out: &mut Vec<u8>) {
-        if !self.pending.is_empty() || self.partial {
-            self.line(wall_nanos, "F", out);
-            self.partial = false;
+        if !self.pending.is_empty() {
+            self.write_pending(wall_nanos, "P", out);
         }
     }
 
-    fn take(&mut self, mut bytes: &[u8], wall_nanos: u64, out: &mut Vec<u8>) {
-        while self.pending.len() + bytes.len() > MAX_PART {
-            let (part, tail) = bytes.split_at(MAX_PART - self.pending.len());
-            self.pending.extend_from_slice(part);
-            self.line(wall_nanos, "P", out);
-            self.partial = true;
-            bytes = tail;
+    fn write_pending(&mut self, wall_nanos: u64, last_tag: &str, out: &mut Vec<u8>) {
+        while self.pending.len() > MAX_PART {
+            self.write_record(MAX_PART, wall_nanos, "P", out);
         }
-        self.pending.extend_from_slice(bytes);
+        self.write_record(self.pending.len(), wall_nanos, last_tag, out);
     }
 
-    fn line(&mut self, wall_nanos: u64, tag: &str, out: &mut Vec<u8>) {
+    fn write_record(&mut self, bytes: usize, wall_nanos: u64, tag: &str, out: &mut Vec<u8>) {
         clock::write_rfc3339(out, wall_nanos);
-        for part in [b" ".as_slice(), self.name.as_bytes(), b" ", tag.as_bytes(), b" ", &self.pending, b"\n"] {
+        for part in [b" ".as_slice(), self.name.as_bytes(), b" ", tag.as_bytes(), b" ", &self.pending[..bytes], b"\n"] {
             out.extend_from_slice(part);
         }
-        self.pending.clear();
+        self.pending.drain(..bytes);
     }
 }
 
@@ -189,14 +185,14 @@ mod tests {
         stream.end(0, &mut out);
         String::from_utf8(out)
             .unwrap()
-            .lines()
+            .split_terminator('\n')
             .map(|l| l.strip_prefix("1970-01-01T00:00:00.000000000Z stdout ").unwrap().to_owned())
             .collect()
     }
 
     #[test]
     fn lines_are_whole_however_they_arrive() {
-        assert_eq!(pushed(&[b"a\nb", b"c\n\n", b"end"]), ["F a", "F bc", "F ", "F end"]);
+        assert_eq!(pushed(&[b"a\nb", b"c\n\n", b"end"]), ["F a", "F bc", "F ", "P end"]);
         assert_eq!(pushed(&[]), Vec::<String>::new());
     }
 
@@ -206,6 +202,14 @@ mod tests {
         let lines = pushed(&[&long, b"\nshort\n"]);
         let shape: Vec<(char, usize)> = lines.iter().map(|l| (l.chars().next().unwrap(), l.len() - 2)).collect();
         assert_eq!(shape, [('P', MAX_PART), ('P', MAX_PART), ('F', 5), ('F', 5)]);
+    }
+
+    #[test]
+    fn one_carriage_return_belongs_to_the_end_of_a_line() {
+        assert_eq!(pushed(&[b"a\r\nb\rc\r", b"\r", b"\n\r\nd\r"]), ["F a", "F b\rc\r", "F ", "P d\r"]);
+        let full = "x".repeat(MAX_PART);
+        assert_eq!(pushed(&[full.as_bytes(), b"\r", b"\n"]), [format!("F {full}")]);
+        assert_eq!(pushed(&[full.as_bytes(), b"\r"]), [format!("P {full}"), "P \r".to_owned()]);
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! The files stay on the data directory's disk, which eviction watches. Shims, the agent and earlier releases reach them
 //! through the last link. They are mounted, because a collector's container could not follow a link out of `/var/log`.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
@@ -105,16 +106,20 @@ impl<'a> PodLogs<'a> {
         Path::new("../../logs").join(PODS).join(self.name())
     }
 
-    fn link_run(&self, container: &str, run: u32) -> io::Result<()> {
-        // Collectors expect a container ID of 64 hexadecimal digits.
-        let id = hex(&Sha256::digest(format!("{}/{container}/{run}", self.uid)));
+    /// What a run's link in `containers` points to.
+    fn run_target(&self, container: &str, run: u32) -> PathBuf {
+        Path::new("..").join(PODS).join(self.name()).join(container).join(format!("{run}.log"))
+    }
+
+    fn link_run(&self, container: &str, run: u32, id: &str) -> io::Result<()> {
         let name = file_name("", self.pod, &format!("_{}_{container}-{id}.log", self.namespace));
-        let target = Path::new("..").join(PODS).join(self.name()).join(container).join(format!("{run}.log"));
-        ignoring(ErrorKind::AlreadyExists, symlink(target, self.root.0.join(CONTAINERS).join(name)))
+        let link = self.root.0.join(CONTAINERS).join(name);
+        ignoring(ErrorKind::AlreadyExists, symlink(self.run_target(container, run), link))
     }
 
     /// Moves the directory that an earlier release has made. Its shim may be writing, so the path works at every moment.
-    fn adopt(&self, dir: &PodDir) -> io::Result<()> {
+    /// `linked` has the targets of the existing links.
+    fn adopt(&self, dir: &PodDir, linked: &HashSet<PathBuf>) -> io::Result<()> {
         if dir.logs().symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
             // An interrupted attempt leaves a link there.
             let cleared = fs::remove_file(self.path()).or_else(|_| trellis_sandbox::remove_tree(&self.path()));
@@ -125,7 +130,12 @@ impl<'a> PodLogs<'a> {
         for container in entries(&self.path()) {
             let names = entries(&container.path()).map(|file| file.file_name());
             for run in names.filter_map(|name| name.to_str()?.strip_suffix(".log")?.parse().ok()) {
-                self.link_run(&container.file_name().to_string_lossy(), run)?;
+                let container = container.file_name().to_string_lossy().into_owned();
+                if !linked.contains(&self.run_target(&container, run)) {
+                    // The run's own ID is in an older format, and collectors expect 64 hexadecimal digits.
+                    let id = hex(&Sha256::digest(format!("{}/{container}/{run}", self.uid)));
+                    self.link_run(&container, run, &id)?;
+                }
             }
         }
         Ok(())
@@ -133,17 +143,17 @@ impl<'a> PodLogs<'a> {
 }
 
 /// Prepares the log of a container's next run, after the logs of its oldest runs have been pruned.
-pub(crate) fn prepare(dir: &PodDir, pod: &Pod, container: &str, run: u32) -> io::Result<()> {
+pub(crate) fn prepare(dir: &PodDir, pod: &Pod, container: &str, run: u32, id: &str) -> io::Result<()> {
     let logs = PodLogs::new(dir, pod);
     fs::create_dir_all(logs.path())?;
     ignoring(ErrorKind::AlreadyExists, symlink(logs.link_target(), dir.logs()))?;
-    if run > 0 {
-        // Other containers of the Pod may be starting, and have a link but no file yet.
-        let is_own =
-            |link: &Path| fs::read_link(link).is_ok_and(|t| t.parent().is_some_and(|p| p.ends_with(container)));
-        logs.root.remove_links(&logs.path(), |link| is_own(link) && !link.exists())?;
-    }
-    logs.link_run(container, run)
+    // An earlier try of this run had another ID. Other containers may be starting, and have a link but no file yet.
+    let own = logs.run_target(container, run);
+    let is_stale = |link: &Path| {
+        fs::read_link(link).is_ok_and(|target| target == own || (target.parent() == own.parent() && !link.exists()))
+    };
+    logs.root.remove_links(&logs.path(), is_stale)?;
+    logs.link_run(container, run, id)
 }
 
 /// Removes all logs of a Pod.
@@ -166,10 +176,11 @@ pub(crate) fn recover(data_dir: &Path) -> io::Result<()> {
             root.remove(name.as_ref())?;
         }
     }
+    let linked = entries(&root.0.join(CONTAINERS)).filter_map(|link| fs::read_link(link.path()).ok()).collect();
     for uid in &uids {
         let dir = PodDir::new(data_dir, uid);
         if let persist::Kept::Whole(pod) = persist::read_kept::<Pod>(&dir.object())
-            && let Err(error) = PodLogs::new(&dir, &pod).adopt(&dir)
+            && let Err(error) = PodLogs::new(&dir, &pod).adopt(&dir, &linked)
         {
             tracing::warn!(uid, %error, "cannot make a Pod's logs available to log collectors");
         }
@@ -229,6 +240,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::pod::steps::container::new_id;
 
     fn pod(data: &Path, name: &str, uid: &str) -> (PodDir, Pod) {
         let metadata = json!({"name": name, "namespace": "shop", "uid": uid});
@@ -262,11 +274,11 @@ mod tests {
         recover(data.path()).unwrap();
         let ((dir, web), (other_dir, other)) =
             (pod(data.path(), "web", "u1"), pod(data.path(), &"x".repeat(253), "u2"));
-        prepare(&other_dir, &other, "app", 0).unwrap();
+        prepare(&other_dir, &other, "app", 0, &new_id()).unwrap();
         write(&other_dir, "app", 0, "other");
         for run in 0..3 {
             dir.prune_logs("app", run).unwrap();
-            prepare(&dir, &web, "app", run).unwrap();
+            prepare(&dir, &web, "app", run, &new_id()).unwrap();
             write(&dir, "app", run, &run.to_string());
         }
         assert_eq!(fs::read_to_string(data.path().join("logs/pods/shop_web_u1/app/2.log")).unwrap(), "2");
@@ -279,6 +291,19 @@ mod tests {
         fs::remove_dir_all(other_dir.path()).unwrap();
         recover(data.path()).unwrap();
         assert_eq!((entries(&data.path().join("logs/pods")).count(), links(data.path())), (0, vec![]));
+    }
+
+    #[test]
+    fn a_run_has_one_link_which_names_its_container_id() {
+        let data = tempfile::tempdir().unwrap();
+        recover(data.path()).unwrap();
+        let ((dir, web), id) = (pod(data.path(), "web", "u1"), new_id());
+        prepare(&dir, &web, "app", 0, &new_id()).unwrap();
+        prepare(&dir, &web, "app", 0, &id).unwrap();
+        write(&dir, "app", 0, "text");
+        recover(data.path()).unwrap();
+        let names: Vec<_> = entries(&data.path().join("logs/containers")).map(|link| link.file_name()).collect();
+        assert_eq!(names, [format!("web_shop_app-{id}.log").as_str()]);
     }
 
     #[test]

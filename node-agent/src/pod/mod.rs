@@ -20,6 +20,7 @@ mod reserve;
 pub(crate) mod shutdown;
 pub mod status;
 pub mod steps;
+mod termination_message;
 pub(crate) mod terminations;
 pub(crate) mod transfers;
 pub mod worker;

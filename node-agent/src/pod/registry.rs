@@ -24,6 +24,8 @@ pub struct ContainerView {
     pub between_runs: bool,
     /// Where it is, for messages.
     pub state: String,
+    /// The reason in its status, if it waits for anything but its own start.
+    pub waiting_reason: Option<String>,
     /// How often it was started: its logs are 0 … attempts-1.
     pub attempts: u32,
     /// One of spec.containers.

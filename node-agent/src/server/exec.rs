@@ -21,12 +21,12 @@ use trellis_shim_protocol::{Exec, Exit};
 const CHUNK_BYTES: usize = 32 * 1024;
 /// How long the client has to say what it wants.
 const START_WITHIN: Duration = Duration::from_secs(10);
-/// After a process' end its output is over when nothing has come for so long …
-const DRAIN: Duration = Duration::from_millis(300);
-/// … or was waited for so long in all, or this much has come: its children may hold the pipes open
-/// and write for ever. What the process itself has written lies in the pipe at its end: it takes no
+/// After a process has exited, its children may hold its output open and write for ever. The output then ends after
+/// this much waiting in total, or after `DRAIN_BYTES`. What the process itself wrote is in the pipe: it takes no
 /// waiting, and a pipe holds no more.
 const DRAIN_WAIT: Duration = Duration::from_secs(3);
+/// The output of a terminal also ends after this much silence, because a user is waiting.
+const TERMINAL_DRAIN_IDLE: Duration = Duration::from_millis(300);
 const DRAIN_BYTES: usize = 1 << 20;
 
 type Tx = Sender<Result<ExecOutput, Status>>;
@@ -115,13 +115,14 @@ async fn finish<E: std::fmt::Display>(mut guard: Guard, exit: Result<Exit, E>, t
 /// process' end, not the time that a slow caller takes to receive them.
 struct Drain {
     ended: watch::Receiver<bool>,
+    idle: Duration,
     wait: Duration,
     bytes: usize,
 }
 
 impl Drain {
     fn new(ended: &watch::Sender<bool>) -> Self {
-        Self { ended: ended.subscribe(), wait: DRAIN_WAIT, bytes: DRAIN_BYTES }
+        Self { ended: ended.subscribe(), idle: DRAIN_WAIT, wait: DRAIN_WAIT, bytes: DRAIN_BYTES }
     }
 
     /// What `read` gives; `None` at the end of the output.
@@ -130,7 +131,7 @@ impl Drain {
         if late && self.bytes == 0 {
             return None;
         }
-        let patience = DRAIN.min(self.wait);
+        let patience = self.idle.min(self.wait);
         let idle = async {
             // Err: whoever waits for the process is gone, and so is the caller.
             drop(self.ended.wait_for(|ended| *ended).await);
@@ -234,6 +235,7 @@ async fn terminal(shim: Shim, exec: Exec, mut input: Streaming<ExecInput>, tx: T
     let master = Arc::new(watched(nonblocking(master)?).map_err(refused)?);
     let (ended, _) = watch::channel(false);
     let (reader, out, mut drain) = (Arc::clone(&master), tx.clone(), Drain::new(&ended));
+    drain.idle = TERMINAL_DRAIN_IDLE;
     let read = tokio::spawn(async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         // EIO is a terminal's end of file.
@@ -312,7 +314,7 @@ mod tests {
         to.write_all(b"x").unwrap();
         std::thread::spawn(move || {
             while to.write_all(b"x").is_ok() {
-                std::thread::sleep(DRAIN / 4);
+                std::thread::sleep(TERMINAL_DRAIN_IDLE / 4);
             }
         });
     }
@@ -341,8 +343,18 @@ mod tests {
         let (from, mut to) = std::io::pipe().unwrap();
         to.write_all(&[b'x'; 60_000]).unwrap();
         // Held open: somebody else has it, too, and writes nothing.
-        assert_eq!(all(from, DRAIN * 2).await, 60_000);
+        assert_eq!(all(from, TERMINAL_DRAIN_IDLE * 2).await, 60_000);
         drop(to);
+    }
+
+    #[tokio::test]
+    async fn a_child_may_write_after_a_pause() {
+        let (from, mut to) = std::io::pipe().unwrap();
+        let late = async move {
+            tokio::time::sleep(TERMINAL_DRAIN_IDLE * 2).await;
+            to.write_all(b"late").unwrap();
+        };
+        assert_eq!(tokio::join!(all(from, Duration::ZERO), late).0, 4);
     }
 
     #[tokio::test]

@@ -1,5 +1,5 @@
-//! Reading and following a container's log. Following waits on inotify, not on a timer; it goes
-//! on over rotation, and into the next run of the container, and ends when the Pod does.
+//! Reading and following a container's log. Following waits on inotify, not on a timer; it continues
+//! across rotation, and ends when the container exits.
 use super::log_file::{self, files, format, parse};
 use crate::context::Context;
 use crate::pod::{
@@ -66,10 +66,11 @@ impl Task {
         let name = &c.name;
         let dir = PodDir::new(&ctx.data_dir, view.uid());
         let c = &readable(c, |attempt| dir.log(name, attempt).exists());
-        if c.attempts == 0 {
+        if c.attempts == 0 && !request.previous {
             return Err(Status::failed_precondition(format!(
-                "container {name:?} in pod {:?} is waiting to start: `trellis describe pod` says why",
-                request.pod
+                "container {name:?} in pod {:?} is waiting to start: {}",
+                request.pod,
+                waiting_for(c)
             )));
         }
         let attempt = run(c, request.previous).ok_or_else(|| {
@@ -93,35 +94,14 @@ impl Task {
     }
 
     /// Sends everything, then what comes.
-    pub async fn run(mut self, tx: Tx) {
-        let done = async {
-            loop {
-                self.one_run(&tx).await?;
-                // Only the run that was asked for, unless it is followed into the next one.
-                if !self.follow || !self.next_run().await {
-                    return Ok(());
-                }
-                self.tail = None;
-            }
-        };
+    pub async fn run(self, tx: Tx) {
         let result = tokio::select! {
-            result = done => result,
+            result = self.send(&tx) => result,
             () = tx.closed() => return,
         };
         if let Err(Ended::Failed(error)) = result {
             drop(tx.send(Err(Status::internal(format!("reading the log: {error}")))).await);
         }
-    }
-
-    /// Waits for the container's next start; false when there will be none.
-    async fn next_run(&mut self) -> bool {
-        // A reader of `logs -f` of a container that ended for good is done, as with kubectl.
-        let attempts = self.view().map_or(0, |c| c.attempts);
-        if attempts > self.attempt + 1 {
-            self.attempt = attempts - 1;
-            return true;
-        }
-        false
     }
 
     fn view(&self) -> Option<ContainerView> {
@@ -134,7 +114,7 @@ impl Task {
         self.view().is_some_and(|c| (c.running || c.starting) && c.attempts == self.attempt + 1)
     }
 
-    async fn one_run(&mut self, tx: &Tx) -> Result<(), Ended> {
+    async fn send(&self, tx: &Tx) -> Result<(), Ended> {
         let path = self.dir.log(&self.container, self.attempt);
         // Before the first read: nothing written in between is missed.
         let mut watch = self.follow.then(|| Watch::new(path.parent().unwrap_or(Path::new("/"))));
@@ -153,6 +133,15 @@ impl Task {
             let Some(watch) = watch.as_mut().filter(|_| live) else { return Ok(()) };
             drop(tokio::time::timeout(LOOK_EVERY, watch.changed()).await);
         }
+    }
+}
+
+/// The kubelet's words: clients decide by them whether to retry.
+fn waiting_for(c: &ContainerView) -> &str {
+    match c.waiting_reason.as_deref() {
+        Some("ErrImagePull") => "image can't be pulled",
+        Some("ImagePullBackOff") => "trying and failing to pull image",
+        reason => reason.unwrap_or("ContainerCreating"),
     }
 }
 
@@ -416,6 +405,7 @@ mod tests {
             starting: state.starts_with("starting"),
             between_runs: state == "waiting",
             state: String::new(),
+            waiting_reason: None,
             attempts,
             main: true,
         }

@@ -8,7 +8,7 @@ mod forward;
 mod images;
 mod inspections;
 mod kubelet;
-mod log_file;
+pub(crate) mod log_file;
 mod logs;
 mod metrics;
 mod probes;

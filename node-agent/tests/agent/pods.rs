@@ -110,7 +110,8 @@ async fn a_pod_runs_talks_and_goes_without_a_trace() {
     let status = &pod["status"];
     assert_eq!(status["podIP"], "10.244.1.7");
     assert_eq!(status["containerStatuses"][0]["restartCount"], 0);
-    assert!(status["containerStatuses"][0]["containerID"].as_str().unwrap().starts_with("trellis://a.0."));
+    let id = status["containerStatuses"][0]["containerID"].as_str().unwrap().strip_prefix("trellis://").unwrap();
+    assert!(node.data().join(format!("logs/containers/talks_default_a-{id}.log")).exists(), "{id}");
     assert!(status["conditions"].as_array().unwrap().iter().any(|c| c["type"] == "PodScheduled"));
     let deadline = Instant::now() + Duration::from_secs(10);
     let text = loop {
@@ -316,6 +317,11 @@ async fn crashes_probes_and_memory_are_told_in_kubernetes_words() {
     node.api
         .until("none", "in ErrImageNeverPull", |p| first(p)["state"]["waiting"]["reason"] == "ErrImageNeverPull")
         .await;
+    for (previous, message) in [(false, "is waiting to start: ErrImageNeverPull"), (true, "not found")] {
+        let request = LogsRequest { namespace: "default".into(), pod: "none".into(), previous, ..Default::default() };
+        let refusal = PodsClient::new(node.channel().await).logs(request).await.unwrap_err();
+        assert!(refusal.message().ends_with(message), "{refusal}");
+    }
     let pod = node.api.until("bad", "failed", |p| p["status"]["phase"] == "Failed").await;
     eprintln!("{:#}", first(&pod)["state"]);
     for (name, uid) in [("loop", loop_uid), ("sick", sick_uid), ("fat", fat_uid), ("none", none_uid), ("bad", bad_uid)]

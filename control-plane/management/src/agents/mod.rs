@@ -93,20 +93,39 @@ impl Agents {
         Ok(PodAgent { channel: self.channel(&node)?, node, pod })
     }
 
-    async fn locate(&self, namespace: &str, name: &str) -> Result<(String, Pod), ApiError> {
+    /// Like [`Agents::of_pod`], but `None` for a Pod that is not scheduled.
+    ///
+    /// # Errors
+    /// The others of [`Agents::of_pod`].
+    pub async fn of_pod_if_scheduled(
+        &self,
+        namespace: &str,
+        name: &str,
+        dial: Dial,
+    ) -> Result<Option<PodAgent>, ApiError> {
+        let pod = self.pod(namespace, name).await?;
+        let Some(node) = node_of(&pod) else { return Ok(None) };
+        Ok(Some(PodAgent { channel: self.dial(&node, self.address(&node)?, dial)?, node, pod }))
+    }
+
+    async fn pod(&self, namespace: &str, name: &str) -> Result<Pod, ApiError> {
         self.ops.backend().read_barrier().await?;
         let object = self.read(&Target::new(Resource::Pod, namespace, name))?;
         let AnyObject::Pod(pod) = object else {
             return Err(ApiError::not_found(Resource::Pod, name));
         };
-        let node = pod.spec.as_ref().and_then(|s| s.node_name.clone()).unwrap_or_default();
-        if node.is_empty() {
+        Ok(*pod)
+    }
+
+    async fn locate(&self, namespace: &str, name: &str) -> Result<(String, Pod), ApiError> {
+        let pod = self.pod(namespace, name).await?;
+        let Some(node) = node_of(&pod) else {
             return Err(ApiError::BadRequest(format!(
                 "pod {name} does not have a host assigned: it is not scheduled yet (see `trellis \
                  describe pod {name} -n {namespace}`)"
             )));
-        }
-        Ok((node, *pod))
+        };
+        Ok((node, pod))
     }
 
     /// The agent of a node, on a connection that is shared: for short questions.
@@ -185,24 +204,20 @@ pub fn container(pod: &Pod, asked: &str) -> Result<String, ApiError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let spec = pod.spec.as_ref();
     let regular: Vec<&str> = spec.iter().flat_map(|s| &s.containers).map(|c| c.name.as_str()).collect();
-    let init = spec.iter().flat_map(|s| s.init_containers.iter().flatten());
-    let known = |asked: &str| {
-        regular.contains(&asked)
-            || init.clone().any(|c| c.name == asked)
-            || spec.is_some_and(|s| trellis_model::ephemeral::find(s, asked).is_some())
+    let init = spec.iter().flat_map(|s| s.init_containers.iter().flatten()).map(|c| c.name.as_str());
+    let ephemeral = spec.iter().flat_map(|s| s.ephemeral_containers.iter().flatten()).map(|c| c.name.as_str());
+    let all: Vec<&str> = init.chain(regular.iter().copied()).chain(ephemeral).collect();
+    let problem = match (asked, regular.as_slice()) {
+        ("", [only]) => return Ok((*only).to_owned()),
+        ("", _) => format!("a container name must be specified for pod {name}"),
+        _ if all.contains(&asked) => return Ok(asked.to_owned()),
+        _ => format!("container {asked} is not valid for pod {name}"),
     };
-    match (asked, regular.as_slice()) {
-        ("", [only]) => Ok((*only).to_owned()),
-        ("", many) => Err(ApiError::BadRequest(format!(
-            "a container name must be specified for pod {name}, choose one of: [{}]",
-            many.join(" ")
-        ))),
-        (asked, _) if known(asked) => Ok(asked.to_owned()),
-        (asked, many) => Err(ApiError::BadRequest(format!(
-            "container {asked} is not valid for pod {name}, choose one of: [{}]",
-            many.join(" ")
-        ))),
-    }
+    Err(ApiError::BadRequest(format!("{problem}, choose one of: [{}]", all.join(" "))))
+}
+
+fn node_of(pod: &Pod) -> Option<String> {
+    pod.spec.as_ref()?.node_name.clone().filter(|node| !node.is_empty())
 }
 
 #[cfg(test)]

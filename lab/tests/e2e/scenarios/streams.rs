@@ -129,7 +129,7 @@ pub fn through_any_member(cluster: &mut Cluster) -> Outcome {
 
 const COUNTER: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"counter","labels":{"app":"counter"}},
 "spec":{"terminationGracePeriodSeconds":0,"containers":[{"name":"c","image":"trellis.local/demo/web:1",
-"command":["sh","-c","i=0; while [ $i -lt 20 ]; do i=$((i+1)); echo line $i; done; until test -e /tmp/end; do sleep 1; done; exit 3"]}]}}"#;
+"command":["sh","-c","i=0; while [ $i -lt 20 ]; do i=$((i+1)); echo line $i; done; until test -e /tmp/end; do sleep 1; done; echo -n end; exit 3"]}]}}"#;
 
 pub fn logs_options(cluster: &mut Cluster) -> Outcome {
     cluster.import_web_image();
@@ -158,7 +158,9 @@ pub fn logs_options(cluster: &mut Cluster) -> Outcome {
     };
     wait::until("a restart with exit code 3", LIMIT, restarted).unwrap();
     let previous = cluster.trellis(&["logs", "counter", "--previous"]).ok();
-    assert_eq!(previous.lines().count(), 20, "{previous}");
+    assert!(previous.lines().count() == 21 && previous.ends_with("line 20\nend"), "{previous}");
+    wait::until_true("following ends with the container", LIMIT, || following.0.try_wait().unwrap().is_some()).unwrap();
+    assert_eq!(lines.iter().last().unwrap(), "end");
     fs::remove_file(cluster.folder().join("counter.json")).unwrap();
     Outcome::Passed
 }

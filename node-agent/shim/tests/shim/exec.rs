@@ -48,6 +48,21 @@ fn a_missing_program_gives_127_and_an_unfit_one_126() {
 }
 
 #[test]
+fn an_exec_ignores_no_signal_and_its_terminal_is_an_xterm() {
+    let Some(pod) = pod("an_exec_ignores_no_signal_and_its_terminal_is_an_xterm") else { return };
+    let mut container = pod.request("a", "sleep 1000");
+    container.spec["process"]["env"].as_array_mut().unwrap().push("TERM=vt100".into());
+    pod.run_request(container);
+    for (argv, line) in [(&["env"][..], "TERM=xterm"), (&["cat", "/proc/self/status"], "SigIgn:\t0000000000000000")] {
+        let argv = argv.iter().map(|word| (*word).to_owned()).collect();
+        let (_, master) = pod.client().exec_tty(Exec { id: "a".to_owned(), argv, ..Exec::default() }).unwrap();
+        let mut text = String::new();
+        let _ = fs::File::from(master).read_to_string(&mut text); // ends with EIO
+        assert!(text.lines().any(|found| found == line) && !text.contains("vt100"), "{text}");
+    }
+}
+
+#[test]
 fn a_missing_working_directory_is_made_inside() {
     let Some(pod) = pod("a_missing_working_directory_is_made_inside") else { return };
     std::os::unix::fs::symlink("/tmp", pod.data.path().join("layer/link")).unwrap();

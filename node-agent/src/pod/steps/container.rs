@@ -1,6 +1,6 @@
-//! Containers: image, start, stop signal and termination message.
+//! Containers: image, start and stop signal.
 use super::{
-    super::{event::Event, mailbox::Message, persist::PodDir},
+    super::{event::Event, mailbox::Message},
     Step, volumes,
 };
 use crate::{
@@ -12,34 +12,19 @@ use crate::{
     },
     volume::{mounts, propagation},
 };
-use k8s_openapi::api::core::v1::{Container, Pod, Secret};
+use k8s_openapi::api::core::v1::{Container, Secret};
 use oci_spec::runtime::Mount;
-use std::{
-    collections::BTreeSet,
-    fs,
-    io::{Read, Seek, SeekFrom},
-    os::unix::fs::PermissionsExt,
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
 use trellis_image::{Auth, Image, ImageError};
 use trellis_model::capabilities::has_best_effort_propagation;
-use trellis_shim_protocol::{ContainerState, CreateContainer, LogConfig, Rootfs, defaults, pid_target};
+use trellis_shim_protocol::{CreateContainer, LogConfig, Rootfs, defaults, pid_target};
 
-/// Kubernetes' bounds on a termination message: from its file, and from the log.
-const MESSAGE_MAX_BYTES: u64 = 4096;
-const LOG_TAIL_MAX_BYTES: usize = 2048;
-const LOG_TAIL_MAX_LINES: usize = 80;
-/// The end of a log that is looked at for it.
-const LOG_TAIL_READ_BYTES: u64 = 16 * 1024;
 const TERMINATION_LOG: &str = "/dev/termination-log";
 const SIGTERM: i32 = 15;
 
-/// A name that no other run in this Pod has ever had.
-pub fn new_id(container: &str, attempt: u32) -> String {
-    let short: String = container.chars().take(36).collect();
-    let unique = uuid::Uuid::new_v4().simple().to_string();
-    format!("{short}.{attempt}.{}", &unique[..8])
+/// A new container ID. Log collectors and monitoring agents expect 64 hexadecimal digits.
+pub fn new_id() -> String {
+    format!("{}{}", uuid::Uuid::new_v4().simple(), uuid::Uuid::new_v4().simple())
 }
 
 /// Sees that the image is here.
@@ -207,7 +192,7 @@ fn build(
     if let Err(error) = step.dir.prune_logs(&c.name, attempt) {
         tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot remove logs of earlier runs");
     }
-    if let Err(error) = crate::pod::log_layout::prepare(&step.dir, &step.pod, &c.name, attempt) {
+    if let Err(error) = crate::pod::log_layout::prepare(&step.dir, &step.pod, &c.name, attempt, id) {
         tracing::warn!(pod = step.uid(), container = c.name, %error, "cannot make a log available to log collectors");
     }
     let own = step.dir.containers().join(id);
@@ -324,62 +309,6 @@ fn parse_signal(text: &str) -> Option<i32> {
     format!("SIG{name}").parse::<nix::sys::signal::Signal>().ok().map(|s| s as i32)
 }
 
-/// The last words of a run that is described by a shim's state.
-pub fn message_of(pod: &Pod, dir: &PodDir, state: &ContainerState, code: i32) -> String {
-    match shim::labels(state) {
-        Some((name, attempt)) => termination_message(pod, dir, &name, &state.id, attempt, code),
-        None => read_message(&dir.containers().join(&state.id).join("termination-log")),
-    }
-}
-
-/// The last words of a run: its file, or the end of its log where the spec says so.
-pub fn termination_message(pod: &Pod, dir: &PodDir, container: &str, id: &str, attempt: u32, code: i32) -> String {
-    let file = read_message(&dir.containers().join(id).join("termination-log"));
-    let spec = pod.spec.as_ref().and_then(|s| trellis_model::ephemeral::any_container(s, container));
-    let policy = spec.as_ref().and_then(|c| c.termination_message_policy.as_deref());
-    if file.is_empty() && code != 0 && policy == Some("FallbackToLogsOnError") {
-        return log_tail(&dir.log(container, attempt));
-    }
-    file
-}
-
-/// The end of the file: where a program logs into it, why it ended stands last.
-fn read_message(path: &Path) -> String {
-    // The agent's own file: the container can write into it, not replace it.
-    String::from_utf8_lossy(&end_of(path, MESSAGE_MAX_BYTES)).into_owned()
-}
-
-/// So many bytes at the end of a file; nothing of one that cannot be read.
-fn end_of(path: &Path, bytes: u64) -> Vec<u8> {
-    let mut out = Vec::new();
-    let read = fs::File::open(path).and_then(|mut file| {
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(bytes)))?;
-        file.take(bytes).read_to_end(&mut out)
-    });
-    read.map(|_| out).unwrap_or_default()
-}
-
-fn log_tail(path: &Path) -> String {
-    let bytes = end_of(path, LOG_TAIL_READ_BYTES);
-    let text = String::from_utf8_lossy(&bytes);
-    let records: Vec<&str> = text.split_terminator('\n').collect();
-    let mut tail = String::new();
-    for record in &records[records.len().saturating_sub(LOG_TAIL_MAX_LINES)..] {
-        let mut fields = record.splitn(4, ' ').skip(2);
-        let (Some(tag), Some(line)) = (fields.next(), fields.next()) else { continue };
-        tail.push_str(line);
-        if tag != "P" {
-            tail.push('\n');
-        }
-    }
-    let mut start = tail.len().saturating_sub(LOG_TAIL_MAX_BYTES);
-    while !tail.is_char_boundary(start) {
-        start += 1;
-    }
-    tail[start..].to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -393,41 +322,5 @@ mod tests {
         assert_eq!(parse_signal("SIGRTMAX-2"), Some(62));
         assert_eq!(parse_signal("nonsense"), None);
         assert_eq!(parse_signal("99"), None);
-    }
-
-    #[test]
-    fn ids_fit_the_protocol_and_differ() {
-        let id = new_id(&"x".repeat(63), u32::MAX);
-        assert!(id.len() <= 64, "{id}");
-        assert_ne!(id, new_id(&"x".repeat(63), u32::MAX));
-    }
-
-    #[test]
-    fn last_words_follow_the_policy_also_of_a_run_that_ended_unwatched() {
-        let data = tempfile::tempdir().unwrap();
-        let dir = PodDir::new(data.path(), "u");
-        fs::create_dir_all(dir.logs().join("a")).unwrap();
-        fs::write(dir.log("a", 0), "2026-01-01T00:00:00Z stderr F it broke\n").unwrap();
-        let moment = serde_json::json!({"wall_nanos": 0, "boot_nanos": 0});
-        let state: ContainerState = serde_json::from_value(serde_json::json!({"id": "a.0.x", "phase": "exited",
-            "labels": shim::make_labels("a", 0, SIGTERM), "pid": 1, "created_at": moment, "log": {"path": null},
-            "cgroup_path": "", "rootfs": ""}))
-        .unwrap();
-        for (policy, want) in [(None, ""), (Some("File"), ""), (Some("FallbackToLogsOnError"), "it broke\n")] {
-            let c = serde_json::json!({"name": "a", "terminationMessagePolicy": policy});
-            let pod: Pod = serde_json::from_value(serde_json::json!({"spec": {"containers": [c]}})).unwrap();
-            assert_eq!(message_of(&pod, &dir, &state, 1), want, "{policy:?}");
-            assert_eq!(message_of(&pod, &dir, &state, 0), "", "{policy:?}, of one that ended well");
-        }
-    }
-
-    #[test]
-    fn the_end_of_a_log_is_given_without_its_prefixes() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("0.log");
-        fs::write(&path, "2026-01-01T00:00:00Z stdout F hello world\n2026-01-01T00:00:01Z stderr F it broke\n")
-            .unwrap();
-        assert_eq!(log_tail(&path), "hello world\nit broke\n");
-        assert_eq!(log_tail(&dir.path().join("none")), "");
     }
 }

@@ -266,7 +266,7 @@ pub async fn report(inquiry: Inquiry<'_>, ids: &mut HashMap<String, (String, u32
         }
         held.insert(c.id.as_str());
         let message = match &c.exit {
-            Some(exit) => super::container::message_of(pod, dir, c, exit.code),
+            Some(exit) => crate::pod::termination_message::of_state(pod, dir, c, exit.code),
             None => String::new(),
         };
         if let Some(found) = shim_container(c, message) {
@@ -302,7 +302,7 @@ async fn last_words(shim: &Shim, pod: &Pod, dir: &PodDir) -> Option<ShimReport> 
     // The machine was shut down since.
     let path = if own.exists() { own } else { dir.shim_state() };
     let containers = left(path).await.into_iter().filter(|c| c.exit.is_some()).filter_map(|c| {
-        let message = super::container::message_of(pod, dir, &c, c.exit.as_ref().map_or(0, |e| e.code));
+        let message = crate::pod::termination_message::of_state(pod, dir, &c, c.exit.as_ref().map_or(0, |e| e.code));
         shim_container(&c, message)
     });
     let containers: Vec<_> = containers.collect();

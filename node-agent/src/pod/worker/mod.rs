@@ -259,7 +259,7 @@ impl Worker {
 
     fn on_exit(&mut self, id: &str, exit: &trellis_shim_protocol::Exit) {
         let Some((container, attempt)) = self.ids.get(id).cloned() else { return };
-        let message = steps::container::termination_message(&self.pod, &self.dir, &container, id, attempt, exit.code);
+        let message = super::termination_message::of_run(&self.pod, &self.dir, &container, id, attempt, exit.code);
         let started = self.machine.running().find(|(c, _)| c.id == id).and_then(|(c, _)| match c.state {
             State::Running { since } => Some(since),
             _ => None,
@@ -362,6 +362,10 @@ impl Worker {
             starting: c.state == State::Starting,
             between_runs: matches!(c.state, State::Waiting { .. }),
             state: c.describe(self.machine.is_settled()),
+            waiting_reason: match &c.state {
+                State::Waiting { reason, .. } => Some(reason.to_string()),
+                _ => c.config_error.as_ref().map(|_| "CreateContainerConfigError".to_owned()),
+            },
             attempts: c.restart_count()
                 + u32::from(c.alive() || c.last.is_some() || matches!(c.state, State::Ended(_))),
             main: c.plan.role == super::plan::Role::Main,

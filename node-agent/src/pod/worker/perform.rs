@@ -211,7 +211,7 @@ impl Worker {
             Ok(target) => target,
             Err(message) => return self.later(Event::ConfigFailed { container, attempt, message }),
         };
-        let id = steps::container::new_id(&container, attempt);
+        let id = steps::container::new_id();
         // Where the configuration was not there yet, the attempt's number comes again: signals and
         // probes are for this run, not for those that never reached the runtime.
         self.ids.retain(|_, (c, a)| *c != container || *a != attempt);

@@ -1,13 +1,15 @@
 //! `pods/log`.
 
 use axum::body::Body;
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use http::HeaderValue;
 use http::header::{CONTENT_TYPE, UPGRADE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, StatusCode};
 use jiff::Timestamp;
 use tonic::{Status, Streaming};
 use trellis_management::agents::{AgentError, container};
+use trellis_model::field::{FieldError, Path};
 use trellis_proto::api::pods_client::PodsClient;
 use trellis_proto::api::{LogChunk, LogsRequest};
 use trellis_proto::client;
@@ -38,7 +40,10 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route) ->
     let since =
         query.get("sinceTime").filter(|time| !time.is_empty()).map(|time| Since::new(time, &mut call)).transpose()?;
 
-    let agent = state.agents.of_pod(&route.namespace, &route.name, client::channel).await?;
+    // Not an error, so that one pending Pod does not fail `kubectl logs --selector`.
+    let Some(agent) = state.agents.of_pod_if_scheduled(&route.namespace, &route.name, client::channel).await? else {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
     call.container = container(&agent.pod, query.text("container"))?;
     let response = PodsClient::new(agent.channel).logs(call).await;
     let chunks = response.map_err(|status| AgentError::of_newer_call(&agent.node, status))?.into_inner();
@@ -60,9 +65,13 @@ pub(super) async fn serve(state: &State, mut request: Request, route: &Route) ->
 
 fn at_least(query: &Query, name: &str, minimum: i64) -> Result<Option<i64>> {
     match query.number::<i64>(name)? {
-        Some(number) if number < minimum => Err(Error::bad_request(format!("{name} must be at least {minimum}"))),
+        Some(number) if number < minimum => Err(invalid(name, number, &format!("must be at least {minimum}"))),
         number => Ok(number),
     }
+}
+
+fn invalid(option: &str, value: i64, why: &str) -> Error {
+    Error::invalid_options("PodLogOptions", FieldError::invalid(&Path::new(option), value, why))
 }
 
 struct Log {
@@ -118,8 +127,8 @@ struct Since {
 impl Since {
     /// Changes `call` to ask for what the filter needs.
     fn new(time: &str, call: &mut LogsRequest) -> Result<Self> {
-        if call.since_seconds.is_some() {
-            return Err(Error::bad_request("at most one of sinceTime and sinceSeconds may be specified"));
+        if let Some(seconds) = call.since_seconds {
+            return Err(invalid("sinceSeconds", seconds, "at most one of sinceTime and sinceSeconds may be specified"));
         }
         let time: Timestamp = time.parse().map_err(|_| Error::bad_request("sinceTime must be an RFC 3339 time"))?;
         call.since_seconds = Some((Timestamp::now().as_second() - time.as_second()).max(0) + CLOCK_SKEW_SECONDS);

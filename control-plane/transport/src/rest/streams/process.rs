@@ -1,6 +1,7 @@
 //! `pods/exec` and `pods/attach`: the channel protocol.
 
 use std::collections::HashMap;
+use std::future::ready;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
@@ -10,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use trellis_management::agents::streams::{self, Messages, Process};
 use trellis_management::agents::{PodAgent, container};
+use trellis_model::ephemeral::any_container;
 use trellis_proto::api::{ExecInput, ExecStart, TerminalSize, exec_input, exec_output::Output};
 use trellis_proto::client;
 
@@ -146,12 +148,20 @@ impl Session {
         }
     }
 
+    fn container_has_stdin(&self) -> bool {
+        let container = self.agent.pod.spec.as_ref().and_then(|spec| any_container(spec, &self.start.container));
+        container.is_some_and(|container| container.stdin == Some(true))
+    }
+
     async fn exit_code(mut self, stdio: &mut Stdio) -> Result<i32> {
         let mut sizes = sizes(stream::iter(stdio.resize.take()).flatten());
         if self.process == Process::Exec {
             self.start.size = tokio::time::timeout(SIZE_TIMEOUT, sizes.next()).await.ok().flatten();
         }
-        let stdin = stream::iter(stdio.stdin.take()).flatten().map(stdin_message);
+        // As in Kubernetes, `attach -i` to a container without stdin shows its output and discards the input.
+        self.start.stdin &= self.process == Process::Exec || self.container_has_stdin();
+        let takes_input = self.start.stdin;
+        let stdin = stream::iter(stdio.stdin.take()).flatten().filter(move |_| ready(takes_input)).map(stdin_message);
         let rest = stream::select(stdin, sizes.map(exec_input::Input::Resize));
         let message = |input| ExecInput { input: Some(input) };
         let input = Messages::new(message(exec_input::Input::Start(self.start)), rest.map(message));
