@@ -130,6 +130,7 @@ test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word s
 test-node-parity: ## Compare Pods with those of a real kubelet and containerd (SCENARIO=word, CACHE=dir; see docs/testing.md)
 	@scripts/need build
 	@scripts/need test-node-parity
+	@python3 -B -m unittest discover -s tests/node-parity
 	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
 	@$(ROOT) tests/node-parity/run $(TARGET)/debug $(if $(CACHE),--cache $(CACHE)) $(if $(SCENARIO),"$(SCENARIO)")
 	@$(if $(SCENARIO),,$(ROOT) tests/node-parity/layers/run $(TARGET)/debug)

@@ -54,6 +54,8 @@ def reference_errors(steps, observation):
                 yield f"{label}: expected {step['expect']!r} in {shown(summary)}"
         elif facts.get("exit") or "error" in facts:
             yield f"{label}: failed, and has no `expect`: {shown(summary)}"
+        if (missing := re.search(r"sh: \S+: not found", summary)) and "not found" not in str(step.get("expect")):
+            yield f"{label}: {missing[0]}"
         if verb_of(step) == "elapsed" and facts["time"] != "within the bounds":
             yield f"{label}: {facts['time']} is not within {step['elapsed']}"
     if not observed:

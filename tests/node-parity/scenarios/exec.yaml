@@ -65,7 +65,7 @@ a background process that keeps the output:
 a background process without the output:
   - *running
   - exec: sleep 600 >/dev/null 2>&1 & echo started; sleep 2
-  - exec: pgrep -f '^sleep 600' | wc -l
+  - exec: ps -o args | grep '^sleep 600'; true
 
 a background process that writes a little later:
   - *running
@@ -76,7 +76,7 @@ a client that goes away:
   - *running
   - shell: kubectl exec p -- sh -c 'echo $PPID; exec sleep 500' >"$KUBECONFIG.out" & until [ -s "$KUBECONFIG.out" ]; do sleep 0.5; done; kill -KILL $!
   - sleep: 5
-  - exec: pgrep -f '^sleep 500' | wc -l
+  - exec: ps -o args | grep '^sleep 500'; true
 
 user, directory and environment:
   - pod:
