@@ -1,8 +1,8 @@
 //! Containers' output, written in CRI format with rotation.
 //!
 //! As in containerd, a line ends with LF or CRLF, and one longer than 16 KiB is cut into parts tagged `P`, the last one
-//! `F`. A last line without a newline is written as `P` when the stream ends. A full disk never blocks a container: what cannot
-//! be written is counted and dropped.
+//! `F`. A last line without a newline is written as `P` when the stream ends. A full disk never blocks a container:
+//! what cannot be written is counted and dropped.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -363,7 +363,7 @@ impl Worker {
             between_runs: matches!(c.state, State::Waiting { .. }),
             state: c.describe(self.machine.is_settled()),
             waiting_reason: match &c.state {
-                State::Waiting { reason, .. } => Some(reason.to_string()),
+                State::Waiting { reason, .. } => Some(reason.clone()),
                 _ => c.config_error.as_ref().map(|_| "CreateContainerConfigError".to_owned()),
             },
             attempts: c.restart_count()
