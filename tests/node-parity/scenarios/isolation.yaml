@@ -8,13 +8,16 @@ the content of dev with a terminal: [{pod: {securityContext: {runAsUser: 1000}, 
 
 the flags of the default mounts:
   - pod: "awk '$2 ~ /^.(proc|dev|sys)/ && $2 !~ /cgroup.|termination/ {print $2, $3, $4}' /proc/mounts"
-  - *sorted
+  - wait: Succeeded
+  - logs:
+    sort: true
+    mask: &size '(size=64k,)?mode=755'  # Trellis bounds the tmpfs that holds the cgroups' mount points.
 
 the mounts of a privileged container:
   - pod: {containers: [{sh: "awk '$2 ~ /^.(proc|sys)/ && $2 !~ /cgroup./ {print $2, $3, $4}' /proc/mounts", securityContext: {privileged: true}}]}
   - wait: Succeeded
   - logs:
-    mask: '(?<=sysfs )r[ow]'  # As on the node.
+    mask: [*size, '(?<=sysfs )r[ow]']  # sysfs is read-only if the node's is.
 
 the devices that a container may use:
   - pod: cat /sys/fs/cgroup/devices/devices.list
