@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tonic::{Code, Status};
-use trellis_image::sharing::{Contents, Received, Summary};
+use trellis_image::sharing::{Contents, PUBLIC, Received, Summary};
 use trellis_image::{Image, ImageError};
 use trellis_proto::api::image_catalog_client::ImageCatalogClient;
 use trellis_proto::api::{ImageClaim, ImagePeer, SharedImage};
@@ -77,7 +77,9 @@ impl Sharing {
             Need::Imported => location.image.all_nodes,
             Need::Newer => self.lacks(&location.image),
         };
-        if !is_wanted {
+        // The control plane answers for the node, which may have a spare copy to keep, or other Pods with other grants.
+        let is_permitted = location.image.grants.iter().any(|grant| grant == PUBLIC || grants.contains(grant));
+        if !is_wanted || !is_permitted {
             return Err(CopyError::NotShared);
         }
         self.urgent.fetch_add(1, Ordering::Relaxed);
