@@ -25,7 +25,7 @@ const LAYER_PERCENTAGES: [usize; 4] = [40, 30, 20, 10];
 /// One file in this many is large. The large ones have half of the bytes.
 const LARGE_FILE_PERIOD: usize = 100;
 /// What gzip makes of [`Content`].
-const COMPRESSED_SHARE: f64 = 0.42;
+const COMPRESSED_SHARE: f64 = 0.4;
 
 /// An image in an OCI layout directory.
 #[derive(Clone, Debug)]
