@@ -36,7 +36,7 @@ fn measure(bench: &mut Bench<'_>, directory: &Path) -> Result<()> {
     let (mut seconds, rounds) = (Vec::new(), bench.request.failovers.min(MAX_ROUNDS));
     for round in 1..=rounds {
         bench.progress.now(&format!("node killed without the registry, {round} of {rounds}"));
-        wait::until("a spare copy of the image", LIMIT, || {
+        wait::until("a spare copy, which needs a disk that is less than 80% full", LIMIT, || {
             let holders = holders(bench.api, &image).map_err(|error| error.to_string())?;
             if holders.iter().any(|node| *node != victim) { Ok(()) } else { Err(format!("it is on {holders:?}")) }
         })?;
