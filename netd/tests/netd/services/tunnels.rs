@@ -94,7 +94,9 @@ fn a_hub_forwards_the_tunnel_packets_of_nodes_and_none_of_pods() {
     };
     route(&n2.netns, OUTSIDE, hub.address);
     route(&n3, n2.address, AS_SEEN_OUTSIDE);
-    pair.put(Kind::Node, &node_object("n3", &OUTSIDE.to_string(), "10.244.3.0/24"));
+    let annotations = json!({"trellis.dev/tunnel": r#"{"device":"vxlan"}"#});
+    let third = node_object("n3", &OUTSIDE.to_string(), "10.244.3.0/24");
+    pair.put(Kind::Node, &edited(third, |json| json["metadata"]["annotations"] = annotations));
     pair.pod_network("vxlan");
     let pods = [pair.pod(hub, "near"), pair.pod(n2, "far")];
     // A Service whose endpoint is the tunnel port of n3.
