@@ -90,7 +90,10 @@ fn gateway(cluster: &mut Cluster) -> Outcome {
     why(route, &["Service \"gateway-wbe\" does not exist", "BackendNotFound"]);
     why(&[], &["httproute/gateway-web", "use \"gateway-web\" in backendRefs"]);
 
-    home.sh(&format!("kubectl delete -f '{EXAMPLE}' --wait=false; kubectl delete -f definitions.json")).ok();
+    home.sh(&format!(
+        "kubectl delete -f '{EXAMPLE}' --wait=false --ignore-not-found; kubectl delete -f definitions.json"
+    ))
+    .ok();
     fs::remove_file(on_node).unwrap();
     Outcome::Passed
 }
