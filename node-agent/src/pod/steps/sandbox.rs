@@ -298,10 +298,12 @@ pub async fn listens(dir: &Path) -> bool {
 
 /// The exits that a dead shim had seen: nobody else knows them if the agent was away.
 async fn last_words(shim: &Shim, pod: &Pod, dir: &PodDir) -> Option<ShimReport> {
-    let own = shim.state_file();
-    // The machine was shut down since.
-    let path = if own.exists() { own } else { dir.shim_state() };
-    let containers = left(path).await.into_iter().filter(|c| c.exit.is_some()).filter_map(|c| {
+    let mut known = left(shim.state_file()).await;
+    if known.is_empty() {
+        // `end-pods` has shut the shim down, whether or not a reboot followed.
+        known = left(dir.shim_state()).await;
+    }
+    let containers = known.into_iter().filter(|c| c.exit.is_some()).filter_map(|c| {
         let message = crate::pod::termination_message::of_state(pod, dir, &c, c.exit.as_ref().map_or(0, |e| e.code));
         shim_container(&c, message)
     });
