@@ -181,7 +181,7 @@ fn volume_mounts(pod: &Pod, container: &str) -> Option<Vec<VolumeMountStatus>> {
 fn container(c: &Record, machine: &Machine) -> ContainerStatus {
     let ready = match (c.plan.role, &c.state) {
         (Role::Init, State::Ended(e)) => e.exit.code == 0,
-        (Role::Ephemeral, _) => false,
+        (Role::Init | Role::Ephemeral, _) => false,
         _ => c.ready(),
     };
     // In a Pod with init containers, every container has this reason until it starts.

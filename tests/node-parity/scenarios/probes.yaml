@@ -133,7 +133,10 @@ a probe whose program is not executable has no result:
 a script that misses a program fails:
   - pod: {terminationGracePeriodSeconds: 1, containers: [{livenessProbe: {<<: *failing, exec: {command: [sh, -c, absent]}}}]}
   - wait: Ended
-  - *unhealthy
+  - wait: {event: Unhealthy}
+  - events: Unhealthy
+    messages: true
+    expect: not found
 
 a probe that times out:
   - pod: {terminationGracePeriodSeconds: 1, containers: [{livenessProbe: {<<: *failing, exec: {command: [sleep, "5"]}, timeoutSeconds: 2}}]}

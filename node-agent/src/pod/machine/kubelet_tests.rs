@@ -108,6 +108,15 @@ fn a_sidecars_hook_starts_at_once_and_only_its_signal_waits() {
 }
 
 #[test]
+fn an_init_container_is_ready_only_when_it_has_succeeded() {
+    let (mut m, _) = up(plan(Always, &[("i", Role::Init), ("a", Role::Main)]));
+    launch(&mut m, &["i"]);
+    assert_eq!(shown(&m)["initContainerStatuses"][0]["ready"], false);
+    m.on_event(exited("i", 0, 0, 1.0), at(1.0));
+    assert_eq!(shown(&m)["initContainerStatuses"][0]["ready"], true);
+}
+
+#[test]
 fn a_sidecar_does_not_wait_for_an_init_container_to_stop() {
     let (mut m, _) = up(plan(Always, &[("s", Role::Sidecar), ("i", Role::Init), ("a", Role::Main)]));
     launch(&mut m, &["s", "i"]);
