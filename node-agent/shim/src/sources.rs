@@ -41,14 +41,16 @@ pub fn stage(spec: &mut Spec, sub_paths: &[SubPath], node: &OwnedFd, dir: &Path)
     if staged.is_empty() {
         return Ok(());
     }
-    let shim = own_namespace().map_err(|e| format!("cannot open the Pod's mount namespace: {e}"))?;
+    // Before the clones exist: the mount table is sorted by age, and libcontainer takes the first cgroup mounts in it.
+    let own = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from).and_then(|()| own_namespace());
+    let own = own.map_err(|e| format!("cannot create a mount namespace: {e}"))?;
     enter_copy(node).map_err(|e| format!("cannot enter the node's mount namespace: {e}"))?;
     let mut trees = Vec::new();
     for mount in &staged {
         let tree = clone_source(mount, sub_path_of(mount));
         trees.push(tree.map_err(|why| failure(&volumes, mount.destination(), &why))?);
     }
-    enter_copy(&shim).map_err(|e| format!("cannot enter the Pod's mount namespace: {e}"))?;
+    setns(&own, CloneFlags::CLONE_NEWNS).map_err(|e| format!("cannot leave the node's mount namespace: {e}"))?;
     fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     for (number, (mount, tree)) in staged.into_iter().zip(trees).enumerate() {
         let target = dir.join(number.to_string());

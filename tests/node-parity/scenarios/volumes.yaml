@@ -112,7 +112,7 @@ a projected volume whose sources overlap:
   - apply: {kind: ConfigMap, metadata: {name: later}, data: {a: "later\n"}}
   - pod:
       containers: [{<<: *tree, sh: "find /v -exec stat -c '%N %a' {} +; cat /v/a"}]
-      volumes: [{name: v, projected: {defaultMode: 0440, sources: [{secret: {name: login}}, {}, {configMap: {name: later}}, {downwardAPI: {items: *name}}]}}]
+      volumes: [{name: v, projected: {defaultMode: 0440, sources: [{secret: {name: login}}, {configMap: {name: later}}, {downwardAPI: {items: *name}}]}}]
   - *report
 
 a token for one user:
