@@ -86,9 +86,14 @@ def version_zero(base, server):
 
     step("create", "POST", collection, new)
     for part in ["", *(f"/{name}" for name in ["status", "scale"] if name in subresources)]:
-        current = server.get(path + part)
-        current["metadata"]["resourceVersion"] = "0"
-        step(f"update {part}", "PUT", path + part, current, dryRun="All")
+        # Again if one of Trellis' controllers wrote in between: it may have set an immutable field.
+        for _ in range(20):
+            current = server.get(path + part)
+            version, current["metadata"]["resourceVersion"] = current["metadata"]["resourceVersion"], "0"
+            code = server.send("PUT", path + part, current, dryRun="All")[0]
+            if server.get(path + part)["metadata"]["resourceVersion"] == version:
+                break
+        server.record(f"update {part}", code, {})
         step(f"patch {part}", "PATCH", path + part, {"metadata": {"resourceVersion": "0"}}, "merge")
     step("JSON patch", "PATCH", path, [{"op": "replace", "path": "/metadata/resourceVersion", "value": "0"}], "json")
     step("apply", "PATCH", path, new, "apply", fieldManager="a", force="true")
