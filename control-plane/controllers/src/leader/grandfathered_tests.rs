@@ -483,8 +483,10 @@ fn pod_level_resources_and_dropped_capabilities_apply_only_on_request() {
     let first = running(&mut sim).remove(0);
     assert_eq!(seen(&first), json!([null, ["KILL"], true]));
     assert_event(&sim, REASON, "Pod-level resources and entries of capabilities.drop");
-    edit_template(&mut sim, json!({"spec": {"resources": {"limits": {"cpu": "2"}}}})).unwrap();
-    assert_eq!(seen(&running(&mut sim)[0]), json!(["2", ["ALL", "KILL"], true]));
+    let opt_in = json!({"metadata": {"annotations": {"trellis.dev/apply-ignored-fields": "true"}}});
+    patch(&mut sim, Deployment, Subresource::Main, opt_in).unwrap();
+    sim.delete(&ObjectKey::of(Resource::Pod, &first.metadata));
+    assert_eq!(seen(&running(&mut sim)[0]), json!(["1", ["ALL", "KILL"], true]));
 
     let mut sim = cluster(latest_level());
     sim.run();
