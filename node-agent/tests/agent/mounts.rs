@@ -144,8 +144,8 @@ async fn fs_group_skips_other_mounts_and_refused_changes() {
     claim(&node, "data", &data, &json!({}));
     let spec = json!({"securityContext": {"fsGroup": 2000}, "containers": [idle_with(&["refuses", "data"])],
         "volumes": [claimed("refuses"), claimed("data")]});
-    node.api.bind("app", spec);
-    node.api.until("app", "running", running).await;
+    node.api.bind("group", spec);
+    node.api.until("group", "running", running).await;
     let has_group = |path: PathBuf| fs::metadata(path).unwrap().gid() == 2000;
     assert_eq!([data.join("own"), other.join("foreign"), other, read_only].map(has_group), [true, false, false, false]);
 }

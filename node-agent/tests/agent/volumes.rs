@@ -83,21 +83,21 @@ async fn an_images_volume_is_a_copy_that_goes_with_its_container() {
     let mut main = mounting("main", &script, &[("out", "/out")]);
     (main["image"], main["securityContext"]) = (VOLUME_IMAGE.into(), json!({"readOnlyRootFilesystem": true}));
     let spec = json!({"containers": [main], "volumes": [host_path("out", &out)], "terminationGracePeriodSeconds": 0});
-    let uid = node.api.bind("app", spec.clone());
+    let uid = node.api.bind("declared", spec.clone());
     let containers = node.data().join("pods").join(&uid).join("containers");
     let runs = || fs::read_dir(&containers).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     // The test's directory may itself be on an overlay.
     let is_on_overlay = rustix::fs::statfs(&out).unwrap().f_type == 0x794c_7630;
     let expected = format!("seed\nrows\n33\n{}\nread-only\n", u8::from(is_on_overlay));
-    assert_eq!(seen(&node, "app").await, expected);
+    assert_eq!(seen(&node, "declared").await, expected);
     let first = runs().remove(0);
     assert_eq!(fs::read_dir(first.join("volumes")).unwrap().count(), 2);
-    node.api.until("app", "warned", |_| node.api.has_event("ImageVolumeIgnored", "/out/db")).await;
+    node.api.until("declared", "warned", |_| node.api.has_event("ImageVolumeIgnored", "/out/db")).await;
     fs::write(out.join("exit"), "").unwrap();
-    assert_eq!(seen(&node, "app").await, expected, "the second run starts from the image");
-    node.api.until("app", "rid of the first copy", |_| !first.exists()).await;
-    node.api.terminate("app", 1);
-    gone(&node, "app", &uid).await;
+    assert_eq!(seen(&node, "declared").await, expected, "the second run starts from the image");
+    node.api.until("declared", "rid of the first copy", |_| !first.exists()).await;
+    node.api.terminate("declared", 1);
+    gone(&node, "declared", &uid).await;
 
     let mut spec = spec;
     spec["nodeName"] = "n1".into();
@@ -121,22 +121,24 @@ async fn a_volume_is_set_up_only_when_a_container_needs_it() {
     let init = mounting("init", "echo made >/out/file", &[("out", "/out")]);
     let script = format!("{}; exec sleep 600", reporting("cat /file"));
     let main = mounting("main", &script, &[("out", "/out"), ("file", "/file")]);
-    node.api.bind("app", json!({"initContainers": [init], "containers": [main], "volumes": volumes}));
-    assert_eq!(seen(&node, "app").await, "made\n", "a hostPath without a type is not created early");
-    let mut pod = node.api.until("app", "running", running).await;
-    assert!(!at("never").exists() && !node.api.reasons("app").contains(&"FailedMount".into()));
+    node.api.bind("unused", json!({"initContainers": [init], "containers": [main], "volumes": volumes}));
+    assert_eq!(seen(&node, "unused").await, "made\n", "a hostPath without a type is not created early");
+    let mut pod = node.api.until("unused", "running", running).await;
+    assert!(!at("never").exists() && !node.api.reasons("unused").contains(&"FailedMount".into()));
 
     let report = reporting("cat /s/k; busybox stat -c ' %a' /s /m; busybox stat -fc %T /m");
     let script = format!("{report}; until test $(cat /s/k) = new; do sleep 0.1; done; {}", reporting("echo updated"));
     let debug = mounting("debug", &script, &[("out", "/out"), ("secret", "/s"), ("memory", "/m")]);
     pod["spec"]["ephemeralContainers"] = json!([debug]);
-    node.api.put(&key("Pod", "app"), pod);
-    node.api.until("app", "waiting for the Secret", |_| node.api.has_event("FailedMount", "\"late\" not found")).await;
+    node.api.put(&key("Pod", "unused"), pod);
+    node.api
+        .until("unused", "waiting for the Secret", |_| node.api.has_event("FailedMount", "\"late\" not found"))
+        .await;
     let secret = |data: &str| json!({"metadata": {"name": "late", "namespace": "default"}, "data": {"k": data}});
     node.api.put(&key("Secret", "late"), secret("b2xk"));
-    assert_eq!(seen(&node, "app").await, "old 1777\n 1777\ntmpfs\n");
+    assert_eq!(seen(&node, "unused").await, "old 1777\n 1777\ntmpfs\n");
     node.api.put(&key("Secret", "late"), secret("bmV3"));
-    assert_eq!(seen(&node, "app").await, "updated\n");
+    assert_eq!(seen(&node, "unused").await, "updated\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,12 +157,12 @@ async fn host_paths_show_the_nodes_processes_and_cgroups() {
     main["volumeMounts"][4]["subPath"] = own.to_string().into();
     let out = host_path("out", node.dir.path().join("out"));
     let volumes = json!([out, host_path("proc", "/proc"), host_path("sys", "/sys"), host_path("root", "/")]);
-    let uid = node.api.bind("app", json!({"restartPolicy": "Never", "containers": [main], "volumes": volumes}));
+    let uid = node.api.bind("node-view", json!({"restartPolicy": "Never", "containers": [main], "volumes": volumes}));
     let (name, inode) =
         (fs::read_to_string(format!("/proc/{own}/comm")).unwrap(), fs::metadata(cgroups).unwrap().ino());
-    assert_eq!(seen(&node, "app").await, format!("{name}{name}{name}{inode}\n{inode}\n"));
-    node.api.terminate("app", 1);
-    gone(&node, "app", &uid).await;
+    assert_eq!(seen(&node, "node-view").await, format!("{name}{name}{name}{inode}\n{inode}\n"));
+    node.api.terminate("node-view", 1);
+    gone(&node, "node-view", &uid).await;
     assert_eq!(fs::metadata(cgroups).unwrap().ino(), inode);
 }
 
@@ -186,8 +188,8 @@ async fn propagation_and_recursive_read_only_apply_to_the_mounts_in_a_volume() {
         {"name": "disk", "mountPath": "/slave", "mountPropagation": "HostToContainer"},
         {"name": "disk", "mountPath": "/recursive", "readOnly": true, "recursiveReadOnly": "Enabled"}]);
     let volumes = json!([host_path("out", node.dir.path().join("out")), host_path("disk", disk)]);
-    node.api.bind("app", json!({"restartPolicy": "Never", "containers": [main], "volumes": volumes}));
-    node.api.until("app", "running", running).await;
+    node.api.bind("submounts", json!({"restartPolicy": "Never", "containers": [main], "volumes": volumes}));
+    node.api.until("submounts", "running", running).await;
     fs::write(mount("disk/late").join("file"), "").unwrap();
-    assert_eq!(seen(&node, "app").await, "private writable\nslave file writable\nrecursive\n");
+    assert_eq!(seen(&node, "submounts").await, "private writable\nslave file writable\nrecursive\n");
 }
