@@ -28,7 +28,9 @@ fn findings(patch: &Value) -> Vec<Finding> {
     let service = json!({"metadata": {"namespace": "data"}, "spec": {"ports": [{"port": 80}]}});
     let slice = json!({"metadata": {"namespace": "data", "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4", "ports": [{"port": 80}], "endpoints": [{"addresses": ["192.0.2.1"]}]});
+    let secret = json!({"metadata": {"namespace": "data"}, "data": {"tls.crt": "eA==", "tls.key": "eA=="}});
     let mut case = Case::new(&[
+        object(Resource::Secret, "cert", secret),
         object(Resource::Service, "web", service),
         object(Resource::EndpointSlice, "web", slice),
         object(Resource::Namespace, "shop", json!({})),

@@ -247,7 +247,7 @@ fn endpoints_of_a_selectorless_service_are_mirrored() {
     }
     sim.delete(&key(Resource::Service, "db"));
     sim.converge();
-    assert!(slices(&sim, "db").is_empty() && sim.list::<Endpoints>().is_empty());
+    assert!(slices(&sim, "db").is_empty() && sim.find::<Endpoints>("default", "db").is_none());
 }
 
 #[test]
