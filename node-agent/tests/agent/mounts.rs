@@ -62,8 +62,8 @@ async fn volumes_are_at_the_kubelets_paths_until_their_pod_is_gone() {
         ["data", "scratch", "c", "s"].map(|name| json!({"name": name, "mountPath": format!("/{name}")})).into();
     let volumes = json!([claimed("data"), {"name": "scratch", "emptyDir": {"medium": "Memory"}},
         {"name": "c", "configMap": {"name": "conf"}}, {"name": "s", "secret": {"secretName": "login"}}]);
-    let uid = node.api.bind("app", json!({"containers": [main], "volumes": volumes}));
-    node.api.until("app", "running", running).await;
+    let uid = node.api.bind("shown", json!({"containers": [main], "volumes": volumes}));
+    node.api.until("shown", "running", running).await;
 
     // As if an older agent had started the Pod, and had removed another one.
     node.kill_agent();
@@ -80,17 +80,17 @@ async fn volumes_are_at_the_kubelets_paths_until_their_pod_is_gone() {
     node.start_agent();
 
     let path = |rest: &str| kubelet_path(&node, &uid, rest);
-    node.api.until("app", "exposed", |_| read(path("secret/s/k")) == "secret").await;
+    node.api.until("shown", "exposed", |_| read(path("secret/s/k")) == "secret").await;
     assert_eq!(read(path("configmap/c/k")), "configured");
     fs::write(path("empty-dir/scratch/new"), "restored").unwrap();
     fs::rename(path("empty-dir/scratch/new"), path("empty-dir/scratch/in")).unwrap();
-    let pod = node.api.until("app", "copied", |_| read(path("local-volume/pv-data/out")) == "restored").await;
+    let pod = node.api.until("shown", "copied", |_| read(path("local-volume/pv-data/out")) == "restored").await;
     assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
     assert_eq!(fs::metadata(pods.join(&uid)).unwrap().mode() & 0o777, 0o750);
 
-    node.api.until("app", "rid of the orphan", |_| !pods.join("orphan").exists()).await;
-    node.api.terminate("app", 1);
-    gone(&node, "app", &uid).await;
+    node.api.until("shown", "rid of the orphan", |_| !pods.join("orphan").exists()).await;
+    node.api.terminate("shown", 1);
+    gone(&node, "shown", &uid).await;
     assert!(foreign.exists() && !pods.join(&uid).exists());
     assert_eq!([read(data.join("out")), read(inner.join("file"))], ["restored", "kept"]);
 }
