@@ -375,7 +375,7 @@ async fn limits_hooks_readiness_on_the_way_out_and_host_paths() {
         cat /host/given > /host/taken; while :; do sleep 0.05; done";
     let mut c = container("a", script);
     c["resources"] = json!({"limits": {"cpu": "250m", "memory": "64Mi"}});
-    c["volumeMounts"] = json!([{"name": "host", "mountPath": "/host"}]);
+    c["volumeMounts"] = json!([{"name": "host", "mountPath": "/host"}, {"name": "s", "mountPath": "/s"}]);
     let say = |word: &str| json!({"exec": {"command": ["sh", "-c", format!("echo {word} >> /host/said")]}});
     c["lifecycle"] = json!({"postStart": say("post"), "preStop": say("pre")});
     c["readinessProbe"] = json!({"exec": {"command": ["test", "!", "-e", "/host/draining"]},
