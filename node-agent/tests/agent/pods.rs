@@ -144,6 +144,7 @@ async fn a_pod_runs_talks_and_goes_without_a_trace() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_reader_of_exec_gets_all_before_the_exit_code() {
     const BYTES: usize = 8 << 20;
+    const PIPE_BYTES: usize = 64 << 10;
     const PAUSE: Duration = Duration::from_secs(2);
     let Some(node) = Node::start("slow").await else { return };
     node.import_busybox().await;
@@ -166,6 +167,12 @@ async fn a_slow_reader_of_exec_gets_all_before_the_exit_code() {
         match next.unwrap().output.unwrap() {
             Output::Stdout(data) | Output::Stderr(data) => bytes += data.len(),
             Output::ExitCode(code) => break code,
+        }
+        // The rest fits the pipe, so the process can end. On a busy machine the reader would otherwise finish first.
+        let deadline = std::time::Instant::now() + Duration::from_secs(30);
+        while BYTES.saturating_sub(bytes) <= PIPE_BYTES && runs(&marker) {
+            assert!(std::time::Instant::now() < deadline, "the process does not end");
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if at_its_end.is_none() && !runs(&marker) {
             at_its_end = Some(bytes);
