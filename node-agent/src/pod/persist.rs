@@ -174,7 +174,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 /// Replaces a file as a whole for whoever reads it; not durably.
-fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), PersistError> {
+pub(super) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), PersistError> {
     let fail = |source| PersistError { path: path.to_owned(), source };
     let bytes = serde_json::to_vec(value).map_err(|e| fail(io::Error::other(e)))?;
     if let Some(parent) = path.parent() {

@@ -1,6 +1,7 @@
 //! Terminates a Pod while the agent is not running, with the same state machine and hooks as a deletion.
 //!
 //! The machine's state is not saved, so the Pod starts again after the next boot, as its restart policy says.
+//! If that would make an interrupted container's exit final, the Pod fails, whatever the exit code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,8 +18,8 @@ use super::event::{Effect, Event, Note, StopKind};
 use super::eviction::ranking::is_critical;
 use super::machine::{Machine, Persisted, Record, ShimReport};
 use super::mailbox::Message;
-use super::persist::{PodDir, read_json};
-use super::plan::PodPlan;
+use super::persist::{PodDir, read_json, write_json};
+use super::plan::{PodPlan, RestartPolicy};
 use super::steps::hooks::Instance;
 use super::steps::sandbox;
 use crate::runtime::shim::{self, Shim, ShimError};
@@ -74,9 +75,13 @@ impl RunningPod {
     pub(crate) async fn terminate(mut self, max_grace: Duration, cgroup_root: String) -> Result<usize, ShimError> {
         let grace = self.machine.plan.grace.min(max_grace);
         let mut killed = BTreeSet::new();
+        let final_exits = self.machine.final_exits();
         let stopped = self.stop_containers(grace, cgroup_root, &mut killed);
         if tokio::time::timeout(grace.saturating_add(EXIT_TIMEOUT), stopped).await.is_err() {
             tracing::warn!(uid = self.uid, "a container has not exited after SIGKILL");
+        }
+        if self.machine.plan.restart != RestartPolicy::Always && self.machine.final_exits() > final_exits {
+            self.save_failure();
         }
         self.save_exits().await;
         self.shim.shutdown().await?;
@@ -145,6 +150,14 @@ impl RunningPod {
             record_event: Arc::new(move |note: Note| tracing::warn!(uid, reason = note.reason, "{}", note.message)),
         };
         Some((instance, shim::stop_signal(state)))
+    }
+
+    fn save_failure(&self) {
+        let Some(mut saved) = read_json::<Persisted>(&self.dir.state()) else { return };
+        saved.fail_by_shutdown();
+        if let Err(error) = write_json(&self.dir.state(), &saved).and_then(|()| self.dir.sync_state()) {
+            tracing::warn!(uid = self.uid, %error, "cannot record that the shutdown interrupted the Pod");
+        }
     }
 
     /// The shim keeps exit codes below `/run`. Without a copy, a container that has finished would run again after the

@@ -60,7 +60,8 @@ pub fn build(machine: &Machine, pod: &Pod, host_ip: &str) -> PodStatus {
         (!all.is_empty()).then_some(all)
     };
     let (reason, message) = if let Some(why) = machine.evicted.as_ref().filter(|_| !early) {
-        (Some(machine.rejected.as_deref().unwrap_or("Evicted").to_owned()), Some(why.clone()))
+        let evicted = if machine.shut_down { "Terminated" } else { "Evicted" };
+        (Some(machine.rejected.as_deref().unwrap_or(evicted).to_owned()), Some(why.clone()))
     } else if machine.deadline_exceeded && !early {
         let text = "Pod was active on the node longer than the specified deadline";
         (Some("DeadlineExceeded".to_owned()), Some(text.to_owned()))

@@ -45,10 +45,13 @@ async fn a_shutdown_runs_hooks_and_stops_sidecars_and_critical_pods_last() {
     let meshed = json!({"initContainers": [proxy], "containers": [app], "volumes": volumes(&out)});
     let critical = json!({"priority": 2_000_000_000, "containers": [logging("dns")], "volumes": volumes(&out)});
     let stubborn = json!({"terminationGracePeriodSeconds": 0, "containers": [container("a", "exec sleep 1000")]});
-    let pods = [("meshed", meshed), ("critical", critical), ("stubborn", stubborn)];
+    let worker = json!({"restartPolicy": "OnFailure", "volumes": volumes(&out), "containers": [{
+        "name": "a", "image": meshed["containers"][0]["image"], "volumeMounts": meshed["containers"][0]["volumeMounts"],
+        "command": ["sh", "-c", "trap 'exit 0' TERM; echo worker >>/out/up; while :; do sleep 0.1; done"]}]});
+    let pods = [("meshed", meshed), ("critical", critical), ("stubborn", stubborn), ("interrupted", worker)];
     let pods = pods.map(|(name, spec)| (name, node.api.bind(name, spec)));
     for (name, _) in &pods {
-        node.api.until(name, "up", |pod| running(pod) && words(&out.join("up")).len() == 3).await;
+        node.api.until(name, "up", |pod| running(pod) && words(&out.join("up")).len() == 4).await;
     }
     node.ask_agent_to_end();
     // A Pod whose saved state is lost is terminated all the same.
@@ -58,7 +61,7 @@ async fn a_shutdown_runs_hooks_and_stops_sidecars_and_critical_pods_last() {
     command.arg("--config-dir").arg(node.dir.path().join("etc")).arg("--data-dir").arg(node.data());
     command.arg("--run-dir").arg(node.run()).arg("end-pods").env("TRELLIS_SHUTDOWN_GRACE_SECONDS", "600");
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "3 Pods ended, 1 of their containers by force\n", "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "4 Pods ended, 1 of their containers by force\n", "{output:?}");
     let expected = ["proxy-hook", "app-hook", "app-signal", "proxy-signal", "dns-hook", "dns-signal"];
     assert_eq!(words(&out.join("log")), expected);
 
@@ -66,6 +69,10 @@ async fn a_shutdown_runs_hooks_and_stops_sidecars_and_critical_pods_last() {
     let first = |pod: &Value| pod["status"]["containerStatuses"][0].clone();
     let pod = node.api.until("meshed", "restarted", |pod| running(pod) && first(pod)["restartCount"] == 1).await;
     assert_eq!(first(&pod)["lastState"]["terminated"]["reason"], "Completed");
+    let pod = node.api.until("interrupted", "failed", |pod| pod["status"]["phase"] == "Failed").await;
+    assert_eq!(pod["status"]["reason"], "Terminated");
+    let mut conditions = pod["status"]["conditions"].as_array().unwrap().iter();
+    assert!(conditions.any(|c| c["type"] == "DisruptionTarget" && c["status"] == "True"), "{pod:#}");
     pods.iter().for_each(|(name, _)| node.api.terminate(name, 1));
     for (name, uid) in &pods {
         gone(&node, name, uid).await;

@@ -100,6 +100,8 @@ pub struct Machine {
     pub(crate) missing_handler: Option<String>,
     /// The eviction was for the node's sake, which makes the Pod a `DisruptionTarget`.
     pub(crate) disrupted: bool,
+    /// The eviction was a shutdown of the machine.
+    pub(crate) shut_down: bool,
     pub(crate) conditions: BTreeMap<&'static str, Condition>,
     /// Why the readiness gates keep the Pod unready. The driver sets it from the object, before an event.
     pub(crate) unmet_gates: Option<String>,
@@ -156,6 +158,7 @@ impl Machine {
             rejected: None,
             missing_handler: None,
             disrupted: false,
+            shut_down: false,
             conditions: BTreeMap::new(),
             unmet_gates: None,
             active_before: Duration::ZERO,

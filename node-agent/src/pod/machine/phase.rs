@@ -95,6 +95,12 @@ impl Machine {
         mains.peek().is_some() && mains.all(|c| matches!(&c.state, State::Ended(e) if !restarts(c, e, policy)))
     }
 
+    /// The init and main containers that have ended, and that their restart policy does not start again.
+    pub(crate) fn final_exits(&self) -> usize {
+        let is_final = |c: &&Record| matches!(&c.state, State::Ended(e) if !restarts(c, e, self.plan.restart));
+        self.containers.iter().filter(|c| matches!(c.plan.role, Role::Init | Role::Main)).filter(is_final).count()
+    }
+
     /// It failed by what it took of time or disk, whatever its containers did.
     fn is_given_up(&self) -> bool {
         self.deadline_exceeded || self.evicted.is_some()

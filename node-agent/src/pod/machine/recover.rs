@@ -35,6 +35,8 @@ pub struct Persisted {
     awaits_handler: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     disrupted: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    shut_down: bool,
     initialized: bool,
     /// The Pod ran to its end; nothing of it is to be started again.
     finished: bool,
@@ -145,6 +147,15 @@ impl Persisted {
         self.evicted.is_some() && !self.awaits_handler
     }
 
+    /// Makes the next agent report the Pod as failed by a disruption, unless it has failed for another reason.
+    pub(crate) fn fail_by_shutdown(&mut self) {
+        if self.evicted.is_none() && !self.deadline_exceeded {
+            self.evicted = Some("Pod was terminated in response to imminent node shutdown.".to_owned());
+            (self.disrupted, self.shut_down) = (true, true);
+        }
+        self.ending.get_or_insert(PersistedEnding { remove: false, kill_at: Duration::ZERO });
+    }
+
     /// As releases wrote it that did not keep the image a run was begun with.
     #[cfg(test)]
     pub(super) fn forget_begun_with(&mut self) {
@@ -195,6 +206,7 @@ impl Machine {
             awaits_handler: self.evicted.is_none() && self.missing_handler.is_some(),
             rejected: self.rejected.clone(),
             disrupted: self.disrupted,
+            shut_down: self.shut_down,
             initialized: self.initialized,
             finished,
             // One that was lost is there until it is cleaned up: an agent that comes back before must do
@@ -269,6 +281,7 @@ impl Machine {
         }
         m.rejected.clone_from(&saved.rejected);
         m.disrupted = saved.disrupted;
+        m.shut_down = saved.shut_down;
         m.initialized = saved.initialized;
         m.released.clone_from(&saved.released);
         if shim.is_some() {
