@@ -80,6 +80,13 @@ pub fn of(
     resolved.sort_by_key(|mount| mount.destination.components().count());
     let mut all = Mounts { warnings: portability::warnings(&resolved), ..Mounts::default() };
     for mount in resolved {
+        if behavior == Behavior::Level4 && mount.spec.recursive_read_only.as_deref() == Some("Enabled") {
+            all.warnings.push(format!(
+                "Mounts below {} are writable: recursiveReadOnly is ignored for workloads that were created below \
+                 feature level 5. Finalize the upgrade, and create the workload again.",
+                mount.destination.display()
+            ));
+        }
         all.mounts.push(mount.to_oci(places, behavior));
         all.volumes.insert(mount.destination.clone(), Volume::new(&mount.volume.name, mount.is_pod_owned()));
         all.sub_paths.extend(mount.sub_path);

@@ -73,6 +73,15 @@ fn item_paths_are_cleaned_and_empty_lists_select_nothing_away() {
 }
 
 #[test]
+fn an_earlier_workload_is_warned_that_its_submounts_are_writable() {
+    let dir = tempfile::tempdir().unwrap();
+    let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": "Enabled"});
+    let pod = pod(&json!([{"name": "v", "hostPath": {"path": dir.path().join("other")}}]), &json!([mount]));
+    let warns = |behavior| resolve_as(dir.path(), &pod, behavior).warnings.concat().contains("/v are writable");
+    assert_eq!([Behavior::Kubelet, Behavior::Level4].map(warns), [false, true]);
+}
+
+#[test]
 fn propagation_and_recursion_are_in_the_options() {
     let dir = tempfile::tempdir().unwrap();
     let (recursive, following) =
