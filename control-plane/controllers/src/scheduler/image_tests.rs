@@ -1,4 +1,5 @@
 //! The preference for nodes that have a Pod's images, and the choice of nodes for spare copies.
+#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 use std::time::Instant;

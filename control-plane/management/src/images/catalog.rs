@@ -131,6 +131,7 @@ pub(super) fn agreed<'a>(replies: &[&'a Image]) -> BTreeMap<&'a str, (&'a str, B
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn entry(id: char, content: char, unix_millis: u64, grants: &[&str]) -> Entry {
