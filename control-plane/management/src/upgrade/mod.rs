@@ -80,7 +80,8 @@ impl UpgradeOps {
             ..UpgradeStatus::default()
         };
         status.finalize_obstacles = [verdict::members_behind(&status), verdict::workers_behind(&status)].concat();
-        let (rollback, obstacles) = verdict::rollback(&status, || verdict::incompatible_objects(store, audience));
+        let (rollback, obstacles) =
+            verdict::rollback(&status, || verdict::incompatible_objects(store, status.feature_level, audience));
         Ok(UpgradeStatus { rollback: rollback.into(), rollback_obstacles: obstacles, ..status })
     }
 

@@ -1,4 +1,4 @@
-//! Finds present and future Pods that the agent of feature level 3 would mishandle.
+//! Finds present and future Pods that the agent of an earlier feature level would mishandle.
 
 use std::path::Path;
 
@@ -11,13 +11,14 @@ use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, Typed, batch, restart};
 use trellis_store::Store;
 
+use super::verdict::LEVEL_3;
 use super::{Audience, MAX_NAMED};
 use crate::volumes::snapshot::list;
 
 const BIDIRECTIONAL: &str = "Bidirectional";
 
 /// One sentence for each problem.
-pub(super) fn incompatible(store: &Store, audience: Audience) -> Vec<String> {
+pub(super) fn incompatible(store: &Store, level: u32, audience: Audience) -> Vec<String> {
     let kinds = [
         all::<CronJob>,
         all::<DaemonSet>,
@@ -28,25 +29,35 @@ pub(super) fn incompatible(store: &Store, audience: Audience) -> Vec<String> {
         all::<ReplicaSet>,
         all::<Pod>,
     ];
-    describe(store, kinds.into_iter().flat_map(|all| all(store)), audience)
+    describe(store, kinds.into_iter().flat_map(|all| all(store)), level, audience)
 }
 
 fn all<T: Typed>(store: &Store) -> Vec<AnyObject> {
     list::<T>(store, None, "").into_iter().map(|item| item.object.into()).collect()
 }
 
-fn describe(store: &Store, objects: impl IntoIterator<Item = AnyObject>, audience: Audience) -> Vec<String> {
-    let (mut restarting, mut nested) = (Vec::new(), Vec::new());
+fn describe(
+    store: &Store,
+    objects: impl IntoIterator<Item = AnyObject>,
+    level: u32,
+    audience: Audience,
+) -> Vec<String> {
+    let (mut restarting, mut nested, mut env_files) = (Vec::new(), Vec::new(), Vec::new());
     for object in objects {
         let Some(pod) = pod_of(store, &object) else { continue };
         let Some(spec) = &pod.spec else { continue };
         let name = || format!("{} {}/{}", object.kind().name(), object.namespace(), object.name());
+        env_files.extend(reads_env_file(spec).then(name));
+        if level > LEVEL_3 {
+            continue;
+        }
         restarting.extend(restart::overriding(spec).next().map(|_| name()));
         nested.extend((has_nested_mount(spec) && !has_best_effort_propagation(&pod)).then(name));
     }
     let found = [
         (restarting, "set a container's restartPolicy or restartPolicyRules; that release ignores them"),
         (nested, "mount a volume inside a Bidirectional mount; that release cannot start such a container"),
+        (env_files, "use fileKeyRef; that release cannot start such a container"),
     ];
     let present = found.into_iter().filter(|(names, _)| !names.is_empty());
     present
@@ -70,6 +81,12 @@ fn pod_of(store: &Store, object: &AnyObject) -> Option<Pod> {
         AnyObject::Job(_) | AnyObject::ReplicaSet(_) if is_copy => None,
         workload => next_pod(store, workload),
     }
+}
+
+fn reads_env_file(spec: &PodSpec) -> bool {
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let mut sources = containers.flat_map(|c| c.env.iter().flatten()).filter_map(|env| env.value_from.as_ref());
+    sources.any(|source| source.file_key_ref.is_some())
 }
 
 fn has_nested_mount(spec: &PodSpec) -> bool {
@@ -119,13 +136,28 @@ mod tests {
         ] {
             manifest["metadata"]["name"] = "payroll".into();
             let ignored = AnyObject::decode(kind, manifest.to_string().as_bytes())?;
-            assert_eq!(describe(&Store::default(), [ignored], Audience::Node).is_empty(), kind != Resource::Pod);
+            assert_eq!(
+                describe(&Store::default(), [ignored], LEVEL_3, Audience::Node).is_empty(),
+                kind != Resource::Pod
+            );
             manifest["metadata"]["annotations"]["trellis.dev/container-restart-rules"] = "true".into();
             let object = AnyObject::decode(kind, manifest.to_string().as_bytes())?;
             for (audience, is_named) in [(Audience::Administrator, count > 0), (Audience::Node, false)] {
-                let found = describe(&Store::default(), [object.clone()], audience);
+                let found = describe(&Store::default(), [object.clone()], LEVEL_3, audience);
                 assert_eq!((found.len(), found.concat().contains("payroll")), (count, is_named), "{manifest}");
             }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn only_variables_from_files_prevent_a_rollback_to_level_4() -> anyhow::Result<()> {
+        let variable = json!({"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "p", "key": "A"}}});
+        for (env, count) in [(json!([]), 0), (json!([variable]), 1)] {
+            let container = json!({"name": "c", "restartPolicy": "Never", "env": env});
+            let manifest = json!({"metadata": {"name": "p"}, "spec": {"containers": [container]}});
+            let pod = AnyObject::decode(Resource::Pod, manifest.to_string().as_bytes())?;
+            assert_eq!(describe(&Store::default(), [pod], 4, Audience::Node).len(), count);
         }
         Ok(())
     }

@@ -12,8 +12,8 @@ use crate::volumes::snapshot::list;
 
 const _: () = assert!(ROLLBACK_LEVEL + 1 == FEATURE_LEVEL, "raise ROLLBACK_LEVEL with FEATURE_LEVEL");
 
-/// The level whose release ignores or mishandles what [`incompatible_objects`] finds.
-const LEVEL_3: u32 = 3;
+/// The level of commit 1df8cd4e.
+pub(super) const LEVEL_3: u32 = 3;
 
 /// The members that keep the level from rising.
 pub(super) fn members_behind(status: &UpgradeStatus) -> Vec<String> {
@@ -56,7 +56,7 @@ pub(super) fn rollback(
         let why = format!("the cluster is at feature level {level}, and that release only supports {ROLLBACK_LEVEL}");
         return (RollbackVerdict::Impossible, vec![why]);
     }
-    let objects = if level <= LEVEL_3 { incompatible_objects() } else { Vec::new() };
+    let objects = incompatible_objects();
     if !objects.is_empty() {
         return (RollbackVerdict::Impossible, objects);
     }
@@ -71,8 +71,12 @@ pub(super) fn rollback(
     (RollbackVerdict::Unknown, vec![why])
 }
 
-/// Objects that the release of feature level 3 can read, but would mishandle.
-pub(super) fn incompatible_objects(store: &Store, audience: super::Audience) -> Vec<String> {
+/// Objects that the release of this feature level can read, but would mishandle.
+pub(super) fn incompatible_objects(store: &Store, level: u32, audience: super::Audience) -> Vec<String> {
+    let pods = super::pods::incompatible(store, level, audience);
+    if level > LEVEL_3 {
+        return pods;
+    }
     let mut volumes = list::<PersistentVolume>(store, None, UNLOCATED);
     volumes.retain(|volume| unlocated_since(&volume.object).is_some());
     let mut sets = list::<ReplicaSet>(store, None, ADMITTED);
@@ -84,7 +88,7 @@ pub(super) fn incompatible_objects(store: &Store, audience: super::Audience) -> 
     let present = found.into_iter().filter(|(count, ..)| *count > 0);
     present
         .map(|(count, what, key, harm)| format!("{count} {what} have the annotation {key}; that release {harm}"))
-        .chain(super::pods::incompatible(store, audience))
+        .chain(pods)
         .collect()
 }
 
@@ -125,8 +129,7 @@ mod tests {
             let status = UpgradeStatus { feature_level, held, ..cluster(other) };
             let (verdict, obstacles) = rollback(&status, Vec::new);
             assert_eq!((verdict, obstacles.is_empty()), (expected, expected == Possible), "{status:?}");
-            let with_objects = if feature_level <= LEVEL_3 { Impossible } else { expected };
-            assert_eq!(rollback(&status, || vec!["a volume".into()]).0, with_objects, "{status:?}");
+            assert_eq!(rollback(&status, || vec!["a volume".into()]).0, Impossible, "{status:?}");
             assert_eq!(members_behind(&status).is_empty(), *member == new);
         }
     }
