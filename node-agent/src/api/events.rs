@@ -180,6 +180,7 @@ impl Writer {
             known.event.count = known.event.count.map(|count| count.saturating_add(1));
             known.event.last_timestamp = Some(crate::pod::status::time(time));
             known.is_outdated = true;
+            forget_last(&mut self.order, &id);
             return;
         }
         // By when notes were taken: waiting bunches them up, and must not make them too many.
@@ -270,6 +271,13 @@ fn longer(delay: Duration, before: usize, after: usize) -> Option<Duration> {
     (after > before && after <= QUEUE / 4 && delay < WRITTEN_WITHIN).then_some(delay + WRITTEN_AFTER)
 }
 
+/// Keeps an Event that repeats from being forgotten, and so created a second time, while other Events come and go.
+fn forget_last(order: &mut VecDeque<String>, id: &str) {
+    let position = order.iter().rposition(|other| other == id);
+    let repeated = position.and_then(|position| order.remove(position));
+    order.extend(repeated);
+}
+
 fn truncate(text: &mut String, max: usize) {
     if text.len() > max {
         let mut end = max;
@@ -283,6 +291,13 @@ fn truncate(text: &mut String, max: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repeated_event_is_forgotten_last() {
+        let mut order = VecDeque::from(["a", "b", "c"].map(String::from));
+        forget_last(&mut order, "a");
+        assert_eq!(order, ["b", "c", "a"]);
+    }
 
     #[test]
     fn a_note_waits_for_a_quiet_time_but_not_for_ever_nor_until_others_are_dropped() {
