@@ -243,7 +243,8 @@ fn some_pod(kind: u64) -> Value {
 /// Whatever was killed when: after a Pod is gone nothing of it is left.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_left_of_pods_whatever_was_killed_when() {
-    const KILLS: u32 = 20;
+    const AGENT_KILLS: u32 = 10;
+    const SHIM_KILLS: u32 = 10;
     const PODS_AT_ONCE: usize = 5;
     let Some(mut node) = Node::start("churn").await else { return };
     node.import_busybox().await;
@@ -251,7 +252,7 @@ async fn nothing_is_left_of_pods_whatever_was_killed_when() {
     node.api.put(&key("Secret", "s"), secret);
     let mut dice = Dice(0x7e11_15c0_ffee);
     let (mut all, mut killed, began) = (Vec::new(), (0, 0), Instant::now());
-    while killed.0 + killed.1 < KILLS && began.elapsed() < Duration::from_secs(60) {
+    while (killed.0 < AGENT_KILLS || killed.1 < SHIM_KILLS) && began.elapsed() < Duration::from_secs(60) {
         let there: Vec<(String, String)> = all
             .iter()
             .filter(|(name, _): &&(String, String)| node.api.get(&key("Pod", name)).is_some())
@@ -270,7 +271,8 @@ async fn nothing_is_left_of_pods_whatever_was_killed_when() {
                 }
             }
             4 => drop(one(&mut dice).and_then(|(name, _)| node.api.remove(&key("Pod", &name)))),
-            5 => {
+            // On a busy machine, an agent that is killed this often hardly starts a shim.
+            5 if killed.0 < AGENT_KILLS => {
                 node.kill_agent();
                 tokio::time::sleep(Duration::from_millis(dice.below(150))).await;
                 node.start_agent();
