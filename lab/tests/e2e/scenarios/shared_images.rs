@@ -126,7 +126,8 @@ fn registry(cluster: &mut Cluster) -> Outcome {
 
     cluster.lab_command(&["registry", "--stop"]).ok();
     assert_eq!(hosting(), None);
-    cluster.api.apply(&pod("stopped", "n3", &image)).unwrap();
+    // A tag that no node has, or n3 would copy it.
+    cluster.api.apply(&pod("stopped", "n3", &format!("{host}/pushed:2"))).unwrap();
     let refused = |pod: &Value| pod["status"].to_string().contains("Connection refused");
     cluster.wait_pod("stopped", "to ask its own node", refused);
     Outcome::Passed
