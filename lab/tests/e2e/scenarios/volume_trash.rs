@@ -127,7 +127,15 @@ fn undo(cluster: &mut Cluster) -> Outcome {
     shop.refused("volume undelete data --replace", "may have been undeleted already");
     assert_eq!((shop.rows("data"), shop.trash()), ("second".to_owned(), vec![format!("data {A} Restore")]));
 
+    // A mount keeps the data out of the trash. Until it arrives, the claim's name must not stand for an older entry.
+    let volume = shop.run("get pvc data -o jsonpath={.spec.volumeName}").ok();
+    let directory = format!("/var/lib/trellis/node-agent/persistent-volumes/{}", volume.trim());
+    on_node(cluster, A, &format!("mount --bind {directory} {directory}"));
     shop.delete("data");
+    let early = shop.run("volume undelete data --as copy");
+    on_node(cluster, A, &format!("umount {directory}"));
+    assert!(early.code == 5 && early.stderr.contains("may have a newer entry"), "{early:?}");
+    wait::until_true("the data to reach the trash", LIMIT, || shop.trash().len() == 2).unwrap();
     shop.run("volume undelete data --as copy").ok();
     assert_eq!(shop.run("get pvc copy -o jsonpath={.status.phase}").ok().trim(), "Bound");
     shop.mount("copy", A);
@@ -138,7 +146,7 @@ fn undo(cluster: &mut Cluster) -> Outcome {
     shop.refused("volume undelete data", "has no entry");
 
     shop.delete("copy");
-    assert_eq!(shop.trash(), [format!("copy {A} Deleted")]);
+    wait::until_true("the copy to reach the trash", LIMIT, || shop.trash() == [format!("copy {A} Deleted")]).unwrap();
     cluster.api.set_setting("volume-trash-ttl", Some("1s")).unwrap();
     let expired = wait::until_true("the entry to expire", LIMIT, || shop.trash().is_empty());
     cluster.api.set_setting("volume-trash-ttl", None).unwrap();

@@ -31,7 +31,7 @@ use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot
 const MAX_LISTED: usize = 4000;
 const CONCURRENT_LISTS: usize = 64;
 /// How long a list waits for the data of claims that have just been deleted.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// Whose entries a caller may use.
@@ -54,7 +54,7 @@ impl VolumeOps {
     /// An empty `namespace` stands for all.
     pub async fn list_trash(&self, namespace: &str, access: TrashAccess) -> Result<ListTrashReply, VolumeError> {
         self.sync_for_trash().await?;
-        self.wait_for_reclaim(namespace).await;
+        let pending = self.wait_for_reclaim(namespace).await;
         let mut reply = ListTrashReply::default();
         let (capable, outdated): (Vec<_>, _) = self.agents.nodes().into_iter().partition(|node| self.has_trash(node));
         reply.outdated_nodes = outdated;
@@ -64,6 +64,12 @@ impl VolumeOps {
             match answer {
                 Ok(entries) => reply.entries.extend(entries),
                 Err(error) => reply.unreachable.push(UnreachableTrash { node, error: error.to_string() }),
+            }
+        }
+        for node in pending.iter().map(node_of).filter(|node| self.has_trash(node)) {
+            if reply.unreachable.iter().all(|known| known.node != node) {
+                let error = "the data of a deleted claim has not reached it yet".to_owned();
+                reply.unreachable.push(UnreachableTrash { node: node.to_owned(), error });
             }
         }
         reply.entries.retain(|entry| self.may_use(entry, access));
@@ -126,8 +132,8 @@ impl VolumeOps {
     }
 
     /// A claim's data reaches the trash a moment after the claim is gone. Without this, a list right after the deletion
-    /// would miss it, and show an older entry of the claim as its newest.
-    async fn wait_for_reclaim(&self, namespace: &str) {
+    /// would miss it, and show an older entry of the claim as its newest. Returns the volumes that are still on their way.
+    async fn wait_for_reclaim(&self, namespace: &str) -> Vec<Volume> {
         let store = self.ops().store();
         let deadline = Instant::now() + stretched(RECLAIM_TIMEOUT);
         let mut volumes = snapshot::list::<PersistentVolume>(store, None, namespace);
@@ -135,7 +141,7 @@ impl VolumeOps {
         loop {
             volumes.retain(|volume| self.is_being_reclaimed(volume));
             if volumes.is_empty() || Instant::now() >= deadline {
-                return;
+                return volumes;
             }
             sleep(POLL_PERIOD).await;
             volumes = volumes.iter().filter_map(|volume| snapshot::get(store, "", volume.name())).collect();
