@@ -46,6 +46,7 @@ module Trellis
     /var/lib/trellis /var/lib/kubelet /var/lib/systemd /var/log /var/tmp
   ].freeze
   MAX_NODES = 200
+  MAX_TOPOLOGY_BYTES = 1 << 20
 
   # Machines come up side by side; Vagrant's table of them is not made for that.
   LOOKING_UP = Mutex.new
@@ -71,10 +72,22 @@ module Trellis
   # What the file says, `{}` without one.
   def self.topology = @topology ||= ENV["TRELLIS_TOPOLOGY"] ? read(ENV["TRELLIS_TOPOLOGY"]) : {}
 
+  # As in trellis-lab: UTF-8, or UTF-16 with a byte order mark, and more than comments and document markers.
+  def self.read_text(file)
+    abort "TRELLIS_TOPOLOGY=#{file}: the file exceeds the limit of 1 MiB" if File.size(file) > MAX_TOPOLOGY_BYTES
+    text = File.read(file, mode: "rb:BOM|UTF-8")
+    abort "TRELLIS_TOPOLOGY=#{file}: the file must be UTF-8 or UTF-16 text" unless text.valid_encoding?
+    text = text.encode("UTF-8")
+    abort "TRELLIS_TOPOLOGY=#{file}: the file is empty" if text.lines.all? { |line| ["", "---", "..."].include?(line[/[^#]*/].strip) }
+    text
+  rescue SystemCallError => error
+    abort "TRELLIS_TOPOLOGY=#{file}: #{error.class.new.message}"
+  end
+
   # Vagrant's Ruby reads no TOML; Python does, from 3.11 on.
   def self.read_toml(file)
-    program = "import json, sys, tomllib; print(json.dumps(tomllib.load(open(sys.argv[1], 'rb')), default=str))"
-    out, errors, status = Open3.capture3("python3", "-c", program, file)
+    program = "import json, sys, tomllib; print(json.dumps(tomllib.load(sys.stdin.buffer), default=str))"
+    out, errors, status = Open3.capture3("python3", "-c", program, stdin_data: read_text(file), binmode: true)
     return JSON.parse(out) if status.success?
     abort "TRELLIS_TOPOLOGY=#{file}: #{errors.lines.last.to_s.strip}" unless errors.include?("No module named 'tomllib'")
     raise Errno::ENOENT
@@ -84,7 +97,7 @@ module Trellis
 
   # TOML when it ends in .toml, YAML otherwise. What trellis-lab would not know is refused here as well.
   def self.read(file)
-    said = file.end_with?(".toml") ? read_toml(file) : YAML.safe_load(File.read(file)) || {}
+    said = file.downcase.end_with?(".toml") ? read_toml(file) : YAML.safe_load(read_text(file)) || {}
     unknown = (said.keys - KEYS) | ((said["nodes"] || []).flat_map(&:keys) - KEYS_OF_NODE)
     abort "TRELLIS_TOPOLOGY=#{file}: unknown field #{unknown.join(", ")}" unless unknown.empty?
     [said, *said["nodes"]].product(%w[memory cpus]).each do |part, key|

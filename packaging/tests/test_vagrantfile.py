@@ -82,6 +82,20 @@ class UnpackedRelease(unittest.TestCase):
         (self.release / "ARCH").write_text("riscv64 Linux, statically linked\n")
         self.assertIn("is for riscv64, but the VMs are", self.load().stderr)
 
+    def test_a_topology_is_read_in_the_encodings_of_manifests(self):
+        for name, text in {"a.yaml": "control_planes: 1\r\nworkers: 1", "a.TOML": "control_planes = 1\r\nworkers = 1"}.items():
+            for encoding in "utf-8", "utf-16-le", "utf-16-be":
+                with self.subTest(name=name, encoding=encoding):
+                    (self.folder / name).write_bytes(f"\ufeff{text} # \u00e9".encode(encoding))
+                    self.assertEqual(self.configuration(TRELLIS_TOPOLOGY=self.folder / name)["nodes"], ["n1", "n2"])
+
+    def test_an_unusable_topology_is_refused(self):
+        file = self.folder / "lab.yaml"
+        self.assertIn("lab.yaml: No such file", self.load(TRELLIS_TOPOLOGY=file).stderr)
+        for content, cause in (b"", "is empty"), (b"--- # a lab\n", "is empty"), (b"# \xe9", "UTF-8"), (b"#" * (2 << 20), "1 MiB"):
+            file.write_bytes(content)
+            self.assertIn(cause, self.load(TRELLIS_TOPOLOGY=file).stderr)
+
     def test_libvirt_uses_the_system_connection(self):
         self.assertEqual(self.configuration()["qemu_use_session"], [False])
 

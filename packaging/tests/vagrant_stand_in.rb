@@ -37,6 +37,7 @@ machine = Struct.new(:provider_name, :id, :box, :ui).new(:libvirt, nil, nil, ui)
 Vagrant.calls_of(:ruby).first.block.call(nil, machine)
 provisioners = Vagrant.calls_of(:provision).map(&:options)
 puts JSON.generate(
+  nodes: Vagrant.calls_of(:define).flat_map(&:arguments),
   upload: provisioners.find { |options| options[:source] },
   install: provisioners.find { |options| options[:name] == "install" }[:inline],
   qemu_use_session: Vagrant.calls_of(:qemu_use_session=).flat_map(&:arguments)

@@ -18,10 +18,16 @@ pub fn read(path: &Path) -> Result<String> {
     }
     let text = encoding::decode(bytes).map_err(|error| invalid(error.to_string()))?;
     let text = text.trim_start_matches('\u{feff}');
-    if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
+    if !text.lines().any(has_content) {
         return Err(invalid("the file is empty".to_owned()));
     }
     Ok(text.to_owned())
+}
+
+/// Comments and YAML's document markers do not count.
+fn has_content(line: &str) -> bool {
+    let before_comment = line.split_once('#').map_or(line, |(before, _)| before);
+    !matches!(before_comment.trim(), "" | "---" | "...")
 }
 
 #[cfg(test)]
@@ -41,7 +47,7 @@ mod tests {
         for bytes in [marked.as_bytes(), &utf16] {
             assert_eq!(read(bytes).unwrap(), "workers = 1");
         }
-        for text in ["", "\u{feff}\r\n", " # workers = 1\n"] {
+        for text in ["", "\u{feff}\r\n", " # workers = 1\n", "--- # a lab\n...\n"] {
             assert!(read(text.as_bytes()).unwrap_err().to_string().contains("empty"), "{text:?}");
         }
     }
