@@ -20,7 +20,7 @@ use crate::{
         state::{parse_delay, parse_percent},
     },
     layout::{Layout, Made},
-    node::{enter, init, spawn},
+    node::{enter, init, limits, spawn},
     outside::{self, Outbound, api_port, egress, expose, host_ports, registry, relay},
     peer,
     programs::Programs,
@@ -223,6 +223,7 @@ fn topology_of(name: Option<String>, options: &Up) -> Result<Topology> {
 
 fn check_topology(name: Option<String>, options: &Up) -> Result<()> {
     let topology = topology_of(name, options)?;
+    topology.nodes.iter().for_each(limits::warn_if_below_minimum);
     let names: Vec<&str> = topology.nodes.iter().map(|node| node.name.as_str()).collect();
     println!("the topology of lab {} is valid; its nodes are {}", topology.name, names.join(", "));
     Ok(())

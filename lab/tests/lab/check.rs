@@ -17,6 +17,7 @@ fn topologies_and_scenarios_are_checked_without_a_lab() {
     std::fs::write(folder.path().join("broken.yaml"), "a: [").unwrap();
     for (command, text, is_valid, words) in [
         ("up --check -f", "control_planes = 1\nworkers = 1", true, "n1, n2\n"),
+        ("up --check -f", "memory = 2", true, "the minimum of 128 MiB"),
         ("up --check -f", "wrokers = 1", false, "wrokers"),
         ("up --check -f", "", false, "empty"),
         ("chaos run --check", &kill("n5"), true, "5 nodes"),

@@ -19,11 +19,17 @@ pub(crate) fn apply(node: &Node, cgroups: &[CgroupDir]) {
         eprintln!("Warning: cannot limit node {name} to {cpus} CPUs: {error}");
     }
     let Some(mib) = node.limits.memory_mib else { return };
-    if mib < MIN_MEMORY_MIB {
-        eprintln!("Warning: node {name} gets the minimum of {MIN_MEMORY_MIB} MiB of memory instead of {mib} MiB");
-    }
+    warn_if_below_minimum(node);
     if let Err(error) = limit_memory(cgroups, mib.max(MIN_MEMORY_MIB)) {
         eprintln!("Warning: cannot limit the memory of node {name}: {error}");
+    }
+}
+
+/// Prints a warning if the node will get more memory than it asks for.
+pub fn warn_if_below_minimum(node: &Node) {
+    if let Some(mib @ ..MIN_MEMORY_MIB) = node.limits.memory_mib {
+        let name = &node.name;
+        eprintln!("Warning: node {name} gets the minimum of {MIN_MEMORY_MIB} MiB of memory instead of {mib} MiB");
     }
 }
 

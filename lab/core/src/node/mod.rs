@@ -13,7 +13,7 @@ pub mod control;
 pub mod enter;
 pub(crate) mod identity;
 pub mod init;
-pub(crate) mod limits;
+pub mod limits;
 pub mod rootfs;
 mod shared;
 pub mod spawn;
