@@ -23,7 +23,7 @@ struct Probe<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> Probes<T> {
-    /// `timeout` counts from the start of a read, so nobody waits for one that is known to hang.
+    /// `timeout` counts from the start of a read, so callers do not wait again for a read that has timed out.
     pub fn new(timeout: Duration) -> Self {
         Self { timeout, running: Mutex::default() }
     }
