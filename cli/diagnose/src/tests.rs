@@ -5,6 +5,7 @@ mod advice;
 mod devices;
 mod edits;
 mod gateway;
+mod intent;
 mod logs;
 mod mesh;
 mod pod_network;

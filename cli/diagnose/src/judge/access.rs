@@ -186,6 +186,11 @@ impl Binding<'_> {
                 })?
             } else if !exists && near_match(name, [own.as_str()]).is_some() {
                 (Code::BindingSubject, format!("set the subject's name to {own} in {title}"))
+            } else if name == "default" && own != "default" && is_default_unused(cx) {
+                (
+                    Code::BindingSubject,
+                    format!("if that role is for this Pod, set the subject's name to {own} in {title}"),
+                )
             } else if exists && own == "default" && is_unused() {
                 (Code::WrongAccount, format!("set serviceAccountName: {name} in the Pod's spec"))
             } else {
@@ -194,6 +199,11 @@ impl Binding<'_> {
             Some(Mistake { code, what, fix })
         })
     }
+}
+
+fn is_default_unused(cx: Context<'_>) -> bool {
+    let uses_default = |pod: &&Pod| matches!(text(&pod.spec().service_account_name), "" | "default");
+    cx.list::<Pod>().is_some_and(|pods| !pods.iter().any(uses_default))
 }
 
 /// The one field and value with which a rule about this resource would allow the request.

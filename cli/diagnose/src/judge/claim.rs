@@ -23,7 +23,18 @@ pub(super) fn examine<'a>(cx: Context<'a>, claim: &'a PersistentVolumeClaim) -> 
             cx.checked("no Pod uses the claim yet, and it gets its volume when the first one does");
         }
     }
-    Report::new(claim, phase, findings)
+    let warning = if findings.is_empty() && phase == "Pending" { unused_volume(cx, claim) } else { None };
+    Report { warnings: Vec::from_iter(warning), ..Report::new(claim, phase, findings) }
+}
+
+/// A claim that was written for an existing volume gets a new, empty one if the two differ.
+fn unused_volume(cx: Context<'_>, claim: &PersistentVolumeClaim) -> Option<String> {
+    let (volume, mismatches) = closest_volume(cx, claim).filter(|(volume, _)| volume.spec().claim_ref.is_none())?;
+    let [(fact, fix)] = mismatches.as_slice() else { return None };
+    Some(format!(
+        "the claim will not get the free PersistentVolume {}: {fact}. To use that volume, {fix}",
+        volume.name()
+    ))
 }
 
 /// What is wrong with the existing claims of a Pod, and with their volumes.
