@@ -13,7 +13,7 @@ use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, Typed, batch, restart, storage};
 use trellis_store::Store;
 
-use super::verdict::LEVEL_3;
+use super::verdict::{LEVEL_3, LEVEL_4};
 use super::{Audience, MAX_NAMED};
 use crate::volumes::snapshot::{get, list};
 
@@ -44,6 +44,9 @@ fn describe(
     level: u32,
     audience: Audience,
 ) -> Vec<String> {
+    if level > LEVEL_4 {
+        return Vec::new();
+    }
     let (mut restarting, mut nested, mut env_files) = (Vec::new(), Vec::new(), Vec::new());
     let mut nfs = Vec::new();
     for object in objects {
@@ -166,13 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn variables_from_files_prevent_a_rollback_to_level_4() -> anyhow::Result<()> {
+    fn variables_from_files_prevent_a_rollback_only_below_level_5() -> anyhow::Result<()> {
         let variable = json!({"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "p", "key": "A"}}});
         for (env, count) in [(json!([]), 0), (json!([variable]), 1)] {
             let container = json!({"name": "c", "restartPolicy": "Never", "env": env});
             let manifest = json!({"metadata": {"name": "p"}, "spec": {"containers": [container]}});
             let pod = AnyObject::decode(Resource::Pod, manifest.to_string().as_bytes())?;
-            assert_eq!(describe(&Store::default(), [pod], 4, Audience::Node).len(), count);
+            let found = [4, 5].map(|level| describe(&Store::default(), [pod.clone()], level, Audience::Node).len());
+            assert_eq!(found, [count, 0]);
         }
         Ok(())
     }

@@ -14,6 +14,8 @@ const _: () = assert!(ROLLBACK_LEVEL + 1 == FEATURE_LEVEL, "raise ROLLBACK_LEVEL
 
 /// The level of commit 1df8cd4e.
 pub(super) const LEVEL_3: u32 = 3;
+/// The level of release 0.4.0.
+pub(super) const LEVEL_4: u32 = 4;
 
 /// The members that keep the level from rising.
 pub(super) fn members_behind(status: &UpgradeStatus) -> Vec<String> {
@@ -104,26 +106,27 @@ mod tests {
 
     /// One upgraded member, and `other`.
     fn cluster(other: NodeVersions) -> UpgradeStatus {
-        let first = NodeVersions { name: "a".into(), member: Some(daemon("0.5.0+1", 5)), ..NodeVersions::default() };
+        let first = NodeVersions { name: "a".into(), member: Some(daemon("0.6.0+1", 6)), ..NodeVersions::default() };
         let nodes = vec![first, NodeVersions { name: "b".into(), ..other }];
-        UpgradeStatus { feature_level: 4, target_level: 5, nodes, ..UpgradeStatus::default() }
+        UpgradeStatus { feature_level: 5, target_level: 6, nodes, ..UpgradeStatus::default() }
     }
 
     #[test]
     fn a_rollback_is_possible_only_on_evidence() {
         use RollbackVerdict::{Impossible, Possible, Unknown};
-        let (early, old, new, down) = (daemon("0.1.0", 3), daemon("0.4.0", 4), daemon("0.5.0", 5), daemon("", 0));
+        let (early, old, new, down) = (daemon("0.1.0", 3), daemon("0.5.0", 5), daemon("0.6.0", 6), daemon("", 0));
         for (feature_level, held, member, expected) in [
             (3, true, &new, Possible),
             (3, false, &early, Possible),
             (3, false, &old, Unknown),
             (4, true, &new, Possible),
-            (4, true, &down, Possible),
-            (4, false, &old, Possible),
-            (4, false, &new, Unknown),
-            (4, false, &down, Unknown),
+            (5, true, &new, Possible),
+            (5, true, &down, Possible),
+            (5, false, &old, Possible),
+            (5, false, &new, Unknown),
+            (5, false, &down, Unknown),
             (2, true, &new, Unknown),
-            (5, true, &new, Impossible),
+            (6, true, &new, Impossible),
         ] {
             let other = NodeVersions { member: Some(member.clone()), ..NodeVersions::default() };
             let status = UpgradeStatus { feature_level, held, ..cluster(other) };
@@ -146,12 +149,12 @@ mod tests {
     #[test]
     fn a_worker_is_behind_unless_it_is_known_to_be_current() {
         for (netd, is_behind) in [
-            (daemon("0.5.0+2", 0), false),
+            (daemon("0.6.0+2", 0), false),
             (daemon("0.10.0", 0), false),
-            (daemon("0.4.0", 0), true),
+            (daemon("0.5.0", 0), true),
             (daemon("nightly", 0), true),
             (daemon("", 0), true),
-            (DaemonVersion { reachable: false, ..daemon("0.5.0+1", 0) }, true),
+            (DaemonVersion { reachable: false, ..daemon("0.6.0+1", 0) }, true),
         ] {
             let status = cluster(NodeVersions { netd: Some(netd), ..NodeVersions::default() });
             assert_eq!(workers_behind(&status).len(), usize::from(is_behind), "{status:?}");

@@ -69,8 +69,17 @@ pub const SCENARIOS: &[(Release, Scenario)] = &[
         Release::Level4,
         Scenario { name: "an_upgrade_from_level_4_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
     ),
-    (Release::Level4, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
-    (Release::Level4, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
+    (
+        Release::Level4,
+        Scenario { name: "a_held_upgrade_from_level_4_is_rolled_back_and_finalized", body: installer::whole_cluster },
+    ),
+    (Release::Level5, Scenario { name: "a_level_5_lab_opens_with_its_files", body: lab_files::open_with_their_data }),
+    (
+        Release::Level5,
+        Scenario { name: "an_upgrade_from_level_5_keeps_data_and_can_be_rolled_back", body: stateful::rollback },
+    ),
+    (Release::Level5, Scenario { name: "a_held_upgrade_is_rolled_back_and_finalized", body: installer::whole_cluster }),
+    (Release::Level5, Scenario { name: "a_held_upgrade_works_with_one_member", body: installer::one_member }),
 ];
 
 /// A release, by its feature level.
@@ -84,6 +93,8 @@ pub enum Release {
     Level3,
     /// Release 0.4.0.
     Level4,
+    /// Release 0.5.0.
+    Level5,
 }
 
 /// A release's programs, with the current ones in a subdirectory. Every node mounts this directory.
@@ -93,14 +104,15 @@ pub struct MixedPrograms {
 }
 
 impl Release {
-    /// Backups came with the second release, key rotation with the third, and holds with the fourth.
+    /// Each release added a verb to `trellis cluster`.
     fn of(programs: &Path) -> Self {
         let has = |verb| run(Command::new(programs.join("trellis")).args(["cluster", verb, "--help"]), LIMIT).code == 0;
-        match (has("backup"), has("rotate"), has("upgrade")) {
+        match (has("backup"), has("rotate"), has("upgrade"), has("backups")) {
             (false, ..) => Self::Level1,
-            (true, false, _) => Self::Level2,
-            (true, true, false) => Self::Level3,
-            (true, true, true) => Self::Level4,
+            (true, false, ..) => Self::Level2,
+            (true, true, false, _) => Self::Level3,
+            (true, true, true, false) => Self::Level4,
+            (true, true, true, true) => Self::Level5,
         }
     }
 
