@@ -439,6 +439,8 @@ stop_for_downgrade() {
     done
     # The level may have risen since the check.
     check_member_level "roll back"
+    # From 0.5.0 on, an agent maintains those mounts, and its CNI plugins need them.
+    [ "$to_level" -lt 5 ] || return 0
     cmp -s "$lib/trellis-node-agent" "$previous/bin/trellis-node-agent" || "$lib/trellis-node-agent" prepare-rollback ||
         warn "bind mounts below /var/lib/kubelet/pods may stay until the next reboot"
 }

@@ -124,6 +124,7 @@ class InstallScript(unittest.TestCase):
             ("0.1.0", "0.4.0", 3, ["0.4.0 trellis node check-rollback"]),
             ("0.1.0", "0.5.0", 3, ["0.5.0 trellis node check-rollback --to-level 3"]),
             ("0.4.0", "0.5.0", 4, ["0.5.0 trellis node check-rollback"]),
+            ("0.5.0", "0.6.0", 5, ["0.6.0 trellis node check-rollback"]),
             ("0.9.2", "0.10.0", 9, ["0.10.0 trellis node check-rollback"]),
             ("0.5.0", "0.5.1", 5, []),
         ]:
@@ -137,6 +138,7 @@ class InstallScript(unittest.TestCase):
                 self.run_script(INSTALLED, "--rollback")
                 self.assert_installed(old)
                 self.assertEqual((self.calls("check-rollback"), len(self.calls("restart"))), (check, 3))
+                self.assertEqual(len(self.calls("prepare-rollback")), int(level < 5))
 
     def test_tells_the_early_releases_apart(self):
         self.upgrade(self.release("0.1.0", missing_verb="rotate"), "0.5.0", level=3)
