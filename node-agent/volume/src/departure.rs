@@ -4,6 +4,7 @@
 //! A restored PersistentVolume can name this node again, and may even say that it was never used. Every call blocks.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -13,7 +14,7 @@ use trellis_model::volume_move::Move;
 use trellis_proto::api::Takeover;
 use trellis_proto::file::{self, FileError};
 
-use super::store::Store;
+use super::store::{Store, remove_record};
 
 const DIRECTORY: &str = "volume-departures";
 const TAKEOVERS: &str = "volume-takeovers";
@@ -26,20 +27,21 @@ struct Record {
     version: u32,
     uid: Option<String>,
     node: String,
-    /// Only for a takeover.
+    /// Of a takeover, or of the attempt of a move that has read the data; otherwise 0.
     #[serde(default)]
     revision: u64,
 }
 
 /// Records the node that the volume belongs to.
 pub(crate) fn record(store: &Store, volume: &PersistentVolume) -> Result<(), FileError> {
-    storage::provisioned_on(volume).map_or(Ok(()), |node| write(store, volume, node))
+    storage::provisioned_on(volume).map_or(Ok(()), |node| write(store, volume, node, 0))
 }
 
 /// Records the target of a move before the data leaves, because this node may be down when the move ends.
 pub(crate) fn record_target(store: &Store, volume: &PersistentVolume) -> Result<(), FileError> {
+    let revision = volume.metadata.resource_version.as_deref().and_then(|text| text.parse().ok());
     match Move::of(volume) {
-        Some(state) if has_data(store, volume) => write(store, volume, &state.to),
+        Some(state) if has_data(store, volume) => write(store, volume, &state.to, revision.unwrap_or(0)),
         _ => Ok(()),
     }
 }
@@ -55,8 +57,8 @@ fn has_data(store: &Store, volume: &PersistentVolume) -> bool {
     store.locate(volume).is_ok_and(|location| location.exists())
 }
 
-fn write(store: &Store, volume: &PersistentVolume, node: &str) -> Result<(), FileError> {
-    write_in(&store.sibling(DIRECTORY), volume, node, 0)
+fn write(store: &Store, volume: &PersistentVolume, node: &str, revision: u64) -> Result<(), FileError> {
+    write_in(&store.sibling(DIRECTORY), volume, node, revision)
 }
 
 fn write_in(directory: &Path, volume: &PersistentVolume, node: &str, revision: u64) -> Result<(), FileError> {
@@ -65,7 +67,7 @@ fn write_in(directory: &Path, volume: &PersistentVolume, node: &str, revision: u
     if records.len() >= MAX_RECORDS
         && let Some(oldest) = records.iter().min_by_key(|entry| entry.metadata().and_then(|m| m.modified()).ok())
     {
-        fs::remove_file(oldest.path()).map_err(FileError::io(directory))?;
+        remove_record(&oldest.path()).map_err(io::Error::other).map_err(FileError::io(directory))?;
     }
     let record = Record { version: VERSION, uid: volume.metadata.uid.clone(), node: node.into(), revision };
     file::write(&path(directory, volume), &record)
@@ -74,7 +76,7 @@ fn write_in(directory: &Path, volume: &PersistentVolume, node: &str, revision: u
 /// For a volume whose data is on this node again.
 pub(crate) fn forget(store: &Store, volume: &PersistentVolume) {
     // A leftover record only makes a restore wait for the node that it names.
-    let _ = fs::remove_file(path(&store.sibling(DIRECTORY), volume));
+    let _ = remove_record(&path(&store.sibling(DIRECTORY), volume));
 }
 
 /// The node that the volume went to, unless its data is here.
@@ -85,6 +87,13 @@ pub(crate) fn destination(store: &Store, volume: &PersistentVolume) -> Result<Op
 /// The node that the volume went to, or may have gone to.
 pub(crate) fn recorded(store: &Store, volume: &PersistentVolume) -> Result<Option<String>, FileError> {
     Ok(read_in(&store.sibling(DIRECTORY), volume)?.map(|record| record.node))
+}
+
+/// The revision of the last attempt to move this node's data to the volume's present node. It may have failed.
+pub(crate) fn sent_at(store: &Store, volume: &PersistentVolume) -> Result<Option<u64>, FileError> {
+    let Some(record) = read_in(&store.sibling(DIRECTORY), volume)? else { return Ok(None) };
+    let is_to_present_node = storage::provisioned_on(volume) == Some(&record.node);
+    Ok((is_to_present_node && record.revision > 0).then_some(record.revision))
 }
 
 pub(crate) fn record_takeover(store: &Store, volume: &PersistentVolume, takeover: &Takeover) -> Result<(), FileError> {

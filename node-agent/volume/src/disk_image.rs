@@ -16,7 +16,9 @@ use trellis_sandbox::{ext4_image, mounts};
 
 use super::layout::Layout;
 use super::local::is_mount_point;
-use super::store::{StoreError, create_open_directory, create_parent, io_error, remove_file, sync, sync_parents};
+use super::store::{
+    StoreError, create_marker, create_open_directory, create_parent, io_error, remove_record, sync, sync_parents,
+};
 
 const LOOP_CONTROL: &str = "/dev/loop-control";
 /// A service's `PATH` does not always have these.
@@ -65,6 +67,7 @@ impl DiskImage {
 
     /// The copy of a full volume can need a few more blocks for directories and extent trees. They come out of the 2%
     /// that the kernel holds back. The next mount resets this.
+    #[expect(clippy::disallowed_methods, reason = "a setting in sysfs")]
     fn release_half_of_reserve(&self) -> io::Result<()> {
         let device = LoopDevice::find(&self.file).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         let settings = Path::new("/sys/fs/ext4").join(device.path().file_name().unwrap_or_default());
@@ -123,7 +126,7 @@ impl DiskImage {
     pub fn grow_online(&self, bytes: u64) -> Result<(), StoreError> {
         self.extend_file(bytes)?;
         ext4_image::grow_mounted(&self.file, &self.mount_point)?;
-        remove_file(&self.growing_marker)
+        remove_record(&self.growing_marker)
     }
 
     /// No Pod may be using the volume. Leaves it unmounted.
@@ -132,12 +135,13 @@ impl DiskImage {
         self.extend_file(bytes)?;
         self.run("resize2fs", &[], 0)?;
         sync(&self.file)?;
-        remove_file(&self.growing_marker)
+        remove_record(&self.growing_marker)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the image only grows")]
     fn extend_file(&self, bytes: u64) -> Result<(), StoreError> {
         create_parent(&self.growing_marker)?;
-        fs::write(&self.growing_marker, "").map_err(io_error("create", &self.growing_marker))?;
+        create_marker(&self.growing_marker)?;
         sync_parents(&self.growing_marker)?;
         let extend = || {
             let file = OpenOptions::new().write(true).open(&self.file)?;

@@ -16,6 +16,7 @@ fn state_dir(dir: &Path) -> PathBuf {
 }
 
 /// Mounts `image` at `dir`, where nothing is mounted. Blocking.
+#[expect(clippy::disallowed_methods, reason = "the state of an image volume")]
 pub fn mount(dir: &Path, image: &Image) -> io::Result<()> {
     let state = state_dir(dir);
     // Left from before a reboot, possibly for another image.

@@ -211,6 +211,7 @@ pub fn recorded(data_dir: &Path) -> Vec<String> {
 }
 
 /// Unmounts a Pod's volumes and removes its empty directories. Files that others have put there stay.
+#[expect(clippy::disallowed_methods, reason = "the agent's own record")]
 pub fn remove_recorded(data_dir: &Path, uid: &str) -> Result<(), SandboxError> {
     let record = data_dir.join(RECORDS).join(uid);
     let directory = match fs::read_link(&record) {
@@ -286,6 +287,7 @@ fn make_private(target: &Path) -> Result<(), Errno> {
 }
 
 /// Also removes the mount point, which detaches the mount's copies in other namespaces.
+#[expect(clippy::disallowed_methods, reason = "a link in the kubelet directory")]
 fn unbind(target: &Path) -> Result<(), SandboxError> {
     if target.is_symlink() {
         return fs::remove_file(target).map_err(failed("remove", target));

@@ -16,9 +16,11 @@
 //!
 //! [`transfer`] exports, imports, moves and restores the data of persistent volumes.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod api;
 pub(crate) mod arrival;
+#[expect(clippy::disallowed_methods, reason = "files that are projected from API objects")]
 pub mod atomic;
 pub mod csi;
 pub mod declared;
@@ -39,10 +41,12 @@ pub mod nfs;
 mod ownership;
 pub mod payload;
 mod pending;
+#[cfg_attr(not(test), forbid(clippy::disallowed_methods))]
 pub mod persistent;
 mod portability;
 pub mod probe;
 pub mod propagation;
+#[cfg_attr(not(test), forbid(clippy::disallowed_methods))]
 pub mod reclaim;
 pub(crate) mod reuse;
 pub mod store;
@@ -50,6 +54,7 @@ pub mod subpath;
 #[cfg(test)]
 mod tests;
 pub mod tokens;
+#[cfg_attr(not(test), forbid(clippy::disallowed_methods))]
 pub mod transfer;
 pub mod used;
 pub mod variables;

@@ -79,6 +79,7 @@ fn tmpfs(dir: &Path, source: &EmptyDirVolumeSource, access: Access) -> io::Resul
 }
 
 /// Creates a directory, unless it exists.
+#[expect(clippy::disallowed_methods, reason = "a new directory of a Pod")]
 pub fn directory(dir: &Path, access: Access) -> io::Result<()> {
     if dir.exists() {
         return Ok(());
@@ -135,6 +136,7 @@ pub fn host_path(volume: &str, source: &HostPathVolumeSource) -> Result<(), Volu
 
 /// Unmounts what is mounted below a Pod's volume folder and removes it. hostPaths do not lie there,
 /// and links are not followed.
+#[expect(clippy::disallowed_methods, reason = "a Pod's directory, which only links to persistent volumes")]
 pub fn remove(dir: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,

@@ -2,12 +2,11 @@
 //!
 //! The volume watch keeps one empty file for each. It may lag, so an answer from the control plane overrides it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-use super::store::{Store, StoreError, create_parent, io_error, remove_file, sync_parents};
+use super::store::{Store, StoreError, create_marker, create_parent, remove_record, sync_parents};
 
 const DIRECTORY: &str = "volume-restores";
 
@@ -26,9 +25,9 @@ pub(super) fn set_marker(marker: &Path, is_set: bool) -> Result<(), StoreError> 
     }
     if is_set {
         create_parent(marker)?;
-        fs::write(marker, "").map_err(io_error("create", marker))?;
+        create_marker(marker)?;
     } else {
-        remove_file(marker)?;
+        remove_record(marker)?;
     }
     sync_parents(marker)
 }

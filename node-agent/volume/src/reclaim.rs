@@ -2,7 +2,7 @@
 //! [`trellis_model::storage::deletion`]) and grows them. A volume that is merely absent from the API keeps its data.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -13,11 +13,10 @@ use trellis_model::backup::{awaits_restore, restore_of, unlocated_since};
 use trellis_model::storage::deletion::{self, Step};
 use trellis_model::storage::{self, DIRECTORY_DELETED, expansion};
 use trellis_proto::api::ObjectKey;
-use trellis_proto::client::Connection;
 
 use super::persistent::write_status;
-use super::store::{Scratch, Store, StoreError, TrashReason};
-use super::transfer::trash;
+use super::store::{Holder, Store, TrashReason};
+use super::transfer::{Context, trash};
 use super::{arrival, departure, expand, pending};
 use crate::api::watch::{Item, follow};
 use crate::api::{self, ApiError};
@@ -29,15 +28,14 @@ const RETRY_LAST: Duration = Duration::from_secs(5);
 const UNSERVED_PERIOD: Duration = Duration::from_secs(30);
 
 /// Runs until the agent stops. What an earlier run left in staging is listed at once, before any Pod can start.
-pub fn run(conn: Connection, node: String, data_dir: PathBuf) -> impl Future<Output = ()> {
-    let store = Store::new(&data_dir);
+pub fn run(ctx: Arc<Context>) -> impl Future<Output = ()> {
+    let store = Store::new(&ctx.data_dir);
     let leftovers = store.leftovers();
-    Reclaimer { conn, node, store }.run(leftovers)
+    Reclaimer { ctx, store }.run(leftovers)
 }
 
 struct Reclaimer {
-    conn: Connection,
-    node: String,
+    ctx: Arc<Context>,
     store: Store,
 }
 
@@ -49,11 +47,11 @@ struct Due {
 }
 
 impl Reclaimer {
-    async fn run(self, leftovers: Vec<Scratch>) {
-        tokio::task::spawn_blocking(move || drop(leftovers));
+    async fn run(self, leftovers: Vec<Holder>) {
+        tokio::task::spawn_blocking(move || leftovers.into_iter().for_each(Holder::dispose_or_warn));
         loop {
             let (tx, items) = mpsc::channel(8);
-            let watch = follow(self.conn.clone(), key(""), self.selector(), tx);
+            let watch = follow(self.ctx.conn.clone(), key(""), self.selector(), tx);
             if let (Err(error), ()) = tokio::join!(watch, self.follow(items)) {
                 tracing::debug!(%error, "the cluster does not serve PersistentVolumes yet");
             }
@@ -116,22 +114,22 @@ impl Reclaimer {
 
     /// Every step ends with a status write, whose watch event brings on the next.
     async fn sync(&self, name: &str) -> anyhow::Result<()> {
-        let volume: PersistentVolume = match api::get(&self.conn, &key(name)).await {
+        let volume: PersistentVolume = match api::get(&self.ctx.conn, &key(name)).await {
             Err(ApiError::NotFound(_)) => return Ok(()),
             other => other?,
         };
-        if storage::provisioned_on(&volume) != Some(&self.node) || !needs_work(&volume) {
+        if storage::provisioned_on(&volume) != Some(&self.ctx.node_name) || !needs_work(&volume) {
             return Ok(());
         }
         if expand::is_due(&volume) {
-            return expand::expand(&self.conn, &self.store, &volume).await;
+            return expand::expand(&self.ctx.conn, &self.store, &volume).await;
         }
         let others = if deletion::has_begun(&volume) { self.list().await? } else { Vec::new() };
         let Some(step) = deletion::next_step(&volume, &others) else { return Ok(()) };
         if step == Step::Begin || step == Step::RemoveData {
             self.prepare_or_remove(&volume, step).await?;
         }
-        match write_status(&self.conn, &deletion::with_step(&volume, step)).await {
+        match write_status(&self.ctx.conn, &deletion::with_step(&volume, step)).await {
             Ok(_) | Err(ApiError::Conflict(_) | ApiError::NotFound(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -147,22 +145,24 @@ impl Reclaimer {
                 return Ok(());
             }
         };
-        let record = match step {
-            Step::RemoveData => trash::new_record(&self.conn, volume, TrashReason::Deleted).await?,
+        let disposal = match step {
+            Step::RemoveData => Some(trash::disposal(&self.ctx.conn, volume, TrashReason::Deleted).await?),
             _ => None,
         };
-        let work = move || -> Result<(), StoreError> {
-            if step == Step::RemoveData { location.with_trash(record).remove() } else { location.check_unused() }
+        let ctx = Arc::clone(&self.ctx);
+        let work = move || match disposal {
+            Some(disposal) => trash::remove_volume(&ctx, &location, disposal),
+            None => location.check_unused(),
         };
         tokio::task::spawn_blocking(work).await?.context("cannot delete its data")
     }
 
     async fn list(&self) -> anyhow::Result<Vec<PersistentVolume>> {
-        api::list(&self.conn, &key(""), self.selector()).await.context("cannot list the node's volumes")
+        api::list(&self.ctx.conn, &key(""), self.selector()).await.context("cannot list the node's volumes")
     }
 
     fn selector(&self) -> String {
-        format!("spec.nodeName={}", self.node)
+        format!("spec.nodeName={}", self.ctx.node_name)
     }
 }
 

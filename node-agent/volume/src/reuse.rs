@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use trellis_proto::file::{self, FileError};
 
-use super::store::Store;
+use super::store::{Store, remove_record};
 
 const DIRECTORY: &str = "volume-reuses";
 const VERSION: u32 = 1;
@@ -23,7 +23,7 @@ pub(super) fn record(store: &Store, directory: &Path, namespace: &str, claim_uid
     let path = path(store, directory);
     if directory.file_name().is_some_and(|name| name.to_string_lossy().contains(claim_uid)) {
         // A leftover record only makes a later restore ask.
-        let _ = fs::remove_file(path);
+        let _ = remove_record(&path);
         return Ok(());
     }
     if self::namespace(store, directory)?.as_deref() == Some(namespace) {

@@ -8,8 +8,12 @@
 //! | `.restores/NAME` | what a restore has staged for a volume |
 //! | `.trash/ID` | data that was deleted or replaced |
 //! | `.staging/ID` | a volume that is being filled or deleted; removed when the agent starts |
+//!
+//! Only `dispose` removes or replaces data.
 
 mod disks;
+#[expect(clippy::disallowed_methods, reason = "the one place that removes or replaces a volume's data")]
+mod dispose;
 mod locks;
 mod replacement;
 mod submounts;
@@ -22,11 +26,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use rustix::fs::{CWD, RenameFlags};
 use trellis_model::names::check_dns1123_subdomain;
 use trellis_model::storage::{self, AGENT_DATA_DIRECTORY, LOCAL_DIRECTORY, node_path};
 use trellis_sandbox::{SandboxError, mounts};
 
+pub use self::dispose::Scratch;
+pub(crate) use self::dispose::{Disposal, Holder, Removal, StaleCopy, remove_record};
 use self::locks::PathLock;
 pub use self::locks::Pin;
 pub(crate) use self::replacement::{Owner, Replacement};
@@ -59,6 +64,8 @@ pub enum StoreError {
     Submount(PathBuf),
     #[error("{} is not one of the node's provisioned directories, so Trellis does not replace or delete it", .0.display())]
     Unmanaged(PathBuf),
+    #[error("{} has data, which a new volume does not replace", .0.display())]
+    Occupied(PathBuf),
     #[error("{} is still mounted by the Pod with uid {pod}", path.display())]
     InUse { path: PathBuf, pod: String },
     #[error("{0} is not installed on the node; volumes with enforceSize need the e2fsprogs package")]
@@ -71,6 +78,13 @@ pub enum StoreError {
     Io { verb: &'static str, path: PathBuf, source: io::Error },
     #[error(transparent)]
     Kernel(#[from] SandboxError),
+}
+
+impl StoreError {
+    pub(crate) fn is_disk_full(&self) -> bool {
+        let Self::Io { source, .. } = self else { return false };
+        matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    }
 }
 
 /// The provisioned volumes of one node.
@@ -89,7 +103,6 @@ pub struct Location {
     /// `None` outside the store.
     name: Option<String>,
     limit_bytes: Option<u64>,
-    trash_record: Option<Box<TrashRecord>>,
 }
 
 /// An empty volume that is filled and then installed. Dropping it removes it.
@@ -146,18 +159,12 @@ impl Store {
             (None, Some(inside)) => self.root.join(inside),
             (None, None) => path.to_owned(),
         };
-        Location { store: self.clone(), path, name, limit_bytes: None, trash_record: None }
+        Location { store: self.clone(), path, name, limit_bytes: None }
     }
 
     /// The volume that a path is, or is inside of.
     pub fn containing(&self, path: &Path) -> Option<Location> {
         path.ancestors().map(|ancestor| self.at(ancestor)).find(|location| location.name.is_some())
-    }
-
-    /// What an earlier run of the agent left in staging; dropping it removes it. Call this before any [`Location::stage`].
-    pub fn leftovers(&self) -> Vec<Scratch> {
-        let staged = |disk: Self| entries(&disk.root.join(STAGING)).unwrap_or_default();
-        self.disks().into_iter().flat_map(staged).map(Scratch).collect()
     }
 
     /// Unmounts every size-limited volume, which detaches its loop device. No Pod may be running.
@@ -190,13 +197,6 @@ impl Store {
     /// Another directory in the agent's data directory.
     pub(super) fn sibling(&self, name: &str) -> PathBuf {
         self.pods.with_file_name(name)
-    }
-
-    fn scratch(&self) -> Result<Scratch, StoreError> {
-        self.prepare_disk()?;
-        let path = self.root.join(STAGING).join(uuid::Uuid::new_v4().to_string());
-        fs::create_dir_all(&path).map_err(io_error("create", &path))?;
-        Ok(Scratch(path))
     }
 }
 
@@ -243,15 +243,6 @@ impl Location {
         Ok(action())
     }
 
-    /// Creates an empty volume, unless there is one.
-    pub fn create(&self) -> Result<(), StoreError> {
-        let _lock = self.lock();
-        if self.exists() {
-            return Ok(());
-        }
-        self.stage()?.install_locked().map(drop)
-    }
-
     /// Creates an empty volume of the kind and size that the PersistentVolume describes, on the same file system.
     pub fn stage(&self) -> Result<Staging, StoreError> {
         self.stage_like(None)
@@ -268,33 +259,15 @@ impl Location {
         self.check_no_submounts()?;
         let scratch = self.store.scratch()?;
         let image = self.limit_bytes.map(|_| DiskImage {
-            file: scratch.0.join("image"),
-            mount_point: scratch.0.join("mount"),
-            growing_marker: scratch.0.join("growing"),
+            file: scratch.path().join("image"),
+            mount_point: scratch.path().join("mount"),
+            growing_marker: scratch.path().join("growing"),
         });
         match image.as_ref().zip(self.limit_bytes) {
             Some((image, bytes)) => image.create(bytes, layout)?,
-            None => create_open_directory(&scratch.0.join("data"))?,
+            None => create_open_directory(&scratch.path().join("data"))?,
         }
         Ok(Staging { target: self.clone(), scratch, image })
-    }
-
-    /// Deletes the data: all of it disappears at once. Does nothing if there is none, and fails while a Pod uses it.
-    pub fn remove(&self) -> Result<(), StoreError> {
-        let lock = self.lock();
-        self.managed_name()?;
-        self.check_unused()?;
-        if self.store.is_unused_disk() {
-            return Ok(());
-        }
-        let scratch = self.scratch_for_removal()?;
-        self.add_pending_entry(&scratch.0)?;
-        self.move_image_to(&scratch)?;
-        if self.path.symlink_metadata().is_ok() {
-            rename(&self.path, &scratch.0.join("old"))?;
-        }
-        drop(lock);
-        scratch.remove()
     }
 
     /// Grows a size-limited volume to its capacity: while mounted if the kernel allows it, or else while unused.
@@ -377,28 +350,6 @@ impl Location {
         }
     }
 
-    /// On a full disk no directory can be created, and a deletion must work there too.
-    fn scratch_for_removal(&self) -> Result<Scratch, StoreError> {
-        self.store.scratch().or_else(|error| {
-            if let Some(image) = self.image() {
-                image.unmount()?;
-                remove_file(&image.file)?;
-            } else if is_real_directory(&self.path) {
-                Scratch(self.path.clone()).remove()?;
-            } else {
-                return Err(error);
-            }
-            self.store.scratch()
-        })
-    }
-
-    fn move_image_to(&self, scratch: &Scratch) -> Result<(), StoreError> {
-        let Some(image) = self.image_paths().filter(|image| image.file.exists()) else { return Ok(()) };
-        image.unmount()?;
-        rename(&image.file, &scratch.0.join("old-image"))?;
-        remove_file(&image.growing_marker)
-    }
-
     fn lock(&self) -> PathLock {
         PathLock::acquire(&self.path)
     }
@@ -407,86 +358,13 @@ impl Location {
 impl Staging {
     /// The directory to fill. It becomes the volume's root, with its owner and mode.
     pub fn path(&self) -> PathBuf {
-        self.image.as_ref().map_or_else(|| self.scratch.0.join("data"), DiskImage::data)
-    }
-
-    /// Syncs the content and puts it in place of whatever the volume has on this node. After a crash the volume has
-    /// either all of its old or all of its new content. Close every file in it first. Fails while a Pod uses the volume.
-    pub fn install(self) -> Result<(), StoreError> {
-        let staged = self.path();
-        File::open(&staged).and_then(|dir| Ok(rustix::fs::syncfs(dir)?)).map_err(io_error("sync", &staged))?;
-        let lock = self.target.lock();
-        self.target.check_unused()?;
-        let replaced = self.install_locked()?;
-        drop(lock);
-        drop(replaced);
-        Ok(())
-    }
-
-    /// Like [`Self::install`] for content that is already synced, while Pods link to the volume but run no container.
-    pub(crate) fn install_under_stopped_pods(self) -> Result<(), StoreError> {
-        let lock = self.target.lock();
-        let target = self.target.clone();
-        let replaced = self.install_locked()?;
-        target.open_locked()?;
-        drop(lock);
-        drop(replaced);
-        Ok(())
-    }
-
-    /// Returns the directory that now holds the old content.
-    fn install_locked(self) -> Result<Scratch, StoreError> {
-        let target = &self.target;
-        target.add_pending_entry(&self.scratch.0)?;
-        let Some((staged, installed)) = self.image.as_ref().zip(target.image_paths()) else {
-            let flags =
-                if target.path.symlink_metadata().is_ok() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
-            let renamed = rustix::fs::renameat_with(CWD, self.path(), CWD, &target.path, flags);
-            renamed.map_err(|error| io_error("replace", &target.path)(error.into()))?;
-            sync_parents(&target.path)?;
-            target.move_image_to(&self.scratch)?;
-            return Ok(self.scratch);
-        };
-        staged.unmount()?;
-        sync(&staged.file)?;
-        if installed.file.exists() {
-            installed.unmount()?;
-            if target.trash_record.is_some() {
-                let kept = self.scratch.0.join("old-image");
-                fs::hard_link(&installed.file, &kept).map_err(io_error("link", &installed.file))?;
-                sync_parents(&kept)?;
-            }
-        }
-        create_parent(&installed.file)?;
-        rename(&staged.file, &installed.file)?;
-        remove_file(&installed.growing_marker)?;
-        if target.path.symlink_metadata().is_ok() {
-            rename(&target.path, &self.scratch.0.join("old"))?;
-        }
-        target.link_to(&installed)?;
-        Ok(self.scratch)
+        self.image.as_ref().map_or_else(|| self.scratch.path().join("data"), DiskImage::data)
     }
 }
 
-/// A directory that is removed when this is dropped, except for data that is on its way to the trash.
-#[derive(Debug)]
-pub struct Scratch(PathBuf);
-
-impl Scratch {
-    fn remove(&self) -> Result<(), StoreError> {
-        let Ok(real) = self.0.canonicalize() else { return Ok(()) };
-        mounts::detach_below(&real)?;
-        self.complete_pending_entries()?;
-        trellis_sandbox::remove_tree(&self.0).map_err(io_error("remove", &self.0))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if let Err(error) = self.remove() {
-            tracing::warn!(%error, "cannot remove a staging directory; retrying when the agent starts");
-        }
-    }
+/// Also true for the link to an image that is not mounted.
+fn exists(path: &Path) -> bool {
+    path.symlink_metadata().is_ok()
 }
 
 fn is_real_directory(path: &Path) -> bool {
@@ -494,16 +372,11 @@ fn is_real_directory(path: &Path) -> bool {
 }
 
 fn entries(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
-    match fs::read_dir(directory) {
-        Ok(entries) => Ok(entries.flatten().map(|entry| entry.path()).collect()),
+    match fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Ok(entries) => Ok(entries.iter().map(fs::DirEntry::path).collect()),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(Vec::new()),
         Err(error) => Err(io_error("read", directory)(error)),
     }
-}
-
-fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
-    fs::rename(from, to).map_err(io_error("rename", from))?;
-    sync_parents(to)
 }
 
 pub(super) fn io_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError + use<> {
@@ -522,11 +395,9 @@ pub(super) fn create_parent(path: &Path) -> Result<(), StoreError> {
     fs::create_dir_all(parent).map_err(io_error("create", parent))
 }
 
-pub(super) fn remove_file(path: &Path) -> Result<(), StoreError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", path)(error)),
-        _ => Ok(()),
-    }
+/// Creates an empty file, unless there is one.
+pub(super) fn create_marker(path: &Path) -> Result<(), StoreError> {
+    File::options().create(true).append(true).open(path).map(drop).map_err(io_error("create", path))
 }
 
 pub(super) fn sync(path: &Path) -> Result<(), StoreError> {

@@ -55,7 +55,7 @@ impl VolumeOps {
             // Written first: the target may hold a stale copy, which must never be used.
             for volume in &group.volumes {
                 let header = WriteVolumeRequest { replace: true, empty: true, fence, ..WriteVolumeRequest::default() };
-                self.write(&target, volume, header, futures::stream::empty()).await?;
+                self.write(&target, volume, None, header, futures::stream::empty()).await?;
             }
             self.commit_contents(&group.volumes, &target, Some(loss), Contents::Empty).await?;
         }

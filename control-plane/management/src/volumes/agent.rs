@@ -12,6 +12,7 @@ use trellis_proto::api::{
     WriteVolumeRequest,
 };
 use trellis_proto::export::ExportReport;
+use trellis_proto::trash::{Attachment as _, LiveCopy, TrashSpace};
 
 use super::{Volume, VolumeError, VolumeOps, placement};
 use crate::agents::{AgentError, Breakable, breakable};
@@ -36,6 +37,9 @@ pub(super) struct Measurement {
     pub available_inodes: Option<u64>,
     pub device: Option<u64>,
     pub submounts: Vec<String>,
+    /// `None` if the trash needs nothing of the disk.
+    pub trash: Option<TrashSpace>,
+    pub live: Option<LiveCopy>,
 }
 
 /// The archives that a node sends, one after another.
@@ -80,6 +84,7 @@ impl VolumeOps {
         &self,
         node: &str,
         volume: &Volume,
+        live: Option<LiveCopy>,
         header: WriteVolumeRequest,
         rest: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Result<VolumeSummary, VolumeError> {
@@ -87,7 +92,7 @@ impl VolumeOps {
         let rest = rest.map(|data| WriteVolumeRequest { data, ..WriteVolumeRequest::default() });
         let messages = stream::once(std::future::ready(first)).chain(rest);
         let (mut client, _guard) = self.connect(node).await?;
-        let reply = client.write(messages).await;
+        let reply = client.write(with_proof(messages, live)).await;
         Ok(reply.map_err(|error| describe(node, error))?.into_inner())
     }
 
@@ -110,7 +115,10 @@ impl VolumeOps {
         let (mut client, _guard) = self.connect(node).await?;
         let reply = client.measure(request).await.map_err(|error| describe(node, error))?;
         let number = |key: &str| reply.metadata().get(key)?.to_str().ok()?.parse::<u64>().ok();
+        let trash = TrashSpace::from_metadata(reply.metadata());
         Ok(Measurement {
+            trash: trash.filter(|trash| trash.entries > 0 || self.local_trash_policy().enabled),
+            live: LiveCopy::from_metadata(reply.metadata()),
             available_inodes: number(trellis_proto::AVAILABLE_INODES_METADATA),
             device: number(trellis_proto::DEVICE_METADATA),
             submounts: ExportReport::from_metadata(reply.metadata()).unwrap_or_default().skipped_mount_points,
@@ -118,17 +126,28 @@ impl VolumeOps {
         })
     }
 
-    /// Deletes the copy on `node`, unless it was installed after this version of the volume.
-    pub(super) async fn discard(&self, node: &str, volume: &Volume) -> Result<(), VolumeError> {
+    /// Removes the copy on `node`, unless it was installed after this version of the volume.
+    pub(super) async fn discard(&self, node: &str, volume: &Volume, live: Option<LiveCopy>) -> Result<(), VolumeError> {
         let request = DiscardVolumeRequest { volume: json(volume)?, fence: volume.revision };
         let (mut client, _guard) = self.connect(node).await?;
-        client.discard(request).await.map(drop).map_err(|error| describe(node, error))
+        client.discard(with_proof(request, live)).await.map(drop).map_err(|error| describe(node, error))
     }
+}
+
+/// Without `live`, the node moves its stale copy to the trash.
+fn with_proof<T>(message: T, live: Option<LiveCopy>) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    if let Some(live) = live {
+        live.attach(request.metadata_mut());
+    }
+    request
 }
 
 pub(super) fn json(volume: &Volume) -> Result<Bytes, VolumeError> {
     let mut object = volume.object.clone();
     object.metadata.managed_fields = None;
+    // The source of a move records it, to recognize the target's copy by its fence.
+    object.metadata.resource_version = Some(volume.revision.to_string());
     serde_json::to_vec(&object).map(Bytes::from).map_err(|error| ApiError::Internal(error.to_string()).into())
 }
 

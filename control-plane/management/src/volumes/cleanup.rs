@@ -1,5 +1,5 @@
-//! Deletes stale copies. A copy goes only once the volume's own node has confirmed that it has the data, or together
-//! with a volume whose reclaim policy is Delete, so the last copy is never deleted by mistake.
+//! Removes stale copies. A copy goes only once the volume's own node has confirmed that it has data, or together with a
+//! volume whose reclaim policy is Delete. It goes to the trash, unless that node's answer proves it to be a duplicate.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) async fn run(ops: &VolumeOps, wake: &Notify) {
     }
 }
 
-async fn clean(ops: &VolumeOps, volume: &Volume) -> Result<(), VolumeError> {
+pub(super) async fn clean(ops: &VolumeOps, volume: &Volume) -> Result<(), VolumeError> {
     let listed = volume_move::stale_copies(&volume.object);
     let mut remaining = listed.clone();
     let mut result = Ok(());
@@ -65,12 +65,13 @@ async fn settle(ops: &VolumeOps, volume: &Volume, name: &str) -> Result<bool, Vo
         return Ok(true);
     }
     let is_unwanted = volume.deleting() && storage::awaits_deletion(&volume.object);
+    let mut live = None;
     if !is_unwanted {
-        let current = ops.measure(node_of(volume), volume, Detail::Existence).await;
-        if !current.is_ok_and(|usage| usage.exists) {
-            return Ok(volume.deleting());
+        match ops.measure_fully(node_of(volume), volume, Detail::Existence).await {
+            Ok(current) if current.usage.exists => live = current.live,
+            _ => return Ok(volume.deleting()),
         }
     }
-    ops.discard(name, volume).await?;
+    ops.discard(name, volume, live).await?;
     Ok(true)
 }

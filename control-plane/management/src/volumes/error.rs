@@ -138,6 +138,16 @@ pub enum Refusal {
     #[error("node {node} has too few inodes: {needed} are needed, and {free} are free before disk pressure")]
     NoInodes { node: String, needed: u64, free: u64 },
     #[error(
+        "node {node} has too little space to unpack the data without deleting some from the trash ({missing_mib} MiB \
+         more are needed): {advice}"
+    )]
+    TrashNeedsSpace { node: String, missing_mib: u64, advice: String },
+    #[error(
+        "node {node} has too few inodes to unpack the data without deleting some from the trash ({missing} more are \
+         needed): {advice}"
+    )]
+    TrashNeedsInodes { node: String, missing: u64, advice: String },
+    #[error(
         "node {node} holds older data of the volume in {}; save and remove that directory, or overwrite it with \
          `trellis volume move --to {node} --force`",
         directory.display()

@@ -143,7 +143,7 @@ impl VolumeOps {
         }
         let (volumes, contents) = (std::slice::from_ref(&volume), abandon::Contents::Imported);
         self.admit(&operation, volumes, node, &|object| abandon::assign(object, node, contents)).await?;
-        let summary = self.write(node, &volume, header, rest).await?;
+        let summary = self.write(node, &volume, None, header, rest).await?;
         self.commit_contents(volumes, node, loss, contents).await?;
         Ok(summary)
     }

@@ -139,13 +139,13 @@ impl Mover {
         let Some((volumes, state)) = self.current() else { return Ok(()) };
         self.check(&volumes, &state)?;
         // No Pod is stopped for a target that is down.
-        let target = match self.ops.measure(&state.to, &volumes[0], Detail::Existence).await {
+        let target = match self.ops.measure_fully(&state.to, &volumes[0], Detail::Existence).await {
             Err(error) if error.is_unreachable() => return Err(Setback::TargetUnreachable(error)),
             measured => measured?,
         };
         // Concurrent requests did not see each other. After the first attempt, this move's own copy may take the space.
         if state.attempt == 0 {
-            let fits = self.ops.check_bytes(&state.to, &volumes[0], 0, target.available_bytes);
+            let fits = self.ops.check_bytes(&state.to, &volumes[0], 0, &target);
             fits.map_err(|refusal| Setback::GiveUp(refusal.to_string()))?;
         }
         self.stop_pods(&volumes).await?;
@@ -222,6 +222,7 @@ impl Mover {
 
     /// The target syncs the copy, reads it again and installs it before it replies.
     async fn copy(&self, volume: &Volume, target: &str, copied: &AtomicU64) -> Result<(), VolumeError> {
+        let live = self.ops.measure_fully(node_of(volume), volume, Detail::Existence).await?.live;
         let mut chunks = self.ops.read(node_of(volume), std::slice::from_ref(volume), Users::Refuse).await?;
         let (sender, parts) = mpsc::channel(2);
         let relay = async move {
@@ -236,7 +237,7 @@ impl Mover {
             Ok::<_, VolumeError>(summary)
         };
         let header = WriteVolumeRequest { replace: true, fence: volume.revision, ..WriteVolumeRequest::default() };
-        let write = self.ops.write(target, volume, header, ReceiverStream::new(parts));
+        let write = self.ops.write(target, volume, live, header, ReceiverStream::new(parts));
         let (sent, written) = tokio::try_join!(relay, write)?;
         if sent != Some(written) {
             return Err(VolumeError::CopyDiffers { node: target.to_owned(), volume: volume.name().to_owned() });

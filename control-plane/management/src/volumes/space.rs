@@ -1,4 +1,5 @@
-//! Whether a node has room for volumes. Its agent reports what can be used without causing disk pressure.
+//! Whether a node has room for volumes. Its agent reports what can be used without causing disk pressure, and how
+//! much of that must stay free for the trash.
 
 use std::collections::BTreeMap;
 
@@ -53,29 +54,31 @@ impl VolumeOps {
     pub(super) async fn check_disk(&self, group: &Group, node: &str, needs: &Needs) -> Result<(), VolumeError> {
         let mut by_device = BTreeMap::new();
         for volume in &group.volumes {
-            let Measurement { usage, available_inodes, device, .. } =
-                self.measure_fully(node, volume, Detail::Size).await?;
-            let has_files = usage.entries > 1;
+            let disk = self.measure_fully(node, volume, Detail::Size).await?;
+            let has_files = disk.usage.entries > 1;
             if has_files && !needs.overwrite && !volume_move::stale_copies(&volume.object).contains(node) {
                 let directory = storage::data_path(&volume.object).unwrap_or_default();
                 return Err(Refusal::RetainedData { node: node.to_owned(), directory }.into());
             }
             let own = needs.volumes.get(volume.name()).copied().unwrap_or_default();
-            let total = by_device.entry(device).or_insert(Size { bytes: SPARE_BYTES, inodes: SPARE_INODES });
+            let total = by_device.entry(disk.device).or_insert(Size { bytes: SPARE_BYTES, inodes: SPARE_INODES });
             total.bytes = total.bytes.saturating_add(own.bytes);
             total.inodes = total.inodes.saturating_add(own.inodes);
-            self.check_bytes(node, volume, total.bytes, usage.available_bytes)?;
-            let needed = total.inodes;
-            if let Some(free) = available_inodes.filter(|free| *free < needed) {
-                return Err(Refusal::NoInodes { node: node.to_owned(), needed, free }.into());
-            }
+            self.check_bytes(node, volume, total.bytes, &disk)?;
+            check_inodes(node, total.inodes, &disk)?;
         }
         Ok(())
     }
 
     /// Fails unless `extra` bytes fit on the volume's disk on `node`, together with what the recorded moves still have
     /// to copy there. A move to several disks does not record the share of each, and is not counted.
-    pub(super) fn check_bytes(&self, node: &str, volume: &Volume, extra: u64, available: u64) -> Result<(), Refusal> {
+    pub(super) fn check_bytes(
+        &self,
+        node: &str,
+        volume: &Volume,
+        extra: u64,
+        target: &Measurement,
+    ) -> Result<(), Refusal> {
         let marked = marked_volumes(self.ops().store());
         let inbound = marked.iter().filter_map(|volume| Move::of(&volume.object)).filter(|state| state.to == node);
         let mut remaining: BTreeMap<_, _> =
@@ -86,6 +89,15 @@ impl VolumeOps {
             remaining.remove(&state.id);
         }
         let needed = remaining.into_values().fold(extra, u64::saturating_add);
+        let available = target.usage.available_bytes;
+        // The trash is not the obstacle if the data would not fit without it either.
+        if let Some(trash) = &target.trash
+            && needed > available.saturating_sub(trash.margin_bytes)
+            && needed <= available.saturating_add(trash.bytes)
+        {
+            let missing_mib = (needed.saturating_add(trash.margin_bytes) - available).div_ceil(1 << 20);
+            return Err(Refusal::TrashNeedsSpace { node: node.to_owned(), missing_mib, advice: trash.advice() });
+        }
         if available < needed {
             return Err(Refusal::NoSpace {
                 node: node.to_owned(),
@@ -95,4 +107,16 @@ impl VolumeOps {
         }
         Ok(())
     }
+}
+
+pub(super) fn check_inodes(node: &str, needed: u64, target: &Measurement) -> Result<(), Refusal> {
+    let Some(free) = target.available_inodes else { return Ok(()) };
+    if let Some(trash) = &target.trash
+        && needed > free.saturating_sub(trash.margin_inodes)
+        && needed <= free.saturating_add(trash.inodes)
+    {
+        let missing = needed.saturating_add(trash.margin_inodes) - free;
+        return Err(Refusal::TrashNeedsInodes { node: node.to_owned(), missing, advice: trash.advice() });
+    }
+    if free < needed { Err(Refusal::NoInodes { node: node.to_owned(), needed, free }) } else { Ok(()) }
 }

@@ -6,6 +6,7 @@ mod bed;
 mod budgets;
 mod captures;
 mod disks;
+mod trash;
 
 use std::sync::Arc;
 

@@ -130,6 +130,13 @@ fn wait_for_cleanup(cluster: &Cluster, claim: &str, node: &str) {
     .unwrap();
 }
 
+/// The nodes that have data of the claim in their trash for the reason `Superseded`.
+fn superseded_on(cluster: &Cluster, claim: &str) -> Vec<String> {
+    let list: Value = serde_json::from_str(&cluster.trellis(&["volume", "trash", claim, "-o", "json"]).ok()).unwrap();
+    let superseded = list["items"].as_array().unwrap().iter().filter(|item| item["reason"] == "Superseded");
+    superseded.map(|item| item["node"].as_str().unwrap().to_owned()).collect()
+}
+
 fn export_import_move(cluster: &mut Cluster) -> Outcome {
     let app = App::start(cluster, "pair", &["data", "wal"], None);
     let claim = app.claim();
@@ -156,6 +163,7 @@ fn export_import_move(cluster: &mut Cluster) -> Outcome {
     assert_eq!(listing(), changed);
     assert!(cluster.trellis(&["volume", "move", &claim, "--to", B]).ok().contains("already on node n5"));
     wait_for_cleanup(cluster, &claim, A);
+    assert_eq!(superseded_on(cluster, &claim), [""; 0], "the source of a completed move is a duplicate");
 
     cluster.trellis(&["volume", "import", &claim, path, "--replace"]).ok();
     assert_eq!(listing(), original);
@@ -273,6 +281,7 @@ fn cancel_and_abandon(cluster: &mut Cluster) -> Outcome {
     app.wait_on(A);
     assert_eq!(app.sh("ls /data"), "n\n");
     wait_for_cleanup(cluster, &claim, B);
+    assert_eq!(superseded_on(cluster, &claim), [A], "the abandoned data had no other copy");
 
     // Data that no stale-copy entry covers, as after an abandon with the policy Retain, is not replaced silently.
     assert!(succeeds_on(cluster, B, &format!("mkdir {0} && echo old > {0}/retained", directory(cluster, &claim))));

@@ -320,6 +320,7 @@ async fn remove_staging_directory(record: &Record) -> Result<(), CsiError> {
 }
 
 /// Removes a former mount point, and its empty ancestors below `top`. Fails while it is mounted.
+#[expect(clippy::disallowed_methods, reason = "a link and a file in the kubelet directory")]
 async fn remove_directories(record: &Record, mount_point: PathBuf, top: PathBuf) -> Result<(), CsiError> {
     if MountTable::read(record).await?.has_mount_below(&mount_point) {
         return Err(CsiError::StillMounted { driver: record.id.driver.clone(), path: mount_point });
@@ -338,6 +339,7 @@ async fn remove_directories(record: &Record, mount_point: PathBuf, top: PathBuf)
 }
 
 /// Creates `directory`, and writes `data` next to the mount point.
+#[expect(clippy::disallowed_methods, reason = "a file in the kubelet directory")]
 async fn prepare_directory(directory: &Path, mount_point: &Path, data: Value) -> Result<(), CsiError> {
     let (directory, file) = (directory.to_owned(), mount_point.with_file_name(VOLUME_DATA));
     spawn_blocking(move || {

@@ -228,6 +228,7 @@ impl Records {
         self.lock().insert(record.id.clone(), record.clone());
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the agent's own record")]
     pub async fn remove(&self, id: &VolumeId) -> Result<(), CsiError> {
         let path = self.path(id);
         match tokio::fs::remove_file(&path).await {

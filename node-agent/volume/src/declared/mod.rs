@@ -142,6 +142,7 @@ struct Copier<'a> {
 }
 
 impl Copier<'_> {
+    #[expect(clippy::disallowed_methods, reason = "an unfinished copy of an image's files")]
     fn add(&mut self, path: &Path, number: usize) -> Result<(), Skipped> {
         let destination = resolve(self.root, path)?;
         let is_inside = |outer: &Path| path.starts_with(outer) || destination.starts_with(outer);

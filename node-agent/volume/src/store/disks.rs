@@ -17,9 +17,21 @@ use super::{Location, Store, StoreError, create_parent, entries, io_error, sync_
 impl Store {
     /// The store in the data directory, and then those on the other disks that are present.
     pub(crate) fn disks(&self) -> Vec<Self> {
-        let links = entries(&self.sibling(node_path::LINKS_DIRECTORY)).unwrap_or_default();
-        let others = links.iter().filter_map(|link| fs::read_link(link).ok()).filter(|root| root.is_dir());
-        std::iter::once(self.sibling(LOCAL_DIRECTORY)).chain(others).map(|root| self.with_root(root)).collect()
+        self.all_disks().into_iter().flatten().collect()
+    }
+
+    /// Like [`Self::disks`], with an error for each one that cannot be seen.
+    pub(crate) fn all_disks(&self) -> Vec<Result<Self, StoreError>> {
+        let follow = |link: &PathBuf| {
+            let root = fs::read_link(link).map_err(io_error("read", link))?;
+            if root.is_dir() { Ok(self.with_root(root)) } else { Err(StoreError::DiskMissing(root)) }
+        };
+        let mut disks = vec![Ok(self.with_root(self.sibling(LOCAL_DIRECTORY)))];
+        match entries(&self.sibling(node_path::LINKS_DIRECTORY)) {
+            Ok(links) => disks.extend(links.iter().map(follow)),
+            Err(error) => disks.push(Err(error)),
+        }
+        disks
     }
 
     pub(super) fn with_root(&self, root: PathBuf) -> Self {

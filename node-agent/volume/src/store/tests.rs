@@ -40,6 +40,10 @@ impl Node {
         self.store.locate(&volume("v", &storage::provisioned_path("v"), limit)).unwrap()
     }
 
+    pub fn restart(&self) {
+        self.store.leftovers().into_iter().for_each(|holder| holder.dispose().unwrap());
+    }
+
     fn start_pod(&self, location: &Location) -> PathBuf {
         let link = self.dir.path().join("pods/uid/volumes/data");
         create_parent(&link).unwrap();
@@ -81,11 +85,11 @@ fn no_path_reaches_beyond_one_provisioned_directory() {
     kept.iter().for_each(|path| fs::create_dir_all(path).unwrap());
     for path in &kept {
         let location = node.store.locate(&volume("v", path, None)).unwrap();
-        assert!(matches!(location.remove(), Err(StoreError::Unmanaged(_))), "{path:?}");
+        assert!(matches!(location.remove(&Disposal::TRASH_OFF), Err(StoreError::Unmanaged(_))), "{path:?}");
         assert!(matches!(location.stage(), Err(StoreError::Unmanaged(_))), "{path:?}");
     }
     symlink(&outside, root.join("link")).unwrap();
-    node.store.at(&root.join("link")).remove().unwrap();
+    node.store.at(&root.join("link")).remove(&Disposal::TRASH_OFF).unwrap();
     assert!(kept.iter().all(|path| path.is_dir()));
 }
 
@@ -115,14 +119,14 @@ fn check_replacing_and_removing(node: &Node, limit: Option<&str>) {
     let content = || entries(&location.open().unwrap()).unwrap().pop().unwrap().file_name().unwrap().to_owned();
     drop(staged());
     let link = node.start_pod(&location);
-    assert!(matches!(staged().install(), Err(StoreError::InUse { .. })));
-    assert!(matches!(location.remove(), Err(StoreError::InUse { .. })));
+    assert!(matches!(staged().install(&Disposal::TRASH_OFF), Err(StoreError::InUse { .. })));
+    assert!(matches!(location.remove(&Disposal::TRASH_OFF), Err(StoreError::InUse { .. })));
     assert_eq!(content(), "old");
     fs::remove_file(link).unwrap();
-    staged().install().unwrap();
+    staged().install(&Disposal::TRASH_OFF).unwrap();
     assert_eq!((content(), entries(&location.open().unwrap()).unwrap().len()), ("new".into(), 1));
-    location.remove().unwrap();
-    location.remove().unwrap();
+    location.remove(&Disposal::TRASH_OFF).unwrap();
+    location.remove(&Disposal::TRASH_OFF).unwrap();
     let left = entries(&node.store.root).unwrap();
     assert!(left.iter().all(|hidden| hidden.is_dir() && entries(hidden).unwrap().is_empty()), "{left:?}");
     assert!(!location.exists());
@@ -235,7 +239,7 @@ fn nothing_is_created_or_deleted_in_place_of_a_missing_disk() {
     let (disk, away) = (node.dir.path().join("disk"), node.dir.path().join("away"));
     let (location, other) = (on_disk(&node, &disk, "v", None), on_disk(&node, &disk, "w", None));
     assert!(matches!(location.create(), Err(StoreError::NoNodePath(_))));
-    location.remove().unwrap();
+    location.remove(&Disposal::TRASH_OFF).unwrap();
     assert!(node.store.containing(location.path()).is_none());
     fs::create_dir(&disk).unwrap();
     location.create().unwrap();
@@ -245,7 +249,9 @@ fn nothing_is_created_or_deleted_in_place_of_a_missing_disk() {
     fs::rename(&disk, &away).unwrap();
     fs::create_dir(&disk).unwrap();
     let linked = node.store.containing(location.path()).unwrap();
-    for result in [linked.open().map(drop), location.stage().map(drop), location.remove(), other.create()] {
+    for result in
+        [linked.open().map(drop), location.stage().map(drop), location.remove(&Disposal::TRASH_OFF), other.create()]
+    {
         assert!(matches!(result, Err(StoreError::DiskMissing(_))), "{result:?}");
     }
     // This replaces only an empty directory.
@@ -253,7 +259,7 @@ fn nothing_is_created_or_deleted_in_place_of_a_missing_disk() {
     assert_eq!(fs::read(linked.open().unwrap().join("note")).unwrap(), b"kept");
     std::mem::forget(location.stage().unwrap());
     assert_eq!(node.store.leftovers().len(), 1);
-    location.remove().unwrap();
+    location.remove(&Disposal::TRASH_OFF).unwrap();
     assert!(!location.exists());
 }
 
@@ -300,7 +306,7 @@ fn held_replacement(node: &Node, location: &Location, note: &str) -> Replacement
     staging.keep_for(&Owner::new("r1", "v")).unwrap();
     assert!(!location.is_held());
     location.replacement().unwrap().unwrap().hold().unwrap();
-    drop(node.store.leftovers());
+    node.restart();
     assert!(location.is_held());
     node.store.replacements().unwrap().pop().unwrap()
 }
@@ -308,24 +314,24 @@ fn held_replacement(node: &Node, location: &Location, note: &str) -> Replacement
 fn check_restoring(node: &Node, limit: Option<&str>) {
     let location = node.locate(limit);
     let first = held_replacement(node, &location, "first");
-    first.swap().unwrap();
-    first.release().unwrap();
-    held_replacement(node, &location, "cancelled").release().unwrap();
+    first.swap(&Disposal::TRASH_OFF).unwrap();
+    first.release().unwrap().dispose().unwrap();
+    held_replacement(node, &location, "cancelled").release().unwrap().dispose().unwrap();
     assert_eq!(note_of(&location), "first");
 
     let second = held_replacement(node, &location, "second");
     for _ in 0..2 {
-        second.swap().unwrap();
+        second.swap(&Disposal::TRASH_OFF).unwrap();
         assert_eq!(note_of(&location), "second");
     }
-    second.release().unwrap();
+    second.release().unwrap().dispose().unwrap();
 
     // The power fails between the two renames, and the restore is forgotten.
     let third = held_replacement(node, &location, "third");
     node.store.unmount_all().unwrap();
     let (from, to) = location.image_file().map_or((location.path().to_owned(), "old"), |file| (file, "old-image"));
     fs::rename(from, node.store.root.join(".restores/v").join(to)).unwrap();
-    third.release().unwrap();
+    third.release().unwrap().dispose().unwrap();
     assert_eq!(note_of(&location), "third");
     assert!(!location.is_held() && node.store.replacements().unwrap().is_empty() && node.store.leftovers().is_empty());
 }

@@ -17,24 +17,18 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use trellis_model::storage::MIN_ENFORCED_BYTES;
 use trellis_proto::file::{self, FileError};
 
 use super::locks::PathLock;
-use super::replacement::{self, Owner};
-use super::{
-    DiskImage, Layout, Location, Pin, STAGING, Scratch, Staging, Store, StoreError, create_parent, entries, io_error,
-    is_real_directory, rename, sync_parents,
-};
+use super::{DiskImage, Layout, Pin, Store, StoreError, entries, io_error, is_real_directory, replacement};
 
 pub(super) const DIRECTORY: &str = ".trash";
-const PENDING_PREFIX: &str = "trash-";
+pub(super) const PENDING_PREFIX: &str = "trash-";
 const RECORD: &str = "record";
 /// The same names as in a staged replacement.
-const DATA: &str = replacement::NEW_DIRECTORY;
-const IMAGE: &str = replacement::NEW_IMAGE;
+pub(super) const DATA: &str = replacement::NEW_DIRECTORY;
+pub(super) const IMAGE: &str = replacement::NEW_IMAGE;
 const VERSION: u32 = 1;
-const ID_DIGITS: usize = 12;
 
 /// Notified when an entry has arrived.
 pub(crate) static TRASH_CHANGED: Notify = Notify::const_new();
@@ -75,21 +69,27 @@ pub(crate) struct TrashSize {
 }
 
 #[derive(Serialize, Deserialize)]
-struct StoredRecord {
+pub(super) struct StoredRecord {
     version: u32,
     /// Of the data. Only a pending entry depends on it.
-    inode: u64,
+    pub inode: u64,
     #[serde(flatten)]
-    record: TrashRecord,
+    pub record: TrashRecord,
+}
+
+impl StoredRecord {
+    pub fn new(inode: u64, record: &TrashRecord) -> Self {
+        Self { version: VERSION, inode, record: record.clone() }
+    }
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct TrashEntry {
     pub id: String,
     pub record: TrashRecord,
-    disk: Store,
+    pub(super) disk: Store,
     /// Has the data: the entry's own directory, or that of a replacement.
-    holder: PathBuf,
+    pub(super) holder: PathBuf,
 }
 
 /// An entry that is being read. It stays in the trash until this is dropped.
@@ -137,6 +137,11 @@ impl Store {
         self.trash_directories().unwrap_or_default().iter().any(|directory| !Pin::is_held(directory))
     }
 
+    /// Whether this disk has an entry, or may have one. Reads no record.
+    pub(crate) fn has_trash(&self) -> bool {
+        !self.trash_directories().is_ok_and(|directories| directories.is_empty())
+    }
+
     fn trash_directories(&self) -> Result<Vec<PathBuf>, StoreError> {
         let mut directories = entries(&self.root.join(DIRECTORY))?;
         directories.retain(|path| is_real_directory(path));
@@ -177,18 +182,6 @@ impl TrashEntry {
         write_record(&self.directory(), &stored)
     }
 
-    /// Takes it out of the trash, unless it is in use or gone. Works on a full disk. Removing the result frees the space.
-    pub fn take(&self) -> Result<Option<Scratch>, StoreError> {
-        let _lock = self.lock();
-        if self.is_in_use() || !self.holder.exists() {
-            return Ok(None);
-        }
-        let scratch = self.disk.root.join(STAGING).join(uuid::Uuid::new_v4().to_string());
-        create_parent(&scratch)?;
-        rename(&self.holder, &scratch)?;
-        Ok(Some(Scratch(scratch)))
-    }
-
     pub fn open(&self) -> Result<OpenTrashEntry, StoreError> {
         let _lock = self.lock();
         if !self.directory().exists() {
@@ -198,45 +191,17 @@ impl TrashEntry {
         Ok(OpenTrashEntry { entry: self.clone(), pin: Some(Pin::new(&self.holder)) })
     }
 
-    /// Makes it the replacement of `target`, which must have none. Returns false if it would have to be copied.
-    pub fn stage_for(&self, target: &Location, owner: &Owner) -> Result<bool, StoreError> {
-        let _lock = self.lock();
-        let image = self.image();
-        let has_same_kind = match (&image, target.limit_bytes) {
-            (Some(image), Some(limit)) => {
-                fs::metadata(&image.file).is_ok_and(|file| file.len() <= limit.max(MIN_ENFORCED_BYTES))
-            }
-            (image, limit) => image.is_none() && limit.is_none(),
-        };
-        if !has_same_kind || target.store.root != self.disk.root || self.is_in_use() {
-            return Ok(false);
-        }
-        target.check_no_submounts()?;
-        // A reader leaves it mounted if the agent crashes.
-        image.as_ref().map_or(Ok(()), DiskImage::unmount)?;
-        let name = if image.is_some() { IMAGE } else { DATA };
-        let inode = inode_of(&self.holder.join(name)).ok_or_else(|| StoreError::Missing(self.holder.join(name)))?;
-        write_record(&self.holder, &StoredRecord { version: VERSION, inode, record: self.record.clone() })?;
-
-        let scratch = self.disk.scratch()?;
-        let pending = scratch.0.join(format!("{PENDING_PREFIX}{}", self.id));
-        rename(&self.holder, &pending)?;
-        rename(&pending.join(name), &scratch.0.join(name))?;
-        target.set_replacement(scratch, owner)?;
-        Ok(true)
-    }
-
     fn directory(&self) -> PathBuf {
         self.disk.root.join(DIRECTORY).join(&self.id)
     }
 
-    fn image(&self) -> Option<DiskImage> {
+    pub(super) fn image(&self) -> Option<DiskImage> {
         let path = |name| self.holder.join(name);
         let image = DiskImage { file: path(IMAGE), mount_point: path("mount"), growing_marker: path("growing") };
         image.file.is_file().then_some(image)
     }
 
-    fn lock(&self) -> PathLock {
+    pub(super) fn lock(&self) -> PathLock {
         PathLock::acquire(&self.directory())
     }
 }
@@ -263,81 +228,13 @@ impl Drop for OpenTrashEntry {
     }
 }
 
-impl Location {
-    /// With a record, the data that this location loses goes to the trash instead of being deleted.
-    pub(crate) fn with_trash(self, record: Option<TrashRecord>) -> Self {
-        Self { trash_record: record.map(Box::new), ..self }
-    }
-
-    /// Prepares `holder` for the volume's present data. On a full disk the data is deleted instead: it would have to
-    /// give way at once.
-    pub(super) fn add_pending_entry(&self, holder: &Path) -> Result<(), StoreError> {
-        let Some(record) = &self.trash_record else { return Ok(()) };
-        let has_files = || is_real_directory(&self.path) && !is_empty_directory(&self.path);
-        let data = self.image_file().or_else(|| has_files().then(|| self.path.clone()));
-        let Some(inode) = data.as_deref().and_then(inode_of) else { return Ok(()) };
-        if pending_entries(holder)?.iter().any(|pending| pending.stored.inode == inode) {
-            return Ok(());
-        }
-        let id = &uuid::Uuid::new_v4().simple().to_string()[..ID_DIGITS];
-        let pending = holder.join(format!("{PENDING_PREFIX}{id}"));
-        let write = || {
-            create_parent(&self.store.root.join(DIRECTORY).join(id))?;
-            fs::create_dir(&pending).map_err(io_error("create", &pending))?;
-            write_record(&pending, &StoredRecord { version: VERSION, inode, record: TrashRecord::clone(record) })?;
-            sync_parents(&pending)
-        };
-        write().or_else(ignore_full_disk)
-    }
+pub(super) struct Pending {
+    pub id: String,
+    pub directory: PathBuf,
+    pub stored: StoredRecord,
 }
 
-impl Staging {
-    /// See [`Location::with_trash`].
-    pub(crate) fn with_trash(self, record: Option<TrashRecord>) -> Self {
-        Self { target: self.target.with_trash(record), ..self }
-    }
-}
-
-impl Scratch {
-    /// Moves the pending entries whose data is here into the trash. Nothing may be mounted in that data.
-    pub(super) fn complete_pending_entries(&self) -> Result<(), StoreError> {
-        // Any other directory is a volume, whose files a Pod has chosen.
-        let staging = self.0.parent().filter(|parent| parent.ends_with(STAGING));
-        let Some(trash) = staging.map(|staging| staging.with_file_name(DIRECTORY)) else { return Ok(()) };
-        for pending in pending_entries(&self.0)? {
-            pending.complete(&self.0, &trash).or_else(ignore_full_disk)?;
-        }
-        Ok(())
-    }
-}
-
-struct Pending {
-    id: String,
-    directory: PathBuf,
-    stored: StoredRecord,
-}
-
-impl Pending {
-    fn complete(&self, holder: &Path, trash: &Path) -> Result<(), StoreError> {
-        for path in entries(holder)? {
-            let metadata = path.symlink_metadata().map_err(io_error("read", &path))?;
-            // An image with a second link has not been replaced yet.
-            if metadata.ino() == self.stored.inode && (metadata.is_dir() || metadata.nlink() == 1) {
-                rename(&path, &self.directory.join(if metadata.is_dir() { DATA } else { IMAGE }))?;
-            }
-        }
-        if self.directory.join(DATA).exists() || self.directory.join(IMAGE).exists() {
-            let entry = trash.join(&self.id);
-            create_parent(&entry)?;
-            rename(&self.directory, &entry)?;
-            TRASH_CHANGED.notify_one();
-            tracing::info!(id = self.id, volume = self.stored.record.volume, "moved a volume's data to the trash");
-        }
-        Ok(())
-    }
-}
-
-fn pending_entries(holder: &Path) -> Result<Vec<Pending>, StoreError> {
+pub(super) fn pending_entries(holder: &Path) -> Result<Vec<Pending>, StoreError> {
     let mut found = Vec::new();
     for directory in entries(holder)? {
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -353,7 +250,7 @@ fn read_record(directory: &Path) -> Result<Option<StoredRecord>, FileError> {
     file::read(&directory.join(RECORD), VERSION)
 }
 
-fn write_record(directory: &Path, stored: &StoredRecord) -> Result<(), StoreError> {
+pub(super) fn write_record(directory: &Path, stored: &StoredRecord) -> Result<(), StoreError> {
     file::write(&directory.join(RECORD), stored).map_err(file_error("write to", directory))
 }
 
@@ -366,22 +263,6 @@ fn file_error(verb: &'static str, path: &Path) -> impl FnOnce(FileError) -> Stor
     }
 }
 
-fn ignore_full_disk(error: StoreError) -> Result<(), StoreError> {
-    let StoreError::Io { source, .. } = &error else { return Err(error) };
-    if !matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-        return Err(error);
-    }
-    tracing::warn!(%error, "the disk is full, so a volume's data is deleted instead of moved to the trash");
-    Ok(())
-}
-
-fn inode_of(path: &Path) -> Option<u64> {
+pub(super) fn inode_of(path: &Path) -> Option<u64> {
     path.symlink_metadata().ok().map(|metadata| metadata.ino())
 }
-
-fn is_empty_directory(path: &Path) -> bool {
-    fs::read_dir(path).is_ok_and(|mut names| names.next().is_none())
-}
-
-#[cfg(test)]
-mod tests;

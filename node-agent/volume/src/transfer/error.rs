@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use trellis_proto::file::FileError;
+use trellis_proto::trash::TrashSpace;
 use trellis_sandbox::SandboxError;
 
 use super::archive::ArchiveError;
@@ -29,6 +30,8 @@ pub(super) enum TransferError {
     NotStaged,
     #[error("the entry is no longer in the trash")]
     NotInTrash,
+    #[error("the entry may be on a disk that cannot be read: {0}")]
+    TrashUnseen(String),
     #[error("the entry is being undeleted; see `trellis cluster restore-status`")]
     BeingUndeleted,
     #[error(transparent)]
@@ -47,8 +50,13 @@ pub(super) enum TransferError {
     Disconnected,
     #[error("the node agent is shutting down")]
     Stopping,
-    #[error(transparent)]
+    #[error("{0} without causing disk pressure")]
     Shortage(#[from] Shortage),
+    #[error("{shortage} without deleting data from the trash: {}", trash.advice())]
+    TrashNeedsRoom { shortage: Shortage, trash: Box<TrashSpace> },
+    /// One of those two, on the target of a move. The mover gives up instead of keeping the Pods stopped.
+    #[error(transparent)]
+    MoveDoesNotFit(Box<Self>),
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error(transparent)]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use trellis_proto::file::{self, FileError};
 
 use super::error::TransferError;
+use crate::store::remove_record;
 
 const DIRECTORY: &str = "volume-fences";
 const VERSION: u32 = 1;
@@ -41,7 +42,8 @@ impl Fence {
         Ok(file::read::<Record>(&self.path, VERSION)?.map_or(0, |record| record.revision))
     }
 
-    fn revision(&self) -> Result<u64, FileError> {
+    /// 0 unless this very PersistentVolume was written here.
+    pub fn revision(&self) -> Result<u64, FileError> {
         let record = file::read::<Record>(&self.path, VERSION)?;
         Ok(record.filter(|record| record.uid == self.uid).map_or(0, |record| record.revision))
     }
@@ -63,7 +65,7 @@ impl Fence {
     /// For a volume whose data is gone from this node.
     pub fn remove(&self) {
         // A leftover record is harmless.
-        let _ = std::fs::remove_file(&self.path);
+        let _ = remove_record(&self.path);
     }
 }
 

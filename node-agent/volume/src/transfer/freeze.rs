@@ -15,6 +15,7 @@ use super::context::Context;
 use super::error::TransferError;
 use super::volume::{User, list};
 use crate::nfs;
+use crate::store::{create_marker, remove_record};
 
 /// A process in a long `fsync` freezes or dies only when that returns.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,7 +73,7 @@ impl Frozen {
         let groups = containers(ctx, &pod)?;
         let directory = markers(&ctx.run_dir);
         std::fs::create_dir_all(&directory).map_err(FileError::io(&directory))?;
-        std::fs::write(directory.join(&pod.uid), "").map_err(FileError::io(&directory))?;
+        create_marker(&directory.join(&pod.uid))?;
         ctx.gate.set_frozen(&pod.uid, true);
         let frozen = Self { ctx: Arc::clone(ctx), pod, groups };
         for group in &frozen.groups {
@@ -100,7 +101,7 @@ impl Drop for Frozen {
         self.groups.iter().for_each(Cgroup::thaw);
         self.ctx.gate.set_frozen(&self.pod.uid, false);
         // A leftover marker only causes a needless thaw.
-        let _ = std::fs::remove_file(markers(&self.ctx.run_dir).join(&self.pod.uid));
+        let _ = remove_record(&markers(&self.ctx.run_dir).join(&self.pod.uid));
     }
 }
 
@@ -111,7 +112,7 @@ pub fn thaw_abandoned(run_dir: &Path, cgroup_root: &str) {
             let uid = marker.file_name().to_string_lossy().into_owned();
             Cgroups::detect(&CgroupRoot::parse(cgroup_root))?.group(&cgroup_path(&uid)).thaw();
             tracing::info!(uid, "thawed a Pod after an interrupted volume export");
-            std::fs::remove_file(marker.path()).map_err(FileError::io(&marker.path()))?;
+            remove_record(&marker.path())?;
         }
         Ok(())
     };

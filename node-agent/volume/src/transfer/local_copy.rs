@@ -10,10 +10,10 @@ use super::archive::{ArchiveError, Size, Spool};
 use super::context::Context;
 use super::error::blocking;
 use super::space;
-use super::trash::make_room;
+use super::trash::room::{self, Loan};
 
-/// A copy leaves this much before disk pressure, or before another disk is full. It covers one unchecked step of
-/// every concurrent copy.
+/// A copy leaves this much before the trash gives way, before disk pressure, or before another disk is full. It covers
+/// one unchecked step of every concurrent copy.
 const SPARE_BYTES: u64 = 128 << 20;
 const SPARE_INODES: u64 = 256;
 /// A finished copy is given up once others have left less than this.
@@ -26,6 +26,8 @@ pub(super) struct LocalCopy {
     pub spool: Spool,
     /// On the spool's file system.
     pub directory: PathBuf,
+    /// From the first byte on. Dropped after the spool.
+    _loan: Option<Loan>,
 }
 
 /// The bytes that the copies of one export will take, by device.
@@ -36,14 +38,14 @@ impl Plan {
     /// An empty copy for the tree at `root`: on the volume's own file system, or else in the data directory.
     pub fn place(&mut self, ctx: &Context, root: &Path, size: Size, own_disk: &Path) -> Option<LocalCopy> {
         [own_disk, &ctx.data_dir].into_iter().find_map(|directory| {
-            let space = space::available_without_trash(ctx, directory).ok()?;
+            let space = room::for_copies(ctx, directory).ok()?;
             if space.inodes.is_some_and(|inodes| inodes < SPARE_INODES) {
                 return None;
             }
             let spool = Spool::create(directory).ok()?;
             let contents = if spool.can_reflink(root) { 0 } else { size.allocated_bytes };
             let fits = self.reserve(&space, contents + size.entries * ENTRY_BYTES);
-            fits.then(|| LocalCopy { spool, directory: directory.to_owned() })
+            fits.then(|| LocalCopy { spool, directory: directory.to_owned(), _loan: None })
         })
     }
 
@@ -59,12 +61,12 @@ impl Plan {
 
 impl LocalCopy {
     pub fn fill(&mut self, ctx: &Context, root: &Path, is_cancelled: &dyn Fn() -> bool) -> Result<(), ArchiveError> {
+        self._loan = Some(Loan::on(&self.directory));
         self.spool.fill(root, &|| {
             if is_cancelled() {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
-            make_room(ctx, &self.directory, SPARE_BYTES);
-            let space = space::available(ctx, &self.directory).map_err(io::Error::other)?;
+            let space = room::for_copies(ctx, &self.directory).map_err(io::Error::other)?;
             if space.bytes < SPARE_BYTES { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         })
     }
@@ -75,10 +77,8 @@ pub(super) async fn until_space_is_needed(ctx: &Arc<Context>, directories: BTree
     loop {
         tokio::time::sleep(CHECK_PERIOD).await;
         let (ctx, directories) = (Arc::clone(ctx), directories.clone());
-        let has_room = move |directory: &Path| {
-            make_room(&ctx, directory, YIELD_BYTES);
-            space::available(&ctx, directory).is_ok_and(|space| space.bytes >= YIELD_BYTES)
-        };
+        let has_room =
+            move |directory: &Path| room::for_copies(&ctx, directory).is_ok_and(|space| space.bytes >= YIELD_BYTES);
         if let Ok(Some(crowded)) = blocking(move || Ok(directories.into_iter().find(|path| !has_room(path)))).await {
             return crowded;
         }
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn the_copies_on_one_disk_must_fit_together() {
-        let disk = |device| space::Space { device, bytes: SPARE_BYTES + 100, inodes: None, is_low: false };
+        let disk = |device| space::Space { device, bytes: SPARE_BYTES + 100, ..Default::default() };
         let mut plan = Plan::default();
         assert!(plan.reserve(&disk(1), 60));
         assert!(!plan.reserve(&disk(1), 41));

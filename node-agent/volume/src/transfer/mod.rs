@@ -16,6 +16,8 @@ mod restore;
 mod service;
 mod space;
 mod space_guard;
+#[cfg(test)]
+mod tests;
 pub(crate) mod trash;
 mod volume;
 mod write;

@@ -16,9 +16,10 @@ use super::context::{Context, LocalPod};
 use super::error::{TransferError, blocking};
 use super::fence::Fence;
 use super::gate::Key;
+use super::trash::room::Replaced;
 use super::volume::{User, Volume};
 use super::{freeze, trash, write};
-use crate::store::{Location, Owner, Replacement, Store, TrashReason};
+use crate::store::{Holder, Location, Owner, Replacement, Store, TrashReason};
 use crate::{arrival, departure, reuse};
 
 /// How often staged data is compared with the restore in progress.
@@ -40,7 +41,8 @@ impl Job {
     ) -> Result<Summary, TransferError> {
         let (chunks, received) = mpsc::channel(4);
         let (ctx, location) = (Arc::clone(&self.ctx), self.volume.location.clone());
-        let unpacked = blocking(move || write::unpack(&ctx, &location, Bytes::new(), received));
+        let replaced = Replaced::ask(&ctx.conn).await;
+        let unpacked = blocking(move || write::unpack(&ctx, &location, replaced, Bytes::new(), received));
         let forwarded = write::forward(archive, chunks).await;
         let unpacked = unpacked.await;
         let locked = self.ctx.gate.lock([Key::volume(&self.volume.object)].into()).await;
@@ -52,7 +54,7 @@ impl Job {
             match self.volume.location.replacement()? {
                 Some(earlier) if earlier.owner == self.owner => return Ok(summary),
                 Some(_) if !is_wanted.unwrap_or(false) => return Err(TransferError::Fenced),
-                Some(obsolete) => drop(obsolete.release()?),
+                Some(obsolete) => obsolete.release()?.dispose_or_warn(),
                 None => {}
             }
             staging.keep_for(&self.owner)?;
@@ -72,10 +74,9 @@ impl Job {
         .await
     }
 
-    pub async fn swap(mut self) -> Result<(), TransferError> {
-        let record = trash::new_record(&self.ctx.conn, &self.volume.object, TrashReason::Restore).await?;
-        self.volume.location = self.volume.location.with_trash(record);
-        self.with_replacement(|job, replacement| {
+    pub async fn swap(self) -> Result<(), TransferError> {
+        let disposal = trash::disposal(&self.ctx.conn, &self.volume.object, TrashReason::Restore).await?;
+        self.with_replacement(move |job, replacement| {
             let (store, object) = (Store::new(&job.ctx.data_dir), &job.volume.object);
             if !replacement.is_swapped() {
                 replacement.hold()?;
@@ -84,7 +85,7 @@ impl Job {
                 }
                 Fence::new(&job.ctx.data_dir, object).reset(job.fence)?;
             }
-            replacement.swap()?;
+            replacement.swap(&disposal)?;
             departure::forget(&store, object);
             Ok(arrival::set_unconfirmed(&store, object, false)?)
         })
@@ -147,7 +148,7 @@ async fn release(ctx: &Context, location: Location, owner: Owner) -> Result<(), 
         Ok(replacement.map(Replacement::release).transpose()?)
     })
     .await?;
-    tokio::task::spawn_blocking(move || drop(unused));
+    tokio::task::spawn_blocking(move || unused.into_iter().for_each(Holder::dispose_or_warn));
     for view in pods_with_claims(ctx) {
         ctx.agent.volumes_released(view.uid());
     }

@@ -16,11 +16,14 @@ use trellis_proto::api::{
     DiscardVolumeReply, DiscardVolumeRequest, MeasureVolumeRequest, ReadVolumesRequest, VolumeChunk, VolumeSummary,
     VolumeUsage, WriteVolumeRequest,
 };
+use trellis_proto::trash::{Attachment as _, LiveCopy};
 
 use super::archive::{self, ArchiveError, Summary};
 use super::context::Context;
 use super::error::{TransferError, blocking};
+use super::fence::Fence;
 use super::read::{self, Users};
+use super::trash::room::{self, Replaced};
 use super::volume::Volume;
 use super::{capture, space, write};
 use crate::store::StoreError;
@@ -85,11 +88,12 @@ impl NodeVolumes for Service {
     }
 
     async fn write(&self, request: Request<Streaming<WriteVolumeRequest>>) -> Result<Response<VolumeSummary>, Status> {
+        let live = LiveCopy::from_metadata(request.metadata());
         let mut messages = request.into_inner();
         let first = messages.message().await?.unwrap_or_default();
         let volume = self.decode(&first.volume)?;
         let what = format!("write volume {}", volume.name());
-        let summary = self.start(what, write::write(Arc::clone(&self.ctx), volume, first, messages))?.await?;
+        let summary = self.start(what, write::write(Arc::clone(&self.ctx), volume, live, first, messages))?.await?;
         Ok(Response::new(summary.into()))
     }
 
@@ -102,15 +106,16 @@ impl NodeVolumes for Service {
     }
 
     async fn discard(&self, request: Request<DiscardVolumeRequest>) -> Result<Response<DiscardVolumeReply>, Status> {
+        let live = LiveCopy::from_metadata(request.metadata());
         let request = request.into_inner();
         let volume = self.decode(&request.volume)?;
         let what = format!("delete the copy of volume {}", volume.name());
-        self.start(what, write::discard(Arc::clone(&self.ctx), volume, request.fence))?.await?;
+        self.start(what, write::discard(Arc::clone(&self.ctx), volume, live, request.fence))?.await?;
         Ok(Response::new(DiscardVolumeReply {}))
     }
 }
 
-fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<VolumeUsage>, TransferError> {
+pub(super) fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<VolumeUsage>, TransferError> {
     let exists = volume.location.exists();
     let is_new_here = storage::provisioned_on(&volume.object) == Some(&ctx.node_name)
         && storage::directory_state(&volume.object).is_empty();
@@ -120,7 +125,7 @@ fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<V
     }
     let contents = (exists && !skip_size).then(|| volume.location.contents()).transpose()?;
     let size = contents.as_ref().map(|contents| archive::measure(&contents.root)).transpose()?.unwrap_or_default();
-    let space = space::available_without_trash(ctx, volume.location.file_system())?;
+    let space = space::available(ctx, volume.location.file_system())?;
     let mut reply = Response::new(VolumeUsage {
         node: ctx.node_name.clone(),
         exists,
@@ -133,6 +138,13 @@ fn measure(ctx: &Context, volume: &Volume, skip_size: bool) -> Result<Response<V
         reply.metadata_mut().insert(trellis_proto::AVAILABLE_INODES_METADATA, inodes.into());
     }
     reply.metadata_mut().insert(trellis_proto::DEVICE_METADATA, space.device.into());
+    // The member knows whether the trash is on.
+    if room::needs_margin(ctx, &volume.location, Replaced::Kept) {
+        room::describe(ctx, volume.location.file_system())?.attach(reply.metadata_mut());
+    }
+    if exists && let Ok(revision) = Fence::new(&ctx.data_dir, &volume.object).installed_at() {
+        LiveCopy::installed_at(revision).attach(reply.metadata_mut());
+    }
     capture::report_mounts(ctx, contents.iter()).attach(reply.metadata_mut());
     Ok(reply)
 }
@@ -150,17 +162,23 @@ fn status(prefix: &str, error: &TransferError) -> Status {
         }
         TransferError::Archive(ArchiveError::File { .. } | ArchiveError::Spool(_))
         | TransferError::Store(_)
+        | TransferError::MoveDoesNotFit(_)
         | TransferError::Kernel(_)
         | TransferError::Freeze { .. }
         | TransferError::File(_) => (Code::Internal, "InternalError"),
         TransferError::Stalled(_)
         | TransferError::Disconnected
         | TransferError::Stopping
+        | TransferError::TrashUnseen(_)
         | TransferError::TrashPolicy(_) => (Code::FailedPrecondition, "ServiceUnavailable"),
         TransferError::BadRequest(_) | TransferError::Archive(_) => (Code::InvalidArgument, "BadRequest"),
         _ => (Code::FailedPrecondition, "Conflict"),
     };
     let message = format!("{prefix}: {error}");
     tracing::warn!("{message}");
-    trellis_proto::status::with_details(code, message, reason, Vec::new())
+    let mut status = trellis_proto::status::with_details(code, message, reason, Vec::new());
+    if let TransferError::TrashNeedsRoom { trash, .. } = error {
+        trash.attach(status.metadata_mut());
+    }
+    status
 }

@@ -1,5 +1,5 @@
-//! Stops the unpacking of an archive before it causes disk pressure. Its size does not tell what it will take: every
-//! small file needs a whole block and an inode.
+//! Stops the unpacking of an archive before it causes disk pressure or pushes data out of the trash. Its size does not
+//! tell what it will take: every small file needs a whole block and an inode.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,20 +13,22 @@ use super::archive::{self, Summary};
 use super::context::Context;
 use super::error::TransferError;
 use super::space::{self, Space};
-use super::trash;
+use super::trash::room::{self, Replaced};
 use crate::store::Location;
 
 /// This much of an archive has at most 256 entries.
 const CHECK_INTERVAL_BYTES: usize = 128 << 10;
+/// A trash that was empty is listed again after this many checks.
+const CHECKS_PER_LISTING: u64 = 32;
 /// For those entries, and for what Pods write before the staged files are deleted again.
-const SPARE_BYTES: u64 = 16 << 20;
-const SPARE_INODES: u64 = 512;
+pub(super) const SPARE_BYTES: u64 = 16 << 20;
+pub(super) const SPARE_INODES: u64 = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Shortage {
-    #[error("the node has too little space to unpack it without causing disk pressure")]
+    #[error("the node has too little space to unpack it")]
     Bytes,
-    #[error("the node has too few inodes to unpack it without causing disk pressure")]
+    #[error("the node has too few inodes to unpack it")]
     Inodes,
 }
 
@@ -34,22 +36,33 @@ pub(super) enum Shortage {
 pub(super) fn unpack(
     ctx: &Context,
     location: &Location,
+    replaced: Replaced,
     input: &mut dyn Read,
     root: &Path,
 ) -> Result<Summary, TransferError> {
     let disk = location.file_system();
     let device_of = |path: &Path| path.metadata().map(|found| found.dev()).map_err(FileError::io(path));
-    // Other disks cause no evictions.
-    if device_of(disk)? != device_of(&ctx.data_dir)? {
-        return Ok(archive::unpack(input, root)?);
-    }
+    let causes_evictions = device_of(disk)? == device_of(&ctx.data_dir)?;
+    let (mut checks, mut needs_margin) = (0_u64, false);
     let available = || {
-        trash::make_room(ctx, disk, SPARE_BYTES);
-        space::available(ctx, disk).map_err(io::Error::other)
+        if !needs_margin && checks.is_multiple_of(CHECKS_PER_LISTING) {
+            needs_margin = room::needs_margin(ctx, location, replaced);
+        }
+        checks += 1;
+        let space = space::available(ctx, disk).map_err(io::Error::other)?;
+        if needs_margin {
+            return Ok(space.above_margin());
+        }
+        Ok(if causes_evictions { space } else { Space { bytes: u64::MAX, inodes: None, ..space } })
     };
     let mut guard = SpaceGuard::new(input, File::open(root).map_err(FileError::io(root))?, available);
     let unpacked = archive::unpack(&mut guard, root);
-    match guard.shortage {
+    let shortage = guard.shortage;
+    drop(guard);
+    match shortage {
+        Some(shortage) if needs_margin => {
+            Err(TransferError::TrashNeedsRoom { shortage, trash: Box::new(room::describe(ctx, disk)?) })
+        }
         Some(shortage) => Err(shortage.into()),
         None => Ok(unpacked?),
     }
@@ -68,7 +81,7 @@ struct SpaceGuard<R, F> {
     shortage: Option<Shortage>,
 }
 
-impl<R: Read, F: Fn() -> io::Result<Space>> SpaceGuard<R, F> {
+impl<R: Read, F: FnMut() -> io::Result<Space>> SpaceGuard<R, F> {
     fn new(archive: R, target: File, available: F) -> Self {
         Self { archive, available, target, image_bytes_at_sync: 0, bytes_until_check: 0, shortage: None }
     }
@@ -92,7 +105,7 @@ impl<R: Read, F: Fn() -> io::Result<Space>> SpaceGuard<R, F> {
     }
 }
 
-impl<R: Read, F: Fn() -> io::Result<Space>> Read for SpaceGuard<R, F> {
+impl<R: Read, F: FnMut() -> io::Result<Space>> Read for SpaceGuard<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.bytes_until_check == 0 {
             self.shortage = self.check()?;
@@ -126,8 +139,8 @@ mod tests {
             let target = File::open(directory.path()).unwrap();
             let (device, is_first) = (fstat(&target).unwrap().st_dev, Cell::new(true));
             let available = || match is_first.replace(false) {
-                true => Ok(Space { device, bytes: u64::MAX, inodes: None, is_low: false }),
-                false => Ok(Space { device, bytes, inodes, is_low: true }),
+                true => Ok(Space { device, bytes: u64::MAX, inodes: None, ..Space::default() }),
+                false => Ok(Space { device, bytes, inodes, ..Space::default() }),
             };
             let archive = vec![0; 3 * CHECK_INTERVAL_BYTES];
             let (mut guard, mut read) = (SpaceGuard::new(&archive[..], target, available), Vec::new());

@@ -11,15 +11,17 @@ use tonic::{Status, Streaming};
 use trellis_model::storage;
 use trellis_model::volume_move::Move;
 use trellis_proto::api::WriteVolumeRequest;
+use trellis_proto::trash::LiveCopy;
 
 use super::archive::{self, Summary};
 use super::context::Context;
 use super::error::{TransferError, blocking};
 use super::fence::Fence;
 use super::gate::Key;
+use super::trash::room::Replaced;
 use super::volume::{User, Volume, list};
 use super::{freeze, space_guard, trash};
-use crate::store::{Location, Staging, Store, TrashReason, TrashRecord};
+use crate::store::{Disposal, Location, Staging, StaleCopy, Store, TrashReason};
 use crate::{arrival, departure};
 
 /// A sender that pauses for longer gives up the volume's lock. No Pod waits meanwhile.
@@ -29,13 +31,16 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) async fn write(
     ctx: Arc<Context>,
     volume: Volume,
+    live: Option<LiveCopy>,
     first: WriteVolumeRequest,
     rest: Streaming<WriteVolumeRequest>,
 ) -> Result<Summary, TransferError> {
     let WriteVolumeRequest { replace, fence, empty, data, .. } = first;
     let _volume = ctx.gate.lock([Key::volume(&volume.object)].into()).await?;
     let claim = Key::claim(&volume.object);
-    let job = Arc::new(Job { ctx: Arc::clone(&ctx), volume, replace, fence });
+    let is_move = Move::of(&volume.object).is_some();
+    let replaced = Replaced::ask(&ctx.conn).await;
+    let job = Arc::new(Job { ctx: Arc::clone(&ctx), volume, replace, fence, live });
     let (chunks, received) = mpsc::channel(4);
     let staging = {
         let job = Arc::clone(&job);
@@ -45,80 +50,100 @@ pub(super) async fn write(
             if empty {
                 return Ok((location.stage()?, Summary::default()));
             }
-            unpack(&job.ctx, location, data, received)
+            unpack(&job.ctx, location, replaced, data, received).map_err(|error| match error {
+                TransferError::Shortage(_) | TransferError::TrashNeedsRoom { .. } if is_move => {
+                    TransferError::MoveDoesNotFit(Box::new(error))
+                }
+                other => other,
+            })
         })
     };
     let forwarded = forward(rest.map_ok(|message| message.data), chunks).await;
-    let staged = staging.await;
-    let record = if staged.is_ok() { job.trash_record(empty).await } else { Ok(None) };
-    let locked = match (forwarded, &staged) {
-        (Ok(()), Ok(_)) => ctx.gate.lock(claim.into_iter().collect()).await,
-        (forwarded, _) => forwarded.map(|()| Vec::new()),
+    let (staging, summary) = match staging.await {
+        Ok(staged) => staged,
+        Err(error) => return forwarded.and(Err(error)),
     };
+    let reason = if is_move || empty { TrashReason::Superseded } else { TrashReason::Import };
+    let prepare = async {
+        forwarded?;
+        let disposal = trash::disposal(&ctx.conn, &job.volume.object, reason).await?;
+        Ok::<_, TransferError>((disposal, ctx.gate.lock(claim.into_iter().collect()).await?))
+    };
+    let prepared = prepare.await;
     // Dropping a staged volume deletes its files, so the failures are handled on the blocking thread too.
     blocking(move || {
-        let _claim = locked?;
-        let (staging, summary) = staged?;
-        let staging = staging.with_trash(record?);
-        let users = job.check()?;
-        Fence::new(&job.ctx.data_dir, &job.volume.object).raise(job.fence)?;
-        let is_foreign = storage::provisioned_on(&job.volume.object) != Some(&job.ctx.node_name);
-        arrival::set_unconfirmed(&Store::new(&job.ctx.data_dir), &job.volume.object, is_foreign)?;
-        if users.is_empty() {
-            staging.install()?;
-        } else {
-            users.iter().try_for_each(|pod| freeze::kill(&job.ctx, pod))?;
-            staging.install_under_stopped_pods()?;
-        }
-        departure::forget(&Store::new(&job.ctx.data_dir), &job.volume.object);
+        let (disposal, _claim) = prepared?;
+        job.install(staging, disposal)?;
         Ok(summary)
     })
     .await
 }
 
-/// Deletes an obsolete copy. It goes to the trash unless a move has sent or delivered it.
-pub(super) async fn discard(ctx: Arc<Context>, volume: Volume, revision: u64) -> Result<(), TransferError> {
+/// Removes an obsolete copy. It goes to the trash unless `live` proves it to be a duplicate.
+pub(super) async fn discard(
+    ctx: Arc<Context>,
+    volume: Volume,
+    live: Option<LiveCopy>,
+    revision: u64,
+) -> Result<(), TransferError> {
     let _volume = ctx.gate.lock([Key::volume(&volume.object)].into()).await?;
-    let trash_record = trash::new_record(&ctx.conn, &volume.object, TrashReason::Superseded).await?;
+    let disposal = trash::disposal(&ctx.conn, &volume.object, TrashReason::Superseded).await?;
     blocking(move || {
         let fence = Fence::new(&ctx.data_dir, &volume.object);
         fence.check(revision)?;
-        let store = Store::new(&ctx.data_dir);
-        let was_sent =
-            departure::recorded(&store, &volume.object)?.as_deref() == storage::provisioned_on(&volume.object);
-        let is_duplicate = was_sent || arrival::is_unconfirmed(&store, &volume.object);
-        let trash_record = trash_record.filter(|_| !is_duplicate);
-        // After a crash, an early record would make data for the trash look like the source of a move.
-        let is_recorded = trash_record.is_none() && departure::record(&store, &volume.object).is_ok();
-        volume.location.clone().with_trash(trash_record).remove()?;
-        // A full disk has room only now.
-        if !is_recorded {
-            departure::record(&store, &volume.object)?;
-        }
+        remove_stale_copy(&ctx, &volume, live, disposal)?;
         fence.remove();
-        arrival::set_unconfirmed(&store, &volume.object, false)?;
-        tracing::info!(volume = volume.name(), "deleted a stale copy");
+        arrival::set_unconfirmed(&Store::new(&ctx.data_dir), &volume.object, false)?;
+        tracing::info!(volume = volume.name(), "removed a stale copy");
         Ok(())
     })
     .await
 }
 
-struct Job {
-    ctx: Arc<Context>,
-    volume: Volume,
-    replace: bool,
-    fence: u64,
+pub(super) fn remove_stale_copy(
+    ctx: &Context,
+    volume: &Volume,
+    live: Option<LiveCopy>,
+    disposal: Disposal,
+) -> Result<(), TransferError> {
+    let (store, Volume { object, location }) = (Store::new(&ctx.data_dir), volume);
+    let installed_at = Fence::new(&ctx.data_dir, object).revision()?;
+    let copy = StaleCopy {
+        sent_at: departure::sent_at(&store, object)?,
+        received_at: arrival::is_unconfirmed(&store, object).then_some(installed_at),
+    };
+    trash::remove_volume(ctx, location, disposal.unless_duplicate(copy, live))?;
+    // A full disk has room only now.
+    Ok(departure::record(&store, object)?)
+}
+
+pub(super) struct Job {
+    pub ctx: Arc<Context>,
+    pub volume: Volume,
+    pub replace: bool,
+    pub fence: u64,
+    pub live: Option<LiveCopy>,
 }
 
 impl Job {
-    /// Only a forced move replaces anything but a stale copy.
-    async fn trash_record(&self, is_abandon: bool) -> Result<Option<TrashRecord>, TransferError> {
-        let reason = match Move::of(&self.volume.object) {
-            Some(state) if !state.force => return Ok(None),
-            None if !is_abandon => TrashReason::Import,
-            _ => TrashReason::Superseded,
-        };
-        Ok(trash::new_record(&self.ctx.conn, &self.volume.object, reason).await?)
+    pub fn install(&self, staging: Staging, disposal: Disposal) -> Result<(), TransferError> {
+        let Self { ctx, volume, .. } = self;
+        let (store, users) = (Store::new(&ctx.data_dir), self.check()?);
+        let is_foreign = storage::provisioned_on(&volume.object) != Some(&ctx.node_name);
+        // First, because after a crash the next two records would make the old data pass for an unused copy.
+        if is_foreign && volume.location.has_data() {
+            remove_stale_copy(ctx, volume, self.live, disposal.clone())?;
+        }
+        Fence::new(&ctx.data_dir, &volume.object).raise(self.fence)?;
+        arrival::set_unconfirmed(&store, &volume.object, is_foreign)?;
+        if users.is_empty() {
+            staging.install(&disposal)?;
+        } else {
+            users.iter().try_for_each(|pod| freeze::kill(ctx, pod))?;
+            staging.install_under_stopped_pods(&disposal)?;
+        }
+        departure::forget(&store, &volume.object);
+        Ok(())
     }
 
     /// Whether the volume may be written. Returns the Pods that must restart for it.
@@ -153,13 +178,13 @@ impl Job {
 pub(super) fn unpack(
     ctx: &Context,
     location: &Location,
+    replaced: Replaced,
     first: Bytes,
     received: Receiver<Bytes>,
 ) -> Result<(Staging, Summary), TransferError> {
-    let make_room = || trash::make_room(ctx, location.file_system(), 0);
-    let (layout, mut input) = archive::peek_layout(ChunkReader { current: first, received, make_room: &make_room })?;
+    let (layout, mut input) = archive::peek_layout(ChunkReader { current: first, received })?;
     let staging = location.stage_like(layout.or_else(|| location.layout()))?;
-    let summary = space_guard::unpack(ctx, location, &mut input, &staging.path())?;
+    let summary = space_guard::unpack(ctx, location, replaced, &mut input, &staging.path())?;
     Ok((staging, summary))
 }
 
@@ -181,18 +206,15 @@ pub(super) async fn forward(
     }
 }
 
-struct ChunkReader<'a> {
+struct ChunkReader {
     current: Bytes,
     received: Receiver<Bytes>,
-    /// Called for each chunk, so that the archive cannot outrun the emptying of the trash.
-    make_room: &'a dyn Fn(),
 }
 
-impl Read for ChunkReader<'_> {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.current.is_empty() {
             let Some(next) = self.received.blocking_recv() else { return Ok(0) };
-            (self.make_room)();
             self.current = next;
         }
         let bytes = buffer.len().min(self.current.len());

@@ -12,8 +12,8 @@ use trellis_proto::api::{CheckSpaceReply, VolumeFootprint};
 use trellis_proto::pki;
 
 use super::MAX_VOLUMES_PER_RESTORE;
-use crate::volumes::agent::{Detail, Measurement};
-use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, snapshot};
+use crate::volumes::agent::Detail;
+use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, snapshot, space};
 
 const CONCURRENT_DISKS: usize = 16;
 
@@ -67,7 +67,12 @@ impl VolumeOps {
         let verdicts: Vec<_> = stream::iter(checks).buffered(CONCURRENT_DISKS).collect().await;
         for error in verdicts.into_iter().filter_map(Result::err) {
             match error {
-                VolumeError::Refused(Refusal::NoSpace { .. } | Refusal::NoInodes { .. }) => {
+                VolumeError::Refused(
+                    Refusal::NoSpace { .. }
+                    | Refusal::NoInodes { .. }
+                    | Refusal::TrashNeedsSpace { .. }
+                    | Refusal::TrashNeedsInodes { .. },
+                ) => {
                     reply.shortages.push(error.to_string());
                 }
                 _ => reply.unchecked.push(error.to_string()),
@@ -82,12 +87,9 @@ impl VolumeOps {
             Some(object) if !snapshot::is_ready(&object) => return Err(Refusal::NotReady(node).into()),
             Some(_) => {}
         }
-        let Measurement { usage, available_inodes, .. } = self.measure_fully(&node, &volume, Detail::Existence).await?;
-        self.check_bytes(&node, &volume, bytes, usage.available_bytes)?;
-        match available_inodes.filter(|free| *free < inodes) {
-            Some(free) => Err(Refusal::NoInodes { node, needed: inodes, free }.into()),
-            None => Ok(()),
-        }
+        let disk = self.measure_fully(&node, &volume, Detail::Existence).await?;
+        self.check_bytes(&node, &volume, bytes, &disk)?;
+        Ok(space::check_inodes(&node, inodes, &disk)?)
     }
 }
 

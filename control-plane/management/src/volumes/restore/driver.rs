@@ -203,8 +203,11 @@ impl Round<'_> {
         } else if backup::unlocated_since(&volume.object).is_some() {
             return Ok(entry.delayed(Delay::Waiting, "asking the nodes whether the volume has moved".to_owned()));
         }
-        let usage = ops.measure(node, volume, Detail::Existence).await?;
-        ops.check_bytes(node, volume, self.bytes_to_stage(volume, node), usage.available_bytes)?;
+        let mut disk = ops.measure_fully(node, volume, Detail::Existence).await?;
+        if let Some(trash) = &mut disk.trash {
+            trash.spare(|id| super::from_trash::may_undelete(self.record, id));
+        }
+        ops.check_bytes(node, volume, self.bytes_to_stage(volume, node), &disk)?;
         Ok(entry.entering(State::AwaitingData))
     }
 

@@ -7,10 +7,12 @@ use trellis_apiserver::auth::Caller;
 use trellis_model::storage;
 use trellis_proto::api::TrashEntry;
 use trellis_proto::patience::stretched;
+use trellis_proto::trash::{Attachment as _, TrashSpace};
 
 use super::record::{Decision, Delay, Record, State};
 use super::requests::new_entry;
 use super::{nodes, plan};
+use crate::agents::AgentError;
 use crate::volumes::admission::annotate;
 use crate::volumes::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of};
 
@@ -19,6 +21,9 @@ const POLL_PERIOD: Duration = Duration::from_millis(100);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How an agent's message shows ENOSPC.
 const NO_SPACE: &str = "(os error 28)";
+const DESCRIPTION_PREFIX: &str = "trash ";
+/// As many as fit into the description of a restore.
+const MAX_DESCRIBED_ENTRIES: usize = 16;
 
 /// An entry of the trash, and the volume that gets its data.
 pub(in crate::volumes) struct TrashSource {
@@ -90,7 +95,9 @@ impl VolumeOps {
             if record.slowest() == State::AwaitingData {
                 for source in sources {
                     if awaits_data(&record, id, source) {
-                        self.stage_from_trash(id, source, fence).await?;
+                        self.stage_from_trash(id, source, fence)
+                            .await
+                            .map_err(|error| spare_sources(error, sources))?;
                     }
                 }
             }
@@ -113,6 +120,26 @@ impl VolumeOps {
         };
         self.edit_restore(mark_staged).await.map(drop)
     }
+}
+
+/// The description of the restore that undeletes these entries.
+pub(in crate::volumes) fn describe_undelete(ids: &[&str]) -> String {
+    format!("{DESCRIPTION_PREFIX}{}", ids[..ids.len().min(MAX_DESCRIBED_ENTRIES)].join(" "))
+}
+
+/// Whether the restore may need this entry of the trash, so that nobody should be told to purge it.
+pub(super) fn may_undelete(record: &Record, entry_id: &str) -> bool {
+    let Some(ids) = record.backup.strip_prefix(DESCRIPTION_PREFIX) else { return false };
+    record.volumes.len() > MAX_DESCRIBED_ENTRIES || ids.split(' ').any(|id| id == entry_id)
+}
+
+/// A node that runs out of space suggests entries to purge, and does not know which ones the undelete needs.
+fn spare_sources(error: VolumeError, sources: &[TrashSource]) -> VolumeError {
+    let VolumeError::Agent(AgentError::Replied(status)) = &error else { return error };
+    let Some(mut trash) = TrashSpace::from_metadata(status.metadata()) else { return error };
+    let given = trash.advice();
+    trash.spare(|id| sources.iter().any(|source| source.entry.id == id));
+    Refusal::UndeleteFailed(status.message().replace(&given, &trash.advice())).into()
 }
 
 /// A node reports a full size-limited volume like a full disk. An entry's size does not tell beforehand whether it
@@ -150,7 +177,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::agents::AgentError;
+
+    #[test]
+    fn an_undelete_does_not_suggest_purging_its_own_entries() {
+        let record = new_record(describe_undelete(&["e1", "e3"]));
+        assert_eq!(["e1", "e2", "e3"].map(|id| may_undelete(&record, id)), [true, false, true]);
+
+        let mut trash = TrashSpace::default();
+        trash.entries = 2;
+        ["e1", "e2"].iter().for_each(|id| trash.suggest(id, 1));
+        let mut status = tonic::Status::failed_precondition(format!("no space: {}", trash.advice()));
+        trash.attach(status.metadata_mut());
+        let entry = TrashEntry { id: "e1".into(), ..TrashEntry::default() };
+        let source = TrashSource { entry, volume: Volume { revision: 0, object: <_>::default() }, needs_space: true };
+        let why = spare_sources(AgentError::Replied(status).into(), &[source]).to_string();
+        assert!(why.contains("e2 (1 MiB)") && !why.contains("e1"), "{why}");
+    }
 
     #[test]
     fn a_full_volume_is_explained_by_its_limit() {

@@ -23,7 +23,7 @@ use trellis_model::backup::{RESTORE, RESTORE_PENDING, awaits_restore};
 use trellis_model::storage;
 use trellis_store::{Op, Store, SysWhen};
 
-pub(super) use self::from_trash::TrashSource;
+pub(super) use self::from_trash::{TrashSource, describe_undelete};
 use self::record::{Decision, Record};
 pub use self::requests::MAX_VOLUMES_PER_RESTORE;
 use super::snapshot::{self, node_of_pod, running_users};

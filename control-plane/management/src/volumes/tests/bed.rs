@@ -12,9 +12,11 @@ use tonic::{Request, Response, Status, Streaming};
 use trellis_apiserver::ops::{InMemory, Sealer, encode};
 use trellis_model::AnyObject;
 use trellis_proto::api::node_captures_server::{NodeCaptures, NodeCapturesServer};
+use trellis_proto::api::node_trash_server::{NodeTrash, NodeTrashServer};
 use trellis_proto::api::node_volumes_server::{NodeVolumes, NodeVolumesServer};
 use trellis_proto::api::{
-    CaptureReply, CaptureStep, DiscardVolumeReply, DiscardVolumeRequest, MeasureVolumeRequest, ReadVolumesRequest,
+    CaptureReply, CaptureStep, DiscardVolumeReply, DiscardVolumeRequest, ListNodeTrashReply, ListNodeTrashRequest,
+    MeasureVolumeRequest, NodeTrashRequest, PurgeTrashReply, ReadVolumesRequest, StageTrashReply, StageTrashRequest,
     VolumeChunk,
 };
 use trellis_proto::export::ExportReport;
@@ -22,6 +24,7 @@ use trellis_proto::identity::Identity;
 use trellis_proto::pki::{CertificateAuthority, Key};
 use trellis_proto::server::{Listen, listen};
 use trellis_proto::tls::{ClientAuth, Credentials, install_crypto, server_config};
+use trellis_proto::trash::{Attachment as _, LiveCopy, TrashGaps, TrashSpace};
 use trellis_store::raft::Leadership;
 use trellis_store::{Command, Op, When};
 
@@ -33,6 +36,11 @@ pub struct Disk {
     pub usage: VolumeUsage,
     pub available_inodes: Option<u64>,
     pub report: ExportReport,
+    pub trash: Option<TrashSpace>,
+    pub gaps: TrashGaps,
+    pub live: Option<LiveCopy>,
+    /// The proof that came with each call to Discard.
+    pub discards: Vec<Option<LiveCopy>>,
     pub transfers: usize,
     /// Takes the calls to Capture. Without it, the agent is too old for them.
     pub captures: Option<mpsc::Sender<CaptureCall>>,
@@ -66,12 +74,39 @@ impl NodeVolumes for Agent {
         let volume = serde_json::from_slice(&request.get_ref().volume).unwrap();
         let device = u64::from(storage::node_path::of_volume(&volume).is_some());
         reply.metadata_mut().insert(trellis_proto::DEVICE_METADATA, device.into());
+        disk.trash.iter().for_each(|trash| trash.attach(reply.metadata_mut()));
+        disk.live.iter().for_each(|live| live.attach(reply.metadata_mut()));
         disk.report.attach(reply.metadata_mut());
         Ok(reply)
     }
 
-    async fn discard(&self, _: Request<DiscardVolumeRequest>) -> Result<Response<DiscardVolumeReply>, Status> {
+    async fn discard(&self, request: Request<DiscardVolumeRequest>) -> Result<Response<DiscardVolumeReply>, Status> {
+        self.0.lock().unwrap().discards.push(LiveCopy::from_metadata(request.metadata()));
         Ok(Response::new(DiscardVolumeReply {}))
+    }
+}
+
+/// A trash without entries.
+#[tonic::async_trait]
+impl NodeTrash for Agent {
+    type ReadStream = BoxStream<'static, Result<VolumeChunk, Status>>;
+
+    async fn list(&self, _: Request<ListNodeTrashRequest>) -> Result<Response<ListNodeTrashReply>, Status> {
+        let mut reply = Response::new(ListNodeTrashReply::default());
+        self.0.lock().unwrap().gaps.attach(reply.metadata_mut());
+        Ok(reply)
+    }
+
+    async fn stage(&self, _: Request<StageTrashRequest>) -> Result<Response<StageTrashReply>, Status> {
+        Err(Status::not_found(""))
+    }
+
+    async fn read(&self, _: Request<NodeTrashRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        Err(Status::not_found(""))
+    }
+
+    async fn purge(&self, _: Request<NodeTrashRequest>) -> Result<Response<PurgeTrashReply>, Status> {
+        Ok(Response::new(PurgeTrashReply {}))
     }
 }
 
@@ -127,6 +162,7 @@ impl Bed {
             let tls = server_config(&credentials(Identity::Agent(name.into())), ClientAuth::Required).unwrap();
             let incoming = listen(&Listen::Tcp((ip, trellis_proto::ports::AGENT).into()), tls).await.unwrap();
             let server = tonic::transport::Server::builder().add_service(NodeVolumesServer::new(agent.clone()));
+            let server = server.add_service(NodeTrashServer::new(agent.clone()));
             tokio::spawn(server.add_service(NodeCapturesServer::new(agent.clone())).serve_with_incoming(incoming));
             agent.0.lock().unwrap().usage.available_bytes = 1 << 30;
             let mut node = node(name).object;

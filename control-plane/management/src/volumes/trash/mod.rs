@@ -23,6 +23,7 @@ use trellis_model::storage::{self, DIRECTORY_DELETED};
 use trellis_proto::api::{ListTrashReply, PurgeTrashRequest, TrashEntry, TrashPolicy, UnreachableTrash};
 use trellis_proto::patience::stretched;
 
+use self::nodes::Listing;
 pub use self::undelete::MAX_UNDELETED_VOLUMES;
 use super::admission::{Action, Operation, annotate};
 use super::{Refusal, Volume, VolumeError, VolumeOps, claim_of, node_of, snapshot};
@@ -45,10 +46,15 @@ pub enum TrashAccess {
 impl VolumeOps {
     pub async fn trash_policy(&self) -> Result<TrashPolicy, VolumeError> {
         self.ops().backend().read_barrier().await?;
+        Ok(self.local_trash_policy())
+    }
+
+    /// From this member's replica, which may lag.
+    pub(super) fn local_trash_policy(&self) -> TrashPolicy {
         let store = self.ops().store();
         let ttl = settings::read(store).get(&VOLUME_TRASH_TTL);
         let enabled = store.feature_level() >= FEATURE_LEVEL && !ttl.is_zero();
-        Ok(TrashPolicy { enabled, ttl_seconds: ttl.as_secs(), now_millis: now_millis() })
+        TrashPolicy { enabled, ttl_seconds: ttl.as_secs(), now_millis: now_millis() }
     }
 
     /// An empty `namespace` stands for all.
@@ -62,7 +68,11 @@ impl VolumeOps {
         let answers: Vec<_> = stream::iter(capable).map(ask).buffered(CONCURRENT_LISTS).collect().await;
         for (answer, node) in answers {
             match answer {
-                Ok(entries) => reply.entries.extend(entries),
+                Ok(Listing { entries, gaps }) => {
+                    reply.entries.extend(entries);
+                    reply.omitted = reply.omitted.saturating_add(gaps.omitted);
+                    reply.unreachable.extend(gaps.unseen_disks().map(|error| UnreachableTrash { node, error }));
+                }
                 Err(error) => reply.unreachable.push(UnreachableTrash { node, error: error.to_string() }),
             }
         }
@@ -74,7 +84,7 @@ impl VolumeOps {
         }
         reply.entries.retain(|entry| self.may_use(entry, access));
         reply.entries.sort_by_key(|entry| Reverse(entry.deleted_at_millis));
-        reply.omitted = reply.entries.len().saturating_sub(MAX_LISTED) as u64;
+        reply.omitted = reply.omitted.saturating_add(reply.entries.len().saturating_sub(MAX_LISTED) as u64);
         reply.entries.truncate(MAX_LISTED);
         reply.policy = Some(self.trash_policy().await?);
         Ok(reply)
@@ -90,22 +100,18 @@ impl VolumeOps {
         let operation = Operation::begin(caller, Action::Purge, false);
         annotate("trash-entries", id);
         self.sync_for_trash().await?;
-        let mut entries = self.usable_trash_of(node, namespace, access).await?.into_iter();
-        let entry = entries.find(|entry| entry.id == *id && entry.claim == *claim).ok_or_else(|| not_found(id))?;
-        let former_volume = objects::for_admission(&entry, &entry.volume, claim);
+        let mut listing = self.usable_trash_of(node, namespace, access).await?;
+        listing.entries.retain(|entry| entry.claim == *claim);
+        let entry = listing.find(id)?;
+        let former_volume = objects::for_admission(entry, &entry.volume, claim);
         self.admit(&operation, &[former_volume], node, &|_| ()).await?;
-        Ok(self.purge_on_node(&entry).await?)
+        Ok(self.purge_on_node(entry).await?)
     }
 
-    async fn usable_trash_of(
-        &self,
-        node: &str,
-        namespace: &str,
-        access: TrashAccess,
-    ) -> Result<Vec<TrashEntry>, VolumeError> {
-        let mut entries = self.trash_of(node, namespace).await?;
-        entries.retain(|entry| self.may_use(entry, access));
-        Ok(entries)
+    async fn usable_trash_of(&self, node: &str, namespace: &str, access: TrashAccess) -> Result<Listing, VolumeError> {
+        let mut listing = self.trash_of(node, namespace).await?;
+        listing.entries.retain(|entry| self.may_use(entry, access));
+        Ok(listing)
     }
 
     fn may_use(&self, entry: &TrashEntry, access: TrashAccess) -> bool {

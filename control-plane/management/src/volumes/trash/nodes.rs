@@ -5,10 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 use trellis_proto::api::node_trash_client::NodeTrashClient;
 use trellis_proto::api::{ListNodeTrashRequest, NodeTrashRequest, StageTrashRequest, StagedVolume, TrashEntry};
 use trellis_proto::patience::stretched;
+use trellis_proto::status::with_details;
+use trellis_proto::trash::{Attachment as _, TrashGaps};
 
 use crate::agents::{AgentChannel, AgentError, breakable};
 use crate::volumes::{VolumeError, VolumeOps, snapshot};
@@ -18,14 +20,36 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// For a node that is not Ready.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// One node's trash, as far as the node could list it.
+pub(super) struct Listing {
+    pub entries: Vec<TrashEntry>,
+    pub gaps: TrashGaps,
+}
+
+impl Listing {
+    /// An entry is "not found" only if every disk was read.
+    pub fn find(&self, id: &str) -> Result<&TrashEntry, VolumeError> {
+        if let Some(entry) = self.entries.iter().find(|entry| entry.id == id) {
+            return Ok(entry);
+        }
+        let disks = self.gaps.unseen_disks().ok_or_else(|| super::not_found(id))?;
+        let message = format!("trash entry {id:?} may be on a disk that its node cannot read: {disks}");
+        Err(AgentError::Replied(with_details(Code::FailedPrecondition, message, "ServiceUnavailable", Vec::new()))
+            .into())
+    }
+}
+
 impl VolumeOps {
     /// An empty `namespace` stands for all.
-    pub(super) async fn trash_of(&self, node: &str, namespace: &str) -> Result<Vec<TrashEntry>, AgentError> {
+    pub(super) async fn trash_of(&self, node: &str, namespace: &str) -> Result<Listing, AgentError> {
         let request = ListNodeTrashRequest { namespace: namespace.to_owned() };
         let reply = self.call_trash(node, |mut client| async move { client.list(request).await }).await?;
+        let gaps = TrashGaps::from_metadata(reply.metadata()).unwrap_or_default();
         // A node speaks only for itself, and only about what it was asked.
-        let entries = reply.entries.into_iter().filter(|entry| namespace.is_empty() || entry.namespace == namespace);
-        Ok(entries.map(|entry| TrashEntry { node: node.to_owned(), ..entry }).collect())
+        let mut entries = reply.into_inner().entries;
+        entries.retain(|entry| namespace.is_empty() || entry.namespace == namespace);
+        entries.iter_mut().for_each(|entry| node.clone_into(&mut entry.node));
+        Ok(Listing { entries, gaps })
     }
 
     pub(super) async fn purge_on_node(&self, entry: &TrashEntry) -> Result<(), AgentError> {
@@ -40,7 +64,8 @@ impl VolumeOps {
         target: StagedVolume,
     ) -> Result<bool, AgentError> {
         let request = StageTrashRequest { id: entry.id.clone(), target: Some(target) };
-        Ok(self.call_trash(&entry.node, |mut client| async move { client.stage(request).await }).await?.staged)
+        let reply = self.call_trash(&entry.node, |mut client| async move { client.stage(request).await }).await?;
+        Ok(reply.get_ref().staged)
     }
 
     /// Passes the entry's archive to `receive`.
@@ -70,12 +95,12 @@ impl VolumeOps {
         &self,
         node: &str,
         method: impl FnOnce(NodeTrashClient<AgentChannel>) -> F,
-    ) -> Result<T, AgentError> {
+    ) -> Result<Response<T>, AgentError> {
         let is_ready = self.node(node).is_some_and(|node| snapshot::is_ready(&node));
         let timeout = stretched(if is_ready { CALL_TIMEOUT } else { SHORT_TIMEOUT });
         let client = NodeTrashClient::new(self.agents.of_node(node).await?);
         match tokio::time::timeout(timeout, method(client)).await {
-            Ok(reply) => reply.map(Response::into_inner).map_err(|status| AgentError::of_newer_call(node, status)),
+            Ok(reply) => reply.map_err(|status| AgentError::of_newer_call(node, status)),
             Err(_) => Err(AgentError::Unreachable { node: node.to_owned(), cause: "timed out".to_owned() }),
         }
     }

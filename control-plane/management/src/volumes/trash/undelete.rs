@@ -16,15 +16,13 @@ use trellis_proto::api::{TrashEntry, UndeleteReply, UndeleteRequest, UndeletedVo
 use trellis_proto::patience::stretched;
 use trellis_store::{Op, When};
 
-use super::{POLL_PERIOD, TrashAccess, not_found, objects};
+use super::{POLL_PERIOD, TrashAccess, objects};
 use crate::volumes::admission::{Action, Operation, annotate};
-use crate::volumes::restore::TrashSource;
+use crate::volumes::restore::{TrashSource, describe_undelete};
 use crate::volumes::{Refusal, SYSTEM, Volume, VolumeError, VolumeOps, node_of, refuse_if_moving, snapshot};
 
 pub const MAX_UNDELETED_VOLUMES: usize = 256;
 const BIND_TIMEOUT: Duration = Duration::from_secs(30);
-/// As many as fit into the description of a restore.
-const MAX_DESCRIBED_ENTRIES: usize = 16;
 
 /// An entry, and the claim that gets it.
 struct Undelete {
@@ -73,7 +71,7 @@ impl VolumeOps {
         self.sync_for_trash().await?;
         let undeletes = self.plan_undelete(request, access).await?;
         annotate("volumes", &Vec::from_iter(undeletes.iter().map(Undelete::volume_name)).join(","));
-        let description = format!("trash {}", ids[..ids.len().min(MAX_DESCRIBED_ENTRIES)].join(" "));
+        let description = describe_undelete(&ids);
         self.check_no_other_restore(&description)?;
         for undelete in &undeletes {
             self.admit_undelete(caller, undelete).await?;
@@ -117,8 +115,7 @@ impl VolumeOps {
         }
         let mut undeletes = Vec::new();
         for item in &request.items {
-            let entry = by_node[&item.node].iter().find(|entry| entry.id == item.id);
-            let entry = entry.ok_or_else(|| not_found(&item.id))?.clone();
+            let entry = by_node[&item.node].find(&item.id)?.clone();
             let replaced = self.volume_to_replace(&entry, &item.claim, request.replace)?;
             undeletes.push(Undelete { entry, claim: item.claim.clone(), replaced });
         }

@@ -1,5 +1,6 @@
 //! The NodeTrash gRPC service.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +14,10 @@ use trellis_proto::api::{
     self, ListNodeTrashReply, ListNodeTrashRequest, NodeTrashRequest, PurgeTrashReply, StageTrashReply,
     StageTrashRequest, TrashedVolumeSpec, VolumeChunk,
 };
+use trellis_proto::trash::{Attachment as _, TrashGaps};
 
 use super::Service;
-use crate::store::{Store, TrashEntry, TrashReason};
+use crate::store::{Removal, Store, StoreError, TrashEntry, TrashReason};
 use crate::transfer::chunks::{self, ChunkWriter};
 use crate::transfer::context::Context;
 use crate::transfer::error::{TransferError, blocking};
@@ -26,6 +28,8 @@ use crate::transfer::{archive, trash};
 
 /// A purge replies after this time even if files are left. Its entry is out of the trash from the start.
 const PURGE_WAIT: Duration = Duration::from_secs(10);
+/// Keeps a node's list below gRPC's limit on messages.
+const MAX_LISTED: usize = 2048;
 
 #[tonic::async_trait]
 impl NodeTrash for Service {
@@ -33,12 +37,8 @@ impl NodeTrash for Service {
 
     async fn list(&self, request: Request<ListNodeTrashRequest>) -> Result<Response<ListNodeTrashReply>, Status> {
         let (ctx, namespace) = (Arc::clone(&self.ctx), request.into_inner().namespace);
-        let list = move || {
-            let mut entries = all_entries(&ctx)?;
-            entries.retain(|entry| namespace.is_empty() || entry.record.namespace == namespace);
-            Ok(ListNodeTrashReply { entries: entries.iter().map(|entry| describe(&ctx, entry)).collect() })
-        };
-        self.start("list the trash".to_owned(), async { blocking(list).await })?.await.map(Response::new)
+        let work = async { blocking(move || Ok(list(&ctx, &namespace))).await };
+        self.start("list the trash".to_owned(), work)?.await
     }
 
     async fn stage(&self, request: Request<StageTrashRequest>) -> Result<Response<StageTrashReply>, Status> {
@@ -62,6 +62,17 @@ impl NodeTrash for Service {
         self.start(format!("purge trash entry {id:?}"), purge(ctx, id))?.await?;
         Ok(Response::new(PurgeTrashReply {}))
     }
+}
+
+fn list(ctx: &Context, namespace: &str) -> Response<ListNodeTrashReply> {
+    let (mut entries, mut gaps) = all_entries(ctx);
+    entries.retain(|entry| namespace.is_empty() || entry.record.namespace == namespace);
+    entries.sort_by_key(|entry| Reverse(entry.record.deleted_at_millis));
+    gaps.omitted = entries.len().saturating_sub(MAX_LISTED) as u64;
+    let entries = entries.iter().take(MAX_LISTED).map(|entry| describe(ctx, entry)).collect();
+    let mut reply = Response::new(ListNodeTrashReply { entries });
+    gaps.attach(reply.metadata_mut());
+    reply
 }
 
 async fn stage(job: Job, id: String) -> Result<bool, TransferError> {
@@ -91,28 +102,35 @@ fn pack(ctx: &Context, id: &str, chunks: &Sender<VolumeChunk>) -> Result<(), Tra
 async fn purge(ctx: Arc<Context>, id: String) -> Result<(), TransferError> {
     let data = blocking(move || {
         let Some(entry) = find(&ctx, &id)? else { return Ok(None) };
-        match entry.take()? {
+        match entry.take(Removal::Purged)? {
             None if entry.is_in_use() => Err(TransferError::BeingUndeleted),
             data => Ok(data),
         }
     });
-    let data = data.await?;
-    let _ = tokio::time::timeout(PURGE_WAIT, tokio::task::spawn_blocking(move || drop(data))).await;
-    Ok(())
+    let Some(data) = data.await? else { return Ok(()) };
+    tokio::time::timeout(PURGE_WAIT, blocking(move || Ok(data.dispose()?))).await.unwrap_or(Ok(()))
 }
 
 /// Includes those that an undelete has staged, so that it can be repeated.
-fn all_entries(ctx: &Context) -> Result<Vec<TrashEntry>, TransferError> {
-    let mut entries = Vec::new();
-    for disk in Store::new(&ctx.data_dir).disks() {
-        entries.extend(disk.trash_entries()?);
-        entries.extend(disk.staged_trash_entries()?);
+fn all_entries(ctx: &Context) -> (Vec<TrashEntry>, TrashGaps) {
+    let read = |disk: Store| Ok::<_, StoreError>([disk.trash_entries()?, disk.staged_trash_entries()?]);
+    let (mut entries, mut gaps) = (Vec::new(), TrashGaps::default());
+    for disk in Store::new(&ctx.data_dir).all_disks() {
+        match disk.and_then(read) {
+            Ok(found) => entries.extend(found.into_iter().flatten()),
+            Err(error) => gaps.add_disk(&error.to_string()),
+        }
     }
-    Ok(entries)
+    (entries, gaps)
 }
 
+/// `None` only if every disk could be read.
 fn find(ctx: &Context, id: &str) -> Result<Option<TrashEntry>, TransferError> {
-    Ok(all_entries(ctx)?.into_iter().find(|entry| entry.id == id))
+    let (entries, gaps) = all_entries(ctx);
+    match (entries.into_iter().find(|entry| entry.id == id), gaps.unseen_disks()) {
+        (None, Some(disks)) => Err(TransferError::TrashUnseen(disks)),
+        (entry, _) => Ok(entry),
+    }
 }
 
 fn describe(ctx: &Context, entry: &TrashEntry) -> api::TrashEntry {

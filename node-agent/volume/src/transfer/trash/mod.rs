@@ -1,12 +1,13 @@
-//! Keeps the [trash](crate::store) within its time and its space.
+//! Keeps the [trash](crate::store) within its time and its space. Transfers never take an entry: see [`room`].
 
 pub(super) mod policy;
+pub(super) mod room;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tonic::{Code, Status};
@@ -18,9 +19,15 @@ use super::context::Context;
 use super::error::{TransferError, blocking};
 use super::{archive, space};
 use crate::api::Note;
-use crate::store::{Store, StoreError, TRASH_CHANGED, TrashEntry, TrashReason, TrashRecord, TrashSize};
+use crate::store::{
+    Disposal, Holder, Location, Removal, Store, StoreError, TRASH_CHANGED, TrashEntry, TrashReason, TrashRecord,
+    TrashSize,
+};
 
 const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
+/// With very many entries, the pause after a round of expiry is this many times as long as listing them.
+const EXPIRY_PAUSE_FACTOR: u32 = 20;
+const MAX_EXPIRY_PERIOD: Duration = Duration::from_secs(60);
 
 /// Held while an entry is deleted. Until that ends, the free space does not tell whether another one must go.
 static PURGING: Mutex<()> = Mutex::new(());
@@ -42,23 +49,42 @@ async fn fetch_policy(conn: &Connection) -> Result<Option<TrashPolicy>, PolicyEr
     }
 }
 
-/// What to record about the data that `volume` is about to lose; `None` if the trash is off.
-pub(crate) async fn new_record(
+/// What becomes of the data that `volume` is about to lose.
+pub(crate) async fn disposal(
     conn: &Connection,
     volume: &PersistentVolume,
     reason: TrashReason,
-) -> Result<Option<TrashRecord>, PolicyError> {
-    Ok(fetch_policy(conn).await?.and_then(|policy| policy::record(&policy, volume, reason)))
+) -> Result<Disposal, PolicyError> {
+    let policy = fetch_policy(conn).await?.unwrap_or_default();
+    Ok(Disposal::new(&policy, policy::record(&policy, volume, reason)))
+}
+
+/// Like [`Location::remove`], and also works on a full disk. Older entries go first, and the volume's data skips the
+/// trash only if that was not enough. Blocks.
+pub(crate) fn remove_volume(ctx: &Context, location: &Location, disposal: Disposal) -> Result<(), StoreError> {
+    match location.remove(&disposal) {
+        Err(error) if error.is_disk_full() => make_room(ctx, location.file_system(), 0),
+        outcome => return outcome,
+    }
+    let failure = match location.remove(&disposal) {
+        Err(error) if error.is_disk_full() && location.has_data() => error,
+        outcome => return outcome,
+    };
+    location.remove(&disposal.unless_disk_full(&failure, |TrashRecord { namespace, claim, volume, .. }| {
+        let data = format!("volume {volume} of claim {namespace}/{claim}");
+        report_loss(ctx, format!("Deleted {data} instead of moving it to the trash: its disk is full"));
+    }))
 }
 
 /// Runs until the agent stops.
 pub async fn maintain_trash(ctx: Arc<Context>) {
     let expiry = async {
         loop {
-            if let Err(error) = expire(&ctx).await {
+            let pause = expire(&ctx).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot delete expired entries of the trash; retrying");
-            }
-            tokio::time::sleep(EXPIRY_PERIOD).await;
+                EXPIRY_PERIOD
+            });
+            tokio::time::sleep(pause).await;
         }
     };
     let space = async {
@@ -71,35 +97,44 @@ pub async fn maintain_trash(ctx: Arc<Context>) {
     tokio::join!(expiry, space);
 }
 
-async fn expire(ctx: &Arc<Context>) -> Result<(), TransferError> {
-    let data_dir = ctx.data_dir.clone();
-    let entries = blocking(move || Ok(oldest_first(&Store::new(&data_dir).disks())?)).await?;
-    if entries.is_empty() {
-        return Ok(());
+/// Returns the time until the next round.
+async fn expire(ctx: &Context) -> Result<Duration, TransferError> {
+    let (data_dir, started) = (ctx.data_dir.clone(), Instant::now());
+    let list = blocking(move || {
+        Holder::retry_stuck();
+        Ok(oldest_first(&Store::new(&data_dir).disks())?)
+    });
+    let entries = list.await?;
+    let pause = (started.elapsed() * EXPIRY_PAUSE_FACTOR).clamp(EXPIRY_PERIOD, MAX_EXPIRY_PERIOD);
+    if !entries.is_empty()
+        && let Some(policy) = fetch_policy(&ctx.conn).await?
+    {
+        blocking(move || Ok(remove_expired(&policy, &entries)?)).await?;
     }
-    let (ctx, policy) = (Arc::clone(ctx), fetch_policy(&ctx.conn).await?);
-    blocking(move || {
-        let excess = entries.len().saturating_sub(policy::MAX_ENTRIES);
-        for (index, entry) in entries.iter().enumerate() {
-            let has_expired = policy.as_ref().is_some_and(|policy| policy::has_expired(policy, &entry.record));
-            if !has_expired && index >= excess {
-                // So that a list or a space check does not have to count its files.
-                size_of(entry);
-            } else if purge(entry)? && !has_expired {
-                report_early_purge(&ctx, entry, &format!("the trash holds at most {} entries", policy::MAX_ENTRIES));
-            }
+    Ok(pause)
+}
+
+pub(super) fn remove_expired(policy: &TrashPolicy, entries: &[TrashEntry]) -> Result<(), StoreError> {
+    for entry in entries {
+        if policy::has_expired(policy, &entry.record) {
+            let _purging = PURGING.lock().unwrap_or_else(PoisonError::into_inner);
+            remove_entry(entry, Removal::Expired)?;
+        } else {
+            // So that a list or a space check does not have to count its files.
+            size_of(entry);
         }
-        Ok(())
-    })
-    .await
+    }
+    Ok(())
 }
 
 /// Returns the time until the next check.
-fn check_disks(ctx: &Context) -> Duration {
+pub(super) fn check_disks(ctx: &Context) -> Duration {
     let mut period = EXPIRY_PERIOD;
     for disk in Store::new(&ctx.data_dir).disks().iter().filter(|disk| disk.has_purgeable_trash()) {
-        make_room(ctx, disk.root(), 0);
-        let free_bytes = space::available(ctx, disk.root()).map_or(u64::MAX, |space| space.bytes);
+        if !room::Loan::exists_on(disk.root()) {
+            make_room(ctx, disk.root(), 0);
+        }
+        let free_bytes = space::available(ctx, disk.root()).map_or(u64::MAX, |space| space.above_margin().bytes);
         let has_failed = LAST_PURGE_FAILED.load(Ordering::Relaxed);
         period = period.min(if has_failed { policy::MAX_CHECK_PERIOD } else { policy::check_period(free_bytes) });
     }
@@ -107,21 +142,21 @@ fn check_disks(ctx: &Context) -> Duration {
 }
 
 /// Deletes entries on the file system of `directory`, oldest first, until that has its margin and at least `bytes`
-/// above the eviction threshold. Blocks.
+/// above the eviction threshold. An Event names each. Blocks.
 pub fn make_room(ctx: &Context, directory: &Path, bytes: u64) {
-    let is_short = || space::available(ctx, directory).is_ok_and(|space| space.is_low || space.bytes < bytes);
+    let is_short = || space::available(ctx, directory).is_ok_and(|space| space.is_low() || space.bytes < bytes);
     if !is_short() {
         return;
     }
     let purge_while_short = || -> Result<(), StoreError> {
-        let mut entries = entries_on(ctx, directory)?.into_iter();
-        loop {
+        for entry in oldest_first(&disks_on(ctx, directory))? {
             let _purging = PURGING.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(entry) = entries.next().filter(|_| is_short()) else { return Ok(()) };
-            if purge_locked(&entry)? {
-                report_early_purge(ctx, &entry, &format!("the disk of {} is short of space", directory.display()));
+            if !is_short() {
+                break;
             }
+            remove_entry(&entry, Removal::Pressure { announce: &|| report_early_removal(ctx, &entry, directory) })?;
         }
+        Ok(())
     };
     let outcome = purge_while_short();
     LAST_PURGE_FAILED.store(outcome.is_err(), Ordering::Relaxed);
@@ -134,16 +169,6 @@ pub fn make_room(ctx: &Context, directory: &Path, bytes: u64) {
 pub fn trash_can_free_space(data_dir: &Path) -> bool {
     let is_purging = matches!(PURGING.try_lock(), Err(std::sync::TryLockError::WouldBlock));
     !LAST_PURGE_FAILED.load(Ordering::Relaxed) && (is_purging || Store::new(data_dir).has_purgeable_trash())
-}
-
-/// What emptying the trash would free on the file system of `directory`.
-pub(super) fn reclaimable(ctx: &Context, directory: &Path) -> Result<TrashSize, StoreError> {
-    let mut total = TrashSize::default();
-    for size in entries_on(ctx, directory)?.iter().map(size_of) {
-        total.bytes += size.bytes;
-        total.inodes += size.inodes;
-    }
-    Ok(total)
 }
 
 /// Counts the entry's files the first time. A tree that cannot be read, as one beyond the limit on depth, counts as 0.
@@ -164,33 +189,33 @@ pub(super) fn size_of(entry: &TrashEntry) -> TrashSize {
     size
 }
 
-/// Returns false if the entry is in use or gone.
-fn purge(entry: &TrashEntry) -> Result<bool, StoreError> {
-    let _purging = PURGING.lock().unwrap_or_else(PoisonError::into_inner);
-    purge_locked(entry)
+/// Does nothing if the entry is in use or gone.
+fn remove_entry(entry: &TrashEntry, why: Removal<'_>) -> Result<(), StoreError> {
+    if let Some(data) = entry.take(why)? {
+        data.dispose_or_warn();
+    }
+    Ok(())
 }
 
-fn purge_locked(entry: &TrashEntry) -> Result<bool, StoreError> {
-    let Some(data) = entry.take()? else { return Ok(false) };
-    drop(data);
-    tracing::info!(id = entry.id, volume = entry.record.volume, "deleted an entry of the trash");
-    Ok(true)
+fn report_early_removal(ctx: &Context, entry: &TrashEntry, directory: &Path) {
+    let TrashEntry { id, record: TrashRecord { namespace, claim, .. }, .. } = entry;
+    let cause = format!("the disk of {} is short of space", directory.display());
+    report_loss(ctx, format!("Deleted trash entry {id} of claim {namespace}/{claim} before it expired: {cause}"));
 }
 
-fn report_early_purge(ctx: &Context, entry: &TrashEntry, cause: &str) {
-    let TrashRecord { namespace, claim, .. } = &entry.record;
-    let message = format!("Deleted trash entry {} of claim {namespace}/{claim} before it expired: {cause}", entry.id);
+fn report_loss(ctx: &Context, message: String) {
     ctx.agent.record_node_event(Note { warning: true, reason: "VolumeTrashPurged", message, container: None });
 }
 
-/// Those that can be deleted now, oldest first.
-fn entries_on(ctx: &Context, directory: &Path) -> Result<Vec<TrashEntry>, StoreError> {
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+/// The stores on the file system of `directory`.
+fn disks_on(ctx: &Context, directory: &Path) -> Vec<Store> {
     let mut disks = Store::new(&ctx.data_dir).disks();
-    disks.retain(|disk| device(disk.root()) == device(directory));
-    let mut entries = oldest_first(&disks)?;
-    entries.retain(|entry| !entry.is_in_use());
-    Ok(entries)
+    disks.retain(|disk| device_of(disk.root()) == device_of(directory));
+    disks
+}
+
+fn device_of(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.dev())
 }
 
 fn oldest_first(disks: &[Store]) -> Result<Vec<TrashEntry>, StoreError> {

@@ -8,23 +8,22 @@ use trellis_proto::api::TrashPolicy;
 
 use crate::store::{TrashReason, TrashRecord};
 
-/// Keeps a node's list below gRPC's limit on messages.
-pub(super) const MAX_ENTRIES: usize = 2048;
-/// The trash gives way long before the eviction threshold, because a fast writer outruns a periodic check: at this
-/// share of the disk above it, up to the two limits.
-const MARGIN_DIVISOR: u64 = 5;
-const MAX_MARGIN_BYTES: u64 = 2 << 30;
-const MAX_MARGIN_INODES: u64 = 200_000;
+/// A fast writer outruns a periodic check, so the trash gives way while this share of the disk is still free, up to the
+/// two limits.
+const HEADROOM_DIVISOR: u64 = 5;
+const MAX_HEADROOM_BYTES: u64 = 2 << 30;
+const MAX_HEADROOM_INODES: u64 = 200_000;
+/// This share of the headroom is always above the eviction threshold.
+const MIN_MARGIN_DIVISOR: u64 = 10;
 /// The checks are frequent enough for a writer of this speed.
 const WRITE_BYTES_PER_MILLISECOND: u64 = 2 << 20;
 const MIN_CHECK_PERIOD: Duration = Duration::from_millis(50);
 pub(super) const MAX_CHECK_PERIOD: Duration = Duration::from_secs(2);
 
-/// `None` if the data is to be deleted at once.
-pub(super) fn record(policy: &TrashPolicy, volume: &PersistentVolume, reason: TrashReason) -> Option<TrashRecord> {
-    let spec = volume.spec.clone().filter(|_| policy.enabled)?;
+pub(super) fn record(policy: &TrashPolicy, volume: &PersistentVolume, reason: TrashReason) -> TrashRecord {
+    let spec = volume.spec.clone().unwrap_or_default();
     let claim = spec.claim_ref.unwrap_or_default();
-    Some(TrashRecord {
+    TrashRecord {
         namespace: claim.namespace.unwrap_or_default(),
         namespace_uid: trash::namespace_uid(volume).unwrap_or_default().to_owned(),
         claim: claim.name.unwrap_or_default(),
@@ -37,7 +36,7 @@ pub(super) fn record(policy: &TrashPolicy, volume: &PersistentVolume, reason: Tr
         capacity: storage::capacity(volume).to_string(),
         reclaim_policy: spec.persistent_volume_reclaim_policy.unwrap_or_default(),
         size: None,
-    })
+    }
 }
 
 pub(super) fn has_expired(policy: &TrashPolicy, record: &TrashRecord) -> bool {
@@ -45,15 +44,20 @@ pub(super) fn has_expired(policy: &TrashPolicy, record: &TrashRecord) -> bool {
     age_millis / 1000 >= policy.ttl_seconds
 }
 
-pub(in crate::transfer) fn margin_bytes(capacity: u64) -> u64 {
-    (capacity / MARGIN_DIVISOR).min(MAX_MARGIN_BYTES)
+/// The trash gives way when less than this is free above the eviction threshold, `reserved`.
+pub(in crate::transfer) fn margin_bytes(capacity: u64, reserved: u64) -> u64 {
+    margin((capacity / HEADROOM_DIVISOR).min(MAX_HEADROOM_BYTES), reserved)
 }
 
-pub(in crate::transfer) fn margin_inodes(capacity: u64) -> u64 {
-    (capacity / MARGIN_DIVISOR).min(MAX_MARGIN_INODES)
+pub(in crate::transfer) fn margin_inodes(capacity: u64, reserved: u64) -> u64 {
+    margin((capacity / HEADROOM_DIVISOR).min(MAX_HEADROOM_INODES), reserved)
 }
 
-/// For a disk with this much space above its eviction threshold.
+fn margin(headroom: u64, reserved: u64) -> u64 {
+    headroom.saturating_sub(reserved).max(headroom / MIN_MARGIN_DIVISOR)
+}
+
+/// For a disk with this much space above its margin.
 pub(super) fn check_period(free_bytes: u64) -> Duration {
     Duration::from_millis(free_bytes / WRITE_BYTES_PER_MILLISECOND).clamp(MIN_CHECK_PERIOD, MAX_CHECK_PERIOD)
 }
@@ -66,13 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_names_the_owner_unless_the_trash_is_off() {
+    fn a_record_names_the_owner() {
         let volume = json!({"metadata": {"name": "pv", "annotations": {trash::NAMESPACE_UID: "first"}},
             "spec": {"claimRef": {"namespace": "shop", "name": "data"}, "capacity": {"storage": "1Gi"}}});
         let volume = serde_json::from_value(volume).unwrap();
-        let with = |enabled| record(&TrashPolicy { enabled, ttl_seconds: 60, now_millis: 7 }, &volume, <_>::default());
-        assert_eq!(with(false), None);
-        let TrashRecord { namespace, namespace_uid, claim, capacity, deleted_at_millis, .. } = with(true).unwrap();
+        let policy = TrashPolicy { enabled: true, ttl_seconds: 60, now_millis: 7 };
+        let TrashRecord { namespace, namespace_uid, claim, capacity, deleted_at_millis, .. } =
+            record(&policy, &volume, TrashReason::Deleted);
         assert_eq!([namespace, namespace_uid, claim, capacity], ["shop", "first", "data", "1Gi"]);
         assert_eq!(deleted_at_millis, 7);
     }
@@ -88,8 +92,9 @@ mod tests {
 
     #[test]
     fn margins_and_checks_follow_the_disk() {
-        assert_eq!([500 << 20, 1 << 40].map(margin_bytes), [100 << 20, 2 << 30]);
-        assert_eq!([0, 1000, 1 << 30].map(margin_inodes), [0, 200, 200_000]);
+        assert_eq!([0, 50 << 20, 200 << 20].map(|reserved| margin_bytes(500 << 20, reserved) >> 20), [100, 50, 10]);
+        assert_eq!([0, 10 << 30].map(|reserved| margin_bytes(1 << 40, reserved) >> 20), [2048, 204]);
+        assert_eq!([0, 1000, 1 << 30].map(|capacity| margin_inodes(capacity, 0)), [0, 200, 200_000]);
         assert_eq!([0, 1 << 30, 1 << 40].map(|free| check_period(free).as_millis()), [50, 512, 2000]);
     }
 }
