@@ -81,7 +81,8 @@ pub(super) async fn list(session: &Session, args: &ListArgs) -> Result<(), CliEr
     }
     if trash.entries.is_empty() && matches!(args.output, None | Some(Format::Wide)) {
         let scope = if args.all_namespaces { String::new() } else { format!(" of namespace {namespace}") };
-        eprintln!("No entries found in the trash{scope}.");
+        let caveat = if trash.unreachable.is_empty() { "" } else { ", but the list is incomplete" };
+        eprintln!("No entries found in the trash{scope}{caveat}.");
         return Ok(());
     }
     output::print(&listing::render(&trash, args.output, args.all_namespaces))
@@ -97,7 +98,7 @@ pub(super) async fn undelete(session: &Session, args: &UndeleteArgs) -> Result<(
     let mut items = Vec::new();
     for name in &args.names {
         let matching = select(&trash, name, namespace)?;
-        let entry @ TrashEntry { id, node, claim, .. } = matching[0];
+        let entry @ TrashEntry { id, node, claim, .. } = newest::of(&matching);
         let target = args.new_name.as_deref().map_or(claim.as_str(), claim_name);
         if id != name {
             newest::check_listed_fully(&trash, entry)?;

@@ -11,6 +11,15 @@ use crate::kinds::Kind;
 use crate::session::Session;
 use crate::verbs::cluster::restore_status;
 
+/// The entry with the newest data, out of a claim's entries in the order of the list. A node can give up its stale copy
+/// of a volume after the volume itself has been deleted.
+pub(super) fn of<'a>(entries: &[&'a TrashEntry]) -> &'a TrashEntry {
+    let is_deleted =
+        |volume: &str| entries.iter().any(|entry| entry.volume == volume && entry.reason() == Reason::Deleted);
+    let newest = entries.iter().find(|entry| entry.reason() != Reason::Superseded || !is_deleted(&entry.volume));
+    newest.unwrap_or(&entries[0])
+}
+
 /// A node that has not answered may have a newer entry.
 pub(super) fn check_listed_fully(trash: &ListTrashReply, newest: &TrashEntry) -> Result<(), CliError> {
     let nodes: Vec<_> = trash.unreachable.iter().map(|node| node.node.as_str()).collect();
@@ -64,6 +73,18 @@ mod tests {
 
     use super::*;
     use crate::error::UNAVAILABLE;
+
+    #[test]
+    fn a_late_stale_copy_is_older_than_its_deleted_volume() {
+        let entry = |reason: Reason, volume: &str| TrashEntry {
+            reason: reason.into(),
+            volume: volume.into(),
+            ..TrashEntry::default()
+        };
+        let (stale, deleted) = (entry(Reason::Superseded, "pv"), entry(Reason::Deleted, "pv"));
+        assert_eq!(of(&[&stale, &deleted]), &deleted);
+        assert_eq!(of(&[&stale, &entry(Reason::Deleted, "earlier")]), &stale);
+    }
 
     #[test]
     fn the_newest_entry_is_unknown_while_a_node_does_not_answer() {
