@@ -35,6 +35,7 @@ pub const ALL: &[&dyn Definition] = &[
     &NODE_FLAP_BACKOFF,
     &NODE_FLAP_BACKOFF_MAX,
     &FENCE_MARGIN,
+    &RESET_LOST_CONNECTIONS,
     &POD_NETWORK,
     &BUILTIN_LOAD_BALANCER,
     &LOAD_BALANCER_POOL,
@@ -124,6 +125,14 @@ pub const FENCE_MARGIN: Setting<Duration> = Setting {
     default: "3s",
     help: "Added to a Pod's trellis.dev/fence-after before the Pod is replaced",
     parse: |text| duration(text, 1..=HOUR),
+};
+
+/// Whether the peers of a Pod that was given up get an error, instead of waiting for it.
+pub const RESET_LOST_CONNECTIONS: Setting<bool> = Setting {
+    name: "reset-lost-connections",
+    default: "true",
+    help: "Whether TCP connections to a dead node's replaced or removed Pods are reset; in Kubernetes they hang",
+    parse: |text| text.parse().map_err(|_| "must be true or false".to_owned()),
 };
 
 /// How Pod traffic travels between nodes.

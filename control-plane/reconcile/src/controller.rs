@@ -29,6 +29,11 @@ pub trait Controller: Any + Send {
     /// that creates an object in a terminating Namespace is dropped.
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan;
 
+    /// The level that it waits for, if that is above the level of its kinds. Called once.
+    fn feature_level(&self) -> u32 {
+        trellis_store::FIRST_FEATURE_LEVEL
+    }
+
     /// Where its keys are in the queue. Called once.
     fn priority(&self) -> Priority {
         Priority::Normal

@@ -144,7 +144,7 @@ impl Engine {
                 .filter(|watch| watch.required)
                 .filter_map(|watch| watch.resource)
                 .map(|kind| kind.info().feature_level);
-            let feature_level = levels.max().unwrap_or(FIRST_FEATURE_LEVEL);
+            let feature_level = levels.max().unwrap_or(FIRST_FEATURE_LEVEL).max(controller.feature_level());
             let priority = controller.priority();
             Registration { controller, index, priority, watches, feature_level, needs_metadata, started: false }
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use trellis_model::images::{self, SPARE_IMAGES};
+use trellis_model::lost_pods::LostPods;
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod};
 use trellis_model::node_labels::{self, CONTROL_PLANE};
 
@@ -30,6 +31,8 @@ pub(crate) enum Violation {
     Labels(Vec<String>),
     #[error("only the control plane can assign spare images to a Node")]
     SpareImages,
+    #[error("only the control plane can give up the Pods of a Node")]
+    LostPods,
     #[error("an agent may not change the resource claim statuses of a Pod")]
     ResourceClaims,
     #[error("an agent may change only the capacity, conditions and allocatedResourceStatuses in a claim's status")]
@@ -54,6 +57,9 @@ pub(crate) fn check_node(old: Option<&Node>, new: &Node, machine: Machine) -> Re
     }
     if images::listed(old.unwrap_or(&unregistered), SPARE_IMAGES) != images::listed(new, SPARE_IMAGES) {
         return Err(Violation::SpareImages);
+    }
+    if LostPods::of(after).is_some_and(|lost| LostPods::of(before) != Some(lost)) {
+        return Err(Violation::LostPods);
     }
 
     let old_labels = before.labels.clone().unwrap_or_default();

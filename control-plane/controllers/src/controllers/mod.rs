@@ -17,6 +17,7 @@ pub mod extension_auth;
 pub mod gc;
 pub mod job;
 pub mod local_api_services;
+mod lost_connections;
 pub mod namespace;
 pub mod node;
 pub mod pod_gc;
@@ -49,6 +50,7 @@ use crate::reconcile::{Controller, InputSource, Polled};
 pub fn all(config: &Config) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(node::NodeController::default()),
+        Box::new(lost_connections::LostConnectionsController::default()),
         Box::new(replicaset::ReplicaSetController::default()),
         Box::new(replicaset::ReplicationManager::default()),
         Box::new(deployment::DeploymentController::default()),

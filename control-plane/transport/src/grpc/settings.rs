@@ -37,6 +37,7 @@ const LATER_SETTINGS: &[(&str, u32)] = &[
     (trellis_model::settings::VOLUME_TRASH_TTL.name, trellis_model::storage::trash::FEATURE_LEVEL),
     (trellis_model::settings::IMAGE_SHARING.name, trellis_management::images::FEATURE_LEVEL),
     (trellis_model::settings::SPARE_IMAGES.name, trellis_management::images::FEATURE_LEVEL),
+    (trellis_model::settings::RESET_LOST_CONNECTIONS.name, trellis_model::lost_pods::FEATURE_LEVEL),
 ];
 
 /// The level that a change needs beyond [`FEATURE_LEVEL`], if any.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use trellis_model::backup::MISSED_RESTORE;
+use trellis_model::evacuation::Evacuation;
 
 #[derive(Serialize, Deserialize)]
 struct NodeView<'a> {
@@ -43,6 +44,10 @@ impl LabelsView<'_> {
 struct AnnotationsView<'a> {
     #[serde(rename = "trellis.dev/tunnel", borrow, skip_serializing_if = "Option::is_none")]
     tunnel: Option<&'a RawValue>,
+    #[serde(rename = "trellis.dev/node-monitor-grace-period", borrow, skip_serializing_if = "Option::is_none")]
+    grace_period: Option<&'a RawValue>,
+    #[serde(rename = "node.trellis.dev/lost-pods", borrow, skip_serializing_if = "Option::is_none")]
+    lost_pods: Option<&'a RawValue>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -76,11 +81,18 @@ struct ConditionView {
     #[serde(rename = "type")]
     type_: String,
     status: String,
+    /// Only that of a shutdown, so that other reasons wake no netd.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
 }
 
 pub(super) fn project(json: &[u8]) -> serde_json::Result<Vec<u8>> {
     let mut view: NodeView<'_> = serde_json::from_slice(json)?;
     view.status.conditions.retain(|condition| condition.type_ == "Ready");
+    let shutdown = [Evacuation::ShutdownPending, Evacuation::ShuttingDown].map(Evacuation::reason);
+    for ready in &mut view.status.conditions {
+        ready.reason.take_if(|reason| !shutdown.contains(&reason.as_str()));
+    }
     view.spec.taints.retain(|taint| taint.key == MISSED_RESTORE);
     serde_json::to_vec(&view)
 }
@@ -90,6 +102,17 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn netd_sees_the_annotations_that_it_acts_on() -> serde_json::Result<()> {
+        use trellis_model::{lost_pods::ANNOTATION, node_loss::MONITOR_GRACE_PERIOD};
+        let metadata =
+            json!({"name": "n1", "annotations": {ANNOTATION: "{}", MONITOR_GRACE_PERIOD: "9s", "other": ""}});
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata});
+        let seen: Value = serde_json::from_slice(&project(node.to_string().as_bytes())?)?;
+        assert_eq!(seen["metadata"]["annotations"], json!({ANNOTATION: "{}", MONITOR_GRACE_PERIOD: "9s"}));
+        Ok(())
+    }
 
     #[test]
     fn netd_sees_only_the_taint_of_a_missed_restore() -> serde_json::Result<()> {

@@ -251,6 +251,17 @@ async fn an_agent_sets_no_config_source_and_no_resource_claims() {
 }
 
 #[tokio::test]
+async fn an_agent_cannot_have_connections_reset() {
+    let bed = Bed::new().await;
+    bed.create_as(&agent("n1"), Resource::Node, &node("n1")).await.unwrap();
+    let own = Target::new(Resource::Node, "", "n1");
+    let lost = json!({"metadata": {"annotations": {trellis_model::lost_pods::ANNOTATION: r#"{"hostPorts":[22]}"#}}});
+    forbidden(bed.patch(&agent("n1"), &own, Part::Main, lost.clone()).await);
+    bed.patch(&admin(), &own, Part::Main, lost).await.unwrap();
+    bed.patch(&agent("n1"), &own, Part::Main, json!({"metadata": {"labels": {"a": "b"}}})).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_netd_reads_the_network_and_writes_nothing() {
     let bed = Bed::new().await;
     bed.create(Resource::Pod, &pod("p")).await.unwrap();

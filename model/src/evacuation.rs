@@ -1,0 +1,43 @@
+//! A live node that asks for its Pods to be moved. It says so with the reason of `Ready=False`.
+
+use k8s_openapi::api::core::v1::Node;
+
+use crate::conditions;
+
+/// Why a node's Pods should run elsewhere.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Evacuation {
+    /// The machine is about to shut down, and waits for the node controller before it stops its Pods.
+    ShutdownPending,
+    /// The node controller's answer: the Pods may stop.
+    ShuttingDown,
+    /// The disk of the agent's data directory is read-only, failing or hanging.
+    DiskFailure,
+}
+
+/// The waiting reason of a container that a shutdown has stopped.
+pub const STOPPED_BY_SHUTDOWN: &str = "NodeShutdown";
+
+impl Evacuation {
+    /// What the Node's Ready condition says.
+    pub fn of(node: &Node) -> Option<Self> {
+        let ready = conditions::find(node.status.as_ref()?.conditions.as_ref(), "Ready")?;
+        let reason = ready.reason.as_deref().filter(|_| ready.status == "False")?;
+        [Self::ShutdownPending, Self::ShuttingDown, Self::DiskFailure].into_iter().find(|one| one.reason() == reason)
+    }
+
+    /// The reason of the Ready condition.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::ShutdownPending => "NodeShutdownPending",
+            Self::ShuttingDown => "NodeShuttingDown",
+            Self::DiskFailure => "DiskFailure",
+        }
+    }
+}
+
+/// Whether the node has announced its shutdown, and is neither off nor back yet.
+pub fn is_shutting_down(node: &Node) -> bool {
+    matches!(Evacuation::of(node), Some(Evacuation::ShutdownPending | Evacuation::ShuttingDown))
+}
