@@ -14,6 +14,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trellis_gossip::{Liveness, View};
+use trellis_model::lost_pods::LostPods;
 use trellis_model::policy::{NamedPort, NamespaceView, Namespaces, PodView, Policy, PolicyError, Protocol};
 use trellis_model::virtual_ip::EXCLUDE_LABEL;
 
@@ -98,12 +99,18 @@ pub struct NodeRecord {
     pub(crate) quarantined: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cordoned: bool,
+    /// Not saved, because it is over after a boot.
+    #[serde(skip)]
+    pub(crate) shutting_down: bool,
     /// A label keeps the virtual IPs of LoadBalancer Services off it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) excluded: bool,
     /// Whether its own grace period is above zero; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ignore_gossip: Option<bool>,
+    /// Not saved, because it counts only while the control plane answers.
+    #[serde(skip)]
+    pub(crate) lost: Option<Box<LostPods>>,
 }
 
 /// A container port that is published on the Pod's node.
@@ -535,8 +542,10 @@ fn node_record(node: &Node) -> NodeRecord {
         heard: conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status != "Unknown"),
         quarantined: trellis_model::backup::has_missed_restore(node),
         cordoned: spec.is_some_and(|spec| spec.unschedulable == Some(true)),
+        shutting_down: trellis_model::evacuation::is_shutting_down(node),
         excluded: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL)),
         ignore_gossip: trellis_model::node_loss::monitor_grace_period(&node.metadata).map(|period| !period.is_zero()),
+        lost: LostPods::of(&node.metadata).map(Box::new),
     }
 }
 

@@ -21,6 +21,7 @@ pub mod flows;
 pub mod handoff;
 pub mod kernel;
 pub mod keys;
+mod lost;
 pub mod masquerade;
 pub mod member;
 pub mod monitoring;

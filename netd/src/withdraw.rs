@@ -12,12 +12,12 @@ use crate::kernel::rtnl::{Link, LinkAddress, ROUTE_PROTOCOL, Route, Rtnl};
 use crate::kernel::short;
 use crate::links::is_host_interface;
 use crate::store::Store;
-use crate::{masquerade, policy, services, tunnel};
+use crate::{lost, masquerade, policy, services, tunnel, virtual_ips};
 
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Withdrawn {
-    /// The tables for policy, masquerading, Services and the tunnel.
+    /// The tables for policy, masquerading, Services, the tunnel, virtual IPs and lost Pods.
     pub tables: usize,
     /// Routes.
     pub routes: usize,
@@ -52,7 +52,14 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
     for link in rtnl.links()? {
         short::detach(&link.name)?;
     }
-    for open in [policy::open_table, masquerade::open_table, services::open_table, tunnel::open_table] {
+    for open in [
+        policy::open_table,
+        masquerade::open_table,
+        services::open_table,
+        tunnel::open_table,
+        lost::open_table,
+        virtual_ips::open_table,
+    ] {
         let mut table = open()?;
         if table.exists()? {
             table.delete()?;

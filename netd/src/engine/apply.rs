@@ -30,10 +30,15 @@ impl Engine {
         self.propagate_pod_changes();
         let mut pass = Ok(());
         if self.cluster.is_complete() {
+            // Before the routes and endpoints of a returning node, so that no new connection meets the old rules.
+            if self.lost.sync(inputs!(self), &mut self.conntrack) {
+                self.resync |= self.fast_path.forget().is_err();
+            }
             if self.resync || !admitted.is_empty() || self.needs_pass() {
                 pass = self.kernel_pass().map_err(Arc::new);
             }
             self.sync_services();
+            self.lost.probe(&mut self.conntrack);
             match &pass {
                 Ok(()) => self.note_applied(),
                 Err(error) => tracing::error!(%error, "cannot apply all changes to the kernel; trying again"),

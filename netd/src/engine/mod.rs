@@ -4,7 +4,7 @@
 //!   API watches ─┐
 //!   gossip view ─┤                 ┌── address allocation (on disk before the answer)
 //!   attach.sock ─┼─ Event ─► work ─┼── kernel pass: policy ─► tunnel ─► masquerade ─► pods ─► routes
-//!   handoff.sock ┤                 ├── services
+//!   handoff.sock ┤                 ├── services ─► probes of connections to lost Pods
 //!   kernel events, ticks           └── answers, applied revision
 //! ```
 //! An event only updates state and marks the subsystems that depend on it as dirty; `work` then
@@ -41,6 +41,7 @@ use crate::ipam::Ipam;
 use crate::kernel::KernelError;
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::rtnl::Rtnl;
+use crate::lost::Resetter;
 use crate::masquerade::Masquerader;
 use crate::pods::{PendingAttach, Pods};
 use crate::policy::Enforcer;
@@ -82,6 +83,7 @@ pub struct Engine {
     policy: Enforcer,
     masquerade: Masquerader,
     services: Proxy,
+    lost: Resetter,
     virtual_ips: virtual_ips::Planner,
     zone: SharedZone,
     flows: Recorder,
@@ -140,6 +142,7 @@ impl Engine {
             policy: Enforcer::open()?,
             masquerade: Masquerader::open()?,
             services: Proxy::open()?,
+            lost: Resetter::open()?,
             virtual_ips: virtual_ips::Planner::default(),
             zone,
             flows: Recorder::open()?,
@@ -267,10 +270,11 @@ impl Engine {
             self.masquerade.nft.commits(),
             self.services.table.commits(),
             self.tunnel.table.commits(),
+            self.lost.table.commits(),
         ];
         let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
-            (self.resync, self.services.verify) = (true, true);
+            (self.resync, self.services.verify, self.lost.verify) = (true, true, true);
         }
     }
 
@@ -340,6 +344,7 @@ impl Engine {
     /// Whether a node counts as alive depends on gossip, on its Node, and on whether the API is reachable.
     fn liveness_changed(&mut self) {
         (self.routes.dirty, self.services.topology_dirty, self.virtual_ips.dirty) = (true, true, true);
+        self.lost.dirty = true;
     }
 
     fn status(&self) -> Status {

@@ -24,6 +24,7 @@ const CTA_ID: u16 = 12;
 const CTA_STATUS: u16 = 3;
 const CTA_STATUS_MASK: u16 = 26;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
+const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 
 /// Connections tracked at once, and how long (in seconds) one that is half closed may be silent, as kube-proxy has
 /// them. Linux gives a machine of 721 MiB room for 5,800, and drops new ones beyond; and after a minute
@@ -52,6 +53,19 @@ pub fn tune_for_gaps() {
     let _ = sysctl::raise("netfilter/nf_conntrack_tcp_timeout_unacknowledged", UNACKNOWLEDGED);
 }
 
+/// One end of a TCP connection, with the addresses that its packets have when they reach this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TcpEnd {
+    pub(crate) own: SocketAddrV4,
+    pub(crate) peer: SocketAddrV4,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TcpEnds {
+    pub(crate) client: TcpEnd,
+    pub(crate) server: TcpEnd,
+}
+
 /// One tracked connection.
 #[derive(Clone, Debug)]
 pub struct Tracked {
@@ -63,6 +77,8 @@ pub struct Tracked {
     pub translated: bool,
     /// Whether a packet has come back.
     pub(crate) answered: bool,
+    /// Of a TCP connection that was answered and has not been closed by both ends.
+    pub(crate) tcp: Option<TcpEnds>,
     /// The original tuple as the kernel encodes it, to name the entry with.
     tuple: Vec<u8>,
     id: Option<u32>,
@@ -155,13 +171,27 @@ fn tracked(payload: &[u8]) -> Option<Tracked> {
         protocol: protocol.get_proto_num().ok()?,
         port: reply.get_tuple_proto().ok()?.get_proto_src_port().unwrap_or(0),
     };
+    let answered = attributes.get_status().ok().is_none_or(|status| status & IPS_SEEN_REPLY != 0);
+    let tcp_state = attributes.get_protoinfo().and_then(|info| info.get_protoinfo_tcp()?.get_tcp_state());
+    let is_open = answered && tcp_state.is_ok_and(|state| state != TCP_CONNTRACK_TIME_WAIT);
+    let tcp = if is_open { Some(TcpEnds { client: tcp_end(&original)?, server: tcp_end(&reply)? }) } else { None };
     Some(Tracked {
         connection,
         original_destination: SocketAddrV4::new(dialed, protocol.get_proto_dst_port().unwrap_or(0)),
         translated: shown != source,
-        answered: attributes.get_status().ok().is_none_or(|status| status & IPS_SEEN_REPLY != 0),
+        answered,
+        tcp,
         tuple: original.get_buf().to_vec(),
         id: attributes.get_id().ok(),
+    })
+}
+
+fn tcp_end(tuple: &IterableTupleAttrs<'_>) -> Option<TcpEnd> {
+    let (own, peer) = ends(tuple)?;
+    let ports = tuple.get_tuple_proto().ok()?;
+    Some(TcpEnd {
+        own: SocketAddrV4::new(own, ports.get_proto_src_port().ok()?),
+        peer: SocketAddrV4::new(peer, ports.get_proto_dst_port().ok()?),
     })
 }
 

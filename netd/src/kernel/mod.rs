@@ -11,9 +11,11 @@ pub(crate) mod packet;
 pub mod rtnl;
 mod rtnl_read;
 pub mod short;
+pub(crate) mod sock_diag;
 pub mod socket;
 pub mod sysctl;
 pub mod table;
+pub(crate) mod tcp_probe;
 pub mod vxlan;
 pub mod wireguard;
 

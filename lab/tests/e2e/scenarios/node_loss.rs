@@ -71,6 +71,31 @@ pub fn pause_keeps_pods(cluster: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
+/// netd's own tests cover every path. This one shows that the control plane's decision reaches it.
+pub fn connections_end(cluster: &mut Cluster) -> Outcome {
+    cluster.wait_all_nodes_ready();
+    cluster.import_web_image();
+    let server = deploy(cluster, "echo", |workload| {
+        let container = &mut workload["spec"]["template"]["spec"]["containers"][0];
+        container["command"] = json!(["nc", "-ll", "-p", "9000", "-e", "cat"]);
+        container["readinessProbe"] = json!({"tcpSocket": {"port": 9000}});
+        workload["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = json!(1);
+    });
+    let script = format!("{{ echo open; sleep 3000; }} | {{ nc {} 9000 2>/dev/null; echo ended; }}", server.address);
+    let container = json!({"name": "c", "image": web::IMAGE, "command": ["sh", "-c", script]});
+    let client = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "client"},
+        "spec": {"nodeName": "n1", "terminationGracePeriodSeconds": 1, "containers": [container]}});
+    cluster.apply("client.json", &client.to_string());
+    let log = || cluster.trellis(&["logs", "client"]).stdout;
+    eventually("the connection", || log() == "open\n");
+    cluster.lab.partition(&[vec![NODE.to_owned()]]).unwrap();
+    eventually("its end", || log() == "open\nended\n");
+    cluster.lab.heal().unwrap();
+    cluster.wait_all_nodes_ready();
+    cluster.wait_settled("app=echo", 1);
+    Outcome::Passed
+}
+
 pub fn fence_after(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
     cluster.import_web_image();

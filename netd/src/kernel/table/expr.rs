@@ -16,6 +16,7 @@ const META_OIFNAME: u32 = 7;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
+const CT_DIRECTION: u32 = 1;
 const CT_PROTO_SRC: u32 = 11;
 const CT_PROTO_DST: u32 = 12;
 const CT_SRC_IP: u32 = 19;
@@ -50,6 +51,7 @@ pub mod ct_state {
 /// The bits of [`Expr::TcpFlags`].
 pub mod tcp_flag {
     pub(crate) const SYN: u8 = 0x02;
+    pub(crate) const RST: u8 = 0x04;
     pub(crate) const ACK: u8 = 0x10;
 }
 
@@ -119,6 +121,8 @@ pub enum Field {
     Protocol,
     /// `th dport`
     Port,
+    /// `ct original ip saddr`
+    OriginalSource,
     /// `ct original ip daddr`
     OriginalDestination,
     /// `ct original proto-dst`. nft parses it only after an [`Expr::ProtocolIs`], as it does [`Field::ReplyPort`].
@@ -161,6 +165,10 @@ pub enum Expr {
     NoTrack,
     /// The connection is in one of these states.
     State(u32),
+    /// `ct direction original`
+    OriginalDirection,
+    /// `ct direction reply`
+    ReplyDirection,
     /// One of these bits of the packet mark is set.
     MarkSet(u32),
     /// None of these bits of the packet mark is set.
@@ -186,6 +194,8 @@ pub enum Expr {
     Count(Vec<Field>, &'static str, u32),
     /// `snat to ADDRESS`
     Snat(Ipv4Addr),
+    /// `dup to ADDRESS`, in the `ip` family.
+    Duplicate(Ipv4Addr),
     /// `masquerade`
     Masquerade,
     /// `masquerade fully-random`. Random ports keep concurrent connections from racing for one.
@@ -232,6 +242,8 @@ impl Expr {
                 simple(list, "ct", &[(1, REGISTER), (2, CT_STATE)]);
                 compare_bits_to_zero(list, *bits, Comparison::NotEqual);
             }
+            Self::OriginalDirection => direction_is(list, CT_ORIGINAL),
+            Self::ReplyDirection => direction_is(list, CT_REPLY),
             Self::MarkSet(bits) => {
                 meta(list, META_MARK);
                 compare_bits_to_zero(list, *bits, Comparison::NotEqual);
@@ -283,6 +295,10 @@ impl Expr {
                 immediate(list, REGISTER, |data| data.bytes(1, &address.octets()));
                 simple(list, "nat", &[(1, SNAT), (2, NFPROTO_IPV4), (3, REGISTER)]);
             }
+            Self::Duplicate(next_hop) => {
+                immediate(list, REGISTER, |data| data.bytes(1, &next_hop.octets()));
+                simple(list, "dup", &[(1, REGISTER)]);
+            }
             Self::Masquerade => simple(list, "masq", &[]),
             Self::MasqueradeRandom => simple(list, "masq", &[(1, NAT_FULLY_RANDOM)]),
             Self::RejectTcp => simple(list, "reject", &[(1, REJECT_TCP_RESET)]),
@@ -318,6 +334,7 @@ fn load(list: &mut Writer, fields: &[Field], first_register: u32) {
             Field::Port => simple(list, "payload", &payload(TRANSPORT_HEADER, 2, 2)),
             Field::Protocol => simple(list, "meta", &[(1, register), (2, META_L4PROTO)]),
             Field::Random(modulus) => simple(list, "numgen", &[(1, register), (2, *modulus), (3, NUMGEN_RANDOM)]),
+            Field::OriginalSource => connection(list, register, CT_ORIGINAL, CT_SRC_IP),
             Field::OriginalDestination => connection(list, register, CT_ORIGINAL, CT_DST_IP),
             Field::OriginalPort => connection(list, register, CT_ORIGINAL, CT_PROTO_DST),
             Field::ReplySource => connection(list, register, CT_REPLY, CT_SRC_IP),
@@ -335,6 +352,11 @@ fn connection(list: &mut Writer, register: u32, direction: u8, key: u32) {
         out.numbers(&[(1, register), (2, key)]);
         out.bytes(3, &[direction]);
     });
+}
+
+fn direction_is(list: &mut Writer, direction: u8) {
+    simple(list, "ct", &[(1, REGISTER), (2, CT_DIRECTION)]);
+    compare(list, Comparison::Equal, &[direction]);
 }
 
 fn bitwise<const N: usize>(list: &mut Writer, mask: [u8; N], xor: [u8; N]) {

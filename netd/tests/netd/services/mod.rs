@@ -2,6 +2,7 @@
 
 mod custom_dns;
 mod fixture;
+mod lost_pods;
 mod saved_ruleset;
 mod selection;
 mod tunnels;
