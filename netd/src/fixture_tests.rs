@@ -81,16 +81,23 @@ fn released_state_opens_during_a_key_rotation() {
 
 #[test]
 fn released_state_keeps_its_virtual_ips() {
-    let uid = "4f58c8d9-1887-4dc0-8602-c3433f9f479b";
-    let dir = fixture(4);
+    assert_keeps_virtual_ips(4, "4f58c8d9-1887-4dc0-8602-c3433f9f479b", 3, 1_798_588_377_930);
+    assert_keeps_virtual_ips(5, "42297472-a5fe-4071-809f-583250682f03", 2, 1_798_714_267_646);
+}
+
+fn assert_keeps_virtual_ips(level: u32, uid: &str, subnet: u8, epoch: u64) {
+    let dir = fixture(level);
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(store.load_ipam().unwrap().unwrap().in_use().collect::<Vec<_>>(), [(uid, Ipv4Addr::new(10, 244, 3, 2))]);
+    assert_eq!(
+        store.load_ipam().unwrap().unwrap().in_use().collect::<Vec<_>>(),
+        [(uid, Ipv4Addr::new(10, 244, subnet, 2))]
+    );
 
     let mut cluster = store.load_cluster().unwrap().unwrap();
     assert!(cluster.restored().is_empty());
     assert!(cluster.is_complete() && cluster.shows_pod(uid));
     let addresses = cluster.services.virtual_ips().map(|(address, key, _)| format!("{key} {address}"));
     assert_eq!(addresses.collect::<Vec<_>>(), ["default/kubernetes 172.30.0.199", "shop/web 172.30.0.200"]);
-    assert_eq!(store.load_epoch().unwrap(), 1_798_588_377_930);
+    assert_eq!(store.load_epoch().unwrap(), epoch);
     assert_eq!(store.load_heard().unwrap().len(), 3);
 }

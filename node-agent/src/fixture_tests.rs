@@ -6,7 +6,7 @@ use std::{fs, sync::Arc};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, Pod, Secret};
 use serde_json::Value;
 use tempfile::TempDir;
-use trellis_image::{ImageStore, Options};
+use trellis_image::{Auth, ImageStore, Options, sharing};
 use trellis_proto::client::{Connection, Contexts};
 use trellis_test_support::files;
 
@@ -23,6 +23,8 @@ const LEVEL_3_POD: &str = "c8fb7696-7c40-440d-ac9f-b69c4f5f5db2";
 const LEVEL_3_VOLUME: &str = "pvc-2aef460d-8145-447a-995d-1913a6bb8240";
 const LEVEL_4_POD: &str = "4f58c8d9-1887-4dc0-8602-c3433f9f479b";
 const LEVEL_4_VOLUME: &str = "pvc-57555b8c-42cb-4633-83c4-d8a5edd57dea";
+const LEVEL_5_POD: &str = "42297472-a5fe-4071-809f-583250682f03";
+const LEVEL_5_VOLUME: &str = "pvc-21225fc0-ded1-49bb-bb1f-33d5179aeb94";
 
 /// A copy, because opening the image store writes to it.
 fn fixtures(level: u32) -> TempDir {
@@ -46,6 +48,7 @@ fn a_released_pod_checkpoint_opens() {
     assert_checkpoint_opens(&fixtures(2), LEVEL_2_POD);
     assert_checkpoint_opens(&fixtures(3), LEVEL_3_POD);
     assert_checkpoint_opens(&fixtures(4), LEVEL_4_POD);
+    assert_checkpoint_opens(&fixtures(5), LEVEL_5_POD);
 }
 
 fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
@@ -63,7 +66,7 @@ fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
 
 #[test]
 fn a_released_config_map_and_encrypted_secret_open() {
-    for dir in [1, 2, 3, 4].map(fixtures) {
+    for dir in [1, 2, 3, 4, 5].map(fixtures) {
         let cache = Kept::open(&dir.path().join("node-agent"), &dir.path().join("etc"));
         let settings: ConfigMap = cache.load(&(RefKind::ConfigMap, "shop".into(), "settings".into())).unwrap().unwrap();
         assert_eq!(settings.data.unwrap()["color"], "blue");
@@ -74,12 +77,24 @@ fn a_released_config_map_and_encrypted_secret_open() {
 
 #[test]
 fn a_released_image_store_opens() {
-    for dir in [1, 2, 3, 4].map(fixtures) {
+    for dir in [1, 2, 3, 4, 5].map(fixtures) {
         let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
         let image = store.get("trellis.local/fixture:1").unwrap().unwrap();
         assert!(image.imported);
         assert_eq!(image.config.config().as_ref().unwrap().env().as_deref(), Some(&["FROM_IMAGE=yes".to_owned()][..]));
         assert_eq!(fs::read_to_string(image.layers[0].join("greeting")).unwrap(), "from the image\n");
+    }
+}
+
+#[test]
+fn a_released_spare_copy_of_a_private_image_needs_its_password() {
+    let (dir, name) = (fixtures(5), "10.96.181.107:5000/private:1");
+    let store = ImageStore::open(&dir.path().join("node-agent/images"), Options::default()).unwrap();
+    let image = store.get(name).unwrap().unwrap();
+    assert_eq!(fs::read_to_string(image.layers[0].join("greeting")).unwrap(), "from the private image\n");
+    for (password, is_permitted) in [("s3same-open", true), ("wrong", false)] {
+        let grant = sharing::grant(name, &Auth::Basic { user: "puller".into(), password: password.into() }).unwrap();
+        assert_eq!(store.permits(&image.id, &[grant]), is_permitted);
     }
 }
 
@@ -98,6 +113,7 @@ async fn released_tokens_and_services_are_used_without_a_control_plane() {
     assert_caches_open(fixtures(2), LEVEL_2_POD, "tcp://10.96.80.168:8080").await;
     assert_caches_open(fixtures(3), LEVEL_3_POD, "tcp://10.96.56.16:8080").await;
     assert_caches_open(fixtures(4), LEVEL_4_POD, "tcp://10.96.114.109:8080").await;
+    assert_caches_open(fixtures(5), LEVEL_5_POD, "tcp://10.96.247.142:8080").await;
 }
 
 async fn assert_caches_open(dir: TempDir, uid: &str, web_port: &str) {
@@ -119,6 +135,7 @@ fn a_released_volume_is_found_with_its_data() {
     assert_volume_opens(&fixtures(2), LEVEL_2_POD, LEVEL_2_VOLUME);
     assert_volume_opens(&fixtures(3), LEVEL_3_POD, LEVEL_3_VOLUME);
     assert_volume_opens(&fixtures(4), LEVEL_4_POD, LEVEL_4_VOLUME);
+    assert_volume_opens(&fixtures(5), LEVEL_5_POD, LEVEL_5_VOLUME);
 }
 
 fn assert_volume_opens(dir: &TempDir, uid: &str, name: &str) {

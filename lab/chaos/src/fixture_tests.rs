@@ -14,7 +14,7 @@ fn report(level: u32) -> PathBuf {
 
 #[test]
 fn a_released_report_can_be_replayed() {
-    for report in [3, 4].map(report) {
+    for report in [3, 4, 5].map(report) {
         let mut run = EarlierRun::load(&report).unwrap();
         assert_eq!((run.verdict(), run.lab_size()), (Verdict::Failed, (1, 0)));
         assert_eq!(run.options("replay".into()).unwrap().seed, Some(7));
@@ -33,6 +33,11 @@ fn a_released_history_keeps_its_verdict() {
         (4, "values", (Status::Failed, 70, 27)),
         (4, "transactions", (Status::Passed, 105, 0)),
         (4, "queue", (Status::Passed, 90, 0)),
+        (5, "values", (Status::Failed, 70, 28)),
+        (5, "transactions", (Status::Passed, 101, 0)),
+        (5, "queue", (Status::Passed, 86, 0)),
+        (5, "registers", (Status::Passed, 85, 0)),
+        (5, "deletes", (Status::Passed, 100, 0)),
     ] {
         let file = report(level).join(format!("logs/data-{name}.json"));
         let history: History = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();

@@ -3,13 +3,26 @@
 
 use std::path::Path;
 
-use crate::{cluster::contexts, layout::Layout, outside::Outbound, topology::Limits};
+use crate::{
+    cluster::contexts,
+    layout::Layout,
+    outside::{Outbound, host_ports::HostPort},
+    topology::Limits,
+};
 
 #[test]
 fn a_released_lab_opens() {
     assert_opens(2);
     assert_opens(3);
     assert_opens(4);
+    assert_opens(5);
+}
+
+#[test]
+fn a_released_host_port_opens() {
+    let record = include_str!("../../../tests/fixtures/level-5/lab/host-port-61000.json");
+    let port: HostPort = serde_json::from_str(record).unwrap();
+    assert_eq!(port.to_string(), "registry.default.svc.cluster.local:5000 -> host/registry port 15000 on this machine");
 }
 
 fn assert_opens(level: u32) {

@@ -219,3 +219,14 @@ fn a_default_list_that_a_mesh_changed_is_kept() {
     plugin::uninstall(settings).unwrap();
     assert_eq!(node.read("zz-trellis.conflist"), "{}");
 }
+
+/// See `tests/fixtures/README.md`.
+#[test]
+fn a_released_record_repeats_its_request() {
+    let pods = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-5/node-agent/pods");
+    let record = Record::load(&pods.join("42297472-a5fe-4071-809f-583250682f03")).unwrap().unwrap();
+    assert!(matches!(&record.state, State::Added(result) if result["ips"][0]["address"] == "10.244.2.2/32"));
+    let request = record.request(record.list.external().next().unwrap(), None);
+    let sysctl = json!({"net.core.somaxconn": "500"});
+    assert_eq!(request, json!({"cniVersion": "1.0.0", "name": "pods", "type": "tuning", "sysctl": sysctl}));
+}

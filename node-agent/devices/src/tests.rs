@@ -231,3 +231,16 @@ fn a_plugin_is_found_in_the_registry_directory() {
     let (_agent, manager) = start_agent(directory.path());
     wait_until(|| report(&manager, &mut Node::default()) == Some((3, 3)));
 }
+
+/// See `tests/fixtures/README.md`.
+#[test]
+fn a_released_allocation_opens() {
+    use crate::record::Record;
+    let pods = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-5/node-agent/pods");
+    let record = Record::read(&Record::path(&pods, "42297472-a5fe-4071-809f-583250682f03")).unwrap().unwrap();
+    let grant = &record.grants[0];
+    assert_eq!((&*grant.container, &*grant.resource), ("web", "trellis.dev/test-device"));
+    assert!(grant.needs_pre_start && grant.ids.contains("test-1"));
+    assert_eq!(grant.env["TEST_DEVICES"], "test-1");
+    assert_eq!(grant.edits.device_nodes[0].host_path, Some("/dev/fuse".into()));
+}

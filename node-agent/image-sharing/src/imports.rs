@@ -113,6 +113,13 @@ impl Sharing {
 mod tests {
     use super::*;
 
+    /// See `tests/fixtures/README.md`.
+    #[test]
+    fn a_released_import_stays_applied() {
+        let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-5/node-agent/images");
+        assert_eq!(Imports::open(&images).applied().get("trellis.local/fixture:1"), Some(&1_798_714_279_397));
+    }
+
     #[test]
     fn each_import_is_applied_once_and_only_a_newer_one_follows() {
         let import = |unix_millis, all_nodes| {

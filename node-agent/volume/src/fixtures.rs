@@ -26,7 +26,7 @@ fn a_released_restore_is_found_held_and_can_be_swapped() {
         ("dfb5065e50cb44bdaf5621a4284d681c", name)
     );
     assert!(replacement.target.is_held() && !replacement.is_swapped() && crate::pending::is_set(&store, &volume));
-    replacement.swap().unwrap();
+    replacement.swap(&crate::store::Disposal::trash()).unwrap();
     assert_eq!(std::fs::read_to_string(volume.join("note")).unwrap(), "from the Pod\n");
 }
 
@@ -44,4 +44,18 @@ fn released_records_of_a_move_a_takeover_and_a_kubelet_directory_open() {
     let takeover = crate::departure::takeover(&store, &lost).unwrap().unwrap();
     assert_eq!((&*takeover.node, takeover.revision), ("n1", 244));
     assert_eq!(crate::kubelet::recorded(&data), ["4f58c8d9-1887-4dc0-8602-c3433f9f479b"]);
+}
+
+#[test]
+fn a_released_trash_has_its_replaced_and_deleted_data() {
+    use crate::store::TrashReason::{Deleted, Import};
+    let dir = fixtures(5);
+    let mut entries = crate::store::Store::new(&dir.path().join("node-agent")).trash_entries().unwrap();
+    entries.sort_by_key(|entry| entry.record.deleted_at_millis);
+    let found = entries.iter().map(|entry| (entry.record.reason, entry.record.deleted_at_millis));
+    assert_eq!(Vec::from_iter(found), [(Import, 1_798_714_294_057), (Deleted, 1_798_714_294_349)]);
+    for entry in entries {
+        assert_eq!((&*entry.record.namespace, &*entry.record.claim), ("shop", "trashed"));
+        assert_eq!(std::fs::read_to_string(entry.open().unwrap().root().join("note")).unwrap(), "from the Pod\n");
+    }
 }

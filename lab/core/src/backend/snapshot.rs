@@ -181,7 +181,9 @@ mod tests {
     #[test]
     fn a_released_snapshot_is_complete_and_its_disk_mounts() {
         assert_mounts(3, &["data/note"]);
-        assert_mounts(4, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
+        for level in [4, 5] {
+            assert_mounts(level, &["data/note", "layers/root/upper/etc/note", "layers/root/upper/mnt/note"]);
+        }
     }
 
     fn assert_mounts(level: u32, notes: &[&str]) {

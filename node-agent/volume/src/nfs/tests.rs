@@ -132,3 +132,12 @@ fn only_a_thread_in_the_nfs_client_counts_as_waiting() {
         assert_eq!(classify(stack), expected, "{stack}");
     }
 }
+
+/// See `tests/fixtures/README.md`.
+#[test]
+fn a_released_source_opens() {
+    let pod = pod(json!([{"name": "share", "persistentVolumeClaim": {"claimName": "share"}}]));
+    let source = Source::of(volume(&pod, 0), &trellis_test_support::files::fixture("level-5")).unwrap().unwrap();
+    let arguments = source.mount_arguments(source.directory.as_ref());
+    assert_eq!(arguments, ["-t", "nfs", "-o", "vers=4.2", "--", "172.30.0.12:/srv", "export"]);
+}

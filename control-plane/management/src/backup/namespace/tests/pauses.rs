@@ -163,3 +163,18 @@ fn an_operators_reference_to_a_replaced_owner_is_removed() {
         owned_by(Resource::StatefulSet, "set")["metadata"]["ownerReferences"]
     );
 }
+
+/// See `tests/fixtures/README.md`. The log has each version of the record as plain JSON.
+#[test]
+fn a_released_record_pauses_until_it_is_complete() {
+    let raft = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/level-5/control-plane/raft");
+    let log = std::fs::read(raft.join("log/0000000000000002.log")).unwrap();
+    let mut paused = Vec::new();
+    for start in memchr::memmem::find_iter(&log, br#"{"id":"58075817-77b9-47c6-8bdc-a4976f63f3b0""#) {
+        let mut json = serde_json::Deserializer::from_slice(&log[start..]);
+        let record: super::super::pause::Record = serde::Deserialize::deserialize(&mut json).unwrap();
+        assert_eq!(record.copy_of.as_deref(), Some("office"));
+        paused.push(record.is_paused());
+    }
+    assert_eq!(paused, [true, true, false]);
+}
