@@ -13,6 +13,7 @@ use crate::gather::objects::{Get, Key, List, Objects};
 use crate::gather::pods::Log;
 use crate::gather::question::OpenQuestion;
 use crate::object::{Labels, Named, selects, text};
+use crate::text::quoted;
 
 /// The result of asking for one object.
 #[derive(Clone, Copy, Debug)]
@@ -220,11 +221,12 @@ impl<'a> Context<'a> {
         self.ask(Log::new(pod, container, previous))?.as_deref()
     }
 
-    /// A command line for a fix, with the namespace unless it is the default one.
+    /// A command line for a fix, with the namespace unless it is the default one. Names in `rest` must be [`quoted`],
+    /// unless they belong to an existing object of a kind that has DNS names.
     pub fn command(self, rest: &str) -> String {
         match self.namespace {
             "" | "default" => format!("`trellis {rest}`"),
-            namespace => format!("`trellis -n {namespace} {rest}`"),
+            namespace => format!("`trellis -n {} {rest}`", quoted(namespace)),
         }
     }
 }

@@ -9,6 +9,7 @@ use trellis_model::{Resource, Typed};
 
 pub(crate) use crate::code::Code;
 use crate::object::{items, text};
+use crate::text::is_unprintable;
 
 /// The kind of a cause, for scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -260,7 +261,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}: {}", self.object, self.symptom)?;
+        write_line(f, &format!("{}: {}", self.object, self.symptom))?;
         for finding in &self.findings {
             write!(f, "\n{finding}")?;
         }
@@ -268,7 +269,7 @@ impl fmt::Display for Report {
             writeln!(f)?;
         }
         write_checks(f, &self.checked, &self.skipped)?;
-        self.warnings.iter().try_for_each(|warning| writeln!(f, "Warning: {warning}"))?;
+        self.warnings.iter().try_for_each(|warning| write_line(f, &format!("Warning: {warning}")))?;
         if self.findings.is_empty() {
             writeln!(f, "No problem found.")?;
         }
@@ -278,31 +279,49 @@ impl fmt::Display for Report {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.path.iter().try_for_each(|step| writeln!(f, "  -> {step}"))?;
+        self.path.iter().try_for_each(|step| write_line(f, &format!("  -> {step}")))?;
         let label = match (self.past, self.certainty) {
             (true, _) => "Cause (past)",
             (false, Certainty::Likely) => "Cause (likely)",
             (false, _) => "Cause",
         };
-        writeln!(f, "  {label}: {}", self.cause)?;
-        self.details.iter().try_for_each(|line| writeln!(f, "    | {line}"))?;
+        write_line(f, &format!("  {label}: {}", self.cause))?;
+        self.details.iter().try_for_each(|line| write_line(f, &format!("    | {line}")))?;
         if let [heading, changes @ ..] = &self.changes[..] {
-            writeln!(f, "  {heading}:")?;
-            changes.iter().try_for_each(|line| writeln!(f, "    | {line}"))?;
+            write_line(f, &format!("  {heading}:"))?;
+            changes.iter().try_for_each(|line| write_line(f, &format!("    | {line}")))?;
         }
         match self.certainty {
             Certainty::Unknown => writeln!(f, "  Fix:   none; the underlying cause is unknown"),
-            _ if self.past => writeln!(f, "  Fix:   none now. If it happens again, {}", self.fix),
-            _ => writeln!(f, "  Fix:   {}", self.fix),
+            _ if self.past => write_line(f, &format!("  Fix:   none now. If it happens again, {}", self.fix)),
+            _ => write_line(f, &format!("  Fix:   {}", self.fix)),
         }
     }
+}
+
+/// Any field may quote a Pod or a manifest. Its further lines are marked as evidence, so none passes for a verdict.
+pub(crate) fn write_line(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
+    for (index, line) in text.lines().enumerate() {
+        if index > 0 {
+            f.write_str("    | ")?;
+        }
+        for c in line.chars() {
+            match u8::try_from(c) {
+                _ if c == '\t' || !is_unprintable(c) => write!(f, "{c}")?,
+                Ok(byte) if byte.is_ascii() => write!(f, "^{}", char::from(byte ^ 0x40))?,
+                _ => write!(f, "{}", c.escape_default())?,
+            }
+        }
+        writeln!(f)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn write_checks(f: &mut fmt::Formatter<'_>, checked: &[String], skipped: &[String]) -> fmt::Result {
     for (heading, notes) in [("Checked", checked), ("Not checked", skipped)] {
         if !notes.is_empty() {
             writeln!(f, "{heading}:")?;
-            notes.iter().try_for_each(|note| writeln!(f, "  - {note}"))?;
+            notes.iter().try_for_each(|note| write_line(f, &format!("  - {note}")))?;
         }
     }
     Ok(())

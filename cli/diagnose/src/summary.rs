@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::report::{Finding, Reason, Report, Role, write_checks};
+use crate::report::{Finding, Reason, Report, Role, write_checks, write_line};
 use crate::text::some_of;
 
 const MAX_PROBLEMS: usize = 100;
@@ -154,18 +154,18 @@ impl fmt::Display for Survey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let place = self.namespace.as_ref().map_or("the cluster".to_owned(), |name| format!("namespace {name}"));
         for problem in &self.problems {
-            writeln!(f, "{}: {}", self.name(&problem.namespace, &problem.object), problem.symptom)?;
+            write_line(f, &format!("{}: {}", self.name(&problem.namespace, &problem.object), problem.symptom))?;
             write!(f, "{}", problem.finding)?;
             match problem.affected_count - problem.affects.len() {
                 _ if problem.affects.is_empty() => {}
-                0 => writeln!(f, "  Also affects: {}", problem.affects.join(", "))?,
-                more => writeln!(f, "  Also affects: {} and {more} more", problem.affects.join(", "))?,
+                0 => write_line(f, &format!("  Also affects: {}", problem.affects.join(", ")))?,
+                more => write_line(f, &format!("  Also affects: {} and {more} more", problem.affects.join(", ")))?,
             }
             writeln!(f)?;
         }
         let checked = if self.problems.is_empty() { &self.checked[..] } else { &[] };
         write_checks(f, checked, &self.skipped)?;
-        self.warnings.iter().try_for_each(|warning| writeln!(f, "Warning: {warning}"))?;
+        self.warnings.iter().try_for_each(|warning| write_line(f, &format!("Warning: {warning}")))?;
         if self.unexamined > 0 {
             writeln!(f, "The time ran out before {} objects were examined; name one, or use -n.", self.unexamined)?;
         }

@@ -9,6 +9,7 @@ mod intent;
 mod logs;
 mod mesh;
 mod pod_network;
+mod safety;
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Lists and near matches for the text of findings.
+//! Lists, quoting and near matches for the text of findings.
 
 use crate::object::Labels;
 
@@ -13,6 +13,32 @@ pub(crate) fn some_of(names: impl IntoIterator<Item = impl ToString>) -> String 
         1..=10 => names.join(", "),
         all => format!("{} and {} more", names[..10].join(", "), all - 10),
     }
+}
+
+/// Whether the character could start a line, or change how the rest of its line looks.
+pub(crate) fn is_unprintable(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// One shell word. It has no line break, and no backtick that would end the command in a fix.
+pub(crate) fn quoted(word: &str) -> String {
+    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:+,@".contains(c)) {
+        return word.to_owned();
+    }
+    if !word.contains(|c| c == '`' || is_unprintable(c)) {
+        return format!("'{}'", word.replace('\'', r"'\''"));
+    }
+    // With no quote inside, it is one word also for a shell that lacks $'...'.
+    let escape = |byte: u8| match byte {
+        b' '..=b'~' if !b"'`\\".contains(&byte) => char::from(byte).to_string(),
+        _ => format!("\\{byte:03o}"),
+    };
+    format!("$'{}'", word.bytes().map(escape).collect::<String>())
+}
+
+/// Like [`quoted`], and never an option.
+pub(crate) fn quoted_path(path: &str) -> String {
+    if path.starts_with('-') { quoted(&format!("./{path}")) } else { quoted(path) }
 }
 
 /// As in `app=web,tier=front`.
@@ -51,7 +77,19 @@ pub(crate) fn mentions(line: &str, phrases: &[&str]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::near_match;
+    use super::*;
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_back() {
+        for word in ["db", "", "a b", "db; echo x", "it's", "$(echo x)", "`echo x`", "a\n'b\\7", "*", "~", "é\u{2028}"]
+        {
+            let script = format!("printf '<%s>' {}", quoted(word));
+            assert!(!script.contains(['`', '\n']), "{script}");
+            let output = std::process::Command::new("bash").args(["-c", &script]).output().expect("bash runs");
+            assert_eq!(String::from_utf8_lossy(&output.stdout), format!("<{word}>"));
+        }
+        assert_eq!(["/data/a", "-R"].map(quoted_path), ["/data/a", "./-R"]);
+    }
 
     #[test]
     fn only_plausible_names_are_suggested() {

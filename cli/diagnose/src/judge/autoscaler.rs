@@ -4,7 +4,7 @@ use trellis_model::autoscaling::ResourceMetric;
 use trellis_model::k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition};
 use trellis_model::{AnyObject, Resource, Subresource};
 
-use super::{references, service, workload};
+use super::{precautions, references, service, workload};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template, template_labels, text};
 use crate::report::{Finding, Reason, Report};
@@ -20,6 +20,9 @@ pub(super) fn examine<'a>(cx: Context<'a>, autoscaler: &'a HorizontalPodAutoscal
         );
     }
     findings.iter_mut().for_each(|finding| finding.reason = Reason::NotScaling);
+    if let Some(warning) = target.and_then(|target| precautions::for_more_replicas(template(target)?.spec.as_ref()?)) {
+        findings.iter_mut().filter(|finding| !finding.is_unknown()).for_each(|finding| finding.fix += &warning);
+    }
     if let Some(target) = target.filter(|_| findings.iter().any(Finding::is_unknown)) {
         findings.splice(0..0, workload::examine(cx, target).into_causes());
     }

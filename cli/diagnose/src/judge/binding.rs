@@ -7,7 +7,7 @@ use trellis_model::storage;
 
 use crate::context::Context;
 use crate::object::{Named, Parts, items, text};
-use crate::text::{labels_text, some_of};
+use crate::text::{labels_text, quoted, some_of};
 
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
@@ -91,7 +91,10 @@ fn mismatches(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Vec<(
     }
     let holder = offered.claim_ref.as_ref().map(|to| (text(&to.namespace), text(&to.name)));
     if storage::volume_phase(volume) == "Released" {
-        found.push(("it is Released, and its claimRef still names a deleted claim".to_owned(), reuse(volume)));
+        found.push((
+            "it is Released, and its claimRef still names a deleted claim".to_owned(),
+            reuse(volume, claim.namespace(), claim.name()),
+        ));
     } else if let Some((namespace, name)) = holder.filter(|holder| *holder != (claim.namespace(), claim.name())) {
         let fix = "a volume binds one claim: use that claim, or create another volume";
         found.push((format!("its claimRef names the claim {namespace}/{name}"), fix.to_owned()));
@@ -99,9 +102,14 @@ fn mismatches(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Vec<(
     found
 }
 
-pub(super) fn reuse(volume: &PersistentVolume) -> String {
+/// Without a `claimRef`, any claim could take the volume and overwrite or delete its data.
+pub(super) fn reuse(volume: &PersistentVolume, namespace: &str, claim: &str) -> String {
+    let holder = serde_json::json!({"namespace": namespace, "name": claim, "uid": null});
+    let patch = serde_json::json!({"spec": {"persistentVolumeReclaimPolicy": "Retain", "claimRef": holder}});
     format!(
-        r#"to reuse it with its data, run `trellis patch pv/{} --type=merge -p '{{"spec":{{"claimRef":null}}}}'`"#,
-        volume.name()
+        "to reuse it with its data for the claim {}, run `trellis patch pv/{} --type=merge -p {}`",
+        quoted(&format!("{namespace}/{claim}")),
+        quoted(volume.name()),
+        quoted(&patch.to_string())
     )
 }

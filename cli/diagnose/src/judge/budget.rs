@@ -5,7 +5,7 @@ use trellis_model::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use trellis_model::resources::is_finished;
 use trellis_model::selector::LabelSelector;
 
-use super::pod;
+use super::{pod, precautions};
 use crate::context::Context;
 use crate::object::{Named, Parts, text};
 use crate::report::{Finding, Reason, Report};
@@ -39,10 +39,12 @@ pub(super) fn examine<'a>(cx: Context<'a>, budget: &'a PodDisruptionBudget) -> R
             status.desired_healthy,
             pods.len()
         );
-        let fix = if budget.spec().min_available.is_some() {
-            "add replicas, or lower minAvailable"
-        } else {
+        let fix = if budget.spec().min_available.is_none() {
             "set maxUnavailable to 1 or more"
+        } else if pods.iter().any(|pod| precautions::would_share_files(cx, pod)) {
+            "lower minAvailable. Another replica would write to the same volume"
+        } else {
+            "lower minAvailable, or add replicas if the program keeps no data or replicates it"
         };
         vec![Finding::new(Reason::DisruptionBlocked, cause, fix)]
     } else {

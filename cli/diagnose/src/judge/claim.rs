@@ -51,11 +51,13 @@ pub(super) fn examine_all(cx: Context<'_>, pod: &Pod) -> Vec<Finding> {
 
 pub(super) fn examine_volume(cx: Context<'_>, volume: &PersistentVolume) -> Report {
     let phase = storage::volume_phase(volume);
+    let holder = volume.spec().claim_ref.as_ref();
+    let (namespace, claim) = holder.map_or(("NAMESPACE", "NAME"), |to| (text(&to.namespace), text(&to.name)));
     let finding = match phase {
         "Released" => Some(Finding::new(
             Reason::UnboundClaim,
             "its claim was deleted, and a Released volume binds no other",
-            reuse(volume),
+            reuse(volume, namespace, claim),
         )),
         "Failed" => Some(Finding::unknown(Reason::VolumeLost, text(&volume.status().message))),
         _ => None,

@@ -11,6 +11,7 @@ use super::node;
 use crate::context::{Context, Found};
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Finding, Reason};
+use crate::text::quoted;
 
 /// For a Pod on a Ready node that has not started, or is terminating.
 pub(super) fn examine(cx: Context<'_>, pod: &Pod) -> Option<Finding> {
@@ -71,13 +72,17 @@ fn held_elsewhere(cx: Context<'_>, volume: &PersistentVolume, holder: &str) -> F
             format!("{prefix} is down and may still be writing to it"),
             format!(
                 "start the node, or make sure that it is off and run \
-                 `trellis taint node {holder} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. With trellis.dev/fence-after, \
-                 a volume follows its Pod automatically"
+                 `trellis taint node {} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. With trellis.dev/fence-after, \
+                 a volume follows its Pod automatically",
+                quoted(holder)
             ),
         ),
         _ => (
             format!("{prefix} is using it"),
-            format!("delete the claim's Pods on {holder}, or run this Pod there. A Deployment needs strategy Recreate"),
+            format!(
+                "stop the claim's Pods on {holder}, or run this Pod there if they are made to share their files. A \
+                 Deployment needs strategy Recreate"
+            ),
         ),
     };
     Finding::new(Reason::WaitingForAttachment, cause, fix)

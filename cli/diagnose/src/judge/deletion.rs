@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use trellis_model::k8s_openapi::api::core::v1::{Namespace, PersistentVolume, Pod};
+use trellis_model::k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::{Resource, storage};
 
@@ -12,7 +12,7 @@ use crate::gather::cluster::Contents;
 use crate::gather::objects::Key;
 use crate::object::{Named, Parts, containers, items, text};
 use crate::report::{Finding, Reason, Report, distinct};
-use crate::text::some_of;
+use crate::text::{quoted, some_of};
 
 const MAX_EXPLAINED: usize = 10;
 
@@ -31,13 +31,24 @@ fn is_built_in(finalizer: &str) -> bool {
         || finalizer.starts_with("batch.kubernetes.io/")
 }
 
+fn release_claim(cx: Context<'_>, name: &str) -> String {
+    const RELEASE: &str = "delete the Pods that mount it";
+    const RETAIN: &str = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
+    let Some(volume) = cx.get::<PersistentVolumeClaim>(name).object().map_or(Some("VOLUME"), storage::volume_name)
+    else {
+        return RELEASE.to_owned();
+    };
+    let volume = quoted(volume);
+    format!("to keep its data, first run `trellis patch pv/{volume} --type=merge -p {RETAIN}`. Then {RELEASE}")
+}
+
 fn held(cx: Context<'_>, resource: &str, name: &str, finalizers: &[String]) -> Option<Finding> {
     let has = |wanted: &str| finalizers.iter().any(|finalizer| finalizer == wanted);
     if has(storage::CLAIM_PROTECTION) {
         let users = cx.find::<Pod>(&Key::Claim(name.to_owned())).unwrap_or_default();
         let workloads: BTreeSet<String> = users.iter().map(|user| pod_info::workload_name(user)).collect();
         let cause = format!("claim {name} was deleted, and remains until no Pod uses it");
-        let fix = "delete the Pods that mount it; its data then follows the volume's reclaim policy";
+        let fix = release_claim(cx, name);
         return Some(
             Finding::new(Reason::Terminating, cause, fix).with([format!("it is used by: {}", some_of(workloads))]),
         );
@@ -59,9 +70,12 @@ fn held(cx: Context<'_>, resource: &str, name: &str, finalizers: &[String]) -> O
     };
     let kept: Vec<&String> = finalizers.iter().filter(|other| *other != foreign).collect();
     let patch = serde_json::json!({"metadata": {"finalizers": kept}});
-    let command = cx.command(&format!("patch {resource}/{name} --type=merge -p '{patch}'"));
-    let fix =
-        format!("run the controller that owns the finalizer. If it is gone for good, skip its cleanup with {command}");
+    let (object, patch) = (quoted(&format!("{resource}/{name}")), quoted(&patch.to_string()));
+    let command = cx.command(&format!("patch {object} --type=merge -p {patch}"));
+    let fix = format!(
+        "run the controller that owns the finalizer. If it is gone for good, and you need neither the object nor \
+         any claim that it owns, skip its cleanup with {command}"
+    );
     Some(Finding::new(Reason::Terminating, cause(foreign), fix))
 }
 
@@ -76,12 +90,11 @@ pub(super) fn of_pod(cx: Context<'_>, pod: &Pod) -> Finding {
     let has_hook = containers(pod.spec())
         .any(|container| container.lifecycle.as_ref().is_some_and(|hooks| hooks.pre_stop.is_some()));
     let (waits_for, fix) = match has_hook {
-        true => {
-            ("its preStop hook and its program to end", "wait, or shorten the hook or terminationGracePeriodSeconds")
-        }
+        true => ("its preStop hook and its program to end", "wait, or shorten the hook if it saves no data"),
         false => (
             "its program to exit on SIGTERM",
-            "wait, or lower terminationGracePeriodSeconds. Process 1 ignores SIGTERM unless it handles it",
+            "wait, or lower terminationGracePeriodSeconds if the program has no data to save. Process 1 ignores SIGTERM \
+             unless it handles it",
         ),
     };
     Finding::new(Reason::Terminating, format!("the Pod was deleted, and waits up to {grace} s for {waits_for}"), fix)

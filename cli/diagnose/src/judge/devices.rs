@@ -4,10 +4,11 @@ use trellis_model::devices::{self, NodeDevices, held_by};
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::placement::Candidate;
+use super::pod_info;
 use crate::context::Context;
 use crate::object::{Named, Parts, containers, text};
 use crate::report::{Finding, Reason};
-use crate::text::some_of;
+use crate::text::{quoted, some_of};
 
 /// The `status.reason` of a Pod to which its node could not allocate devices.
 const REJECTED: &str = "UnexpectedAdmissionError";
@@ -89,7 +90,10 @@ pub(super) fn of_node(cx: Context<'_>, node: &Node) -> Vec<Finding> {
 pub(super) fn rejected(pod: &Pod) -> Option<Finding> {
     let (status, node) = (pod.status(), text(&pod.spec().node_name));
     let cause = format!("node {node} could not allocate the Pod's devices: {}", text(&status.message));
-    let fix = format!("see `trellis describe node {node}` for its devices and their holders, then recreate the Pod");
+    let fix = format!(
+        "see `trellis describe node {}` for its devices and their holders, then recreate the Pod",
+        quoted(node)
+    );
     (text(&status.reason) == REJECTED).then(|| Finding::new(Reason::DeviceUnavailable, cause, fix))
 }
 
@@ -98,7 +102,8 @@ pub(super) fn of_pod(cx: Context<'_>, pod: &Pod, is_waiting: bool) -> Option<Fin
     let node = text(&pod.spec().node_name);
     if let Some(held) = held_by(pod).into_iter().find(|held| held.health == "Unhealthy") {
         let cause = format!("device {} ({}) of container {:?} is unhealthy", held.id, held.resource, held.container);
-        let fix = format!("{}; or delete the Pod, so that its replacement gets another device", repair(node));
+        let warning = pod_info::data_loss_warning(pod);
+        let fix = format!("{}; or delete the Pod, so that its replacement gets another device{warning}", repair(node));
         return Some(Finding::new(Reason::DeviceUnavailable, cause, fix));
     }
     let requested: Vec<String> = containers(pod.spec()).flat_map(|c| devices::requested_by(c).into_keys()).collect();
@@ -113,6 +118,7 @@ pub(super) fn of_pod(cx: Context<'_>, pod: &Pod, is_waiting: bool) -> Option<Fin
         let cause = format!("the Pod has no {resource}, because node {node} does not offer it");
         let fix =
             format!("remove nodeName, or start the device plugin for {resource} on {node}; then recreate the Pod");
+        let fix = fix + &pod_info::data_loss_warning(pod);
         return Some(Finding::new(Reason::DeviceUnavailable, cause, fix));
     }
     if !is_waiting {

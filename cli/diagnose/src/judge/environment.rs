@@ -13,7 +13,7 @@ use crate::context::{Context, Found};
 use crate::facts::Extent;
 use crate::object::{Named, Parts, containers, items, text};
 use crate::report::{Code, Finding, Reason};
-use crate::text::{mentions, near_match};
+use crate::text::{mentions, near_match, quoted};
 
 /// How programs say that they lack a variable.
 const UNSET: [&str; 13] = [
@@ -254,7 +254,9 @@ fn where_it_is<'a>(container: &Suspect<'a>, variables: &Variables<'a>, name: &st
     for (key, variable) in &variables.by_name {
         if let Some(source) = variable.source.filter(|_| references::assigns(variable.value, name)) {
             let (kind, source) = (source.kind().name(), source.name());
-            return Some(format!("it is a line within the key {key}: recreate {kind} {source} with --from-env-file"));
+            return Some(format!(
+                "it is a line within the key {key}: save its keys, then recreate {kind} {source} with --from-env-file"
+            ));
         }
     }
     if let Some(service) = name.strip_suffix("_SERVICE_HOST") {
@@ -341,7 +343,7 @@ pub(super) fn stale(container: &Suspect<'_>) -> Option<Finding> {
     let workload = pod_info::workload_name(pod);
     let fix = match workload.split('/').next() {
         Some("deployment" | "statefulset" | "daemonset") => {
-            format!("run {}", cx.command(&format!("rollout restart {workload}")))
+            format!("run {}", cx.command(&format!("rollout restart {}", quoted(&workload))))
         }
         _ => "recreate the Pod".to_owned(),
     };

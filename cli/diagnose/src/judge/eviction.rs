@@ -4,6 +4,7 @@ use trellis_model::k8s_openapi::api::core::v1::Pod;
 
 use crate::object::{Parts, text};
 use crate::report::{Finding, Reason};
+use crate::text::quoted;
 
 pub(super) fn examine(pod: &Pod) -> Finding {
     let (reason, message) = (text(&pod.status().reason), text(&pod.status().message));
@@ -30,8 +31,8 @@ fn eviction_fix(message: &str, node: &str) -> String {
     } else if was_low_on("pids") {
         "find out why the Pod starts so many processes or threads"
     } else if message.contains(" Its claim ") {
-        "the claim's data is intact and still takes the space: enlarge the disk, or move or delete the claim. A \
-         StorageClass with enforceSize keeps a volume within its claim"
+        "the claim's data is intact and still takes the space: enlarge the disk, or move the claim with \
+         `trellis volume move`. A StorageClass with enforceSize keeps a volume within its claim"
     } else if was_low_on("inodes") {
         "make the Pod create fewer files, or give the node's file system more inodes"
     } else if was_low_on("ephemeral-storage") {
@@ -39,7 +40,7 @@ fn eviction_fix(message: &str, node: &str) -> String {
     } else {
         return "raise the limit or the request that the message names, then recreate the Pod".to_owned();
     };
-    format!("{advice}. Then recreate the Pod; `trellis why node/{node}` shows whether the pressure lasts")
+    format!("{advice}. Then recreate the Pod; `trellis why node/{}` shows whether the pressure lasts", quoted(node))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::path::Path;
 use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, VolumeMount};
 use trellis_model::storage;
 
+use super::precautions::{EMPTY_CLAIM, RECREATE};
 use super::suspect::Suspect;
 use super::{hosts, mounts, pod_info};
 use crate::gather::objects::Key;
@@ -43,13 +44,15 @@ fn locked_claim(container: &Suspect<'_>) -> Option<Finding> {
     })?;
     let workload = pod_info::workload_name(other);
     let (holder, fix) = if pod_info::controller_uid(other) == pod_info::controller_uid(pod) {
-        ("another replica".to_owned(), "run one replica, or use a StatefulSet with volumeClaimTemplates")
+        (
+            "another replica".to_owned(),
+            format!("run one replica, or use a StatefulSet with volumeClaimTemplates. {EMPTY_CLAIM}"),
+        )
     } else if workload == pod_info::workload_name(pod) {
-        let fix = "run one replica, and set strategy.rollingUpdate.maxUnavailable to 1 and maxSurge to 0, so that the \
-                   old Pod stops first";
+        let fix = format!("run one replica, and {RECREATE}, so that the old Pod stops first");
         ("a Pod of another revision".to_owned(), fix)
     } else {
-        (workload, "give each its own claim, or stop one of them")
+        (workload, format!("give each its own claim, or stop one of them. {EMPTY_CLAIM}"))
     };
     let cause =
         format!("container {:?} cannot lock its files, and {holder} also runs on the claim {claim:?}", container.name);

@@ -8,6 +8,7 @@ use super::suspect::Suspect;
 use super::{program, references};
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Code, Finding, Reason};
+use crate::text::quoted;
 
 const IMPORT: &str = "import the image with `trellis image import`";
 
@@ -130,7 +131,7 @@ fn broken_secret(container: &Suspect<'_>) -> Option<Finding> {
         wrong.name(),
         text(&wrong.type_)
     );
-    Some(because(cause, "recreate it with `trellis create secret docker-registry`"))
+    Some(because(cause, "make another with `trellis create secret docker-registry`, and name it in imagePullSecrets"))
 }
 
 fn is_for_registries(secret: &Secret) -> bool {
@@ -143,7 +144,7 @@ fn unauthorized(container: &Suspect<'_>, pull: &Pull, registry: &str) -> Finding
         return because(format!("{registry} refuses the Pod's credentials"), fix);
     }
     if items(&container.pod.spec().image_pull_secrets).next().is_some() {
-        let fix = format!("recreate the Secret with --docker-server={registry}");
+        let fix = format!("add a Secret with --docker-server={} to imagePullSecrets", quoted(registry));
         return because(format!("none of its imagePullSecrets has credentials for {registry}"), fix);
     }
     let existing = container.cx.all::<Secret>().into_iter().find(|secret| is_for_registries(secret));

@@ -157,7 +157,8 @@ fn overdue(cx: Context<'_>, cron: &CronJob, newest: Option<&Job>) -> Option<Vec<
             "no run has started since {due}, because Job {} is unfinished and concurrencyPolicy is Forbid",
             job.name()
         );
-        let fix = "let that Job end or delete it; activeDeadlineSeconds in the jobTemplate limits each run";
+        let fix = "let that Job end, or delete it if its work may be cut short; activeDeadlineSeconds in the \
+                   jobTemplate limits each run";
         return Some(vec![Finding::new(Reason::UpdateHeld, cause, fix).into_symptom()]);
     }
     if let Some(message) = cx.warning(cron.uid(), &["FailedCreate"]) {

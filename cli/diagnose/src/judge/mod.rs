@@ -2,7 +2,7 @@
 //!
 //! Each module examines one kind and may hand over to the next: a Service to its Pods, a Pod to its claim or node.
 //! These hand-overs are mutually recursive, since a Pod can depend on a Service. What the judges share is in
-//! `pod_info`, `suspect`, `binding` and `references`, which hand over to none.
+//! `pod_info`, `suspect`, `binding`, `precautions` and `references`, which hand over to none.
 //! Advice needs evidence. A judge that sees only a symptom returns [`Finding::unknown`].
 
 mod access;
@@ -41,6 +41,7 @@ pub(crate) mod pod_info;
 mod pod_network;
 mod policy;
 mod ports;
+mod precautions;
 mod privileges;
 mod probes;
 mod program;

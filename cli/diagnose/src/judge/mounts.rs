@@ -53,7 +53,7 @@ pub(super) fn failed(pod: &Pod, message: &str) -> Finding {
         return finding;
     }
     if message.contains("nodePath") && message.contains("is shared with other machines") {
-        let fix = "use a hostPath volume, or a StorageClass whose nodePath is on the node's own disk";
+        let fix = "use a hostPath volume, or copy any data to a claim whose StorageClass has a nodePath on the node's own disk";
         return Finding::new(Reason::CannotStart, message, fix);
     }
     let mut host_paths = items(&pod.spec().volumes).filter_map(|volume| volume.host_path.as_ref());
@@ -62,7 +62,7 @@ pub(super) fn failed(pod: &Pod, message: &str) -> Finding {
     };
     let (node, type_) = (text(&pod.spec().node_name), text(&host.type_));
     let cause = format!("the hostPath {} is not a {} on node {node}", host.path, type_.trim_end_matches("OrCreate"));
-    let mut fix = format!("create it on {node}, or correct its path or type");
+    let mut fix = format!("mount its disk or create it on {node}, or correct its path or type");
     if matches!(type_, "Directory" | "File") {
         fix += &format!("; {type_}OrCreate creates an empty one");
     }

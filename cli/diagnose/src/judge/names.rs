@@ -13,7 +13,7 @@ use super::suspect::Suspect;
 use crate::context::Context;
 use crate::object::{Named, Parts, containers, items, map, selects, text};
 use crate::report::{Code, Finding, Reason};
-use crate::text::{near_match, some_of};
+use crate::text::{near_match, quoted, some_of};
 
 /// A name such as `example.com` has the form of a Service's, but there is no such Namespace.
 fn candidates<'a, 'h>(cx: Context<'a>, host: &'h str) -> Vec<(&'h str, Context<'a>)>
@@ -199,7 +199,7 @@ fn missing_service(cx: Context<'_>, client: &Pod, name: &str, port: Option<u16>)
             (Some(service), _) => format!("use the name {}, the Service of {workload}", service.name()),
             (None, _) => format!(
                 "{workload} has no DNS name without a Service: run {}",
-                cx.command(&format!("expose {workload} --port=PORT"))
+                cx.command(&format!("expose {} --port=PORT", quoted(&workload)))
             ),
         }
     } else if let Some(near) = near_match(name, names()) {

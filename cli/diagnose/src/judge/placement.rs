@@ -226,7 +226,7 @@ impl<'a> Rule<'a> {
                     let fact = format!("volume {name} is only on nodes with {}", describe(affinity));
                     Obstacle::new(
                         fact,
-                        "let the Pod run on its volume's node, or give it a volume whose nodeAffinity fits",
+                        "let the Pod run on its volume's node, or copy the data to a volume whose nodeAffinity fits",
                     )
                 }),
             Self::Exclusive { claim, user } => {

@@ -14,8 +14,8 @@ use super::pod_info::{controller, controller_uid, data_loss_warning, is_ready, s
 use super::references::Need;
 use super::suspect::Suspect;
 use super::{
-    access, claim, cni, csi, deletion, dependencies, devices, environment, eviction, mounts, node, program, references,
-    revision, scheduling, stateful_set,
+    access, claim, cni, csi, deletion, dependencies, devices, environment, eviction, mounts, node, precautions,
+    program, references, revision, scheduling, stateful_set,
 };
 use crate::context::Context;
 use crate::facts::Extent;
@@ -51,10 +51,13 @@ pub(super) fn examine<'a>(cx: Context<'a>, pod: &'a Pod) -> Report {
     if let Some(first) = findings.first_mut().filter(|first| first.reason != Reason::Starting && !is_ready(pod)) {
         revision::compare_pod(cx, pod, first);
     }
-    if let Some(step) = step_after_edit(cx, pod) {
-        // A finding with a path is about another object.
-        let own = findings.iter_mut().filter(|finding| finding.path.is_empty() && !finding.fix.is_empty());
-        own.filter(|finding| !finding.past && finding.reason != Reason::Starting).for_each(|one| one.fix += &step);
+    let step = step_after_edit(cx, pod).unwrap_or_default();
+    // A finding with a path is about another object.
+    for finding in findings.iter_mut().filter(|finding| finding.path.is_empty() && !finding.fix.is_empty()) {
+        if !finding.past && finding.reason != Reason::Starting {
+            finding.fix += &step;
+        }
+        precautions::add(cx, pod, finding);
     }
     Report { warnings: cni::warnings(cx, &[pod]), ..Report::new(pod, symptom(cx, pod), findings) }
 }
@@ -109,13 +112,14 @@ fn outside_mesh(pods: &[&Pod]) -> Option<Finding> {
     // A StatefulSet or a DaemonSet also owns the Pods of its earlier templates.
     let template = |pod: &Pod| (controller_uid(pod).to_owned(), pod.labels().get("controller-revision-hash").cloned());
     let templates: BTreeSet<_> = meshed.into_iter().map(template).collect();
-    let missed: Vec<&str> =
-        plain.into_iter().filter(|pod| templates.contains(&template(pod))).map(Named::name).collect();
-    missed.first()?;
-    let cause =
-        format!("these Pods run outside the mesh, without the sidecar proxy of their replicas: {}", some_of(missed));
-    let fix = "delete them while the mesh's injector runs. Give its webhook failurePolicy: Fail, so that no Pod is \
-               created without it";
+    let missed: Vec<&Pod> = plain.into_iter().filter(|pod| templates.contains(&template(pod))).collect();
+    let warning = data_loss_warning(missed.first()?);
+    let names = some_of(missed.iter().map(|pod| pod.name()));
+    let cause = format!("these Pods run outside the mesh, without the sidecar proxy of their replicas: {names}");
+    let fix = format!(
+        "delete them while the mesh's injector runs, one at a time{warning}. Give its webhook failurePolicy: Fail, so \
+         that no Pod is created without it"
+    );
     Some(Finding::new(Reason::Misconfigured, cause, fix))
 }
 
@@ -160,7 +164,7 @@ fn findings<'a>(cx: Context<'a>, pod: &'a Pod) -> Vec<Finding> {
     if phase == "Failed" && pod.status().reason.is_some() {
         return vec![devices::rejected(pod).unwrap_or_else(|| eviction::examine(pod))];
     }
-    if !is_ready(pod)
+    if (!is_ready(pod) || trellis_model::node_loss::is_lost(pod))
         && phase != "Failed"
         && let Some(node) = cx.get::<Node>(node_name).object().filter(|node| !node::is_ready(node))
     {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use trellis_model::k8s_openapi::api::core::v1::{ContainerStatus, Pod, Volume};
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use trellis_model::resources::is_finished;
 use trellis_model::{conditions, storage};
@@ -54,11 +54,14 @@ pub(super) fn active(pods: &[&Pod]) -> usize {
     pods.iter().filter(|pod| !is_finished(pod)).count()
 }
 
+/// The volumes that are deleted with the Pod.
+pub(super) fn temporary_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    items(&pod.spec().volumes).filter(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some())
+}
+
 /// Ends a fix that replaces this Pod.
 pub(crate) fn data_loss_warning(pod: &Pod) -> String {
-    let temporary =
-        items(&pod.spec().volumes).filter(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some());
-    let names: Vec<&str> = temporary.map(|volume| volume.name.as_str()).collect();
+    let names: Vec<&str> = temporary_volumes(pod).map(|volume| volume.name.as_str()).collect();
     if !names.is_empty() {
         format!(". That deletes the data in the temporary volume {}: copy it out first if you need it", some_of(names))
     } else if storage::claims_of(pod).next().is_none() {

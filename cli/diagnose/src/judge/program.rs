@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::gather::node::Inspect;
 use crate::object::{Named, Parts, items, text};
 use crate::report::{Finding, Reason};
-use crate::text::near_match;
+use crate::text::{near_match, quoted};
 
 /// The exit codes of shells, and of the runtime.
 const CANNOT_EXECUTE: i32 = 126;
@@ -167,7 +167,7 @@ impl<'a> Inspected<'a> {
                 Some(_) => format!("in the working directory {}", self.files.working_directory),
             };
             let cause = format!("the program {name:?} of container {container:?} is not {place}, but at {found}");
-            return cannot_start(Code::ProgramElsewhere, cause, format!("use {found} in {field}"));
+            return cannot_start(Code::ProgramElsewhere, cause, format!("use {} in {field}", quoted(found)));
         }
         let similar = if name.contains('/') {
             files::near_path(file)
@@ -176,7 +176,7 @@ impl<'a> Inspected<'a> {
         };
         let fix = match similar {
             _ if is_bash_with_sh_present(file) => format!("use sh in {field}, or an image that has bash"),
-            Some(similar) => format!("use {similar} in {field}, if that is what you meant"),
+            Some(similar) => format!("use {} in {field}, if that is what you meant", quoted(&similar)),
             None => format!("correct {field}, or use an image that has the program"),
         };
         let cause = format!("the program {name:?} does not exist in container {container:?}");
@@ -213,11 +213,11 @@ impl<'a> Inspected<'a> {
             return Some(cannot_start(Code::LoaderMissing, cause, fix));
         }
         let fix = match interpreter.found_elsewhere.first() {
-            Some(found) => format!("start the script with #!{found}"),
+            Some(found) => format!("start the script with #!{}", quoted(found)),
             None if is_bash_with_sh_present(needed) => {
                 "start the script with #!/bin/sh, or use an image that has bash".into()
             }
-            None => format!("use an image that has {name}, or correct the #! line"),
+            None => format!("use an image that has {}, or correct the #! line", quoted(name)),
         };
         let cause = format!("the script {path} needs the interpreter {name}, which the image does not have");
         Some(cannot_start(Code::InterpreterMissing, cause, fix))

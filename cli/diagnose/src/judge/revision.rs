@@ -11,7 +11,7 @@ use super::pod_info;
 use crate::context::{Context, Found};
 use crate::object::{Named, Parts, items};
 use crate::report::{Certainty, Finding};
-use crate::text::mentions;
+use crate::text::{mentions, quoted};
 
 const MAX_CHANGES: usize = 8;
 const MAX_VALUE_CHARS: usize = 80;
@@ -83,7 +83,7 @@ fn compare(cx: Context<'_>, workload: &str, revisions: &[Revision], finding: &mu
     changes.insert(0, format!("Changed since revision {}, {state}", old.number));
     finding.changes = changes;
     if finding.is_unknown() && old.has_ready_pods {
-        let undo = cx.command(&format!("rollout undo {workload} --to-revision={}", old.number));
+        let undo = cx.command(&format!("rollout undo {} --to-revision={}", quoted(workload), old.number));
         finding.cause += &format!(" since the change to revision {}", new.number);
         finding.fix = format!("correct that change, or take it back with {undo}");
         finding.certainty = Certainty::Likely;

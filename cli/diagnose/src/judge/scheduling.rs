@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trellis_model::capabilities::Capabilities;
+use trellis_model::evacuation::Evacuation;
 use trellis_model::k8s_openapi::api::apps::v1::DaemonSet;
 use trellis_model::k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use trellis_model::pod_resources::effective_spec;
@@ -10,11 +11,11 @@ use trellis_model::resources::is_finished;
 use trellis_model::{Quantity, conditions, node_affinity, quota, resources, taints};
 
 use super::placement::{Candidate, Obstacle};
-use super::{devices, node, placement, pod_info};
+use super::{devices, node, placement, pod_info, precautions};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, map, text};
 use crate::report::{Code, Finding, Reason};
-use crate::text::{near_match, some_of};
+use crate::text::{near_match, quoted, some_of};
 
 const MAX_DETAILS: usize = 20;
 const MAX_FIXES: usize = 3;
@@ -82,7 +83,11 @@ fn no_node_fits<'a>(cx: Context<'a>, pod: &'a Pod, cause: String) -> Finding {
     let finding = if closest.iter().any(|obstacle| obstacle.holders.iter().any(is_predecessor)) {
         let cause =
             format!("the rollout keeps the old Pods until a new one is Ready, but they are in its way, so {cause}");
-        let fix = "set strategy.rollingUpdate.maxUnavailable to 1 and maxSurge to 0, or use the strategy Recreate";
+        let fix = if precautions::would_share_files(cx, pod) {
+            precautions::RECREATE
+        } else {
+            "set strategy.rollingUpdate.maxUnavailable to 1 and maxSurge to 0, or use the strategy Recreate"
+        };
         Finding::new(Reason::Unschedulable, cause, fix).code(Code::RolloutDeadlock)
     } else if fixes.is_empty() {
         Finding::unknown(Reason::Unschedulable, cause)
@@ -151,7 +156,9 @@ fn unselected(spec: &PodSpec, node: &Node) -> Option<Obstacle<'static>> {
                 Some(actual) => format!("set {key} in nodeSelector to {actual}"),
                 None => format!("correct {key} in nodeSelector"),
             },
-            false => format!("correct nodeSelector, or run `trellis label node NODE {key}={value}`"),
+            false => {
+                format!("correct nodeSelector, or run `trellis label node NODE {}={}`", quoted(key), quoted(value))
+            }
         };
         return Some(Obstacle::new(format!("lacks the label {key}={value}{instead}"), fix));
     }
@@ -172,6 +179,8 @@ fn tainted(spec: &PodSpec, node: &Node) -> Option<Obstacle<'static>> {
     let (name, written) = (node.name(), format!("{}{value}:{}", taint.key, taint.effect));
     let fix = if taint.key == taints::UNSCHEDULABLE {
         return Some(Obstacle::new("is cordoned", format!("run `trellis uncordon {name}`")));
+    } else if taint.key == taints::NOT_READY && Evacuation::of(node) == Some(Evacuation::DiskFailure) {
+        return Some(Obstacle::new("has a failed disk", format!("repair it; see `trellis why node/{name}`")));
     } else if taint.key.starts_with("node.kubernetes.io/") {
         format!("repair the node; see `trellis why node/{name}`")
     } else if tolerations.iter().any(|toleration| text(&toleration.key) == taint.key) {

@@ -262,7 +262,7 @@ fn local_traffic(cx: Context<'_>, service: &Service, pods: &[&Pod]) -> Option<Fi
     let finding = Finding::new(
         Reason::NoLocalEndpoint,
         cause,
-        format!("run the Pods on every node with a DaemonSet, or set {field}: Cluster"),
+        format!("set {field}: Cluster, or use a DaemonSet if the Pods keep no data"),
     );
     Some(if is_internal { finding } else { finding.likely() })
 }

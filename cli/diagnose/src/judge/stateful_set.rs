@@ -5,11 +5,15 @@ use trellis_model::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodS
 use trellis_model::service::is_headless;
 use trellis_model::workload::REVISION_LABEL;
 
+use super::precautions::EMPTY_CLAIM;
 use super::{mounts, pod_info};
 use crate::context::{Context, Found};
 use crate::object::{Labels, Named, Parts, containers, items, map, selects, template_labels, text};
 use crate::report::{Finding, Reason};
 use crate::text::{labels_text, some_of};
+
+/// A plain deletion takes the claims along under `whenDeleted: Delete`.
+const ORPHAN: &str = "To recreate a StatefulSet, delete it with --cascade=orphan, which keeps its Pods and claims";
 
 pub(super) fn examine(cx: Context<'_>, set: &StatefulSet, pods: &[&Pod]) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -41,7 +45,7 @@ pub(super) fn subdomain(cx: Context<'_>, field: &str, name: &str, labels: &Label
             let fix = match selecting.iter().find(|service| is_headless(service.spec())).map(|service| service.name()) {
                 Some(headless) => format!(
                     "for the names POD.{headless}, recreate the workload with {field}: {headless}, which deletes any \
-                     data outside its claims; or {create}, and use the names POD.{name}"
+                     data outside its claims; or {create}, and use the names POD.{name}. {ORPHAN}"
                 ),
                 None => create,
             };
@@ -86,7 +90,10 @@ fn shared_claim(cx: Context<'_>, set: &StatefulSet, spec: &PodSpec, volume: &Vol
     let claim = cx.get::<PersistentVolumeClaim>(name).object()?;
     let is_shareable = items(&claim.spec().access_modes).any(|mode| mode.ends_with("Many"));
     let cause = format!("all replicas write to the single-node claim {name:?}");
-    let fix = "give each its own with volumeClaimTemplates, or use ReadWriteMany if they are meant to share";
+    let fix = format!(
+        "give each its own with volumeClaimTemplates, or use ReadWriteMany if they are meant to share. {EMPTY_CLAIM}. \
+         {ORPHAN}"
+    );
     (!is_shareable).then(|| Finding::new(Reason::SharedClaim, cause, fix))
 }
 
@@ -130,7 +137,6 @@ fn held_ordinals(set: &StatefulSet, pods: &[&Pod]) -> Option<Finding> {
     }
     let blocker = pods.iter().filter(|pod| !pod_info::is_ready(pod)).min_by_key(|pod| ordinal(pod))?;
     let cause = format!("the other Pods ({absent}) are not created until {} is Ready", blocker.name());
-    let fix =
-        "fix that Pod. If it needs its peers to start, recreate the StatefulSet with podManagementPolicy: Parallel";
+    let fix = format!("fix that Pod. If it needs its peers to start, it needs podManagementPolicy: Parallel. {ORPHAN}");
     Some(Finding::new(Reason::Starting, cause, fix).into_symptom())
 }

@@ -23,7 +23,10 @@ pub(super) fn examine(cx: Context<'_>, claim: &PersistentVolumeClaim) -> Option<
     }
     let abandon = cx.command(&format!("volume abandon {claim_name}"));
     let import = |flags: &str| cx.command(&format!("volume import {claim_name} FILE{flags}"));
-    let ways_out = format!("{abandon} starts empty on another node, and {} restores an export", import(" --node NODE"));
+    let ways_out = format!(
+        "{abandon} gives up the data and starts empty on another node, and {} restores an export",
+        import(" --node NODE")
+    );
     let (cause, fix) = match cx.get::<Node>(node_name) {
         Found::Missing => (
             format!("the volume's data is on node {node_name}, which was deleted"),
@@ -37,7 +40,11 @@ pub(super) fn examine(cx: Context<'_>, claim: &PersistentVolumeClaim) -> Option<
         }
         _ if is_missing(cx, volume) => (
             format!("the volume's data directory is missing on node {node_name}"),
-            format!("put the directory back, restore an export with {}, or start empty with {abandon}", import("")),
+            format!(
+                "mount its disk, or put the directory back. If the data is gone for good, restore an export with {}, or \
+                 start empty with {abandon}",
+                import("")
+            ),
         ),
         _ => {
             cx.checked(format!("the volume is on node {node_name}, and is not being moved or restored"));

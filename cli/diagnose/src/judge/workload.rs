@@ -4,7 +4,7 @@ use trellis_model::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use trellis_model::k8s_openapi::api::core::v1::Pod;
 use trellis_model::{AnyObject, Resource};
 
-use super::{admission, cni, failover, job, pod, pod_info, revision, scheduling, stateful_set};
+use super::{admission, cni, failover, job, pod, pod_info, precautions, revision, scheduling, stateful_set};
 use crate::context::Context;
 use crate::object::{Named, Parts, items, template};
 use crate::report::{Finding, Reason, Report};
@@ -78,7 +78,12 @@ pub(super) fn examine<'a>(cx: Context<'a>, workload: &'a AnyObject) -> Report {
                 workload.kind().name().to_ascii_lowercase(),
                 workload.name()
             ));
-            findings.push(Finding::new(Reason::Suspended, "it is scaled to zero", format!("run {command}")));
+            let spec = template(workload).and_then(|template| template.spec.as_ref());
+            let fix = match spec.and_then(|spec| precautions::shared_volumes(spec).next()) {
+                Some(volume) => format!("if no other Pod writes to its volume {}, run {command}", volume.name),
+                None => format!("run {command}"),
+            };
+            findings.push(Finding::new(Reason::Suspended, "it is scaled to zero", fix));
         }
         AnyObject::StatefulSet(set) => findings.extend(stateful_set::examine(cx, set, &pods)),
         _ => {}

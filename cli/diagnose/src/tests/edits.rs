@@ -29,4 +29,5 @@ fn a_missing_subdomain_leads_to_the_headless_service_that_exists() {
     let headless = json!({"spec": {"clusterIP": "None", "selector": {"app": "db"}}});
     let objects = [object(Resource::StatefulSet, "db", set), object(Resource::Service, "db-svc", headless)];
     assert_says(&Case::new(&objects).first(), "recreate the workload with serviceName: db-svc");
+    assert_says(&Case::new(&objects).first(), "--cascade=orphan");
 }

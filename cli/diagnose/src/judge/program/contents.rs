@@ -9,6 +9,7 @@ use super::files::{MAX_ENTRIES, crash, listing};
 use crate::code::Code;
 use crate::object::text;
 use crate::report::Finding;
+use crate::text::quoted_path;
 
 impl Inspected<'_> {
     /// Only a file's owner may change its mode, and databases insist on owning their directories.
@@ -17,7 +18,9 @@ impl Inspected<'_> {
         if file.owner == uid || uid == 0 || self.is_projected(file) {
             return None;
         }
-        let chown = format!("run `chown -R {uid} {path}` in an init container with runAsUser: 0");
+        let chown = format!("run `chown -R {uid} {}` in an init container with runAsUser: 0", quoted_path(path));
+        let is_on_node = self.volume(file).is_some_and(|volume| volume.host_path.is_some() || volume.nfs.is_some());
+        let chown = if is_on_node { format!("if nothing else uses those files, {chown}") } else { chown };
         let fix = match file.owner {
             0 if file.volume.is_empty() => format!("give it to user {uid} in the image"),
             0 => format!("{chown}; fsGroup changes only the group"),
@@ -32,11 +35,12 @@ impl Inspected<'_> {
     pub(super) fn too_open(&self, file: &PathFacts, line: &str) -> Option<Finding> {
         let PathFacts { path, volume, mode, .. } = file;
         let (uid, private) = (self.files.uid, if file.kind() == FileKind::Directory { 700 } else { 600 });
+        let word = quoted_path(path);
         let fix = if volume.is_empty() {
-            format!("run `chmod {private} {path}` when the image is built")
+            format!("run `chmod {private} {word}` when the image is built")
         } else if !self.is_projected(file) {
             format!(
-                "run `[ ! -e {path} ] || chmod {private} {path}` in an init container; fsGroup adds the group's access in each new Pod"
+                "run `[ ! -e {word} ] || chmod {private} {word}` in an init container; fsGroup adds the group's access in each new Pod"
             )
         } else if line.contains("private key file") && line.contains("group or world") {
             // PostgreSQL accepts this for a key that belongs to root.

@@ -10,12 +10,15 @@ use super::{CANNOT_EXECUTE, Inspected};
 use crate::code::Code;
 use crate::object::{Parts, items, text};
 use crate::report::{Finding, Reason};
-use crate::text::near_match;
+use crate::text::{near_match, quoted, quoted_path};
 
 /// A shell's exit code.
 const COMMAND_NOT_FOUND: i32 = 127;
 /// A node lists no more of a directory, so such a listing may be incomplete.
 pub(super) const MAX_ENTRIES: usize = 16;
+/// Programs keep nothing in these that must outlive them.
+const SCRATCH: [&str; 5] = ["/tmp", "/run", "/var/cache", "/var/run", "/var/tmp"];
+const CLAIM_OR_SCRATCH: &str = "a claim, or an emptyDir if the files may be lost with the Pod";
 
 pub(super) fn crash(code: Code, cause: String, fix: impl Into<String>) -> Finding {
     Finding::new(Reason::Crash, cause, fix).code(code)
@@ -134,8 +137,11 @@ impl Inspected<'_> {
             Some(directory) if directory == "/var/cache/nginx" && !has_run => format!(
                 "mount a writable volume, such as an emptyDir, at {directory}, and another at /var/run for the PID file"
             ),
-            Some(directory) => format!("mount a writable volume, such as an emptyDir, at {directory}"),
-            None => "have the program write to a volume, such as an emptyDir".to_owned(),
+            Some(directory) if SCRATCH.iter().any(|scratch| Path::new(&directory).starts_with(scratch)) => {
+                format!("mount a writable volume, such as an emptyDir, at {}", quoted(&directory))
+            }
+            Some(directory) => format!("mount a writable volume at {}: {CLAIM_OR_SCRATCH}", quoted(&directory)),
+            None => format!("have the program write to a volume: {CLAIM_OR_SCRATCH}"),
         }
     }
 
@@ -147,9 +153,16 @@ impl Inspected<'_> {
         let cause = format!("volume {volume:?} is mounted at {mount_path} and hides the image's {path}");
         let fix = match &file.entries[..] {
             [only] if self.is_projected(file) => {
-                format!("mount only the file: mountPath: {mount_path}/{only} with subPath: {only}")
+                format!(
+                    "mount only the file: mountPath: {} with subPath: {}",
+                    quoted(&format!("{mount_path}/{only}")),
+                    quoted(only)
+                )
             }
-            _ => "mount the volume at another directory, or mount single files with subPath".to_owned(),
+            _ if self.is_projected(file) => {
+                "mount the volume at another directory, or mount single files with subPath".to_owned()
+            }
+            _ => "mount the volume at another directory, and have the program keep its data there".to_owned(),
         };
         crash(Code::HiddenByMount, cause, fix).with(listing(file))
     }
@@ -161,7 +174,7 @@ impl Inspected<'_> {
             (None, _) => (String::new(), "name a file instead".to_owned()),
             (Some(""), entries) => {
                 let own_name = file_name(path);
-                let key = if let [only] = entries { only } else { own_name };
+                let key = quoted(if let [only] = entries { only } else { own_name });
                 (format!(": all of volume {volume:?} is mounted there"), format!("add subPath: {key} to the mount"))
             }
             (Some(sub_path), _) => (
@@ -182,7 +195,7 @@ impl Inspected<'_> {
         let fix = if let Some(mount) = holder {
             format!("use {}/{name}, or mount that file of volume {:?} in {directory}", mount.path, mount.volume)
         } else if let Some(near) = near_path(file) {
-            format!("use {near}, if that is what you meant")
+            format!("use {}, if that is what you meant", quoted_path(&near))
         } else if !file.volume.is_empty() {
             format!("put the file into volume {:?}, or correct the path", file.volume)
         } else if let Some(volume) = unmounted {
@@ -208,13 +221,13 @@ impl Inspected<'_> {
             return (sets_path && found.may_execute).then(|| crash(Code::ProgramElsewhere, cause, fix));
         }
         let cause = format!("the shell of container {:?} does not find the program {name:?}", self.container.name);
-        let fix = format!("use an image that has {name}, or correct the command");
+        let fix = format!("use an image that has {}, or correct the command", quoted(name));
         (self.exit_code() == Some(COMMAND_NOT_FOUND)).then(|| crash(Code::ProgramMissing, cause, fix))
     }
 
     pub(super) fn not_executable(&self, file: &PathFacts) -> Finding {
         let fix = match &*file.volume {
-            "" => format!("make it executable in the image (chmod 755 {})", file.path),
+            "" => format!("make it executable in the image (chmod 755 {})", quoted_path(&file.path)),
             volume if self.is_projected(file) => format!("set defaultMode: 0755 in volume {volume:?}"),
             volume => format!("make it executable in volume {volume:?} (chmod 755)"),
         };
@@ -242,9 +255,9 @@ impl Inspected<'_> {
         let root = self.files.mounts.iter().find(|mount| mount.path == file.mount_path);
         let is_applied = root.is_none_or(|root| Some(i64::from(root.group)) == fs_group);
         let group = if self.files.gid == 0 { uid } else { self.files.gid };
-        let chown = format!("give {} to user {uid} with chown in an init container", file.resolved);
+        let chown = format!("give {} to user {uid} with chown in an init container", quoted_path(&file.resolved));
         match self.volume(file) {
-            _ if file.owner == uid => format!("change the mode of {}", file.resolved),
+            _ if file.owner == uid => format!("change the mode of {}", quoted_path(&file.resolved)),
             None if file.owner != 0 => format!("set runAsUser: {}, the owner", file.owner),
             None => format!("give it to user {uid} in the image"),
             Some(volume) if volume.host_path.is_some() => format!("{chown} or on the node; fsGroup skips a hostPath"),
@@ -271,11 +284,12 @@ impl Inspected<'_> {
             return crash(Code::ReadOnlyRoot, cause, self.scratch_fix(file));
         }
         let fix = if self.is_projected(file) || self.volume(file).is_some_and(|volume| volume.image.is_some()) {
-            "such a volume is always read-only: write elsewhere, or copy its files to an emptyDir in an init container"
+            "such a volume is always read-only: write elsewhere, or copy its files to an emptyDir in an init container \
+             if the changes may be lost with the Pod"
         } else if self.mount(file).is_some_and(|mount| mount.read_only == Some(true)) {
-            "remove readOnly from the volume's mount"
+            "remove readOnly from the volume's mount, if the program may change those files and no other writes them"
         } else {
-            "remove readOnly from the volume"
+            "remove readOnly from the volume, if the program may change those files and no other writes them"
         };
         crash(Code::ReadOnlyMount, format!("the program writes to {path}, but volume {volume:?} is read-only"), fix)
     }

@@ -70,3 +70,23 @@ fn the_fix_for_the_cache_of_nginx_covers_its_pid_file() {
         assert_eq!(fix.map(|fix| fix.contains("/var/run")), Some(names_it));
     }
 }
+
+#[test]
+fn a_fix_quotes_its_path_and_keeps_data_off_an_empty_dir() {
+    let directory = |path| PathFacts { kind: FileKind::Directory.into(), may_write: false, mode: 0o755, ..file(path) };
+    let link = PathFacts { resolved: "/data/My Files".into(), volume: "data".into(), ..directory("/data/link") };
+    for (path, error, words) in [
+        (link, "has wrong ownership", "`chown -R 7 '/data/My Files'`"),
+        (directory("/a&b"), "is too open", "`chmod 700 '/a&b'`"),
+        (directory("/var/lib/db"), "permission denied", "at /var/lib/db: a claim, or an emptyDir if"),
+        (directory("/tmp"), "permission denied", "such as an emptyDir, at /tmp"),
+    ] {
+        let log = [format!("directory {} {error}", path.path)];
+        let program = Some(Program { file: Some(file("/bin/db")), ..Program::default() });
+        let files = &Files { uid: 7, program, paths: vec![path], ..Files::default() };
+        let (pod, container, facts) = (&Pod::default(), &Container::default(), &ContainerFacts::default());
+        let inspected = Inspected { pod, container, facts, files, node_architecture: "amd64" };
+        let fix = inspected.confirm(&in_log(&log)[0]).map(|finding| finding.fix).unwrap_or_default();
+        assert!(fix.contains(words), "{log:?}: {fix}");
+    }
+}

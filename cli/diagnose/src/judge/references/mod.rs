@@ -11,7 +11,7 @@ use trellis_model::{AnyObject, Resource};
 use crate::context::{Context, Found};
 use crate::object::{Named, Parts, int_or_string, items, text};
 use crate::report::{Finding, Reason, distinct};
-use crate::text::{near_match, some_of};
+use crate::text::{near_match, quoted, some_of};
 
 pub(super) use self::table::*;
 
@@ -137,13 +137,18 @@ fn missing(cx: Context<'_>, reference: &Reference<'_>) -> Finding {
 }
 
 fn creation(cx: Context<'_>, reference: &Reference<'_>) -> String {
-    let (name, key) = (reference.name, reference.keys.first().unwrap_or(&"KEY"));
+    let (name, key) = (reference.name, quoted(reference.keys.first().unwrap_or(&"KEY")));
+    let is_possible = trellis_model::names::check_dns1123_subdomain(name).is_empty();
     let arguments = match reference.kind {
+        // A volume's reference is not validated.
+        Resource::ConfigMap | Resource::Secret | Resource::ServiceAccount if !is_possible => {
+            return format!("create a {} with a valid name and refer to that", reference.kind.name());
+        }
         Resource::ConfigMap => format!("configmap {name} --from-literal={key}=VALUE"),
         Resource::Secret if reference.need == Need::PullImage => format!(
             "secret docker-registry {name} --docker-server=REGISTRY --docker-username=USER --docker-password=PASSWORD"
         ),
-        Resource::Secret if *key == "tls.crt" => format!("secret tls {name} --cert=FILE --key=FILE"),
+        Resource::Secret if key == "tls.crt" => format!("secret tls {name} --cert=FILE --key=FILE"),
         Resource::Secret => format!("secret generic {name} --from-literal={key}=VALUE"),
         Resource::ServiceAccount => format!("serviceaccount {name}"),
         Resource::IngressClass => return "install an ingress controller with that class".to_owned(),
@@ -162,9 +167,12 @@ pub(super) fn missing_key(target: &AnyObject, key: &str, field: &str) -> Option<
     let file = present.iter().find(|(_, value)| assigns(value, key));
     let fix = match (file, near_match(key, present.keys().copied())) {
         _ if matches!(field, "spec.tls" | "certificateRefs") => {
-            "recreate it with `trellis create secret tls`, which sets tls.crt and tls.key".to_owned()
+            "save its keys, then recreate it with `trellis create secret tls`, which sets tls.crt and tls.key"
+                .to_owned()
         }
-        (Some((file, _)), _) => format!("{key} is a line within the key {file}: recreate it with --from-env-file"),
+        (Some((file, _)), _) => {
+            format!("{key} is a line within the key {file}: save its keys, then recreate it with --from-env-file")
+        }
         (None, Some(near)) => format!("use the key {near:?} in {field} if that was meant; otherwise add the key"),
         (None, None) => format!("add the key, or correct its name in {field}"),
     };
