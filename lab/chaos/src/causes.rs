@@ -4,7 +4,7 @@ use super::{
     clock::Seconds,
     dependencies::Dependencies,
     faults::{FaultRecord, Reason},
-    impact::Impact,
+    impact::{Impact, Storage},
 };
 
 /// A Pod that takes longer than this to be created, or then to start, is itself a cause.
@@ -235,14 +235,30 @@ fn outage_of(impact: &Impact, fault: &FaultRecord) -> Vec<String> {
     let mut causes: Vec<String> = not_replaced(impact, fault).into_iter().collect();
     match impact.ready {
         _ if workload.kind == "Pod" => {}
-        1 => causes.push(format!("{workload} has a single replica, which {place}. Run two or more.")),
+        1 => causes.push(format!("{workload} has a single replica, which {place}. {}", replica_advice(impact))),
         ready if fault.impaired.is_empty() => causes.push(format!("All {ready} Pods of {workload} {place}.")),
         _ if impact.pinned_by.is_some() => {}
         ready => {
-            causes.push(format!("All {ready} Pods of {workload} {place}. Spread them with topologySpreadConstraints."));
+            causes.push(format!(
+                "All {ready} Pods of {workload} {place}. Spread them with topologySpreadConstraints; save any data in \
+                 the Pods or on their node first."
+            ));
         }
     }
     causes
+}
+
+fn replica_advice(impact: &Impact) -> &'static str {
+    match impact.storage {
+        Storage::Temporary => "Run two or more if it keeps no data of its own.",
+        Storage::Own => {
+            "Another replica would start with an empty claim, so set up the application's replication first."
+        }
+        Storage::Shared => {
+            "Do not just scale it up: replicas that write to the same volume can destroy its data. Failover needs the \
+             application's own replication, with a claim for each replica, as in a StatefulSet."
+        }
+    }
 }
 
 fn partial_outage_of(impact: &Impact, fault: &FaultRecord) -> String {
@@ -265,14 +281,22 @@ pub(crate) fn not_replaced(impact: &Impact, fault: &FaultRecord) -> Option<Strin
     let (workload, nodes) = (&impact.workload, impact.nodes.join(", "));
     let waited = impact.recreated_after.unwrap_or(0.0);
     Some(match (impact.replaced_after, impact.pinned_by, &impact.obstacle) {
-        _ if workload.kind == "Pod" => format!("{workload} has no controller to replace it. Use a Deployment."),
+        _ if workload.kind == "Pod" => {
+            let advice = match impact.storage {
+                Storage::Temporary => "Use a Deployment; save any data in the Pod first.",
+                Storage::Own | Storage::Shared => {
+                    "Stop it, then use a StatefulSet with one replica, so that its volume never has two writers."
+                }
+            };
+            format!("{workload} has no controller to replace it. {advice}")
+        }
         _ if fault.gaps.iter().any(|gap| gap.reason == Reason::Restarted) => {
             format!("The fault also applied to the replaced or restarted Pod of {workload}.")
         }
         (None, Some(by), _) => format!("{workload} is pinned to {nodes} by its {by}, so it cannot run elsewhere."),
         (None, ..) if workload.kind == "StatefulSet" && !impact.fenced && !nodes.is_empty() => format!(
             "{workload} does not replace a Pod until it is known to have stopped. The Pod annotation \
-             trellis.dev/fence-after enables automatic failover."
+             trellis.dev/fence-after enables automatic failover, without the data in the Pod or on its node."
         ),
         (None, _, Some(obstacle)) => format!("The replacement Pod of {workload} could not start: {obstacle}"),
         (Some(after), _, obstacle) if after - waited > SLOW_SECONDS && after - waited > waited => {
@@ -415,6 +439,33 @@ mod tests {
     fn changed(mut object: Value, section: &str, field: &str, value: Value) -> Value {
         object[section][field] = value;
         object
+    }
+
+    #[test]
+    fn no_advice_gives_a_volume_a_second_writer() {
+        let advice = |kind: &str, mut volume: Value, read_only: bool| {
+            volume["name"] = volume.get("name").cloned().unwrap_or("data".into());
+            let mut pod = pod("a", "n1");
+            pod["spec"]["containers"] = json!([{"volumeMounts": [{"name": volume["name"], "readOnly": read_only}]}]);
+            pod["spec"]["volumes"] = json!([volume]);
+            pod["metadata"]["ownerReferences"] = json!([{"kind": kind, "name": "web", "controller": true}]);
+            let set = json!({"kind": "StatefulSet", "metadata": {"name": "web", "namespace": "default", "uid": "set"},
+                "spec": {"volumeClaimTemplates": [{"metadata": {"name": "own"}}]}});
+            causes(vec![pod, set], None).join(" ")
+        };
+        let claim = || json!({"persistentVolumeClaim": {}});
+        for (kind, volume, words) in [
+            ("ReplicaSet", claim(), "Do not just scale it up"),
+            ("ReplicaSet", json!({"hostPath": {}}), "Do not just scale it up"),
+            ("ReplicaSet", json!({"nfs": {}}), "Do not just scale it up"),
+            ("StatefulSet", claim(), "Do not just scale it up"),
+            ("StatefulSet", json!({"name": "own", "persistentVolumeClaim": {}}), "replication first"),
+            ("Pod", claim(), "a StatefulSet with one replica"),
+        ] {
+            let found = advice(kind, volume, false);
+            assert!(found.contains(words) && !found.contains("two or more"), "{found}");
+        }
+        assert!(advice("ReplicaSet", claim(), true).contains("Run two or more"));
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub(crate) struct Impact {
     pub shared_labels: Vec<String>,
     #[serde(skip)]
     pub has_claim: bool,
+    #[serde(skip)]
+    pub storage: Storage,
     /// What keeps the Pods from running on another node.
     pub pinned_by: Option<&'static str>,
     pub fenced: bool,
@@ -48,6 +50,35 @@ pub(crate) struct Impact {
     pub recreated_after: Option<Seconds>,
     /// What a replacement last waited for.
     pub obstacle: Option<String>,
+}
+
+/// Where a Pod writes, which decides what advice is safe. Of several volumes, the one that comes last here counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Storage {
+    /// Nowhere that outlives the Pod.
+    Temporary,
+    /// To a claim that a StatefulSet has made for this Pod.
+    Own,
+    /// To a volume that another replica may mount too.
+    Shared,
+}
+
+impl Storage {
+    fn of(pod: &Value, owner: Option<&Value>) -> Self {
+        let spec = &pod["spec"];
+        let of_volume = |volume: &Value| {
+            let source = ["persistentVolumeClaim", "hostPath", "nfs", "csi"].iter().find_map(|key| volume.get(key))?;
+            let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
+            let mut mounts = containers.flat_map(|container| items(&container["volumeMounts"]));
+            if source["readOnly"] == true || !mounts.any(|at| at["name"] == volume["name"] && at["readOnly"] != true) {
+                return None;
+            }
+            let mut templates = owner.into_iter().flat_map(|set| items(&set["spec"]["volumeClaimTemplates"]));
+            let is_own = templates.any(|template| template["metadata"]["name"] == volume["name"]);
+            Some(if is_own { Self::Own } else { Self::Shared })
+        };
+        items(&spec["volumes"]).filter_map(of_volume).max().unwrap_or(Self::Temporary)
+    }
 }
 
 /// Fills in the workloads that a fault which starts now acts on.
@@ -85,6 +116,7 @@ fn assess_where(all: &Objects, nodes: &[String], is_hit: impl Fn(&Value) -> bool
             selector: stable_selector(pod, &workload),
             shared_labels: shared_labels(&pods),
             has_claim: has_claim(pod),
+            storage: Storage::of(pod, owner),
             pinned_by: match nodes {
                 [] => None,
                 _ if has_node_name => Some("nodeName"),

@@ -330,7 +330,7 @@ fn the_page_renders_in_chromium() {
     let found: Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {dom}"));
     let expected = json!({
         "verdict": "FAILED",
-        "cause": "Likely cause: Deployment default/web has a single replica, which ran on n1. Run two or more.",
+        "cause": "Likely cause: Deployment default/web has a single replica, which ran on n1. Run two or more if it keeps no data of its own.",
         "foreign": 0,
         "name": printable(MARKUP),
         "spans": [[10, 20], [10, 14], [10, 14], [12, 18], [30, 35]],
