@@ -10,7 +10,7 @@ use crate::{
         services::ServiceCache,
     },
     context::{Context, STARTS_AT_ONCE},
-    image,
+    disk_health, image,
     monitoring::Monitor,
     pod::{
         admission::Admission,
@@ -95,10 +95,10 @@ pub async fn run_monitored(
     tokio::pin!(stop);
     let prepared = tokio::select! {
         () = &mut stop => return Ok(()),
-        prepared = prepare(&settings) => prepared?,
+        prepared = prepare(&settings) => prepared,
     };
-    let (config, credentials) = prepared;
-    let ctx = context(&settings, &config, &credentials).await?;
+    let (config, credentials) = or_report_disk(prepared, &settings).await?;
+    let ctx = or_report_disk(context(&settings, &config, &credentials).await, &settings).await?;
     let (network_tx, network) = watch::channel(Err("netd has not answered yet".to_owned()));
     let monitor = Monitor { ctx: ctx.clone(), credentials: credentials.clone(), network: network.clone() };
     server::start(monitor.clone(), &config).await;
@@ -111,6 +111,7 @@ pub async fn run_monitored(
         devices: ctx.devices.clone(),
         plugin_resources: Vec::new(),
         network,
+        disk: disk_health::start(ctx.clone(), ClientTls::to_member(&credentials)?)?,
         pki_dir: settings.config_dir.join("pki"),
     };
     tokio::spawn(reporter.run());
@@ -125,7 +126,7 @@ pub async fn run_monitored(
     }
     tokio::spawn(image::gc::run(ctx.clone(), settings.image_limits));
     tokio::spawn(trellis_image_sharing::run(ctx.sharing.clone(), ctx.clone(), settings.image_limits));
-    tokio::spawn(crate::volume::reclaim::run(ctx.conn.clone(), config.node_name.clone(), settings.data_dir.clone()));
+    tokio::spawn(crate::volume::reclaim::run(crate::pod::transfers::context(&ctx)));
     tokio::spawn(crate::transfer::release_abandoned(crate::pod::transfers::context(&ctx)));
     tokio::spawn(crate::transfer::maintain_trash(crate::pod::transfers::context(&ctx)));
     tokio::spawn(ctx.csi.clone().run());
@@ -141,6 +142,14 @@ pub async fn run_monitored(
     ctx.kubelet.close();
     tracing::info!("node agent stopping; Pods keep running");
     Ok(())
+}
+
+/// If a failed disk keeps the agent from starting, the Node says so.
+async fn or_report_disk<T>(step: anyhow::Result<T>, settings: &Settings) -> anyhow::Result<T> {
+    if step.is_err() {
+        disk_health::report_once(&settings.config_dir, &settings.data_dir).await;
+    }
+    step
 }
 
 /// Waits for node.json and the certificate.

@@ -131,6 +131,7 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
         let config = trellis_proto::node_config::NodeConfig::load(&arguments.config_dir).ok();
         let ended = end_pods(&Ending {
             host_ip: config.map(|config| config.advertise_address.to_string()),
+            config_dir: arguments.config_dir,
             run_dir: arguments.run_dir,
             data_dir: arguments.data_dir.clone(),
             cgroup_root: arguments.cgroup_root,

@@ -1,6 +1,9 @@
 //! Ending all Pods of this machine from outside the daemon: before the machine goes down (their
 //! processes belong to no service, so nobody else would ask them to end before they are killed),
 //! and when it leaves its cluster. The daemon must not run: it would start them again.
+mod announcement;
+
+use self::announcement::Announcement;
 use crate::{
     pod::{
         persist::{self, PodDir},
@@ -10,6 +13,7 @@ use crate::{
     runtime::shim::{Shim, ShimError},
     volume,
 };
+use k8s_openapi::api::core::v1::Pod;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -30,6 +34,8 @@ const ALL_PODS: &str = "trellis";
 /// What to end, and how.
 #[derive(Clone, Debug)]
 pub struct Ending {
+    /// `/etc/trellis`
+    pub config_dir: PathBuf,
     /// `/run/trellis`
     pub run_dir: PathBuf,
     /// `/var/lib/trellis/node-agent`
@@ -55,7 +61,8 @@ pub struct Ended {
     pub removed: usize,
 }
 
-/// Terminates all Pods, the critical ones after the others. Idempotent.
+/// Terminates all Pods, the critical ones after the others. Unless they are removed too, it first announces the
+/// shutdown and lets their traffic move to other nodes. Idempotent.
 ///
 /// # Errors
 /// Those of the first Pod that cannot be ended or removed; the others are ended all the same.
@@ -85,8 +92,22 @@ pub(crate) fn remove_cni_state(settings: &trellis_cni::Settings, data_dir: &Path
     Ok(trellis_cni::plugin::uninstall(settings)?)
 }
 
+async fn announce(what: &Ending) -> Option<Announcement> {
+    let made = Announcement::make(&what.config_dir, &what.run_dir).await;
+    let announcement = made.inspect_err(|error| tracing::warn!("cannot announce the shutdown: {error:#}")).ok()?;
+    let shims = what.run_dir.join("shims");
+    for uid in names(&shims) {
+        if let Some(pod) = persist::read_json::<Pod>(&PodDir::new(&what.data_dir, &uid).object()) {
+            tokio::spawn(announcement.clone().keep_confirming(pod.metadata, Shim::at(&shims.join(&uid))));
+        }
+    }
+    announcement.drain(what.grace).await;
+    Some(announcement)
+}
+
 /// Also returns the first failure.
 async fn terminate_all(what: &Ending) -> (Ended, Option<anyhow::Error>) {
+    let announcement = if what.remove { None } else { announce(what).await };
     let shims = what.run_dir.join("shims");
     let mut failed = None;
     let mut loading = JoinSet::new();
@@ -101,7 +122,14 @@ async fn terminate_all(what: &Ending) -> (Ended, Option<anyhow::Error>) {
         let mut terminating = JoinSet::new();
         for pod in group {
             let (grace, cgroup_root) = (what.grace, what.cgroup_root.clone());
-            terminating.spawn(async move { (pod.uid.clone(), pod.terminate(grace, cgroup_root).await) });
+            let (uid, metadata, announcement) = (pod.uid.clone(), pod.metadata().clone(), announcement.clone());
+            terminating.spawn(async move {
+                let killed = pod.terminate(grace, cgroup_root).await;
+                if let Some(announcement) = announcement.filter(|_| killed.is_ok()) {
+                    announcement.report_stopped(&metadata).await;
+                }
+                (uid, killed)
+            });
         }
         done.killed += join_all(terminating, &mut failed).await.into_iter().sum::<usize>();
     }
@@ -186,6 +214,7 @@ mod tests {
         let shim = dir.path().join("run/shims/a");
         std::fs::create_dir_all(&shim).unwrap();
         let what = Ending {
+            config_dir: dir.path().join("etc"),
             run_dir: dir.path().join("run"),
             data_dir: dir.path().join("data"),
             cgroup_root: "own".to_owned(),

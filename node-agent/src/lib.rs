@@ -22,6 +22,7 @@ pub mod app;
 mod cli;
 mod confinement;
 pub mod context;
+mod disk_health;
 pub mod end;
 mod evidence;
 #[cfg(test)]

@@ -14,12 +14,22 @@ pub mod status;
 pub mod tokens;
 
 use k8s_openapi::api::core::v1::Pod;
+use std::{collections::BTreeSet, path::Path};
 use trellis_proto::{
     api::DeleteRequest,
     client::{Connection, request_id},
+    node_config::NodeConfig,
+    tls::{ClientTls, Credentials},
 };
 pub use trellis_volume::api::{ApiError, create, describe, get, key, update, watch};
 pub(crate) use trellis_volume::api::{decode, list, refused};
+
+/// A connection for a process that does not run the daemon, and the node's name.
+pub(crate) fn connect(config_dir: &Path) -> anyhow::Result<(Connection, String)> {
+    let config = NodeConfig::load(config_dir)?;
+    let tls = ClientTls::to_member(&Credentials::load(&config_dir.join("pki"), "agent")?)?;
+    Ok((Connection::for_daemon(members::endpoints(&config, &BTreeSet::new()), tls), config.node_name))
+}
 
 /// Takes a Pod out of the API for good; one that is gone, or whose name another bears, is done.
 pub async fn delete_pod(conn: &Connection, pod: &Pod) -> Result<(), ApiError> {

@@ -1,6 +1,7 @@
 //! This machine's Node object: made if it is not there, its labels and taints from the node's
 //! configuration, its status kept true: written when it changes and every 5 minutes.
 use super::{ApiError, create, decode, get, key, refused, renew::validity_annotation, update};
+use crate::disk_health::DiskHealth;
 use crate::pod::eviction::pressure::Pressure;
 use crate::pod::eviction::thresholds::{Condition, Conditions};
 use crate::pod::status::time;
@@ -14,7 +15,7 @@ use k8s_openapi::{
 use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use trellis_devices::NodeReport;
-use trellis_model::{capabilities::Capabilities, devices, node_labels};
+use trellis_model::{capabilities::Capabilities, conditions, devices, evacuation::Evacuation, node_labels};
 use trellis_proto::{
     api::{Consistency, GetRequest, ObjectKey},
     client::Connection,
@@ -33,6 +34,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 const CONFLICTS_EXPECTED: u32 = 5;
 const READY_REASON: &str = "NodeAgentReady";
 const NOT_READY_REASON: &str = "NetworkNotReady";
+/// The control plane's reason for a node whose agent it does not hear.
+const SILENT_REASON: &str = "AgentLeaseExpired";
 /// Most Pods that a node takes, however many addresses it has.
 const PODS_MAX: i64 = 200;
 
@@ -102,6 +105,7 @@ pub struct NodeReporter {
     pub plugin_resources: Vec<String>,
     /// netd's word.
     pub network: NetworkReady,
+    pub(crate) disk: DiskHealth,
     /// Holds the certificates whose validity is published.
     pub pki_dir: PathBuf,
 }
@@ -148,6 +152,7 @@ impl NodeReporter {
                 () = tokio::time::sleep(MEASURE_EVERY) => {}
                 _ = pressure.changed() => {}
                 _ = device_changes.changed() => {}
+                Ok(()) = self.disk.changed() => {}
                 changed = self.network.changed() => if changed.is_err() { return },
             }
         }
@@ -320,7 +325,7 @@ impl NodeReporter {
             }),
             node_info: Some(node_info()),
             declared_features: Some(Capabilities::supported().names()),
-            conditions: Some(Self::conditions(old, network, &pressure.conditions)),
+            conditions: Some(self.conditions(old, network, &pressure.conditions)),
             ..old.cloned().unwrap_or_default()
         };
         devices.count(&self.plugin_resources, &mut status);
@@ -328,6 +333,7 @@ impl NodeReporter {
     }
 
     fn conditions(
+        &self,
         old: Option<&NodeStatus>,
         network: &Result<(), String>,
         pressures: &Conditions,
@@ -353,9 +359,10 @@ impl NodeReporter {
             condition(kind.name(), cause.is_some(), kind.reason(cause.is_some()), message)
         };
         let mut all = Vec::from(Condition::ALL.map(pressure));
-        all.push(match network {
-            Ok(()) => condition("Ready", true, READY_REASON, "the node agent can run Pods"),
-            Err(why) => condition("Ready", false, NOT_READY_REASON, why),
+        all.push(match (&*self.disk.borrow(), network) {
+            (Err(why), _) => condition("Ready", false, Evacuation::DiskFailure.reason(), why),
+            (Ok(()), Ok(())) => condition("Ready", true, READY_REASON, "the node agent can run Pods"),
+            (Ok(()), Err(why)) => condition("Ready", false, NOT_READY_REASON, why),
         });
         // Conditions of others (the control plane's NetworkUnavailable) are kept as they are.
         let own: Vec<String> = all.iter().map(|c| c.type_.clone()).collect();
@@ -364,19 +371,52 @@ impl NodeReporter {
     }
 }
 
+/// Sets the Node's Ready condition where no [`NodeReporter`] can. The caller limits the time.
+pub(crate) async fn request_evacuation(
+    conn: &Connection,
+    name: &str,
+    evacuation: Evacuation,
+    message: &str,
+) -> Result<(), ApiError> {
+    let key = key("Node", "", name);
+    loop {
+        let mut node: Node = get(conn, &key).await?;
+        let now = time(jiff::Timestamp::now());
+        let ready = NodeCondition {
+            type_: "Ready".into(),
+            status: "False".into(),
+            reason: Some(evacuation.reason().into()),
+            message: Some(message.into()),
+            last_heartbeat_time: Some(now.clone()),
+            last_transition_time: None,
+        };
+        let list = &mut node.status.get_or_insert_default().conditions;
+        // The Pods of a dead node have moved already, and the control plane would overrule the write.
+        let is_dead = conditions::find(list.as_ref(), "Ready").is_some_and(|old| old.status == "Unknown");
+        if is_dead || !conditions::set(list, ready, now) {
+            return Ok(());
+        }
+        match update(conn, &key, &node, "status").await {
+            Err(ApiError::Conflict(_)) => {}
+            done => return done.map(drop),
+        }
+    }
+}
+
 /// Whether `stored` has the agent's part of `written`. The control plane may overrule Ready with a reason of its own.
 fn shows(stored: &NodeStatus, written: &NodeStatus) -> bool {
     let find = |status: &NodeStatus, kind: &str| status.conditions.iter().flatten().find(|c| c.type_ == kind).cloned();
     let agrees = |kind: &str| find(stored, kind).map(|c| c.status) == find(written, kind).map(|c| c.status);
     let is_overruled = find(stored, "Ready")
-        .is_some_and(|ready| ready.status != "True" && ready.reason.as_deref() != Some(NOT_READY_REASON));
+        .is_some_and(|ready| ready.status == "Unknown" || ready.reason.as_deref() == Some(SILENT_REASON));
+    let cause = |status| find(status, "Ready").filter(|ready| ready.status != "True").and_then(|ready| ready.reason);
     stored.addresses == written.addresses
         && stored.capacity == written.capacity
         && stored.allocatable == written.allocatable
         && stored.node_info == written.node_info
         && stored.declared_features == written.declared_features
         && Condition::ALL.into_iter().all(|kind| agrees(kind.name()))
-        && (is_overruled || agrees("Ready"))
+        && (is_overruled || (agrees("Ready") && cause(stored) == cause(written)))
 }
 
 /// Equal but for the heartbeat's time?
@@ -443,5 +483,9 @@ mod tests {
         assert!(!shows(&status("10.0.0.1", "False", "True", READY_REASON), &written));
         assert!(!shows(&status("10.0.0.2", "True", "True", READY_REASON), &written));
         assert!(!shows(&status("10.0.0.2", "False", "False", NOT_READY_REASON), &written));
+        assert!(shows(&status("10.0.0.2", "False", "False", SILENT_REASON), &written));
+        assert!(!shows(&status("10.0.0.2", "False", "False", Evacuation::ShuttingDown.reason()), &written));
+        let sick = status("10.0.0.2", "False", "False", Evacuation::DiskFailure.reason());
+        assert!(!shows(&status("10.0.0.2", "False", "False", "AgentLeaseRenewed"), &sick));
     }
 }

@@ -17,7 +17,7 @@ pub mod manager;
 pub mod persist;
 pub mod plan;
 pub mod registry;
-mod reserve;
+pub(crate) mod reserve;
 pub(crate) mod shutdown;
 pub mod status;
 pub mod steps;

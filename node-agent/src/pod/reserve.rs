@@ -34,6 +34,18 @@ pub(super) fn refill(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Tests the disk by writing one reserved block through to it. That needs no free space, and no journal commit.
+pub(crate) fn write_through(data_dir: &Path) -> io::Result<()> {
+    let busy = BUSY.lock().unwrap_or_else(PoisonError::into_inner);
+    let dir = data_dir.join("reserve");
+    fs::create_dir_all(&dir)?;
+    // The last file is the last to be taken.
+    let file = File::options().write(true).create(true).truncate(false).open(dir.join((FILES - 1).to_string()))?;
+    file.write_all_at(b" ", 0)?;
+    drop(busy);
+    file.sync_data()
+}
+
 /// Replaces the JSON in `path` without allocating disk space.
 pub(super) fn overwrite(data_dir: &Path, path: &Path, json: &[u8]) -> io::Result<()> {
     if path.metadata().is_ok_and(|metadata| metadata.blocks() * 512 >= json.len() as u64) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use trellis_shim_protocol::ContainerState;
@@ -64,6 +65,10 @@ impl RunningPod {
         };
         let pod_ips = if machine.plan.host_network { Vec::from_iter(host_ip) } else { machine.addresses.clone() };
         Ok(Some(Self { uid: uid.to_owned(), shim, dir, pod, machine, containers, pod_ips, clock }))
+    }
+
+    pub(crate) fn metadata(&self) -> &ObjectMeta {
+        &self.pod.metadata
     }
 
     pub(crate) fn is_critical(&self) -> bool {

@@ -60,7 +60,13 @@ async fn a_shutdown_runs_hooks_and_stops_sidecars_and_critical_pods_last() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_trellis-node-agent"));
     command.arg("--config-dir").arg(node.dir.path().join("etc")).arg("--data-dir").arg(node.data());
     command.arg("--run-dir").arg(node.run()).arg("end-pods").env("TRELLIS_SHUTDOWN_GRACE_SECONDS", "600");
-    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+    let ending = tokio::task::spawn_blocking(move || command.output());
+    let stored_node = || node.api.get(&key("Node", "n1")).unwrap().to_string();
+    node.api.until("meshed", "on a node that shuts down", |_| stored_node().contains("NodeShutdownPending")).await;
+    assert!(words(&out.join("log")).is_empty(), "nothing stops before the node controller answers");
+    let approved = stored_node().replace("NodeShutdownPending", "NodeShuttingDown");
+    node.api.put(&key("Node", "n1"), serde_json::from_str(&approved).unwrap());
+    let output = ending.await.unwrap().unwrap();
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),
         "stopped 4 Pods; 1 of their containers had to be killed\n",
@@ -69,8 +75,10 @@ async fn a_shutdown_runs_hooks_and_stops_sidecars_and_critical_pods_last() {
     let expected = ["proxy-hook", "app-hook", "app-signal", "proxy-signal", "dns-hook", "dns-signal"];
     assert_eq!(words(&out.join("log")), expected);
 
-    node.start_agent();
     let first = |pod: &Value| pod["status"]["containerStatuses"][0].clone();
+    node.api.until("meshed", "stopped", |pod| first(pod)["state"]["waiting"]["reason"] == "NodeShutdown").await;
+
+    node.start_agent();
     let pod = node.api.until("meshed", "restarted", |pod| running(pod) && first(pod)["restartCount"] == 1).await;
     assert_eq!(first(&pod)["lastState"]["terminated"]["reason"], "Completed");
     let pod = node.api.until("interrupted", "failed", |pod| pod["status"]["phase"] == "Failed").await;

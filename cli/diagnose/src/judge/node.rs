@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use trellis_model::conditions;
+use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::k8s_openapi::api::core::v1::{Node, NodeCondition};
 
 use super::certificates;
@@ -22,6 +23,23 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
     let mut findings = Vec::new();
     match ready.map_or("", |ready| &ready.status) {
         "True" => {}
+        "False" if Evacuation::of(node) == Some(Evacuation::DiskFailure) => {
+            let fault = ready.map_or("", |ready| text(&ready.message));
+            let fix = format!(
+                "on {name}, find the error with `dmesg`, and repair the file system or replace the disk. The node \
+                 becomes Ready by itself when writes succeed again"
+            );
+            let cause = format!("node {name} cannot start Pods: {fault}");
+            findings.push(Finding::new(Reason::NodeUnhealthy, cause, fix));
+        }
+        "False" if is_shutting_down(node) => {
+            let fix = format!(
+                "wait until it has booted again. If the shutdown was cancelled, run \
+                 `systemctl start trellis.target` on {name}"
+            );
+            let cause = format!("node {name} is shutting down");
+            findings.push(Finding::new(Reason::NodeUnhealthy, cause, fix).with(ready.map(said)));
+        }
         "False"
             if node.spec().pod_cidr.is_none()
                 && ready.is_some_and(|ready| text(&ready.message).contains("no pod CIDR")) =>
@@ -72,4 +90,26 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
         findings.push(Finding::new(Reason::Cordoned, cause, format!("run `trellis uncordon {name}`")));
     }
     Report::new(node, if is_ready(node) { "Ready" } else { "NotReady" }, findings)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use trellis_model::Typed as _;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_disk_and_a_shutdown_are_named() {
+        for (evacuation, cause) in [
+            (Evacuation::DiskFailure, "node n1 cannot start Pods: the disk is read-only"),
+            (Evacuation::ShuttingDown, "node n1 is shutting down"),
+        ] {
+            let ready = json!({"type": "Ready", "status": "False", "reason": evacuation.reason(),
+                "message": "the disk is read-only"});
+            let node = json!({"metadata": {"name": "n1"}, "status": {"conditions": [ready]}});
+            let node = Node::from_json(node.to_string().as_bytes()).expect("a Node");
+            assert_eq!(examine(&node, Timestamp::UNIX_EPOCH).findings[0].cause, cause);
+        }
+    }
 }

@@ -7,11 +7,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Namespace, Service, ServicePort, ServiceSpec,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Namespace, Node, Service, ServicePort, ServiceSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trellis_model::Resource;
+use trellis_model::evacuation::is_shutting_down;
 use trellis_proto::patience::stretched;
 use trellis_store::raft::Consensus;
 
@@ -44,12 +45,15 @@ impl ApiServerSource {
 }
 
 impl InputSource for ApiServerSource {
-    fn read(&self, _: &Cache) -> Box<dyn Any + Send> {
+    fn read(&self, cache: &Cache) -> Box<dyn Any + Send> {
         let leading = self.leading_since.lock().unwrap_or_else(PoisonError::into_inner).elapsed();
         let live = self.consensus.members().into_iter().filter(|status| {
             status.voter && status.silent_millis.map_or(leading, Duration::from_millis) < stretched(SILENCE)
         });
-        Box::new(ApiServers(live.filter_map(|s| Some((s.member.name, s.member.api_address.parse().ok()?))).collect()))
+        let servers = live.filter_map(|s| Some((s.member.name, s.member.api_address.parse::<SocketAddr>().ok()?)));
+        let (leaving, staying): (BTreeMap<_, _>, BTreeMap<_, _>) = servers
+            .partition(|(name, _)| cache.get::<Node>("", name).is_some_and(|node| is_shutting_down(&node.object)));
+        Box::new(ApiServers(if staying.is_empty() { leaving } else { staying }))
     }
 
     fn begin(&self, _: u64) {

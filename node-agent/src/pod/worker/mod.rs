@@ -28,6 +28,7 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 use trellis_image::Image;
+use trellis_model::node_loss::is_replaced;
 use trellis_model::resources::Amounts;
 
 pub use super::clock::Clock;
@@ -232,7 +233,9 @@ impl Worker {
         let unmet_gates = status::unmet_readiness_gates(&self.pod);
         let gates_changed = unmet_gates != self.machine.unmet_gates;
         self.machine.unmet_gates = unmet_gates;
-        if gates_changed || old.spec != self.pod.spec || was.labels != is.labels || was.annotations != is.annotations {
+        let is_edited = old.spec != self.pod.spec || was.labels != is.labels || was.annotations != is.annotations;
+        let is_released = is_replaced(&old) && !is_replaced(&self.pod);
+        if gates_changed || is_edited || is_released {
             self.save_object();
         }
         self.object.send_replace(self.pod.clone());

@@ -9,7 +9,12 @@ use super::{
     Message, Worker,
 };
 use k8s_openapi::api::core::v1::Container;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+use trellis_model::node_loss::is_replaced;
+use trellis_proto::patience::stretched;
+
+/// How long a Pod that was replaced while its node was off waits for the control plane to delete or release it.
+const REPLACED_POD_DELAY: Duration = Duration::from_secs(15);
 
 impl Worker {
     pub(super) fn perform(&mut self, effect: Effect) {
@@ -120,8 +125,11 @@ impl Worker {
     fn create_sandbox(&mut self) {
         // A Pod that has run here must be able to start again without the control plane.
         let (has_run, was_refused) = (self.machine.has_run(), self.machine.missing_handler.is_some());
+        let mut object = self.object.subscribe();
         self.step(move |s| {
             Box::pin(async move {
+                let decided = object.wait_for(|pod| !is_replaced(pod) || pod.metadata.deletion_timestamp.is_some());
+                drop(tokio::time::timeout(stretched(REPLACED_POD_DELAY), decided).await);
                 let mut handler = Handler::Default;
                 if !has_run {
                     match steps::runtime_class::handler(&s.ctx.conn, &s.pod, was_refused).await {

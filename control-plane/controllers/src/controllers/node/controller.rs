@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Node, ReplicationController, Taint};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, ReplicationController, Taint};
+use trellis_model::evacuation::is_shutting_down;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::NO_EXECUTE;
 use trellis_model::{Resource, node_loss};
@@ -78,6 +79,7 @@ impl Controller for NodeController {
             Watch::observed::<PodSummary>(),
             Watch::observed::<ReplicaSet>(),
             Watch::observed::<Deployment>(),
+            Watch::observed::<PersistentVolumeClaim>().optional(),
             Watch::observed::<ReplicationController>().optional(),
         ]
     }
@@ -155,8 +157,14 @@ impl NodeController {
 
     /// Whether Pods stay on a lost or NotReady node because most nodes are. On live machines they keep running, as
     /// when every netd fails after an update, and no other node would take them.
-    fn eviction_suspended(&self, health: NodeHealth) -> bool {
-        self.monitor.suspended() || (self.most_not_ready && health != NodeHealth::Dead)
+    /// The Pods of a node that shuts down will stop for certain, so they move if any node is left.
+    fn eviction_suspended(&self, node: &Item<Node>, cx: &Context<'_>) -> bool {
+        let has_nowhere_to_go = if is_shutting_down(&node.object) {
+            self.not_ready_since.len() >= cx.cache.count::<Node>()
+        } else {
+            self.most_not_ready && self.health(node.name()) != NodeHealth::Dead
+        };
+        self.monitor.suspended() || has_nowhere_to_go
     }
 
     fn request_assessment(&mut self, cx: &mut Context<'_>) {
@@ -248,12 +256,13 @@ impl NodeController {
         let was_suspended = self.monitor.suspended();
         for name in self.monitor.assess(cx.now.mono) {
             tracing::info!(node = %name, health = ?self.health(&name), "node health changed");
-            if self.health(&name) == NodeHealth::Dead {
+            let is_planned = cx.cache.get::<Node>("", &name).is_some_and(|node| is_shutting_down(&node.object));
+            if self.health(&name) == NodeHealth::Dead && !is_planned {
                 trellis_apiserver::counters::node_failed();
             }
             match self.health(&name) {
                 // When most nodes seem dead, the fault is not theirs.
-                NodeHealth::Dead if !self.monitor.suspended() => {
+                NodeHealth::Dead if !self.monitor.suspended() && !is_planned => {
                     self.flapping.failed(&name, &self.settings, cx.now.mono)
                 }
                 NodeHealth::Healthy => self.flapping.returned(&name, cx.now.mono),
@@ -285,7 +294,7 @@ impl NodeController {
             node,
             health,
             not_ready_for: self.not_ready_since.get(name).map(|since| now.mono.saturating_duration_since(*since)),
-            suspended: self.eviction_suspended(health),
+            suspended: self.eviction_suspended(node, cx),
             pod_cidrs: &cidrs,
             reach: &reach,
         };
@@ -321,7 +330,7 @@ impl NodeController {
         let seen = self.taints_seen.get(node.name());
         let first_seen = |taint: &Taint| seen.and_then(|s| s.get(&taint_id(taint)).copied()).unwrap_or(cx.now.mono);
         let health = self.health(node.name());
-        let suspended = self.eviction_suspended(health);
+        let suspended = self.eviction_suspended(node, cx);
         let planner = lost_pods::Planner {
             input: &evict::Input { node, health, suspended, pods: &pods, first_seen: &first_seen },
             cache: cx.cache,

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod evacuation;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

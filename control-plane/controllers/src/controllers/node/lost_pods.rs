@@ -9,6 +9,8 @@
 //! Marking adds the [`CONDITION`], which agents preserve, and overwrites Ready and `status.reason`, which they restore.
 //! A marked Pod without that reason has therefore been reported by its agent since.
 //!
+//! On a node that is being evacuated and holds its lease, marking only adds the condition: the Pod's status is current.
+//!
 //! Fencing is safe because an agent extends a Pod's deadline only from the start of a linearizable read that shows the
 //! Pod unmarked. Every such read started before the mark, so the deadline is over `fence-after` after the mark.
 
@@ -18,12 +20,14 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{PodCondition, ReplicationController, Taint};
 use trellis_model::capabilities::{Capabilities, Capability};
+use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::node_loss::{self, CONDITION, NODE_LOST, REPLACED, WAITING};
 use trellis_model::settings::{FENCE_MARGIN, NODE_FAILOVER_DELAY, Settings};
 use trellis_model::taints::{self, Eviction};
 use trellis_model::{Resource, conditions};
 use trellis_proto::patience::stretched;
 
+use super::evacuation::is_stopped;
 use super::{COMPONENT, evict, ready_status};
 use crate::controllers::pods;
 use crate::nodes::NodeHealth;
@@ -63,24 +67,30 @@ impl Planner<'_> {
             } else if !self.input.suspended
                 && (!pod.object.is_finished() || pod.object.awaits_stop)
                 && !self.fence(pod, &mut plan)
+                && !self.evict_from_failed_disk(pod, &mut plan)
             {
                 self.mark(pod, &mut plan);
             }
         }
+        self.approve_shutdown(&mut plan);
         plan
     }
 
-    fn loss_taint(&self) -> Option<&Taint> {
+    pub(super) fn evacuation(&self) -> Option<Evacuation> {
+        Evacuation::of(&self.input.node.object)
+    }
+
+    pub(super) fn loss_taint(&self) -> Option<&Taint> {
         let taints = self.input.node.object.spec.as_ref()?.taints.as_ref()?;
         taints.iter().find(|taint| taints::is_node_loss(taint))
     }
 
-    fn lease_expired(&self) -> bool {
+    pub(super) fn lease_expired(&self) -> bool {
         matches!(self.input.health, NodeHealth::Silent | NodeHealth::Dead)
     }
 
     fn is_back(&self) -> bool {
-        !self.lease_expired() && self.loss_taint().is_none()
+        !self.lease_expired() && self.loss_taint().is_none() && !is_shutting_down(&self.input.node.object)
     }
 
     /// Whether removing the Pod could start a successor that must not overlap with it.
@@ -94,7 +104,7 @@ impl Planner<'_> {
     }
 
     /// Whether the Pod belongs to a Deployment whose versions must not overlap.
-    fn is_recreated(&self, pod: &Item<PodSummary>) -> bool {
+    pub(super) fn is_recreated(&self, pod: &Item<PodSummary>) -> bool {
         let set = self.owner::<ReplicaSet>(pod);
         let owner = set.and_then(|set| set.controller()).filter(|owner| owner.kind == Resource::Deployment.name());
         let deployment = owner.and_then(|owner| self.cache.get::<Deployment>(pod.namespace(), &owner.name));
@@ -125,16 +135,22 @@ impl Planner<'_> {
         of_set.or_else(of_controller).map(Option::unwrap_or_default)
     }
 
-    /// Whether a replacement should run now. A Pod that tolerates the loss without a time limit has opted out.
-    fn should_replace(&self, pod: &Item<PodSummary>, taint: &Taint, plan: &mut Plan) -> bool {
+    /// A Pod that tolerates the loss without a time limit has opted out.
+    pub(super) fn is_replaceable(&self, pod: &Item<PodSummary>, taint: &Taint) -> bool {
         let stays = toleration(pod, taint) == Eviction::Stay && !pod.deleting();
-        if stays || pod.object.awaits_stop || self.ready_replicas(pod).is_none() {
-            return false;
-        }
-        self.is_due((self.input.first_seen)(taint) + self.settings.get(&NODE_FAILOVER_DELAY), plan)
+        !stays && !pod.object.awaits_stop && self.ready_replicas(pod).is_some()
     }
 
-    fn is_due(&self, at: Instant, plan: &mut Plan) -> bool {
+    /// Whether a replacement should run now.
+    fn should_replace(&self, pod: &Item<PodSummary>, taint: &Taint, plan: &mut Plan) -> bool {
+        if !self.is_replaceable(pod, taint) || self.must_stop_first(pod) {
+            return false;
+        }
+        is_shutting_down(&self.input.node.object)
+            || self.is_due((self.input.first_seen)(taint) + self.settings.get(&NODE_FAILOVER_DELAY), plan)
+    }
+
+    pub(super) fn is_due(&self, at: Instant, plan: &mut Plan) -> bool {
         if at > self.now.mono {
             plan.requeue(at);
         }
@@ -147,8 +163,10 @@ impl Planner<'_> {
         let dead = taint.is_some_and(|taint| taint.key == taints::UNREACHABLE);
         let was_replaced = pod.object.replaced;
         let replaced = was_replaced || taint.is_some_and(|taint| self.should_replace(pod, taint, plan));
-        let fencing = self.lease_expired() && self.fence_after(pod).is_some();
-        if !(dead || fencing || replaced) {
+        let shuts_down = is_shutting_down(&self.input.node.object);
+        let fencing = self.fence_after(pod).is_some() && (self.lease_expired() || (shuts_down && is_stopped(pod)));
+        let has_shut_down = shuts_down && self.lease_expired();
+        if !(dead || fencing || replaced || has_shut_down) {
             return;
         }
         let is_marked = pod.object.lost && replaced == was_replaced;
@@ -161,7 +179,12 @@ impl Planner<'_> {
             plan.requeue(self.now.mono + RECHECK);
             return;
         }
-        let message = format!("Node {} is lost, and the Pod may still be running there", self.input.node.name());
+        let node = self.input.node.name();
+        let message = match self.evacuation() {
+            None => format!("Node {node} is lost, and the Pod may still be running there"),
+            Some(Evacuation::DiskFailure) => format!("The disk of node {node} has failed"),
+            Some(_) => format!("Node {node} is shutting down"),
+        };
         let condition = |type_: &str, status: &str, reason: &str| PodCondition {
             type_: type_.to_owned(),
             status: status.to_owned(),
@@ -171,10 +194,12 @@ impl Planner<'_> {
             ..PodCondition::default()
         };
         let status = marked.status.get_or_insert_default();
-        status.reason = Some(NODE_LOST.to_owned());
-        status.message = Some(message.clone());
+        if self.evacuation().is_none() || self.lease_expired() {
+            status.reason = Some(NODE_LOST.to_owned());
+            status.message = Some(message.clone());
+            conditions::set(&mut status.conditions, condition("Ready", "False", NODE_LOST), self.now.time());
+        }
         let reason = if replaced { REPLACED } else { WAITING };
-        conditions::set(&mut status.conditions, condition("Ready", "False", NODE_LOST), self.now.time());
         conditions::set(&mut status.conditions, condition(CONDITION, "True", reason), self.now.time());
         plan.writes.push(pod.update(marked));
         plan.events.extend((!pod.object.lost).then(|| event(pod, NODE_LOST, message).warning()));
@@ -209,6 +234,9 @@ impl Planner<'_> {
             return;
         }
         if pod.object.replaced && pod.object.metadata.deletion_timestamp.is_none() {
+            if self.is_superseded(pod) {
+                return plan.writes.extend(pods::delete(pod, self.now));
+            }
             let usable =
                 self.input.health == NodeHealth::Healthy && ready_status(&self.input.node.object) == Some("True");
             // An unreliable replica is better than none.
@@ -248,6 +276,6 @@ fn toleration(pod: &Item<PodSummary>, taint: &Taint) -> Eviction {
     taints::eviction(std::slice::from_ref(taint), tolerations.unwrap_or_default())
 }
 
-fn event(pod: &Item<PodSummary>, reason: &'static str, message: String) -> EventRecord {
+pub(super) fn event(pod: &Item<PodSummary>, reason: &'static str, message: String) -> EventRecord {
     EventRecord::new(Resource::Pod, &pod.object.metadata, COMPONENT, reason, message)
 }

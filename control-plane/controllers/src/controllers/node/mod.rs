@@ -10,6 +10,8 @@
 //!
 //! A NoExecute taint makes the node lost: `lost_pods` marks its Pods, and [`evict`] deletes them later.
 //!
+//! A node that shuts down or has a failed disk gets `not-ready:NoExecute` at once; see `evacuation`.
+//!
 //! While more than half of the nodes are lost no NoExecute taint is added, and those of lost
 //! nodes are taken away: nothing is evicted, since it is more likely us. While more than half are not
 //! Ready, whoever says so, the same holds for all that are not dead.
@@ -21,6 +23,7 @@
 
 pub mod cidr;
 mod controller;
+mod evacuation;
 pub mod evict;
 #[cfg(test)]
 mod failover_tests;
@@ -36,6 +39,7 @@ use std::time::{Duration, Instant};
 pub use controller::{NodeController, PodRanges};
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use trellis_model::Typed as _;
+use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::{AnyObject, Resource, conditions};
 
 use crate::nodes::NodeHealth;
@@ -144,9 +148,13 @@ fn ready_condition(node: &mut Node, health: NodeHealth, now: &Now) {
     let reason = current.as_ref().and_then(|c| c.reason.as_deref()).unwrap_or_default();
     let ours = reason == DEAD_REASON || reason == SILENT_REASON;
     let overrule = match health {
+        NodeHealth::Dead if reason == DEAD_REASON && is_dead(node) => return,
+        NodeHealth::Dead if is_shutting_down(node) => Some(("Unknown", DEAD_REASON, "The node has shut down.")),
         NodeHealth::Dead => {
             Some(("Unknown", DEAD_REASON, "The agent's lease expired and gossip declares the node dead."))
         }
+        // The agent's own reason explains its silence.
+        NodeHealth::Silent if Evacuation::of(node).is_some() => None,
         NodeHealth::Silent => Some(("False", SILENT_REASON, "The agent stopped renewing its lease.")),
         NodeHealth::Healthy | NodeHealth::Cut => None,
     };

@@ -1,6 +1,7 @@
 //! The standard taints: which a Node should carry, and how they are put among others'.
 
 use k8s_openapi::api::core::v1::{Node, Taint};
+use trellis_model::evacuation::Evacuation;
 use trellis_model::{conditions, taints as keys};
 
 use super::{Input, NETWORK_UNAVAILABLE, Timing, ready_status};
@@ -38,7 +39,8 @@ pub(super) fn wanted(node: &Node, input: &Input<'_>, timing: Timing) -> Vec<(&'s
             out.push((keys::NOT_READY, keys::NO_SCHEDULE));
             // A taint set by an earlier leader stays: its grace was over then.
             let grace_over = input.not_ready_for.is_some_and(|d| d >= timing.not_ready_grace);
-            if !input.suspended && (grace_over || has(keys::NOT_READY, keys::NO_EXECUTE)) {
+            let is_evacuating = Evacuation::of(node).is_some();
+            if !input.suspended && (grace_over || is_evacuating || has(keys::NOT_READY, keys::NO_EXECUTE)) {
                 out.push((keys::NOT_READY, keys::NO_EXECUTE));
             }
         }

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trellis_model::evacuation::{Evacuation, is_shutting_down};
 use trellis_model::service::is_headless;
 
 use super::selection;
-use crate::reconcile::builtin::node_of;
+use crate::controllers::pods;
+use crate::reconcile::builtin::{is_dead, node_of};
 use crate::reconcile::{Cache, Item, PodSummary};
 
 pub(super) const IPV4: &str = "IPv4";
@@ -31,7 +33,7 @@ pub(super) fn add(groups: &mut Vec<Group>, address_type: &'static str, ports: Ve
 }
 
 /// The endpoints of a Service with a selector. Pods on a lost node are left out, even with
-/// `publishNotReadyAddresses`.
+/// `publishNotReadyAddresses`. Those that leave a live node are terminating.
 pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
     let Some(spec) = &service.object.spec else {
         return Vec::new();
@@ -41,10 +43,14 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
         let (Some(ip), Some(node)) = (pod.object.ip, node_of(pod)) else {
             continue;
         };
-        if cache.is_node_lost(node) || pod.object.lost {
+        let Some(host) = cache.get::<Node>("", node).filter(|host| !is_dead(&host.object)) else {
+            continue;
+        };
+        let serving = pods::is_reported_ready(&pod.object);
+        if pod.object.lost && !(serving && Evacuation::of(&host.object).is_some()) {
             continue;
         }
-        let (serving, terminating) = (pod.object.ready, pod.deleting());
+        let terminating = pod.deleting() || pod.object.lost || is_shutting_down(&host.object);
         let ready = spec.publish_not_ready_addresses == Some(true) || (serving && !terminating);
         let in_subdomain = pod.object.spec().is_some_and(|s| s.subdomain.as_deref() == Some(service.name()));
         let endpoint = Endpoint {
@@ -56,7 +62,7 @@ pub(super) fn of_service(service: &Item<Service>, cache: &Cache) -> Vec<Group> {
             }),
             hostname: pod.object.hostname.clone().filter(|_| in_subdomain),
             node_name: Some(node.to_owned()),
-            zone: cache.get::<Node>("", node).and_then(|node| zone(node)).map(str::to_owned),
+            zone: zone(host).map(str::to_owned),
             target_ref: Some(ObjectReference {
                 kind: Some("Pod".into()),
                 namespace: Some(pod.namespace().into()),

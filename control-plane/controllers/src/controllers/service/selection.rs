@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use trellis_model::evacuation::Evacuation;
 use trellis_model::service::ServiceType;
 
 use super::backends::zone;
@@ -72,10 +73,11 @@ pub(super) fn watches() -> Vec<Watch> {
     ]
 }
 
-/// Enqueues the Services with endpoints on a node that is lost, has returned or has another zone.
+/// Enqueues the Services with endpoints on a node that is lost, is evacuated, has returned or has another zone.
 pub(super) fn observe_node(change: &Change, cx: &mut Context<'_>) {
-    let zones = [change.before::<Node>(), change.after::<Node>()].map(|node| node.and_then(|node| zone(node)));
-    if change.flips_node_lost() || zones[0] != zones[1] {
+    let versions = [change.before::<Node>(), change.after::<Node>()];
+    let [before, after] = versions.map(|node| node.map(|node| (zone(node), Evacuation::of(&node.object))));
+    if change.flips_node_lost() || before != after {
         let cache = cx.cache;
         cache.pods_on(&change.key.name).flat_map(|pod| services_of(pod, cache)).for_each(|key| cx.enqueue(key));
     }

@@ -1,0 +1,175 @@
+//! Planned shutdowns and failed disks.
+
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use trellis_model::evacuation::Evacuation::{self, DiskFailure, ShutdownPending, ShuttingDown};
+use trellis_model::evacuation::STOPPED_BY_SHUTDOWN;
+
+use super::*;
+use crate::controllers::node::{READY, set_condition, taints};
+
+fn announce(sim: &mut Sim, node: &str, evacuation: Option<Evacuation>) {
+    let (status, reason) = evacuation.map_or(("True", "NodeAgentReady"), |why| ("False", why.reason()));
+    let now = sim.now;
+    sim.update("", node, |node: &mut Node| set_condition(node, READY, status, reason, "", &now));
+    sim.settle();
+}
+
+/// The node's state a second later, in which no agent has started a Pod.
+fn next_state(sim: &mut Sim, node: &str) -> Option<Evacuation> {
+    sim.pass(Duration::from_secs(1));
+    sim.settle();
+    Evacuation::of(&sim.get_node(node))
+}
+
+fn report_stopped(sim: &mut Sim, pod: &Pod) {
+    sim.report(&ObjectKey::of(Resource::Pod, &pod.metadata), "Running", |pod| {
+        let status = pod.status.as_mut().unwrap();
+        status.conditions.iter_mut().flatten().find(|c| c.type_ == "Ready").unwrap().status = "False".into();
+        let container = json!({"name": "c", "state": {"waiting": {"reason": STOPPED_BY_SHUTDOWN}}});
+        status.container_statuses = Some(vec![serde_json::from_value(container).unwrap()]);
+    });
+    sim.settle();
+}
+
+fn expose(sim: &mut Sim) {
+    sim.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "default", "name": "web"},
+        "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}}));
+    sim.run();
+}
+
+/// How many endpoints are ready, and how many are serving.
+fn endpoints(sim: &Sim) -> (usize, usize) {
+    let of_pods = sim.list::<EndpointSlice>().into_iter().flat_map(|s| s.endpoints).filter(|e| e.target_ref.is_some());
+    let all: Vec<_> = of_pods.filter_map(|endpoint| endpoint.conditions).collect();
+    (all.iter().filter(|c| c.ready == Some(true)).count(), all.iter().filter(|c| c.serving == Some(true)).count())
+}
+
+#[test]
+fn the_last_replica_serves_until_its_replacement_is_ready_and_does_not_return() {
+    let mut sim = cluster();
+    sim.set("node-failover-delay", "3600s");
+    run(&mut sim, "Deployment", 1, json!({}));
+    expose(&mut sim);
+    let (node, original) = (first_node(&sim), sim.pods().remove(0));
+    announce(&mut sim, &node, Some(ShutdownPending));
+    sim.restart_leader();
+    assert_eq!((next_state(&mut sim, &node), sim.pods().len(), endpoints(&sim)), (Some(ShutdownPending), 2, (0, 1)));
+    sim.run();
+    assert_eq!((next_state(&mut sim, &node), endpoints(&sim)), (Some(ShuttingDown), (1, 2)));
+    report_stopped(&mut sim, &original);
+    assert_eq!(endpoints(&sim), (1, 1));
+    announce(&mut sim, &node, None);
+    sim.run();
+    assert_eq!(statuses(&sim), ["Running"]);
+    assert_ne!(first_node(&sim), node);
+}
+
+#[test]
+fn a_shutdown_waits_only_for_a_replacement_that_is_needed_and_possible() {
+    let pinned = || pod_spec(json!({"nodeSelector": {"kubernetes.io/hostname": "n1"}}));
+    for (kind, replicas, patch, pods) in [
+        ("Deployment", 3, json!({}), 4),
+        ("Deployment", 1, pinned(), 2),
+        ("Deployment", 1, pod_spec(json!({"nodeName": "n1"})), 1),
+        ("StatefulSet", 1, pinned(), 1),
+        ("DaemonSet", 3, json!({"replicas": null}), 3),
+    ] {
+        let mut sim = cluster();
+        run(&mut sim, kind, replicas, patch);
+        expose(&mut sim);
+        let (before, replicas) = (uids(&sim), replicas as usize);
+        announce(&mut sim, "n1", Some(ShutdownPending));
+        assert!((0..3).any(|_| next_state(&mut sim, "n1") == Some(ShuttingDown)), "{kind}");
+        assert_eq!((sim.pods().len(), endpoints(&sim)), (pods, (replicas - 1, replicas)), "{kind}");
+        // The shutdown is cancelled.
+        announce(&mut sim, "n1", None);
+        sim.run();
+        assert_eq!((uids(&sim), endpoints(&sim)), (before, (replicas, replicas)), "{kind}");
+    }
+}
+
+#[test]
+fn a_cluster_that_shuts_down_entirely_returns_with_its_replicas() {
+    for (seed, nodes) in [(0, &["n0"][..]), (1, &["n0", "n1", "n2"]), (2, &["n2", "n1", "n0"])] {
+        let mut sim = Sim::with_nodes(nodes.len());
+        run(&mut sim, "Deployment", 3, json!({}));
+        nodes.iter().for_each(|node| announce(&mut sim, node, Some(ShutdownPending)));
+        assert!(nodes.iter().all(|node| next_state(&mut sim, node) == Some(ShuttingDown)));
+        sim.chaos(seed, 40, |sim| assert!(sim.pods().len() <= 3 * nodes.len()));
+        nodes.iter().for_each(|node| announce(&mut sim, node, None));
+        sim.converge();
+        assert_eq!(statuses(&sim), ["Running"; 3]);
+    }
+}
+
+#[test]
+fn an_exclusive_pod_is_replaced_when_it_has_stopped() {
+    let with_claim = || pod_spec(json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}));
+    for (patch, mode, while_running) in [
+        (json!({"strategy": {"type": "Recreate"}}), "ReadWriteMany", 1),
+        (with_claim(), "ReadWriteOnce", 1),
+        (with_claim(), "ReadWriteMany", 2),
+    ] {
+        let mut sim = cluster();
+        sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "data"},
+            "spec": {"accessModes": [mode], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/data"}}}));
+        sim.apply(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"namespace": "default", "name": "data"},
+            "spec": {"accessModes": [mode], "storageClassName": "", "resources": {"requests": {"storage": "1Gi"}}}}));
+        sim.run();
+        run(&mut sim, "Deployment", 1, patch);
+        let (node, original) = (first_node(&sim), sim.pods().remove(0));
+        announce(&mut sim, &node, Some(ShutdownPending));
+        wait(&mut sim, 60);
+        assert_eq!(sim.pods().len(), while_running, "{mode}");
+        report_stopped(&mut sim, &original);
+        assert_eq!(sim.pods().len(), 2, "{mode}");
+    }
+}
+
+#[test]
+fn fencing_counts_from_the_stop_of_the_pod() {
+    let mut sim = cluster();
+    run(&mut sim, "StatefulSet", 1, fenced());
+    let (node, original) = (first_node(&sim), sim.pods().remove(0));
+    announce(&mut sim, &node, Some(ShutdownPending));
+    wait(&mut sim, 20);
+    assert_eq!(statuses(&sim), ["Running"]);
+    report_stopped(&mut sim, &original);
+    for (seconds, has_moved) in [(17, false), (2, true)] {
+        sim.pass(Duration::from_secs(seconds));
+        sim.settle();
+        assert_eq!(first_node(&sim) != node, has_moved);
+    }
+}
+
+#[test]
+fn reboots_are_not_flapping() {
+    let mut sim = cluster();
+    for _ in 0..3 {
+        announce(&mut sim, "n1", Some(ShutdownPending));
+        kill(&mut sim, "n1");
+        revive(&mut sim, "n1");
+        announce(&mut sim, "n1", None);
+        assert!(!taints::is_flapping(&sim.get_node("n1")));
+    }
+}
+
+#[test]
+fn deployments_leave_a_failed_disk() {
+    for (strategy, at_once) in [("RollingUpdate", (1, 2)), ("Recreate", (1, 1))] {
+        let mut sim = cluster();
+        run(&mut sim, "Deployment", 1, json!({"strategy": {"type": strategy}}));
+        expose(&mut sim);
+        let node = first_node(&sim);
+        announce(&mut sim, &node, Some(DiskFailure));
+        sim.run();
+        assert_eq!(endpoints(&sim), at_once, "{strategy}");
+        wait(&mut sim, 41);
+        let ready: Vec<_> = sim.pods().into_iter().filter(pods::ready).filter_map(|pod| pod.spec?.node_name).collect();
+        assert!(ready.len() == 1 && ready[0] != node, "{strategy}: {ready:?}");
+        announce(&mut sim, &node, None);
+        sim.run();
+        assert_eq!(statuses(&sim), ["Running"], "{strategy}");
+    }
+}
