@@ -9,6 +9,7 @@ use trellis_gossip::Liveness;
 use trellis_model::virtual_ip::API_SERVICE;
 
 use super::election::Priority;
+use super::handover::{self, Handover};
 use crate::engine::{Host, Inputs};
 use crate::kernel::rtnl::Mac;
 use crate::services::{EndpointRecord, ServiceRecord};
@@ -41,6 +42,7 @@ pub(crate) struct Planner {
     pub(crate) dirty: bool,
     has_rules: bool,
     subnets: Vec<(Ipv4Network, Interface)>,
+    handover: Handover,
     output: watch::Sender<Candidacies>,
 }
 
@@ -80,9 +82,25 @@ impl Planner {
             };
             all.0.insert(address, candidacy);
         }
+        self.sync_handover(inputs, &all);
         if *self.output.borrow() != all {
             self.output.send_replace(all);
         }
+    }
+
+    fn sync_handover(&mut self, inputs: &Inputs<'_>, all: &Candidacies) {
+        let is_leaving = inputs.cluster.nodes.get(&inputs.config.node_name).is_some_and(|node| node.shutting_down);
+        let mut rules = Vec::new();
+        if !all.0.is_empty() {
+            let leaving = inputs.cluster.nodes.values().filter(|node| node.shutting_down);
+            let mut peers: Vec<Ipv4Addr> = leaving.filter_map(|node| node.address).collect();
+            // Only other nodes that are on-link.
+            peers.retain(|peer| self.interface_for(*peer).is_some());
+            for (address, _) in all.0.iter().filter(|(_, candidacy)| candidacy.interface.is_some()) {
+                rules.extend(handover::rule(*address, &peers, is_leaving));
+            }
+        }
+        self.handover.sync(rules);
     }
 
     fn interface_for(&self, address: Ipv4Addr) -> Option<Interface> {
@@ -111,6 +129,8 @@ fn priority(inputs: &Inputs<'_>, key: &str, service: &ServiceRecord) -> Priority
         Priority::CutOff
     } else if !(inputs.api_is_fresh && inputs.synced) {
         Priority::Disconnected
+    } else if node.shutting_down {
+        Priority::ShuttingDown
     } else if node.cordoned || (service.external_local && !has_ready_local) {
         Priority::Draining
     } else if is_api && !has_local {

@@ -38,6 +38,8 @@ pub(super) enum Priority {
     CutOff = 40,
     /// It cannot reach the control plane, so its endpoints may be outdated.
     Disconnected = 80,
+    /// Its machine is shutting down.
+    ShuttingDown = 100,
     /// It is cordoned, or the local endpoints that it needs are terminating.
     Draining = 120,
     /// For the API address: it has no live member itself.
@@ -47,7 +49,8 @@ pub(super) enum Priority {
 
 impl Priority {
     pub(super) fn from_wire(number: u8) -> Self {
-        let descending = [Self::Ready, Self::Forwarding, Self::Draining, Self::Disconnected, Self::CutOff];
+        let descending =
+            [Self::Ready, Self::Forwarding, Self::Draining, Self::ShuttingDown, Self::Disconnected, Self::CutOff];
         descending.into_iter().find(|known| *known as u8 <= number).unwrap_or(Self::Ineligible)
     }
 
@@ -56,6 +59,8 @@ impl Priority {
         match self {
             Self::CutOff => 20,
             Self::Disconnected => 60,
+            // The successor must be ready to pass the open connections back.
+            Self::ShuttingDown => 8,
             _ => 0,
         }
     }

@@ -9,10 +9,12 @@
 mod candidacy;
 mod election;
 mod frame;
+mod handover;
 mod report;
 mod speaker;
 
 pub use candidacy::Candidacies;
 pub(crate) use candidacy::Planner;
+pub(crate) use handover::open_table;
 pub use report::Reporter;
 pub use speaker::Speaker;
