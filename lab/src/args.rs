@@ -21,8 +21,8 @@ pub struct Args {
     /// Name of the lab [default: "lab"; for `up -f`, the `name` in the file]
     #[arg(long, short = 'n', global = true, env = "TRELLIS_LAB")]
     pub name: Option<String>,
-    /// Act on the Vagrant VMs (up, down, stop, list, snapshot, status, kill, start, pause, resume, wipe, partition,
-    /// loss, delay, heal, exec, daemon, demo, dashboard, chaos)
+    /// Act on the Vagrant VMs (up, down, stop, list, snapshot, status, kill, shutdown, start, pause, resume, wipe,
+    /// partition, loss, delay, heal, exec, daemon, demo, dashboard, chaos)
     #[arg(long, global = true)]
     pub vagrant: bool,
     /// Directory that contains the Vagrantfile [default: $VAGRANT_CWD, or the current one]
@@ -213,7 +213,7 @@ pub enum Command {
         /// manifest-check, pod-creates, unary-writes, api-writes, pod-start,
         /// pod-start-beside-podman, job-beside-podman, pod-network, vxlan-throughput, service-throughput, dns,
         /// service-scale, flow-recording, volume-move, backup, image-pull, snapshot, leader-failover, node-failover,
-        /// image-failover, virtual-ip-failover
+        /// client-failover, image-failover, virtual-ip-failover
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
         /// Leave out the groups whose name contains this (repeatable)
@@ -231,7 +231,7 @@ pub enum Command {
         /// File for the results in JSON
         #[arg(long, default_value = "target/bench/latest.json")]
         output: PathBuf,
-        /// Number of runs of each failover benchmark; image-failover has at most 10
+        /// Number of runs of each failover benchmark; client-failover and image-failover have at most 10
         #[arg(long, default_value_t = 20)]
         failovers: usize,
         /// Size of the volume in the backup benchmark, in MiB (1 to 102400)

@@ -6,7 +6,7 @@ const GLOBAL: &str = "--name --vagrant --vagrant-dir";
 
 /// Those that do not work on VMs refuse `--vagrant` themselves.
 const CHANGE_OR_ENTER_A_LAB: &str = "up, down, stop, add, remove, snapshot save, snapshot restore, snapshot delete, expose,
-    registry, dashboard, kill, start, pause, resume, wipe, partition, loss, delay, heal, exec, outside, shell, logs, demo,
+    registry, dashboard, kill, shutdown, start, pause, resume, wipe, partition, loss, delay, heal, exec, outside, shell, logs, demo,
     daemon, bench, bench-scale, chaos kill-nodes, chaos run, chaos explore, chaos replay, chaos shrink";
 const SHOW_LABS: &str = "status, list, snapshot list";
 const NEEDS_VAGRANT: &str = "it applies only to VMs; add --vagrant";
@@ -34,7 +34,7 @@ pub const RULES: &[Rule] = &[
     .when("--vagrant"),
     Rule::warn("up", "--egress --no-disks", "VMs always have outbound access and disks of their own").when("--vagrant"),
     Rule::warn("up", "--if-missing", "existing VMs are always reused").when("--vagrant"),
-    Rule::warn("stop", "--grace-period", "VMs always give Pods up to 60 seconds").when("--vagrant"),
+    Rule::warn("stop, shutdown", "--grace-period", "VMs always give Pods up to 60 seconds").when("--vagrant"),
     Rule::warn("expose", "--namespace", "the published Services of all namespaces are listed").unless("service"),
     Rule::warn("chaos run, chaos explore, chaos replay, chaos shrink", "--name", "--fresh creates labs of its own")
         .when("--fresh"),

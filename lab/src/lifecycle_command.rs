@@ -1,4 +1,4 @@
-//! The command line of `stop`, `start --all`, `list`, `add`, `remove` and `snapshot`.
+//! The command line of `shutdown`, `stop`, `start --all`, `list`, `add`, `remove` and `snapshot`.
 
 use std::{io::Write, time::Duration};
 
@@ -19,6 +19,16 @@ use crate::commands::{open, own_exe};
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Shut nodes down cleanly: their Pods leave their Services, are replaced, and stop
+    #[command(after_help = "Example:\n  trellis-lab shutdown n4 && trellis-lab start n4")]
+    Shutdown {
+        /// Separated by spaces or commas
+        #[arg(value_name = "NODE", value_delimiter = ',', required = true)]
+        nodes: Vec<String>,
+        /// The longest grace period that a Pod gets, in seconds; in VMs it is always 60
+        #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(..=3600))]
+        grace_period: u64,
+    },
     /// Shut all nodes down and keep their data; `start --all` starts them again
     #[command(after_help = "Example:\n  trellis-lab stop && trellis-lab start --all")]
     Stop {
@@ -142,6 +152,7 @@ impl Command {
     /// The commands that every backend has.
     pub fn run_on(&self, lab: &dyn Lifecycle) -> Result<()> {
         match self {
+            Self::Shutdown { nodes, grace_period } => lab.shut_down_all(nodes, Duration::from_secs(*grace_period)),
             Self::Stop { grace_period } => stop(lab, Duration::from_secs(*grace_period)),
             Self::List(output) => print_labs(&[list::summarize(lab)?], output),
             Self::Snapshot(command) => command.run(lab),

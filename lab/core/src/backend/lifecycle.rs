@@ -61,7 +61,7 @@ impl Namespaces {
     }
 
     /// Does what systemd does for Pods when a machine shuts down.
-    fn end_pods(&self, node: &str, grace: Duration) -> Result<()> {
+    pub(super) fn end_pods(&self, node: &str, grace: Duration) -> Result<()> {
         if !self.daemons(node)?.iter().any(|daemon| daemon.name == "node-agent") {
             return Ok(());
         }

@@ -27,7 +27,7 @@ pub use vagrant::Vagrant;
 
 use crate::{
     Result,
-    cluster::contexts,
+    cluster::{contexts, up::in_parallel},
     http::Response,
     node::control::{DaemonSpec, DaemonState},
     topology::Topology,
@@ -85,6 +85,14 @@ pub trait Backend: Send + Sync {
 
     /// Power cut: no packet and no process of it after this. A no-op when it is off.
     fn kill(&self, node: &str) -> Result<()>;
+
+    /// A clean shutdown, in which a Pod gets up to `grace` to stop. Returns when the node is off.
+    fn shut_down(&self, node: &str, grace: Duration) -> Result<()>;
+
+    /// Shuts the nodes down at the same time.
+    fn shut_down_all(&self, nodes: &[String], grace: Duration) -> Result<()> {
+        in_parallel(&self.topology().select(nodes)?, |node| self.shut_down(&node.name, grace))
+    }
 
     /// It stands still until [`Backend::resume`].
     fn pause(&self, node: &str) -> Result<()>;

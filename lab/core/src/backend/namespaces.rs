@@ -331,6 +331,22 @@ impl Backend for Namespaces {
         disk::mount(&self.layout.node(node))
     }
 
+    fn shut_down(&self, node: &str, grace: Duration) -> Result<()> {
+        match self.power(node)? {
+            Power::Off => return Ok(()),
+            Power::Paused => self.resume(node)?,
+            Power::On => {}
+        }
+        // The order of the systemd units. As there, a step that fails does not keep the machine on.
+        let steps = [
+            self.end_pods(node, grace),
+            self.stop_daemon(node, "control-plane"),
+            self.stop_daemon(node, "netd"),
+            self.power_off(node),
+        ];
+        steps.into_iter().collect()
+    }
+
     fn kill_all(&self, nodes: &[String]) -> Result<()> {
         let nodes = self.topology.select(nodes)?;
         self.freeze_together(&nodes)?;

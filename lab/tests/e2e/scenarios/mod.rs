@@ -28,6 +28,7 @@ mod devices;
 mod disruption;
 mod dns;
 mod ecosystem;
+mod evacuation;
 mod faults;
 mod flows;
 mod gateway;
@@ -70,6 +71,7 @@ mod services;
 mod shared_images;
 mod sites;
 mod slice;
+mod spare_images;
 mod storage;
 mod streams;
 mod terminal;
@@ -112,6 +114,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (devices::SCENARIOS, devices::LONG),
     (shared_images::SCENARIOS, &[]),
     (image_peers::SCENARIOS, &[]),
+    (&[], spare_images::LONG),
     (flows::SCENARIOS, flows::LONG),
     (host_ports::SCENARIOS, host_ports::LONG),
     (hosts::SCENARIOS, &[]),
@@ -126,6 +129,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (overload::SCENARIOS, &[]),
     (&[], rotation::LONG),
     (&[], virtual_ips::LONG),
+    (evacuation::SCENARIOS, evacuation::LONG),
     (&[], cni::LONG),
     (&[], coredns::LONG),
     (&[], gateway::LONG),
@@ -244,6 +248,7 @@ const GENERAL: &[Scenario] = &[
     Scenario { name: "the_leaders_death_stops_writes_for_moments_only", body: faults::leader_dies },
     Scenario { name: "a_partitioned_node_is_replaced_and_returns_without_doubles", body: faults::partitioned },
     Scenario { name: "a_paused_node_keeps_its_pods_and_their_data", body: node_loss::pause_keeps_pods },
+    Scenario { name: "a_waiting_connection_to_a_lost_pod_ends", body: node_loss::connections_end },
     Scenario { name: "a_fenced_pod_stops_before_it_is_replaced", body: node_loss::fence_after },
     Scenario { name: "cluster_settings_are_validated_and_applied", body: node_loss::settings },
     Scenario { name: "prometheus_scrapes_every_daemon_and_sees_a_lost_quorum", body: monitoring::scraped },

@@ -74,7 +74,7 @@ fn holder(lab: &Cluster, service: &str) -> String {
 
 /// Waits until so many nodes hold the only address, according to their own logs.
 #[track_caller]
-fn wait_holders(lab: &Cluster, count: usize) -> Vec<String> {
+pub(super) fn wait_holders(lab: &Cluster, count: usize) -> Vec<String> {
     let holds = |node: &String| {
         let log = fs::read_to_string(lab.lab.log(node, "netd")).unwrap();
         log.rfind("holding a virtual IP") > log.rfind("released a virtual IP")

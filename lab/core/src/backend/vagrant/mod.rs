@@ -332,6 +332,15 @@ impl Backend for Vagrant {
         if self.power(node)? == Power::Off { Ok(()) } else { self.act(node, Act::Cut).map(drop) }
     }
 
+    fn shut_down(&self, node: &str, _: Duration) -> Result<()> {
+        match self.power(node)? {
+            Power::Off => return Ok(()),
+            Power::Paused => self.resume(node)?,
+            Power::On => {}
+        }
+        self.vagrant(&["halt", node]).map(drop)
+    }
+
     fn kill_all(&self, nodes: &[String]) -> Result<()> {
         let nodes = self.topology.select(nodes)?;
         if nodes.len() > 1 {
