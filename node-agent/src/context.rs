@@ -124,4 +124,16 @@ impl trellis_image_sharing::Agent for Context {
     fn image_arrived(&self) {
         self.imported.notify_one();
     }
+
+    fn images_in_use(&self) -> std::collections::BTreeSet<String> {
+        crate::image::gc::in_use(&self.images, &self.data_dir)
+    }
+
+    fn eviction_threshold(&self, disk: trellis_image::gc::Disk) -> trellis_image_sharing::Reserve {
+        use crate::pod::eviction::Signal;
+        trellis_image_sharing::Reserve {
+            bytes: self.pressure.threshold(Signal::DiskBytes, disk.capacity_bytes),
+            files: self.pressure.threshold(Signal::DiskInodes, disk.capacity_files),
+        }
+    }
 }

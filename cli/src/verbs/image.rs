@@ -353,6 +353,7 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
         let mut missing = None;
         let mut found = false;
         let mut removed = std::collections::BTreeSet::new();
+        let full_name = trellis_model::images::full_name(image);
         for node in nodes {
             let request = RemoveImageRequest { node: node.clone(), image: image.clone() };
             let reply = conn
@@ -364,7 +365,10 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
             match reply {
                 Ok(r) => {
                     found = true;
-                    removed.extend(r.get_ref().image.as_ref().map(|i| i.id.clone()));
+                    if let Some(gone) = &r.get_ref().image {
+                        let name = gone.names.contains(&full_name).then_some(full_name.as_str());
+                        removed.insert((gone.id.clone(), name));
+                    }
                     let names = r.into_inner().image.map(|i| i.names.join(", ")).filter(|names| !names.is_empty());
                     output::print(&format!("{} removed from node {node}\n", names.unwrap_or_else(|| image.clone())))?;
                 }
@@ -376,8 +380,8 @@ async fn remove(session: &Session, images: &[String], nodes: &[String], anywhere
                 }
             }
         }
-        for id in removed.iter().filter(|_| anywhere) {
-            catalog::withdraw(session, id).await?;
+        for (id, name) in removed.iter().filter(|_| anywhere) {
+            catalog::withdraw(session, id, *name).await?;
         }
         if let Some(e) = missing.filter(|_| !found) {
             failures.add(&e.into());

@@ -13,21 +13,22 @@ mod copy;
 mod imports;
 mod peer;
 mod plan;
+mod race;
 mod serve;
 mod sync;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use tokio::sync::Notify;
 use trellis_image::ImageStore;
 use trellis_proto::client::Connection;
 use trellis_proto::tls::Credentials;
 
-pub use copy::{Copied, CopyError, Need};
+pub use copy::{Copied, CopyError, Delivery, Location};
 pub use peer::Pace;
-pub use plan::{Users, namespace_grant};
+pub use plan::{Reserve, Users, namespace_grant};
+pub use race::Winner;
 pub use serve::Service;
 pub use sync::{Agent, run};
 
@@ -40,8 +41,7 @@ pub struct Sharing {
     node: String,
     imports: imports::Imports,
     changed: Notify,
-    /// Copies that a Pod is waiting for.
-    urgent: Arc<AtomicUsize>,
+    traffic: Arc<peer::Traffic>,
 }
 
 impl Sharing {
@@ -54,8 +54,8 @@ impl Sharing {
         node: &str,
     ) -> Arc<Self> {
         let imports = imports::Imports::open(directory);
-        let (changed, urgent) = Default::default();
-        Arc::new(Self { store, conn, credentials, node: node.to_owned(), imports, changed, urgent })
+        let (changed, traffic) = Default::default();
+        Arc::new(Self { store, conn, credentials, node: node.to_owned(), imports, changed, traffic })
     }
 
     /// Reports the node's images soon, because they may have changed.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -26,9 +26,9 @@ const STATUS_DETAILS: &str = "grpc-status-details-bin";
 /// How fast a copy must and may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// A Pod waits, and the registry may be faster than a slow peer.
+    /// A Pod waits, and the next peer may be faster than a slow one.
     Fast,
-    /// A Pod waits, and there is no other source.
+    /// A Pod waits, and no peer is fast.
     Slow,
     /// One layer at a time, at a limited rate.
     Background,
@@ -48,6 +48,14 @@ impl Pace {
     }
 }
 
+/// What all copies to this node share. One may be waiting for a layer that another is receiving.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    /// Copies that a Pod is waiting for. While there are any, no rate is limited.
+    pub urgent: AtomicUsize,
+    pub received_bytes: AtomicU64,
+}
+
 type Client = NodeImagesClient<MapResponse<Channel, fn(http::Response<Body>) -> http::Response<Body>>>;
 
 /// A connection for one image.
@@ -56,8 +64,7 @@ pub(crate) struct Peer {
     client: Client,
     claim: ImageClaim,
     pace: Pace,
-    /// While it is not zero, a Pod may be waiting for the same layer, so the rate is not limited.
-    urgent: Arc<AtomicUsize>,
+    traffic: Arc<Traffic>,
     was_slow: Arc<AtomicBool>,
 }
 
@@ -67,13 +74,13 @@ impl Peer {
         credentials: &Arc<Credentials>,
         claim: &ImageClaim,
         pace: Pace,
-        urgent: &Arc<AtomicUsize>,
+        traffic: &Arc<Traffic>,
     ) -> io::Result<Self> {
         let tls = ClientTls::new(credentials, &agent_server_name(&peer.node)).map_err(io::Error::other)?;
         let channel = bulk_channel(&format!("https://{}", peer.address), &tls).map_err(refused)?;
         let channel = MapResponse::new(channel, without_details as fn(_) -> _);
         let client = NodeImagesClient::new(channel);
-        Ok(Self { client, claim: claim.clone(), pace, urgent: Arc::clone(urgent), was_slow: Arc::default() })
+        Ok(Self { client, claim: claim.clone(), pace, traffic: Arc::clone(traffic), was_slow: Arc::default() })
     }
 
     /// Whether a call failed because it was below the pace's minimum.
@@ -128,7 +135,8 @@ impl Download {
         } else if data.is_empty() {
             return Err(io::Error::other("the node sent an empty chunk"));
         }
-        if self.peer.pace == Pace::Background && self.peer.urgent.load(Ordering::Relaxed) == 0 {
+        self.peer.traffic.received_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        if self.peer.pace == Pace::Background && self.peer.traffic.urgent.load(Ordering::Relaxed) == 0 {
             tokio::time::sleep(Duration::from_secs_f64(data.len() as f64 / BACKGROUND_BYTES_PER_SECOND)).await;
         }
         Ok(Some((data, self)))

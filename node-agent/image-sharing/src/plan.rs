@@ -12,6 +12,11 @@ use trellis_proto::api::SharedImage;
 
 const MAX_NAMES_PER_IMAGE: usize = 16;
 const MIN_FREE_INODES_PERCENT: u64 = 15;
+/// Of the disk, above the eviction threshold: a copy must leave the first, and spare copies go below the second.
+const COPY_MARGIN_PERCENT: u64 = 5;
+const KEEP_MARGIN_PERCENT: u64 = 3;
+/// How long a spare copy outlasts its assignment, which lapses for a moment when Pods are recreated.
+const SPARE_GRACE: Duration = Duration::from_secs(10);
 
 /// For the full name of each image that the node's Pods use, their Namespaces.
 pub type Users = BTreeMap<String, BTreeSet<String>>;
@@ -62,11 +67,45 @@ pub(crate) fn inventory(mut images: Vec<Summary>, needed: &BTreeMap<String, Stri
     images.into_iter().map(entry).collect()
 }
 
-/// Whether the disk stays below the level that garbage collection aims for. A copy then never causes a collection.
-pub(crate) fn has_room(disk: Disk, limits: &Limits, bytes: u64) -> bool {
-    let after = Disk { available_bytes: disk.available_bytes.saturating_sub(bytes), ..disk };
-    let has_inodes = disk.available_files >= disk.capacity_files / 100 * MIN_FREE_INODES_PERCENT;
-    has_inodes && after.used_percent() < limits.low_percent
+/// What is to stay available on a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reserve {
+    /// Space.
+    pub bytes: u64,
+    /// Inodes.
+    pub files: u64,
+}
+
+impl Reserve {
+    /// No disk has this much.
+    pub(crate) const EVERYTHING: Self = Self { bytes: u64::MAX, files: u64::MAX };
+
+    /// For a copy in the background, which then causes neither a garbage collection nor an eviction.
+    pub(crate) fn for_copying(disk: Disk, eviction: Self, limits: &Limits) -> Self {
+        let Self { bytes, files } = eviction.plus_percent(disk, COPY_MARGIN_PERCENT);
+        let free_percent = u64::from(100_u8.saturating_sub(limits.low_percent));
+        Self {
+            bytes: bytes.max(disk.capacity_bytes / 100 * free_percent),
+            files: files.max(disk.capacity_files / 100 * MIN_FREE_INODES_PERCENT),
+        }
+    }
+
+    /// For keeping spare copies while other data fills the disk.
+    pub(crate) fn for_keeping(disk: Disk, eviction: Self) -> Self {
+        eviction.plus_percent(disk, KEEP_MARGIN_PERCENT)
+    }
+
+    fn plus_percent(self, disk: Disk, percent: u64) -> Self {
+        Self {
+            bytes: self.bytes.saturating_add(disk.capacity_bytes / 100 * percent),
+            files: self.files.saturating_add(disk.capacity_files / 100 * percent),
+        }
+    }
+
+    pub(crate) fn leaves_room(self, disk: Disk, bytes: u64) -> bool {
+        let has_inodes = disk.capacity_files == 0 || disk.available_files >= self.files;
+        has_inodes && disk.available_bytes.saturating_sub(bytes) > self.bytes
+    }
 }
 
 /// Names that are not tried for a time, which doubles with each strike.
@@ -93,6 +132,13 @@ impl Backoff {
         self.delays.insert(name.to_owned(), (now + delay, delay));
     }
 
+    /// Ends the delays. The next strike still doubles them.
+    pub fn end_all(&mut self, now: Instant) {
+        for (end, _) in self.delays.values_mut() {
+            *end = now.min(*end);
+        }
+    }
+
     pub fn waiting(&self, now: Instant) -> BTreeSet<String> {
         self.delays.iter().filter(|(_, (end, _))| now < *end).map(|(name, _)| name.clone()).collect()
     }
@@ -102,16 +148,33 @@ impl Backoff {
     }
 }
 
-/// Notices that a spare copy was removed, so that it is not fetched again at once.
+/// Notices that a spare copy was removed, so that it is not fetched again at once, and that one is no longer needed.
 #[derive(Debug)]
 pub(crate) struct Spares {
     kept: BTreeSet<String>,
     pub declined: Backoff,
+    /// By ID.
+    unassigned_since: BTreeMap<String, Instant>,
 }
 
 impl Spares {
     pub fn new() -> Self {
-        Self { kept: BTreeSet::new(), declined: Backoff::for_lack_of_room() }
+        Self { kept: BTreeSet::new(), declined: Backoff::for_lack_of_room(), unassigned_since: BTreeMap::new() }
+    }
+
+    /// Those of the IDs that have been unassigned for long enough. If one stays, its time begins again.
+    pub fn expired(&mut self, unassigned: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
+        let before = std::mem::take(&mut self.unassigned_since);
+        let mut expired = BTreeSet::new();
+        for id in unassigned {
+            let since = before.get(&id).copied().unwrap_or(now);
+            if now < since + SPARE_GRACE {
+                self.unassigned_since.insert(id, since);
+            } else {
+                expired.insert(id);
+            }
+        }
+        expired
     }
 
     pub fn observe(&mut self, assigned: &BTreeSet<String>, is_present: impl Fn(&str) -> bool, now: Instant) {
@@ -152,6 +215,9 @@ mod tests {
     #[test]
     fn a_copy_must_leave_the_disk_below_the_low_threshold() {
         let disk = Disk { capacity_bytes: 1000, available_bytes: 300, capacity_files: 1000, available_files: 500 };
+        let has_room = |disk, limits: &Limits, bytes| {
+            Reserve::for_copying(disk, Reserve::default(), limits).leaves_room(disk, bytes)
+        };
         assert!(has_room(disk, &Limits::default(), 99));
         assert!(!has_room(disk, &Limits::default(), 100));
         assert!(!has_room(Disk { available_files: 100, ..disk }, &Limits::default(), 0));
@@ -172,5 +238,26 @@ mod tests {
             assert_eq!(spares.declined.next_end(now - Duration::from_secs(1)), Some(now));
             assert!(spares.declined.waiting(now).is_empty());
         }
+    }
+
+    #[test]
+    fn spare_copies_keep_their_distance_from_a_raised_eviction_threshold() {
+        let disk = Disk { capacity_bytes: 1000, available_bytes: 900, capacity_files: 100, available_files: 90 };
+        let eviction = Reserve { bytes: 400, files: 30 };
+        assert_eq!(Reserve::for_copying(disk, eviction, &Limits::default()), Reserve { bytes: 450, files: 35 });
+        assert_eq!(Reserve::for_keeping(disk, eviction), Reserve { bytes: 430, files: 33 });
+    }
+
+    #[test]
+    fn a_spare_copy_expires_unless_it_is_assigned_again() {
+        let (mut spares, start) = (Spares::new(), Instant::now());
+        let mut expired = |unassigned: &[&str], seconds| {
+            let unassigned = unassigned.iter().map(ToString::to_string).collect();
+            Vec::from_iter(spares.expired(unassigned, start + Duration::from_secs(seconds)))
+        };
+        assert!(expired(&["a", "b"], 0).is_empty());
+        assert!(expired(&["a"], 9).is_empty());
+        assert_eq!(expired(&["a", "b"], 10), ["a"]);
+        assert_eq!(expired(&["b"], 20), ["b"]);
     }
 }

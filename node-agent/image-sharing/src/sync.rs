@@ -1,5 +1,5 @@
 //! The background loop: offers the Pods' images to the catalog, lists the node's images in its Node, and copies missed
-//! imports and spare copies, one at a time.
+//! imports and spare copies, one at a time. It removes the spare copies that are no longer needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
-use trellis_image::gc::Limits;
+use trellis_image::ImageError;
+use trellis_image::gc::{Disk, Limits};
 use trellis_model::images::{self, DECLINED_IMAGES, MAX_PER_NODE, SPARE_IMAGES};
 use trellis_proto::api::image_catalog_client::ImageCatalogClient;
 use trellis_proto::api::{SharedImage, SyncImagesReply, SyncImagesRequest};
@@ -19,13 +20,16 @@ use trellis_proto::patience::stretched;
 use trellis_volume::api::watch::{Item, follow};
 use trellis_volume::api::{self, ApiError};
 
-use crate::plan::{self, Backoff, Spares, Users};
+use crate::copy::DiskGuard;
+use crate::plan::{self, Backoff, Reserve, Spares, Users};
 use crate::{CopyError, Pace, Sharing};
 
 /// A change of the Node or of the store also starts a round.
 const PERIOD: Duration = Duration::from_secs(60);
 /// The least time between rounds, and the first after a failure.
 const PAUSE: Duration = Duration::from_millis(250);
+/// How often a node with spare copies looks at its disk, and on average asks the catalog about one of them.
+const SPARE_PERIOD: Duration = Duration::from_secs(5);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the loop needs of the node agent.
@@ -34,6 +38,10 @@ pub trait Agent: Send + Sync {
     fn users(&self) -> Users;
     /// Pods that wait for an image should try again.
     fn image_arrived(&self);
+    /// The IDs of the images that its Pods name or run. Blocking.
+    fn images_in_use(&self) -> BTreeSet<String>;
+    /// With less than this available, the node is under disk pressure.
+    fn eviction_threshold(&self, disk: Disk) -> Reserve;
 }
 
 impl Sharing {
@@ -66,30 +74,27 @@ impl Sharing {
         Ok(reply)
     }
 
-    /// `room` is `None` under disk pressure.
-    async fn copy_in_background(
-        &self,
-        name: &str,
-        is_import: bool,
-        room: Option<Limits>,
-    ) -> Result<Outcome, CopyError> {
+    async fn copy_in_background(&self, name: &str, is_import: bool, reserve: Reserve) -> Result<Outcome, CopyError> {
+        // Only another import takes the name of one that an administrator has put on this node.
+        if !is_import && self.store.summary(name).is_some_and(|own| own.imported) {
+            return Ok(Outcome::UpToDate);
+        }
         let location = self.locate(name, &[]).await?;
         if !is_import && !self.lacks(&location.image) {
             return Ok(Outcome::UpToDate);
         }
-        let disk = self.store.disk()?;
-        let has_room = room.is_some_and(|limits| plan::has_room(disk, &limits, location.image.size_bytes));
-        if !has_room && self.store.summary(&location.image.id).is_none() {
-            return Ok(Outcome::NoRoom);
+        let delivery = self.fetch(&location, Pace::Background, Some(&DiskGuard::new(&self.store, reserve))).await?;
+        let copied = self.keep(delivery).await?;
+        if copied.peer.is_some() {
+            self.store.set_spare_only(&copied.image.id, true).await?;
         }
-        self.fetch(location, Pace::Background).await.map(|_| Outcome::Copied)
+        Ok(Outcome::Copied)
     }
 }
 
 enum Outcome {
     Copied,
     UpToDate,
-    NoRoom,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -145,11 +150,11 @@ pub async fn run(sharing: Arc<Sharing>, agent: Arc<dyn Agent>, limits: Limits) {
                 retry
             }
         };
-        driver.start_copy();
+        driver.maintain().await;
         let due = Instant::now() + wait;
         tokio::time::sleep(PAUSE).await;
         while !driver.wait_for_change(due).await {
-            driver.start_copy();
+            driver.maintain().await;
         }
     }
 }
@@ -171,10 +176,16 @@ impl Driver {
         }
         self.follow_node();
         let (assigned, now) = (self.assigned(), Instant::now());
-        let id_of = |name: &String| Some((name.clone(), sharing.store.summary(name)?.id));
-        sharing.store.set_spares(assigned.iter().filter_map(id_of).map(|(_, id)| id).collect());
+        let id_of = |name: &String| Some((name.clone(), sharing.id_of(name)?));
+        sharing.store.set_spares(self.assigned_ids());
         self.spares.observe(&assigned, |name| sharing.store.summary(name).is_some(), now);
-        self.checked.retain(|name, at| assigned.contains(name) && now < *at + PERIOD);
+        // Release 0.5.0 did not mark its spare copies.
+        let used: BTreeSet<String> = users.keys().filter_map(|name| sharing.id_of(name)).collect();
+        for id in self.assigned_ids().difference(&used) {
+            if let Err(error) = sharing.store.set_spare_only(id, true).await {
+                tracing::warn!(id, %error, "cannot mark an image as a spare copy");
+            }
+        }
 
         let Some(mut node) = self.node.clone() else { return Ok(()) };
         let key = api::key("Node", "", &sharing.node);
@@ -230,22 +241,67 @@ impl Driver {
         self.node.as_ref().map(|node| images::listed(node, SPARE_IMAGES)).unwrap_or_default()
     }
 
-    fn start_copy(&mut self) {
+    fn assigned_ids(&self) -> BTreeSet<String> {
+        self.assigned().iter().filter_map(|name| self.sharing.id_of(name)).collect()
+    }
+
+    async fn maintain(&mut self) {
+        let disk = match self.sharing.store.disk() {
+            Ok(disk) => disk,
+            Err(error) => return tracing::warn!(%error, "cannot measure the disk for spare copies"),
+        };
+        let eviction = self.agent.eviction_threshold(disk);
+        let has_room = Reserve::for_keeping(disk, eviction).leaves_room(disk, 0);
+        if let Err(error) = self.remove_spares(has_room).await {
+            tracing::warn!(%error, "cannot remove spare copies");
+        }
+        self.start_copy(Reserve::for_copying(disk, eviction, &self.limits));
+    }
+
+    /// Removes the spare copies that are no longer assigned, or all if there is no room for them.
+    async fn remove_spares(&mut self, has_room: bool) -> Result<(), ImageError> {
+        // Until the Node arrives, the assignments are unknown.
+        if self.node.is_none() && has_room {
+            return Ok(());
+        }
+        let (store, agent, now) = (self.sharing.store.clone(), Arc::clone(&self.agent), Instant::now());
+        let mut unwanted = store.spare_only();
+        if has_room {
+            unwanted = self.spares.expired(&unwanted - &self.assigned_ids(), now);
+        }
+        if unwanted.is_empty() {
+            return Ok(());
+        }
+        let remove = move || store.remove(&Vec::from_iter(&unwanted - &agent.images_in_use()), now);
+        let removed = tokio::task::spawn_blocking(remove).await.unwrap_or(Ok(Vec::new()))?;
+        if !removed.is_empty() {
+            tracing::info!(images = ?removed, disk_is_full = !has_room, "removed spare copies");
+            if has_room {
+                self.spares.declined.end_all(now);
+            }
+            self.sharing.images_changed();
+        }
+        Ok(())
+    }
+
+    fn start_copy(&mut self, reserve: Reserve) {
         if self.job.is_some() || !self.is_sharing {
             return;
         }
-        let now = Instant::now();
+        let (assigned, now) = (self.assigned(), Instant::now());
+        let period = (SPARE_PERIOD * assigned.len() as u32).min(PERIOD);
+        self.checked.retain(|name, at| assigned.contains(name) && now < *at + period);
         let (failed, declined) = (self.failures.waiting(now), self.spares.declined.waiting(now));
         let imports = self.sharing.imports.missed().into_iter().map(|name| (name, true));
-        let spares = self.assigned().into_iter().map(|name| (name, false));
+        let spares = assigned.into_iter().map(|name| (name, false));
         let is_due = |(name, _): &(String, bool)| !failed.contains(name) && !declined.contains(name);
         let mut wanted = imports.chain(spares.filter(|(name, _)| !self.checked.contains_key(name)));
         let Some((name, is_import)) = wanted.find(is_due) else { return };
         let mut conditions = self.node.iter().flat_map(|node| node.status.as_ref()?.conditions.as_ref()).flatten();
         let is_pressed = conditions.any(|condition| condition.type_ == "DiskPressure" && condition.status == "True");
-        let (sharing, room) = (Arc::clone(&self.sharing), (!is_pressed).then_some(self.limits));
+        let (sharing, reserve) = (Arc::clone(&self.sharing), if is_pressed { Reserve::EVERYTHING } else { reserve });
         self.job = Some(tokio::spawn(async move {
-            let outcome = sharing.copy_in_background(&name, is_import, room).await;
+            let outcome = sharing.copy_in_background(&name, is_import, reserve).await;
             (name, outcome)
         }));
     }
@@ -254,10 +310,12 @@ impl Driver {
     async fn wait_for_change(&mut self, due: Instant) -> bool {
         let now = Instant::now();
         let due = self.failures.next_end(now).map_or(due, |retry| retry.min(due));
+        let has_spares = !self.assigned().is_empty() || !self.sharing.store.spare_only().is_empty();
         let item: OptionFuture<_> = self.nodes.as_mut().map(mpsc::Receiver::recv).into();
         let job: OptionFuture<_> = self.job.as_mut().into();
         tokio::select! {
             () = tokio::time::sleep_until(due.into()) => true,
+            () = tokio::time::sleep(SPARE_PERIOD), if has_spares => false,
             () = self.sharing.changed.notified() => true,
             Some(item) = item => match item {
                 Some(Item::Present(node)) => self.node.replace(node) != self.node,
@@ -278,15 +336,21 @@ impl Driver {
         match &outcome {
             Ok(Outcome::Copied) => self.agent.image_arrived(),
             Ok(Outcome::UpToDate) => drop(self.checked.insert(name, now)),
-            Ok(Outcome::NoRoom) => {
+            Err(CopyError::NoRoom) => {
+                self.sharing.remove_unused_layers();
                 tracing::warn!(image = name, "not copying an image in advance, because the disk is too full");
                 self.spares.declined.strike(&name, now);
             }
             Err(error) => {
                 tracing::debug!(image = name, %error, "cannot copy an image in advance");
                 self.failures.strike(&name, now);
+                // Another attempt would use the layers that have arrived, unless a pull has overtaken the copy.
+                let is_wanted = self.assigned().contains(&name) || self.sharing.imports.missed().contains(&name);
+                if !is_wanted || matches!(error, CopyError::Superseded | CopyError::Store(_)) {
+                    self.sharing.remove_unused_layers();
+                }
             }
         }
-        matches!(outcome, Ok(Outcome::Copied | Outcome::NoRoom))
+        matches!(outcome, Ok(Outcome::Copied) | Err(CopyError::NoRoom))
     }
 }

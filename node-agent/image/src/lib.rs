@@ -41,7 +41,7 @@ pub(crate) use name::parse;
 pub use name::{HUB, HUB_IN_CONFIG};
 pub use oci_client::Reference;
 pub use oci_spec::image::ImageConfiguration;
-pub use pull::{Auth, Progress, PullPolicy};
+pub use pull::{Auth, Progress, PullPolicy, Resolved};
 pub use registry::RegistryFailure;
 pub use store::{Image, ImageStore, Options, sharing};
 

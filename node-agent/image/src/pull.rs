@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use oci_client::{Reference, errors::OciDistributionError};
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
@@ -102,7 +102,42 @@ pub struct Progress {
 
 type OnProgress = Arc<dyn Fn(Progress) + Send + Sync>;
 
+/// A registry's answer to what a name stands for.
+#[derive(Clone, Debug)]
+pub struct Resolved {
+    name: String,
+    digest: String,
+    origin: Origin,
+}
+
+impl Resolved {
+    /// Of the manifest or index.
+    #[must_use]
+    pub fn digest(&self) -> &str {
+        &self.digest
+    }
+}
+
 impl ImageStore {
+    /// Asks the mirrors and the registry as a pull does, but downloads no layer and waits for no other pull.
+    pub async fn resolve(&self, name: &str, auth: &Auth) -> Result<Resolved, ImageError> {
+        let pull = Pull { store: self, name, auth, reference: crate::parse(name)?, on_progress: Arc::new(drop) };
+        pull.run(&|remote, grant| pull.resolve(remote, grant).boxed()).await
+    }
+
+    /// The node's image of that name, if it is what the registry has. The credentials that asked may use it from now on.
+    pub async fn confirm(&self, resolved: &Resolved) -> Result<Option<Arc<Image>>, ImageError> {
+        let known = self.shared.served(&resolved.name).filter(|(_, digest)| *digest == resolved.digest);
+        let Some((id, _)) = known else { return Ok(None) };
+        // It may have been collected or replaced meanwhile.
+        let Some(image) = self.take(&resolved.name)?.filter(|image| image.id == id) else { return Ok(None) };
+        if !self.shared.is_complete(&id).await {
+            return Ok(None);
+        }
+        self.record_answer(&id, resolved.name.clone(), resolved.origin.clone()).await;
+        Ok(Some(image))
+    }
+
     /// Makes sure that the node has the image, as the policy says. Several callers asking for one
     /// name share one pull. An image that only other credentials have pulled counts as absent.
     pub async fn ensure(
@@ -127,9 +162,13 @@ impl ImageStore {
         {
             return Ok(image);
         }
-        Pull { store: self, name, auth, reference, on_progress: Arc::new(progress) }.run().await
+        let pull = Pull { store: self, name, auth, reference, on_progress: Arc::new(progress) };
+        pull.run(&|remote, grant| pull.download(remote, grant).boxed()).await
     }
 }
+
+/// What to do at a mirror or registry, given the grant that its answer earns.
+type Action<'a, T> = dyn Fn(Arc<Remote>, String) -> BoxFuture<'a, Result<T, ImageError>> + Sync + 'a;
 
 struct Pull<'a> {
     store: &'a ImageStore,
@@ -140,21 +179,21 @@ struct Pull<'a> {
 }
 
 impl Pull<'_> {
-    async fn run(&self) -> Result<Arc<Image>, ImageError> {
+    async fn run<T>(&self, action: &Action<'_, T>) -> Result<T, ImageError> {
         let shared = &self.store.shared;
         let hosts = shared.registry_config.get().map(|file| Hosts::load(file)).transpose()?.unwrap_or_default();
         let (mirrors, registry) = hosts.endpoints(&self.reference, self.auth, &shared.options.insecure_registries);
         let mut failures = String::new();
         for mirror in &mirrors {
-            let reason = match self.try_endpoint(mirror).await {
-                Ok(image) => return Ok(image),
+            let reason = match self.try_endpoint(mirror, action).await {
+                Ok(done) => return Ok(done),
                 Err(ImageError::Registry { reason, .. } | ImageError::Refused { reason, .. }) => reason,
                 Err(error) => error.to_string(),
             };
             tracing::warn!(image = self.name, mirror = mirror.host, reason, "cannot pull from a mirror");
             failures += &format!("{}{}: {reason}", registry::MIRROR, mirror.host);
         }
-        self.try_endpoint(&registry).await.map_err(|mut error| {
+        self.try_endpoint(&registry, action).await.map_err(|mut error| {
             if let ImageError::Registry { reason, .. } | ImageError::Refused { reason, .. } = &mut error {
                 reason.push_str(&failures);
             }
@@ -163,7 +202,7 @@ impl Pull<'_> {
     }
 
     /// Falls back to the endpoint's next scheme only if the server has not responded at all.
-    async fn try_endpoint(&self, endpoint: &Endpoint) -> Result<Arc<Image>, ImageError> {
+    async fn try_endpoint<T>(&self, endpoint: &Endpoint, action: &Action<'_, T>) -> Result<T, ImageError> {
         // A mirror does not see the Pod's credentials, and serves every Pod alike.
         let grant = if endpoint.upstream.is_some() { PUBLIC.to_owned() } else { grant_for(&self.reference, self.auth) };
         let mut schemes = endpoint.schemes.iter();
@@ -171,7 +210,7 @@ impl Pull<'_> {
             let scheme = schemes.next().copied().unwrap_or("https");
             let remote = Remote::new(endpoint, scheme, Arc::clone(&self.store.shared.blocked));
             let remote = Arc::new(remote.map_err(|e| self.registry(&e))?);
-            match self.try_remote(&remote, &grant).await {
+            match action(Arc::clone(&remote), grant.clone()).await {
                 Err(error) if schemes.len() > 0 && !remote.has_responded() => {
                     tracing::debug!(%error, "trying plain HTTP")
                 }
@@ -180,9 +219,19 @@ impl Pull<'_> {
         }
     }
 
-    async fn try_remote(&self, remote: &Arc<Remote>, grant: &str) -> Result<Arc<Image>, ImageError> {
-        if let Some(image) = self.unchanged(remote).await? {
-            self.store.add_grant(&image.id, grant.to_owned()).await?;
+    async fn resolve(&self, remote: Arc<Remote>, grant: String) -> Result<Resolved, ImageError> {
+        let origin = Origin::verified(grant);
+        let digest = match remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))? {
+            Some(digest) if digest.starts_with("sha256:") => digest,
+            _ => self.document(&remote, self.which()).await?.1,
+        };
+        Ok(Resolved { name: self.reference.whole(), digest, origin })
+    }
+
+    async fn download(&self, remote: Arc<Remote>, grant: String) -> Result<Arc<Image>, ImageError> {
+        // Dated before the download, during which the tag may move.
+        let (remote, origin) = (&remote, Origin::verified(grant.clone()));
+        if let Some(image) = self.unchanged(remote, &origin).await? {
             return Ok(image);
         }
         let (manifest, manifest_digest, served) = self.manifest(remote).await?;
@@ -193,7 +242,7 @@ impl Pull<'_> {
         }
         let (parsed, config) = read_config(self.name, &config)?;
         let diff_ids = self.diff_ids(&manifest, &parsed)?;
-        let held = self.layers(remote, &Reader::new(&self.reference, grant), &manifest, &diff_ids).await?;
+        let held = self.layers(remote, &Reader::new(&self.reference, &grant), &manifest, &diff_ids).await?;
         let new = NewImage {
             id: manifest.config.digest,
             manifest_digest,
@@ -203,7 +252,7 @@ impl Pull<'_> {
             diff_ids,
             config,
             imported: false,
-            origin: Origin::verified(grant.to_owned()),
+            origin,
             packed: Vec::new(),
         };
         let shared = Arc::clone(&self.store.shared);
@@ -218,15 +267,15 @@ impl Pull<'_> {
     }
 
     /// The node's own image, if the registry says that it still has the same under this name.
-    async fn unchanged(&self, remote: &Remote) -> Result<Option<Arc<Image>>, ImageError> {
-        let Some(known) = self.store.shared.served(&self.reference.whole()) else { return Ok(None) };
-        let now = remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))?;
-        if now != Some(known) {
+    async fn unchanged(&self, remote: &Remote, origin: &Origin) -> Result<Option<Arc<Image>>, ImageError> {
+        let name = self.reference.whole();
+        if self.store.shared.served(&name).is_none() {
             return Ok(None);
         }
-        // It may have been collected meanwhile.
-        let Some(image) = self.store.take(self.name)? else { return Ok(None) };
-        Ok(self.store.shared.is_complete(&image.id).await.then_some(image))
+        match remote.digest(self.which()).await.map_err(|e| self.refused("manifest", e))? {
+            Some(digest) => self.store.confirm(&Resolved { name, digest, origin: origin.clone() }).await,
+            None => Ok(None),
+        }
     }
 
     /// The image's manifest and its digest, of an index the one for this machine; and the digest of what the

@@ -106,6 +106,8 @@ pub(crate) struct Shared {
     pub registry_config: OnceLock<PathBuf>,
     pub blocked: Arc<Blocked>,
     pub slots: Arc<Semaphore>,
+    /// For layers from other nodes, so that a slow peer holds up no pull.
+    pub copy_slots: Arc<Semaphore>,
     index: Mutex<Index>,
     /// One pull of a name at a time; the entry goes with its last waiter.
     pub pulls: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
@@ -148,8 +150,7 @@ impl Index {
                 && old != id
                 && let Some(record) = self.by_id.get_mut(&old)
             {
-                record.names.remove(name);
-                record.served.remove(name);
+                record.remove_name(name);
                 before.insert(old);
             }
         }
@@ -217,13 +218,14 @@ impl ImageStore {
         }
         let index = load(folder)?;
         sweep(folder, &index)?;
-        let slots = Arc::new(Semaphore::new(options.layers_at_once.max(1)));
+        let [slots, copy_slots] = [(); 2].map(|()| Arc::new(Semaphore::new(options.layers_at_once.max(1))));
         let shared = Shared {
             folder: folder.to_owned(),
             options,
             registry_config: OnceLock::new(),
             blocked: Arc::default(),
             slots,
+            copy_slots,
             index: Mutex::new(index),
             pulls: Mutex::default(),
             unpacking: Mutex::default(),
@@ -265,6 +267,19 @@ impl ImageStore {
         let now = Instant::now();
         let all = index.by_id.values();
         all.map(|r| Ok((self.shared.image(r)?, index.used.get(&r.id).copied().unwrap_or(now)))).collect()
+    }
+
+    /// Removes one of an image's names. Returns false, and changes nothing, unless it has this name and another. Blocking.
+    pub fn remove_name(&self, name: &str) -> Result<bool, ImageError> {
+        let name = crate::normalize(name)?;
+        let mut index = self.shared.index();
+        let record = index.names.get(&name).and_then(|id| index.by_id.get(id));
+        let Some(mut record) = record.filter(|record| record.names.len() > 1).cloned() else { return Ok(false) };
+        record.remove_name(&name);
+        records::write(&self.shared.record(&record.id)?, &record)?;
+        index.names.remove(&name);
+        index.by_id.insert(record.id.clone(), record);
+        Ok(true)
     }
 
     /// Removes these images, but for those used after `as_of`, and the layers that nobody needs
@@ -327,11 +342,11 @@ impl Shared {
         self.folder.join("ingest").join(format!("{}-{n}", std::process::id()))
     }
 
-    /// The digest of what the registry had under this name (in full form) when its image came from there.
-    pub fn served(&self, name: &str) -> Option<String> {
+    /// The ID of the image with this full name, and the digest of what its registry had there.
+    pub fn served(&self, name: &str) -> Option<(String, String)> {
         let index = self.index();
         let record = index.by_id.get(index.names.get(name)?)?;
-        record.served.get(name).cloned()
+        Some((record.id.clone(), record.served.get(name)?.clone()))
     }
 
     /// Holds the layer if its folder is complete.
@@ -379,7 +394,11 @@ impl Shared {
     /// Records a complete image; a name it takes leaves the image that had it before. Blocking:
     /// waits for the disk.
     pub fn commit(&self, new: NewImage) -> Result<Arc<Image>, ImageError> {
-        audit::sync(&self.folder)?;
+        // A copy that only adds a name or a grant has written no layer, and a failover may be waiting for it.
+        let has_same_layers = self.index().by_id.get(&new.id).is_some_and(|before| before.diff_ids == new.diff_ids);
+        if new.packed.is_empty() || !has_same_layers {
+            audit::sync(&self.folder)?;
+        }
         let known: Vec<Layer> = {
             let index = self.index();
             new.diff_ids.iter().map(|d| index.layers.get(d).cloned().unwrap_or_default()).collect()
@@ -401,7 +420,21 @@ impl Shared {
         let mut earlier_manifests = BTreeSet::new();
         let mut served = BTreeMap::new();
         let (mut origin, mut packed, mut former_layers) = (new.origin, new.packed, BTreeSet::new());
+        let mut named_at: BTreeMap<_, _> = names.iter().map(|name| (name.clone(), origin.unix_millis)).collect();
+        let mut spare = false;
         if let Some(before) = index.by_id.get(&new.id) {
+            if origin.copied {
+                if before.diff_ids != new.diff_ids {
+                    let reason = "it was stored while it was being copied".to_owned();
+                    return Err(ImageError::Malformed { name: new.id, reason });
+                }
+                origin.copied = before.origin.copied;
+                spare = before.spare && !imported;
+            }
+            for name in &before.names {
+                let time = named_at.entry(name.clone()).or_default();
+                *time = before.time_of(name).max(*time);
+            }
             origin.succeed(&before.origin);
             if before.diff_ids == new.diff_ids && !before.origin.copied {
                 packed.clone_from(&before.packed);
@@ -437,6 +470,8 @@ impl Shared {
             origin,
             packed,
             former_layers,
+            named_at,
+            spare,
             config: new.config,
         };
         let image = self.image(&record)?;

@@ -1,14 +1,20 @@
 //! Between Pods and the node's image store: pull policy, pull secrets, what people are told.
 //! (The store itself shares one pull between callers that ask for one name, and shows progress.)
+pub(crate) mod access;
 pub mod gc;
 
 use k8s_openapi::api::core::v1::{Container, Secret};
 use serde_json::Value;
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
-use trellis_image::{Auth, HUB, HUB_IN_CONFIG, Image, ImageError, ImageStore, Progress, PullPolicy, RegistryFailure};
+use trellis_image::{
+    Auth, HUB, HUB_IN_CONFIG, Image, ImageError, ImageStore, Progress, PullPolicy, RegistryFailure, Resolved,
+};
 
 /// Between two words about one pull, and before the first.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
@@ -166,30 +172,59 @@ pub fn failure(name: &str, error: &ImageError) -> String {
 /// Is told, for people, how far a pull is that takes its time.
 pub type Tell = Arc<dyn Fn(String) + Send + Sync>;
 
-/// Fetches `name` if the policy asks for it. Like the kubelet, it tries every credential, however the registry failed
-/// the previous one. If the registry refused one, the last attempt is anonymous.
+/// Fetches `name` if the policy asks for it, and keeps its progress in `received_bytes`.
 pub async fn ensure(
     store: ImageStore,
     name: String,
     policy: PullPolicy,
     auths: Vec<Auth>,
     tell: Tell,
+    received_bytes: Arc<AtomicU64>,
 ) -> Result<Arc<Image>, ImageError> {
+    let attempt = |auth| -> Attempt<_> {
+        let (store, name, received_bytes) = (store.clone(), name.clone(), Arc::clone(&received_bytes));
+        let show = progress(name.clone(), Instant::now(), Arc::clone(&tell));
+        let count = move |now: Progress| {
+            received_bytes.store(now.received_bytes, Ordering::Relaxed);
+            show(now);
+        };
+        Box::pin(async move { store.ensure(&name, policy, &auth, count).await })
+    };
+    with_credentials(&name, auths, attempt).await
+}
+
+/// Asks the registry what `name` stands for.
+pub(crate) async fn resolve(store: &ImageStore, name: &str, auths: Vec<Auth>) -> Result<Resolved, ImageError> {
+    let attempt = |auth| -> Attempt<_> {
+        let (store, name) = (store.clone(), name.to_owned());
+        Box::pin(async move { store.resolve(&name, &auth).await })
+    };
+    with_credentials(name, auths, attempt).await
+}
+
+type Attempt<T> = std::pin::Pin<Box<dyn Future<Output = Result<T, ImageError>> + Send>>;
+
+/// Like the kubelet, it tries every credential, however the registry failed the previous one. If the registry refused
+/// one, the last attempt is anonymous.
+async fn with_credentials<T, F>(name: &str, auths: Vec<Auth>, attempt: impl Fn(Auth) -> F) -> Result<T, ImageError>
+where
+    F: Future<Output = Result<T, ImageError>>,
+{
     let mut errors: Vec<ImageError> = Vec::new();
     for auth in auths.into_iter().chain([Auth::Anonymous]) {
         let refused = errors.iter().any(|error| matches!(error, ImageError::Refused { .. }));
         if auth == Auth::Anonymous && !errors.is_empty() && !refused {
             break;
         }
-        match one(store.clone(), name.clone(), policy, auth, Arc::clone(&tell)).await {
-            Ok(image) => return Ok(image),
+        match attempt(auth).await {
+            Ok(done) => return Ok(done),
             Err(error @ (ImageError::Name { .. } | ImageError::Io { .. } | ImageError::Unpack { .. })) => {
                 return Err(error);
             }
             Err(error) => errors.push(error),
         }
     }
-    Err(errors.into_iter().min_by_key(relevance).unwrap_or(ImageError::NotPresent { name }))
+    Err(errors.into_iter().min_by_key(relevance).unwrap_or_else(|| ImageError::NotPresent { name: name.to_owned() }))
 }
 
 /// Lowest for the attempt that got furthest, whose error says the most.
@@ -199,12 +234,6 @@ fn relevance(error: &ImageError) -> u8 {
         Some(RegistryFailure::Missing) => 1,
         _ => 0,
     }
-}
-
-type Pull = std::pin::Pin<Box<dyn Future<Output = Result<Arc<Image>, ImageError>> + Send>>;
-
-fn one(store: ImageStore, name: String, policy: PullPolicy, auth: Auth, tell: Tell) -> Pull {
-    Box::pin(async move { store.ensure(&name, policy, &auth, progress(name.clone(), Instant::now(), tell)).await })
 }
 
 fn progress(name: String, began: Instant, tell: Tell) -> impl Fn(Progress) + Send + Sync + 'static {

@@ -62,7 +62,7 @@ async fn every_credential_is_tried_and_the_most_relevant_error_reported() {
     let store = ImageStore::open(dir.path(), options).unwrap();
     let pull = |users: &[&str]| {
         let auths = users.iter().copied().map(user).collect();
-        ensure(store.clone(), format!("{registry}/app:1"), PullPolicy::Always, auths, Arc::new(|_| {}))
+        ensure(store.clone(), format!("{registry}/app:1"), PullPolicy::Always, auths, Arc::new(|_| {}), Arc::default())
     };
     for (users, expected) in [
         (&["401"][..], "refused user \"401\""),

@@ -8,6 +8,7 @@ use std::{
 use tokio::io::AsyncWriteExt;
 use tonic::{Status, Streaming};
 use trellis_image::{Image, ImageError};
+use trellis_image_sharing::Agent as _;
 use trellis_proto::api;
 
 /// An archive larger than this is refused: it must lie on the node's disk as a whole.
@@ -79,7 +80,7 @@ pub fn list(ctx: &Context) -> Result<api::ListImagesReply, Status> {
     Ok(api::ListImagesReply { images: all.iter().map(|i| describe(ctx, i)).collect() })
 }
 
-/// Removes an image that no Pod of this node refers to.
+/// Removes one of an image's names, or the image, unless a Pod of this node refers to that.
 pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImageReply, Status> {
     let own = Arc::clone(ctx);
     let removed = tokio::task::spawn_blocking(move || {
@@ -95,13 +96,26 @@ pub async fn remove(ctx: &Arc<Context>, asked: String) -> Result<api::RemoveImag
                 "node {node} has no image {asked:?}: `trellis image list --node {node}` shows them"
             ))
         })?;
+        let in_use = || {
+            Status::failed_precondition(format!(
+                "a Pod of node {node} uses image {asked:?}: delete it first (`trellis get pods -A --field-selector \
+                 spec.nodeName={node}`)"
+            ))
+        };
+        if let Some(name) = trellis_image::normalize(&asked).ok().filter(|name| image.names.contains(name)) {
+            if own.users().contains_key(&name) {
+                return Err(in_use());
+            }
+            if store.remove_name(&name).map_err(internal)? {
+                tracing::info!(image = name, id = image.id, "removed a name of an image on request");
+                let image = api::Image { names: vec![name], ..describe(&own, &image) };
+                return Ok(api::RemoveImageReply { image: Some(image) });
+            }
+        }
         // A container that is begun meanwhile has taken it after `as_of`, and keeps it.
         let used = gc::in_use(store, &own.data_dir).contains(&image.id);
         if used || store.remove(std::slice::from_ref(&image.id), as_of).map_err(internal)?.is_empty() {
-            return Err(Status::failed_precondition(format!(
-                "a Pod of node {node} uses image {asked:?}: delete it first (`trellis get pods -A --field-selector \
-                 spec.nodeName={node}`)"
-            )));
+            return Err(in_use());
         }
         tracing::info!(image = asked, id = image.id, "removed an image on request");
         Ok(api::RemoveImageReply { image: Some(describe(&own, &image)) })

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tonic::{Code, Status};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Code, Request, Status};
 use trellis_model::Typed;
 use trellis_model::k8s_openapi::api::core::v1::Node;
 use trellis_proto::api::image_catalog_client::ImageCatalogClient;
@@ -58,9 +59,16 @@ pub(super) async fn warn_of_other_versions(session: &Session, imported: &[Image]
     }
 }
 
-pub(super) async fn withdraw(session: &Session, id: &str) -> Result<(), CliError> {
-    let call =
-        |chan| async move { ImageCatalogClient::new(chan).withdraw(WithdrawImageRequest { id: id.to_owned() }).await };
+/// Without a `name`, all names of the image are withdrawn.
+pub(super) async fn withdraw(session: &Session, id: &str, name: Option<&str>) -> Result<(), CliError> {
+    let name = name.map(AsciiMetadataValue::try_from).transpose().map_err(CliError::local)?;
+    let call = |chan| {
+        let mut request = Request::new(WithdrawImageRequest { id: id.to_owned() });
+        if let Some(name) = &name {
+            request.metadata_mut().insert(trellis_proto::IMAGE_NAME_METADATA, name.clone());
+        }
+        async move { ImageCatalogClient::new(chan).withdraw(request).await }
+    };
     if let Err(status) = session.conn()?.call(call).await {
         warn("nodes that join later may still get the image", &status);
     }

@@ -61,7 +61,7 @@ pub(super) async fn run(session: &Session, args: Args) -> Result<(), CliError> {
     }
     if all_nodes && args.imported && !args.dry_run {
         for id in removed {
-            catalog::withdraw(session, &id).await?;
+            catalog::withdraw(session, &id, None).await?;
         }
     }
     failures.end()

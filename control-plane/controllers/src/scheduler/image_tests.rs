@@ -134,3 +134,32 @@ fn no_spare_copy_is_made_without_need() {
     bare["metadata"]["ownerReferences"] = json!([]);
     assert!(spares(&nodes, &[daemon, bare]).is_empty());
 }
+
+#[test]
+fn a_node_with_another_image_under_the_tag_is_assigned_the_spare_copy() {
+    let mut nodes = [node("a", true), node("b", false), node("c", true)];
+    let web = [pod("web-1", "web", Some("a"))];
+    nodes[0]["status"]["images"][0]["names"] = json!([APP, "sha256:new"]);
+    nodes[2]["status"]["images"][0]["names"] = json!([APP, "sha256:old"]);
+    assert_eq!(spares(&nodes, &web), ["c"]);
+    nodes[2]["status"]["images"][0]["names"] = json!([APP, "sha256:new"]);
+    assert!(spares(&nodes, &web).is_empty());
+}
+
+#[test]
+fn a_spare_copy_stays_assigned_until_its_pods_are_gone_or_another_node_has_it() {
+    let mut nodes = [node("a", true), node("b", true), node("c", false)];
+    nodes[1]["metadata"]["annotations"][SPARE_IMAGES] = APP.into();
+    let running = [pod("db-0", "db", Some("a"))];
+    let mut evicted = running.clone();
+    evicted[0]["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    assert_eq!(spares(&nodes, &evicted), ["b"]);
+    assert_eq!(spares(&nodes, &[pod("db-0", "db", None)]), ["b"], "the replacement is pending");
+    assert!(spares(&nodes, &[]).is_empty());
+
+    nodes[1]["spec"] = json!({"unschedulable": true});
+    assert_eq!(spares(&nodes, &running), ["b", "c"]);
+    nodes[2] = node("c", true);
+    nodes[2]["metadata"]["annotations"][SPARE_IMAGES] = APP.into();
+    assert_eq!(spares(&nodes, &running), ["c"]);
+}

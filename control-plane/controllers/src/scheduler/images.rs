@@ -1,6 +1,6 @@
 //! Which images a node has, and the writes that assign spare copies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,8 @@ const MAX_NODES_PER_WRITE: usize = 16;
 /// Full names of images, from a Node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct NodeImages {
-    pub(super) present: BTreeSet<String>,
+    /// With the ID that each name stands for on this node.
+    pub(super) present: BTreeMap<String, Arc<str>>,
     /// Assigned to it, and perhaps not copied yet.
     pub(super) spare: BTreeSet<String>,
     pub(super) declined: BTreeSet<String>,
@@ -36,12 +37,18 @@ impl NodeImages {
         if !Capabilities::of_node(node).contains(Capability::ImageSharing) {
             return Self { spare, ..Self::default() };
         }
-        let present = images::names_on(node).filter(|name| !name.starts_with("sha256:")).map(str::to_owned).collect();
+        let is_id = |name: &&String| name.starts_with("sha256:");
+        let mut present = BTreeMap::new();
+        for image in images::of_node(node).iter().take(images::MAX_PER_NODE) {
+            let names = || image.names.iter().flatten();
+            let id: Arc<str> = names().find(is_id).map_or("", String::as_str).into();
+            present.extend(names().filter(|name| !is_id(name)).map(|name| (name.clone(), Arc::clone(&id))));
+        }
         Self { present, spare, declined: images::listed(node, DECLINED_IMAGES) }
     }
 
     pub(super) fn missing(&self, names: &BTreeSet<String>) -> usize {
-        names.iter().filter(|name| !self.present.contains(*name)).count()
+        names.iter().filter(|name| !self.present.contains_key(*name)).count()
     }
 }
 

@@ -7,7 +7,6 @@ use trellis_proto::api::{Image, SharedImage};
 
 /// The grant that every Pod holds.
 pub(super) const PUBLIC: &str = "public";
-const NAMESPACE_GRANT: &str = "namespace:";
 const MAX_GRANTS: usize = 64;
 const MAX_TEXT_BYTES: usize = 768;
 
@@ -68,6 +67,12 @@ impl Entry {
         if (&offer.id, &offer.content_digest) == (&self.id, &self.content_digest) {
             let mut merged = self.clone();
             merged.add_grants(&offer.grants);
+            // The tag may have been elsewhere in between, and nodes compare their own image's time with this one.
+            if !self.imported && offer.unix_millis > self.unix_millis {
+                merged.unix_millis = offer.unix_millis;
+                merged.manifest_digest.clone_from(&offer.manifest_digest);
+                merged.served_digest.clone_from(&offer.served_digest);
+            }
             return (merged != *self).then_some(merged);
         }
         let is_newer_pull = !self.imported && offer.id != self.id && offer.unix_millis > self.unix_millis;
@@ -76,10 +81,12 @@ impl Entry {
 
     /// The entry as a node may see it, with only the grants that it holds; `None` if it may not copy the image.
     pub fn for_node(&self, claimed: &[String], assignment: &Assignment) -> Option<SharedImage> {
-        let holds = |grant: &String| match grant.strip_prefix(NAMESPACE_GRANT) {
+        let holds = |grant: &String| match grant.split(':').collect::<Vec<_>>()[..] {
             _ if assignment.is_spare || self.all_nodes => true,
-            Some(namespace) => assignment.namespaces.contains(namespace),
-            None => !assignment.namespaces.is_empty() && (grant == PUBLIC || claimed.contains(grant)),
+            ["namespace", namespace] => assignment.namespaces.contains(namespace),
+            // A Secret's UID is easier to learn than its password.
+            ["secret", namespace, _] => assignment.namespaces.contains(namespace) && claimed.contains(grant),
+            _ => !assignment.namespaces.is_empty() && (grant == PUBLIC || claimed.contains(grant)),
         };
         let grants: Vec<String> = self.grants.iter().filter(|grant| holds(grant)).cloned().collect();
         (!grants.is_empty()).then(|| SharedImage { grants, ..self.clone().into() })
@@ -162,7 +169,7 @@ mod tests {
         let old = entry('a', '1', 10, &["credential:x"]);
         let after = |old: &Entry, offer: Entry, is_held: bool| old.after_offer(&offer, || is_held);
         let merged = after(&old, entry('a', '1', 20, &["credential:y"]), true).unwrap();
-        assert_eq!((merged.grants.len(), merged.unix_millis), (2, 10));
+        assert_eq!((merged.grants.len(), merged.unix_millis), (2, 20));
         assert_eq!(after(&merged, entry('a', '1', 20, &["credential:y"]), true), None);
         assert_eq!(after(&old, entry('a', '2', 20, &[PUBLIC]), true), None, "the first digest stands");
         assert_eq!(after(&old, entry('b', '2', 5, &[PUBLIC]), true), None, "an older pull");
@@ -189,6 +196,21 @@ mod tests {
         assert_eq!(grants(&private, &["credential:x"], Some("other"), false).unwrap(), "credential:x");
         assert_eq!(grants(&private, &[], Some("shop"), false).unwrap(), "namespace:shop");
         assert_eq!(grants(&private, &[], None, true).unwrap(), "credential:x namespace:shop");
+        let rotated = entry('a', 'a', 1, &["secret:shop:x"]);
+        assert_eq!(grants(&rotated, &["secret:shop:x"], Some("shop"), false).unwrap(), "secret:shop:x");
+        assert_eq!(grants(&rotated, &["secret:shop:y"], Some("shop"), false), None);
+        assert_eq!(grants(&rotated, &["secret:shop:x"], Some("other"), false), None);
+    }
+
+    #[test]
+    fn a_tag_that_moved_back_stands_in_any_order_of_offers() {
+        let (bad, again) = (entry('b', '2', 20, &[PUBLIC]), entry('a', '1', 30, &[PUBLIC]));
+        for offers in [[&bad, &again], [&again, &bad]] {
+            let apply = |old: Entry, offer| old.after_offer(offer, || true).unwrap_or(old);
+            assert_eq!(offers.into_iter().fold(entry('a', '1', 10, &[PUBLIC]), apply), again);
+        }
+        let import = Entry { imported: true, ..entry('a', '1', 10, &[PUBLIC]) };
+        assert_eq!(import.after_offer(&again, || true), None, "a later time would repeat the import");
     }
 
     #[test]

@@ -4,6 +4,8 @@
 //! Node lists its own in `status.images`. Image data never passes through a member.
 
 mod catalog;
+#[cfg(test)]
+mod fixture_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -115,10 +117,11 @@ impl ImageOps {
         Ok(reply.await.map_err(timed_out)?.map_err(|status| AgentError::of_newer_call(node, status))?.into_inner())
     }
 
-    /// Removes every entry of an image.
-    pub async fn withdraw(&self, id: &str) -> Result<(), ApiError> {
+    /// Removes the entries of an image: all, or those with this name.
+    pub async fn withdraw(&self, id: &str, name: Option<&str>) -> Result<(), ApiError> {
         self.agents.ops().backend().read_barrier().await?;
-        let entries = self.entries("").into_iter().filter(|(_, entry)| entry.id == id);
+        let is_meant = |entry: &Entry| entry.id == id && name.is_none_or(|name| entry.name == name);
+        let entries = self.entries("").into_iter().filter(|(_, entry)| is_meant(entry));
         self.write(entries.map(|(key, _)| Op::SysDelete { key, when: SysWhen::Always }).collect()).await
     }
 

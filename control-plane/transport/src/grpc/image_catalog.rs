@@ -46,7 +46,9 @@ impl ImageCatalog for ImageCatalogService {
 
     async fn withdraw(&self, request: Request<WithdrawImageRequest>) -> Result<Response<WithdrawImageReply>, Status> {
         let (_, _permit) = self.limits.trusted(&request, "withdrawing an image")?;
-        self.images.withdraw(&request.get_ref().id).await.map_err(status)?;
+        let name = request.metadata().get(trellis_proto::IMAGE_NAME_METADATA).map(|name| name.to_str()).transpose();
+        let name = name.map_err(|_| Status::invalid_argument("the image's name must be ASCII"))?;
+        self.images.withdraw(&request.get_ref().id, name).await.map_err(status)?;
         Ok(Response::new(WithdrawImageReply {}))
     }
 

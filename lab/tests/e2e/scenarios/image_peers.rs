@@ -31,20 +31,41 @@ fn copies(_: &mut Cluster) -> Outcome {
     Outcome::Passed
 }
 
-fn spec(image: &str, policy: &str, secret: Option<&str>) -> Value {
+pub(super) fn spec(image: &str, policy: &str, secret: Option<&str>) -> Value {
     json!({"terminationGracePeriodSeconds": 0, "imagePullSecrets": secret.map(|name| [json!({"name": name})]),
         "containers": [{"name": "c", "image": image, "imagePullPolicy": policy, "command": ["sleep", "1000"]}]})
 }
 
-fn start_pod(lab: &OwnLab, namespace: &str, name: &str, node: &str, mut spec: Value) {
+pub(super) fn start_pod(lab: &OwnLab, namespace: &str, name: &str, node: &str, mut spec: Value) {
     spec["nodeName"] = node.into();
     let pod =
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": namespace}, "spec": spec});
     lab.apply("pod.json", &pod.to_string());
 }
 
+/// A Deployment that runs on n2, and can otherwise run only on n3.
+pub(super) fn deploy(lab: &OwnLab, name: &str, mut spec: Value) {
+    let hosts = |names: &[&str]| json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": names}]});
+    spec["affinity"] = json!({"nodeAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [hosts(&["n2", "n3"])]},
+        "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": hosts(&["n2"])}]}});
+    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
+        "selector": {"matchLabels": {"app": name}}, "template": {"metadata": {"labels": {"app": name}}, "spec": spec}}});
+    lab.apply("deployment.json", &deployment.to_string());
+    assert_eq!(lab.wait_ready("default", &format!("app={name}"), 1)[0].node, "n2");
+}
+
+/// Waits for the Deployment's Pod on n3, and returns its name.
+pub(super) fn replacement(lab: &OwnLab, name: &str) -> String {
+    let selector = format!("app={name}");
+    until("a replacement", || {
+        let pod = lab.ready_pods("default", &selector).into_iter().find(|pod| pod.node == "n3");
+        pod.map(|pod| pod.name).ok_or_else(|| lab.describe("default", &selector))
+    })
+}
+
 #[track_caller]
-fn wait_for(lab: &OwnLab, command: &str, expected: &str) -> String {
+pub(super) fn wait_for(lab: &OwnLab, command: &str, expected: &str) -> String {
     until(&format!("{expected:?} from `trellis {command}`"), || {
         let output = lab.trellis(&command.split(' ').collect::<Vec<_>>()).stdout;
         if output.contains(expected) { Ok(output) } else { Err(output) }
@@ -109,16 +130,8 @@ fn registry(lab: &OwnLab) -> WebServer {
 fn private_image(lab: &OwnLab) {
     let (registry, image) = (registry(lab), format!("{REGISTRY}/private:1"));
     lab.apply("secret.json", &pull_secret("login", REGISTRY, USER, PASSWORD).to_string());
-    let hosts = |names: &[&str]| json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": names}]});
     for (name, policy) in [("pinned", "IfNotPresent"), ("always", "Always")] {
-        let mut spec = spec(&image, policy, Some("login"));
-        spec["affinity"] = json!({"nodeAffinity": {
-            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [hosts(&["n2", "n3"])]},
-            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": hosts(&["n2"])}]}});
-        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
-            "selector": {"matchLabels": {"app": name}}, "template": {"metadata": {"labels": {"app": name}}, "spec": spec}}});
-        lab.apply("deployment.json", &deployment.to_string());
-        assert_eq!(lab.wait_ready("default", &format!("app={name}"), 1)[0].node, "n2");
+        deploy(lab, name, spec(&image, policy, Some("login")));
     }
     wait_for(lab, "why deployment/pinned", &format!("Warning: only node n2 has the image {image}"));
     drop(registry);
@@ -134,15 +147,13 @@ fn private_image(lab: &OwnLab) {
     corrupt_peer(lab, &image);
     false_replacements(lab);
 
+    lab.apply("secret.json", &pull_secret("login", REGISTRY, USER, "rotated").to_string());
     lab.lab.kill("n2").unwrap();
     for name in ["pinned", "always"] {
-        let replacement = until("a replacement", || {
-            let pods = lab.ready_pods("default", &format!("app={name}"));
-            pods.into_iter().find(|pod| pod.node == "n3").ok_or_else(|| lab.describe("default", &format!("app={name}")))
-        });
-        assert_eq!(lab.in_pod(&replacement.name, "cat /secret"), "genuine");
+        let pod = replacement(lab, name);
+        assert_eq!(lab.in_pod(&pod, "cat /secret"), "genuine");
+        wait_for(lab, &format!("events --for=pod/{pod}"), "RegistrySkipped");
     }
-    wait_for(lab, "events", "RegistrySkipped");
 }
 
 /// n1 lacks the image, n2 has pulled it, and n3 has a spare copy.

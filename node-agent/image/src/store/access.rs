@@ -1,7 +1,8 @@
 //! Who may use an image.
 //!
 //! An image's record lists *grants*, one for each way in which a registry has delivered it. A Pod may use the image if
-//! it holds one of them. Otherwise it has to ask the registry, which adds its grant.
+//! it holds one of them. Otherwise it has to ask the registry, which adds its grant. The Secret that held
+//! accepted credentials gets a grant of its own, which outlasts a change of its password.
 //!
 //! A manifest can name any layer, so a pull skips only the layers that its [`Reader`] could already read.
 
@@ -23,14 +24,23 @@ pub fn grant(name: &str, auth: &Auth) -> Result<String, ImageError> {
     Ok(grant_for(&crate::parse(name)?, auth))
 }
 
+/// The grant of the pull Secret with this UID for the repository of `name`, whatever its password.
+pub fn secret_grant(name: &str, namespace: &str, uid: &str) -> Result<String, ImageError> {
+    Ok(hashed_grant(&format!("secret:{namespace}"), &crate::parse(name)?, [namespace, uid]))
+}
+
 pub(crate) fn grant_for(reference: &Reference, auth: &Auth) -> String {
     let Auth::Basic { user, password } = auth else { return PUBLIC.to_owned() };
+    hashed_grant("credential", reference, [user, password])
+}
+
+fn hashed_grant(prefix: &str, reference: &Reference, holder: [&str; 2]) -> String {
     let mut hash = Sha256::new();
-    for part in [reference.registry(), reference.repository(), user, password] {
+    for part in [reference.registry(), reference.repository()].into_iter().chain(holder) {
         hash.update((part.len() as u64).to_be_bytes());
         hash.update(part);
     }
-    layer::digest(hash).replacen("sha256", "credential", 1)
+    layer::digest(hash).replacen("sha256", prefix, 1)
 }
 
 /// On whose behalf a layer is downloaded.
@@ -69,7 +79,7 @@ impl Default for Origin {
 }
 
 impl Origin {
-    /// For a pull or import that ends now.
+    /// For an import that ends now, or a registry that is asked now.
     pub fn verified(grant: String) -> Self {
         let unix_millis = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0);
         Self { grants: vec![grant], unix_millis, copied: false }
@@ -122,9 +132,29 @@ impl ImageStore {
         self.shared.index().by_id.get(id).is_some_and(|record| record.permits(grants))
     }
 
-    pub(crate) async fn add_grant(&self, id: &str, grant: String) -> Result<(), ImageError> {
-        let (shared, id) = (self.shared.clone(), id.to_owned());
-        blocking(move || shared.update(&id, |record| record.origin.add(&[grant]))).await
+    /// Gives the image the grant `secret` if it has the grant `credential`. Returns whether that changed anything.
+    pub async fn extend_grant(&self, id: &str, credential: &str, secret: &str) -> Result<bool, ImageError> {
+        let (shared, id, credential, secret) =
+            (self.shared.clone(), id.to_owned(), credential.to_owned(), secret.to_owned());
+        let extend =
+            move |record: &mut Record| record.origin.grants.contains(&credential) && record.origin.add(&[secret]);
+        blocking(move || shared.update(&id, extend)).await
+    }
+
+    /// Records that a registry has the image under this name. A Pod need not fail because the disk refuses that.
+    pub(crate) async fn record_answer(&self, id: &str, name: String, answer: Origin) {
+        let (shared, own_id) = (self.shared.clone(), id.to_owned());
+        let change = move |record: &mut Record| {
+            record.origin.add(&answer.grants);
+            if record.names.contains(&name) {
+                let time = record.time_of(&name).max(answer.unix_millis);
+                record.named_at.insert(name, time);
+            }
+            true
+        };
+        if let Err(error) = blocking(move || shared.update(&own_id, change)).await {
+            tracing::warn!(image = id, %error, "cannot record that the registry has confirmed an image");
+        }
     }
 }
 
@@ -145,10 +175,14 @@ impl Shared {
         }
     }
 
-    /// Writes the record if `change` returns true. Blocking.
-    pub(super) fn update(&self, id: &str, change: impl FnOnce(&mut Record) -> bool) -> Result<(), ImageError> {
+    /// Writes the record if `change` returns true, and returns whether it did. Blocking.
+    pub(super) fn update(&self, id: &str, change: impl FnOnce(&mut Record) -> bool) -> Result<bool, ImageError> {
         let mut index = self.index();
-        let Some(record) = index.by_id.get_mut(id) else { return Ok(()) };
-        if change(record) { records::write(&self.record(id)?, record) } else { Ok(()) }
+        let Some(record) = index.by_id.get_mut(id) else { return Ok(false) };
+        let is_changed = change(record);
+        if is_changed {
+            records::write(&self.record(id)?, record)?;
+        }
+        Ok(is_changed)
     }
 }

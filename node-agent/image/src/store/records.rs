@@ -14,7 +14,7 @@ use super::{access::Origin, sharing::Packed};
 use crate::{ImageConfiguration, ImageError, Reference, layer, lent::Lent};
 
 /// What is kept of a complete image.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) version: u32,
     pub(super) id: String,
@@ -51,10 +51,26 @@ pub(super) struct Record {
     /// The layers of a copy that a pull or import has replaced. Containers may still have them mounted.
     #[serde(default)]
     pub(super) former_layers: BTreeSet<String>,
+    /// By name, when it was last known to stand for this image, in Unix milliseconds.
+    #[serde(default)]
+    pub(super) named_at: BTreeMap<String, u64>,
+    /// It is here only as a spare copy, and goes when that is no longer needed.
+    #[serde(default)]
+    pub(super) spare: bool,
     pub(super) config: serde_json::Value,
 }
 
 impl Record {
+    pub(super) fn time_of(&self, name: &str) -> u64 {
+        self.named_at.get(name).copied().unwrap_or(self.origin.unix_millis)
+    }
+
+    pub(super) fn remove_name(&mut self, name: &str) {
+        self.names.remove(name);
+        self.served.remove(name);
+        self.named_at.remove(name);
+    }
+
     /// Brings a record of a release before 0.5.0 up to date, in memory.
     fn upgrade(&mut self) {
         if self.repo_digests.is_empty() {

@@ -2,6 +2,7 @@
 //! do not know HEAD, ones that hold layers back, and ones that never stop talking.
 
 mod private_layers;
+mod tags;
 mod transport;
 
 use std::{

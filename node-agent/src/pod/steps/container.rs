@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{Container, Secret};
 use oci_spec::runtime::Mount;
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
 use trellis_devices::Injection;
-use trellis_image::{Auth, Image, ImageError};
+use trellis_image::{Image, ImageError};
 use trellis_model::capabilities::has_best_effort_propagation;
 use trellis_shim_protocol::{CreateContainer, LogConfig, Rootfs, defaults, pid_target};
 
@@ -64,7 +64,7 @@ pub async fn ensure_image(step: Step, c: Container) -> Message {
     }
 }
 
-pub(super) async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
+pub(super) async fn pull_secrets(step: &Step) -> Vec<Arc<Secret>> {
     let secrets = step.pod.spec.iter().flat_map(|s| s.image_pull_secrets.iter().flatten());
     let wanted: BTreeSet<_> = secrets.clone().map(|r| (env::RefKind::Secret, r.name.clone())).collect();
     let names: Vec<String> = wanted.iter().map(|(_, name)| name.clone()).collect();
@@ -72,7 +72,7 @@ pub(super) async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
     if held.is_empty() {
         return Vec::new();
     }
-    let secrets: Vec<Arc<Secret>> = match held.get().await {
+    match held.get().await {
         Ok(refs) => {
             let missing: Vec<&str> =
                 names.iter().filter(|n| !refs.secrets.contains_key(*n)).map(String::as_str).collect();
@@ -87,11 +87,9 @@ pub(super) async fn pull_credentials(step: &Step, name: &str) -> Vec<Auth> {
         }
         Err(error) => {
             step.note(true, "FailedToRetrieveImagePullSecret", error, None);
-            return Vec::new();
+            Vec::new()
         }
-    };
-    let full = trellis_image::normalize(name).unwrap_or_else(|_| name.to_owned());
-    image::credentials(&full, &secrets)
+    }
 }
 
 /// Creates and starts a container, in the PID namespace of the container with the id `target` if there is one.

@@ -1,17 +1,26 @@
 //! Getting an image for a Pod: from this node, from another one, or from its registry.
-use super::{Step, container::pull_credentials};
-use crate::{evidence::pull::Attempt, image};
+//!
+//! A copy of a tag may be out of date. A replacement, and any Pod that would start from a spare copy, therefore *checks*
+//! it with the registry first, and goes without that answer only if it does not come promptly.
+use super::{Step, container::pull_secrets};
+use crate::{
+    evidence::pull::Attempt,
+    image::{self, access::Access},
+};
 use std::{
-    path::PathBuf,
-    sync::Arc,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
-use trellis_image::{Auth, Image, ImageError, PullPolicy, RegistryFailure};
-use trellis_image_sharing::{Copied, CopyError, Need, Pace, namespace_grant};
+use trellis_image::{Image, ImageError, PullPolicy, RegistryFailure, Resolved};
+use trellis_image_sharing::{CopyError, Delivery, Location, Pace, Winner};
 use trellis_proto::patience::stretched;
 
-/// How long a replacement with the policy Always waits for the registry before it uses the node's copy.
-const FAILOVER_REGISTRY_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a check waits for the registry's answer. It does not limit a download.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// For this long, a Pod's further containers do not wait again for a registry that was silent.
+const SILENCE: Duration = Duration::from_secs(5);
 /// After this, a replacement is a Pod like any other.
 const FAILOVER_SECONDS: i64 = 300;
 
@@ -31,12 +40,21 @@ enum Source {
     Registry,
 }
 
+type Found = (Arc<Image>, Source);
+
 impl Request<'_> {
     /// The image, and the message of its `Pulled` Event.
     pub async fn obtain(&mut self) -> Result<(Arc<Image>, String), ImageError> {
         let (name, began) = (self.attempt.name, Instant::now());
-        let (image, source) = self.find().await?;
-        self.remember(&image);
+        let full_name = trellis_image::normalize(name)?;
+        let may_check = self.may_check()?;
+        // Most images need no credentials, so the Secrets are not read yet.
+        let mut access = Access::new(&full_name, self.step.namespace(), &[])?;
+        if may_check || self.attempt.policy == PullPolicy::Always || self.usable(&access)?.is_none() {
+            access = Access::new(&full_name, self.step.namespace(), &pull_secrets(self.step).await)?;
+        }
+        let (image, source) = self.find(&full_name, &access, may_check).await?;
+        self.remember(&image, &access, may_check).await;
         let from = match source {
             Source::ThisNode => return Ok((image, format!("Container image \"{name}\" already present on machine"))),
             Source::Peer(node) => format!(" from node {node}"),
@@ -47,83 +65,210 @@ impl Request<'_> {
         Ok((image, format!("Successfully pulled image \"{name}\"{from} in {ms}ms. Image size: {bytes} bytes.")))
     }
 
-    async fn find(&mut self) -> Result<(Arc<Image>, Source), ImageError> {
-        let (ctx, name, policy) = (&self.step.ctx, self.attempt.name, self.attempt.policy);
-        let full_name = trellis_image::normalize(name)?;
-        let mut grants = vec![namespace_grant(self.step.namespace())];
-        // Most images need no credentials, so the Secrets are not read yet.
-        let mut own = self.usable(&grants)?;
-        let mut auths = Vec::new();
-        let is_current = match &own {
-            Some(image) => ctx.sharing.is_current(&full_name, image).await,
-            None => true,
+    /// With `IfNotPresent`, a Pod checks once, and only what can have moved.
+    fn may_check(&self) -> Result<bool, ImageError> {
+        let (store, name) = (&self.step.ctx.images, self.attempt.name);
+        Ok(match self.attempt.policy {
+            PullPolicy::Never => false,
+            PullPolicy::Always => self.is_failover(),
+            PullPolicy::IfNotPresent if name.contains('@') => false,
+            PullPolicy::IfNotPresent => match store.get(name)? {
+                Some(image) if image.imported || self.marker("checked", &image.id).exists() => false,
+                Some(image) => self.is_failover() || store.spare_only().contains(&image.id),
+                None => self.is_failover(),
+            },
+        })
+    }
+
+    async fn find(&mut self, full_name: &str, access: &Access, may_check: bool) -> Result<Found, ImageError> {
+        let (ctx, policy) = (&self.step.ctx, self.attempt.policy);
+        let is_always = policy == PullPolicy::Always;
+        let own = self.usable(access)?;
+        (self.attempt.was_present, self.attempt.credentials) = (own.is_some(), access.auths.len());
+        let has_missed_import = match &own {
+            Some(image) => !ctx.sharing.is_current(full_name, image).await,
+            None => false,
         };
-        if own.is_none() || policy == PullPolicy::Always {
-            auths = pull_credentials(self.step, name).await;
-            for auth in &auths {
-                grants.push(trellis_image::sharing::grant(name, auth)?);
-            }
-            own = self.usable(&grants)?;
+        let mut location = None;
+        if own.is_none() || has_missed_import || may_check {
+            location = ctx.sharing.find(full_name, &access.grants).await;
         }
-        (self.attempt.was_present, self.attempt.credentials) = (own.is_some(), auths.len());
-        if let Some(image) = own.clone().filter(|_| is_current && policy != PullPolicy::Always) {
+        let location = location.filter(|Location { image: entry, .. }| match &own {
+            _ if has_missed_import || policy == PullPolicy::Never => entry.all_nodes,
+            Some(own) => own.id != entry.id && !entry.imported,
+            None => true,
+        });
+        let checks = may_check
+            && match &location {
+                Some(location) => is_always || !location.image.imported,
+                None => own.is_some() && (is_always || ctx.images.is_copy_of_pull(full_name)),
+            };
+        if let Some(image) = own.clone().filter(|_| !is_always && !checks && location.is_none()) {
             return Ok((image, Source::ThisNode));
         }
         if policy != PullPolicy::Never {
-            self.step.note(false, "Pulling", format!("Pulling image \"{name}\""), self.container);
+            self.step.note(false, "Pulling", format!("Pulling image \"{}\"", self.attempt.name), self.container);
         }
-
-        let may_skip_registry = policy == PullPolicy::Always && self.is_failover();
-        let need = match (&own, policy) {
-            (Some(_), _) if !is_current => Some(Need::Imported),
-            (Some(_), _) => may_skip_registry.then_some(Need::Newer),
-            (None, PullPolicy::Never) => Some(Need::Imported),
-            (None, _) => Some(Need::Any),
-        };
-        let copied = match need {
-            Some(need) => self.copy(&full_name, &grants, need, Pace::Fast).await,
-            None => Err(CopyError::NotShared),
-        };
-        let mut slow_need = None;
-        match copied {
-            Ok(copied) if policy != PullPolicy::Always => return Ok(with_source(copied)),
-            Ok(copied) => (own, self.attempt.was_present) = (Some(copied.image), true),
-            Err(CopyError::Peers { some_were_slow: true, .. }) if policy != PullPolicy::Always => slow_need = need,
-            Err(_) => {}
+        if checks {
+            return self.check(full_name, access, location, own).await;
         }
-
-        let pulled = match own {
-            Some(image) if policy != PullPolicy::Always => return Ok((image, Source::ThisNode)),
-            Some(image) if may_skip_registry => return self.pull_or(image, auths).await,
-            _ => self.pull(auths).await,
-        };
-        match (pulled, slow_need) {
-            (Ok(image), _) => Ok((image, Source::Registry)),
-            (Err(error), Some(need)) => {
-                self.copy(&full_name, &grants, need, Pace::Slow).await.map(with_source).or(Err(error))
+        match self.fetch(access, policy, location, own).await? {
+            (_, Source::ThisNode | Source::Peer(_)) if is_always => {
+                self.attempt.was_present = true;
+                self.pull(access, policy, Arc::default()).await
             }
-            (Err(error), None) => Err(error),
+            found => Ok(found),
         }
+    }
+
+    /// What the registry has. Without its answer, the latest copy that is to be had.
+    async fn check(
+        &self,
+        full_name: &str,
+        access: &Access,
+        location: Option<Location>,
+        own: Option<Arc<Image>>,
+    ) -> Result<Found, ImageError> {
+        let is_always = self.attempt.policy == PullPolicy::Always;
+        let why = match self.resolve(full_name, access).await {
+            Some(Ok(resolved)) => return self.fetch_resolved(&resolved, access, location).await,
+            // With IfNotPresent, any other Pod would start despite a refusal.
+            Some(Err(error)) if is_always && error.registry_failure() != Some(RegistryFailure::Other) => {
+                return Err(error);
+            }
+            Some(Err(error)) => error.to_string(),
+            None => format!("the registry did not answer within {}ms", stretched(CHECK_TIMEOUT).as_millis()),
+        };
+        let latest = location.as_ref().map(|location| location.image.id.clone());
+        let (image, source) = self.fetch(access, PullPolicy::Always, location, own).await?;
+        if !matches!(source, Source::Registry) {
+            let mut message =
+                format!("Using an unchecked copy of image \"{}\" ({}): {why}", self.attempt.name, image.id);
+            if let Some(latest) = latest.filter(|latest| *latest != image.id) {
+                message += &format!("; the tag has since moved to {latest}, which no node could provide");
+            }
+            self.step.note(true, "RegistrySkipped", message, self.container);
+        }
+        Ok((image, source))
+    }
+
+    /// `None` if the registry is silent.
+    async fn resolve(&self, full_name: &str, access: &Access) -> Option<Result<Resolved, ImageError>> {
+        let silent = self.marker("silent", full_name.split('/').next().unwrap_or_default());
+        let noticed = fs::metadata(&silent).and_then(|file| file.modified());
+        if noticed.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < stretched(SILENCE))) {
+            return None;
+        }
+        let answer = image::resolve(&self.step.ctx.images, self.attempt.name, access.auths.clone());
+        tokio::time::timeout(stretched(CHECK_TIMEOUT), answer).await.inspect_err(|_| mark(&silent)).ok()
+    }
+
+    async fn fetch_resolved(
+        &self,
+        resolved: &Resolved,
+        access: &Access,
+        location: Option<Location>,
+    ) -> Result<Found, ImageError> {
+        let store = &self.step.ctx.images;
+        if let Some(image) = store.confirm(resolved).await? {
+            return Ok((image, Source::Registry));
+        }
+        let location = location.filter(|location| location.image.served_digest == resolved.digest());
+        let found = self.fetch(access, PullPolicy::Always, location, None).await?;
+        // A copy has the time and the grants of an earlier answer.
+        store.confirm(resolved).await?;
+        Ok(found)
+    }
+
+    /// From other nodes, or from the registry if that is faster. If no node delivers, `own` comes before the registry.
+    async fn fetch(
+        &self,
+        access: &Access,
+        policy: PullPolicy,
+        location: Option<Location>,
+        own: Option<Arc<Image>>,
+    ) -> Result<Found, ImageError> {
+        let (sharing, has_own) = (&self.step.ctx.sharing, own.is_some());
+        let delivery = match &location {
+            None => None,
+            // A registry may have something else under the name of an import.
+            Some(location) if location.image.imported => self.copy(location, has_own).await,
+            Some(location) => {
+                let copy = || async move {
+                    let delivery = self.copy(location, has_own).await;
+                    (delivery.is_some() || has_own).then_some(delivery)
+                };
+                let pulled_bytes = Arc::default();
+                let pull = self.pull(access, policy, Arc::clone(&pulled_bytes));
+                match sharing.race(copy, pull, &pulled_bytes).await? {
+                    Winner::Copy(delivery) => delivery,
+                    Winner::Pull(found) => return Ok(found),
+                }
+            }
+        };
+        if let Some(delivery) = delivery
+            && let Ok(copied) = sharing.keep(delivery).await.inspect_err(|error| self.copy_failed(error))
+        {
+            return Ok((copied.image, copied.peer.map_or(Source::ThisNode, Source::Peer)));
+        }
+        match own {
+            Some(image) => Ok((image, Source::ThisNode)),
+            None => self.pull(access, policy, Arc::default()).await,
+        }
+    }
+
+    /// Slow peers get a second chance, unless the Pod can start without them or needs the registry anyway.
+    async fn copy(&self, location: &Location, has_own: bool) -> Option<Delivery> {
+        let needs_registry = self.attempt.policy == PullPolicy::Always && !self.is_failover();
+        for pace in [Pace::Fast, Pace::Slow] {
+            match self.step.ctx.sharing.copy(location, pace).await.inspect_err(|error| self.copy_failed(error)) {
+                Err(CopyError::Peers { some_were_slow: true, .. }) if !has_own && !needs_registry => {}
+                copied => return copied.ok(),
+            }
+        }
+        None
+    }
+
+    fn copy_failed(&self, error: &CopyError) {
+        if matches!(error, CopyError::Peers { .. } | CopyError::Store(_)) {
+            let message = format!("Failed to copy image \"{}\" from another node: {error}", self.attempt.name);
+            self.step.note(true, "ImageCopyFailed", message, self.container);
+        }
+    }
+
+    async fn pull(&self, access: &Access, policy: PullPolicy, bytes: Arc<AtomicU64>) -> Result<Found, ImageError> {
+        let (store, name) = (self.step.ctx.images.clone(), self.attempt.name.to_owned());
+        let image = image::ensure(store, name, policy, access.auths.clone(), Arc::clone(&self.tell), bytes).await?;
+        Ok((image, Source::Registry))
     }
 
     /// This node's image, if the Pod may use it.
-    fn usable(&self, grants: &[String]) -> Result<Option<Arc<Image>>, ImageError> {
+    fn usable(&self, access: &Access) -> Result<Option<Arc<Image>>, ImageError> {
         let store = &self.step.ctx.images;
         let image = store.take(self.attempt.name)?;
-        Ok(image.filter(|image| store.permits(&image.id, grants) || self.marker(image).exists()))
+        Ok(image.filter(|image| store.permits(&image.id, &access.grants) || self.marker("image", &image.id).exists()))
     }
 
-    /// A Pod that has had a private image keeps it, so that its containers restart after their Secret has changed.
-    fn remember(&self, image: &Image) {
-        if !self.step.ctx.images.permits(&image.id, &[])
-            && let Err(error) = std::fs::write(self.marker(image), "")
-        {
-            tracing::debug!(%error, image = image.id, "cannot record that a Pod may use an image");
+    async fn remember(&self, image: &Image, access: &Access, is_checked: bool) {
+        let (store, id) = (&self.step.ctx.images, image.id.as_str());
+        // A Pod that has had a private image keeps it, so that its containers restart after their Secret is gone.
+        if !store.permits(id, &[]) {
+            mark(&self.marker("image", id));
+        }
+        if is_checked {
+            mark(&self.marker("checked", id));
+        }
+        let unmarked = store.set_spare_only(id, false).await;
+        match unmarked.and(access.record(store, id).await) {
+            Ok(true) => self.step.ctx.sharing.images_changed(),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, image = id, "cannot record that a Pod uses an image"),
         }
     }
 
-    fn marker(&self, image: &Image) -> PathBuf {
-        self.step.dir.path().join(format!("image-{}", image.id.trim_start_matches("sha256:")))
+    /// An empty file in the Pod's directory, about an image's ID or a registry.
+    fn marker(&self, kind: &str, subject: &str) -> PathBuf {
+        self.step.dir.path().join(format!("{kind}-{}", subject.trim_start_matches("sha256:")))
     }
 
     fn is_failover(&self) -> bool {
@@ -134,35 +279,10 @@ impl Request<'_> {
             .map(|created| jiff::Timestamp::now().as_second() - created.0.as_second());
         trellis_model::node_loss::replaces(metadata).is_some() && age.is_some_and(|age| age < FAILOVER_SECONDS)
     }
-
-    async fn copy(&self, full_name: &str, grants: &[String], need: Need, pace: Pace) -> Result<Copied, CopyError> {
-        let copied = self.step.ctx.sharing.copy(full_name, grants, need, pace).await;
-        if let Err(error @ (CopyError::Peers { .. } | CopyError::Store(_))) = &copied {
-            let message = format!("Failed to copy image \"{}\" from another node: {error}", self.attempt.name);
-            self.step.note(true, "ImageCopyFailed", message, self.container);
-        }
-        copied
-    }
-
-    async fn pull(&self, auths: Vec<Auth>) -> Result<Arc<Image>, ImageError> {
-        let Attempt { name, policy, .. } = self.attempt;
-        image::ensure(self.step.ctx.images.clone(), name.to_owned(), policy, auths, Arc::clone(&self.tell)).await
-    }
-
-    /// Asks the registry, but does not let it hold up a failover. A refusal still counts.
-    async fn pull_or(&self, own: Arc<Image>, auths: Vec<Auth>) -> Result<(Arc<Image>, Source), ImageError> {
-        let limit = stretched(FAILOVER_REGISTRY_TIMEOUT);
-        let why = match tokio::time::timeout(limit, self.pull(auths)).await {
-            Ok(Err(error)) if error.registry_failure() == Some(RegistryFailure::Other) => error.to_string(),
-            Ok(pulled) => return Ok((pulled?, Source::Registry)),
-            Err(_) => format!("the pull did not finish within {}ms", limit.as_millis()),
-        };
-        let message = format!("Replacing a lost Pod with the node's copy of image \"{}\": {why}", self.attempt.name);
-        self.step.note(true, "RegistrySkipped", message, self.container);
-        Ok((own, Source::ThisNode))
-    }
 }
 
-fn with_source(copied: Copied) -> (Arc<Image>, Source) {
-    (copied.image, copied.peer.map_or(Source::ThisNode, Source::Peer))
+fn mark(marker: &Path) {
+    if let Err(error) = fs::write(marker, "") {
+        tracing::debug!(%error, file = %marker.display(), "cannot write a Pod's image marker");
+    }
 }

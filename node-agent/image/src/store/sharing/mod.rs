@@ -24,7 +24,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-pub use super::access::{PRELOADED, PUBLIC, grant};
+pub use super::access::{PRELOADED, PUBLIC, grant, secret_grant};
 use super::{Held, Image, ImageStore, NewImage, Record, access::Origin, parse_config};
 use crate::{
     ImageError, layer,
@@ -53,7 +53,8 @@ pub struct Summary {
     pub size_bytes: u64,
     /// Who may use it; see [`grant`].
     pub grants: Vec<String>,
-    /// When the first node pulled or imported it; 0 if that is not known.
+    /// When the first node pulled or imported it; 0 if that is not known. If it was looked up by a name: when that name
+    /// was last known to stand for it.
     pub unix_millis: u64,
     /// Garbage collection keeps it as long as it has a name.
     pub imported: bool,
@@ -136,7 +137,36 @@ impl ImageStore {
     #[must_use]
     pub fn summary(&self, name: &str) -> Option<Summary> {
         let index = self.shared.index();
-        index.by_id.get(&index.find(name).ok()??).map(Summary::from)
+        let record = index.by_id.get(&index.find(name).ok()??)?;
+        Some(Summary { unix_millis: record.time_of(&crate::normalize(name).ok()?), ..record.into() })
+    }
+
+    /// Whether the image with this full name came from its registry by way of another node.
+    #[must_use]
+    pub fn is_copy_of_pull(&self, name: &str) -> bool {
+        let index = self.shared.index();
+        let record = index.names.get(name).and_then(|id| index.by_id.get(id));
+        record.is_some_and(|record| record.origin.copied && record.served.contains_key(name))
+    }
+
+    /// The IDs of the images that are here only as spare copies, whether or not those are still needed.
+    #[must_use]
+    pub fn spare_only(&self) -> BTreeSet<String> {
+        self.shared.index().by_id.values().filter(|record| record.spare).map(|record| record.id.clone()).collect()
+    }
+
+    /// Adds an image to [`ImageStore::spare_only`], unless this node pulled or imported it, or takes it out.
+    pub async fn set_spare_only(&self, id: &str, spare: bool) -> Result<(), ImageError> {
+        let wanted = move |record: &Record| spare && record.origin.copied && !record.imported;
+        if self.shared.index().by_id.get(id).is_none_or(|record| record.spare == wanted(record)) {
+            return Ok(());
+        }
+        let (shared, id) = (Arc::clone(&self.shared), id.to_owned());
+        let change = move |record: &mut Record| {
+            record.spare = wanted(record);
+            true
+        };
+        blocking(move || shared.update(&id, change)).await.map(drop)
     }
 
     /// Marks the images that garbage collection removes first when the disk is full, and otherwise keeps.
@@ -242,14 +272,14 @@ impl ImageStore {
         index: usize,
         open: &(dyn Fn(usize) -> LayerStream + Sync),
     ) -> Result<(usize, Held), ImageError> {
-        let lock = Keyed::lock(&self.shared.unpacking, packed.digest.clone());
+        let lock = Keyed::lock(&self.shared.unpacking, format!("copy of {}", packed.digest));
         let _one = lock.mutex.lock().await;
         let (shared, digest) = (Arc::clone(&self.shared), packed.digest.clone());
         if let Some(held) = blocking(move || Ok(shared.reuse(&diff_id).or_else(|| shared.reuse(&digest)))).await? {
             return Ok((index, held));
         }
         let shared = Arc::clone(&self.shared);
-        let slot = Arc::clone(&shared.slots).acquire_owned().await;
+        let slot = Arc::clone(&shared.copy_slots).acquire_owned().await;
         // The unpacking thread stops when this future is dropped.
         let (_waiting, cancelled) = oneshot::channel::<()>();
         let reader = SyncIoBridge::new(StreamReader::new(open(index).take_until(cancelled)));
@@ -290,15 +320,6 @@ impl ImageStore {
         blocking(move || {
             let Received { config, packed, layers } = received;
             let diff_ids: Vec<String> = layers.iter().map(|held| held.diff_id.clone()).collect();
-            let existing =
-                shared.index().by_id.get(&image.id).map(|record| (record.diff_ids == diff_ids, record.origin.copied));
-            let copied = match existing {
-                None => true,
-                Some((true, copied)) => copied,
-                Some((false, _)) => {
-                    return Err(invalid(&image.id, "it was stored while it was being copied".to_owned()));
-                }
-            };
             shared.commit(NewImage {
                 id: image.id,
                 manifest_digest: image.manifest_digest,
@@ -308,7 +329,7 @@ impl ImageStore {
                 diff_ids,
                 config,
                 imported: image.imported,
-                origin: Origin { grants: image.grants, unix_millis: image.unix_millis, copied },
+                origin: Origin { grants: image.grants, unix_millis: image.unix_millis, copied: true },
                 packed,
             })
         })

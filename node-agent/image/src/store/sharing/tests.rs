@@ -175,3 +175,29 @@ fn a_spare_copy_outlasts_its_age_but_not_a_full_disk() {
     let full = gc::Limits { high_percent: 0, low_percent: 0, ..gc::Limits::default() };
     assert_eq!(store.collect(&full, BTreeSet::new).unwrap().removed, [NAME], "although it is new");
 }
+
+#[tokio::test]
+async fn only_a_copy_is_spare_and_it_stays_so_after_a_restart() {
+    let (Some((_source, from)), Some((target, to))) = (store(), store()) else { return };
+    let id = pull(&from, PUBLIC).id.clone();
+    copy(&from, &to).await.unwrap();
+    for store in [&from, &to] {
+        store.set_spare_only(&id, true).await.unwrap();
+    }
+    let to = ImageStore::open(target.path(), Options::default()).unwrap();
+    assert_eq!((from.spare_only(), to.spare_only()), (BTreeSet::new(), BTreeSet::from([id])));
+    pull(&to, PUBLIC);
+    assert!(to.spare_only().is_empty());
+}
+
+#[tokio::test]
+async fn only_a_secret_whose_credentials_were_accepted_gets_a_grant() {
+    let Some((_directory, store)) = store() else { return };
+    let id = pull(&store, "credential:right").id.clone();
+    let [own, other] = ["uid-1", "uid-2"].map(|uid| secret_grant(NAME, "shop", uid).unwrap());
+    assert!(store.extend_grant(&id, "credential:right", &own).await.unwrap());
+    assert!(!store.extend_grant(&id, "credential:wrong", &other).await.unwrap());
+    assert!(store.permits(&id, &["credential:rotated".to_owned(), own]));
+    assert!(!store.permits(&id, &["credential:rotated".to_owned(), other]));
+    assert!(!store.permits(&id, &[secret_grant(NAME, "other", "uid-1").unwrap()]));
+}
