@@ -25,8 +25,7 @@ pub(super) struct Registry {
 impl Registry {
     /// Listens in the network namespace of the process `pid`.
     pub fn start(pid: i32, image: &LargeImage) -> Result<Self> {
-        let bind = || TcpListener::bind(ADDRESS).map_err(Error::io(format!("listen on {ADDRESS}")));
-        let listener = Arc::new(netns::inside(pid, bind)?);
+        let listener = Arc::new(listen(pid)?);
         let (shared, image) = (Arc::clone(&listener), Arc::new(image.clone()));
         let acceptor = thread::spawn(move || {
             while let Ok((stream, _)) = shared.accept() {
@@ -36,6 +35,11 @@ impl Registry {
         });
         Ok(Self { listener, acceptor: Some(acceptor) })
     }
+}
+
+/// By itself, this is a silent registry: the kernel accepts connections, and nothing answers them.
+pub(super) fn listen(pid: i32) -> Result<TcpListener> {
+    netns::inside(pid, || TcpListener::bind(ADDRESS).map_err(Error::io(format!("listen on {ADDRESS}"))))
 }
 
 impl Drop for Registry {
