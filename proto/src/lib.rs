@@ -35,6 +35,8 @@ pub const POLICY_PEERS_METADATA: &str = "trellis-policy-peers";
 pub const AVAILABLE_INODES_METADATA: &str = "trellis-available-inodes";
 /// Metadata of the reply to `NodeVolumes.Measure`. Volumes with the same number share their available space.
 pub const DEVICE_METADATA: &str = "trellis-device";
+/// Request metadata of `ImageCatalog.Withdraw`: the one full name to withdraw, instead of all names of the image.
+pub const IMAGE_NAME_METADATA: &str = "trellis-image-name";
 /// The largest HTTP/2 frame on connections that carry volumes or images. Each frame costs a system call and a TCP
 /// segment, and one of the default size just exceeds a TLS record.
 pub const BULK_FRAME_BYTES: u32 = 512 << 10;
