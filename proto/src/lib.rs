@@ -62,6 +62,7 @@ pub mod service;
 pub mod status;
 pub mod thread;
 pub mod tls;
+pub mod trash;
 pub mod version;
 
 /// Ports of the cluster.
