@@ -9,6 +9,7 @@ mod backup;
 mod beside;
 mod check;
 mod churn;
+mod clients;
 mod data_checker;
 mod data_clients;
 mod dns;
@@ -158,6 +159,7 @@ const GROUPS: &[Group] = &[
     ("snapshot", snapshot::run),
     ("leader-failover", failover::leader),
     ("node-failover", failover::node),
+    ("client-failover", clients::run),
     ("image-failover", images::failover::run),
     ("nomad", nomad::run),
     ("virtual-ip-failover", virtual_ip::run),

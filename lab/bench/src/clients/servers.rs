@@ -1,0 +1,96 @@
+//! Two replicas of `server.py` and Redis behind a Service.
+
+use std::{net::Ipv4Addr, path::Path};
+
+use serde_json::{Value, json};
+
+use super::{LIMIT, PYTHON, REDIS};
+use crate::{
+    Result,
+    cluster::{Api, api::condition},
+    services::{self, NAMESPACE},
+    wait,
+    workload::web,
+};
+
+const NAME: &str = "servers";
+const SELECTOR: &str = "app=servers";
+const REPLICAS: usize = 2;
+const HOSTNAME: &str = "kubernetes.io/hostname";
+const HTTP_PORT: u16 = 8080;
+const GRPC_PORT: u16 = 9090;
+const REDIS_PORT: u16 = 6379;
+/// A lab's nodes have this machine's programs, so the Pods mount those instead of needing a large image.
+const HOST_DIRECTORIES: [&str; 3] = ["usr", "lib", "lib64"];
+
+/// Returns its ClusterIP.
+pub(super) fn create_service(api: &Api) -> Result<Ipv4Addr> {
+    let ports = [HTTP_PORT, GRPC_PORT, REDIS_PORT].map(|port| json!({"name": format!("tcp-{port}"), "port": port}));
+    api.apply(&json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE},
+        "spec": {"selector": {"app": NAME}, "ports": ports}}))?;
+    services::cluster_ip(&api.get("Service", NAMESPACE, NAME)?.unwrap_or_default())
+}
+
+/// Starts one replica on `victim` and none on `client_node`, and returns the address of that replica.
+pub(super) fn deploy(api: &Api, victim: &str, client_node: &str) -> Result<Ipv4Addr> {
+    api.apply(&deployment(victim, client_node))?;
+    wait::until(&format!("two Ready servers, one of them on {victim}"), LIMIT, || {
+        let mut pods = api.list("Pod", NAMESPACE, SELECTOR).map_err(|error| error.to_string())?;
+        pods.retain(|pod| condition(pod, "Ready") == Some("True"));
+        if pods.len() != REPLICAS {
+            return Err(format!("{} are Ready", pods.len()));
+        }
+        let pod = pods.iter().find(|pod| pod["spec"]["nodeName"] == victim);
+        let address = pod.and_then(|pod| pod["status"]["podIP"].as_str()?.parse().ok());
+        address.ok_or_else(|| "both are on other nodes".to_owned())
+    })
+}
+
+pub(super) fn remove(api: &Api) -> Result<()> {
+    api.delete("Deployment", NAMESPACE, NAME, None)?;
+    let are_gone = || api.list("Pod", NAMESPACE, SELECTOR).is_ok_and(|pods| pods.is_empty());
+    wait::until_true("the removal of the servers", LIMIT, are_gone)
+}
+
+fn deployment(victim: &str, client_node: &str) -> Value {
+    let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
+    for name in HOST_DIRECTORIES {
+        let path = Path::new("/").join(name);
+        if let Ok(source) = path.canonicalize() {
+            volumes.push(json!({"name": name, "hostPath": {"path": source}}));
+            mounts.push(json!({"name": name, "mountPath": path, "readOnly": true}));
+        }
+    }
+    let container = |name: &str, port: u16, command: &[&str]| {
+        json!({
+            "name": name, "image": web::IMAGE, "command": command, "volumeMounts": mounts,
+            "env": [{"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}],
+            "readinessProbe": {"tcpSocket": {"port": port}, "periodSeconds": 1},
+        })
+    };
+    let containers = [
+        container("web", HTTP_PORT, &[PYTHON, "-I", "-c", include_str!("server.py")]),
+        container("redis", REDIS_PORT, &[REDIS, "--save", "", "--protected-mode", "no"]),
+    ];
+    let node = |operator: &str, name: &str| {
+        let expression = json!({"key": HOSTNAME, "operator": operator, "values": [name]});
+        json!({"matchExpressions": [expression]})
+    };
+    let selector = json!({"matchLabels": {"app": NAME}});
+    let affinity = json!({
+        "nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [node("NotIn", client_node)]},
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": node("In", victim)}],
+        },
+        "podAntiAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": HOSTNAME, "labelSelector": selector}],
+        },
+    });
+    json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": NAME, "namespace": NAMESPACE},
+        "spec": {"replicas": REPLICAS, "selector": selector, "template": {
+            "metadata": {"labels": {"app": NAME}},
+            "spec": {"affinity": affinity, "volumes": volumes, "containers": containers},
+        }},
+    })
+}
