@@ -1,6 +1,7 @@
 //! `trellis-lab demo`: runs three replicas of a locally built web application behind a Service, cuts a node's power,
 //! and prints a timeline of the cluster's events until the Service reaches three replicas again.
 
+mod client;
 mod timeline;
 mod watchers;
 
@@ -38,6 +39,8 @@ const REPLICAS: usize = 3;
 const LIMIT: Duration = Duration::from_secs(60);
 /// A Pod on a live node answers within milliseconds.
 const ASK_LIMIT: Duration = Duration::from_secs(1);
+/// How long the demo waits for its client once the cluster has recovered. Without a reset, that would be forever.
+const CLIENT_LIMIT: Duration = Duration::from_secs(10);
 
 /// One of the application's Pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -230,7 +233,7 @@ impl Stage<'_> {
         println!("\n5. {victim} loses its power, and {lost} of the Pods with it");
         let observers: Vec<String> = self.alive()?.into_iter().filter(|n| *n != victim).collect();
         let service = self.service_address()?;
-        let (mut watchers, mut timeline) = self.observe(&victim, &observers)?;
+        let (mut watchers, mut timeline) = self.observe(&victim, &observers, before)?;
 
         println!("$ trellis-lab kill {victim}");
         timeline.start(Instant::now());
@@ -245,15 +248,21 @@ impl Stage<'_> {
     }
 
     /// Returns once every watch is open. None uses the victim, so that no time includes the demo's own reconnection.
-    fn observe(&self, victim: &str, observers: &[String]) -> Result<(Watchers<'_>, Timeline)> {
+    fn observe(&self, victim: &str, observers: &[String], pods: &[Pod]) -> Result<(Watchers<'_>, Timeline)> {
         let survivors = self.backend.topology().control_planes().filter(|node| node.name != victim);
         self.api.connection().set_endpoints(survivors.map(|node| self.backend.api_endpoint(&node.name)).collect());
         let sockets: Vec<_> = observers.iter().filter_map(|n| self.backend.membership_socket(n)).collect();
         let mut timeline = Timeline::new(victim, sockets.len());
-        let mut watchers = Watchers::start(&self.api, sockets, victim, NAME);
+        let survivor = pods.iter().find(|pod| pod.node != victim);
+        let connected = survivor.zip(pods.iter().find(|pod| pod.node == victim));
+        if let Some((from, to)) = connected {
+            println!("   A client on {} waits on an open connection to {}, with no timeout", from.node, to.name);
+            timeline.expect_client();
+        }
+        let mut watchers = Watchers::start(&self.api, sockets, victim, NAME, connected);
         if !watchers.record_until(&mut timeline, stretched(LIMIT), Timeline::is_synced)? {
             return Err(Error::Deadline {
-                what: format!("the API and every node's netd to report {victim} alive"),
+                what: format!("the client to connect, and the API and every node's netd to report {victim} alive"),
                 seconds: stretched(LIMIT).as_secs(),
                 last: "not all did; check `trellis-lab status`".to_owned(),
             });
@@ -289,7 +298,8 @@ impl Stage<'_> {
         let reached = format!("the Service at {service} reaches all {} Pods", pods.len());
         timeline.record_probe(began..=Instant::now(), reached);
         // Last, so that a slow observer does not delay the probes. What is never observed gets no line.
-        watchers.record_until(timeline, limit, Timeline::is_known_everywhere).map(drop)
+        watchers.record_until(timeline, limit, Timeline::is_known_everywhere)?;
+        watchers.record_until(timeline, stretched(CLIENT_LIMIT), |timeline| !timeline.client_waits()).map(drop)
     }
 
     fn wait_for_replacements(&self, victim: &str) -> Result<Vec<Pod>> {

@@ -15,16 +15,19 @@ use trellis_proto::netd::Liveness;
 pub(super) const TOLERANCE: Duration = Duration::from_millis(500);
 const BOUND_NOTE: &str =
     "   <= marks an upper bound: the demo was reconnecting or delayed, and may have seen the event late";
+const HANG_NOTE: &str =
+    "   the client with the open connection got no answer; is the setting reset-lost-connections off?";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Gossip(usize),
     Node,
     Pods,
+    Client,
 }
 
 pub(super) enum Seen {
-    /// The watch has delivered the existing objects.
+    /// The watch has delivered the existing objects, or the client is connected.
     Synced(Source),
     /// The demo itself did not run.
     Stall {
@@ -42,6 +45,10 @@ pub(super) enum Seen {
         name: String,
         node: Option<String>,
         ready: bool,
+    },
+    /// The client's connection has ended, and the Service has answered it.
+    Reconnected {
+        answer: String,
     },
 }
 
@@ -71,6 +78,7 @@ pub(super) struct Timeline {
     suspected: bool,
     dead: BTreeSet<usize>,
     node_lost: bool,
+    client_waits: bool,
     bound: BTreeSet<String>,
     ready: BTreeSet<String>,
     /// The index in `events` of the first replacement that became Ready.
@@ -82,9 +90,17 @@ impl Timeline {
         Self { victim: victim.to_owned(), observers, ..Self::default() }
     }
 
-    /// Whether both API watches are open, and every observer has seen the victim alive.
+    pub(super) fn expect_client(&mut self) {
+        self.client_waits = true;
+    }
+
+    pub(super) fn client_waits(&self) -> bool {
+        self.client_waits
+    }
+
+    /// Whether both API watches and the client's connection are open, and every observer has seen the victim alive.
     pub(super) fn is_synced(&self) -> bool {
-        self.synced.len() == self.observers + 2
+        self.synced.len() == self.observers + 2 + usize::from(self.client_waits)
     }
 
     pub(super) fn start(&mut self, cut: Instant) {
@@ -133,6 +149,10 @@ impl Timeline {
                     self.first_ready.get_or_insert(self.events.len() - 1);
                 }
             }
+            Seen::Reconnected { answer } => {
+                self.client_waits = false;
+                add(format!("reconnected: the client has its next answer, from {answer}"));
+            }
             _ => {}
         }
     }
@@ -170,6 +190,9 @@ impl Timeline {
         }
         if events.iter().any(|event| self.is_upper_bound(event)) {
             lines.push(BOUND_NOTE.to_owned());
+        }
+        if self.client_waits {
+            lines.push(HANG_NOTE.to_owned());
         }
         lines
     }
@@ -270,6 +293,22 @@ mod tests {
         timeline.record_probe(cut + SECOND * 12..=cut + SECOND * 13, "answering".to_owned());
         assert_eq!(times(&timeline), ["1.00", "<= 12.00", "<= 13.00"]);
         assert_eq!(timeline.lines()[3], BOUND_NOTE);
+    }
+
+    #[test]
+    fn the_client_connects_before_the_cut_and_is_reported_with_or_without_an_answer() {
+        let mut timeline = Timeline::new("n4", 0);
+        timeline.expect_client();
+        for source in [Source::Node, Source::Pods, Source::Client] {
+            assert!(!timeline.is_synced());
+            timeline.record(live(Instant::now(), Seen::Synced(source)));
+        }
+        assert!(timeline.is_synced());
+        let cut = Instant::now();
+        timeline.start(cut);
+        assert_eq!(timeline.lines(), [HANG_NOTE]);
+        timeline.record(live(cut + SECOND, Seen::Reconnected { answer: "pod a".to_owned() }));
+        assert_eq!(timeline.lines(), ["     1.00 s  reconnected: the client has its next answer, from pod a"]);
     }
 
     #[test]

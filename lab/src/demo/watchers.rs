@@ -17,7 +17,7 @@ use trellis_proto::{
 };
 
 use super::{
-    is_serving,
+    Pod, client, is_serving,
     timeline::{Observation, Seen, Source, TOLERANCE, Timeline},
 };
 use crate::{
@@ -41,8 +41,15 @@ pub(super) struct Watchers<'a> {
 }
 
 impl<'a> Watchers<'a> {
-    /// Watches the gossip behind `sockets`, the Node `victim`, and the Pods labelled `app`.
-    pub(super) fn start(api: &'a Api, sockets: Vec<PathBuf>, victim: &str, app: &str) -> Self {
+    /// Watches the gossip behind `sockets`, the Node `victim`, and the Pods labelled `app`. Also runs a client in the first
+    /// Pod of `connected`, with a connection to the second.
+    pub(super) fn start(
+        api: &'a Api,
+        sockets: Vec<PathBuf>,
+        victim: &str,
+        app: &str,
+        connected: Option<(&Pod, &Pod)>,
+    ) -> Self {
         let (send, observations) = mpsc::channel(QUEUE);
         let reporter = Reporter(send);
         let _context = api.runtime().enter();
@@ -58,6 +65,9 @@ impl<'a> Watchers<'a> {
         };
         for (source, request) in [(Source::Node, node), (Source::Pods, pods)] {
             tasks.spawn(watch_objects(api.connection().clone(), source, request, reporter.clone()));
+        }
+        if let Some((from, to)) = connected {
+            tasks.spawn(client::run(api.connection().clone(), from.clone(), to.clone(), reporter.clone()));
         }
         tasks.spawn(detect_stalls(reporter));
         Self { runtime: api.runtime(), observations, tasks }
@@ -86,10 +96,10 @@ impl<'a> Watchers<'a> {
 }
 
 #[derive(Clone)]
-struct Reporter(mpsc::Sender<Observation>);
+pub(super) struct Reporter(mpsc::Sender<Observation>);
 
 impl Reporter {
-    async fn report(&self, seen: Seen, delayed: bool) {
+    pub(super) async fn report(&self, seen: Seen, delayed: bool) {
         // The tasks are aborted together with the receiver.
         let _ = self.0.send(Observation { at: Instant::now(), delayed, seen }).await;
     }

@@ -114,6 +114,9 @@ pub fn demo(cluster: &mut Cluster) -> Outcome {
     assert_eq!(answers, ready, "each new Pod answers: {said}");
     assert!(before.contains("wget -qO- http://web\npod web-"), "a Pod reaches the Service by name: {said}");
     first("the Service at ");
+    let reconnected = first("reconnected: the client has its next answer, from pod web-");
+    assert!(reconnected > first("suspected: "), "the connection lasted until the node was missed: {said}");
+    assert!(!events[reconnected].contains(&format!(" on node {victim} ")), "{said}");
     cluster.api.delete("Service", "default", "web", None).unwrap();
     Outcome::Passed
 }
