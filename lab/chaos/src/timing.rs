@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trellis_model::{
     capabilities::Capability,
+    lost_pods,
     node_loss::MONITOR_GRACE_PERIOD,
     settings::{
         self, NODE_FAILOVER_DELAY, NODE_FLAP_BACKOFF, NODE_LOST_TIMEOUT, NODE_MONITOR_GRACE_PERIOD,
-        NODE_NOT_READY_GRACE,
+        NODE_NOT_READY_GRACE, RESET_LOST_CONNECTIONS,
     },
     tunnel::MODE_NAMESPACE,
 };
@@ -89,7 +90,7 @@ impl Timing {
         let api = Api::open(&lab.lab_layout().contexts())?;
         let current = api.settings()?;
         require_support(&current, &api.list("Node", "", "")?)?;
-        let wanted = kubernetes();
+        let wanted = to_apply(api.status()?.feature_level);
         let previous = current.into_iter().filter(|(name, _)| wanted.contains_key(name)).collect();
         let path = saved_path(lab);
         file::write_compact(&path, &Saved { version: SAVED_VERSION, previous })
@@ -121,7 +122,19 @@ fn unusable(lab: &dyn ChaosBackend, error: &file::FileError) -> Error {
 }
 
 fn kubernetes() -> Values {
-    KUBERNETES.iter().map(|(name, value)| ((*name).to_owned(), Some(format!("{}s", value.as_secs())))).collect()
+    let delays = KUBERNETES.map(|(name, value)| (name.to_owned(), Some(format!("{}s", value.as_secs()))));
+    let mut values = Values::from(delays);
+    values.insert(RESET_LOST_CONNECTIONS.name.to_owned(), Some(false.to_string()));
+    values
+}
+
+/// A cluster at an earlier feature level resets no connections, and refuses the setting.
+fn to_apply(feature_level: u32) -> Values {
+    let mut values = kubernetes();
+    if feature_level < lost_pods::FEATURE_LEVEL {
+        values.remove(RESET_LOST_CONNECTIONS.name);
+    }
+    values
 }
 
 /// The previous values, except of settings that somebody has changed since.
@@ -208,8 +221,20 @@ mod tests {
         let mut current = kubernetes();
         current.insert(NODE_FAILOVER_DELAY.name.to_owned(), None);
         let restored = to_restore(previous, &current);
-        assert_eq!((restored.len(), restored.get(NODE_FAILOVER_DELAY.name)), (KUBERNETES.len() - 1, None));
+        assert_eq!((restored.len(), restored.get(NODE_FAILOVER_DELAY.name)), (kubernetes().len() - 1, None));
         assert_eq!(restored[NODE_MONITOR_GRACE_PERIOD.name], own);
+    }
+
+    #[test]
+    fn resets_are_turned_off_and_restored_only_where_they_exist() {
+        let name = RESET_LOST_CONNECTIONS.name;
+        let (old, new) = (to_apply(5), to_apply(6));
+        assert_eq!((old.get(name), new[name].as_deref()), (None, Some("false")));
+        let defaults = |values: &Values| values.keys().map(|name| (name.clone(), None)).collect::<Values>();
+        assert_eq!(to_restore(defaults(&new), &new), defaults(&new));
+        // Saved by release 0.5.0, and restored to a cluster of that release.
+        assert_eq!(to_restore(defaults(&old), &new), defaults(&old));
+        assert_eq!(to_restore(defaults(&new), &old), defaults(&old));
     }
 
     #[test]
