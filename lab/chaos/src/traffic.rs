@@ -236,6 +236,7 @@ impl<'a> Traffic<'a> {
                 offset: spec.interval.mul_f64(node.unwrap_or(0) as f64),
                 interval: spec.round(nodes.len()),
                 timeout: spec.timeout,
+                hang_limit: spec.hang_limit(nodes.len()),
             }),
             Probe::Command { .. } => None,
         };
@@ -269,6 +270,7 @@ impl<'a> Traffic<'a> {
                     offset,
                     interval,
                     timeout: check.timeout,
+                    hang_limit: Duration::ZERO,
                 };
                 let config = Config { streams: vec![stream], listen: None, ..self.config(None) };
                 let (node, command) = self.client(check.is_sent_by_nodes().then_some(0))?;

@@ -4,6 +4,7 @@
 //! It also relays what the test's own Pods on its node report, because its pipe is not subject to network faults.
 
 mod dns;
+mod pool;
 mod request;
 
 use std::{
@@ -22,7 +23,7 @@ use tokio::{
     time::{MissedTickBehavior, interval_at, timeout},
 };
 
-use self::dns::Resolver;
+use self::{dns::Resolver, pool::Pool};
 use super::{clock::Shared, data::relay, scenario::Request};
 use crate::{Error, Result};
 
@@ -52,6 +53,9 @@ pub(crate) struct Stream {
     pub offset: Duration,
     pub interval: Duration,
     pub timeout: Duration,
+    /// How long a kept-alive connection stays open after its request timed out.
+    #[serde(default)]
+    pub hang_limit: Duration,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,16 +119,16 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>) {
         Some(address) => Resolver::fixed(address),
         None => Resolver::new(dns.map(|address| (address, 53).into()), &stream.request),
     };
-    let shared = Arc::new((resolver, stream));
+    let shared = Arc::new((resolver, Pool::new(stream.hang_limit), stream));
     let pending = Shared::<BTreeSet<Instant>>::default();
     loop {
         ticks.tick().await;
         let (shared, pending) = (Arc::clone(&shared), pending.clone());
         tokio::spawn(async move {
-            let (resolver, stream) = &*shared;
+            let (resolver, pool, stream) = &*shared;
             let start = Instant::now();
             pending.lock().insert(start);
-            let failure = request::send(&stream.request, resolver, stream.timeout).await.err();
+            let failure = request::send(&stream.request, resolver, pool, stream.timeout).await.err();
             let mut pending = pending.lock();
             pending.remove(&start);
             emit(&Event::Request(Finished {

@@ -1,12 +1,19 @@
-//! One HTTP or TCP probe, on a new connection.
+//! One HTTP or TCP probe. It is never retried.
 
 use std::time::Duration;
 
 use http_body_util::Full;
-use hyper::{body::Bytes, header};
-use tokio::net::TcpStream;
+use hyper::{body::Bytes, client::conn::http1, header};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    net::TcpStream,
+    time::{Instant, timeout_at},
+};
 
-use super::dns::Resolver;
+use super::{
+    dns::Resolver,
+    pool::{Connection, Pool},
+};
 use crate::{
     http as client,
     scenario::{Http, Request},
@@ -21,12 +28,14 @@ pub(crate) enum Failure {
     Status(u16),
     #[error("the response does not contain {0:?}")]
     Body(String),
+    #[error("an earlier request still hangs on a kept-alive connection")]
+    Hanging,
 }
 
 impl Failure {
     /// Whether the application answered, other than to say that it is unavailable.
     pub fn is_wrong_answer(&self) -> bool {
-        !matches!(self, Self::NoAnswer(_) | Self::Status(502..=504))
+        !matches!(self, Self::NoAnswer(_) | Self::Hanging | Self::Status(502..=504))
     }
 }
 
@@ -34,25 +43,65 @@ fn no_answer(error: impl ToString) -> Failure {
     Failure::NoAnswer(error.to_string())
 }
 
-pub(crate) async fn send(request: &Request, resolver: &Resolver, limit: Duration) -> Result<(), Failure> {
-    let mut step = "the DNS lookup";
-    let attempt = async {
-        let address = resolver.resolve().await.map_err(no_answer)?;
-        step = "connecting";
-        let connection = TcpStream::connect((address, request.port)).await.map_err(|error| no_answer(error.kind()))?;
-        step = "the response";
-        match &request.http {
-            Some(http) => exchange(connection, &request.authority(), http).await,
-            None => Ok(()),
-        }
-    };
-    let finished = tokio::time::timeout(limit, attempt).await;
-    finished.unwrap_or_else(|_| Err(no_answer(format!("{step} timed out"))))
+fn timed_out(step: &str) -> Failure {
+    no_answer(format!("{step} timed out"))
 }
 
-async fn exchange(connection: TcpStream, authority: &str, http: &Http) -> Result<(), Failure> {
-    let request = build(authority, http).map_err(no_answer)?;
-    let response = client::send(connection, request).await.map_err(no_answer)?;
+async fn within<T>(deadline: Instant, step: &str, work: impl Future<Output = T>) -> Result<T, Failure> {
+    timeout_at(deadline, work).await.map_err(|_| timed_out(step))
+}
+
+/// Only a request with `keep_alive` uses the pool.
+pub(super) async fn send(request: &Request, resolver: &Resolver, pool: &Pool, limit: Duration) -> Result<(), Failure> {
+    let deadline = Instant::now() + limit;
+    let connect = async {
+        let address = within(deadline, "the DNS lookup", resolver.resolve()).await?.map_err(no_answer)?;
+        let connected = within(deadline, "connecting", TcpStream::connect((address, request.port))).await?;
+        connected.map_err(|error| no_answer(error.kind()))
+    };
+    let Some(http) = &request.http else { return connect.await.map(drop) };
+    let message = build(&request.authority(), http).map_err(no_answer)?;
+    if !http.keep_alive {
+        let mut connection = handshake(connect.await?).await?;
+        return within(deadline, "the response", exchange(&mut connection, message, http)).await?;
+    }
+
+    let free = async { (pool.reserve().await, pool.take().await) };
+    let (slot, idle) = within(deadline, "waiting for a free connection", free).await?;
+    let mut connection = match idle {
+        Some(connection) => connection,
+        None => handshake(connect.await?).await?,
+    };
+    let (http, owner) = (http.clone(), pool.clone());
+    let mut response = Box::pin(async move {
+        let result = exchange(&mut connection, message, &http).await;
+        owner.put(connection);
+        drop(slot);
+        result
+    });
+    match timeout_at(deadline, &mut response).await {
+        Ok(Ok(())) if pool.is_hanging() => Err(Failure::Hanging),
+        Ok(result) => result,
+        Err(_) => {
+            pool.keep_waiting(response);
+            Err(timed_out("the response on a kept-alive connection"))
+        }
+    }
+}
+
+async fn handshake(stream: TcpStream) -> Result<Connection, Failure> {
+    let (connection, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(no_answer)?;
+    // It ends when the connection and its response are dropped.
+    tokio::spawn(driver);
+    Ok(connection)
+}
+
+async fn exchange(
+    connection: &mut Connection,
+    request: hyper::Request<Full<Bytes>>,
+    http: &Http,
+) -> Result<(), Failure> {
+    let response = connection.send_request(request).await.map_err(no_answer)?;
     let status = response.status().as_u16();
     if !http.status.map_or((200..400).contains(&status), |expected| expected == status) {
         return Err(Failure::Status(status));
@@ -73,6 +122,9 @@ fn build(authority: &str, http: &Http) -> Result<hyper::Request<Full<Bytes>>, hy
         request = request.header(header::CONTENT_TYPE, content_type);
     }
     let mut request = request.body(Full::from(http.body.clone().unwrap_or_default()))?;
+    if http.keep_alive {
+        request.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("keep-alive"));
+    }
     for (name, value) in &http.headers {
         request.headers_mut().insert(header::HeaderName::try_from(name)?, value.try_into()?);
     }
@@ -99,7 +151,7 @@ mod tests {
             assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
             connection.write_all(response.as_bytes()).await.unwrap();
         });
-        send(&request, &Resolver::new(None, &request), Duration::from_secs(60)).await
+        send(&request, &Resolver::new(None, &request), &Pool::new(Duration::ZERO), Duration::from_secs(60)).await
     }
 
     #[test]

@@ -48,6 +48,11 @@ impl Check {
         if self.is_sent_by_nodes() { self.interval.mul_f64(nodes as f64) } else { self.interval }
     }
 
+    /// How long a kept-alive connection may hang after its request timed out: enough for an outage above `max_outage`.
+    pub fn hang_limit(&self, nodes: usize) -> Duration {
+        self.max_outage + self.round(nodes) * 2
+    }
+
     pub fn is_sent_by_nodes(&self) -> bool {
         matches!(self.probe, Probe::Request(_)) && self.from == Origin::Nodes
     }
@@ -93,6 +98,7 @@ pub(super) struct CheckTable {
     body: Option<Spanned<String>>,
     status: Option<Spanned<u16>>,
     contains: Option<Spanned<String>>,
+    keep_alive: Option<Spanned<bool>>,
     tcp: Option<Spanned<String>>,
     command: Option<Spanned<Vec<String>>>,
     #[serde(default)]
@@ -174,6 +180,7 @@ impl Source<'_> {
             ("body", table.body.as_ref().map(Spanned::span)),
             ("status", table.status.as_ref().map(Spanned::span)),
             ("contains", table.contains.as_ref().map(Spanned::span)),
+            ("keep_alive", table.keep_alive.as_ref().map(Spanned::span)),
         ];
         for (field, span) in http_only {
             if let (None, Some(span)) = (&table.http, span) {
@@ -205,6 +212,12 @@ impl Source<'_> {
         if let Some(status) = table.status.as_ref().filter(|status| !(200..600).contains(status.get_ref())) {
             return Err(self.error(status.span(), "status must be from 200 to 599"));
         }
+        if let Some(keep_alive) = table.keep_alive.as_ref().filter(|keep_alive| *keep_alive.get_ref()) {
+            if table.when != When::During {
+                return Err(self.error(keep_alive.span(), "keep_alive applies only to a check with when = \"during\""));
+            }
+            http.keep_alive = true;
+        }
         if let Some(body) = &table.body {
             if body.get_ref().len() > MAX_BODY_BYTES {
                 return Err(self.error(body.span(), "the body exceeds the limit of 64 KiB"));
@@ -226,6 +239,9 @@ impl Source<'_> {
                 let (Ok(parsed), Ok(_)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
                     return Err(self.error(headers.span(), format!("header {name:?} has an invalid name or value")));
                 };
+                if parsed == header::CONNECTION && http.keep_alive {
+                    return Err(self.error(headers.span(), format!("header {name:?} cannot be set with keep_alive")));
+                }
                 if parsed == header::CONTENT_LENGTH || parsed == header::TRANSFER_ENCODING {
                     return Err(self.error(headers.span(), format!("header {name:?} is set from the body")));
                 }
@@ -247,6 +263,8 @@ fn default_name(probe: &Probe, when: When, from: Origin) -> String {
             None => request.to_string(),
         },
     };
+    let is_kept_alive = matches!(probe, Probe::Request(Request { http: Some(Http { keep_alive: true, .. }), .. }));
+    let name = if is_kept_alive { format!("{name} kept alive") } else { name };
     let name = if from == Origin::Outside { format!("{name} from outside") } else { name };
     match when {
         When::Before => format!("{name} (before)"),

@@ -63,6 +63,13 @@ fn errors_name_the_line_and_the_cause() {
         (format!("{kill}[[check]]\ntcp = 'db:1'\ninterval = '1ms'"), 4, "at least 10ms"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nmin_success = nan"), 6, "percentage"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\n[[check]]\ntcp = 'db:1'"), 6, "duplicate check name"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\nkeep_alive = true"), 6, "only to an http check"),
+        (format!("{kill}[[check]]\nhttp = 'http://a/'\nkeep_alive = true\nwhen = 'after'"), 6, "only to a check with"),
+        (
+            format!("{kill}[[check]]\nhttp = 'http://a/'\nkeep_alive = true\nheaders = {{ Connection = 'close' }}"),
+            7,
+            "cannot be set with keep_alive",
+        ),
         (format!("{kill}[[check]]\ncommand = []"), 5, "empty"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nwhen = 'later'"), 6, "expected one of `before`, `during`, `after`"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nbody = 'a'"), 6, "`body` applies only to an http check"),

@@ -208,6 +208,7 @@ pub(crate) struct Http {
     /// Without it, 200 to 399 are successes.
     pub status: Option<u16>,
     pub contains: Option<String>,
+    pub keep_alive: bool,
 }
 
 impl Request {
