@@ -75,8 +75,8 @@ rules! {
     CNI_POLICY_FEATURE = "cni-policy-feature", Blocker, "allow addresses and ports with a NetworkPolicy, or use a proxy";
     IPV6 = "ipv6", Blocker, "use IPv4";
     SCTP = "sctp", Blocker, "";
-    BLOCK_VOLUME = "block-volume", Blocker, "use volumeMode: Filesystem if the application can";
-    VOLUME_TYPE = "volume-type", Blocker, "use a CSI driver, or a supported type of volume";
+    BLOCK_VOLUME = "block-volume", Blocker, "if the application can use volumeMode: Filesystem, copy its data to a new volume of that mode; a driver may format the old one";
+    VOLUME_TYPE = "volume-type", Blocker, "use a CSI driver, or a supported type of volume; copy any data that must last to a claim";
     HUGE_PAGES = "huge-pages", Blocker, "configure the application to run without huge pages";
     SECCOMP_PROFILE = "seccomp-profile", Blocker, "use the profile RuntimeDefault or Unconfined";
     WINDOWS = "windows", Blocker, "";
@@ -85,7 +85,7 @@ rules! {
     COREDNS_CUSTOM = "coredns-custom", Step, "run CoreDNS behind the Service kube-dns, with these entries in its Corefile";
     HELM_CHART = "k3s-helm-chart", Step, "install the chart with `helm install`";
     DISTRIBUTION = "distribution", Step, "leave it out; `trellis cluster upgrade run` upgrades the nodes";
-    DISTRIBUTION_PATH = "distribution-path", Step, "change or remove the path, and copy any data that it holds";
+    DISTRIBUTION_PATH = "distribution-path", Step, "copy any data that the path holds, then change or remove it";
     BUILT_IN = "built-in", Step, "leave it out";
     KUBELET_DIRECTORY = "kubelet-directory", Step, "set Longhorn's chart value csi.kubeletRootDir to /var/lib/kubelet";
     NODE_ROLE = "node-role", Step, "select node-role.kubernetes.io/control-plane: \"\" instead";

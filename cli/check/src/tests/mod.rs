@@ -73,3 +73,14 @@ fn the_manual_lists_every_rule() {
         assert!(page.contains(&format!("| `{}` |", rule.name)), "docs/migrate/check.md lacks {}", rule.name);
     }
 }
+
+#[test]
+fn advice_to_use_another_volume_or_node_says_to_copy_the_data() {
+    use trellis_model::warnings::rules::{BLOCK_VOLUME, DISTRIBUTION_PATH, VOLUME_TYPE};
+
+    use crate::rules::{MISSING_VOLUME, NODE_LABEL, NODE_NAME, STORAGE_CLASS};
+
+    for rule in [BLOCK_VOLUME, DISTRIBUTION_PATH, VOLUME_TYPE, MISSING_VOLUME, NODE_LABEL, NODE_NAME, STORAGE_CLASS] {
+        assert!(rule.fix.contains("copy"), "{rule:?}");
+    }
+}
