@@ -5,6 +5,7 @@
 mod client;
 mod readiness;
 mod report;
+mod stability;
 pub(super) mod unfinished;
 
 use std::collections::HashMap;

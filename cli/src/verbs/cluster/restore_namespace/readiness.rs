@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trellis_model::Typed;
 use trellis_proto::api::namespace_problem::Cause;
 use trellis_proto::api::namespace_restore_operations_client::NamespaceRestoreOperationsClient;
 use trellis_proto::api::{NamespaceProblem, VerifyNamespaceRequest};
 
+use super::stability::{Observer, Verdict};
 use crate::error::CliError;
-use crate::session::Session;
+use crate::kinds::Kind;
+use crate::session::{Query, Session};
 use crate::verbs::cluster::left_out::bullets;
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
@@ -35,14 +38,60 @@ impl Limits {
     }
 }
 
+/// The problems that are awaited.
+async fn verify(
+    session: &Session,
+    request: &VerifyNamespaceRequest,
+    limits: Limits,
+) -> Result<Vec<NamespaceProblem>, CliError> {
+    let call = |chan| async move { NamespaceRestoreOperationsClient::new(chan).verify(request.clone()).await };
+    let mut problems = session.conn()?.call(call).await?.into_inner().problems;
+    problems.retain(|problem| limits.timeout(problem).is_some());
+    Ok(problems)
+}
+
+async fn list<T: Typed>(session: &Session, kind: Kind, namespace: &str) -> Result<Vec<T>, CliError> {
+    let query = Query { namespace: Some(namespace.to_owned()), ..Query::default() };
+    let objects = session.list(kind, &query).await?.0;
+    objects.iter().map(|object| T::from_manifest(object).map_err(CliError::local)).collect()
+}
+
+async fn check(
+    session: &Session,
+    request: &VerifyNamespaceRequest,
+    limits: Limits,
+    observer: &mut Observer,
+    elapsed: Duration,
+) -> Result<Verdict, CliError> {
+    let mut problems = verify(session, request, limits).await?;
+    if problems.is_empty() && !limits.ready.is_zero() {
+        let pods = list(session, Kind::POD, &request.namespace).await?;
+        let sets = list(session, Kind::REPLICA_SET, &request.namespace).await?;
+        match observer.observe(&request.expected, &pods, &sets, elapsed) {
+            // The observer ignores a Pod that has failed or gone since the first call.
+            Verdict::Stable => problems = verify(session, request, limits).await?,
+            verdict => return Ok(verdict),
+        }
+    }
+    if problems.is_empty() {
+        return Ok(Verdict::Stable);
+    }
+    let is_of_workload = |problem: &NamespaceProblem| {
+        request.expected.iter().any(|one| one.ready_pods > 0 && one.kind == problem.kind && one.name == problem.name)
+    };
+    if problems.iter().any(is_of_workload) {
+        observer.reset();
+    }
+    Ok(Verdict::Down(problems))
+}
+
 pub(super) async fn wait(session: &Session, request: &VerifyNamespaceRequest, limits: Limits) -> Result<(), CliError> {
     let (started, mut announced) = (Instant::now(), false);
+    let (mut observer, mut answered) = (Observer::default(), started);
     let problems = loop {
-        let call = |chan| async move { NamespaceRestoreOperationsClient::new(chan).verify(request.clone()).await };
-        let mut problems = match session.conn()?.call(call).await {
-            Ok(reply) => reply.into_inner().problems,
-            Err(status) if started.elapsed() >= limits.failure => {
-                let why = status.message();
+        let verdict = match check(session, request, limits, &mut observer, started.elapsed()).await {
+            Ok(verdict) => verdict,
+            Err(why) if answered.elapsed() >= limits.failure => {
                 return Err(CliError::Local(format!("the Namespace is restored, but cannot be checked: {why}")));
             }
             Err(_) => {
@@ -50,11 +99,12 @@ pub(super) async fn wait(session: &Session, request: &VerifyNamespaceRequest, li
                 continue;
             }
         };
-        problems.retain(|problem| limits.timeout(problem).is_some());
-        match problems.iter().filter_map(|problem| limits.timeout(problem)).min() {
-            None => return Ok(()),
-            Some(timeout) if started.elapsed() >= timeout => break problems,
-            Some(_) => {}
+        answered = Instant::now();
+        let is_overdue = |problem: &NamespaceProblem| limits.timeout(problem) <= Some(started.elapsed());
+        match verdict {
+            Verdict::Stable => return Ok(()),
+            Verdict::Down(problems) if problems.iter().any(is_overdue) => break problems,
+            Verdict::Down(_) | Verdict::Undecided => {}
         }
         if !std::mem::replace(&mut announced, true) {
             eprintln!("Waiting for the application to come back.");
