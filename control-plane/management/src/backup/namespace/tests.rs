@@ -3,6 +3,7 @@
 
 mod completeness;
 mod copies;
+mod helm;
 mod pauses;
 
 use base64::Engine as _;
@@ -449,8 +450,13 @@ async fn a_refused_restore_changes_nothing() {
 /// See `tests/fixtures/README.md`.
 #[tokio::test]
 async fn every_namespace_of_a_released_backup_restores() {
-    for file in ["level-2/cluster.backup", "level-3/cluster.backup", "level-3/volumes.backup", "level-4/volumes.backup"]
-    {
+    for file in [
+        "level-2/cluster.backup",
+        "level-3/cluster.backup",
+        "level-3/volumes.backup",
+        "level-4/volumes.backup",
+        "level-5/volumes.backup",
+    ] {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures").join(file);
         let intact = trellis_proto::backup::Intact::check(std::fs::File::open(path).unwrap()).unwrap();
         let (contents, mut reader) = intact.unlock(b"fixture passphrase").unwrap();

@@ -4,7 +4,9 @@
 //! the copy again, so UIDs and volume names are functions of the originals and of the copy's Namespace UID. That one is
 //! random, so a copy shares no token, volume or trash entry with a deleted copy of the same name.
 
+mod helm;
 mod pods;
+mod references;
 mod traffic;
 mod volumes;
 
@@ -18,6 +20,7 @@ use sha2::{Digest as _, Sha256};
 use trellis_apiserver::admission::random_uid;
 use trellis_apiserver::ops::ApiError;
 use trellis_apiserver::ops::encode::key_of;
+use trellis_model::apply::LAST_APPLIED;
 use trellis_model::defaults::NAMESPACE_NAME_LABEL;
 use trellis_model::{AnyObject, Resource};
 use trellis_proto::api::namespace_restore_options::Step;
@@ -31,6 +34,9 @@ use super::{dependencies, tokens, writes};
 /// The annotation of a copied Namespace; the value is the name of the original.
 const COPY_OF: &str = "trellis.dev/copy-of";
 const POD_SECURITY_LABELS: &str = "pod-security.kubernetes.io/";
+/// The controllers of these groups apply and prune manifests that are not in the backup, and so cannot be redirected.
+const DEPLOYING_GROUPS: [&str; 4] =
+    ["kustomize.toolkit.fluxcd.io", "helm.toolkit.fluxcd.io", "helm.cattle.io", "kappctrl.k14s.io"];
 
 /// What the plans of a copy must say in addition.
 #[derive(Debug, Default)]
@@ -96,13 +102,21 @@ pub(super) fn derive(
     let cluster_uids: BTreeSet<&str> = saved.cluster.values().map(|stored| stored.object.index.uid.as_str()).collect();
     let (mut objects, mut volumes) = (BTreeMap::new(), BTreeMap::new());
     for object in saved.objects.values().filter(|object| !is_derived(object, saved)) {
-        if copier.leaves_out(object) {
+        if let Some(why) = why_left_out(object.kind().group(), object.kind().name()) {
+            copier.warn(object, &format!("is left out, because {why}"));
             continue;
         }
         let mut copy = copier.rewrite(object)?;
         // A cluster-scoped owner manages the original.
         retain_owners(copy.meta_mut(), |owner| !cluster_uids.contains(owner.uid.as_str()));
-        copier.adapt(&mut copy);
+        if let Err(why) = copier.move_release(&mut copy, saved) {
+            copier.warn(object, &format!("is left out, because Helm would act on the original: {why}"));
+            continue;
+        }
+        for change in copier.adapt(&mut copy).into_iter().chain(traffic::adapt_endpoints(&mut copy, saved)) {
+            copier.warn(object, &change);
+        }
+        copier.warn_of_remaining_ties(&copy);
         if let (AnyObject::PersistentVolumeClaim(claim), Some(old)) = (&mut copy, object.downcast_ref()) {
             volumes.extend(copier.give_own_volume(claim, old, saved, options));
         }
@@ -116,6 +130,14 @@ pub(super) fn derive(
     (saved.name, saved.objects, saved.volumes) = (name.to_owned(), objects, volumes);
     saved.copy_of = Some(original.clone());
     Ok(copier.notes)
+}
+
+fn why_left_out(group: &str, kind: &str) -> Option<&'static str> {
+    if traffic::ROUTING_GROUPS.contains(&group) {
+        return Some("it would take the original's traffic");
+    }
+    let is_argo_cd = group == "argoproj.io" && matches!(kind, "Application" | "ApplicationSet");
+    (is_argo_cd || DEPLOYING_GROUPS.contains(&group)).then_some("it could change or delete the original's objects")
 }
 
 /// In the form of a UUID of version 8.
@@ -133,7 +155,9 @@ impl Copier<'_> {
         let meta = namespace.meta_mut();
         (meta.name, meta.uid, meta.owner_references) = (Some(self.name.to_owned()), Some(uid), None);
         meta.creation_timestamp = Some(Time(writes::now()));
-        meta.annotations.get_or_insert_default().insert(COPY_OF.to_owned(), self.original.to_owned());
+        let annotations = meta.annotations.get_or_insert_default();
+        annotations.remove(LAST_APPLIED);
+        annotations.insert(COPY_OF.to_owned(), self.original.to_owned());
         let labels = meta.labels.get_or_insert_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), self.name.to_owned());
         let shared = labels.keys().filter(|key| *key != NAMESPACE_NAME_LABEL && !key.starts_with(POD_SECURITY_LABELS));
@@ -147,62 +171,21 @@ impl Copier<'_> {
     fn rewrite(&mut self, object: &AnyObject) -> Result<AnyObject, ApiError> {
         let mut value = object.to_value();
         value["metadata"]["namespace"] = self.name.into();
-        if matches!(object.kind(), Resource::ConfigMap | Resource::Secret) {
-            self.replace_references(&mut value["metadata"]);
-        } else {
-            self.replace_references(&mut value);
+        self.redirect(&mut value);
+        self.redirect_last_applied(&mut value);
+        for change in pods::isolate(object.kind(), &mut value) {
+            if pods::is_top_level(object) {
+                self.warn(object, &change);
+            }
         }
-        self.isolate_pods(object, &mut value);
         AnyObject::decode(object.kind(), value.to_string().as_bytes()).map_err(|error| {
             ApiError::Internal(format!("cannot copy {} {}: {error}", object.kind().name(), object.name()))
         })
     }
 
-    /// Replaces UIDs, and the original's name in Service names, `namespaceSelector`s and fields that name Namespaces.
-    fn replace_references(&self, value: &mut Value) {
-        match value {
-            Value::String(text) => match self.uids.get(text) {
-                Some(uid) => text.clone_from(uid),
-                None if text.contains(".svc") => {
-                    *text = text.replace(&format!(".{}.svc", self.original), &format!(".{}.svc", self.name));
-                }
-                None => {}
-            },
-            Value::Array(items) => items.iter_mut().for_each(|item| self.replace_references(item)),
-            Value::Object(fields) => {
-                for (name, field) in fields {
-                    let name = name.to_ascii_lowercase();
-                    if ["namespace", "namespaces", "namespaceselector"].iter().any(|end| name.ends_with(end)) {
-                        self.replace_name(field);
-                    }
-                    self.replace_references(field);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// In a name, in a list of names, or where a selector matches the label with the Namespace's name.
-    fn replace_name(&self, value: &mut Value) {
-        let rename = |name: &mut Value| {
-            if *name == *self.original {
-                *name = self.name.into();
-            }
-        };
-        rename(value);
-        value.as_array_mut().into_iter().flatten().for_each(rename);
-        value
-            .get_mut("matchLabels")
-            .and_then(|labels| labels.get_mut(NAMESPACE_NAME_LABEL))
-            .into_iter()
-            .for_each(rename);
-        for expression in items(value, "matchExpressions").filter(|term| term["key"] == NAMESPACE_NAME_LABEL) {
-            items(expression, "values").for_each(rename);
-        }
-    }
-
-    fn adapt(&mut self, object: &mut AnyObject) {
-        let change = match object {
+    /// The changes for single kinds. Returns what the user must be told.
+    fn adapt(&self, object: &mut AnyObject) -> Option<String> {
+        match object {
             AnyObject::Service(service) => traffic::adapt_service(service, self.original, self.name),
             AnyObject::Ingress(ingress) => Some(traffic::adapt_ingress(ingress, self.name)),
             AnyObject::RoleBinding(binding) => {
@@ -218,16 +201,11 @@ impl Copier<'_> {
                 None
             }
             _ => None,
-        };
-        if let Some(change) = change {
-            self.warn(object, &change);
         }
-        if self.names_original(object) {
-            self.warn(
-                object,
-                &format!("may name a Service in {}, so the copy may connect to the original", self.original),
-            );
-        }
+    }
+
+    fn warn_of_remaining_ties(&mut self, object: &AnyObject) {
+        self.warn_of_references(object);
         if object.kind().is_custom() {
             let kind = object.kind().name();
             self.notes.warnings.insert(format!(
@@ -249,27 +227,13 @@ impl Copier<'_> {
                 .join(":");
         }
     }
-
-    /// Whether configuration that is copied unchanged has a host name like `db.ORIGINAL`.
-    fn names_original(&self, object: &AnyObject) -> bool {
-        let suffix = format!(".{}", self.original);
-        let has_host = |text: &str| {
-            let mut rests = text.match_indices(&suffix).map(|(at, _)| &text[at + suffix.len()..]);
-            rests.any(|rest| {
-                rest.starts_with(".svc") || !rest.starts_with(|c: char| c.is_alphanumeric() || "-._".contains(c))
-            })
-        };
-        match object {
-            AnyObject::ConfigMap(map) => map.data.iter().flatten().any(|(_, text)| has_host(text)),
-            AnyObject::Secret(secret) => {
-                secret.data.iter().flatten().any(|(_, bytes)| has_host(&String::from_utf8_lossy(&bytes.0)))
-            }
-            _ => pods::is_top_level(object) && has_host(&object.to_value()["spec"].to_string()),
-        }
-    }
 }
 
 /// The elements of an array field, without creating it.
 fn items<'a>(value: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
     value.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+fn remove(value: &mut Value, field: &str) -> Option<Value> {
+    value.as_object_mut()?.remove(field)
 }

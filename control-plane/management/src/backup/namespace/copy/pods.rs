@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use trellis_model::{AnyObject, Resource};
 
 use super::super::selection::owners;
-use super::{Copier, items};
+use super::{items, remove};
 
 /// A StatefulSet or DaemonSet can create Pods from an earlier revision.
 const REVISION_PATH: &[&str] = &["data", "spec", "template", "spec"];
@@ -31,27 +31,18 @@ pub(super) fn is_top_level(object: &AnyObject) -> bool {
     !object.kind().is_custom() && !object.kind().info().pod_spec_path.is_empty() && !is_generated
 }
 
-impl Copier<'_> {
-    pub(super) fn isolate_pods(&mut self, object: &AnyObject, value: &mut Value) {
-        let path = match object.kind() {
-            Resource::ControllerRevision => REVISION_PATH,
-            kind if kind.is_custom() => return,
-            kind => kind.info().pod_spec_path,
-        };
-        if path.is_empty() {
-            return;
-        }
-        let Some(spec) = path.iter().try_fold(value, |value, field| value.get_mut(field)) else { return };
-        for change in [leave_host_network(spec), replace_shared_volumes(spec)].into_iter().flatten() {
-            if is_top_level(object) {
-                self.warn(object, &change);
-            }
-        }
+/// Returns what has changed.
+pub(super) fn isolate(kind: Resource, value: &mut Value) -> Vec<String> {
+    let path = match kind {
+        Resource::ControllerRevision => REVISION_PATH,
+        kind if kind.is_custom() => &[],
+        kind => kind.info().pod_spec_path,
+    };
+    if path.is_empty() {
+        return Vec::new();
     }
-}
-
-fn remove(value: &mut Value, field: &str) -> Option<Value> {
-    value.as_object_mut()?.remove(field)
+    let Some(spec) = path.iter().try_fold(value, |value, field| value.get_mut(field)) else { return Vec::new() };
+    [leave_host_network(spec), replace_shared_volumes(spec)].into_iter().flatten().collect()
 }
 
 fn leave_host_network(spec: &mut Value) -> Option<String> {

@@ -1,15 +1,17 @@
 //! Keeps the original's traffic away from a copy. Cluster IPs and node ports are replaced later, with each plan.
 
-use k8s_openapi::api::core::v1::{LoadBalancerStatus, Service, ServiceStatus};
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{LoadBalancerStatus, Pod, Service, ServiceStatus};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, HTTPIngressRuleValue, Ingress, IngressRule};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::AnyObject;
 use trellis_model::service::ServiceType;
 
-use super::Copier;
+use super::super::contents::Contents;
 
 /// Their objects claim host names or addresses.
-const ROUTING_GROUPS: [&str; 6] = [
+pub(super) const ROUTING_GROUPS: [&str; 6] = [
     "gateway.networking.k8s.io",
     "traefik.io",
     "traefik.containo.us",
@@ -26,16 +28,6 @@ const ROUTING_ANNOTATIONS: [&str; 6] = [
     "cert-manager.io/",
     "nginx.ingress.kubernetes.io/server-alias",
 ];
-
-impl Copier<'_> {
-    pub(super) fn leaves_out(&mut self, object: &AnyObject) -> bool {
-        let is_route = ROUTING_GROUPS.contains(&object.kind().group());
-        if is_route {
-            self.warn(object, "is left out, because it would take the original's traffic");
-        }
-        is_route
-    }
-}
 
 fn remove_routing_annotations(meta: &mut ObjectMeta) {
     if let Some(annotations) = &mut meta.annotations {
@@ -92,4 +84,29 @@ pub(super) fn adapt_ingress(ingress: &mut Ingress, copy: &str) -> String {
         tls.hosts.iter_mut().flatten().for_each(|host| *host = format!("{host}.{domain}"));
     }
     format!("serves its hosts as HOST.{domain}, so that it does not take the original's traffic")
+}
+
+/// Endpoints that an application maintains itself, as Patroni does, would lead the copy's clients to the original's Pods.
+pub(super) fn adapt_endpoints(object: &mut AnyObject, saved: &Contents) -> Option<String> {
+    if !matches!(object, AnyObject::Endpoints(_) | AnyObject::EndpointSlice(_)) {
+        return None;
+    }
+    let statuses = saved.all::<Pod>().filter_map(|pod| pod.status.as_ref());
+    let originals: BTreeSet<&String> = statuses
+        .flat_map(|status| status.pod_ips.iter().flatten().map(|address| &address.ip).chain(&status.pod_ip))
+        .collect();
+    let before = object.clone();
+    if let AnyObject::EndpointSlice(slice) = object {
+        slice.endpoints.retain(|endpoint| !endpoint.addresses.iter().any(|ip| originals.contains(ip)));
+    } else if let AnyObject::Endpoints(endpoints) = object {
+        endpoints.subsets.as_mut()?.retain_mut(|subset| {
+            for list in [&mut subset.addresses, &mut subset.not_ready_addresses] {
+                list.iter_mut().for_each(|all| all.retain(|address| !originals.contains(&address.ip)));
+                list.take_if(|all| all.is_empty());
+            }
+            subset.addresses.is_some() || subset.not_ready_addresses.is_some()
+        });
+        endpoints.subsets.take_if(|all| all.is_empty());
+    }
+    (*object != before).then(|| "loses the addresses of the original's Pods".to_owned())
 }

@@ -3,25 +3,25 @@
 use super::*;
 
 impl Cluster {
-    fn copied(&self, kind: Resource, name: &str) -> Value {
+    pub(super) fn copied(&self, kind: Resource, name: &str) -> Value {
         let stored = self.0.store().get(&key_of(kind, "copy", name)).unwrap();
         decode(&stored, self.0.admission().sealer()).unwrap().to_value()
     }
 
     /// With a UID that differs from its name.
-    fn create(&self, kind: Resource, name: &str, patch: Value) {
+    pub(super) fn create(&self, kind: Resource, name: &str, patch: Value) {
         self.put(kind, name, json!({"metadata": {"uid": format!("uid-{}-{name}", kind.name())}}));
         self.put(kind, name, patch);
     }
 
-    fn for_copy() -> Self {
+    pub(super) fn for_copy() -> Self {
         let cluster = Self::empty();
         cluster.create(Resource::Namespace, "shop", json!({}));
         cluster
     }
 
     /// Checks that no existing object changes, and that a second run has nothing to do.
-    async fn copy(&self, archives: &[&str]) -> NamespaceRestorePlan {
+    pub(super) async fn copy(&self, archives: &[&str]) -> NamespaceRestorePlan {
         let mut backup = Backup { copy_name: Some("copy".into()), ..self.backup(archives) };
         let read = || Contents::read(self.0.store(), self.0.admission().sealer(), "shop").unwrap();
         let before = read();
@@ -173,4 +173,31 @@ async fn a_copy_shares_no_uid_or_volume_with_a_deleted_copy() {
     }
     let second = copy().await;
     assert!(second.iter().all(|value| !first.contains(value)), "{first:?} {second:?}");
+}
+
+#[tokio::test]
+async fn stored_references_to_the_original_are_rewritten_removed_or_named() {
+    use trellis_model::apply::LAST_APPLIED;
+
+    let cluster = Cluster::for_copy();
+    let applied = |namespace| format!("{}\n", json!({"kind": "ConfigMap", "metadata": {"namespace": namespace}}));
+    let settings = json!({"metadata": {"annotations": {LAST_APPLIED: applied("shop")}}, "data": {"namespace": "shop"}});
+    cluster.create(Resource::ConfigMap, "settings", settings);
+    cluster.pod("db-0", "Running", json!({"metadata": {"deletionTimestamp": PAST}, "status": {"podIP": "10.244.1.2"}}));
+    let subsets = json!([{"addresses": [{"ip": "10.244.1.2"}]}, {"addresses": [{"ip": "192.0.2.1"}]}]);
+    cluster.create(Resource::Endpoints, "db", json!({"subsets": subsets}));
+    let deployer = Resource::of_stored("kustomize.toolkit.fluxcd.io", "Kustomization").unwrap();
+    cluster.put(deployer, "apps", json!({"apiVersion": "kustomize.toolkit.fluxcd.io/v1"}));
+
+    let expected = [
+        "ConfigMap settings may name the Namespace shop, so the copy may act on the original",
+        "Endpoints db loses the addresses of the original's Pods",
+        "Kustomization apps is left out, because it could change or delete the original's objects",
+    ];
+    assert_eq!(cluster.copy(&[]).await.warnings, expected);
+    assert_eq!(
+        cluster.copied(Resource::ConfigMap, "settings")["metadata"]["annotations"][LAST_APPLIED],
+        applied("copy")
+    );
+    assert_eq!(cluster.copied(Resource::Endpoints, "db")["subsets"], json!([subsets[1]]));
 }
