@@ -26,8 +26,8 @@ pub(super) fn examine(node: &Node, now: Timestamp) -> Report {
         "False" if Evacuation::of(node) == Some(Evacuation::DiskFailure) => {
             let fault = ready.map_or("", |ready| text(&ready.message));
             let fix = format!(
-                "on {name}, find the error with `dmesg`, and repair the file system or replace the disk. The node \
-                 becomes Ready by itself when writes succeed again"
+                "on {name}, find the error with `dmesg`. Copy the volumes' data off the disk before you repair its \
+                 file system or replace it. The node becomes Ready by itself when writes succeed again"
             );
             let cause = format!("node {name} cannot start Pods: {fault}");
             findings.push(Finding::new(Reason::NodeUnhealthy, cause, fix));
