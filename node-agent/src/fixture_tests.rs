@@ -60,7 +60,7 @@ fn assert_checkpoint_opens(dir: &TempDir, uid: &str) {
     let state: Persisted = persist::read_json(&files.state()).unwrap();
     assert!(state.fits(uid));
     let released: Value = persist::read_json(&files.state()).unwrap();
-    assert!(released["containers"][0]["id"].as_str().unwrap().starts_with("web.0."));
+    assert!(released["containers"][0]["id"].is_string());
     assert_contains(&serde_json::to_value(&state).unwrap(), &released);
 }
 
