@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trellis_apiserver::ops::ownership::without_managed_fields;
 use trellis_model::apply::LAST_APPLIED;
 use trellis_model::capabilities::Capabilities;
+use trellis_model::evacuation::Evacuation;
 use trellis_model::resources::is_finished;
 use trellis_model::{AnyObject, Typed as _, conditions, node_loss, pod_resources, storage, workload};
 
@@ -48,7 +49,7 @@ pub struct PodSummary {
     pub replaced: bool,
     /// False from when it is marked as lost until its agent writes its status again.
     pub reported: bool,
-    /// See [`workload::awaits_stop`].
+    /// See [`workload::awaits_stop`]. Also while a live node stops a Pod that was evicted from its failed disk.
     pub awaits_stop: bool,
     /// The address of an unfinished Pod; a finished Pod's may already belong to another. One that endpoint validation
     /// refuses counts as none, so that one Pod's status cannot block its whole Service.
@@ -101,6 +102,8 @@ impl PodSummary {
         let claims =
             storage::claims_of(&pod).map(|(volume, name)| PodClaim { name, ephemeral: volume.ephemeral.is_some() });
         let lost = node_loss::is_lost(&pod);
+        let disruption = condition("DisruptionTarget").and_then(|c| c.reason.as_deref());
+        let leaves_failed_disk = disruption == Some(Evacuation::DiskFailure.reason()) && !lost && !is_finished(&pod);
         Self {
             node: spec.and_then(|s| s.node_name.clone()).filter(|name| !name.is_empty()),
             hostname: spec.and_then(|s| s.hostname.clone()).filter(|name| !name.is_empty()),
@@ -121,7 +124,7 @@ impl PodSummary {
             lost,
             replaced: node_loss::is_replaced(&pod),
             reported: status.and_then(|s| s.reason.as_deref()) != Some(node_loss::NODE_LOST),
-            awaits_stop: workload::awaits_stop(&pod),
+            awaits_stop: workload::awaits_stop(&pod) || leaves_failed_disk,
             ip: routable_ip(&pod),
             max_restarts: containers.iter().map(|c| c.restart_count).max().unwrap_or(0),
             restarts: restarts(&pod),

@@ -21,7 +21,7 @@ use super::lost_pods::{Planner, event};
 use super::{READY, set_condition};
 use crate::controllers::pods;
 use crate::reconcile::builtin::node_of;
-use crate::reconcile::{Item, Phase, Plan, PodSummary};
+use crate::reconcile::{Item, Phase, Plan, PodSummary, pod_deletion};
 
 /// How often a pending shutdown looks at the replacements, which are other nodes' Pods.
 const RECHECK: Duration = Duration::from_millis(250);
@@ -86,7 +86,8 @@ impl Planner<'_> {
     /// Nothing else would stop a Pod that must stop before it moves. Returns whether it is evicted now.
     pub(super) fn evict_from_failed_disk(&self, pod: &Item<PodSummary>, plan: &mut Plan) -> bool {
         let (Some(Evacuation::DiskFailure), Some(taint)) = (self.evacuation(), self.loss_taint()) else { return false };
-        if pod.deleting() || !self.is_replaceable(pod, taint) || !self.must_stop_first(pod) {
+        let is_exclusive = pod.object.awaits_stop || self.must_stop_first(pod);
+        if pod.deleting() || !is_exclusive || !self.is_replaceable(pod, taint) {
             return false;
         }
         let delay = self.settings.get(&NODE_NOT_READY_GRACE) + self.settings.get(&NODE_FAILOVER_DELAY);
@@ -94,8 +95,11 @@ impl Planner<'_> {
             return false;
         }
         let message = format!("Evicting the Pod: the disk of node {} has failed", self.input.node.name());
-        plan.writes.extend(pods::delete(pod, self.now));
-        plan.events.push(event(pod, Evacuation::DiskFailure.reason(), message).warning());
+        // This reason makes its ReplicaSet wait until it has stopped.
+        let reason = Evacuation::DiskFailure.reason();
+        let deletion = pod_deletion::delete_once_stopped(pod, self.now);
+        plan.writes.extend(deletion.map(|write| pods::as_disruption(write, reason, &message, self.now)));
+        plan.events.push(event(pod, reason, message).warning());
         true
     }
 

@@ -138,12 +138,12 @@ impl Planner<'_> {
     /// A Pod that tolerates the loss without a time limit has opted out.
     pub(super) fn is_replaceable(&self, pod: &Item<PodSummary>, taint: &Taint) -> bool {
         let stays = toleration(pod, taint) == Eviction::Stay && !pod.deleting();
-        !stays && !pod.object.awaits_stop && self.ready_replicas(pod).is_some()
+        !stays && self.ready_replicas(pod).is_some()
     }
 
     /// Whether a replacement should run now.
     fn should_replace(&self, pod: &Item<PodSummary>, taint: &Taint, plan: &mut Plan) -> bool {
-        if !self.is_replaceable(pod, taint) || self.must_stop_first(pod) {
+        if pod.object.awaits_stop || !self.is_replaceable(pod, taint) || self.must_stop_first(pod) {
             return false;
         }
         is_shutting_down(&self.input.node.object)

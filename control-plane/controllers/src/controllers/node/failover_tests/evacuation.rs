@@ -173,3 +173,26 @@ fn deployments_leave_a_failed_disk() {
         assert_eq!(statuses(&sim), ["Running"], "{strategy}");
     }
 }
+
+#[test]
+fn an_exclusive_pod_leaves_a_failed_disk_only_once_it_has_stopped() {
+    let recreate = json!({"strategy": {"type": "Recreate"}});
+    for (patch, node_dies) in [(recreate.clone(), false), (recreate, true), (fenced(), false)] {
+        let mut sim = cluster();
+        run(&mut sim, "Deployment", 1, patch);
+        let (node, original) = (first_node(&sim), sim.pods().remove(0));
+        announce(&mut sim, &node, Some(DiskFailure));
+        for _ in 0..45 {
+            assert_eq!(next_state(&mut sim, &node), Some(DiskFailure));
+        }
+        assert_eq!(statuses(&sim), ["Terminating"]);
+        if node_dies {
+            sim.kill_node(&node);
+        } else {
+            // The agent cannot remove the Pod's files, so the Pod stays listed.
+            sim.report(&ObjectKey::of(Resource::Pod, &original.metadata), "Failed", |_| {});
+        }
+        next_state(&mut sim, &node);
+        assert_eq!(sim.pods().iter().filter(|pod| pod.metadata.uid != original.metadata.uid).count(), 1);
+    }
+}
