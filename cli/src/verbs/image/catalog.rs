@@ -50,8 +50,8 @@ pub(super) async fn warn_of_other_versions(session: &Session, imported: &[Image]
             others.iter().filter(has_name).filter_map(|node| node.metadata.name.as_deref()).collect();
         if !holders.is_empty() {
             eprintln!(
-                "Warning: {} also exists on {}, where it stays as it is. Nodes that lack it now copy the new import, \
-                 and only when a Pod needs it; leave out --node to give it to all.",
+                "Warning: {} also exists on {}, where it stays as it is unless it is a spare copy. Nodes that lack \
+                 it now copy the new import, and only when a Pod needs it; leave out --node to give it to all.",
                 escaped(name),
                 holders.join(", ")
             );

@@ -107,6 +107,7 @@ fn spares(_: &mut Cluster) -> Outcome {
     }
     let registry = Registry::start(&lab);
     two_tags(&lab, &registry);
+    imported_again(&lab);
     disk(&lab, &registry);
     moved_tags(&lab, &registry);
     Outcome::Passed
@@ -126,6 +127,19 @@ fn two_tags(lab: &OwnLab, registry: &Registry<'_>) {
     assert_eq!(wait_for(lab, &remove, "removed"), format!("{} removed from node n1\n", name("candidate")));
     registry.silence("stable");
     assert_eq!(version_on(lab, "n2", "copied", "stable", "IfNotPresent"), "twice");
+}
+
+fn imported_again(lab: &OwnLab) {
+    let import = |version| {
+        let archive = Builder::new(&name("imported")).file("version", version).write(lab.folder());
+        lab.trellis(&["image", "import", archive.to_str().unwrap(), "--node", "n2"]).ok();
+    };
+    import("first");
+    deploy(lab, "imported", spec(&name("imported"), "IfNotPresent", None));
+    wait_for(lab, ON_N3, &name("imported"));
+    import("second");
+    assert_eq!(version_on(lab, "n3", "at-once", "imported", "IfNotPresent"), "second");
+    lab.trellis(&["delete", "deployment/imported", "pod/at-once"]).ok();
 }
 
 fn disk(lab: &OwnLab, registry: &Registry<'_>) {

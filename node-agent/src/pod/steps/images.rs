@@ -95,8 +95,13 @@ impl Request<'_> {
         }
         let location = location.filter(|Location { image: entry, .. }| match &own {
             _ if has_missed_import || policy == PullPolicy::Never => entry.all_nodes,
-            Some(own) => own.id != entry.id && !entry.imported,
-            None => true,
+            Some(own) if own.id == entry.id => false,
+            // An import to other nodes replaces only a spare copy.
+            Some(own) if entry.imported => {
+                let is_older = ctx.images.summary(full_name).is_some_and(|own| own.unix_millis < entry.unix_millis);
+                is_older && ctx.images.spare_only().contains(&own.id)
+            }
+            _ => true,
         });
         let checks = may_check
             && match &location {
