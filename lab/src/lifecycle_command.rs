@@ -152,7 +152,7 @@ impl Command {
     /// The commands that every backend has.
     pub fn run_on(&self, lab: &dyn Lifecycle) -> Result<()> {
         match self {
-            Self::Shutdown { nodes, grace_period } => lab.shut_down_all(nodes, Duration::from_secs(*grace_period)),
+            Self::Shutdown { nodes, grace_period } => shut_down(lab, nodes, Duration::from_secs(*grace_period)),
             Self::Stop { grace_period } => stop(lab, Duration::from_secs(*grace_period)),
             Self::List(output) => print_labs(&[list::summarize(lab)?], output),
             Self::Snapshot(command) => command.run(lab),
@@ -164,6 +164,14 @@ impl Command {
             }),
         }
     }
+}
+
+fn shut_down(lab: &dyn Lifecycle, nodes: &[String], grace: Duration) -> Result<()> {
+    lab.shut_down_all(nodes, grace).inspect_err(|_| {
+        for node in nodes.iter().filter(|node| matches!(lab.power(node), Ok(crate::backend::Power::Off))) {
+            eprintln!("{node} is off, despite the error below");
+        }
+    })
 }
 
 /// Runs the operation, and returns its result with the seconds that it took.
