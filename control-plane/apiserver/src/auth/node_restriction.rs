@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use trellis_model::images::{self, SPARE_IMAGES};
-use trellis_model::lost_pods::LostPods;
 use trellis_model::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, PersistentVolumeClaimStatus, Pod};
+use trellis_model::lost_pods::LostPods;
 use trellis_model::node_labels::{self, CONTROL_PLANE};
 
 /// Labels that a refusal names.

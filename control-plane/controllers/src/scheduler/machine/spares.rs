@@ -50,7 +50,8 @@ impl Scheduler {
             let mut pod = replacement(pod);
             let names = pod.images.clone();
             // The others cannot be copied yet.
-            let is_listed = |name: &String| hosts.iter().any(|host| self.nodes[*host].images.present.contains_key(name));
+            let is_listed =
+                |name: &String| hosts.iter().any(|host| self.nodes[*host].images.present.contains_key(name));
             pod.images.retain(|name| is_listed(name) && !name.contains(','));
             let known = pod.images.first().and_then(|name| holders.get(name.as_str()));
             let is_covered = match known.map_or(Cover::Nowhere, |known| self.cover(&pod, &hosts, known, &assignments)) {
