@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -39,6 +40,15 @@ fn kill_n1(sim: &mut Sim) {
     sim.kill_node("n1");
 }
 
+/// Not `converge`, because each leader says anew that the StatefulSet waits.
+fn wait(sim: &mut Sim) {
+    for _ in 0..3 {
+        sim.run();
+        sim.pass(Duration::from_secs(1));
+    }
+    sim.run();
+}
+
 fn published(sim: &Sim) -> Option<LostPods> {
     LostPods::of(&sim.get_node("n1").metadata)
 }
@@ -51,19 +61,19 @@ fn a_stateful_pod_is_awaited_until_it_is_removed() {
         assert_eq!(published(&sim), None);
         kill_n1(&mut sim);
         sim.chaos(seed, 60, |sim| assert!(published(sim).is_none_or(|lost| lost.awaited.contains(&db))));
-        sim.converge();
+        wait(&mut sim);
         let lost = published(&sim).unwrap();
         assert_eq!((lost.awaited, lost.awaited_host_ports), ([db].into(), [5432].into()));
 
         sim.delete(&ObjectKey::new(Resource::Pod, "default", "db-0"));
         sim.restart_leader();
-        sim.converge();
+        wait(&mut sim);
         let lost = published(&sim).unwrap();
         assert!(lost.awaited.is_empty() && lost.awaited_host_ports.is_empty(), "{lost:?}");
         assert_eq!(lost.host_ports, [5432, 8080].into());
 
         sim.revive_node("n1");
-        sim.converge();
+        wait(&mut sim);
         assert_eq!(published(&sim), None);
     }
 }
@@ -77,7 +87,7 @@ fn a_host_network_pod_has_the_ports_of_its_services_but_never_the_clusters_own()
             "spec": {"clusterIP": "None", "selector": {"app": app}, "ports": [{"port": port}]}}));
     }
     kill_n1(&mut sim);
-    sim.converge();
+    wait(&mut sim);
     assert_eq!(published(&sim).unwrap().host_ports, [5432, 8080, 9000].into());
 }
 
@@ -85,12 +95,12 @@ fn a_host_network_pod_has_the_ports_of_its_services_but_never_the_clusters_own()
 fn it_needs_the_feature_level_and_the_setting() {
     let mut sim = cluster(FEATURE_LEVEL - 1);
     kill_n1(&mut sim);
-    sim.converge();
+    wait(&mut sim);
     assert_eq!(published(&sim), None);
     sim.set_feature_level(FEATURE_LEVEL);
-    sim.converge();
+    wait(&mut sim);
     assert!(published(&sim).is_some());
     sim.set(RESET_LOST_CONNECTIONS.name, "false");
-    sim.converge();
+    wait(&mut sim);
     assert_eq!(published(&sim), None);
 }

@@ -187,12 +187,13 @@ fn an_exclusive_pod_leaves_a_failed_disk_only_once_it_has_stopped() {
         }
         assert_eq!(statuses(&sim), ["Terminating"]);
         if node_dies {
-            sim.kill_node(&node);
+            kill(&mut sim, &node);
         } else {
             // The agent cannot remove the Pod's files, so the Pod stays listed.
             sim.report(&ObjectKey::of(Resource::Pod, &original.metadata), "Failed", |_| {});
         }
         next_state(&mut sim, &node);
-        assert_eq!(sim.pods().iter().filter(|pod| pod.metadata.uid != original.metadata.uid).count(), 1);
+        let replacements = sim.pods().iter().filter(|pod| pod.metadata.uid != original.metadata.uid).count();
+        assert_eq!(replacements, 1, "{node_dies}: {:?}", statuses(&sim));
     }
 }
