@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{Error, Result, netns};
 
-/// Several minutes of results, which nobody reads while a node reboots.
+/// Several minutes of results, because they are not read while a node reboots.
 const QUEUE: usize = 1 << 16;
 
 pub(super) struct Clients {

@@ -40,7 +40,7 @@ fn kill_n1(sim: &mut Sim) {
     sim.kill_node("n1");
 }
 
-/// Not `converge`, because each leader says anew that the StatefulSet waits.
+/// Not `converge`, because each new leader repeats the Event of the waiting StatefulSet.
 fn wait(sim: &mut Sim) {
     for _ in 0..3 {
         sim.run();

@@ -127,7 +127,7 @@ pub(in crate::volumes) fn describe_undelete(ids: &[&str]) -> String {
     format!("{DESCRIPTION_PREFIX}{}", ids[..ids.len().min(MAX_DESCRIBED_ENTRIES)].join(" "))
 }
 
-/// Whether the restore may need this entry of the trash, so that nobody should be told to purge it.
+/// Whether the restore may need this entry of the trash, in which case errors must not suggest purging it.
 pub(super) fn may_undelete(record: &Record, entry_id: &str) -> bool {
     let Some(ids) = record.backup.strip_prefix(DESCRIPTION_PREFIX) else { return false };
     record.volumes.len() > MAX_DESCRIBED_ENTRIES || ids.split(' ').any(|id| id == entry_id)
