@@ -27,6 +27,8 @@ pub struct Claims {
     pub allow_dirty_reads: Option<bool>,
     /// The value with which every register of a Jepsen history began, in EDN.
     pub initial: Option<String>,
+    /// Fields of a Jepsen history that do not affect the verdict.
+    pub ignored_fields: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +78,8 @@ pub enum Problem {
     Removal(String),
     #[error("a history may have only one set; judge each independent/KEY/history.edn instead")]
     SeveralSets,
+    #[error(transparent)]
+    Ambiguous(#[from] jepsen::Ambiguity),
     #[error("the saved history is inconsistent: {0}")]
     Inconsistent(&'static str),
     #[error("the history has no sessions: its clients were commands, or a release before 0.5.0 saved it")]
@@ -130,7 +134,7 @@ fn parse(content: &[u8], claims: &Claims) -> Result<History, Located> {
         validate(&history).map_err(|why| Problem::Inconsistent(why).nowhere())?;
         history
     } else {
-        jepsen::read(Entries::new(text)?, claims)?
+        jepsen::read(Entries::new(text, &claims.ignored_fields)?, claims)?
     };
     claims.apply(&mut history).map_err(Problem::nowhere)?;
     Ok(history)
@@ -197,6 +201,7 @@ impl Claims {
             ("--consistency", self.consistency.is_some(), matches!(model, Model::Set | Model::Register)),
             ("--max-staleness", self.max_staleness.is_some(), model == Model::Set),
             ("--allow-dirty-reads", self.allow_dirty_reads.is_some(), model == Model::Set),
+            ("--ignore-field", !self.ignored_fields.is_empty(), history.imported.is_some()),
             ("--initial", self.initial.is_some(), model == Model::Register && history.imported.is_some()),
         ] {
             if is_given && !applies {

@@ -18,7 +18,7 @@ use crate::{
 
 #[derive(Args, Debug)]
 pub struct Judge {
-    /// A report's logs/data-NAME.json, or a Jepsen history in EDN or JSON
+    /// A report's logs/data-NAME.json, or a Jepsen history in EDN, JSON or log lines
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// register, set, queue or list-append [default: that of the operations]
@@ -46,6 +46,9 @@ pub struct Judge {
     /// For Jepsen's registers: their first value, in EDN [default: nil]
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     initial: Option<String>,
+    /// For Jepsen's histories: a field that does not affect the verdict (repeatable)
+    #[arg(long, value_name = "NAME")]
+    ignore_field: Vec<String>,
     /// How long to search a register whose values repeat; a step needs up to 8 bytes of memory
     #[arg(long, value_name = "STEPS", default_value_t = DEFAULT_BUDGET, value_parser = clap::value_parser!(u64).range(1..))]
     budget: u64,
@@ -73,6 +76,7 @@ impl Judge {
             max_staleness: self.max_staleness.map(|limit| limit.as_secs_f64()),
             allow_dirty_reads: self.allow_dirty_reads,
             initial: self.initial.clone(),
+            ignored_fields: self.ignore_field.clone(),
         };
         let (file, export) = (self.file.clone(), self.export.clone());
         let report = judge::run(&Request { file, claims, budget: self.budget, report: self.report.clone(), export })?;

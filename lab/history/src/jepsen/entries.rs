@@ -1,6 +1,14 @@
-//! Splits a file into its entries: maps that follow each other, or are the elements of one list.
+//! Splits a file into its entries: maps that follow each other, the elements of one list, or the lines of a log.
 
-use super::{Syntax, edn::Parser, json, value::Value};
+use std::collections::BTreeMap;
+
+use super::{
+    Syntax,
+    edn::Parser,
+    json,
+    log::{self, Layout},
+    value::Value,
+};
 use crate::{
     file::{Located, Problem},
     history::Completion,
@@ -13,29 +21,39 @@ pub(super) struct Entry<'a> {
     pub result: Option<Completion>,
     pub function: Value<'a>,
     pub value: Value<'a>,
+    pub key: Value<'a>,
     pub process: Value<'a>,
     pub node: Value<'a>,
     pub error: Value<'a>,
     pub index: u64,
     pub nanoseconds: Option<u64>,
+    /// The fields that have no meaning here.
+    pub other: BTreeMap<String, Value<'a>>,
 }
 
 impl<'a> Entry<'a> {
     /// `ordinal` counts the entries before this one.
-    fn of(map: Value<'a>, offset: usize, ordinal: u64) -> Result<Self, Problem> {
-        const NAMES: [&str; 8] = ["type", "f", "value", "process", "node", "error", "index", "time"];
+    fn of(map: Value<'a>, offset: usize, ordinal: u64, ignored: &[String]) -> Result<Self, Problem> {
+        const NAMES: [&str; 10] =
+            ["type", "f", "value", "key", "process", "node", "error", "exception", "index", "time"];
         let Value::Map(pairs) = map else {
             return Err(map.unexpected("an operation such as {:type :invoke, :f :read, :process 0}"));
         };
         let mut fields = [const { None }; NAMES.len()];
+        let mut other = BTreeMap::new();
         for (key, value) in pairs {
-            if let Some(slot) = NAMES.iter().position(|name| key.name() == Some(*name))
-                && fields[slot].replace(value).is_some()
-            {
-                return Err(Problem::RepeatedField(NAMES[slot]));
+            if ignored.iter().any(|name| key.name() == Some(name.trim_start_matches(':'))) {
+                continue;
+            }
+            if let Some(slot) = NAMES.iter().position(|name| key.name() == Some(*name)) {
+                if fields[slot].replace(value).is_some() {
+                    return Err(Problem::RepeatedField(NAMES[slot]));
+                }
+            } else if value != Value::Nil {
+                other.insert(key.name().map_or_else(|| key.to_string(), str::to_owned), value);
             }
         }
-        let [kind, function, value, process, node, error, index, time] =
+        let [kind, function, value, key, process, node, error, exception, index, time] =
             fields.map(|field| field.unwrap_or(Value::Nil));
         let result = match kind.name() {
             Some("invoke") => None,
@@ -50,7 +68,8 @@ impl<'a> Entry<'a> {
             _ => None,
         };
         let (index, nanoseconds) = (natural(index).unwrap_or(ordinal), natural(time));
-        Ok(Self { offset, result, function, value, process, node, error, index, nanoseconds })
+        let error = if error == Value::Nil { exception } else { error };
+        Ok(Self { offset, result, function, value, key, process, node, error, index, nanoseconds, other })
     }
 
     pub fn is_of_nemesis(&self) -> bool {
@@ -62,6 +81,8 @@ impl<'a> Entry<'a> {
 pub(crate) struct Entries<'a> {
     text: &'a str,
     syntax: Syntax,
+    log: Option<Layout>,
+    ignored_fields: &'a [String],
     offset: usize,
     /// Where the list around the entries begins.
     list: Option<usize>,
@@ -69,8 +90,16 @@ pub(crate) struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    pub fn new(text: &'a str) -> Result<Self, Located> {
-        let mut entries = Self { text, syntax: Syntax::of(text), offset: 0, list: None, count: 0 };
+    pub fn new(text: &'a str, ignored_fields: &'a [String]) -> Result<Self, Located> {
+        let mut entries = Self {
+            text,
+            syntax: Syntax::of(text),
+            log: Layout::of(text),
+            ignored_fields,
+            offset: 0,
+            list: None,
+            count: 0,
+        };
         if matches!(entries.peek()?, Some(b'[' | b'(')) {
             entries.list = Some(entries.offset);
             entries.offset += 1;
@@ -79,6 +108,9 @@ impl<'a> Entries<'a> {
     }
 
     pub(super) fn read(&mut self) -> Result<Option<Entry<'a>>, Located> {
+        if let Some(layout) = self.log {
+            return self.read_line(layout);
+        }
         let next = self.peek()?;
         if let Some(start) = self.list {
             let (opening, closing) = if self.text.as_bytes()[start] == b'[' { ("[", b']') } else { ("(", b')') };
@@ -108,8 +140,25 @@ impl<'a> Entries<'a> {
             }
         };
         self.offset = end;
+        self.entry(map, start).map(Some)
+    }
+
+    fn read_line(&mut self, layout: Layout) -> Result<Option<Entry<'a>>, Located> {
+        let text = self.text;
+        for line in text[self.offset..].split_inclusive('\n') {
+            let end = self.offset + line.trim_end().len();
+            self.offset += line.len();
+            if let Some(operation) = layout.operation(line.trim_end()) {
+                let start = end - operation.len();
+                return self.entry(log::operation(&text[..end], start)?, start).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    fn entry(&mut self, map: Value<'a>, start: usize) -> Result<Entry<'a>, Located> {
         self.count += 1;
-        Entry::of(map, start, self.count - 1).map(Some).map_err(|problem| problem.at(start))
+        Entry::of(map, start, self.count - 1, self.ignored_fields).map_err(|problem| problem.at(start))
     }
 
     /// The first result of `test` on an entry of a client.

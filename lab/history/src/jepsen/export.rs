@@ -165,6 +165,10 @@ impl<'a, W: Write> Writer<'a, W> {
                 return Call { operation, function: "txn", invoked: steps(false), completed: steps(true) };
             }
             (_, Kind::Delete) => "remove",
+            // With nil, it would say that the queue was empty.
+            (Model::Queue, Kind::Read) if operation.result == Completion::Failed && operation.value.is_empty() => {
+                return Call { operation, function: "dequeue", invoked: value, completed: self.keyword("error") };
+            }
             (Model::Queue, Kind::Read) => "dequeue",
             (Model::Queue, Kind::Write) => "enqueue",
             (_, Kind::Read) => "read",

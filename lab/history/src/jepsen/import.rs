@@ -4,6 +4,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::{
     Entries,
+    ambiguity::Audit,
+    edn::Parser,
     entries::Entry,
     finish::{self, Drains},
     nemesis::Nemesis,
@@ -74,7 +76,15 @@ pub(crate) fn read(mut entries: Entries<'_>, claims: &Claims) -> Result<History,
     let origin = first_time.map(|first| if first > MAX_FIRST_NANOSECONDS { first } else { 0 });
 
     let mut importer = Importer::new(decoder);
+    let mut audit = Audit::default();
+    if let Some(Ok(initial)) = claims.initial.as_deref().map(|text| Parser::new(text, 0).value(0)) {
+        audit.allow_initial(&initial);
+    }
     while let Some(entry) = entries.read()? {
+        if !entry.is_of_nemesis() {
+            let begins = entry.result.is_none() || !has_invocations;
+            audit.add(&entry, begins, &importer.decoder).map_err(|problem| problem.at(entry.offset))?;
+        }
         importer.now = match (origin, entry.nanoseconds) {
             (Some(origin), Some(time)) => time.saturating_sub(origin) as f64 / 1e9,
             (Some(_), None) => importer.now,
@@ -82,6 +92,7 @@ pub(crate) fn read(mut entries: Entries<'_>, claims: &Claims) -> Result<History,
         };
         importer.add(&entry, has_invocations).map_err(|problem| problem.at(entry.offset))?;
     }
+    audit.finish()?;
     let Importer { decoder, mut history, mut imported, nemesis, drains, .. } = importer;
     imported.has_times = origin.is_some();
     if origin.is_none() {
@@ -166,10 +177,10 @@ impl Importer {
             // Only the completion of a read says what it read.
             Function::Dequeue | Function::Drain => Payload::default(),
             Function::ReadRegister => {
-                let key = self.decoder.payload(function, &entry.value).map(|payload| payload.key);
-                Payload { key: key.unwrap_or_default(), ..Payload::default() }
+                let key = self.decoder.payload(function, entry).map(|payload| payload.key);
+                Payload { key: key.unwrap_or_else(|_| entry.key.canonical()), ..Payload::default() }
             }
-            _ => self.decoder.payload(function, &entry.value)?,
+            _ => self.decoder.payload(function, entry)?,
         };
         self.require_unique(function, &payload)?;
         self.drains.unfinished += usize::from(function == Function::Drain);
@@ -245,31 +256,32 @@ impl Importer {
         let is_ok = result == Completion::Ok;
         match function {
             Function::Transaction if is_ok => {
-                let steps = self.decoder.payload(function, &entry.value)?.steps;
+                let steps = self.decoder.payload(function, entry)?.steps;
                 transaction::complete(&mut operation.steps, steps).map_err(|_| Problem::Mismatch)?;
             }
             Function::ReadRegister if is_ok => {
-                let Payload { key, value, .. } = self.decoder.payload(function, &entry.value)?;
-                if !operation.key.is_empty() && operation.key != key {
+                let Payload { key, value, .. } = self.decoder.payload(function, entry)?;
+                if !key.is_empty() && operation.key != key {
                     return Err(Problem::Mismatch);
                 }
-                (operation.key, operation.value) = (key, value);
+                operation.value = value;
             }
             Function::Dequeue => {
                 // A receive that is not acknowledged may still say what it got.
                 let names_message = is_ok || self.elements.contains_key(&entry.value.canonical());
                 operation.value = if names_message { entry.value.canonical() } else { String::new() };
-                let reason = entry.error.name().or(entry.value.name());
+                let reason = if entry.error == Value::Nil { &entry.value } else { &entry.error };
                 let is_refused = result == Completion::Failed
-                    && (matches!(reason, Some("empty" | "exhausted")) || entry.error == Value::Nil);
+                    && (matches!(reason.name(), Some("empty" | "exhausted")) || *reason == Value::Nil);
                 if operation.value.is_empty() && (is_ok || is_refused) {
                     self.drains.last_empty_receive = self.drains.last_empty_receive.max(operation.called);
                 }
             }
             Function::Drain => return self.complete_drain(index, entry),
             _ if is_ok && entry.value != Value::Nil => {
-                let Payload { key, expected, value, .. } = self.decoder.payload(function, &entry.value)?;
-                if (&key, &expected, &value) != (&operation.key, &operation.expected, &operation.value) {
+                let Payload { key, expected, value, .. } = self.decoder.payload(function, entry)?;
+                let has_other_key = !key.is_empty() && key != operation.key;
+                if has_other_key || (&expected, &value) != (&operation.expected, &operation.value) {
                     return Err(Problem::Mismatch);
                 }
             }
@@ -287,7 +299,7 @@ impl Importer {
         } else if entry.value.elements().is_none() {
             return Ok(());
         }
-        for value in self.decoder.payload(Function::Drain, &entry.value)?.elements {
+        for value in self.decoder.payload(Function::Drain, entry)?.elements {
             self.require_room()?;
             self.drains.receives.push((Operation { value, result: Completion::Ok, ..drain.clone() }, entry.index));
         }
@@ -302,7 +314,7 @@ impl Importer {
             if self.comparisons > MAX_COMPARISONS {
                 return Err(Problem::Limit { what: "pairs of a read and an earlier write", limit: MAX_COMPARISONS });
             }
-            let values = self.decoder.payload(Function::ReadSet, &entry.value)?.elements;
+            let values = self.decoder.payload(Function::ReadSet, entry)?.elements;
             read.difference = Difference::of(&self.history, &values, read.called);
             if !matches!(self.history.final_read, FinalRead::Done { covers, .. } if covers > read.called) {
                 self.history.final_read = FinalRead::Done { values, covers: read.called };

@@ -1,22 +1,24 @@
 //! Reads and writes the histories of Jepsen, in EDN and JSON.
 //!
 //! ```text
-//! text -> edn, json -> value -> entries -> import -> History -> export -> text
+//! text -> edn, json, log -> value -> entries -> import -> History -> export -> text
 //! ```
 
+mod ambiguity;
 mod edn;
 mod entries;
 mod export;
 mod finish;
 mod import;
 mod json;
+mod log;
 mod nemesis;
 mod payload;
 #[cfg(test)]
 mod tests;
 mod value;
 
-pub use self::export::write;
+pub use self::{ambiguity::Ambiguity, export::write};
 pub(crate) use self::{entries::Entries, import::read};
 use crate::file::Problem;
 

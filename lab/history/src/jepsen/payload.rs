@@ -52,7 +52,7 @@ impl Function {
 pub(super) struct Decoder {
     pub model: Model,
     /// Each value is `[KEY VALUE]`, as `jepsen.independent` writes it.
-    has_keys: bool,
+    pub has_keys: bool,
     symbols: HashMap<String, u64>,
 }
 
@@ -64,7 +64,12 @@ impl Decoder {
     /// `None` if the entry could be of several models.
     pub fn detect(entry: &Entry<'_>) -> Option<Self> {
         let first_step = entry.value.elements().and_then(|steps| steps.first()?.elements()?.first()?.name());
-        let second = entry.value.pair().map(|(_, second)| second);
+        // Beside a :key field, a pair is one value unless it repeats that key.
+        let second = entry
+            .value
+            .pair()
+            .filter(|(first, _)| entry.key == Value::Nil || **first == entry.key)
+            .map(|(_, second)| second);
         let (model, has_keys) = match (entry.function.name(), first_step) {
             (Some("txn"), _) | (_, Some("append" | "r" | "w")) => (Model::ListAppend, false),
             (Some("write"), _) => (Model::Register, second.is_some()),
@@ -95,10 +100,16 @@ impl Decoder {
         Err(entry.function.unexpected(expected))
     }
 
-    pub fn payload(&mut self, function: Function, mut value: &Value<'_>) -> Result<Payload, Problem> {
-        let mut payload = Payload::default();
+    pub fn payload(&mut self, function: Function, entry: &Entry<'_>) -> Result<Payload, Problem> {
+        let (mut payload, mut value) = (Payload::default(), &entry.value);
+        if self.model == Model::Register {
+            payload.key = entry.key.canonical();
+        }
         if self.has_keys {
             let (key, rest) = value.pair().ok_or_else(|| value.unexpected("[KEY VALUE], as in the first write"))?;
+            if entry.key != Value::Nil && entry.key != *key {
+                return Err(value.unexpected("a pair that repeats the :key, as in the first write"));
+            }
             (payload.key, value) = (key.canonical(), rest);
         }
         match function {

@@ -33,7 +33,13 @@ fn exported(history: &History, syntax: Syntax) -> String {
 
 const WRITE_SKEW: &str = "ok txn [[:r :x nil] [:append :y 1]]; ok txn [[:r :y nil] [:append :x -2]]";
 
-const VERDICTS: [(&str, Status, &str); 27] = [
+const VERDICTS: [(&str, Status, &str); 33] = [
+    ("ok write 1 :key :x; ok write 2 :key :y; ok read nil :key :x -> 1", Passed, "linearizable"),
+    ("ok write 1 :key :x; ok write 2 :key :y; ok read nil :key :x -> 2 :key :x", Failed, "no client had written"),
+    ("ok write [1 2] :key 0; ok write [3 4] :key 0; ok read nil :key 0 -> [1 2]", Failed, "[1 2]"),
+    ("ok write [0 2] :key 0; ok read [1 nil] :key 1; ok cas [0 [2 3]] :key 0", Passed, "linearizable"),
+    ("ok write 1 :table :a :latency 1; ok read nil :table :a -> 1 :latency 2", Passed, "linearizable"),
+    ("ok enqueue 1; ok enqueue 2; ok dequeue nil -> 1; fail dequeue nil -> :timeout", NotRun, "not drained"),
     ("fail write 1; ok read nil", NotRun, "no write was acknowledged or read"),
     ("info write 1; ok read nil -> 1", Passed, "linearizable"),
     ("fail txn [[:append 1 1]]; ok txn [[:r 1 nil]]", NotRun, "no write was acknowledged or read"),
@@ -205,4 +211,49 @@ fn a_session_guarantee_is_refused_where_it_could_not_be_checked() {
         let error = file::read(text.as_bytes(), &claims).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
+}
+
+#[test]
+fn what_could_be_misread_is_refused() {
+    for (operations, expected) in [
+        ("ok write 1 :row 1; ok write 2 :row 2", "line 3: the field :row"),
+        ("ok write 1 :ttl 5; ok read nil", "line 3: the field :ttl"),
+        ("ok write 1; ok read nil -> nil :result 1", "line 4: the field :result"),
+        ("ok write 1 :key 1; ok read nil -> 1", "line 3: some operations have a :key"),
+        ("ok write 1 :key 1 -> 1 :key 2", "line 2: the completion does not match"),
+        ("ok add 1 :key 1; ok add 2 :key 2", "line 3: only registers"),
+        ("ok enqueue [0 1]; ok dequeue [0 nil] -> [0 1]", "line 3: only registers"),
+        ("ok write [1 2]; ok write [3 4]; ok read nil -> [1 2]", "line 5: the read names no key"),
+        ("info write [nil 3]; ok read [nil nil] -> [1 3]", "line 1: [nil 3] contains nil"),
+        ("info write [7 [nil 3]]; ok read [7 nil] -> [7 [1 3]]", "line 1: [7 [nil 3]] contains nil"),
+        ("ok write 3; ok read nil -> {:version 1 :value 3}", "line 4: {:value 3 :version 1} was read"),
+        ("ok enqueue 1; ok dequeue nil -> :empty", "line 4: :empty was read"),
+        ("ok add 1; ok add 2; ok read nil -> #{1 ...}", "line 6: ... was read"),
+        ("ok write 1 :time 50 -> 1 :time 60; ok read nil :time 10 -> nil :time 20", "line 3: the entries are not"),
+    ] {
+        let error = file::read(edn(operations).as_bytes(), &Claims::default()).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{operations}: {error}");
+    }
+    let claims = Claims { ignored_fields: vec!["row".to_owned()], ..Claims::default() };
+    assert_eq!(judge(&edn("ok write 1 :row 1; ok read nil :row 2 -> 1"), &claims).outcome.status, Passed);
+}
+
+#[test]
+fn log_lines_are_read_as_entries() {
+    let noise = "INFO  jepsen.core - Worker 0 starting\n\tat clojure.lang.AFn.run\n";
+    for (head, prefix) in [(noise, "INFO  jepsen.util - "), (noise, "12:00\tINFO\t[worker] jepsen.util: "), ("", "")] {
+        for (read, status) in [("1\t:ok\t:read\t9", Passed), ("1   :ok  :read   7", Failed)] {
+            let lines = [
+                "0\t:invoke\t:write\t9",
+                ":nemesis\t:info\t:start\tCut off {:n1",
+                "0\t:info\t:write\t9\ttimed out (1",
+                "1\t:invoke\t:read\tnil",
+                read,
+            ];
+            let text = head.to_owned() + &lines.map(|line| format!("{prefix}{line}\r\n")).concat();
+            assert_eq!(judge(&text, &Claims::default()).outcome.status, status, "{text}");
+        }
+    }
+    let error = file::read(b"0 :invoke :write 1\n0 :ok :write\n", &Claims::default()).unwrap_err();
+    assert!(error.to_string().starts_with("line 2: expected a value"), "{error}");
 }
