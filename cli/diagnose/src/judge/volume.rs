@@ -69,7 +69,7 @@ pub(super) fn stranded(cx: Context<'_>, claim: &PersistentVolumeClaim) -> Option
 }
 
 fn unfinished_move(cx: Context<'_>, claim: &str, source: &str, state: Move) -> Finding {
-    let cause = format!("the volume is being moved from node {source} to node {}, and no Pod can use it", state.to);
+    let cause = format!("the volume is being moved from node {source} to node {}, and no new Pod can use it", state.to);
     let cancel = cx.command(&format!("volume move {claim} --cancel"));
     let detail = match state.phase {
         _ if !state.message.is_empty() => state.message,

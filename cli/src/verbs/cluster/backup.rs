@@ -36,7 +36,7 @@ pub struct Args {
     /// Back up one member's local state, which works without quorum but may lack recent writes
     #[arg(long)]
     stale: bool,
-    /// Include the data of provisioned volumes; the Pods that use a Namespace's volumes are frozen together while those are copied
+    /// Include the data of provisioned volumes; the Pods that use a Namespace's volumes are frozen together while the last changes are copied
     #[arg(long, conflicts_with = "stale")]
     volumes: bool,
     /// Leave out, with a warning, volumes that cannot be read: their node is down, their data is missing, or

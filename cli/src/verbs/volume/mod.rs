@@ -45,7 +45,7 @@ pub struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Action {
-    /// Save a volume as a tar archive; its Pods are frozen while it is read
+    /// Save a volume as a tar archive; its Pods are frozen while the last changes are copied
     Export {
         /// PersistentVolumeClaim name
         claim: String,
@@ -65,7 +65,7 @@ enum Action {
         #[arg(long)]
         node: Option<String>,
     },
-    /// Move a volume and its Pods to another node; the Pods are stopped while it is copied
+    /// Move a volume and its Pods to another node; the Pods are stopped while the last changes are copied
     Move {
         /// PersistentVolumeClaim name
         claim: String,
