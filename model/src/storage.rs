@@ -1,6 +1,7 @@
 //! What the control plane, the agent and the CLI must agree on about persistent volumes.
 
 pub mod csi;
+pub mod data_source;
 pub mod deletion;
 pub mod expansion;
 pub mod node_path;

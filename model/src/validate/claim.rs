@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaimSpec;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaimSpec, TypedLocalObjectReference};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as K8sQuantity;
 
 use super::{complain, meta, one_of};
 use crate::field::{FieldError, Path};
+use crate::storage::data_source;
 use crate::{Quantity, names};
 
 const ONCE_POD: &str = "ReadWriteOncePod";
@@ -20,6 +21,42 @@ pub(crate) fn claim_spec(spec: &PersistentVolumeClaimSpec, path: &Path, out: &mu
     class_and_mode(spec.storage_class_name.as_deref(), spec.volume_mode.as_deref(), path, out);
     if let Some(class) = spec.volume_attributes_class_name.as_deref().filter(|class| !class.is_empty()) {
         complain(out, &path.child("volumeAttributesClassName"), class, names::check_dns1123_subdomain(class));
+    }
+    data_sources(spec, path, out);
+}
+
+fn data_sources(spec: &PersistentVolumeClaimSpec, path: &Path, out: &mut Vec<FieldError>) {
+    let (source_path, reference_path) = (path.child("dataSource"), path.child("dataSourceRef"));
+    // Kubernetes accepts anything else in a lone `dataSource`.
+    if let Some(source) = &spec.data_source
+        && (spec.data_source_ref.is_some() || data_source::is_claim_or_snapshot(source))
+    {
+        source_object(source, &source_path, out);
+    }
+    let Some(reference) = &spec.data_source_ref else { return };
+    source_object(&data_source::narrow(reference), &reference_path, out);
+    if let Some(namespace) = data_source::namespace(reference) {
+        complain(out, &reference_path.child("namespace"), namespace, names::check_dns1123_label(namespace));
+        if spec.data_source.is_some() {
+            out.push(FieldError::invalid(path, "dataSource", "cannot be combined with dataSourceRef.namespace"));
+        }
+    } else if data_source::differ(spec) {
+        out.push(FieldError::invalid(path, "dataSource", "must match dataSourceRef"));
+    }
+}
+
+fn source_object(source: &TypedLocalObjectReference, path: &Path, out: &mut Vec<FieldError>) {
+    for (field, value) in [("name", &source.name), ("kind", &source.kind)] {
+        if value.is_empty() {
+            out.push(FieldError::required(&path.child(field), ""));
+        }
+    }
+    let group = source.api_group.as_deref().unwrap_or_default();
+    if !group.is_empty() {
+        complain(out, &path.child("apiGroup"), group, names::check_dns1123_subdomain(group));
+    } else if source.kind != data_source::CLAIM_KIND {
+        let why = "must be 'PersistentVolumeClaim' unless apiGroup is set";
+        out.push(FieldError::invalid(path, source.kind.as_str(), why));
     }
 }
 

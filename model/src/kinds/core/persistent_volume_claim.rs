@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::field::{FieldError, Path};
 use crate::resource::{Column, ResourceInfo, Scope, Strategy, Subresource};
+use crate::storage::data_source::mirrored;
 use crate::{Quantity, defaults, semantically_equal, storage, table, validate};
 
 const COLUMNS: &[Column] = &[
@@ -33,11 +34,18 @@ impl Strategy for PersistentVolumeClaim {
     fn prepare_create(&mut self) {
         self.status = Some(PersistentVolumeClaimStatus { phase: Some("Pending".to_owned()), ..Default::default() });
         defaults::add_finalizer(&mut self.metadata, storage::CLAIM_PROTECTION);
+        self.spec = self.spec.take().map(mirrored);
     }
 
-    /// A manifest names neither the default class nor the volume that the claim was bound to.
+    /// A manifest names neither the default class nor the volume that the claim was bound to. It, or a claim
+    /// that an earlier release stored, may have only one of the two source fields.
     fn prepare_update(&mut self, old: &Self) {
         let (spec, old) = (self.spec.get_or_insert_default(), old.spec.clone().unwrap_or_default());
+        let (before, after) = (mirrored(old.clone()), mirrored(spec.clone()));
+        if before.data_source == after.data_source && before.data_source_ref == after.data_source_ref {
+            spec.data_source = old.data_source;
+            spec.data_source_ref = old.data_source_ref;
+        }
         spec.volume_name = spec.volume_name.take().filter(|name| !name.is_empty()).or(old.volume_name);
         spec.storage_class_name = spec.storage_class_name.take().or(old.storage_class_name);
     }
