@@ -34,6 +34,9 @@ pub trait Controller: Any + Send {
         trellis_store::FIRST_FEATURE_LEVEL
     }
 
+    /// For a running controller whose plans depend on [`Cache::feature_level`].
+    fn feature_level_changed(&mut self, _cx: &mut Context<'_>) {}
+
     /// Where its keys are in the queue. Called once.
     fn priority(&self) -> Priority {
         Priority::Normal

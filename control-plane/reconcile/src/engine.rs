@@ -212,6 +212,8 @@ impl Engine {
     pub fn start(&mut self, feature_level: u32, now: &Now) -> bool {
         let changed = self.feature_level.replace(feature_level) != Some(feature_level);
         if changed {
+            self.cache.feature_level = feature_level;
+            self.each_started(now, &mut |entry, cx| entry.controller.feature_level_changed(cx));
             self.start_controllers(now);
         }
         changed

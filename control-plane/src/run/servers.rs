@@ -23,7 +23,7 @@ use trellis_management::agents::Agents;
 use trellis_management::aggregation::Aggregator;
 use trellis_management::outbound::{Dialer, connect_webhooks};
 use trellis_management::pki::{close_on_revocation, signer, token_secrets};
-use trellis_management::volumes::{VolumeOps, mover};
+use trellis_management::volumes::{VolumeOps, cloner, mover};
 use trellis_proto::api::access_server::AccessServer;
 use trellis_proto::api::backups_server::BackupsServer;
 use trellis_proto::api::certificates_server::CertificatesServer;
@@ -350,6 +350,7 @@ fn api_routes(
     tasks.spawn(signer::run(ops.clone(), settings.credentials.clone(), consensus.leadership(), stop.clone()));
     let volumes = VolumeOps::new(agents.clone());
     tasks.spawn(mover::run(volumes.clone(), consensus.leadership(), stop.clone()));
+    tasks.spawn(cloner::run(volumes.clone(), consensus.leadership(), stop.clone()));
     let restore_checks = RestoreChecksServer::new(VolumesService::new(volumes.clone(), limits.clone()));
     let restores = RestoresServer::new(VolumesService::new(volumes.clone(), limits.clone()));
     let trash = VolumeTrashServer::new(VolumesService::new(volumes.clone(), limits.clone()));

@@ -4,7 +4,7 @@ use trellis_model::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolu
 use trellis_model::{Resource, storage};
 
 use super::binding::{closest_volume, is_static, reuse};
-use super::{csi, deletion, pod, references, volume};
+use super::{clone, csi, deletion, pod, references, volume};
 use crate::context::Context;
 use crate::gather::objects::Key;
 use crate::object::{Named, Parts, items, text};
@@ -23,7 +23,8 @@ pub(super) fn examine<'a>(cx: Context<'a>, claim: &'a PersistentVolumeClaim) -> 
             cx.checked("no Pod uses the claim yet, and it gets its volume when the first one does");
         }
     }
-    let warning = if findings.is_empty() && phase == "Pending" { unused_volume(cx, claim) } else { None };
+    let gets_empty_volume = findings.is_empty() && phase == "Pending" && !clone::is_pending(cx, claim);
+    let warning = if gets_empty_volume { unused_volume(cx, claim) } else { None };
     Report { warnings: Vec::from_iter(warning), ..Report::new(claim, phase, findings) }
 }
 
@@ -74,6 +75,9 @@ fn own_fault<'a>(cx: Context<'a>, claim: &'a PersistentVolumeClaim) -> Option<Fi
         cx.checked(format!("claim {} is bound to the volume {}", claim.name(), text(&claim.spec().volume_name)));
         return volume::examine(cx, claim);
     }
+    if clone::is_pending(cx, claim) {
+        return clone::examine(cx, claim);
+    }
     let warning = cx.warnings(claim.uid()).first().map(|event| text(&event.message).to_owned());
     let is_static = is_static(cx, claim);
     let closest = if is_static || warning.is_some() { closest_volume(cx, claim) } else { None };
@@ -120,8 +124,6 @@ fn unsupported(claim: &PersistentVolumeClaim, message: String) -> Finding {
         "recreate the claim with ReadWriteOnce, or use the class of a shared file system"
     } else if claim.spec().selector.is_some() {
         "create a PersistentVolume with those labels, or recreate the claim without the selector"
-    } else if claim.spec().data_source.is_some() || claim.spec().data_source_ref.is_some() {
-        "recreate the claim without its data source, and load the data with `trellis volume import`"
     } else {
         return Finding::unknown(Reason::UnboundClaim, message);
     };

@@ -6,7 +6,7 @@ use trellis_model::k8s_openapi::api::core::v1::{Namespace, PersistentVolume, Per
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_model::{Resource, storage};
 
-use super::{admission, pod, pod_info};
+use super::{admission, clone, pod, pod_info};
 use crate::context::Context;
 use crate::gather::cluster::Contents;
 use crate::gather::objects::Key;
@@ -46,6 +46,11 @@ fn held(cx: Context<'_>, resource: &str, name: &str, finalizers: &[String]) -> O
     let has = |wanted: &str| finalizers.iter().any(|finalizer| finalizer == wanted);
     if has(storage::CLAIM_PROTECTION) {
         let users = cx.find::<Pod>(&Key::Claim(name.to_owned())).unwrap_or_default();
+        if users.is_empty()
+            && let Some(finding) = clone::holding(cx, name)
+        {
+            return Some(finding);
+        }
         let workloads: BTreeSet<String> = users.iter().map(|user| pod_info::workload_name(user)).collect();
         let cause = format!("claim {name} was deleted, and remains until no Pod uses it");
         let fix = release_claim(cx, name);

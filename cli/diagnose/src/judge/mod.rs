@@ -12,6 +12,7 @@ mod binding;
 mod budget;
 pub mod certificates;
 mod claim;
+mod clone;
 mod cni;
 mod command;
 mod connections;

@@ -19,8 +19,17 @@ use crate::reconcile::Write;
 
 /// The writes that create a volume on `node` and bind it.
 pub fn provision(claim: &Claim, class: &StorageClass, node: &str) -> [Write; 2] {
+    let volume = new_volume(claim, class, node);
+    [claim.update(bound_claim(&claim.object, &volume)), Write::Create(volume.into())]
+}
+
+pub(super) fn provisioned_name(claim: &Claim) -> String {
+    format!("pvc-{}", claim.uid())
+}
+
+pub(super) fn new_volume(claim: &Claim, class: &StorageClass, node: &str) -> PersistentVolume {
     let wanted = claim.object.spec.clone().unwrap_or_default();
-    let name = format!("pvc-{}", claim.uid());
+    let name = provisioned_name(claim);
     let mut metadata = ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() };
     annotate(&mut metadata, PROVISIONED_BY, LOCAL_PROVISIONER);
     annotate(&mut metadata, SELECTED_NODE, node);
@@ -49,8 +58,7 @@ pub fn provision(claim: &Claim, class: &StorageClass, node: &str) -> [Write; 2] 
         storage_class_name: class.metadata.name.clone(),
         ..PersistentVolumeSpec::default()
     };
-    let volume = PersistentVolume { metadata, spec: Some(spec), status: None };
-    [claim.update(bound_claim(&claim.object, &volume)), Write::Create(volume.into())]
+    PersistentVolume { metadata, spec: Some(spec), status: None }
 }
 
 /// The write that asks an external provisioner for a volume; only a check if the claim has asked already.
@@ -132,6 +140,6 @@ pub fn bound_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
     bound
 }
 
-fn annotate(metadata: &mut ObjectMeta, key: &str, value: &str) {
+pub(super) fn annotate(metadata: &mut ObjectMeta, key: &str, value: &str) {
     metadata.annotations.get_or_insert_default().insert(key.to_owned(), value.to_owned());
 }

@@ -7,10 +7,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use trellis_model::capabilities::Capability;
 use trellis_model::selector::LabelSelector;
+use trellis_model::storage::data_source::cloning_from;
 use trellis_model::storage::{self, SELECTED_NODE, csi, deletion};
 
 use super::csi::nodes_with_room;
-use super::{CLAIMS_BY_VOLUME, Claim, Host, VOLUMES_BY_OFFER, Volume, claim_of, sharing_directory};
+use super::{CLAIMS_BY_VOLUME, Claim, Host, VOLUMES_BY_OFFER, Volume, claim_of, clone, sharing_directory};
 use crate::reconcile::{Cache, Item};
 
 /// A claim without a volume.
@@ -22,6 +23,8 @@ pub struct Unbound {
     pub candidates: Vec<Volume>,
     /// Its class, if the built-in or an external provisioner can make a volume for it.
     pub provisioner: Option<Arc<Item<StorageClass>>>,
+    /// The claim that the built-in provisioner is to copy.
+    pub source: Option<Claim>,
     /// Whether the choice waits until a Pod's node is known.
     pub waits_for_pod: bool,
     /// Why it cannot have the volume that it names or that is reserved for it.
@@ -50,6 +53,8 @@ enum Cause {
     DataDeleted,
     #[error("it shares its directory with a released volume that is being reclaimed")]
     DirectoryReclaimed,
+    #[error("it is an unfinished clone")]
+    Cloning,
     #[error("it is too small")]
     TooSmall,
     #[error("storageClassName does not match")]
@@ -84,6 +89,7 @@ impl Unbound {
             claim: claim.clone(),
             candidates: Vec::new(),
             provisioner: None,
+            source: None,
             waits_for_pod: false,
             mismatch: None,
             nodes_with_room: None,
@@ -104,7 +110,8 @@ impl Unbound {
         let claim = self.claim.clone();
         let named = cache.indexed(&VOLUMES_BY_OFFER, &format!("{}/{}", claim.namespace(), claim.name()));
         let mut is_decided = false;
-        for volume in named.filter(|volume| is_reserved_for(&volume.object, &claim)) {
+        let finished = named.filter(|volume| cloning_from(&volume.object).is_none());
+        for volume in finished.filter(|volume| is_reserved_for(&volume.object, &claim)) {
             let fit = check_fit(&claim.object, volume);
             is_decided |= fit.is_ok();
             match fit.and_then(|()| check_data(cache, volume)) {
@@ -122,9 +129,15 @@ impl Unbound {
         let class = cache.get::<StorageClass>("", class_name);
         let mode = class.and_then(|class| class.object.volume_binding_mode.as_deref());
         let is_delayed = mode == Some("WaitForFirstConsumer");
-        self.provisioner = class.filter(|class| obstacle(claim, Some(&class.object)).is_none()).cloned();
-        // A selected node asks for a new volume there.
-        if !(is_delayed && self.selected_node().is_some()) {
+        self.provisioner = class.filter(|class| obstacle(cache, &self.claim, Some(&class.object)).is_none()).cloned();
+        let is_local = self.provisioner.is_some() && self.external_class().is_none();
+        if is_local {
+            self.source = clone::source(cache, &self.claim).ok().flatten().cloned();
+        }
+        // A selected node asks for a new volume there. A free volume would not have the data of a source.
+        let needs_new_volume = (is_delayed && self.selected_node().is_some())
+            || (clone::has_source(claim) && self.external_class().is_none());
+        if !needs_new_volume {
             let is_usable = |volume: &&Volume| {
                 let is_match = check_fit(claim, volume).is_ok() && selects(claim, &volume.object);
                 // A claim whose volume has lost its `claimRef` is about to get it back.
@@ -136,7 +149,6 @@ impl Unbound {
         // Kubernetes' controller saves the volumes with more access modes for later; its scheduler does not.
         let modes = |volume: &Volume| if is_delayed { 0 } else { access_modes(volume).len() };
         self.candidates.sort_by_key(|volume| (modes(volume), storage::capacity(&volume.object)));
-        let is_local = self.provisioner.is_some() && self.external_class().is_none();
         self.waits_for_pod = is_delayed || (is_local && self.candidates.is_empty());
         // Once provisioning has begun, the capacity may already be without this volume.
         if is_delayed && self.selected_node().is_none() {
@@ -162,8 +174,9 @@ impl Unbound {
             return mismatch.to_string();
         }
         let class = cache.get::<StorageClass>("", storage::claim_class(&self.claim.object).unwrap_or_default());
-        let why = obstacle(&self.claim.object, class.map(|class| &class.object)).unwrap_or_default();
+        let why = obstacle(cache, &self.claim, class.map(|class| &class.object)).unwrap_or_default();
         match self.selected_node() {
+            _ if clone::has_source(&self.claim.object) => format!("cannot fill the claim from its dataSource: {why}"),
             Some(node) => format!("the annotation {SELECTED_NODE} asks for a new volume on node {node}, but {why}"),
             None => format!("no existing volume matches, and {why}"),
         }
@@ -184,6 +197,7 @@ impl Unbound {
         let needed = [
             storage::enforces_size(class).then_some(Capability::SizeLimitedVolumes),
             storage::node_path::of_class(class).map(|_| Capability::NodePathVolumes),
+            self.source.as_ref().map(|_| Capability::VolumeTransfer),
         ];
         let missing = needed.into_iter().flatten().find(|capability| !host.capabilities.contains(*capability))?;
         Some(format!("node(s) must be upgraded to support {missing}"))
@@ -246,6 +260,9 @@ fn check_data(cache: &Cache, volume: &Volume) -> Result<(), Cause> {
     if deletion::has_begun(&volume.object) {
         return Err(Cause::DataDeleted);
     }
+    if cloning_from(&volume.object).is_some() {
+        return Err(Cause::Cloning);
+    }
     let may_be_ordered = |other: &PersistentVolume| {
         let is_released = deletion::was_bound(other) && claim_of(cache, other).is_none();
         let is_reclaimed = storage::provisioned_on(other).is_some() && super::has_delete_policy(other);
@@ -276,9 +293,9 @@ fn allows_topology(class: &StorageClass, labels: &BTreeMap<String, String>) -> b
 }
 
 /// Why no volume can be provisioned for the claim.
-fn obstacle(claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> Option<String> {
-    let spec = claim.spec.as_ref()?;
-    Some(match (storage::claim_class(claim).unwrap_or_default(), class) {
+fn obstacle(cache: &Cache, claim: &Claim, class: Option<&StorageClass>) -> Option<String> {
+    let spec = claim.object.spec.as_ref()?;
+    Some(match (storage::claim_class(&claim.object).unwrap_or_default(), class) {
         ("", _) => "the claim has no storage class".to_owned(),
         (name, None) => format!("storageclass.storage.k8s.io {name:?} not found"),
         _ if spec.volume_mode.as_deref() == Some("Block") => "block volumes are not supported".to_owned(),
@@ -287,9 +304,6 @@ fn obstacle(claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> Opti
             format!("the provisioner {:?} of class {name:?} is not available", class.provisioner)
         }
         _ if spec.selector.is_some() => "a claim with a selector is not provisioned".to_owned(),
-        _ if spec.data_source.is_some() || spec.data_source_ref.is_some() => {
-            "dataSource is not supported by the built-in provisioner".to_owned()
-        }
-        _ => return None,
+        _ => clone::source(cache, claim).err()?.to_string(),
     })
 }

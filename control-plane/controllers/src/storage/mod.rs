@@ -1,9 +1,10 @@
 //! Matching claims to volumes. The scheduler binds claims that wait for a Pod, and the volume controllers the others.
 //!
 //! A claim, its volume and the Pod that needs them are bound in one transaction, so no half-bound state exists.
-//! The exception is a volume of an external provisioner, which has to exist before the Pod is bound.
+//! The exceptions are a clone and a volume of an external provisioner, which have to exist before the Pod is bound.
 
 mod bind;
+pub(crate) mod clone;
 mod csi;
 mod matching;
 mod requirements;
@@ -12,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use bind::{bind, bound_claim, mark_bound, provision, reference, request_provisioning};
+pub use clone::without_chosen_node;
 pub use csi::{DriverClaim, DriverClaims, is_provisioning};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 pub use matching::{Mismatch, Unbound};

@@ -10,8 +10,8 @@ use trellis_model::storage::{csi, provisioned_on, requested};
 
 use super::csi::{Drivers, driver_claims};
 use super::{
-    Claim, DriverClaim, DriverClaims, Host, Unbound, Volume, bind, provision, request_provisioning, users, volume_of,
-    was_bound,
+    Claim, DriverClaim, DriverClaims, Host, Unbound, Volume, bind, clone, provision, request_provisioning, users,
+    volume_of, was_bound,
 };
 use crate::reconcile::cache::summary::PodClaim;
 use crate::reconcile::{Cache, Item, PodSummary, Write};
@@ -123,10 +123,12 @@ impl Requirements {
         self.drivers.exceeds_limit(node, &self.driver_claims, present)
     }
 
-    /// Whether the Pod must wait for an external provisioner after [`Requirements::writes`], instead of being bound.
+    /// Whether the Pod must wait for a clone or an external provisioner after [`Requirements::writes`].
     pub fn needs_provisioner(&self, host: Host<'_>) -> bool {
         let mut choices = self.unbound.iter().zip(self.choose(host).unwrap_or_default());
-        choices.any(|(unbound, chosen)| chosen.is_none() && unbound.external_class().is_some())
+        choices.any(|(unbound, chosen)| {
+            chosen.is_none() && (unbound.external_class().is_some() || unbound.source.is_some())
+        })
     }
 
     /// The Pod cannot run while one of these is on a node. The scheduler knows that, also of bindings in flight.
@@ -146,6 +148,7 @@ impl Requirements {
             match (chosen, unbound.external_class()) {
                 (Some(volume), _) => writes.extend(bind(&unbound.claim, volume)),
                 (None, Some(class)) => writes.push(request_provisioning(&unbound.claim, class, Some(host.name))),
+                (None, None) if unbound.source.is_some() => writes.push(clone::choose_node(&unbound.claim, host.name)),
                 (None, None) => {
                     writes.extend(provision(&unbound.claim, &unbound.provisioner.as_ref()?.object, host.name));
                 }

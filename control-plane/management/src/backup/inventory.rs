@@ -93,6 +93,9 @@ pub(super) fn exclusion(volume: &PersistentVolume, with_volumes: bool) -> Option
     if storage::awaits_deletion(volume) {
         return Some(end(State::Deleted, ""));
     }
+    if storage::data_source::cloning_from(volume).is_some() {
+        return Some(end(State::Unused, ""));
+    }
     (!with_volumes).then(|| end(State::NotRequested, ""))
 }
 

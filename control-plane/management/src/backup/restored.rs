@@ -70,6 +70,7 @@ pub fn prepare(store: &Store, sealer: &Sealer, pending: &[String]) -> anyhow::Re
             annotations.entry(UNLOCATED.to_owned()).or_insert_with(|| revision.to_string());
         }
         volume_move::clear(&mut new);
+        crate::volumes::cloner::forget_attempts(&mut new);
         volume_move::set_stale_copies(&mut new, BTreeSet::new());
         if storage::deletion::has_begun(&old) {
             // The deletion may have ended since, and the directory be in use again.

@@ -67,6 +67,8 @@ pub enum Refusal {
     Csi { volume: String, driver: String },
     #[error("volume {0} is being deleted")]
     Deleting(String),
+    #[error("claim {0} is an unfinished clone; wait until it is bound, or delete it")]
+    Cloning(String),
     #[error("volume {0} is not bound to a claim")]
     Unbound(String),
     #[error("{}", backup::explain_pending(.0))]

@@ -8,8 +8,10 @@ mod agent;
 mod budget;
 pub(crate) mod capture;
 mod cleanup;
+pub mod cloner;
 mod error;
 pub mod mover;
+mod passes;
 mod placement;
 pub(crate) mod restore;
 pub(crate) mod snapshot;
@@ -351,6 +353,9 @@ impl VolumeOps {
         }
         if storage::deletion::has_begun(&volume.object) {
             return Err(Refusal::Deleting(name.to_owned()).into());
+        }
+        if storage::data_source::cloning_from(&volume.object).is_some() {
+            return Err(Refusal::Cloning(claim_name(&volume)).into());
         }
         Ok(volume)
     }

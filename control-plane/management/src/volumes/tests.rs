@@ -5,6 +5,7 @@ mod admitted;
 mod bed;
 mod budgets;
 mod captures;
+mod clones;
 mod disks;
 mod trash;
 

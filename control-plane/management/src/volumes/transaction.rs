@@ -1,12 +1,12 @@
 //! Atomic changes to volumes and their Pods. They skip validation, which keeps users from changing a volume's node.
 
-use k8s_openapi::api::core::v1::{Event, EventSource, PersistentVolume, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{Event, EventSource, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_apiserver::ops::{ApiError, Change, Ops, now_millis};
 use trellis_controllers::reconcile::{Item, Now};
-use trellis_model::Resource;
 use trellis_model::names::event_name;
+use trellis_model::{Resource, Typed};
 use trellis_store::{Command, Op, Outcome, When};
 
 use super::Volume;
@@ -24,12 +24,12 @@ impl<'a> Transaction<'a> {
         Self { ops, writes: Vec::new() }
     }
 
-    /// The transaction fails if the volume has changed since it was read.
-    pub fn update(&mut self, volume: &Volume, edit: impl FnOnce(&mut PersistentVolume)) -> Result<(), ApiError> {
-        let mut edited = volume.object.clone();
+    /// The transaction fails if the object has changed since it was read.
+    pub fn update<T: Typed>(&mut self, item: &Item<T>, edit: impl FnOnce(&mut T)) -> Result<(), ApiError> {
+        let mut edited = item.object.clone();
         edit(&mut edited);
-        let change = self.ops.admission().prepare_trusted_update(&volume.object.clone().into(), edited.into());
-        let (key, when) = (key_of(Resource::PersistentVolume, "", volume.name()), When::Revision(volume.revision));
+        let change = self.ops.admission().prepare_trusted_update(&item.object.clone().into(), edited.into());
+        let (key, when) = (key_of(T::RESOURCE, item.namespace(), item.name()), When::Revision(item.revision));
         self.writes.push(match change? {
             Change::Put(prepared) => Op::Put { key, when, object: prepared.stored },
             Change::Remove => Op::Delete { key, when },
@@ -73,12 +73,16 @@ impl<'a> Transaction<'a> {
         self.writes.push(Op::Delete { key, when: When::Uid(pod.uid().to_owned()) });
     }
 
-    /// An Event about the volume's claim. It is left out if it cannot be created.
-    pub fn event(&mut self, volume: &Volume, reason: &str, mut message: String, warning: bool) {
-        let Some(claim) = volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) else { return };
-        if trellis_model::storage::volume_phase(&volume.object) != "Bound" {
-            return;
+    /// An Event about the claim of a bound volume.
+    pub fn event(&mut self, volume: &Volume, reason: &str, message: String, warning: bool) {
+        if trellis_model::storage::volume_phase(&volume.object) == "Bound" {
+            self.claim_event(volume, reason, message, warning);
         }
+    }
+
+    /// An Event about the claim in `claimRef`. It is left out if it cannot be created.
+    pub fn claim_event(&mut self, volume: &Volume, reason: &str, mut message: String, warning: bool) {
+        let Some(claim) = volume.object.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) else { return };
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         let now = Now::read();
         let name = event_name(claim.name.as_deref().unwrap_or_default(), &format!("{:016x}", rand::random::<u64>()));

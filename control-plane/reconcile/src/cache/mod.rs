@@ -86,6 +86,7 @@ impl CacheError {
 /// See the module. Queries for a type need a [`Watch`](super::Watch) on it; cluster-scoped kinds have the namespace "".
 pub struct Cache {
     revision: u64,
+    pub(super) feature_level: u32,
     typed: BTreeMap<Resource, TypedStore>,
     /// The metadata of the objects in `typed`.
     owners: OwnerGraph,
@@ -107,6 +108,7 @@ impl Default for Cache {
         let (owners, metadata, templates, counts, pods_counted, objects_read) = Default::default();
         let mut cache = Self {
             revision: 0,
+            feature_level: 0,
             typed: BTreeMap::new(),
             owners,
             metadata,
@@ -129,6 +131,11 @@ impl Cache {
     /// The revision that this is the state of.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// The cluster's feature level. See [`Controller::feature_level_changed`](super::Controller::feature_level_changed).
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
     }
 
     /// Notes that all changes up to `revision` have been applied.

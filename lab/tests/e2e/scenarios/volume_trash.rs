@@ -19,23 +19,23 @@ pub const LONG: &[Scenario] = &[
 ];
 
 /// The workers.
-const A: &str = "n4";
-const B: &str = "n5";
+pub(super) const A: &str = "n4";
+pub(super) const B: &str = "n5";
 
 /// Runs commands in one Namespace.
-struct Tenant<'a> {
+pub(super) struct Tenant<'a> {
     cluster: &'a Cluster,
     namespace: &'static str,
 }
 
 impl<'a> Tenant<'a> {
-    fn create(cluster: &'a Cluster, namespace: &'static str) -> Self {
+    pub(super) fn create(cluster: &'a Cluster, namespace: &'static str) -> Self {
         images::import(cluster, &[Builder::new("busybox")]);
         cluster.trellis(&["create", "namespace", namespace]).ok();
         Self { cluster, namespace }
     }
 
-    fn run(&self, command: &str) -> Ran {
+    pub(super) fn run(&self, command: &str) -> Ran {
         let words: Vec<_> = ["-n", self.namespace].into_iter().chain(command.split_whitespace()).collect();
         self.cluster.trellis(&words)
     }
@@ -46,14 +46,14 @@ impl<'a> Tenant<'a> {
         assert!(ran.code != 0 && ran.stderr.contains(expected), "{command}: {ran:?}");
     }
 
-    fn apply(&self, api_version: &str, kind: &str, name: &str, spec: Value) {
+    pub(super) fn apply(&self, api_version: &str, kind: &str, name: &str, spec: Value) {
         let metadata = json!({"name": name, "namespace": self.namespace});
         let object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec});
         self.cluster.api.apply(&object).unwrap();
     }
 
     /// A Pod with the claim's name, which mounts it at `/data`.
-    fn mount(&self, claim: &str, node: &str) {
+    pub(super) fn mount(&self, claim: &str, node: &str) {
         let container = json!({"name": "main", "image": "busybox", "imagePullPolicy": "Never",
             "command": ["sleep", "3600"], "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
         let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [container],
@@ -62,7 +62,7 @@ impl<'a> Tenant<'a> {
     }
 
     /// A claim and its Pod, with `text` in the file `rows`.
-    fn fill(&self, claim: &str, class: &str, node: &str, text: &str) {
+    pub(super) fn fill(&self, claim: &str, class: &str, node: &str, text: &str) {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": class,
             "resources": {"requests": {"storage": "16Mi"}}});
         self.apply("v1", "PersistentVolumeClaim", claim, spec);
@@ -71,7 +71,7 @@ impl<'a> Tenant<'a> {
     }
 
     /// Retries until the container runs.
-    fn sh(&self, pod: &str, script: &str) -> String {
+    pub(super) fn sh(&self, pod: &str, script: &str) -> String {
         let output = wait::until(script, LIMIT, || {
             let ran = self.cluster.trellis(&["-n", self.namespace, "exec", pod, "--", "sh", "-c", script]);
             if ran.code == 0 { Ok(ran.stdout.trim().to_owned()) } else { Err(ran.stderr) }
@@ -79,11 +79,11 @@ impl<'a> Tenant<'a> {
         output.unwrap()
     }
 
-    fn rows(&self, pod: &str) -> String {
+    pub(super) fn rows(&self, pod: &str) -> String {
         self.sh(pod, "cat /data/rows")
     }
 
-    fn delete(&self, claim: &str) {
+    pub(super) fn delete(&self, claim: &str) {
         self.run(&format!("delete pod/{claim} pvc/{claim}")).ok();
     }
 
@@ -94,7 +94,7 @@ impl<'a> Tenant<'a> {
         list["items"].as_array().unwrap().iter().map(describe).collect()
     }
 
-    fn remove(self) {
+    pub(super) fn remove(self) {
         self.cluster.trellis(&["delete", "namespace", self.namespace]).ok();
         self.run("volume purge --all --yes").ok();
     }

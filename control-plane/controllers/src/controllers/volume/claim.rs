@@ -8,7 +8,7 @@ use trellis_model::Resource;
 use trellis_model::defaults::add_finalizer;
 use trellis_model::storage::{self as model, CLAIM_PROTECTION, csi, deletion};
 
-use super::{COMPONENT, expand, remove_finalizer};
+use super::{COMPONENT, clones, expand, remove_finalizer};
 use crate::reconcile::builtin::node_of;
 use crate::reconcile::{
     Cache, Context, Controller, EventRecord, Index, Now, ObjectKey, Plan, PodSummary, Watch, Write,
@@ -50,6 +50,8 @@ impl Controller for ClaimController {
             Watch::indexed(&VOLUMES_BY_DIRECTORY),
             Watch::indexed(&CLAIMS_BY_VOLUME),
             Watch::indexed(&PODS_BY_CLAIM),
+            Watch::indexed(&clones::BY_SOURCE),
+            Watch::mapped::<PersistentVolumeClaim>(|claim, cache| clones::related(cache, claim)),
             Watch::mapped::<StorageClass>(|_, cache| unbound_keys(cache)),
             Watch::mapped::<Node>(|_, cache| unbound_keys(cache)),
             Watch::mapped::<CSINode>(|_, cache| unbound_keys(cache)).optional(),
@@ -59,7 +61,7 @@ impl Controller for ClaimController {
                 let mut keys: Vec<_> =
                     cache.indexed(&CLAIMS_BY_VOLUME, volume.name()).map(|claim| claim.key()).collect();
                 match storage::claim_of(cache, &volume.object) {
-                    Some(claim) => keys.push(claim.key()),
+                    Some(claim) => keys.extend(clones::related(cache, claim).into_iter().chain([claim.key()])),
                     None => keys.extend(unbound_keys(cache)),
                 }
                 keys
@@ -71,23 +73,14 @@ impl Controller for ClaimController {
         ]
     }
 
+    fn feature_level_changed(&mut self, cx: &mut Context<'_>) {
+        unbound_keys(cx.cache).into_iter().for_each(|key| cx.enqueue(key));
+    }
+
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {
         let (cache, reported) = (cx.cache, self.reported.remove(key));
         let Some(claim) = cache.by_key::<PersistentVolumeClaim>(key) else { return Plan::default() };
-        if claim.deleting() {
-            return release(cache, claim);
-        }
-        let mut new = claim.object.clone();
-        add_finalizer(&mut new.metadata, CLAIM_PROTECTION);
-        if let Some(volume) = storage::volume_of(cache, claim) {
-            return Plan::new(bound(claim, &new, volume, cx.now));
-        }
-        if new != claim.object {
-            return Plan::new([claim.update(new)]);
-        }
-        let unbound = Unbound::new(cache, claim);
-        let outcome = if storage::was_bound(&new) { rebind(&unbound) } else { bind(cache, &unbound) };
-        let waiting = match outcome {
+        let waiting = match plan(cache, claim, cx.now) {
             Ok(plan) => return plan,
             Err(event) => *event,
         };
@@ -97,6 +90,24 @@ impl Controller for ClaimController {
         }
         Plan::default()
     }
+}
+
+fn plan(cache: &Cache, claim: &Claim, now: &Now) -> Outcome {
+    if claim.deleting() {
+        let Some(clone) = clones::reader(cache, claim) else { return Ok(release(cache, claim)) };
+        let message = format!("the deletion waits until the clone {} is finished or deleted", clone.name());
+        return Err(event(claim, "WaitForClone", message).into());
+    }
+    let mut new = claim.object.clone();
+    add_finalizer(&mut new.metadata, CLAIM_PROTECTION);
+    if let Some(volume) = storage::volume_of(cache, claim) {
+        return Ok(Plan::new(bound(claim, &new, volume, now)));
+    }
+    if new != claim.object {
+        return Ok(Plan::new([claim.update(new)]));
+    }
+    let unbound = Unbound::new(cache, claim);
+    if storage::was_bound(&new) { rebind(&unbound) } else { bind(cache, &unbound) }
 }
 
 /// Lets a terminating claim go once no Pod uses it.
@@ -202,12 +213,18 @@ fn bind(cache: &Cache, unbound: &Unbound) -> Outcome {
         return Err(mismatch.unwrap_or_else(|| event(claim, "ExternalProvisioning", message)).into());
     }
     if let Some((name, class)) = unbound.selected_node().zip(unbound.provisioner.as_ref()) {
+        if let Some(write) = clones::leave_lost_node(cache, claim, name) {
+            return Ok(Plan::new([write]));
+        }
         let Some(node) = cache.get::<Node>("", name) else {
             return failed(format!("node {name} in the annotation {} does not exist", model::SELECTED_NODE));
         };
-        return match unbound.provisioning_refusal(Host::of(node)) {
-            None => Ok(Plan::new(storage::provision(claim, &class.object, name))),
-            Some(why) => failed(format!("cannot provision a volume on node {name}: {why}")),
+        return match (unbound.provisioning_refusal(Host::of(node)), &unbound.source) {
+            (Some(why), _) => failed(format!("cannot provision a volume on node {name}: {why}")),
+            (None, None) => Ok(Plan::new(storage::provision(claim, &class.object, name))),
+            (None, Some(source)) => clones::place(cache, claim, source, &class.object, name).ok_or_else(|| {
+                event(claim, "Provisioning", format!("copying claim {} to node {name}", source.name())).into()
+            }),
         };
     }
     // A Pod with `spec.nodeName` in its manifest never passes through the scheduler.

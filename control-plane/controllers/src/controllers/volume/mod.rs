@@ -7,6 +7,7 @@ mod attributes_class;
 #[cfg(test)]
 mod binding_tests;
 mod claim;
+mod clones;
 #[cfg(test)]
 mod csi_tests;
 mod default_class;
@@ -22,6 +23,7 @@ mod safety_tests;
 mod tests;
 
 pub use attach::AttachController;
+pub(crate) use attach::holds_attachment;
 pub use attributes_class::AttributesClassController;
 pub use claim::ClaimController;
 pub use default_class::{DefaultClassController, DefaultClassRecord};

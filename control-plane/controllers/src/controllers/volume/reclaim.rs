@@ -132,7 +132,9 @@ impl Controller for VolumeController {
 
 fn judge<'a>(cache: &'a Cache, volume: &'a Volume, cancelled: &CancelledClaims) -> Verdict<'a> {
     let object = &volume.object;
-    if model::claim_uid(object).is_none() {
+    // The cloner removes an unfinished clone that has lost its claim.
+    let is_unfinished = model::data_source::cloning_from(object).is_some() && !deletion::was_ever_bound(object);
+    if is_unfinished || model::claim_uid(object).is_none() {
         return Verdict::Available;
     }
     let is_deleted_externally = csi::is_reclaimed_externally(object) && storage::has_delete_policy(object);

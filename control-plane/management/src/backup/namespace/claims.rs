@@ -269,7 +269,8 @@ fn find_volume<'a>(
             || (volume.metadata.deletion_timestamp.is_some() && storage::volume_phase(volume) != "Bound");
         let is_writable = storage::provisioned_on(volume).is_some()
             && !current.volumes.values().any(|other| deletion::keeps_data_of(other, volume) && is_in_use(other));
-        is_own && !is_going && (is_writable || !is_overwritten)
+        let is_unfinished_clone = storage::data_source::cloning_from(volume).is_some();
+        is_own && !is_going && !is_unfinished_clone && (is_writable || !is_overwritten)
     };
     let named = current.volumes.values().filter(|v| name_of(*v) == name_of(old) || name_of(*v).starts_with(&prefix));
     named.filter(is_usable).max_by_key(|volume| is_in_use(volume))
