@@ -9,7 +9,7 @@ pub const NODES: [Node; 3] = [Node(1), Node(2), Node(3)];
 /// The member that joins and leaves.
 pub const EXTRA_NODE: Node = Node(4);
 pub const REPLICAS: [Claim; 3] = [Claim::Db0, Claim::Db1, Claim::Db2];
-pub const CLAIMS: [Claim; 4] = [Claim::Db0, Claim::Db1, Claim::Db2, Claim::Full];
+pub const CLAIMS: [Claim; 5] = [Claim::Db0, Claim::Db1, Claim::Db2, Claim::Full, Claim::Wal];
 /// Twice the size in `application.yaml`.
 pub const EXPANDED_BYTES: u64 = 4 << 20;
 
@@ -35,15 +35,17 @@ pub enum Claim {
     Db2,
     /// Size-limited, and kept almost full.
     Full,
+    /// The second claim of that Pod.
+    Wal,
 }
 
 impl Claim {
     pub fn namespace(self) -> &'static str {
-        if self == Self::Full { "limited" } else { "replicated" }
+        if REPLICAS.contains(&self) { "replicated" } else { "limited" }
     }
 
     pub fn stateful_set(self) -> &'static str {
-        if self == Self::Full { "full" } else { "db" }
+        if REPLICAS.contains(&self) { "db" } else { "full" }
     }
 
     pub fn pod(self) -> &'static str {
@@ -51,18 +53,18 @@ impl Claim {
             Self::Db0 => "db-0",
             Self::Db1 => "db-1",
             Self::Db2 => "db-2",
-            Self::Full => "full-0",
+            Self::Full | Self::Wal => "full-0",
         }
     }
 }
 
 impl fmt::Display for Claim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "data-{}", self.pod())
+        write!(f, "{}-{}", if *self == Self::Wal { "wal" } else { "data" }, self.pod())
     }
 }
 
-/// The file that one export or backup writes, or the trash entry of one deleted claim.
+/// The file that one export or backup writes, or the trash entry of one deleted or abandoned volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Archive(pub u8);
 
@@ -103,6 +105,25 @@ pub enum Action {
         claim: Claim,
         to: Node,
     },
+    /// A move whose target fills up during the copy.
+    MoveToFullDisk {
+        claim: Claim,
+        to: Node,
+    },
+    Clone {
+        claim: Claim,
+        to: Node,
+    },
+    /// Cuts the power of the claim's node, abandons the volume, and starts the node again.
+    Abandon {
+        claim: Claim,
+        moving_to: Option<Node>,
+        archive: Archive,
+    },
+    /// Erases the node's disk, abandons its volumes, and lets it join again.
+    LoseNode(Node),
+    /// Purges all of the claim's entries.
+    Purge(Claim),
     Export {
         claim: Claim,
         archive: Archive,
@@ -151,6 +172,11 @@ pub enum Action {
 pub enum Kind {
     Move,
     CancelMove,
+    MoveToFullDisk,
+    Clone,
+    Abandon,
+    LoseNode,
+    Purge,
     Export,
     Import,
     DamagedImport,
@@ -183,6 +209,11 @@ impl Action {
         match self {
             Self::Move { .. } => Kind::Move,
             Self::CancelMove { .. } => Kind::CancelMove,
+            Self::MoveToFullDisk { .. } => Kind::MoveToFullDisk,
+            Self::Clone { .. } => Kind::Clone,
+            Self::Abandon { .. } => Kind::Abandon,
+            Self::LoseNode(_) => Kind::LoseNode,
+            Self::Purge(_) => Kind::Purge,
             Self::Export { .. } => Kind::Export,
             Self::Import { .. } => Kind::Import,
             Self::DamagedImport { .. } => Kind::DamagedImport,
@@ -210,6 +241,10 @@ impl Action {
         match *self {
             Self::Move { claim, .. }
             | Self::CancelMove { claim, .. }
+            | Self::MoveToFullDisk { claim, .. }
+            | Self::Clone { claim, .. }
+            | Self::Abandon { claim, .. }
+            | Self::Purge(claim)
             | Self::Export { claim, .. }
             | Self::Import { claim, .. }
             | Self::DamagedImport { claim, .. }
@@ -236,7 +271,10 @@ impl Action {
 
     pub fn output(&self) -> Option<Archive> {
         match *self {
-            Self::Export { archive, .. } | Self::TrashClaim { archive, .. } | Self::Backup(archive) => Some(archive),
+            Self::Export { archive, .. }
+            | Self::TrashClaim { archive, .. }
+            | Self::Abandon { archive, .. }
+            | Self::Backup(archive) => Some(archive),
             _ => None,
         }
     }
@@ -258,7 +296,7 @@ impl Action {
 
     /// Whether a failure can leave work that only another command finishes.
     pub fn needs_resuming(&self) -> bool {
-        self.reconfigures() || (self.is_restore() && self.kind() != Kind::CancelRestore)
+        self.reconfigures() || self.kind() == Kind::Clone || (self.is_restore() && self.kind() != Kind::CancelRestore)
     }
 
     /// Whether it changes the members or the keys, and so may close other commands' connections.

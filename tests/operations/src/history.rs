@@ -40,6 +40,42 @@ pub struct Round {
     pub is_retry: bool,
     pub ending: Ending,
     pub ended: Time,
+    /// `None` if the round is stuck, or the programs have no trash.
+    #[serde(default)]
+    pub audit: Option<Audit>,
+}
+
+impl Round {
+    pub fn actions(&self) -> impl Iterator<Item = &Action> {
+        self.operations.iter().map(|operation| &operation.action)
+    }
+}
+
+/// The data on the nodes of a settled cluster, except for the writers' volumes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Audit {
+    pub at: Time,
+    pub stored: Vec<Stored>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Stored {
+    pub place: Place,
+    pub node: Node,
+    /// `None` if the files are damaged.
+    pub state: Option<Vec<Segment>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Place {
+    Trash {
+        claim: String,
+    },
+    CloneOf(Claim),
+    /// A PersistentVolume without a claim.
+    Retained,
+    /// A directory without a PersistentVolume.
+    Forgotten,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,8 +115,11 @@ impl Operation {
         self.action.kind() == Kind::CancelMove && self.exit.output.contains("move cancelled")
     }
 
-    /// For a damaged import, the goal is its refusal.
+    /// For a damaged import, the goal is its refusal. A move to a full disk may end either way.
     pub fn reached_goal(&self) -> bool {
+        if self.action.kind() == Kind::MoveToFullDisk {
+            return self.exit.outcome != Outcome::Unknown;
+        }
         let goal = if self.action.kind() == Kind::DamagedImport { Outcome::Failed } else { Outcome::Succeeded };
         self.exit.outcome == goal
     }

@@ -18,7 +18,7 @@ pub fn now() -> Time {
 
 #[derive(Serialize, Deserialize)]
 pub enum Entry {
-    Started { id: u64, pod: String, at: Time, found: Vec<Segment> },
+    Started { id: u64, claim: String, at: Time, found: Vec<Segment> },
     Acknowledged { at: Time, file_system_bytes: u64 },
     Damaged(String),
 }
@@ -26,8 +26,8 @@ pub enum Entry {
 pub struct Journal(File);
 
 impl Journal {
-    pub fn create(directory: &Path, pod: &str) -> Result<Self> {
-        Ok(Self(File::create_new(directory.join(format!("{pod}-{}.jsonl", now())))?))
+    pub fn create(directory: &Path, claim: &str) -> Result<Self> {
+        Ok(Self(File::create_new(directory.join(format!("{claim}-{}.jsonl", now())))?))
     }
 
     pub fn append(&mut self, entry: &Entry) -> Result<()> {
@@ -49,8 +49,9 @@ pub fn read_all(directory: &Path, node: Node) -> Result<Vec<Writer>> {
 fn read(path: &Path, node: Node) -> Result<Option<Writer>> {
     let text = fs::read_to_string(path)?;
     let mut entries = text.split_inclusive('\n').filter(|line| line.ends_with('\n')).map(serde_json::from_str::<Entry>);
-    let Some(Entry::Started { id, pod, at, found }) = entries.next().transpose()? else { return Ok(None) };
-    let claim = CLAIMS.into_iter().find(|claim| claim.pod() == pod).with_context(|| format!("unknown Pod {pod}"))?;
+    let Some(Entry::Started { id, claim: name, at, found }) = entries.next().transpose()? else { return Ok(None) };
+    let claim =
+        CLAIMS.into_iter().find(|claim| claim.to_string() == name).with_context(|| format!("unknown claim {name}"))?;
     let mut writer =
         Writer { id, claim, node, started: at, found, acknowledged: Vec::new(), file_system_bytes: 0, damage: None };
     for entry in entries {

@@ -30,6 +30,8 @@ pub struct Step {
 pub struct Fault {
     pub kind: FaultKind,
     pub phase: Phase,
+    /// For a move or a clone: whether `Node` is the one that receives the copy, or its source.
+    pub hits_receiver: bool,
     pub duration_ms: u64,
 }
 
@@ -44,6 +46,8 @@ pub enum FaultKind {
     PowerCutAll,
     PartitionNode,
     PartitionLeader,
+    /// Until the operation ends.
+    FillDisk,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +56,8 @@ pub enum Phase {
     Printed(String),
     /// A node has begun to stage a copy.
     Staging,
+    /// The receiving node has put a copy in place, which the control plane has yet to commit.
+    Installed,
     /// The command has begun to write its archive.
     Writing,
     /// The restore has reached this phase.
@@ -89,6 +95,8 @@ pub fn generate(seed: u64, only: &[Kind]) -> Vec<Round> {
     waiting.shuffle(rng);
 
     let mut rounds = Vec::new();
+    // Consecutive moves, also those of consecutive seeds, break at consecutive steps.
+    let mut move_step = (seed % 1000) as usize * 2;
     while !waiting.is_empty() {
         let mut actions: Vec<Action> = Vec::new();
         for action in &waiting {
@@ -100,7 +108,21 @@ pub fn generate(seed: u64, only: &[Kind]) -> Vec<Round> {
         waiting.retain(|action| !actions.contains(action));
         // The fault mostly goes to the operation with the most phases.
         actions.sort_by_cached_key(|action| rng.random_range(0..1000_usize) / (phases(action).len() + 1).pow(3));
-        let fault = fault(rng, &actions[0]);
+        if !actions[0].is_restore() {
+            actions.sort_by_key(|action| action.kind() != Kind::Move);
+        }
+        let mut phases = phases(&actions[0]);
+        let phase = match actions[0].kind() {
+            Kind::Move => {
+                phases.push(Phase::Exited);
+                move_step += 1;
+                phases[move_step % phases.len()].clone()
+            }
+            Kind::MoveToFullDisk => Phase::Staging,
+            _ if phases.is_empty() || rng.random_ratio(1, 6) => Phase::Exited,
+            _ => pick(rng, &phases),
+        };
+        let fault = fault(rng, &actions[0], phase);
         let steps = actions.into_iter().map(|action| Step { action, delay_ms: rng.random_range(0..MAX_DELAY_MS) });
         rounds.push(Round { steps: steps.collect(), fault });
     }
@@ -118,7 +140,17 @@ fn actions(rng: &mut StdRng) -> Vec<Action> {
     claims.truncate(rng.random_range(3..=CLAIMS.len()));
     let damage = pick(rng, &[Damage::Truncated, Damage::FlippedBit]);
     let (trashed, trash) = (pick(rng, &REPLICAS), Archive(5));
+    let (abandoned, superseded) = (pick(rng, &[Claim::Db0, Claim::Db1, Claim::Full, Claim::Full]), Archive(7));
+    let moving_to = rng.random_ratio(2, 3).then(|| pick(rng, &NODES));
     vec![
+        Action::Move { claim: Claim::Wal, to: pick(rng, &NODES) },
+        Action::MoveToFullDisk { claim: Claim::Full, to: pick(rng, &NODES) },
+        Action::Clone { claim: pick(rng, &REPLICAS), to: pick(rng, &NODES) },
+        Action::Clone { claim: Claim::Full, to: pick(rng, &NODES) },
+        Action::Abandon { claim: abandoned, moving_to, archive: superseded },
+        Action::Undelete { claim: abandoned, archive: superseded },
+        Action::LoseNode(pick(rng, &NODES)),
+        Action::Purge(trashed),
         Action::Move { claim: pick(rng, &REPLICAS), to: pick(rng, &NODES) },
         Action::Move { claim: Claim::Full, to: pick(rng, &NODES) },
         Action::CancelMove { claim: pick(rng, &CLAIMS), to: pick(rng, &NODES) },
@@ -155,13 +187,16 @@ fn is_ready(action: &Action, waiting: &[Action]) -> bool {
     if action.input().is_some() && waiting.iter().any(|other| other.output() == action.input()) {
         return false;
     }
+    let is_after = |kinds: &[Kind]| waiting.iter().all(|other| !kinds.contains(&other.kind()));
     match action {
         Action::Export { claim: Claim::Full, .. } => !waiting.contains(&Action::Expand),
         Action::Backup(OBJECTS) => !waiting.iter().any(Action::removes_claims),
         Action::RecreateSet(Claim::Db0) => !waiting.contains(&Action::Backup(OBJECTS)),
         Action::RestoreObjects(_) => !waiting.contains(&RECREATE_REPLICAS),
-        // The setting applies to every entry.
-        Action::Expire(_) => waiting.iter().all(|other| other.kind() != Kind::Undelete),
+        // These destroy entries, and an undelete leaves one to purge.
+        Action::Purge(_) => is_after(&[Kind::Undelete]),
+        Action::Expire(_) | Action::MoveToFullDisk { .. } => is_after(&[Kind::Undelete, Kind::Purge]),
+        Action::LoseNode(_) => is_after(&[Kind::Undelete, Kind::Purge, Kind::RestoreCluster]),
         Action::RemoveMember => !waiting.contains(&Action::AddMember),
         // A machine that joined after the backup would have to be reset.
         Action::Restore { scope: Scope::Cluster(_), .. } => {
@@ -171,8 +206,8 @@ fn is_ready(action: &Action, waiting: &[Action]) -> bool {
     }
 }
 
-/// The pairs that never overlap. The model assumes that a backup has every claim and StatefulSet, and that the trash gets
-/// what a writer left.
+/// The pairs that never overlap. The model assumes that a backup has every claim and StatefulSet and no clone, and that
+/// the trash gets what a writer left.
 fn excludes(a: &Action, b: &Action) -> bool {
     let replaces_data =
         b.is_restore() || (matches!(b.kind(), Kind::Import | Kind::DeleteClaim) && b.claim() == a.claim());
@@ -181,14 +216,19 @@ fn excludes(a: &Action, b: &Action) -> bool {
         || (a.kind() == Kind::Backup && (b.removes_claims() || b.kind() == Kind::RestoreObjects))
         || (a.kind() == Kind::RecreateSet && (b.is_restore() || matches!(b.kind(), Kind::Backup | Kind::RecreateSet)))
         || (a.kind() == Kind::TrashClaim && replaces_data)
-        || a.kind() == Kind::Expire
+        || (a.kind() == Kind::Purge && (b.is_restore() || b.claim() == a.claim() || b.kind() == Kind::Drain))
+        || (a.kind() == Kind::Clone && b.starts_slowly())
+        || (a.kind() == Kind::Move && b.kind() == Kind::Move && a.claim().map(Claim::pod) == b.claim().map(Claim::pod))
+        || matches!(a.kind(), Kind::Expire | Kind::Abandon | Kind::LoseNode | Kind::MoveToFullDisk)
 }
 
 /// Those before the command exits.
 fn phases(action: &Action) -> Vec<Phase> {
     let printed = |text: &str| Phase::Printed(text.to_owned());
     match action {
-        Action::Move { .. } | Action::Drain(_) => vec![printed("moving"), Phase::Staging],
+        Action::Move { .. } => vec![printed("moving"), Phase::Staging, printed("to terminate"), Phase::Installed],
+        Action::Clone { .. } => vec![printed("created"), Phase::Staging, Phase::Installed],
+        Action::Drain(_) => vec![printed("moving"), Phase::Staging],
         Action::Import { .. } => vec![Phase::Staging],
         Action::Export { .. } | Action::Backup(_) => vec![Phase::Writing],
         Action::Restore { .. } => {
@@ -203,19 +243,18 @@ fn phases(action: &Action) -> Vec<Phase> {
     }
 }
 
-fn fault(rng: &mut StdRng, action: &Action) -> Fault {
+fn fault(rng: &mut StdRng, action: &Action, phase: Phase) -> Fault {
     use FaultKind::*;
-    let phases = phases(action);
-    let phase = if phases.is_empty() || rng.random_ratio(1, 6) { Phase::Exited } else { pick(rng, &phases) };
     let mut kinds = vec![PowerCutNode, PowerCutLeader, PowerCutAll];
     if phase != Phase::Exited {
         kinds.extend([CrashAgent, CrashLeader, PartitionNode, PartitionLeader]);
-        // The first two run on a node, where a power cut kills them. No command runs while an entry ages.
-        if !matches!(action.kind(), Kind::RestoreCluster | Kind::Membership | Kind::Expire) {
+        // The first two run on a node, where a power cut kills them. No command runs while an entry ages, or for a clone.
+        if !matches!(action.kind(), Kind::RestoreCluster | Kind::Membership | Kind::Expire | Kind::Clone) {
             kinds.extend([KillCommand; 2]);
         }
     }
-    Fault { kind: pick(rng, &kinds), phase, duration_ms: rng.random_range(500..4000) }
+    let kind = if action.kind() == Kind::MoveToFullDisk { FillDisk } else { pick(rng, &kinds) };
+    Fault { kind, phase, hits_receiver: kind == FillDisk || rng.random(), duration_ms: rng.random_range(500..4000) }
 }
 
 #[cfg(test)]
@@ -249,7 +288,16 @@ mod tests {
     #[test]
     fn a_selection_keeps_what_it_needs() {
         assert_eq!(kinds(&generate(1, &[Kind::RestoreClaims])), [Kind::Backup, Kind::RestoreClaims]);
-        assert_eq!(kinds(&generate(1, &[Kind::Undelete])), [Kind::TrashClaim, Kind::Undelete]);
+        assert_eq!(kinds(&generate(1, &[Kind::Undelete])), [Kind::Abandon, Kind::TrashClaim, Kind::Undelete]);
+    }
+
+    #[test]
+    fn ten_seeds_break_moves_at_every_step() {
+        let rounds = (1..=10).flat_map(|seed| generate(seed, &[]));
+        let moves: Vec<_> = rounds.filter(|round| round.steps[0].action.kind() == Kind::Move).collect();
+        for phase in phases(&moves[0].steps[0].action).into_iter().chain([Phase::Exited]) {
+            assert!(moves.iter().any(|round| round.fault.phase == phase), "{phase:?}");
+        }
     }
 
     #[test]

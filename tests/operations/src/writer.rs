@@ -24,7 +24,7 @@ const SPARE_BLOCKS: u64 = 16;
 
 #[derive(clap::Args)]
 pub struct Args {
-    pod: String,
+    claim: String,
     volume: PathBuf,
     journals: PathBuf,
     /// Fill the volume except for 64 KiB
@@ -50,9 +50,28 @@ impl Record {
     }
 }
 
+fn parse(state: &[u8]) -> Vec<Record> {
+    let mut records: Vec<_> = state.as_chunks().0.iter().map(Record::decode).collect();
+    // A power cut can keep the new length of the file without the record.
+    records.pop_if(|record| record.segment.writes == 0);
+    records
+}
+
+/// What a writer would find in the volume; `None` if it would report damage.
+pub fn verify(volume: &Path) -> io::Result<Option<Vec<Segment>>> {
+    let read = |name: &str| match fs::read(volume.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && volume.exists() => Ok(Vec::new()),
+        result => result,
+    };
+    let records = parse(&read("state")?);
+    let blocks = records.last().map_or(0, |record| record.ballast_blocks);
+    let is_intact = read("ballast")?.starts_with(&contents(0, blocks));
+    Ok(is_intact.then(|| records.iter().map(|record| record.segment).collect()))
+}
+
 pub fn run(args: &Args) -> Result<()> {
     let id = rand::random();
-    let mut journal = Journal::create(&args.journals, &args.pod)?;
+    let mut journal = Journal::create(&args.journals, &args.claim)?;
     let (state_path, ballast_path) = (args.volume.join("state"), args.volume.join("ballast"));
     let (state, ballast) = (open(&state_path)?, open(&ballast_path)?);
     // The previous process may have died before its last sync.
@@ -60,11 +79,9 @@ pub fn run(args: &Args) -> Result<()> {
     File::open(&args.volume)?.sync_all()?;
 
     let mut expected = fs::read(&state_path)?;
-    let mut records: Vec<_> = expected.as_chunks().0.iter().map(Record::decode).collect();
-    // A power cut can keep the new length of the file without the record.
-    records.pop_if(|record| record.segment.writes == 0);
+    let records = parse(&expected);
     let found = records.iter().map(|record| record.segment).collect();
-    journal.append(&Entry::Started { id, pod: args.pod.clone(), at: now(), found })?;
+    journal.append(&Entry::Started { id, claim: args.claim.clone(), at: now(), found })?;
     let blocks = records.last().map_or(0, |record| record.ballast_blocks);
     if !fs::read(&ballast_path)?.starts_with(&contents(0, blocks)) {
         return damaged(&mut journal, "the ballast differs from what was written");

@@ -36,7 +36,7 @@ spec:
       - name: writer
         image: trellis.local/test/operations:1
         imagePullPolicy: Never
-        command: [/bin/trellis-test-operations, write, $(POD), /data, /journals]
+        command: [/bin/trellis-test-operations, write, data-$(POD), /data, /journals]
         env:
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: KEY, valueFrom: {secretKeyRef: {name: login, key: key}}}
@@ -67,6 +67,8 @@ spec:
   volumeClaimTemplates:
   - metadata: {name: data}
     spec: {accessModes: [ReadWriteOnce], storageClassName: limited, resources: {requests: {storage: 2Mi}}}
+  - metadata: {name: wal}
+    spec: {accessModes: [ReadWriteOnce], storageClassName: replicated, resources: {requests: {storage: 16Mi}}}
   template:
     metadata: {labels: {app: full}}
     spec:
@@ -76,7 +78,14 @@ spec:
       - name: writer
         image: trellis.local/test/operations:1
         imagePullPolicy: Never
-        command: [/bin/trellis-test-operations, write, $(POD), /data, /journals, --fill]
+        command: [/bin/trellis-test-operations, write, data-$(POD), /data, /journals, --fill]
         env:
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         volumeMounts: [{name: data, mountPath: /data}, {name: journals, mountPath: /journals}]
+      - name: wal-writer
+        image: trellis.local/test/operations:1
+        imagePullPolicy: Never
+        command: [/bin/trellis-test-operations, write, wal-$(POD), /wal, /journals]
+        env:
+        - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        volumeMounts: [{name: wal, mountPath: /wal}, {name: journals, mountPath: /journals}]

@@ -1,14 +1,15 @@
 //! Waits for a phase of an operation, injects a fault, and heals it.
 
-use std::fs;
-use std::path::Path;
+use std::cmp::Ordering;
+use std::fs::{self, File};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 use super::command::{Control, POLL_PERIOD};
-use super::lab::Lab;
+use super::lab::{DISK_GIB, IMPORT_IMAGE, Lab};
 use super::operator::{self, Operator};
 use super::settle::until;
 use super::view::RestoreStatus;
@@ -17,7 +18,8 @@ use crate::history::Injection;
 use crate::journal::now;
 use crate::plan::{Fault, FaultKind, Phase};
 
-const STAGING: &str = "data/node-agent/persistent-volumes/.staging";
+/// What a filled disk keeps above its eviction threshold of 10%: less than a copy needs.
+const SPARE_BYTES: u64 = 14 << 20;
 
 pub struct Target<'a> {
     pub action: &'a Action,
@@ -33,8 +35,9 @@ pub fn inject(operator: &Operator<'_>, fault: &Fault, target: &Target<'_>) -> Re
         FaultKind::KillCommand if phase == Phase::Exited => FaultKind::PowerCutNode,
         kind => kind,
     };
+    let seen_on = receiver(target.action).map_or(seen_on, |to| fault.hits_receiver.then_some(to));
     let node = seen_on.or_else(|| match target.action {
-        Action::Move { to, .. } if phase == Phase::Exited => Some(*to),
+        Action::LoseNode(node) => Some(*node),
         Action::Drain(node) | Action::Restore { scope: Scope::Cluster(node), .. } => Some(*node),
         action => operator.before.volumes.get(&action.claim().unwrap_or(Claim::Full)).copied(),
     });
@@ -47,7 +50,9 @@ pub fn inject(operator: &Operator<'_>, fault: &Fault, target: &Target<'_>) -> Re
         FaultKind::KillCommand => Vec::new(),
         FaultKind::PowerCutAll => NODES.to_vec(),
         FaultKind::CrashLeader | FaultKind::PowerCutLeader | FaultKind::PartitionLeader => vec![leader],
-        FaultKind::CrashAgent | FaultKind::PowerCutNode | FaultKind::PartitionNode => vec![node.unwrap_or(leader)],
+        FaultKind::CrashAgent | FaultKind::PowerCutNode | FaultKind::PartitionNode | FaultKind::FillDisk => {
+            vec![node.unwrap_or(leader)]
+        }
     };
     let at = now();
     lab.log(&format!("fault {kind:?} at {phase:?}"));
@@ -58,6 +63,7 @@ pub fn inject(operator: &Operator<'_>, fault: &Fault, target: &Target<'_>) -> Re
             target.control.kill();
             true
         }
+        FaultKind::FillDisk => phase != Phase::Exited && fill_disk(lab, nodes[0], target.control)?,
         FaultKind::CrashAgent => crash("node-agent"),
         FaultKind::CrashLeader => crash("control-plane"),
         FaultKind::PowerCutNode | FaultKind::PowerCutLeader | FaultKind::PowerCutAll => {
@@ -86,23 +92,57 @@ fn partition(lab: &Lab, nodes: &[Node], duration: Duration) -> Result<bool> {
     Ok(output.code == Some(0))
 }
 
+/// Also takes the space that the node frees meanwhile, and gives back what its daemons need.
+fn fill_disk(lab: &Lab, node: Node, control: &Control) -> Result<bool> {
+    let path = lab.directory(node).join("data/filler");
+    let filler = File::create_new(&path)?;
+    fs::remove_file(path)?;
+    while !control.is_finished() {
+        let (disk, size) = (fstatvfs(&filler)?, filler.metadata()?.len());
+        ensure!(disk.f_blocks * disk.f_frsize <= DISK_GIB << 30, "node {node} has no disk of its own");
+        let to_leave = disk.f_blocks * disk.f_frsize / 10 + SPARE_BYTES;
+        let wanted = (size + disk.f_bavail * disk.f_frsize).saturating_sub(to_leave);
+        match wanted.cmp(&size) {
+            Ordering::Greater => fallocate(&filler, FallocateFlags::empty(), size, wanted - size)?,
+            Ordering::Less => filler.set_len(wanted)?,
+            Ordering::Equal => {}
+        }
+        thread::sleep(POLL_PERIOD);
+    }
+    drop(filler);
+    // A full node deletes the images that it does not use.
+    until(lab, || lab.run(IMPORT_IMAGE).success())?;
+    Ok(true)
+}
+
+fn receiver(action: &Action) -> Option<Node> {
+    match *action {
+        Action::Move { to, .. } | Action::MoveToFullDisk { to, .. } | Action::Clone { to, .. } => Some(to),
+        _ => None,
+    }
+}
+
 fn list(nodes: &[Node]) -> String {
     nodes.iter().map(Node::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the phase that was seen, and the node that showed it.
 fn wait_for(lab: &Lab, phase: &Phase, target: &Target<'_>) -> (Phase, Option<Node>) {
-    let entries = |directory: &Path| fs::read_dir(directory).map_or(0, Iterator::count);
-    let staged = |node: Node| entries(&lab.directory(node).join(STAGING));
-    let staged_before = NODES.map(|node| (node, staged(node)));
+    let nodes = receiver(target.action).map_or(NODES.to_vec(), |node| vec![node]);
+    let staged_before: Vec<_> = nodes.iter().map(|node| (*node, lab.staged(*node))).collect();
+    let installed = || nodes.iter().flat_map(|node| lab.volumes_on(*node));
+    let installed_before: Vec<_> = installed().collect();
     while !target.control.is_finished() {
         match phase {
             Phase::Printed(text) if target.control.printed().contains(text) => return (phase.clone(), None),
             Phase::Writing if operator::is_under_way(lab, target.action, target.control) => {
                 return (Phase::Writing, None);
             }
+            Phase::Installed if installed().any(|volume| !installed_before.contains(&volume)) => {
+                return (Phase::Installed, None);
+            }
             Phase::Staging => {
-                if let Some((node, _)) = staged_before.iter().find(|(node, before)| staged(*node) > *before) {
+                if let Some((node, _)) = staged_before.iter().find(|(node, before)| lab.staged(*node) > *before) {
                     return (Phase::Staging, Some(*node));
                 }
             }

@@ -18,6 +18,8 @@ pub const PASSPHRASE: (&str, &str) = ("TRELLIS_BACKUP_PASSPHRASE", "operations-t
 /// Where a node sees [`Lab::logs`].
 pub const LOGS_ON_NODE: &str = "/var/log/trellis";
 pub const APPLY: &str = "trellis apply -f application.yaml";
+pub const IMPORT_IMAGE: &str = "trellis image import image.tar --all-nodes";
+pub const DISK_GIB: u64 = 4;
 const LIMIT: Duration = Duration::from_secs(120);
 
 pub struct Lab {
@@ -48,11 +50,12 @@ impl Lab {
             keep: args.keep,
         };
         eprintln!("seed {} on lab {}; see {}", args.seed, lab.name, lab.output.display());
-        lab.run("trellis-lab up --control-planes 3 --workers 0").success().context("cannot start the lab")?;
+        let up = format!("trellis-lab up --control-planes 3 --workers 0 --disk-size {DISK_GIB}");
+        lab.run(&up).success().context("cannot start the lab")?;
         NODES.into_iter().try_for_each(|node| fs::create_dir(lab.logs(node).join("journals")))?;
         std::os::unix::fs::symlink(image, lab.output.join("image.tar"))?;
         fs::write(lab.output.join("application.yaml"), include_str!("application.yaml"))?;
-        lab.run("trellis image import image.tar --all-nodes").success()?;
+        lab.run(IMPORT_IMAGE).success()?;
         lab.run("trellis cluster settings set node-flap-backoff=0s").success()?;
         lab.run(APPLY).success()?;
         Ok(lab)
@@ -101,6 +104,23 @@ impl Lab {
 
     pub fn logs(&self, node: Node) -> PathBuf {
         self.directory(node).join("logs")
+    }
+
+    pub fn volumes(&self, node: Node) -> PathBuf {
+        self.directory(node).join("data/node-agent/persistent-volumes")
+    }
+
+    /// The name of each volume that has data on the node, with its directory or image.
+    pub fn volumes_on(&self, node: Node) -> Vec<(String, PathBuf)> {
+        let directories = [self.volumes(node), self.volumes(node).join(".images")];
+        let entries = directories.into_iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten().flatten();
+        let named = entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
+        named.filter(|(name, path)| !name.starts_with('.') && !path.is_symlink()).collect()
+    }
+
+    /// How many copies the node is making.
+    pub fn staged(&self, node: Node) -> usize {
+        fs::read_dir(self.volumes(node).join(".staging")).map_or(0, Iterator::count)
     }
 
     pub fn writers(&self) -> Result<Vec<Writer>> {

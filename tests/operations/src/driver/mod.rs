@@ -1,9 +1,12 @@
 //! Runs a plan on a lab, and records what happened.
 
+mod audit;
 mod ballast;
+mod clones;
 mod command;
 mod faults;
 mod lab;
+mod lost_nodes;
 mod operator;
 mod settle;
 mod trash;
@@ -66,18 +69,17 @@ struct Driver<'a> {
     /// The cluster when it last settled.
     current: Observation,
     is_expanded: bool,
+    has_trash: bool,
 }
 
 pub fn run(args: &Args) -> Result<History> {
     let lab = &Lab::up(args)?;
     let mut only = args.only.clone();
-    if only.is_empty() && !trash::is_supported(lab) {
+    let has_trash = trash::is_supported(lab);
+    if only.is_empty() && !has_trash {
         eprintln!("these programs have no volume trash, so nothing is undeleted");
-        only.extend(
-            Kind::value_variants()
-                .iter()
-                .filter(|kind| !matches!(kind, Kind::TrashClaim | Kind::Undelete | Kind::Expire)),
-        );
+        let newer = [Kind::TrashClaim, Kind::Undelete, Kind::Expire, Kind::Abandon, Kind::Purge, Kind::Clone];
+        only.extend(Kind::value_variants().iter().filter(|kind| !newer.contains(kind)));
     }
     let rounds = plan::generate(args.seed, &only);
     let planned: Vec<_> = rounds.iter().flat_map(|round| &round.steps).map(|step| step.action.clone()).collect();
@@ -85,7 +87,8 @@ pub fn run(args: &Args) -> Result<History> {
         ballast::create(lab)?;
     }
     let current = Settler::new(lab).settle().context("the applications did not start")?;
-    let mut driver = Driver { lab, history: History { planned, ..History::default() }, current, is_expanded: false };
+    let mut driver =
+        Driver { lab, history: History { planned, ..History::default() }, current, is_expanded: false, has_trash };
     let result = driver.run(&rounds);
     fs::write(lab.output.join("history.json"), serde_json::to_vec(&driver.history)?)?;
     if result.is_err() || driver.has_failed() {
@@ -162,14 +165,25 @@ impl Driver<'_> {
         let ending = self.finish(operator, &mut operations);
         let failed = operations.iter().filter(|each| !each.reached_goal()).map(|each| each.action.clone()).collect();
         self.history.expiries.append(&mut operator.expiries.lock().unwrap_or_else(PoisonError::into_inner));
-        self.history.rounds.push(Round { before, operations, fault, is_retry, ending, ended: now() });
+        let (ended, is_settled) = (now(), matches!(ending, Ending::Settled(_)));
+        let audit = if is_settled && self.has_trash { Some(until(lab, || audit::read(lab))?) } else { None };
+        self.history.rounds.push(Round { before, operations, fault, is_retry, ending, ended, audit });
         self.history.writers = lab.writers()?;
+        for action in &actions {
+            if let Action::Clone { claim, .. } = *action
+                && !self.has_failed()
+            {
+                until(lab, || clones::delete(lab, claim))?;
+            }
+        }
         Ok(failed)
     }
 
     fn finish(&mut self, operator: &Operator<'_>, operations: &mut [Operation]) -> Ending {
         let mut settler = Settler::new(self.lab);
         settler.is_rebuilt = operations.iter().any(|each| each.action.kind() == Kind::RestoreCluster);
+        // A clone may be waiting for any of the others.
+        operations.sort_by_key(|each| each.action.kind() == Kind::Clone);
         for operation in operations.iter_mut().filter(|each| operator.is_retry || each.action.needs_resuming()) {
             let deadline = Instant::now() + self.lab.limit / 2;
             let mut resumes = 0;
@@ -198,14 +212,19 @@ fn can_resume(operation: &Operation) -> bool {
     !operation.reached_goal() && operation.exit.outcome != Outcome::Succeeded
 }
 
-/// The plan cannot know where the volumes are. This gives every move and drain something to do.
+/// The plan cannot know where the volumes are. This gives every move, drain and lost node something to do.
 fn retarget(action: &Action, cluster: &Observation) -> Action {
     let mut action = action.clone();
     match &mut action {
-        Action::Move { claim, to } | Action::CancelMove { claim, to } if cluster.volumes.get(claim) == Some(&*to) => {
+        Action::Move { claim, to }
+        | Action::CancelMove { claim, to }
+        | Action::MoveToFullDisk { claim, to }
+        | Action::Abandon { claim, moving_to: Some(to), .. }
+            if cluster.volumes.get(claim) == Some(&*to) =>
+        {
             *to = NODES[usize::from(to.0) % NODES.len()];
         }
-        Action::Drain(node) => {
+        Action::Drain(node) | Action::LoseNode(node) => {
             let used: Vec<Node> = cluster.volumes.values().copied().collect();
             *node = used[usize::from(node.0) % used.len()];
         }

@@ -10,7 +10,7 @@ use super::command::{Control, POLL_PERIOD, join};
 use super::lab::{APPLY, LOGS_ON_NODE, Lab, PASSPHRASE};
 use super::settle::{self, until};
 use super::view::{RestoreStatus, View};
-use super::{ballast, trash};
+use super::{ballast, clones, lost_nodes, trash};
 use crate::action::{Action, Archive, CLAIMS, Claim, Damage, EXPANDED_BYTES, EXTRA_NODE, Node, Scope};
 use crate::history::{Exit, Expiry, Observation, Operation, Outcome};
 use crate::journal::now;
@@ -138,6 +138,19 @@ impl Operator<'_> {
         let force = if self.was_rebuilt && self.is_retry { " --force" } else { "" };
         Ok(match *action {
             Action::Move { claim, to } => volume("move", claim, &format!("--to {to}{force}")),
+            Action::MoveToFullDisk { claim, to } => {
+                volume("move", claim, &format!("--to {to}{}", if self.was_rebuilt { " --force" } else { "" }))
+            }
+            Action::Clone { claim, to } => clones::create(self.lab, claim, to, control)?,
+            Action::Abandon { claim, moving_to, archive } => {
+                trash::expect_entry(self.lab, claim, self.before.volumes.get(&claim).copied(), &file(archive))?;
+                lost_nodes::abandon(self, claim, moving_to)?
+            }
+            Action::LoseNode(node) => lost_nodes::replace(self, node)?,
+            Action::Purge(claim) if trash::list(self.lab)?.iter().all(|entry| entry.claim != claim.to_string()) => {
+                Exit { outcome: Outcome::Succeeded, output: "nothing is left to purge".to_owned() }
+            }
+            Action::Purge(claim) => volume("purge", claim, "--yes"),
             Action::CancelMove { claim, to } => match volume("move", claim, &format!("--to {to} --no-wait{force}")) {
                 Exit { outcome: Outcome::Succeeded, .. } => volume("move", claim, "--cancel"),
                 not_started => not_started,
@@ -170,7 +183,7 @@ impl Operator<'_> {
             Action::Scale(replicas) => run(&scale_command(replicas)),
             Action::DeleteClaim(claim) => self.delete_claim(claim)?,
             Action::TrashClaim { claim, archive } => {
-                trash::expect_entry(self.lab, claim, &file(archive))?;
+                trash::expect_entry(self.lab, claim, None, &file(archive))?;
                 self.delete_claim(claim)?
             }
             Action::Undelete { claim, archive } => {

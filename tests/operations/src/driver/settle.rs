@@ -14,7 +14,8 @@ use crate::history::Observation;
 use crate::journal::now;
 
 const PERIOD: Duration = Duration::from_millis(500);
-const UNFINISHED: [&str; 3] = ["trellis.dev/move", "trellis.dev/stale-copies", "trellis.dev/restore-pending"];
+const UNFINISHED: [&str; 4] =
+    ["trellis.dev/cloning-from", "trellis.dev/move", "trellis.dev/stale-copies", "trellis.dev/restore-pending"];
 
 /// Returns the last error at the lab's time limit.
 pub fn until<T>(lab: &Lab, mut check: impl FnMut() -> Result<T>) -> Result<T> {
@@ -108,7 +109,7 @@ impl<'a> Settler<'a> {
     fn check_idle(&self, view: &View) -> Result<()> {
         for object in &view.objects {
             let (kind, name) = (&object.kind, &object.metadata.name);
-            ensure!(!object.is_terminating(), "{kind} {name} is terminating");
+            ensure!(!object.is_terminating() && !object.awaits_reclaim(), "{kind} {name} is terminating");
             if let Some((key, value)) =
                 UNFINISHED.iter().find_map(|key| object.metadata.annotations.get_key_value(*key))
             {

@@ -1,4 +1,4 @@
-//! Finds the trash entry of a deleted claim. One that is missing before it expires is lost data.
+//! Finds the trash entry of a deleted or abandoned volume. One that is missing before it expires is lost data.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lab::Lab;
 use super::view::{View, json};
-use crate::action::Claim;
+use crate::action::{Claim, Node};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -18,8 +18,10 @@ struct Listing {
 }
 
 #[derive(Deserialize)]
-struct Entry {
-    id: String,
+pub struct Entry {
+    pub id: String,
+    pub claim: String,
+    pub node: String,
     volume: String,
     reason: String,
 }
@@ -28,6 +30,8 @@ struct Entry {
 #[derive(Serialize, Deserialize)]
 pub struct Expected {
     volume: String,
+    /// `None` for a deleted claim.
+    abandoned_on: Option<Node>,
     earlier_entries: Vec<String>,
 }
 
@@ -35,7 +39,7 @@ pub fn is_supported(lab: &Lab) -> bool {
     lab.query("trellis volume trash --help").code == Some(0)
 }
 
-fn list(lab: &Lab) -> Result<Vec<Entry>> {
+pub fn list(lab: &Lab) -> Result<Vec<Entry>> {
     let Listing { items, unreachable_nodes } = json(lab, "trellis volume trash -A -o json")?;
     ensure!(unreachable_nodes.is_empty(), "cannot list the whole trash: {unreachable_nodes:?}");
     Ok(items)
@@ -47,7 +51,7 @@ impl Expected {
         let view = View::of_kinds(lab, "pvc")?;
         let volume = view.claim(claim).with_context(|| format!("{claim} does not exist"))?.spec.volume_name.clone();
         let earlier_entries = list(lab)?.into_iter().map(|entry| entry.id).collect();
-        Ok(Self { volume, earlier_entries })
+        Ok(Self { volume, abandoned_on: None, earlier_entries })
     }
 
     /// The PersistentVolume stays until its node has moved the data to the trash.
@@ -60,15 +64,20 @@ impl Expected {
     /// Returns the entry's ID.
     pub fn find(&self, lab: &Lab) -> Result<Option<String>> {
         let is_expected = |entry: &Entry| {
-            entry.volume == self.volume && entry.reason == "Deleted" && !self.earlier_entries.contains(&entry.id)
+            let has_reason = match self.abandoned_on {
+                Some(node) => entry.reason == "Superseded" && entry.node == node.to_string(),
+                None => entry.reason == "Deleted",
+            };
+            entry.volume == self.volume && has_reason && !self.earlier_entries.contains(&entry.id)
         };
         Ok(list(lab)?.into_iter().rfind(is_expected).map(|entry| entry.id))
     }
 }
 
-/// Records in `file` how to recognize the entry of a claim that is about to be deleted.
-pub fn expect_entry(lab: &Lab, claim: Claim, file: &str) -> Result<()> {
-    Ok(fs::write(lab.output.join(file), serde_json::to_vec(&Expected::read(lab, claim)?)?)?)
+/// Records in `file` how to recognize the entry of a claim that is about to be deleted or abandoned.
+pub fn expect_entry(lab: &Lab, claim: Claim, abandoned_on: Option<Node>, file: &str) -> Result<()> {
+    let expected = Expected { abandoned_on, ..Expected::read(lab, claim)? };
+    Ok(fs::write(lab.output.join(file), serde_json::to_vec(&expected)?)?)
 }
 
 /// Returns the entry's ID.

@@ -11,6 +11,7 @@ use crate::action::{CLAIMS, Claim, Node};
 use crate::history::Observation;
 use crate::plan::RestorePhase;
 
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const USAGE_ERROR: i32 = 2;
 
 #[derive(Deserialize)]
@@ -41,6 +42,7 @@ pub struct Metadata {
 #[serde(default, rename_all = "camelCase")]
 pub struct Spec {
     pub volume_name: String,
+    persistent_volume_reclaim_policy: String,
     replicas: usize,
     pub unschedulable: bool,
     pub resources: Resources,
@@ -56,6 +58,7 @@ pub struct Resources {
 #[serde(default)]
 pub struct Status {
     pub capacity: Size,
+    phase: String,
     conditions: Vec<Condition>,
 }
 
@@ -81,6 +84,10 @@ struct Condition {
 impl Object {
     pub fn has(&self, condition: &str) -> bool {
         self.status.conditions.iter().any(|found| found.r#type == condition && found.status == "True")
+    }
+
+    pub fn awaits_reclaim(&self) -> bool {
+        self.status.phase == "Released" && self.spec.persistent_volume_reclaim_policy == "Delete"
     }
 
     pub fn is_terminating(&self) -> bool {
@@ -170,9 +177,12 @@ impl View {
         self.find("PersistentVolumeClaim", claim)
     }
 
-    fn node_of(&self, claim: Claim) -> Option<Node> {
-        let volume = self.find("PersistentVolume", &self.claim(claim)?.spec.volume_name)?;
-        Node::parse(volume.metadata.annotations.get("volume.kubernetes.io/selected-node")?)
+    pub fn node_of(&self, claim: Claim) -> Option<Node> {
+        self.node_of_volume(&self.claim(claim)?.spec.volume_name)
+    }
+
+    pub fn node_of_volume(&self, name: &str) -> Option<Node> {
+        Node::parse(self.find("PersistentVolume", name)?.metadata.annotations.get(SELECTED_NODE)?)
     }
 
     pub fn observation(&self) -> Observation {

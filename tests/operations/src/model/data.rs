@@ -1,14 +1,15 @@
 //! Follows each claim's data from one writer to the next.
 //!
 //! A writer must find what its predecessor left, or what an operation put there between the two. An archive holds one
-//! state that its volume had while the export or backup ran. The trash holds the last state of a deleted volume.
+//! state that its volume had while the export or backup ran, and so does a clone. The trash holds the last state of a
+//! deleted or abandoned volume.
 
 use std::collections::BTreeMap;
 
 use super::Violation;
 use super::outcomes::definitely_failed;
 use crate::action::{Action, Archive, CLAIMS, Claim};
-use crate::history::{History, Operation, Outcome, Round, Segment, Time, Writer};
+use crate::history::{History, Operation, Outcome, Place, Round, Segment, Time, Writer};
 
 /// How many restarts of a writer were verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,8 @@ impl<'a> Replacement<'a> {
             | Action::Expire(target)
             | Action::TrashClaim { claim: target, .. }
             | Action::Undelete { claim: target, .. } => *target == claim,
+            Action::Abandon { claim: target, .. } => target.pod() == claim.pod(),
+            Action::LoseNode(node) => round.before.volumes.get(&claim) == Some(node),
             Action::Restore { scope, .. } => scope.contains(claim),
             Action::CancelRestore(_) => !is_certain,
             _ => false,
@@ -90,6 +93,9 @@ pub fn check(history: &History) -> (Vec<Violation>, Starts) {
     for index in 0..model.replacements.len() {
         violations.extend(model.check_effect(index, &handovers));
         violations.extend(model.check_atomic(index, &handovers));
+    }
+    for round in &history.rounds {
+        violations.extend(round.operations.iter().filter_map(|operation| model.check_clone(round, operation)));
     }
     (violations, starts)
 }
@@ -147,7 +153,7 @@ impl<'a> Model<'a> {
         let Some(archive) = replacement.operation.action.input() else { return state.is_empty() };
         let Some((source, claim)) = self.source(archive, replacement.claim) else { return false };
         let is_in_archive = || match source.action {
-            Action::TrashClaim { .. } => self.was_deleted(claim, state, source),
+            Action::TrashClaim { .. } | Action::Abandon { .. } => self.was_deleted(claim, state, source),
             _ => self.held(claim, state, source.started, source.ended),
         };
         source.ended < replacement.operation.started && is_in_archive()
@@ -170,6 +176,15 @@ impl<'a> Model<'a> {
             other.claim == claim && other.operation.started <= to && last_write.unwrap_or(since) <= other.deadline
         });
         writers.any(|writer| wrote(writer, state, from, to)) || replacements.any(|other| self.installs(other, state))
+    }
+
+    fn check_clone(&self, round: &Round, operation: &Operation) -> Option<Violation> {
+        let Action::Clone { claim, .. } = operation.action else { return None };
+        let audit = round.audit.as_ref().filter(|_| operation.reached_goal())?;
+        let clone = audit.stored.iter().find(|stored| stored.place == Place::CloneOf(claim));
+        let found = clone.and_then(|clone| clone.state.clone());
+        let is_copy = found.as_ref().is_some_and(|state| self.held(claim, state, operation.started, operation.ended));
+        (!is_copy).then_some(Violation::WrongClone { claim, found })
     }
 
     /// Each command replaces a claim's data at most once, and an archive always yields the same state.

@@ -24,6 +24,7 @@ pub struct Evidence {
     cancelled_moves: usize,
     writes: usize,
     starts: Starts,
+    audited: usize,
     faults: Vec<String>,
     pub missing: Vec<String>,
 }
@@ -49,7 +50,9 @@ impl Evidence {
         let faults = history.rounds.iter().filter_map(|round| round.fault.as_ref()).map(describe).collect();
         let writes = history.writers.iter().map(|writer| writer.acknowledged.len()).sum();
         let cancelled_moves = operations.iter().filter(|operation| operation.cancelled_a_move()).count();
-        let mut evidence = Self { commands, overlapping, cancelled_moves, writes, starts, faults, missing: Vec::new() };
+        let audited = history.rounds.iter().flat_map(|round| &round.audit).map(|audit| audit.stored.len()).sum();
+        let mut evidence =
+            Self { commands, audited, overlapping, cancelled_moves, writes, starts, faults, missing: Vec::new() };
         evidence.missing = evidence.find_missing(history);
         evidence
     }
@@ -100,6 +103,7 @@ impl fmt::Display for Evidence {
         writeln!(f, "Moves cancelled before their commit: {}", self.cancelled_moves)?;
         let Starts { continued, replaced } = self.starts;
         writeln!(f, "Verified restarts: {continued} on the acknowledged data, {replaced} on replaced data")?;
+        writeln!(f, "Reads of trash entries, clones and retained volumes: {}", self.audited)?;
         writeln!(f, "Faults: {}", self.faults.len())?;
         self.faults.iter().try_for_each(|fault| writeln!(f, "  {fault}"))
     }

@@ -3,6 +3,7 @@
 mod data;
 mod evidence;
 mod outcomes;
+mod survival;
 #[cfg(test)]
 mod tests;
 
@@ -10,7 +11,7 @@ use std::fmt;
 
 use self::evidence::Evidence;
 use crate::action::{Action, Claim, Node};
-use crate::history::{Expiry, History, Segment, Time};
+use crate::history::{Expiry, History, Place, Segment, Time};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Violation {
@@ -21,6 +22,17 @@ pub enum Violation {
     WrongData { claim: Claim, node: Node, at: Time, found: Vec<Segment>, acknowledged: Option<Segment> },
     #[error("damaged data: {claim} on {node}: {what}")]
     Damaged { claim: Claim, node: Node, what: String },
+    #[error("damaged copy: {place:?} on {node}")]
+    DamagedCopy { place: Place, node: Node },
+    #[error(
+        "lost writes: at {at}, the volumes and the trash had only {kept} of {required} writes that a process on {node} \
+         had made to {claim}"
+    )]
+    LostWrites { claim: Claim, node: Node, at: Time, required: u32, kept: u32 },
+    #[error("wrong clone: the clone of {claim} held {found:?}, which {claim} did not hold while it was cloned")]
+    WrongClone { claim: Claim, found: Option<Vec<Segment>> },
+    #[error("split Pod: its claims were on {0} and {1}")]
+    SplitPod(Node, Node),
     #[error("two writers: {claim} was still written on {old} after it was opened on {new} at {at}")]
     TwoWriters { claim: Claim, old: Node, new: Node, at: Time },
     #[error(
@@ -49,6 +61,7 @@ pub struct Verdict {
 pub fn judge(history: &History) -> Verdict {
     let (mut violations, starts) = data::check(history);
     violations.extend(history.rounds.iter().flat_map(|round| outcomes::check(round, &history.writers)));
+    violations.extend(survival::check(history));
     violations.extend(history.expiries.iter().filter_map(check_expiry));
     Verdict { violations, evidence: Evidence::collect(history, starts) }
 }

@@ -1,5 +1,7 @@
 //! Small histories with known verdicts. Every writer acknowledges a write each 10 time units.
 
+mod survival;
+
 use super::{Violation, judge};
 use crate::action::Claim::{Db0, Db1, Full};
 use crate::action::{Action, Archive, CLAIMS, Claim, Damage, EXPANDED_BYTES, Node, Scope};
@@ -40,6 +42,7 @@ impl History {
             is_retry: false,
             ending,
             ended: ended + 50,
+            audit: None,
         });
         self.and(action, started, ended, outcome)
     }
