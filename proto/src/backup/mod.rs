@@ -13,6 +13,7 @@
 //! A file without volume data has version 1. Readers that predate the list of volumes stop after the snapshot, so they
 //! open it. A file with volume data has version 2, which they refuse instead of restoring a part of it.
 
+mod checksum;
 mod partial;
 mod read;
 #[cfg(test)]

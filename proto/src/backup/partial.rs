@@ -1,28 +1,54 @@
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::time::Duration;
 
 use trellis_atomic_file::AtomicFile;
 
+const FLUSH_PERIOD: Duration = Duration::from_millis(250);
+
 /// A private file, `TARGET.PID.partial`, that is deleted unless it gets its final name.
 #[derive(Debug)]
-pub struct Partial(AtomicFile);
+pub struct Partial {
+    file: AtomicFile,
+    _flusher: Option<Sender<()>>,
+}
 
 impl Partial {
     /// Creates the file next to `target`.
     pub fn create(target: &Path) -> io::Result<Self> {
         let mut path = target.as_os_str().to_owned();
         path.push(format!(".{}.partial", std::process::id()));
-        AtomicFile::create(path, 0o600).map(Self)
+        let file = AtomicFile::create(path, 0o600)?;
+        let flusher = flush_periodically(file.file()).ok();
+        Ok(Self { file, _flusher: flusher })
     }
 
     /// The open file.
     pub fn file(&self) -> &File {
-        self.0.file()
+        self.file.file()
     }
 
     /// Syncs the file and renames it to `target`, which must be in the same directory.
     pub fn persist(self, target: &Path) -> io::Result<()> {
-        self.0.persist(target)
+        self.file.persist(target)
     }
+}
+
+/// Writes the file to disk while it grows, which shortens the final sync. Dropping the result ends that.
+fn flush_periodically(file: &File) -> io::Result<Sender<()>> {
+    // Linux reports a write error once to each open file, so a mere duplicate would hide it from the final sync.
+    let reopened = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let (running, stopped) = mpsc::channel::<()>();
+    let flush = move || {
+        while stopped.recv_timeout(FLUSH_PERIOD) == Err(RecvTimeoutError::Timeout) {
+            if reopened.sync_data().is_err() {
+                return;
+            }
+        }
+    };
+    std::thread::Builder::new().name("writeback".into()).spawn(flush)?;
+    Ok(running)
 }

@@ -1,8 +1,8 @@
 use std::io::{self, Write};
 
 use prost::Message as _;
-use ring::digest::{Context, SHA256};
 
+use super::checksum::Checksum;
 use super::{
     Cipher, Contents, Cost, Error, HEADER_BYTES, MAGIC, PLAINTEXT_BYTES, Position, VERSION_WITH_VOLUMES,
     VERSION_WITHOUT_VOLUMES, Volume,
@@ -25,7 +25,7 @@ enum Stage {
 pub struct Writer<W> {
     out: W,
     cipher: Cipher,
-    checksum: Context,
+    checksum: Checksum,
     position: Position,
     stage: Stage,
     manifest: Option<Manifest>,
@@ -44,13 +44,13 @@ impl<W: Write> Writer<W> {
         let mut writer = Self {
             out,
             cipher: Cipher::new(header, passphrase)?,
-            checksum: Context::new(&SHA256),
+            checksum: Checksum::start()?,
             position: Position::FIRST,
             stage: Stage::BeforeHead,
             manifest: None,
             volumes: None,
         };
-        writer.put(&header)?;
+        writer.put(header.to_vec())?;
         Ok(writer)
     }
 
@@ -102,7 +102,7 @@ impl<W: Write> Writer<W> {
     /// Writes the checksum. Fails unless the stream has reached its end marker.
     pub fn finish(mut self) -> Result<Contents, Error> {
         let (Stage::Ended, Some(manifest)) = (self.stage, self.manifest) else { return Err(Error::Incomplete) };
-        self.out.write_all(self.checksum.finish().as_ref())?;
+        self.out.write_all(self.checksum.finish()?.as_ref())?;
         self.out.flush()?;
         Ok(Contents { manifest, volumes: self.volumes })
     }
@@ -130,12 +130,12 @@ impl<W: Write> Writer<W> {
         let sealed = pki::seal(&self.cipher.key, &self.cipher.context(self.position), plaintext);
         self.position.advance(sealed.len());
         let length = u32::try_from(sealed.len()).map_err(io::Error::other)?;
-        self.put(&length.to_le_bytes())?;
-        self.put(&sealed)
+        self.put(length.to_le_bytes().to_vec())?;
+        self.put(sealed)
     }
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.checksum.update(bytes);
-        self.out.write_all(bytes)
+    fn put(&mut self, bytes: Vec<u8>) -> io::Result<()> {
+        self.out.write_all(&bytes)?;
+        self.checksum.update(bytes)
     }
 }
