@@ -5,6 +5,8 @@
 //!                       └──────────cancel─────────┴─────────────────────────────> (none), on the source
 //! ```
 //!
+//! A move whose Pods are running copies before it stops them, too: it returns from Copying to Stopping once.
+//!
 //! The volume's node changes only in the commit, and no Pod can mount it before then. Any other node that may hold a
 //! copy is listed in [`STALE_COPIES`] until that copy is deleted.
 

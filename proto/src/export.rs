@@ -10,6 +10,8 @@ use crate::backup::{COPIED_WITH_GROUP, Volume};
 
 /// The limit of one `NodeCaptures.Capture` call.
 pub const MAX_VOLUMES_PER_CAPTURE: usize = 1024;
+/// Both sides of a `NodeCaptures.Capture` call send this metadata to agree on an additional `prepare` step.
+pub const PRECOPY_METADATA: &str = "trellis-precopy";
 
 const KEY: &str = "trellis-export-report-bin";
 /// These two keep a report within the size limit of HTTP/2 headers.

@@ -22,6 +22,7 @@ pub mod loop_device;
 pub mod mountinfo;
 pub mod mounts;
 pub mod netns;
+pub mod page_cache;
 pub mod pause;
 pub mod process;
 pub mod ptrace;

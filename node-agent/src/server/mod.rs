@@ -31,6 +31,7 @@ use trellis_proto::{
         node_captures_server::NodeCapturesServer,
         node_flows_server::NodeFlowsServer,
         node_images_server::NodeImagesServer,
+        node_moves_server::NodeMovesServer,
         node_restores_server::NodeRestoresServer,
         node_trash_server::NodeTrashServer,
         node_volumes_server::NodeVolumesServer,
@@ -84,6 +85,7 @@ pub(crate) async fn start(monitor: Monitor, config: &NodeConfig) {
             .add_service(NodeVolumesServer::with_interceptor(transfers.clone(), members_only))
             .add_service(InspectionsServer::with_interceptor(service.clone(), members_only))
             .add_service(NodeCapturesServer::with_interceptor(transfers.clone(), members_only))
+            .add_service(NodeMovesServer::with_interceptor(transfers.clone(), members_only))
             .add_service(NodeTrashServer::with_interceptor(transfers.clone(), members_only))
             .add_service(NodeRestoresServer::with_interceptor(transfers, members_only))
             .add_service(NodeImagesServer::new(trellis_image_sharing::Service::new(ctx.sharing.clone())))

@@ -31,7 +31,7 @@ use trellis_model::storage::{self, AGENT_DATA_DIRECTORY, LOCAL_DIRECTORY, node_p
 use trellis_sandbox::{SandboxError, mounts};
 
 pub use self::dispose::Scratch;
-pub(crate) use self::dispose::{Disposal, Holder, Removal, StaleCopy, remove_record};
+pub(crate) use self::dispose::{Disposal, Holder, Pool, PoolFile, Removal, StaleCopy, remove_record};
 use self::locks::PathLock;
 pub use self::locks::Pin;
 pub(crate) use self::replacement::{Owner, Replacement};

@@ -36,6 +36,8 @@ impl GroupSender<'_> {
     async fn send_captured(&self, group: &Group, mut capture: Capture) -> Result<ExportReport, BackupError> {
         // A backup that must fail does so before it freezes anything.
         let mut left_out = self.failures(group, &mut capture)?;
+        capture.prepare().await;
+        left_out.extend(self.failures(group, &mut capture)?);
         capture.freeze().await;
         loop {
             let next = capture.next_volume().await;

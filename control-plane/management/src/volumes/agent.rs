@@ -135,7 +135,7 @@ impl VolumeOps {
 }
 
 /// Without `live`, the node moves its stale copy to the trash.
-fn with_proof<T>(message: T, live: Option<LiveCopy>) -> tonic::Request<T> {
+pub(super) fn with_proof<T>(message: T, live: Option<LiveCopy>) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     if let Some(live) = live {
         live.attach(request.metadata_mut());
@@ -151,6 +151,6 @@ pub(super) fn json(volume: &Volume) -> Result<Bytes, VolumeError> {
     serde_json::to_vec(&object).map(Bytes::from).map_err(|error| ApiError::Internal(error.to_string()).into())
 }
 
-fn describe(node: &str, error: tonic::Status) -> VolumeError {
+pub(super) fn describe(node: &str, error: tonic::Status) -> VolumeError {
     AgentError::of_transfer(node, error).into()
 }

@@ -12,13 +12,13 @@ use futures::future::{join_all, select_all};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 use trellis_proto::api::capture_reply::Reply;
 use trellis_proto::api::capture_step::{self, Step};
 use trellis_proto::api::captured_volume::State;
 use trellis_proto::api::node_captures_client::NodeCapturesClient;
 use trellis_proto::api::{CaptureReply, CaptureStep};
-use trellis_proto::export::{ExportReport, MAX_VOLUMES_PER_CAPTURE};
+use trellis_proto::export::{ExportReport, MAX_VOLUMES_PER_CAPTURE, PRECOPY_METADATA};
 use trellis_proto::patience::stretched;
 
 use super::{Volume, VolumeError, VolumeOps, agent, node_of, placement};
@@ -58,6 +58,8 @@ struct Call {
     /// The node has not answered `copy` yet.
     is_copying: bool,
     is_broken: bool,
+    /// The node takes an additional `prepare`. Agents before 0.6.0 do not.
+    precopies: bool,
 }
 
 struct Pending {
@@ -107,7 +109,7 @@ impl Call {
     }
 }
 
-/// See the module. Call [`Self::freeze`] once, and then read the volumes in the order of [`Self::next_volume`].
+/// See the module. Call [`Self::prepare`] and [`Self::freeze`], and then read the volumes in the order of [`Self::next_volume`].
 #[derive(Default)]
 pub(crate) struct Capture {
     /// Each has volumes left to send.
@@ -120,7 +122,7 @@ pub(crate) struct Capture {
 }
 
 impl VolumeOps {
-    /// Keeps containers from starting on volumes that have passed [`Self::admit_backup`].
+    /// Keeps other transfers from volumes that have passed [`Self::admit_backup`].
     pub(crate) async fn hold_for_backup(&self, names: &[String]) -> Result<Capture, Unsupported> {
         let mut capture = Capture::default();
         let mut by_node: BTreeMap<String, Vec<Volume>> = BTreeMap::new();
@@ -163,12 +165,15 @@ impl VolumeOps {
             Code::Unimplemented => AgentError::of_newer_call(node, status),
             _ => AgentError::of_transfer(node, status),
         };
-        let replies = client.capture(ReceiverStream::new(sent)).await.map_err(describe)?.into_inner();
+        let mut request = Request::new(ReceiverStream::new(sent));
+        request.metadata_mut().insert(PRECOPY_METADATA, 1_u32.into());
+        let response = client.capture(request).await.map_err(describe)?;
         let pending = volumes.iter().map(|volume| Pending { name: volume.name().to_owned(), state: State::Held });
         Ok(Call {
             node: node.to_owned(),
             steps,
-            replies,
+            precopies: response.metadata().contains_key(PRECOPY_METADATA),
+            replies: response.into_inner(),
             pending: (0..).zip(pending).collect(),
             is_copying: false,
             is_broken: false,
@@ -182,9 +187,16 @@ impl Capture {
         std::mem::take(&mut self.failures)
     }
 
+    /// Lets the nodes copy while the Pods run. Only when the slowest is done do they keep containers from starting.
+    pub async fn prepare(&mut self) {
+        let older: Vec<Call> = self.waiting.extract_if(.., |call| !call.precopies).collect();
+        self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
+        self.waiting.extend(older);
+        self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
+    }
+
     /// Freezes the Pods on all nodes, and only then lets the nodes copy and thaw.
     pub async fn freeze(&mut self) {
-        self.step_all(Step::Prepare(capture_step::Prepare {}), Duration::MAX).await;
         self.step_all(Step::Freeze(capture_step::Freeze {}), stretched(FREEZE_TIMEOUT)).await;
         for call in &mut self.waiting {
             call.request(Step::Copy(capture_step::Copy {})).await;

@@ -3,6 +3,9 @@
 //! All state is in the volumes (see [`trellis_model::volume_move`]), so an attempt can be dropped at any point and a new
 //! leader starts another. Each attempt begins with a write, whose revision fences off the copies of earlier attempts on
 //! the target, and it can commit only while it is the latest.
+//!
+//! An attempt copies while the Pods run, stops them, and copies what has changed. If the nodes cannot do that, the next
+//! one stops the Pods first.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 use trellis_apiserver::ops::{ApiError, WriteOptions};
 use trellis_model::storage;
 use trellis_model::volume_move::{self, Move, Phase};
@@ -22,9 +26,10 @@ use trellis_proto::api::WriteVolumeRequest;
 use trellis_store::raft::Leadership;
 
 use super::agent::{Detail, Users};
+use super::passes::Transfer;
 use super::snapshot::{full_name, marked_volumes, moving_volumes, next_volume_change, running_users};
 use super::{FEATURE_LEVEL, Refusal, Volume, VolumeError, VolumeOps, abandon, cleanup, node_of};
-use crate::agents::Agents;
+use crate::agents::{AgentError, Agents};
 use crate::leader::while_leading;
 
 /// Bounds how often all volumes are scanned, and how often terminating Pods are checked.
@@ -94,6 +99,23 @@ impl From<VolumeError> for Setback {
     }
 }
 
+/// An attempt that has begun to copy.
+struct Attempt {
+    /// At the revision that is its fence.
+    volumes: Vec<Volume>,
+    state: Move,
+    copied: AtomicU64,
+    transfers: Vec<Transfer>,
+}
+
+/// The copying that precedes the stop of the Pods.
+enum Precopy {
+    Wanted,
+    /// It is kept while a disruption budget delays the stop.
+    Done(Box<Attempt>),
+    Off,
+}
+
 struct Mover {
     ops: VolumeOps,
     id: String,
@@ -104,8 +126,9 @@ impl Mover {
         let mut failures = 0;
         let mut target_lost_at = None;
         let mut blocked_at = None;
+        let mut precopy = Precopy::Wanted;
         loop {
-            let Err(setback) = self.attempt().await else { return };
+            let Err(setback) = self.attempt(&mut precopy).await else { return };
             let (message, give_up) = match setback {
                 Setback::GiveUp(why) => (why, true),
                 Setback::TargetUnreachable(error) => {
@@ -135,7 +158,7 @@ impl Mover {
         }
     }
 
-    async fn attempt(&self) -> Result<(), Setback> {
+    async fn attempt(&self, precopy: &mut Precopy) -> Result<(), Setback> {
         let Some((volumes, state)) = self.current() else { return Ok(()) };
         self.check(&volumes, &state)?;
         // No Pod is stopped for a target that is down.
@@ -148,13 +171,32 @@ impl Mover {
             let fits = self.ops.check_bytes(&state.to, &volumes[0], 0, &target);
             fits.map_err(|refusal| Setback::GiveUp(refusal.to_string()))?;
         }
+        let mut latest = state.attempt;
+        let is_in_use = running_users(self.ops.ops().store(), &volumes).iter().any(|pod| !pod.deleting());
+        if is_in_use && matches!(precopy, Precopy::Wanted) {
+            self.ops.measure(node_of(&volumes[0]), &volumes[0], Detail::Existence).await?;
+            let Some(attempt) = self.begin_copy(latest).await? else { return Ok(()) };
+            latest = attempt.state.attempt;
+            *precopy = self.precopy(attempt).await?;
+            self.enter(Phase::Stopping).await?;
+        }
         self.stop_pods(&volumes).await?;
         self.ops.measure(node_of(&volumes[0]), &volumes[0], Detail::Existence).await?;
-        let Some((volumes, state)) = self.begin_copy(state.attempt).await? else { return Ok(()) };
-        let copied = AtomicU64::new(0);
+        let attempt = match std::mem::replace(precopy, Precopy::Off) {
+            Precopy::Done(attempt) => {
+                self.enter(Phase::Copying).await?;
+                Some(*attempt)
+            }
+            Precopy::Wanted | Precopy::Off => self.begin_copy(latest).await?,
+        };
+        let Some(Attempt { volumes, state, copied, mut transfers }) = attempt else { return Ok(()) };
         let copy_all = async {
             for volume in &volumes {
-                self.copy(volume, &state.to, &copied).await?;
+                let position = transfers.iter().position(|transfer| transfer.volume == volume.name());
+                match position {
+                    Some(position) => transfers.swap_remove(position).finish(&copied).await?,
+                    None => self.copy(volume, &state.to, &copied).await?,
+                }
             }
             Ok::<(), VolumeError>(())
         };
@@ -165,6 +207,29 @@ impl Mover {
         // A Pod with nodeName in its manifest may have been created since. Its agent has not let it mount the volume.
         self.stop_pods(&volumes).await?;
         Ok(self.commit(&volumes, &state).await?)
+    }
+
+    async fn precopy(&self, mut attempt: Attempt) -> Result<Precopy, VolumeError> {
+        let transfers = tokio::select! {
+            result = self.ops.precopy(&attempt.volumes, &attempt.state.to, &attempt.copied) => result,
+            () = self.publish_progress(attempt.state.attempt, &attempt.copied) => Err(VolumeError::Superseded),
+        };
+        attempt.transfers = match transfers {
+            Err(error) if rules_out_precopy(&error) => {
+                tracing::info!(id = self.id, %error, "cannot copy a volume while its Pods run; stopping them first");
+                return Ok(Precopy::Off);
+            }
+            other => other?,
+        };
+        Ok(Precopy::Done(Box::new(attempt)))
+    }
+
+    async fn enter(&self, phase: Phase) -> Result<(), VolumeError> {
+        let enter = |state: &mut Move| {
+            state.phase = phase;
+            state.message.clear();
+        };
+        self.ops.edit_move(&self.id, enter).await
     }
 
     fn current(&self) -> Option<(Vec<Volume>, Move)> {
@@ -206,7 +271,7 @@ impl Mover {
     }
 
     /// Starts the attempt after `previous`. Returns the volumes at a revision that is later than every earlier attempt.
-    async fn begin_copy(&self, previous: u64) -> Result<Option<(Vec<Volume>, Move)>, VolumeError> {
+    async fn begin_copy(&self, previous: u64) -> Result<Option<Attempt>, VolumeError> {
         let begin = |state: &mut Move| {
             state.phase = Phase::Copying;
             state.attempt = state.attempt.max(previous) + 1;
@@ -216,7 +281,10 @@ impl Mover {
         self.ops.edit_move(&self.id, begin).await?;
         match self.current() {
             Some((_, state)) if state.attempt != previous + 1 => Err(VolumeError::Superseded),
-            current => Ok(current),
+            Some((volumes, state)) => {
+                Ok(Some(Attempt { volumes, state, copied: AtomicU64::new(0), transfers: Vec::new() }))
+            }
+            None => Ok(None),
         }
     }
 
@@ -282,6 +350,12 @@ impl Mover {
         let message = &message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)];
         self.ops.edit_move(&self.id, |state| message.clone_into(&mut state.message)).await
     }
+}
+
+/// An agent before 0.6.0, one at its limit of operations, or a copy that may succeed once the volume is at rest.
+fn rules_out_precopy(error: &VolumeError) -> bool {
+    let VolumeError::Agent(AgentError::Replied(status)) = error else { return error.is_persistent() };
+    error.is_persistent() || matches!(status.code(), Code::Unimplemented | Code::ResourceExhausted)
 }
 
 /// What the commit of a move changes.

@@ -13,7 +13,7 @@ use trellis_shim_protocol::launch::cgroup_path;
 
 use super::context::Context;
 use super::error::TransferError;
-use super::volume::{User, list};
+use super::volume::{User, Volume, list};
 use crate::nfs;
 use crate::store::{create_marker, remove_record};
 
@@ -31,6 +31,15 @@ fn containers(ctx: &Context, pod: &User) -> Result<Vec<Cgroup>, TransferError> {
     let mut groups = cgroups.group(&cgroup_path(&pod.uid)).children();
     groups.retain(|group| !group.path().ends_with("shim") && !group.processes().is_empty());
     Ok(groups)
+}
+
+/// The IDs of the processes in the volume's Pods.
+pub(super) fn processes(ctx: &Context, volume: &Volume) -> Result<Vec<i32>, TransferError> {
+    let mut all = Vec::new();
+    for pod in volume.users(ctx)? {
+        all.extend(containers(ctx, &pod)?.iter().flat_map(Cgroup::processes));
+    }
+    Ok(all)
 }
 
 pub(super) fn is_running(ctx: &Context, pod: &User) -> Result<bool, TransferError> {

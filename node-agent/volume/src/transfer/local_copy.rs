@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::archive::{ArchiveError, Size, Spool};
+use super::archive::{ArchiveError, Pass, Size, Spool};
 use super::context::Context;
 use super::error::blocking;
 use super::space;
@@ -26,8 +26,9 @@ pub(super) struct LocalCopy {
     pub spool: Spool,
     /// On the spool's file system.
     pub directory: PathBuf,
-    /// From the first byte on. Dropped after the spool.
-    _loan: Option<Loan>,
+    uses_reflinks: bool,
+    /// From the first pass on. Dropped after the spool.
+    loan: Option<Loan>,
 }
 
 /// The bytes that the copies of one export will take, by device.
@@ -43,9 +44,10 @@ impl Plan {
                 return None;
             }
             let spool = Spool::create(directory).ok()?;
-            let contents = if spool.can_reflink(root) { 0 } else { size.allocated_bytes };
+            let uses_reflinks = spool.can_reflink(root);
+            let contents = if uses_reflinks { 0 } else { size.allocated_bytes };
             let fits = self.reserve(&space, contents + size.entries * ENTRY_BYTES);
-            fits.then(|| LocalCopy { spool, directory: directory.to_owned(), _loan: None })
+            fits.then(|| LocalCopy { spool, directory: directory.to_owned(), uses_reflinks, loan: None })
         })
     }
 
@@ -60,16 +62,37 @@ impl Plan {
 }
 
 impl LocalCopy {
-    pub fn fill(&mut self, ctx: &Context, root: &Path, is_cancelled: &dyn Fn() -> bool) -> Result<(), ArchiveError> {
-        self._loan = Some(Loan::on(&self.directory));
-        self.spool.fill(root, &|| {
-            if is_cancelled() {
-                return Err(io::ErrorKind::BrokenPipe.into());
-            }
-            let space = room::for_copies(ctx, &self.directory).map_err(io::Error::other)?;
-            if space.bytes < SPARE_BYTES { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
-        })
+    /// Returns how much of the volume it has read.
+    pub fn precopy(
+        &mut self,
+        ctx: &Context,
+        pass: &Pass<'_>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<u64, ArchiveError> {
+        self.loan.get_or_insert_with(|| Loan::on(&self.directory));
+        let check = || check(ctx, &self.directory, is_cancelled);
+        let before = self.spool.bytes_read();
+        if self.uses_reflinks {
+            // The second time is for what was written during the first.
+            (0..2).try_for_each(|_| self.spool.write_back(pass, &check))?;
+        } else {
+            self.spool.precopy(pass, &check)?;
+        }
+        Ok(self.spool.bytes_read() - before)
     }
+
+    pub fn fill(&mut self, ctx: &Context, root: &Path, is_cancelled: &dyn Fn() -> bool) -> Result<(), ArchiveError> {
+        self.loan.get_or_insert_with(|| Loan::on(&self.directory));
+        self.spool.fill(root, &|| check(ctx, &self.directory, is_cancelled))
+    }
+}
+
+fn check(ctx: &Context, directory: &Path, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+    if is_cancelled() {
+        return Err(io::ErrorKind::BrokenPipe.into());
+    }
+    let space = room::for_copies(ctx, directory).map_err(io::Error::other)?;
+    if space.bytes < SPARE_BYTES { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
 /// Waits until one of the file systems needs the space that the copies take, and returns its directory.

@@ -11,6 +11,7 @@ mod fence;
 mod freeze;
 mod gate;
 mod local_copy;
+mod passes;
 mod read;
 mod restore;
 mod service;

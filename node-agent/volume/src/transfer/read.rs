@@ -1,7 +1,7 @@
 //! Sends volumes as archives: those of one node in one go, or step by step together with other nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc::Sender;
@@ -24,6 +24,19 @@ use crate::store::Store;
 /// A volume without a local copy waits no longer than this while the caller reads other nodes.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// For passes over other volumes, and for the Pods of a move to stop. A broken connection ends the wait earlier.
+pub(super) const PASS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// A node that has waited this long for the others copies the changes of that time before it freezes.
+const CATCH_UP_AFTER: Duration = Duration::from_secs(1);
+
+/// How many `prepare` steps the caller sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Preparation {
+    /// Members before 0.6.0.
+    OneStep,
+    TwoSteps,
+}
+
 /// What to do about the Pods that use a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Users {
@@ -39,7 +52,12 @@ pub(super) async fn read(
     out: Sender<VolumeChunk>,
 ) -> Result<ExportReport, TransferError> {
     let count = volumes.len();
-    let mut capture = Capture::hold(Arc::clone(&ctx), volumes.clone()).await?;
+    let mut capture = Capture::hold(Arc::clone(&ctx), volumes.clone()).await;
+    capture.check()?;
+    if policy == Users::Freeze {
+        capture.precopy(&out).await?;
+    }
+    capture.hold_pods().await?;
     capture.check()?;
     if policy == Users::Refuse {
         blocking(move || begin_departure(&ctx, &volumes)).await?;
@@ -59,7 +77,7 @@ pub(super) async fn read(
     Ok(capture.report())
 }
 
-fn begin_departure(ctx: &Context, volumes: &[Volume]) -> Result<(), TransferError> {
+pub(super) fn begin_departure(ctx: &Context, volumes: &[Volume]) -> Result<(), TransferError> {
     for volume in volumes {
         if let Some(pod) = volume.users(ctx)?.into_iter().min() {
             return Err(TransferError::InUse(pod.name));
@@ -77,15 +95,28 @@ fn begin_departure(ctx: &Context, volumes: &[Volume]) -> Result<(), TransferErro
 pub(super) async fn read_in_steps(
     ctx: Arc<Context>,
     volumes: Vec<Volume>,
+    preparation: Preparation,
     mut steps: impl Stream<Item = Result<CaptureStep, Status>> + Unpin,
     out: Sender<CaptureReply>,
 ) -> Result<ExportReport, TransferError> {
     const OUT_OF_ORDER: TransferError = TransferError::BadRequest("the steps of the capture are out of order");
     let reply = |reply| chunks::send(&out, CaptureReply { reply: Some(reply) }, STALL_TIMEOUT);
-    let mut capture = Capture::hold(ctx, volumes).await?;
+    let mut capture = Capture::hold(ctx, volumes).await;
 
     reply(Reply::Status(capture.status())).await?;
     let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, TURN_TIMEOUT).await? else { return Err(OUT_OF_ORDER) };
+    capture.precopy(&out).await?;
+    if preparation == Preparation::TwoSteps {
+        let finished = Instant::now();
+        reply(Reply::Status(capture.status())).await?;
+        let Some(Step::Prepare(_)) = next(&mut capture, &mut steps, PASS_TIMEOUT).await? else {
+            return Err(OUT_OF_ORDER);
+        };
+        if finished.elapsed() >= CATCH_UP_AFTER {
+            capture.pass(&out).await?;
+        }
+    }
+    capture.hold_pods().await?;
     capture.prepare().await?;
 
     reply(Reply::Status(capture.status())).await?;

@@ -43,7 +43,7 @@ impl Job {
         let (ctx, location) = (Arc::clone(&self.ctx), self.volume.location.clone());
         let replaced = Replaced::ask(&ctx.conn).await;
         let unpacked = blocking(move || write::unpack(&ctx, &location, replaced, Bytes::new(), received));
-        let forwarded = write::forward(archive, chunks).await;
+        let forwarded = write::forward(archive, chunks, write::STALL_TIMEOUT).await;
         let unpacked = unpacked.await;
         let locked = self.ctx.gate.lock([Key::volume(&self.volume.object)].into()).await;
         // A slow upload for a cancelled restore must not displace the data of the next one.

@@ -1,6 +1,7 @@
 //! The NodeVolumes gRPC service.
 
 mod captures;
+mod moves;
 mod restores;
 mod trash;
 
@@ -31,7 +32,7 @@ use crate::store::StoreError;
 /// Each holds a blocking thread and a few MB.
 const MAX_OPERATIONS: usize = 16;
 
-/// Serves NodeVolumes, NodeCaptures, NodeRestores and NodeTrash.
+/// Serves NodeVolumes, NodeCaptures, NodeMoves, NodeRestores and NodeTrash.
 #[derive(Clone)]
 pub struct Service {
     ctx: Arc<Context>,
@@ -93,7 +94,8 @@ impl NodeVolumes for Service {
         let first = messages.message().await?.unwrap_or_default();
         let volume = self.decode(&first.volume)?;
         let what = format!("write volume {}", volume.name());
-        let summary = self.start(what, write::write(Arc::clone(&self.ctx), volume, live, first, messages))?.await?;
+        let work = write::write(Arc::clone(&self.ctx), volume, live, write::Format::Archive, first, messages);
+        let summary = self.start(what, work)?.await?;
         Ok(Response::new(summary.into()))
     }
 

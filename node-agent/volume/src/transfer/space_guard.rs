@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{fstat, fstatvfs, syncfs};
 use trellis_proto::file::FileError;
 
-use super::archive::{self, Summary};
+use super::archive::{ArchiveError, Summary};
 use super::context::Context;
 use super::error::TransferError;
 use super::space::{self, Space};
@@ -32,13 +32,14 @@ pub(super) enum Shortage {
     Inodes,
 }
 
-/// Unpacks into `root`, a staging directory of `location`.
+/// Runs `fill`, which unpacks `input` into `root`, a staging directory of `location`.
 pub(super) fn unpack(
     ctx: &Context,
     location: &Location,
     replaced: Replaced,
     input: &mut dyn Read,
     root: &Path,
+    fill: impl FnOnce(&mut dyn Read, &Path) -> Result<Summary, ArchiveError>,
 ) -> Result<Summary, TransferError> {
     let disk = location.file_system();
     let device_of = |path: &Path| path.metadata().map(|found| found.dev()).map_err(FileError::io(path));
@@ -56,7 +57,7 @@ pub(super) fn unpack(
         Ok(if causes_evictions { space } else { Space { bytes: u64::MAX, inodes: None, ..space } })
     };
     let mut guard = SpaceGuard::new(input, File::open(root).map_err(FileError::io(root))?, available);
-    let unpacked = archive::unpack(&mut guard, root);
+    let unpacked = fill(&mut guard, root);
     let shortage = guard.shortage;
     drop(guard);
     match shortage {

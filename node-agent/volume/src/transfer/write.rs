@@ -1,6 +1,7 @@
 //! Replaces and deletes the data of volumes.
 
 use std::io::{self, Read};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,28 +11,39 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tonic::{Status, Streaming};
 use trellis_model::storage;
 use trellis_model::volume_move::Move;
-use trellis_proto::api::WriteVolumeRequest;
+use trellis_proto::api::{VolumeSummary, WriteVolumeRequest};
 use trellis_proto::trash::LiveCopy;
 
-use super::archive::{self, Summary};
+use super::archive::{self, Summary, delta};
 use super::context::Context;
 use super::error::{TransferError, blocking};
 use super::fence::Fence;
 use super::gate::Key;
+use super::read::PASS_TIMEOUT;
 use super::trash::room::Replaced;
 use super::volume::{User, Volume, list};
 use super::{freeze, space_guard, trash};
-use crate::store::{Disposal, Location, Staging, StaleCopy, Store, TrashReason};
+use crate::store::{Disposal, Location, Pool, Staging, StaleCopy, Store, TrashReason};
 use crate::{arrival, departure};
 
 /// A sender that pauses for longer gives up the volume's lock. No Pod waits meanwhile.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How the new contents arrive.
+pub(super) enum Format {
+    Archive,
+    /// See [`delta`]. Each pass but the last is answered on `synced`.
+    Passes {
+        synced: Sender<VolumeSummary>,
+    },
+}
 
 /// The new contents are staged while the volume's Pods keep running.
 pub(super) async fn write(
     ctx: Arc<Context>,
     volume: Volume,
     live: Option<LiveCopy>,
+    format: Format,
     first: WriteVolumeRequest,
     rest: Streaming<WriteVolumeRequest>,
 ) -> Result<Summary, TransferError> {
@@ -42,6 +54,7 @@ pub(super) async fn write(
     let replaced = Replaced::ask(&ctx.conn).await;
     let job = Arc::new(Job { ctx: Arc::clone(&ctx), volume, replace, fence, live });
     let (chunks, received) = mpsc::channel(4);
+    let stall_timeout = if matches!(format, Format::Archive) { STALL_TIMEOUT } else { PASS_TIMEOUT };
     let staging = {
         let job = Arc::clone(&job);
         blocking(move || {
@@ -50,7 +63,13 @@ pub(super) async fn write(
             if empty {
                 return Ok((location.stage()?, Summary::default()));
             }
-            unpack(&job.ctx, location, replaced, data, received).map_err(|error| match error {
+            let staged = match format {
+                Format::Archive => unpack(&job.ctx, location, replaced, data, received),
+                Format::Passes { synced } => {
+                    receive_passes(&job.ctx, location, replaced, ChunkReader { current: data, received }, &synced)
+                }
+            };
+            staged.map_err(|error| match error {
                 TransferError::Shortage(_) | TransferError::TrashNeedsRoom { .. } if is_move => {
                     TransferError::MoveDoesNotFit(Box::new(error))
                 }
@@ -58,7 +77,7 @@ pub(super) async fn write(
             })
         })
     };
-    let forwarded = forward(rest.map_ok(|message| message.data), chunks).await;
+    let forwarded = forward(rest.map_ok(|message| message.data), chunks, stall_timeout).await;
     let (staging, summary) = match staging.await {
         Ok(staged) => staged,
         Err(error) => return forwarded.and(Err(error)),
@@ -184,7 +203,26 @@ pub(super) fn unpack(
 ) -> Result<(Staging, Summary), TransferError> {
     let (layout, mut input) = archive::peek_layout(ChunkReader { current: first, received })?;
     let staging = location.stage_like(layout.or_else(|| location.layout()))?;
-    let summary = space_guard::unpack(ctx, location, replaced, &mut input, &staging.path())?;
+    let summary = space_guard::unpack(ctx, location, replaced, &mut input, &staging.path(), archive::unpack)?;
+    Ok((staging, summary))
+}
+
+fn receive_passes(
+    ctx: &Context,
+    location: &Location,
+    replaced: Replaced,
+    mut input: ChunkReader,
+    synced: &Sender<VolumeSummary>,
+) -> Result<(Staging, Summary), TransferError> {
+    let staging = location.stage_like(delta::read_layout(&mut input)?)?;
+    // Inside the image, for a size-limited volume.
+    let pool = Pool::create(staging.path().with_file_name("pool"))?;
+    let answer = || {
+        // If the caller is gone, the input ends too.
+        let _ = synced.blocking_send(VolumeSummary::default());
+    };
+    let fill = |input: &mut dyn Read, root: &Path| delta::receive(input, pool, root, &answer);
+    let summary = space_guard::unpack(ctx, location, replaced, &mut input, &staging.path(), fill)?;
     Ok((staging, summary))
 }
 
@@ -192,13 +230,14 @@ pub(super) fn unpack(
 pub(super) async fn forward(
     mut messages: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     chunks: Sender<Bytes>,
+    stall_timeout: Duration,
 ) -> Result<(), TransferError> {
     loop {
         let next = tokio::select! {
-            next = tokio::time::timeout(STALL_TIMEOUT, messages.try_next()) => next,
+            next = tokio::time::timeout(stall_timeout, messages.try_next()) => next,
             () = chunks.closed() => return Ok(()),
         };
-        let next = next.map_err(|_| TransferError::Stalled(STALL_TIMEOUT.as_secs()))?;
+        let next = next.map_err(|_| TransferError::Stalled(stall_timeout.as_secs()))?;
         let Some(message) = next.map_err(|_| TransferError::Disconnected)? else { return Ok(()) };
         if chunks.send(message).await.is_err() {
             return Ok(());

@@ -67,6 +67,7 @@ async fn start(behaviors: [Option<Behavior>; 3]) -> (Bed, Vec<String>, Log) {
 
 /// Each volume in the order of sending, with its error.
 async fn read_all(capture: &mut capture::Capture) -> Vec<String> {
+    capture.prepare().await;
     capture.freeze().await;
     let mut sent = Vec::new();
     while let Some(name) = capture.next_volume().await {

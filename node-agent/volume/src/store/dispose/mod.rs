@@ -10,6 +10,7 @@
 //! The first two rename the data into a [`Holder`]. Dropping that deletes nothing.
 
 mod entry;
+mod pool;
 mod reason;
 mod volume;
 
@@ -20,6 +21,7 @@ use std::sync::{Mutex, PoisonError};
 
 use trellis_sandbox::mounts;
 
+pub(crate) use self::pool::{Pool, PoolFile};
 pub(crate) use self::reason::{Disposal, Removal, StaleCopy};
 use super::{STAGING, Store, StoreError, entries, io_error, sync_parents};
 

@@ -10,6 +10,8 @@
 //!
 //! Both directions resolve one name at a time, relative to an open directory and without following symbolic links.
 
+mod changes;
+pub(crate) mod delta;
 mod digest;
 mod entry;
 mod pack;
@@ -24,6 +26,7 @@ mod writeback;
 
 use std::io;
 
+pub(crate) use changes::{Pass, SETTLE_TIME};
 pub(crate) use pack::{Size, digest_tree, measure, pack, pack_empty};
 pub(crate) use parse::peek_layout;
 pub(crate) use spool::Spool;
@@ -105,6 +108,11 @@ fn refused(path: &[u8], why: &'static str) -> ArchiveError {
 
 fn over_limit(path: &[u8], limit: usize, what: &'static str) -> ArchiveError {
     ArchiveError::Limit { path: shown(path), limit, what }
+}
+
+fn read_number(input: &mut dyn io::Read) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
 }
 
 /// The zeros that fill the last block of `bytes`.

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::Timespec;
 
 use super::entry::{Entry, Kind, Metadata, format_header};
-use super::scan::{Inode, Item, links, scan};
+use super::scan::{Contents, Inode, Item, REFERENCE, links, pieces, scan};
 use super::walk::walk;
 use super::{ArchiveError, BLOCK_BYTES, BUFFER_BYTES, Summary, digest, file_error, padding, shown, trailer};
 use crate::layout::Layout;
@@ -27,6 +27,38 @@ pub(crate) fn pack_empty(out: &mut dyn Write) -> Result<Summary, ArchiveError> {
     let mut packer = Packer::begin(None, out)?;
     packer.output.write(&root.encode(None))?;
     packer.count(digest::of_metadata(&root), 0);
+    packer.finish()
+}
+
+/// Stands for the contents of a file that were sent earlier.
+#[derive(Clone, Copy)]
+pub(super) struct Reference {
+    pub id: u64,
+    pub digest: u64,
+}
+
+/// An archive with references instead of contents, and with the digest of the real tree.
+pub(super) fn pack_listing(
+    root: &Path,
+    reference_of: &dyn Fn(Inode) -> Option<Reference>,
+    out: &mut dyn Write,
+) -> Result<Summary, ArchiveError> {
+    let mut packer = Packer::begin(None, out)?;
+    scan(root, Contents::Referenced, &mut |item, node, _| {
+        packer.output.write(&item.header)?;
+        if !node.is_regular_file() {
+            packer.count(item.checksum, 0);
+            return Ok(());
+        }
+        let reference = reference_of(item.inode).ok_or_else(|| ArchiveError::Changed { path: shown(node.path) })?;
+        packer.count(item.checksum, reference.digest);
+        // A further name of the file has none.
+        if item.extents == [REFERENCE] {
+            packer.output.write(&reference.id.to_le_bytes())?;
+            packer.output.write(&[0; BLOCK_BYTES][..padding(REFERENCE.bytes)])?;
+        }
+        Ok(())
+    })?;
     packer.finish()
 }
 
@@ -99,7 +131,8 @@ impl<'a> Packer<'a> {
     }
 
     fn add_tree(&mut self, root: &Path) -> Result<(), ArchiveError> {
-        scan(root, &mut |item, path, file| {
+        scan(root, Contents::Included, &mut |item, node, file| {
+            let path = node.path;
             self.add(item, &mut |piece, offset| {
                 let Some(file) = file else { return Ok(()) };
                 file.read_exact_at(piece, offset).map_err(|error| match error.kind() {
@@ -114,7 +147,7 @@ impl<'a> Packer<'a> {
         self.output.write(&item.header)?;
         let mut contents = self.linked.remove(&item.inode).unwrap_or(0);
         let mut stored = 0;
-        for range in item.pieces(BUFFER_BYTES as u64) {
+        for range in pieces(&item.extents, BUFFER_BYTES as u64) {
             let piece = &mut self.buffer[..range.bytes as usize];
             read_at(piece, range.offset)?;
             contents = contents.wrapping_add(digest::of_contents(range.offset, piece));

@@ -31,21 +31,31 @@ pub(super) struct Item {
     pub extents: Vec<Extent>,
 }
 
-impl Item {
-    /// The extents, split into pieces of at most `max_bytes`.
-    pub fn pieces(&self, max_bytes: u64) -> impl Iterator<Item = Extent> {
-        self.extents.iter().flat_map(move |extent| {
-            let end = extent.offset + extent.bytes;
-            let offsets = (extent.offset..end).step_by(max_bytes as usize);
-            offsets.map(move |offset| Extent { offset, bytes: (end - offset).min(max_bytes) })
+/// The extents, split at the multiples of `max_bytes`.
+pub(super) fn pieces(extents: &[Extent], max_bytes: u64) -> impl Iterator<Item = Extent> {
+    extents.iter().flat_map(move |extent| {
+        let end = extent.offset + extent.bytes;
+        (extent.offset / max_bytes..end.div_ceil(max_bytes)).map(move |index| {
+            let offset = extent.offset.max(index * max_bytes);
+            Extent { offset, bytes: end.min((index + 1) * max_bytes) - offset }
         })
-    }
+    })
 }
 
-/// Gets each item with its path, and with the open file if it has contents.
-pub(super) type Visitor<'a> = dyn FnMut(&Item, &[u8], Option<&File>) -> Result<(), ArchiveError> + 'a;
+/// What follows the header of a regular file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contents {
+    Included,
+    /// The number under which they were sent earlier.
+    Referenced,
+}
 
-pub(super) fn scan(root: &Path, visit: &mut Visitor<'_>) -> Result<(), ArchiveError> {
+pub(super) const REFERENCE: Extent = Extent { offset: 0, bytes: size_of::<u64>() as u64 };
+
+/// Gets each item, with the open file if its contents are included.
+pub(super) type Visitor<'a> = dyn FnMut(&Item, &Node<'_>, Option<&File>) -> Result<(), ArchiveError> + 'a;
+
+pub(super) fn scan(root: &Path, contents: Contents, visit: &mut Visitor<'_>) -> Result<(), ArchiveError> {
     let mut table = LinkTable::default();
     walk(root, &mut |node| {
         let entry = node.entry()?;
@@ -56,6 +66,9 @@ pub(super) fn scan(root: &Path, visit: &mut Visitor<'_>) -> Result<(), ArchiveEr
         let mut file = None;
         item.header = if let Some(first_path) = first_path {
             Entry { kind: Kind::HardLink(first_path), ..entry }.encode(None)
+        } else if contents == Contents::Referenced && matches!(entry.kind, Kind::File { .. }) {
+            item.extents = vec![REFERENCE];
+            Entry { kind: Kind::File { size: REFERENCE.bytes }, ..entry }.encode(None)
         } else if let Kind::File { size } = entry.kind {
             let opened = file.insert(node.open()?);
             item.extents = extents(opened, size).map_err(file_error("find the holes of", node.path))?;
@@ -64,7 +77,7 @@ pub(super) fn scan(root: &Path, visit: &mut Visitor<'_>) -> Result<(), ArchiveEr
         } else {
             entry.encode(None)
         };
-        visit(&item, node.path, file.as_ref())
+        visit(&item, node, file.as_ref())
     })
 }
 
@@ -109,7 +122,7 @@ pub(super) fn links(node: &Node<'_>) -> u64 {
 }
 
 /// The ranges that hold data, widened to whole pages.
-fn extents(file: &File, size: u64) -> Result<Vec<Extent>, Errno> {
+pub(super) fn extents(file: &File, size: u64) -> Result<Vec<Extent>, Errno> {
     const PAGE: u64 = PAGE_BYTES as u64;
     let mut all = Vec::new();
     let mut position = 0;

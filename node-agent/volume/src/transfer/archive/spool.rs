@@ -1,31 +1,39 @@
 //! A local copy of a tree, from which its archive can be written later.
 //!
-//! It consists of two files without a name, so the kernel frees it after any error, crash or power cut. One lists the
-//! entries. The other has their contents at page boundaries, where `copy_file_range` makes reflinks if the file system
-//! can. Checksums are left to [`Spool::pack`], so that making the copy need not read the contents.
+//! It consists of two files without a name, so the kernel frees it after any error, crash or power cut. One has the
+//! contents, most of which [`Spool::precopy`] stores by inode while the tree is in use. [`Spool::fill`] updates those and
+//! lists the entries in the other. Checksums are left to [`Spool::pack`].
 
+mod data;
+
+use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use rustix::fs::{FallocateFlags, Mode, OFlags};
+use rustix::fs::{Mode, OFlags};
 
-use super::digest::PAGE_BYTES;
+use self::data::{Check, Data, PIECE_BYTES, Piece};
+use super::changes::{FILE_OVERHEAD_BYTES, MAX_TABLE_BYTES, Pass, Stamp};
 use super::entry::Extent;
 use super::pack::Packer;
-use super::scan::{Item, scan};
-use super::{ArchiveError, Summary, shown};
+use super::scan::{Contents, Inode, Item, pieces, scan};
+use super::{ArchiveError, Summary, read_number, shown};
 use crate::layout::Layout;
-
-const PAGE: u64 = PAGE_BYTES as u64;
-/// The copy grows and shrinks in steps of this size.
-const STEP_BYTES: u64 = 4 << 20;
 
 pub(crate) struct Spool {
     index: File,
-    data: File,
+    data: Data,
     items: u64,
+    precopied: HashMap<Inode, Precopied>,
+}
+
+#[derive(Default)]
+struct Precopied {
+    /// `None` if only a comparison can tell whether the file has changed.
+    stamp: Option<Stamp>,
+    pieces: Vec<Piece>,
 }
 
 impl Spool {
@@ -33,75 +41,111 @@ impl Spool {
     pub fn create(directory: &Path) -> io::Result<Self> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let unnamed = || rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR).map(File::from);
-        Ok(Self { index: unnamed()?, data: unnamed()?, items: 0 })
+        Ok(Self { index: unnamed()?, data: Data::new(unnamed()?), items: 0, precopied: HashMap::new() })
     }
 
-    /// Whether a copy of `root` would share its blocks. Call it before [`Self::fill`].
+    /// Whether a copy of `root` would share its blocks. Call it while the copy is empty.
     pub fn can_reflink(&self, root: &Path) -> bool {
-        let is_same_device = matches!((root.metadata(), self.data.metadata()), (Ok(a), Ok(b)) if a.dev() == b.dev());
-        is_same_device && rustix::fs::ioctl_ficlone(&self.data, &self.index).is_ok()
+        let is_same_device = matches!((root.metadata(), self.index.metadata()), (Ok(a), Ok(b)) if a.dev() == b.dev());
+        is_same_device && rustix::fs::ioctl_ficlone(&self.data.file, &self.index).is_ok()
     }
 
-    /// Copies the tree. `check` is called before every few MiB, and its error ends the copy.
-    pub fn fill(&mut self, root: &Path, check: &dyn Fn() -> io::Result<()>) -> Result<(), ArchiveError> {
-        let mut index = BufWriter::new(&self.index);
-        let (mut end, mut unchecked) = (0, STEP_BYTES);
-        let mut reserve = |bytes: u64| {
-            unchecked += bytes;
-            if unchecked < STEP_BYTES {
+    /// How much of the tree all passes have copied or compared.
+    pub fn bytes_read(&self) -> u64 {
+        self.data.bytes_read
+    }
+
+    /// How much the next pass must compare even if nothing changes.
+    pub fn unsettled_bytes(&self) -> u64 {
+        let unsettled = self.precopied.values().filter(|copy| copy.stamp.is_none());
+        unsettled.flat_map(|copy| &copy.pieces).map(|piece| piece.extent.bytes).sum()
+    }
+
+    /// Takes the place of [`Self::precopy`] for reflinks, which only have to wait for dirty pages.
+    pub fn write_back(&mut self, pass: &Pass<'_>, check: Check<'_>) -> Result<(), ArchiveError> {
+        pass.visit(&mut |found| {
+            // The reflink reports the error, if it lasts.
+            let _ = trellis_sandbox::page_cache::write_back(&found.file);
+            self.data.account(found.stamp.size, check).map_err(ArchiveError::Spool)
+        })?;
+        Ok(())
+    }
+
+    /// Copies what has changed since the previous call. `check` is called before every few MiB, and its error ends the copy.
+    pub fn precopy(&mut self, pass: &Pass<'_>, check: Check<'_>) -> Result<(), ArchiveError> {
+        let mut unseen = std::mem::take(&mut self.precopied);
+        let mut table_bytes = 0;
+        let is_complete = pass.visit(&mut |found| {
+            if table_bytes > MAX_TABLE_BYTES || self.precopied.contains_key(&found.inode) {
                 return Ok(());
             }
-            unchecked = 0;
-            check().map_err(ArchiveError::Spool)
-        };
-        scan(root, &mut |item, path, file| {
-            reserve(PAGE + item.header.len() as u64)?;
+            let mut copy = unseen.remove(&found.inode).unwrap_or_default();
+            let is_unchanged = copy.stamp == Some(found.stamp);
+            if !is_unchanged {
+                copy.stamp = pass.settle(found);
+            }
+            let updated = self.data.update(&found.file, &found.extents, &mut copy.pieces, is_unchanged, check);
+            if !updated.map_err(ArchiveError::Spool)? {
+                copy.stamp = None;
+            }
+            table_bytes += FILE_OVERHEAD_BYTES + size_of_val(&copy.pieces[..]);
+            self.precopied.insert(found.inode, copy);
+            Ok(())
+        })?;
+        if is_complete {
+            unseen.values().flat_map(|deleted| &deleted.pieces).for_each(|piece| self.data.free(piece));
+        } else {
+            self.precopied.extend(unseen);
+        }
+        Ok(())
+    }
+
+    /// Completes the copy. Nothing may write to the tree meanwhile.
+    pub fn fill(&mut self, root: &Path, check: Check<'_>) -> Result<(), ArchiveError> {
+        let mut index = BufWriter::new(&self.index);
+        scan(root, Contents::Included, &mut |item, node, file| {
+            self.data.account(item.header.len() as u64, check).map_err(ArchiveError::Spool)?;
             write_item(&mut index, item).map_err(ArchiveError::Spool)?;
             self.items += 1;
             let Some(file) = file else { return Ok(()) };
-            for piece in item.pieces(STEP_BYTES) {
-                reserve(piece.bytes)?;
-                if copy_range(file, &piece, &self.data, end).map_err(ArchiveError::Spool)? < piece.bytes {
-                    return Err(ArchiveError::Changed { path: shown(path) });
-                }
-                end += piece.bytes.next_multiple_of(PAGE);
+            let mut copy = self.precopied.remove(&item.inode).unwrap_or_default();
+            let is_unchanged = copy.stamp == Some(Stamp::of(&node.stat));
+            let updated = self.data.update(file, &item.extents, &mut copy.pieces, is_unchanged, check);
+            if !updated.map_err(ArchiveError::Spool)? {
+                return Err(ArchiveError::Changed { path: shown(node.path) });
             }
-            Ok(())
+            let written = copy.pieces.iter().try_for_each(|piece| index.write_all(&piece.position.to_le_bytes()));
+            written.map_err(ArchiveError::Spool)
         })?;
         index.flush().map_err(ArchiveError::Spool)
     }
 
-    /// Writes what [`super::pack()`] would have written at the time of the copy, and frees the copy as it goes.
+    /// Writes what [`super::pack()`] would have written at the time of [`Self::fill`], and frees the copy as it goes.
     pub fn pack(mut self, layout: Option<Layout>, out: &mut dyn Write) -> Result<Summary, ArchiveError> {
+        self.precopied.into_values().flat_map(|deleted| deleted.pieces).for_each(|piece| self.data.free(&piece));
         self.index.rewind().map_err(ArchiveError::Spool)?;
         let mut index = BufReader::new(&self.index);
         let mut packer = Packer::begin(layout, out)?;
-        let (mut position, mut freed) = (0, 0);
         for _ in 0..self.items {
             let item = read_item(&mut index).map_err(ArchiveError::Spool)?;
-            packer.add(&item, &mut |piece, _| {
-                self.data.read_exact_at(piece, position).map_err(ArchiveError::Spool)?;
-                position += (piece.len() as u64).next_multiple_of(PAGE);
-                if position - freed >= STEP_BYTES {
-                    // If this fails, the space is freed at the end.
-                    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                    let _ = rustix::fs::fallocate(&self.data, punch, freed, STEP_BYTES);
-                    freed += STEP_BYTES;
+            let locate = |extent| Ok(Piece { extent, position: read_number(&mut index)? });
+            let stored: io::Result<Vec<Piece>> = pieces(&item.extents, PIECE_BYTES).map(locate).collect();
+            let (stored, mut current) = (stored.map_err(ArchiveError::Spool)?, 0);
+            packer.add(&item, &mut |buffer, offset| {
+                let piece = &stored[current];
+                let within = offset - piece.extent.offset;
+                self.data.file.read_exact_at(buffer, piece.position + within).map_err(ArchiveError::Spool)?;
+                if within + buffer.len() as u64 == piece.extent.bytes {
+                    self.data.free(piece);
+                    current += 1;
                 }
                 Ok(())
             })?;
         }
         // A failed writeback is reported only here, and the reads above may have returned zeros for it.
-        self.data.sync_data().and_then(|()| self.index.sync_data()).map_err(ArchiveError::Spool)?;
+        self.data.file.sync_data().and_then(|()| self.index.sync_data()).map_err(ArchiveError::Spool)?;
         packer.finish()
     }
-}
-
-/// Between two files, `io::copy` uses `copy_file_range`, and falls back if they are on different file systems.
-fn copy_range(mut from: &File, range: &Extent, mut to: &File, offset: u64) -> io::Result<u64> {
-    from.seek(SeekFrom::Start(range.offset))?;
-    to.seek(SeekFrom::Start(offset))?;
-    io::copy(&mut from.take(range.bytes), &mut to)
 }
 
 fn write_item(out: &mut impl Write, item: &Item) -> io::Result<()> {
@@ -115,10 +159,7 @@ fn write_item(out: &mut impl Write, item: &Item) -> io::Result<()> {
 }
 
 fn read_item(input: &mut impl Read) -> io::Result<Item> {
-    let mut number = || {
-        let mut bytes = [0; 8];
-        input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
-    };
+    let mut number = || read_number(input);
     let checksum = u32::try_from(number()?).map_err(io::Error::other)?;
     let inode = (number()?, number()?);
     let has_more_names = number()? != 0;

@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
+mod passes;
+
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt;

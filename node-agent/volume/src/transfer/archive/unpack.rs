@@ -12,9 +12,11 @@ use rustix::io::Errno;
 use super::digest::{PAGE_BYTES, is_zero};
 use super::entry::{Kind, Metadata};
 use super::parse::{Parsed, Parser};
+use super::scan::REFERENCE;
 use super::walk::{open_root, path_in};
 use super::writeback::{STEP_BYTES, Writeback};
 use super::{ArchiveError, BUFFER_BYTES, Summary, digest_tree, file_error, refused};
+use crate::store::Pool;
 
 /// Unpacks, syncs, and reads the result again to compare it with the archive's digest. After an error the directory
 /// holds a partial tree.
@@ -39,6 +41,26 @@ pub(crate) fn unpack(input: &mut dyn Read, root: &Path) -> Result<Summary, Archi
         return Err(ArchiveError::Mismatch);
     }
     Ok(Summary { archive_bytes: parser.position(), ..written })
+}
+
+/// Builds the tree of [`super::pack::pack_listing`] from the files in `pool`.
+pub(super) fn unpack_listing(parser: &mut Parser<'_>, pool: &Pool, root: &Path) -> Result<(), ArchiveError> {
+    let mut tree = Tree { root: Level::new(Vec::new(), open_root(root)?), below: Vec::new() };
+    while let Some(parsed) = parser.next_entry()? {
+        let path = &parsed.entry.path[..];
+        if parsed.extents == [REFERENCE] {
+            let mut id = [0; size_of::<u64>()];
+            parser.read(&mut id)?;
+            let (directory, name) = split(path)?;
+            tree.enter(directory)?;
+            let parent = tree.current().directory.as_fd();
+            pool.move_out(u64::from_le_bytes(id), parent, name).map_err(file_error("create", path))?;
+        } else if tree.create(&parsed)?.is_some() {
+            return Err(refused(path, "it does not refer to a file that was sent"));
+        }
+        tree.complete(parsed)?;
+    }
+    tree.close()
 }
 
 /// An open directory. Its metadata is applied last, because its children would change its times and inherit its ACL.

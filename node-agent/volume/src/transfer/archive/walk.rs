@@ -46,7 +46,7 @@ fn visit_name(
     visit: &mut Visitor<'_>,
 ) -> Result<(), ArchiveError> {
     let stat = match rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
-        // Only a running Pod removes files, and its volume is then merely measured.
+        // Only a running Pod removes files, and a later pass sees the result.
         Err(Errno::NOENT) => return Ok(()),
         other => other.map_err(file_error("inspect", path))?,
     };
@@ -86,7 +86,15 @@ fn visit_name(
 
 /// Opens without following a link, waiting on a FIFO or, where permitted, changing the access time.
 fn open(parent: BorrowedFd<'_>, name: &CStr, extra: OFlags) -> Result<OwnedFd, Errno> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC | extra;
+    open_following(parent, name, OFlags::NOFOLLOW | extra)
+}
+
+fn open_following(
+    parent: BorrowedFd<'_>,
+    name: impl rustix::path::Arg + Copy,
+    extra: OFlags,
+) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC | extra;
     match rustix::fs::openat(parent, name, flags | OFlags::NOATIME, Mode::empty()) {
         Err(Errno::PERM) => rustix::fs::openat(parent, name, flags, Mode::empty()),
         other => other,
@@ -101,6 +109,10 @@ pub(super) fn path_in(parent: BorrowedFd<'_>, name: &[u8]) -> PathBuf {
 impl Node<'_> {
     pub fn is_directory(&self) -> bool {
         FileType::from_raw_mode(self.stat.st_mode) == FileType::Directory
+    }
+
+    pub fn is_regular_file(&self) -> bool {
+        FileType::from_raw_mode(self.stat.st_mode) == FileType::RegularFile
     }
 
     pub fn allocated_bytes(&self) -> u64 {
@@ -135,7 +147,18 @@ impl Node<'_> {
 
     /// Opens the regular file that was visited, and nothing that has taken its name since.
     pub fn open(&self) -> Result<File, ArchiveError> {
-        let file = open(self.parent, self.name, OFlags::empty()).map_err(file_error("open", self.path))?;
+        self.open_with(OFlags::empty())
+    }
+
+    /// Checks before it opens: a running Pod could put a device in the file's place, and opening one has effects.
+    pub fn open_while_in_use(&self) -> Result<File, ArchiveError> {
+        let handle = self.open_with(OFlags::PATH)?;
+        let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
+        open_following(CWD, path.as_str(), OFlags::empty()).map(File::from).map_err(file_error("open", self.path))
+    }
+
+    fn open_with(&self, flags: OFlags) -> Result<File, ArchiveError> {
+        let file = open(self.parent, self.name, flags).map_err(file_error("open", self.path))?;
         let opened = rustix::fs::fstat(&file).map_err(file_error("inspect", self.path))?;
         if (opened.st_dev, opened.st_ino, opened.st_mode) != (self.stat.st_dev, self.stat.st_ino, self.stat.st_mode) {
             return Err(ArchiveError::Changed { path: shown(self.path) });

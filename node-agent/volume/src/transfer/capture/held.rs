@@ -12,11 +12,11 @@ use trellis_proto::export::ExportReport;
 use crate::departure;
 use crate::layout::Layout;
 use crate::store::{Contents, Store};
-use crate::transfer::archive::{self, ArchiveError};
+use crate::transfer::archive::{self, ArchiveError, Pass};
 use crate::transfer::chunks::ChunkWriter;
 use crate::transfer::context::Context;
 use crate::transfer::error::TransferError;
-use crate::transfer::freeze::Frozen;
+use crate::transfer::freeze::{self, Frozen};
 use crate::transfer::gate::Lock;
 use crate::transfer::local_copy::{LocalCopy, Plan};
 use crate::transfer::volume::{User, Volume};
@@ -84,17 +84,18 @@ impl Drop for HeldPod {
     }
 }
 
-/// A volume on which no container can start.
+/// A volume that no other transfer can use. After [`Held::hold_pods`], no container can start on it either.
 pub(super) struct Held {
     pub volume: Volume,
     /// `None` before [`Held::open`], and if no Pod has used the volume yet.
     pub contents: Option<Contents>,
     pub size: archive::Size,
-    /// Still empty.
-    pub copy: Option<LocalCopy>,
-    // Dropped before the locks, so that the Pods thaw first.
+    needs_copy: bool,
+    // Dropped in this order: the Pods thaw first, and deleting a copy takes long.
     pods: Vec<Arc<HeldPod>>,
-    _locks: Vec<Arc<Lock>>,
+    locks: Vec<Arc<Lock>>,
+    /// Not complete yet.
+    pub copy: Option<LocalCopy>,
 }
 
 /// A volume's contents at the time of the freeze.
@@ -105,13 +106,19 @@ pub(super) struct Copied {
 }
 
 pub(super) enum CopyOutcome {
-    Copied(Copied),
+    Copied(Box<Copied>),
     NoRoom(Box<Held>),
 }
 
 impl Held {
-    pub fn new(volume: Volume, pods: Vec<Arc<HeldPod>>, locks: Vec<Arc<Lock>>) -> Self {
-        Self { volume, contents: None, size: archive::Size::default(), copy: None, pods, _locks: locks }
+    pub fn new(volume: Volume, lock: Arc<Lock>) -> Self {
+        let size = archive::Size::default();
+        Self { volume, contents: None, size, needs_copy: false, pods: Vec::new(), locks: vec![lock], copy: None }
+    }
+
+    pub fn hold_pods(&mut self, claim: Option<Arc<Lock>>, pods: Vec<Arc<HeldPod>>) {
+        self.locks.extend(claim);
+        self.pods = pods;
     }
 
     pub fn users(&self) -> BTreeSet<User> {
@@ -126,11 +133,12 @@ impl Held {
         let Volume { object, location } = &self.volume;
         let has_left = departure::destination(&Store::new(&ctx.data_dir), object)?.is_some();
         let is_new = !location.exists() && storage::directory_state(object).is_empty();
-        if is_new && !has_left {
+        if is_new && !has_left && self.contents.is_none() {
             return Ok(());
         }
         let contents = self.contents.insert(location.contents()?);
-        if !self.pods.is_empty() {
+        self.needs_copy = self.copy.is_none() && !self.volume.users(ctx)?.is_empty();
+        if self.needs_copy {
             // The Pods are still running and can make this fail. The copy checks its space as it grows, too.
             self.size = archive::measure(&contents.root).unwrap_or_default();
         }
@@ -139,8 +147,22 @@ impl Held {
 
     /// A volume without Pods needs no copy.
     pub fn plan_copy(&mut self, ctx: &Context, plan: &mut Plan) {
-        if let Some(contents) = self.contents.as_ref().filter(|_| !self.pods.is_empty()) {
+        if let Some(contents) = self.contents.as_ref().filter(|_| self.needs_copy) {
             self.copy = plan.place(ctx, &contents.root, self.size, self.volume.location.file_system());
+        }
+    }
+
+    /// Returns how much of the volume it has read.
+    pub fn precopy(&mut self, ctx: &Context, is_cancelled: &dyn Fn() -> bool) -> Result<u64, TransferError> {
+        let (Some(copy), Some(contents)) = (&mut self.copy, &self.contents) else { return Ok(0) };
+        let pass = Pass::begin(&contents.root, &freeze::processes(ctx, &self.volume)?);
+        match copy.precopy(ctx, &pass, is_cancelled) {
+            Err(ArchiveError::Spool(error)) if !is_cancelled() => {
+                tracing::warn!(%error, "cannot make a local copy while the volume's Pods run");
+                self.copy = None;
+                Ok(0)
+            }
+            read => Ok(read?),
         }
     }
 
@@ -157,19 +179,21 @@ impl Held {
         ctx: &Context,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<CopyOutcome, TransferError> {
-        let (Some(mut copy), Some(contents)) = (self.copy.take(), &self.contents) else {
+        let (Some(copy), Some(contents)) = (&mut self.copy, &self.contents) else {
             return Ok(CopyOutcome::NoRoom(self));
         };
         match copy.fill(ctx, &contents.root, is_cancelled) {
             Err(ArchiveError::Spool(error)) if !is_cancelled() => {
                 tracing::warn!(%error, "cannot finish a local copy; sending the volume while its Pods are frozen");
+                self.copy = None;
                 return Ok(CopyOutcome::NoRoom(self));
             }
             filled => filled?,
         }
         self.check_still_frozen()?;
+        let Some(copy) = self.copy.take() else { return Ok(CopyOutcome::NoRoom(self)) };
         let (name, layout) = (self.volume.name().to_owned(), self.volume.location.layout());
-        Ok(CopyOutcome::Copied(Copied { name, layout, copy }))
+        Ok(CopyOutcome::Copied(Box::new(Copied { name, layout, copy })))
     }
 
     /// Returns the chunk that ends the archive.

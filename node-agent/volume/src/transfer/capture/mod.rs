@@ -1,15 +1,16 @@
 //! Reads several volumes as of one instant: all their Pods are frozen before any of them thaws.
 //!
 //! ```text
-//! hold -> prepare -> freeze -> copy -> send each volume
+//! hold -> precopy -> hold_pods -> prepare -> freeze -> copy -> send each volume
 //! ```
 //!
 //! A Pod thaws once each of its volumes has a local copy, has been sent, or has failed.
 
 mod held;
+mod precopy;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Default)]
 enum Entry {
     Held(Box<Held>),
-    Copied(Copied),
+    Copied(Box<Copied>),
     Failed(TransferError),
     /// It is being worked on, or was sent.
     #[default]
@@ -49,7 +50,11 @@ impl Entry {
     }
 
     fn copy_directory(&self) -> Option<&PathBuf> {
-        if let Self::Copied(copied) = self { Some(&copied.copy.directory) } else { None }
+        match self {
+            Self::Held(held) => Some(&held.copy.as_ref()?.directory),
+            Self::Copied(copied) => Some(&copied.copy.directory),
+            Self::Failed(_) | Self::Taken => None,
+        }
     }
 }
 
@@ -62,44 +67,60 @@ pub(super) struct Capture {
 }
 
 impl Capture {
-    /// Locks the volumes and their Pods, and gives stopping containers time to exit.
-    pub async fn hold(ctx: Arc<Context>, volumes: Vec<Volume>) -> Result<Self, TransferError> {
-        let gate = &ctx.gate;
-        let volume_locks = gate.lock_each(volumes.iter().flat_map(keys_of).collect()).await;
-        let users: Vec<Result<Vec<User>, TransferError>> = {
-            let (ctx, volumes) = (Arc::clone(&ctx), volumes.clone());
-            blocking(move || Ok(volumes.iter().map(|volume| volume.users(&ctx)).collect())).await?
+    /// Locks the volumes against other transfers.
+    pub async fn hold(ctx: Arc<Context>, volumes: Vec<Volume>) -> Self {
+        let locks = ctx.gate.lock_each(volumes.iter().map(|volume| Key::volume(&volume.object)).collect()).await;
+        let hold = |volume: Volume| match lock_of(&Key::volume(&volume.object), &locks) {
+            Ok(lock) => Entry::Held(Box::new(Held::new(volume, lock))),
+            Err(error) => Entry::Failed(error),
         };
-        let lockable = volumes.iter().zip(&users).filter(|(volume, _)| locks_of(volume, &volume_locks).is_some());
-        let all_users: BTreeSet<User> = lockable.flat_map(|(_, users)| users.iter().flatten().cloned()).collect();
+        Self { ctx, entries: volumes.into_iter().map(hold).collect(), report: SharedReport::default() }
+    }
+
+    /// Locks the claims and their Pods, and gives stopping containers time to exit.
+    pub async fn hold_pods(&mut self) -> Result<(), TransferError> {
+        let (ctx, gate) = (Arc::clone(&self.ctx), Arc::clone(&self.ctx.gate));
+        let mut volumes: Vec<Volume> =
+            self.entries.iter().filter_map(Entry::held).map(|held| held.volume.clone()).collect();
+        let claims = volumes.iter().filter_map(|volume| Key::claim(&volume.object)).collect();
+        let claim_locks = self.supervise(gate.lock_each(claims)).await;
+        volumes.retain(|volume| Key::claim(&volume.object).is_none_or(|claim| claim_locks.contains_key(&claim)));
+        // A volume whose users cannot be listed fails below.
+        let list_users = move || Ok(volumes.iter().flat_map(|volume| volume.users(&ctx).unwrap_or_default()).collect());
+        let users: BTreeSet<User> = blocking(list_users).await?;
         let key_of = |user: &User| Key::Pod(user.uid.clone());
-        let pod_locks = gate.lock_each(all_users.iter().map(key_of).collect()).await;
-        gate.until_none_stops(&all_users).await;
+        let pod_locks = self.supervise(gate.lock_each(users.iter().map(key_of).collect())).await;
+        self.supervise(gate.until_none_stops(&users)).await;
 
         let mut pods = BTreeMap::new();
-        for user in all_users {
-            if let Some(lock) = pod_locks.get(&key_of(&user)) {
-                pods.insert(user.uid.clone(), Arc::new(HeldPod::new(user, Arc::clone(lock))));
+        for user in users {
+            if let Ok(lock) = lock_of(&key_of(&user), &pod_locks) {
+                pods.insert(user.uid.clone(), Arc::new(HeldPod::new(user, lock)));
             }
         }
-        let hold = |volume: Volume, users: Result<Vec<User>, TransferError>| {
-            let locks = locks_of(&volume, &volume_locks).ok_or(TransferError::Busy)?;
-            let own_pods: Option<Vec<_>> = users?.iter().map(|user| pods.get(&user.uid).cloned()).collect();
-            Ok(Box::new(Held::new(volume, own_pods.ok_or(TransferError::Busy)?, locks)))
-        };
-        let held = volumes.into_iter().zip(users).map(|(volume, users)| hold(volume, users));
-        let entries = held.map(|held| held.map_or_else(Entry::Failed, Entry::Held)).collect();
-        let mut capture = Self { ctx, entries, report: SharedReport::default() };
-        capture.release_stopping_pods();
-        Ok(capture)
+        let ctx = Arc::clone(&self.ctx);
+        self.for_each_held(move |held| {
+            let claim = Key::claim(&held.volume.object).map(|key| lock_of(&key, &claim_locks)).transpose()?;
+            let users = held.volume.users(&ctx)?;
+            let own_pods: Option<Vec<_>> = users.iter().map(|user| pods.get(&user.uid).cloned()).collect();
+            held.hold_pods(claim, own_pods.ok_or(TransferError::Busy)?);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Catches up with the Pods and mounts that have appeared since [`Self::precopy`].
+    pub async fn prepare(&mut self) -> Result<(), TransferError> {
+        self.plan_copies().await?;
+        let contents = self.entries.iter().filter_map(|entry| entry.held()?.contents.as_ref());
+        self.report.add(report_mounts(&self.ctx, contents));
+        Ok(())
     }
 
     /// Opens the volumes, and finds room for as many local copies as possible.
-    pub async fn prepare(&mut self) -> Result<(), TransferError> {
+    async fn plan_copies(&mut self) -> Result<(), TransferError> {
         let ctx = Arc::clone(&self.ctx);
         self.for_each_held(move |held| held.open(&ctx)).await?;
-        let contents = self.entries.iter().filter_map(|entry| entry.held()?.contents.as_ref());
-        self.report.add(report_mounts(&self.ctx, contents));
         let (ctx, mut plan) = (Arc::clone(&self.ctx), Plan::default());
         self.for_each_held(move |held| {
             held.plan_copy(&ctx, &mut plan);
@@ -113,16 +134,10 @@ impl Capture {
         self.for_each_held(move |held| held.freeze(&ctx, &report)).await
     }
 
-    /// Makes the planned copies. Nothing is sent on `out`, but closing it ends the work.
+    /// Completes the planned copies. Nothing is sent on `out`, but closing it ends the work.
     pub async fn copy(&mut self, out: &Sender<impl Message>) -> Result<(), TransferError> {
         for index in self.smallest_first() {
-            let held = match std::mem::take(&mut self.entries[index]) {
-                Entry::Held(held) if held.copy.is_some() => held,
-                other => {
-                    self.entries[index] = other;
-                    continue;
-                }
-            };
+            let Some(held) = self.take_with_copy(index) else { continue };
             let (ctx, stopping) = (Arc::clone(&self.ctx), until_one_stops(Arc::clone(&self.ctx), held.users()));
             let work = move |chunks: &Sender<VolumeChunk>| held.copy_locally(&ctx, &|| chunks.is_closed());
             self.entries[index] = match self.supervise(relay(work, out, STALL_TIMEOUT, stopping)).await {
@@ -134,6 +149,16 @@ impl Capture {
         }
         self.report_lack_of_room();
         Ok(())
+    }
+
+    fn take_with_copy(&mut self, index: usize) -> Option<Box<Held>> {
+        match std::mem::take(&mut self.entries[index]) {
+            Entry::Held(held) if held.copy.is_some() => Some(held),
+            other => {
+                self.entries[index] = other;
+                None
+            }
+        }
     }
 
     fn report_lack_of_room(&self) {
@@ -182,12 +207,23 @@ impl Capture {
             tokio::select! {
                 done = &mut work => return done,
                 _ = ctx.gate.until_one_stops(&users) => self.release_stopping_pods(),
-                directory = until_space_is_needed(&ctx, directories), if has_copies => self.fail(|entry| {
-                    let evicted = entry.copy_directory().filter(|own| **own == directory);
-                    evicted.cloned().map(TransferError::CopyEvicted)
-                }),
+                directory = until_space_is_needed(&ctx, directories), if has_copies => self.evict(&directory),
             }
         }
+    }
+
+    /// Deletes the copies on a disk. A volume whose Pods have not thawed yet can still be sent without one.
+    fn evict(&mut self, directory: &Path) {
+        for entry in &mut self.entries {
+            if let Entry::Held(held) = entry
+                && let Some(copy) = held.copy.take_if(|copy| copy.directory == directory)
+            {
+                tokio::task::spawn_blocking(move || drop(copy));
+            }
+        }
+        self.fail(|entry| {
+            entry.copy_directory().filter(|own| *own == directory).cloned().map(TransferError::CopyEvicted)
+        });
     }
 
     /// Whether a volume still keeps Pods frozen or from starting.
@@ -278,8 +314,10 @@ fn release(mut entries: Vec<Entry>) {
         return;
     }
     entries.sort_by_key(|entry| entry.held().is_none());
+    let unfinished_copy = |entry: &mut Entry| if let Entry::Held(held) = entry { held.copy.take() } else { None };
+    let copies: Vec<_> = entries.iter_mut().filter_map(unfinished_copy).collect();
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn_blocking(move || drop(entries));
+        runtime.spawn_blocking(move || drop((entries, copies)));
     }
 }
 
@@ -287,13 +325,8 @@ async fn until_one_stops(ctx: Arc<Context>, users: BTreeSet<User>) -> TransferEr
     ctx.gate.until_one_stops(&users).await
 }
 
-fn keys_of(volume: &Volume) -> impl Iterator<Item = Key> + use<> {
-    [Some(Key::volume(&volume.object)), Key::claim(&volume.object)].into_iter().flatten()
-}
-
-/// `None` unless all of the volume's locks were taken.
-fn locks_of(volume: &Volume, taken: &BTreeMap<Key, Arc<Lock>>) -> Option<Vec<Arc<Lock>>> {
-    keys_of(volume).map(|key| taken.get(&key).cloned()).collect()
+fn lock_of(key: &Key, taken: &BTreeMap<Key, Arc<Lock>>) -> Result<Arc<Lock>, TransferError> {
+    taken.get(key).cloned().ok_or(TransferError::Busy)
 }
 
 pub(super) fn report_mounts<'a>(ctx: &Context, volumes: impl Iterator<Item = &'a Contents>) -> ExportReport {

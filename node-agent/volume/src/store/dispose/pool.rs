@@ -1,0 +1,65 @@
+//! Numbered files that a move has received, and that are not a volume's yet. Later passes change and remove them.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, RenameFlags};
+
+use super::Scratch;
+use crate::store::{StoreError, io_error};
+
+/// Dropping it removes the files that are still in it.
+pub(crate) struct Pool {
+    directory: File,
+    _scratch: Scratch,
+}
+
+pub(crate) struct PoolFile(File);
+
+impl Pool {
+    /// Fails if the directory exists, so it never has other files.
+    pub fn create(path: PathBuf) -> Result<Self, StoreError> {
+        fs::create_dir(&path).map_err(io_error("create", &path))?;
+        let directory = File::open(&path).map_err(io_error("open", &path))?;
+        Ok(Self { directory, _scratch: Scratch { path, is_kept: false } })
+    }
+
+    /// Creates or resizes the file.
+    pub fn open(&self, id: u64, size: u64) -> io::Result<PoolFile> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::openat(&self.directory, id.to_string(), flags, Mode::RUSR | Mode::WUSR)?);
+        file.set_len(size)?;
+        Ok(PoolFile(file))
+    }
+
+    pub fn remove(&self, id: u64) -> io::Result<()> {
+        Ok(rustix::fs::unlinkat(&self.directory, id.to_string(), AtFlags::empty())?)
+    }
+
+    /// Gives the file a name that is not in use.
+    pub fn move_out(&self, id: u64, parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+        Ok(rustix::fs::renameat_with(&self.directory, id.to_string(), parent, name, RenameFlags::NOREPLACE)?)
+    }
+
+    /// Reports any write error of the file system since the pool was created.
+    pub fn sync(&self) -> io::Result<()> {
+        Ok(rustix::fs::syncfs(&self.directory)?)
+    }
+}
+
+impl PoolFile {
+    pub fn as_file(&self) -> &File {
+        &self.0
+    }
+
+    pub fn write(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(data, offset)
+    }
+
+    pub fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(&self.0, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
+    }
+}
