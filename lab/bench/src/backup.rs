@@ -1,5 +1,7 @@
 //! The backup and restore of a volume that a Pod uses, compared with `tar` and `sync` on the same disk.
 
+mod changing;
+
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,6 +18,7 @@ use crate::{Error, Result, workload};
 const NAME: &str = "bench-backup";
 const POD: &str = "bench-backup-0";
 const SCRATCH: &str = "/var/lib/trellis/node-agent/bench-backup";
+const FILE_MIB: u32 = 16;
 const ROUNDS: usize = 3;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 
@@ -31,7 +34,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
     let node = &lab.topology().nodes.last().ok_or_else(|| Error::Topology("a node is needed".to_owned()))?.name;
     let directory = format!("{VOLUMES}/{}", deploy(bench, node)?);
     let in_volume = |script: &str| shell(lab, node, &format!("set -e; cd {directory}; {script}"));
-    in_volume(&format!("head -c {mib}M /dev/urandom | split -b 16M - data-; cksum data-* > sums; sync -f ."))?;
+    in_volume(&format!("head -c {mib}M /dev/urandom | split -b {FILE_MIB}M - data-; cksum data-* > sums; sync -f ."))?;
     let empty_volume = || in_volume("rm data-* sums; sync -f .");
     let verify_volume = || in_volume("cksum data-* | cmp - sums");
 
@@ -75,6 +78,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> Result<()> {
             .add(Figure::beside(name, "s", times.trellis, "tar, sync", times.tar, Aim::RatioAtMost(3.0)).paired());
         bench.report.add(extra);
     }
+    changing::run(bench, &in_volume, &file)?;
     bench.api.delete("StatefulSet", "default", NAME, None)?;
     pods::remove_all(bench.api)?;
     bench.api.delete("PersistentVolumeClaim", "default", NAME, None)
@@ -106,13 +110,18 @@ fn wait_for_pod(bench: &Bench<'_>) -> Result<()> {
 }
 
 fn trellis(bench: &Bench<'_>, args: &[&str], file: &Path) -> Command {
+    let mut command = cli(bench);
+    command.arg("cluster").args(args).arg(file).stdout(Stdio::null());
+    command
+}
+
+fn cli(bench: &Bench<'_>) -> Command {
     let mut command = Command::new(bench.lab.bin_dir().join("trellis"));
-    command.arg("cluster").args(args).arg(file);
     command
         .env("TRELLIS_CONFIG", bench.lab.layout().contexts())
         .env_remove("TRELLIS_CONTEXT")
         .env("TRELLIS_BACKUP_PASSPHRASE", "only for a benchmark");
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command.stdin(Stdio::null()).stderr(Stdio::piped());
     command
 }
 

@@ -239,15 +239,23 @@ pub fn spilo(name: &str, postgres_installation: &Path) -> Builder {
         .file("/etc/group", "root:x:0:\npostgres:x:103:\n")
 }
 
+/// Python and its standard library. `Err` is the reason to skip a scenario.
+pub fn python(name: &str) -> Result<Builder, String> {
+    if let Some(why) = missing(&[PYTHON]) {
+        return Err(why);
+    }
+    let library = Path::new("/usr/lib").join(fs::canonicalize(PYTHON).unwrap().file_name().unwrap());
+    Ok(Builder::new(name).program(PYTHON).python(&library))
+}
+
 /// Python with the `kopf` command. `Err` is the reason to skip a scenario.
 pub fn kopf(name: &str) -> Result<Builder, String> {
     let packages = std::env::home_dir().unwrap_or_default().join(KOPF);
     if let Some(why) = missing(&[PYTHON, packages.join("kopf").to_str().unwrap()]) {
         return Err(why);
     }
-    let library = Path::new("/usr/lib").join(fs::canonicalize(PYTHON).unwrap().file_name().unwrap());
     let script = format!("#!/bin/sh\nPYTHONPATH='{}' exec python3 -m kopf \"$@\"\n", packages.display());
-    let image = Builder::new(name).program(PYTHON).python(&library).python(&packages);
+    let image = python(name)?.python(&packages);
     Ok(image.entry(Entry::text("usr/local/bin/kopf", 0o755, &script)))
 }
 

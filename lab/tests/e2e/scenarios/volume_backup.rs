@@ -3,6 +3,7 @@
 mod instant;
 mod operation;
 mod safeguards;
+mod under_load;
 
 use std::{
     collections::BTreeMap,
@@ -30,6 +31,7 @@ pub const SCENARIOS: &[Scenario] = &[
 pub const LONG: &[Scenario] = &[
     Scenario { name: "a_backup_without_room_shows_one_instant_and_always_thaws", body: instant::without_room },
     Scenario { name: "a_backup_of_postgres_under_load_starts_in_a_new_lab", body: postgres_in_a_new_lab },
+    Scenario { name: "twenty_backups_and_a_move_under_load_are_consistent", body: under_load::backups_and_moves },
     Scenario { name: "a_backup_never_leaves_a_volume_out_silently", body: left_out },
     Scenario { name: "a_backup_replaces_newer_volume_data_only_when_confirmed", body: same_cluster },
     Scenario { name: "a_backup_restores_volumes_on_nodes_with_other_names", body: other_nodes },
