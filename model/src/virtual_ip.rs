@@ -5,6 +5,7 @@
 
 mod pool;
 mod request;
+pub mod sharing;
 
 use std::net::Ipv4Addr;
 

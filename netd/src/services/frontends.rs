@@ -151,7 +151,7 @@ pub(super) fn of_service(key: &str, catalog: &Catalog, topology: &Topology) -> V
         }
         claim(Exposure::LoadBalancer, address, TCP, ports::API, targets(service, &members, topology).0);
     }
-    // All ports of a virtual IP belong to its Service, also those that it leaves closed.
+    // All ports of a virtual IP belong to its Services, also those that they leave closed.
     let mut external_ips = service.external_ips.clone();
     external_ips.retain(|address| catalog.virtual_ips().all(|(taken, ..)| taken != *address));
     for port in &service.ports {

@@ -22,13 +22,12 @@ pub(super) struct Interface {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Candidacy {
-    /// `namespace/name`
-    pub service: String,
+    /// `namespace/name` of each Service at the address, and whether its status names this node as the holder.
+    pub services: BTreeMap<String, bool>,
     /// `None` if this node has no connected interface in the address's subnet.
     pub interface: Option<Interface>,
+    /// The lowest over the Services.
     pub priority: Priority,
-    /// The Service's status names this node as the holder.
-    pub is_recorded: bool,
 }
 
 /// This node's standing for each virtual IP of the cluster.
@@ -74,13 +73,12 @@ impl Planner {
         let mut all = Candidacies::default();
         for (address, key, service) in inputs.cluster.services.virtual_ips() {
             let is_a_node = inputs.cluster.nodes.values().any(|node| node.address == Some(address));
-            let candidacy = Candidacy {
-                service: key.to_owned(),
-                interface: self.interface_for(address).filter(|_| !is_a_node),
-                priority: if has_rules { priority(inputs, key, service) } else { Priority::Ineligible },
-                is_recorded: service.holder.as_ref() == Some(&inputs.config.node_name),
-            };
-            all.0.insert(address, candidacy);
+            let interface = self.interface_for(address).filter(|_| !is_a_node);
+            let priority = if has_rules { priority(inputs, key, service) } else { Priority::Ineligible };
+            let candidacy =
+                all.0.entry(address).or_insert(Candidacy { services: BTreeMap::new(), interface, priority });
+            candidacy.priority = candidacy.priority.min(priority);
+            candidacy.services.insert(key.to_owned(), service.holder.as_ref() == Some(&inputs.config.node_name));
         }
         self.sync_handover(inputs, &all);
         if *self.output.borrow() != all {

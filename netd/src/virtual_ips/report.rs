@@ -55,9 +55,8 @@ impl Reporter {
         let mut reports = Vec::new();
         for (address, candidacy) in &self.candidacies.borrow_and_update().0 {
             let held = all_held.contains(address);
-            if held != candidacy.is_recorded
-                && let Some((namespace, service)) = candidacy.service.split_once('/')
-            {
+            let outdated = candidacy.services.iter().filter(|(_, is_recorded)| **is_recorded != held);
+            for (namespace, service) in outdated.filter_map(|(key, _)| key.split_once('/')) {
                 let (node, namespace, service) = (node.into(), namespace.into(), service.into());
                 reports.push(ReportHolderRequest { node, namespace, service, address: address.to_string(), held });
             }

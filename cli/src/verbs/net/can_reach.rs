@@ -303,7 +303,9 @@ impl Check<'_> {
         if let Some(service) = services.0.iter().find(|service| service["spec"]["clusterIP"] == text) {
             return self.endpoints(service, port).await;
         }
-        if let Some(service) = virtual_ip::service_at(&services.0, &text) {
+        let protocol = self.protocol;
+        let has_port = |service: &Value| service_port(service, port, protocol).is_ok();
+        if let Some(service) = virtual_ip::service_at(&services.0, &text, has_port) {
             return self.virtual_ip(&service, address, port).await;
         }
         let port = port.ok_or_else(|| CliError::Usage(format!("give a port, as in {address}:443")))?;

@@ -12,10 +12,11 @@ use crate::verbs::condition;
 
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// The Service that has this virtual IP, with the ports and the traffic policy that apply there.
-pub(super) fn service_at(services: &[Value], address: &str) -> Option<Value> {
+/// The Service that has this virtual IP, with the ports and the traffic policy that apply there. Of several, it is
+/// the one that `has_port`.
+pub(super) fn service_at(services: &[Value], address: &str, has_port: impl Fn(&Value) -> bool) -> Option<Value> {
     let has_address = |service: &&Value| condition(service, ASSIGNED).is_some_and(|found| found["message"] == address);
-    let mut service = services.iter().find(has_address)?.clone();
+    let mut service = services.iter().filter(has_address).min_by_key(|service| !has_port(service))?.clone();
     // Neither traffic policy restricts a Pod at a load balancer address.
     service["spec"]["internalTrafficPolicy"] = "Cluster".into();
     if API_SERVICE.split_once('/') == Some(identity(&service)) {
@@ -49,7 +50,7 @@ mod tests {
             json!({"metadata": {"namespace": "default", "name": name}, "spec": {"ports": [{"port": 443}]},
                 "status": {"conditions": [{"type": ASSIGNED, "status": "True", "message": address}]}})
         });
-        let port = |address| service_at(&services, address)?["spec"]["ports"][0]["port"].as_u64();
+        let port = |address| service_at(&services, address, |_| true)?["spec"]["ports"][0]["port"].as_u64();
         assert_eq!(["192.0.2.7", "192.0.2.8", "192.0.2.9"].map(port), [Some(443), Some(6443), None]);
     }
 

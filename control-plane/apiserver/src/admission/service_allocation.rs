@@ -8,6 +8,7 @@
 
 mod requested;
 pub mod restored;
+mod virtual_ip_users;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,13 +25,13 @@ use trellis_model::service::{
     NODE_PORTS, ServiceType, allocates_node_ports, cluster_ip, ipv4_range, is_allocator_record, is_headless,
     needs_health_check,
 };
-use trellis_model::{AnyObject, FieldError, Resource, Subresource, virtual_ip};
+use trellis_model::{AnyObject, FieldError, Resource, Subresource};
 use trellis_store::{Key, Op, Store, SysWhen, When};
 
 use super::{Admission, Plugin, Request, parse, stored, stored_in};
 use crate::cluster_config::ClusterConfig;
 use crate::error::ApiError;
-use crate::{settings, virtual_ips};
+use crate::settings;
 
 /// The range before the cluster's configuration is stored.
 const DEFAULT_RANGE: &str = "10.96.0.0/16";
@@ -43,7 +44,6 @@ pub(super) struct ServiceAllocation;
 enum Claim {
     Ip(Ipv4Addr),
     NodePort(i32),
-    VirtualIp(Ipv4Addr),
 }
 
 impl Claim {
@@ -51,7 +51,6 @@ impl Claim {
         match self {
             Self::Ip(ip) => format!("allocations/service-ip/{ip}"),
             Self::NodePort(port) => format!("allocations/node-port/{port}"),
-            Self::VirtualIp(ip) => format!("{}{ip}", virtual_ips::ALLOCATIONS),
         }
     }
 
@@ -65,23 +64,6 @@ fn claims(spec: Option<&ServiceSpec>) -> BTreeSet<Claim> {
     let Some(spec) = spec else { return BTreeSet::new() };
     let ports = spec.ports.iter().flatten().filter_map(|port| port.node_port).chain(spec.health_check_node_port);
     ports.map(Claim::NodePort).chain(cluster_ip(spec).map(Claim::Ip)).collect()
-}
-
-/// Those of the spec, and the virtual IP in the status.
-fn all_claims(service: &Service) -> BTreeSet<Claim> {
-    let mut all = claims(service.spec.as_ref());
-    all.extend(virtual_ip::address(service).map(Claim::VirtualIp));
-    all
-}
-
-/// Nodes answer ARP for whatever the status names, and clients can write it too.
-fn check_virtual_ip(store: &Store, service: &str, ip: Ipv4Addr) -> Result<(), ApiError> {
-    let why = match Claim::VirtualIp(ip).holder(store) {
-        Some(holder) if holder != service => format!("it is in use by Service {holder}"),
-        _ if !virtual_ips::is_allowed(store, service, ip) => "the cluster's settings do not include it".to_owned(),
-        _ => return Ok(()),
-    };
-    Err(ApiError::Precondition(format!("Service {service} cannot have the virtual IP {ip}: {why}")))
 }
 
 pub(super) fn holder_of_ip(store: &Store, ip: Ipv4Addr) -> Option<String> {
@@ -248,6 +230,9 @@ impl Plugin for ServiceAllocation {
         let Some(spec) = spec_of(object) else { return Ok(()) };
         if let (Subresource::Main, AnyObject::Service(service)) = (request.subresource, object) {
             warnings.extend(requested::warnings(service, || settings::read(request.store)));
+            if let Some(old) = request.old.and_then(AnyObject::downcast_ref::<Service>) {
+                virtual_ip_users::check_edit(request.store, old, service)?;
+            }
         }
         if request.old.is_none()
             && request.store.get(&crate::encode::key_of(Resource::Service, object.namespace(), object.name())).is_some()
@@ -279,7 +264,7 @@ impl Plugin for ServiceAllocation {
     }
 
     fn extend(&self, _: &Admission, store: &Store, ops: &mut Vec<Op>) -> Result<(), ApiError> {
-        let (mut extra, mut guard) = (Vec::new(), None);
+        let (mut extra, mut virtual_ips) = (Vec::new(), virtual_ip_users::Changes::default());
         for op in ops.iter_mut() {
             let (key, when, new) = match op {
                 Op::Put { key, when, object } if is_service(key) => (key, when, Some(parse::<Service>(&object.json)?)),
@@ -295,21 +280,16 @@ impl Plugin for ServiceAllocation {
                 _ => {}
             }
             let old = current.map(|current| parse::<Service>(&current.object.json)).transpose()?;
-            let [before, after] = [old, new].map(|service| service.as_ref().map(all_claims).unwrap_or_default());
             let holder = format!("{}/{}", key.namespace, key.name);
-            for claim in after.difference(&before) {
-                if let Claim::VirtualIp(ip) = claim {
-                    guard = guard.or_else(|| virtual_ips::guard_allocation(store));
-                    check_virtual_ip(store, &holder, *ip)?;
-                }
-            }
+            virtual_ips.record(store, &holder, old.as_ref(), new.as_ref())?;
+            let [before, after] = [old, new].map(|service| claims(service.and_then(|service| service.spec).as_ref()));
             let released = before.difference(&after).filter(|claim| claim.holder(store).as_ref() == Some(&holder));
             extra.extend(released.map(|claim| Op::SysDelete { key: claim.key(), when: SysWhen::Always }));
             let put =
                 |claim: &Claim| Op::SysPut { key: claim.key(), when: SysWhen::Absent, value: holder.clone().into() };
             extra.extend(after.difference(&before).map(put));
         }
-        ops.extend(extra.into_iter().chain(guard));
+        ops.extend(extra.into_iter().chain(virtual_ips.into_ops()));
         Ok(())
     }
 }

@@ -22,7 +22,7 @@ use crate::stored::stored_in;
 use crate::uid::random_uid;
 use crate::{names, settings};
 
-/// Followed by the address. The value is `namespace/name` of the Service.
+/// Followed by the address. The value is `namespace/name` of each of its Services, separated by commas.
 pub(crate) const ALLOCATIONS: &str = "allocations/virtual-ip/";
 const GUARD: &str = "virtual-ip-guard/";
 

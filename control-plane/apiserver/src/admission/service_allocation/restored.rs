@@ -6,12 +6,12 @@ use trellis_model::k8s_openapi::api::core::v1::{Service, ServiceSpec, ServiceSta
 use trellis_model::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trellis_model::k8s_openapi::jiff::Timestamp;
 use trellis_model::service::cluster_ip;
-use trellis_model::virtual_ip;
+use trellis_model::virtual_ip::{self, sharing};
 use trellis_store::{Op, Store};
 
+use super::virtual_ip_users::Users;
 use super::{
-    Claim, ServiceAllocation, all_claims, allocate_ip, allocate_ports, claims, ip_problem, load_balancer_ports,
-    port_problem,
+    Claim, ServiceAllocation, allocate_ip, allocate_ports, claims, ip_problem, load_balancer_ports, port_problem,
 };
 use crate::admission::{Admission, Plugin as _, stored};
 use crate::error::ApiError;
@@ -25,9 +25,11 @@ use crate::virtual_ips;
 pub fn reallocate(store: &Store, services: &mut [&mut Service]) -> Result<Vec<String>, ApiError> {
     let wanted: Vec<Claim> = services.iter().flat_map(|service| claims(service.spec.as_ref())).collect();
     let mut warnings = Vec::new();
+    let mut earlier: Vec<&Service> = Vec::new();
     for service in services {
         warnings.extend(reallocate_one(store, service, &wanted)?);
-        warnings.extend(keep_virtual_ip(store, service)?);
+        warnings.extend(keep_virtual_ip(store, service, &earlier)?);
+        earlier.push(service);
     }
     Ok(warnings)
 }
@@ -69,8 +71,9 @@ fn reallocate_one(store: &Store, service: &mut Service, wanted: &[Claim]) -> Res
     Ok(warnings)
 }
 
-/// Clears a virtual IP that is no longer available, so that the load balancer controller assigns another.
-fn keep_virtual_ip(store: &Store, service: &mut Service) -> Result<Option<String>, ApiError> {
+/// Clears a virtual IP that is no longer available, so that the load balancer controller assigns another. Of the
+/// Namespace's own Services, only those count that are restored `earlier`.
+fn keep_virtual_ip(store: &Store, service: &mut Service, earlier: &[&Service]) -> Result<Option<String>, ApiError> {
     let Some(ip) = virtual_ip::address(service) else { return Ok(None) };
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     let name = service.metadata.name.as_deref().unwrap_or_default();
@@ -80,8 +83,14 @@ fn keep_virtual_ip(store: &Store, service: &mut Service) -> Result<Option<String
         service.status.clone_from(&survivor.status);
         return Ok(None);
     }
-    let why = match Claim::VirtualIp(ip).holder(store) {
-        Some(holder) if holder.split('/').next() != Some(namespace) => format!("it is in use by Service {holder}"),
+    let mut users = Users::read(store, ip)?;
+    users.services.retain(|user, _| user.split('/').next() != Some(namespace));
+    for &other in earlier.iter().filter(|other| virtual_ip::address(other) == Some(ip)) {
+        let name = other.metadata.name.as_deref().unwrap_or_default();
+        users.services.insert(format!("{namespace}/{name}"), other.clone());
+    }
+    let why = match users.obstacle(store, service) {
+        Some(why) => why,
         _ if !virtual_ips::is_allowed(store, &format!("{namespace}/{name}"), ip) => {
             "it is not in load-balancer-pool".to_owned()
         }
@@ -150,9 +159,11 @@ fn draw<T>(
     Err(ApiError::Precondition("too few cluster IPs or node ports are free for the copy's Services".to_owned()))
 }
 
-/// Whether the two have an address or a node port in common.
+/// Whether the two have an address or a node port in common that they cannot share.
 pub fn overlap(one: &Service, other: &Service) -> bool {
-    !all_claims(one).is_disjoint(&all_claims(other))
+    let same_virtual_ip = virtual_ip::address(one).is_some_and(|ip| virtual_ip::address(other) == Some(ip));
+    (same_virtual_ip && sharing::conflict(one, other).is_some())
+        || !claims(one.spec.as_ref()).is_disjoint(&claims(other.spec.as_ref()))
 }
 
 /// Like [`Admission::extend`], without charging quotas: they are restored along with what they count.

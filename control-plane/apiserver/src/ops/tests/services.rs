@@ -149,3 +149,30 @@ async fn a_virtual_ip_is_unique_and_keeps_its_pool_from_shrinking() {
     bed.delete(&admin(), &target(Resource::Service, "a"), None).await.unwrap();
     check_settings(store, &smaller).unwrap();
 }
+
+#[tokio::test]
+async fn a_shared_virtual_ip_protects_its_ports_until_the_last_service_leaves() {
+    use trellis_model::virtual_ip::{ASSIGNED, sharing};
+
+    let bed = upgraded().await;
+    let pool = crate::settings::update([("load-balancer-pool", Some("192.0.2.8"))]).unwrap();
+    bed.ops.commit(None, [pool, vec![Op::SetFeatureLevel(sharing::FEATURE_LEVEL)]].concat()).await.unwrap();
+    for (name, port, key, is_admitted) in
+        [("a", 80, "x", true), ("b", 81, "x", true), ("c", 81, "x", false), ("d", 82, "y", false)]
+    {
+        let mut manifest = service(name, json!({"type": "LoadBalancer", "ports": [{"port": port}]}));
+        manifest["metadata"]["annotations"] = json!({"lbipam.cilium.io/sharing-key": key});
+        bed.create(Resource::Service, &manifest).await.unwrap();
+        let patch = json!({"status": {"conditions": [{"type": ASSIGNED, "status": "True", "reason": "Assigned",
+            "message": "192.0.2.8", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
+        let written = bed.patch(&admin(), &target(Resource::Service, name), Part::Status, patch).await;
+        assert_eq!(written.is_ok(), is_admitted, "{name}");
+    }
+    let patch = json!({"spec": {"ports": [{"port": 81}]}});
+    let error = refused(bed.patch(&admin(), &target(Resource::Service, "a"), Part::Main, patch).await).to_string();
+    assert!(error.contains("shared with Service default/b: both Services use port 81/TCP"), "{error}");
+    for (name, left) in [("a", 1), ("b", 0)] {
+        bed.delete(&admin(), &target(Resource::Service, name), None).await.unwrap();
+        assert_eq!(bed.ops.store().sys_list(crate::virtual_ips::ALLOCATIONS).len(), left);
+    }
+}

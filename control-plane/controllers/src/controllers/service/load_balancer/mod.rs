@@ -1,7 +1,8 @@
 //! Publishes the addresses of LoadBalancer Services; netd serves them there.
 //!
-//! With a pool, each Service gets a virtual IP. Without one, they all share the nodes' addresses, so each port is
-//! assigned to only one. A Service that needs a port of another, or one of Trellis's own, is pending and gets an Event.
+//! With a pool, each Service gets a virtual IP, which those with the same sharing key can have in common. Without
+//! one, they all share the nodes' addresses, so each port is assigned to only one.
+//! A Service that needs a port of another, or one of Trellis's own, is pending and gets an Event.
 //! A Service that has an address from another controller is left to that one.
 
 mod nodes;
@@ -17,7 +18,7 @@ use std::net::Ipv4Addr;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use trellis_model::settings::{BUILTIN_LOAD_BALANCER, LOAD_BALANCER_POOL, Settings};
-use trellis_model::virtual_ip;
+use trellis_model::virtual_ip::{self, sharing};
 
 use self::nodes::{BY_HOST_PORT, Candidate};
 use self::ownership::{Ownership, PUBLISHED};
@@ -65,7 +66,7 @@ impl LoadBalancerController {
         if virtual_ip::pending(&service.object).is_none_or(|known| known.message != message) {
             warn(service, shortage.reason(), message.clone(), cx);
         }
-        if let Some(current) = virtual_ip::address(&service.object) {
+        if let Some(current) = pool::kept_address(service, cx.cache) {
             return Addresses::Virtual(current);
         }
         virtual_ip::set_pending(status, shortage.reason(), message, cx.now.time());
@@ -90,6 +91,7 @@ impl Controller for LoadBalancerController {
             Watch::indexed(&BY_REQUEST),
             Watch::observed::<Service>(),
             Watch::mapped::<Service>(|service, cache| services_on(&ports::on_nodes(service), cache)),
+            Watch::mapped::<Service>(pool::at_same_address),
             Watch::mapped::<PodSummary>(|pod, cache| services_on(&nodes::host_ports(pod), cache)),
             Watch::observed::<Node>(),
         ];
@@ -106,7 +108,8 @@ impl Controller for LoadBalancerController {
         }
         let [old, new] =
             versions.map(|service| service.map(|s| (virtual_ip::address(&s.object), pool::named_in_spec(s))));
-        if old.is_some() && old != new {
+        let may_share = versions[1].is_some_and(|s| uses_pool(s) && sharing::key(&s.object).is_some());
+        if (old.is_some() && old != new) || may_share {
             self.enqueue_waiting(cx);
         }
         let [old, new] = [change.before::<Node>(), change.after::<Node>()].map(|node| Candidate::of(node?));
@@ -123,6 +126,10 @@ impl Controller for LoadBalancerController {
             (self.disabled, self.allocator.pool) = (disabled, pool);
             enqueue_all(cx);
         }
+    }
+
+    fn feature_level_changed(&mut self, cx: &mut Context<'_>) {
+        self.enqueue_waiting(cx);
     }
 
     fn reconcile(&mut self, key: &ObjectKey, cx: &mut Context<'_>) -> Plan {

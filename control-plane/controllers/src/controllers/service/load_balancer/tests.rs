@@ -316,3 +316,50 @@ fn other_load_balancers_annotations_request_an_address() {
     assert_eq!(request(&mut sim, None, None), "192.0.2.208");
     assert_eq!(request(&mut sim, Some("192.0.2.209"), None), "192.0.2.209");
 }
+
+const SHARING_KEY: &str = "metallb.io/allow-shared-ip";
+
+fn sharer(name: &str, port: u16, key: &str, extra: Value) -> Value {
+    let mut service = balancer(name, port, extra);
+    service["metadata"]["annotations"] = json!({SHARING_KEY: key});
+    service
+}
+
+#[test]
+fn services_with_one_key_and_different_ports_share_an_address() {
+    let mut sim = cluster();
+    with_pool(&mut sim, "192.0.2.200-192.0.2.209");
+    let fixed = || json!({"loadBalancerIP": "192.0.2.205"});
+    for (name, port, key, extra, expected) in [
+        ("a", 53, "home", fixed(), "192.0.2.205"),
+        ("b", 80, "home", fixed(), "192.0.2.205"),
+        ("c", 53, "home", json!({"ports": [{"port": 53, "protocol": "UDP"}]}), "192.0.2.205"),
+        ("same-port", 53, "home", fixed(), ""),
+        ("other-key", 81, "work", fixed(), ""),
+        ("local", 82, "home", json!({"externalTrafficPolicy": "Local"}), "192.0.2.200"),
+    ] {
+        sim.apply(sharer(name, port, key, extra));
+        sim.settle();
+        assert_eq!(ips(&sim, name).concat(), expected, "{name}");
+    }
+    sim.update::<Service>("default", "b", |service| service.metadata.annotations = None);
+    sim.settle();
+    assert_eq!(["a", "b", "c"].map(|name| ips(&sim, name).concat()), ["192.0.2.205", "", "192.0.2.205"]);
+    sim.delete(&ObjectKey::new(Resource::Service, "default", "a"));
+    sim.settle();
+    assert_eq!(["same-port", "b", "other-key"].map(|name| ips(&sim, name).concat()), ["192.0.2.205", "", ""]);
+}
+
+#[test]
+fn sharing_waits_for_its_feature_level() {
+    let mut sim = Sim::at_level(sharing::FEATURE_LEVEL - 1);
+    with_pool(&mut sim, "192.0.2.200");
+    for (name, port) in [("a", 80), ("b", 81)] {
+        sim.apply(sharer(name, port, "home", json!({})));
+        sim.settle();
+    }
+    assert!(ips(&sim, "b").is_empty());
+    sim.set_feature_level(sharing::FEATURE_LEVEL);
+    sim.settle();
+    assert_eq!(ips(&sim, "b"), ["192.0.2.200"]);
+}
