@@ -176,7 +176,9 @@ async fn prepare(settings: &Settings) -> anyhow::Result<(NodeConfig, Arc<Credent
 
 fn install_cni_plugin(settings: &Settings) -> anyhow::Result<()> {
     let (program, data_dir) = (std::env::current_exe()?, std::path::absolute(&settings.data_dir)?);
-    let command = [program.as_path(), Path::new("--data-dir"), data_dir.as_path(), Path::new("cni-plugin")];
+    let run_dir = std::path::absolute(&settings.run_dir)?;
+    let command: [&Path; 6] =
+        [&program, Path::new("--data-dir"), &data_dir, Path::new("--run-dir"), &run_dir, Path::new("cni-plugin")];
     Ok(trellis_cni::plugin::install(&settings.cni, &command)?)
 }
 

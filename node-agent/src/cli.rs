@@ -114,7 +114,8 @@ pub fn main(version: &'static str) -> anyhow::Result<()> {
     trellis_proto::version::set(version);
     let arguments = Arguments::parse();
     if matches!(arguments.command, Some(Command::CniPlugin)) {
-        return Ok(trellis_cni::plugin::main(&arguments.data_dir.join("pods"))?);
+        let reattach = |uid: &str| crate::runtime::netd::reattach(&arguments.run_dir, uid);
+        return Ok(trellis_cni::plugin::main(&arguments.data_dir.join("pods"), &reattach)?);
     }
     start_log(arguments.log_format);
     trellis_proto::tls::install_crypto();

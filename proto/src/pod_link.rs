@@ -6,6 +6,8 @@ use sha2::{Digest, Sha256};
 
 /// The Pod's interface.
 pub const POD_INTERFACE: &str = "eth0";
+/// The name of the Pod's interface while the agent hides it from Multus. netd does not repair it meanwhile.
+pub const HIDDEN_POD_INTERFACE: &str = "trellis-hidden";
 /// Hardware address of every host side: they never meet on one link.
 pub const HOST_MAC: [u8; 6] = [0xee; 6];
 const HOST_PREFIX: &str = "trl";

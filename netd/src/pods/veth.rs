@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnetwork::Ipv4Network;
+use trellis_proto::pod_link::HIDDEN_POD_INTERFACE;
 
 use super::Pods;
 use super::links::{
@@ -53,7 +54,7 @@ impl Pods {
                 && let Some(sandbox) = self.sandboxes.get_mut(&pod.uid)
             {
                 match read_pod_side(&mut sandbox.rtnl) {
-                    Ok(side) => drop(actual.pods.insert(pod.uid.clone(), side)),
+                    Ok(side) => actual.pods.extend(side.map(|side| (pod.uid.clone(), side))),
                     Err(error) => drop(self.failed.insert(pod.uid.clone(), Arc::new(error))),
                 }
             }
@@ -191,12 +192,16 @@ fn repair_rp_filter(links: &ActualLinks) -> Result<u64, KernelError> {
     Ok(repairs)
 }
 
-fn read_pod_side(rtnl: &mut Rtnl) -> Result<PodSide, KernelError> {
+/// `None` while the agent hides the interface from Multus.
+fn read_pod_side(rtnl: &mut Rtnl) -> Result<Option<PodSide>, KernelError> {
     let links = rtnl.links()?;
+    if links.iter().any(|link| link.name == HIDDEN_POD_INTERFACE) {
+        return Ok(None);
+    }
     let link = links.iter().find(|link| link.name == POD_INTERFACE).cloned();
     let loopback_up = links.iter().any(|link| link.index == LOOPBACK_INDEX && link.up);
     let index = link.as_ref().map(|link| link.index);
-    Ok(PodSide {
+    Ok(Some(PodSide {
         addresses: rtnl
             .addresses()?
             .into_iter()
@@ -207,7 +212,7 @@ fn read_pod_side(rtnl: &mut Rtnl) -> Result<PodSide, KernelError> {
         routes: rtnl.routes()?,
         link,
         loopback_up,
-    })
+    }))
 }
 
 fn index_of(rtnl: &mut Rtnl, name: &str) -> Result<u32, KernelError> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::Error;
+use crate::{Error, discovery};
 
 /// The type of the plugin that stands for netd.
 pub(crate) const BUILT_IN: &str = "trellis";
@@ -36,7 +36,7 @@ const CREATE_INTERFACE: [&str; 16] = [
     "weave-net",
 ];
 /// What k3s, Podman and other networks chain to their own plugin by default.
-const USUAL_COMPANIONS: [&str; 4] = ["bandwidth", "firewall", "portmap", "tuning"];
+const USUAL_COMPANIONS: [&str; 5] = ["bandwidth", "dnsname", "firewall", "portmap", "tuning"];
 
 /// What is wrong with a configuration file.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +77,14 @@ impl Plugin {
         self.kind == BUILT_IN
     }
 
+    pub(crate) fn is_multus(&self) -> bool {
+        self.kind == "multus" || self.is_thick_multus()
+    }
+
+    pub(crate) fn is_thick_multus(&self) -> bool {
+        self.kind == "multus-shim"
+    }
+
     pub(crate) fn has_capability(&self, name: &str) -> bool {
         self.fields.get("capabilities").is_some_and(|all| all[name] == true)
     }
@@ -110,7 +118,7 @@ struct Header {
 }
 
 impl List {
-    fn load(file: &Path) -> Result<Self, ConfigError> {
+    pub(crate) fn load(file: &Path) -> Result<Self, ConfigError> {
         let bytes = read(file)?;
         let header: Header = serde_json::from_slice(&bytes)?;
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
@@ -133,7 +141,7 @@ impl List {
     }
 
     /// Whether this is the unchanged configuration of another network, which adds nothing to netd's.
-    fn is_foreign(&self) -> bool {
+    pub(crate) fn is_foreign(&self) -> bool {
         self.plugins.split_first().is_some_and(|(first, rest)| {
             first.creates_interface() && rest.iter().all(|plugin| USUAL_COMPANIONS.contains(&plugin.kind.as_str()))
         })
@@ -170,7 +178,7 @@ impl List {
 /// The list for new Pods. A broken file is an error, since skipping it could start Pods outside their mesh.
 pub(crate) fn active(dir: &Path) -> Result<Option<List>, Error> {
     let candidates = files(dir, &["conf", "conflist", "json"]).map_err(Error::io(dir))?;
-    for file in candidates {
+    for file in candidates.into_iter().filter(|file| !discovery::is_list_link(file)) {
         let invalid = |source| Error::Config { file: file.clone(), source };
         let list = List::load(&file).map_err(invalid)?;
         if !list.is_foreign() {
@@ -186,7 +194,7 @@ fn has_extension(file: &Path, extensions: &[&str]) -> bool {
 }
 
 /// Sorted by name.
-fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn files(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok(Vec::new());

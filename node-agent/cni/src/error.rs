@@ -16,6 +16,13 @@ pub enum Error {
     Plugin { plugin: String, file: PathBuf, command: &'static str, source: PluginFailure },
     #[error("the CNI plugins changed the MAC address of eth0 to {0}, but netd delivers only to the original one")]
     MacChanged(String),
+    #[error(
+        "the default network of Multus in {} is not Trellis' list; delete that file and restart the Multus Pod",
+        .0.display()
+    )]
+    NotDelegated(PathBuf),
+    #[error("cannot restore eth0 after a CNI plugin failed: {0}; recreate the Pod")]
+    Hidden(io::Error),
     #[error("the annotation {key} is {value:?}, but must be a quantity of bits per second from 1k to 1P")]
     Bandwidth { key: &'static str, value: String },
     #[error("netd's reply has no IPv4 address and gateway")]

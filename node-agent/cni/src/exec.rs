@@ -14,13 +14,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use trellis_proto::pod_link::POD_INTERFACE;
 
+use crate::message::quote;
 use crate::record::Record;
 use crate::{PluginFailure, Settings, netns};
 
 const MAX_STDOUT_BYTES: u64 = 1 << 20;
 const MAX_STDERR_BYTES: u64 = 16 << 10;
-/// Of a plugin's text in an error. An Event holds 1,024 bytes.
-const MAX_QUOTED_CHARS: usize = 600;
 const POLL: Duration = Duration::from_millis(50);
 /// How often to look whether killed processes have ended.
 const MAX_POLLS: usize = 100;
@@ -146,12 +145,6 @@ impl Call<'_> {
     }
 }
 
-/// One bounded line without control characters.
-fn quote(text: impl AsRef<[u8]>) -> String {
-    let text = String::from_utf8_lossy(text.as_ref());
-    text.trim().chars().take(MAX_QUOTED_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
-}
-
 async fn communicate(child: &mut Child, input: String) -> Result<Output, PluginFailure> {
     let (Some(mut stdin), Some(stdout), Some(mut stderr)) =
         (child.stdin.take(), child.stdout.take(), child.stderr.take())
@@ -171,9 +164,16 @@ async fn communicate(child: &mut Child, input: String) -> Result<Output, PluginF
         Ok(bytes)
     };
     let read_log = async move {
-        let bytes = read_up_to(&mut stderr, MAX_STDERR_BYTES).await?;
-        tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
-        Ok::<Vec<u8>, PluginFailure>(bytes)
+        // Of a long log, the start and the end.
+        let head = read_up_to(&mut stderr, MAX_STDERR_BYTES).await?;
+        let mut previous = Vec::new();
+        loop {
+            let last = read_up_to(&mut stderr, MAX_STDERR_BYTES).await?;
+            if (last.len() as u64) < MAX_STDERR_BYTES {
+                return Ok::<Vec<u8>, PluginFailure>([head, previous, last].concat());
+            }
+            previous = last;
+        }
     };
     let ((), stdout, stderr) = tokio::try_join!(write, read_result, read_log)?;
     Ok(Output { status: child.wait().await?, stdout, stderr })

@@ -6,7 +6,9 @@
 //! | `pod` | What a Pod asks of plugins |
 //! | `record` | The durable record of a Pod's attachment, from which every request is derived |
 //! | `exec` | Runs one plugin, with a deadline |
-//! | `netns` | Gives a network namespace a path |
+//! | `netns` | Gives a network namespace a path, and hides `eth0` from Multus |
+//! | `discovery` | Puts the list and the plugins where Multus looks for them |
+//! | `message` | Shortens a plugin's error for an Event |
 //! | `runtime` | `ADD` and `DEL` for a whole list |
 //! | [`plugin`] | The `trellis` plugin, which returns netd's result |
 //!
@@ -15,8 +17,10 @@
 #![forbid(unsafe_code)]
 
 mod config;
+mod discovery;
 mod error;
 mod exec;
+mod message;
 mod netns;
 pub mod plugin;
 mod pod;

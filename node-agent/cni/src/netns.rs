@@ -2,24 +2,28 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use rustix::io::Errno;
 use rustix::mount::MountPropagationFlags;
-use trellis_sandbox::mounts;
+use trellis_proto::pod_link::{HIDDEN_POD_INTERFACE, POD_INTERFACE};
+use trellis_sandbox::{mounts, netns};
 
 pub(crate) const DIR: &str = "/var/run/netns";
 /// `NSFS_MAGIC` of linux/magic.h.
 const NAMESPACE_FS: i128 = 0x6e73_6673;
 
+pub(crate) fn path_of(netns: BorrowedFd<'_>) -> PathBuf {
+    format!("/proc/self/fd/{}", netns.as_raw_fd()).into()
+}
+
 pub(crate) fn mount(netns: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     share(trellis_atomic_file::directory_of(path))?;
     File::create(path)?;
-    let source = format!("/proc/self/fd/{}", netns.as_raw_fd());
-    mounts::bind(Path::new(&source), path, false).map_err(io::Error::other)
+    mounts::bind(&path_of(netns), path, false).map_err(io::Error::other)
 }
 
 /// Makes the directory a shared mount, as `ip netns add` does. If that command did it later, it would hide the mounts
@@ -42,7 +46,7 @@ pub(crate) fn is_mounted(path: &Path) -> bool {
 
 pub(crate) fn is_same(netns: BorrowedFd<'_>, path: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    let held = identity(Path::new(&format!("/proc/self/fd/{}", netns.as_raw_fd())));
+    let held = identity(&path_of(netns));
     held.is_some() && held == identity(path)
 }
 
@@ -54,4 +58,22 @@ pub(crate) fn unmount(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Renames `eth0`, because Multus refuses a Pod that has one before its first delegate has run.
+pub(crate) fn hide_interface(path: &Path) -> io::Result<bool> {
+    rename(path, POD_INTERFACE, HIDDEN_POD_INTERFACE)
+}
+
+/// Returns whether `eth0` was hidden. If so, it is down and has no routes until netd attaches the Pod again.
+pub(crate) fn reveal_interface(path: &Path) -> io::Result<bool> {
+    rename(path, HIDDEN_POD_INTERFACE, POD_INTERFACE)
+}
+
+fn rename(path: &Path, from: &str, to: &str) -> io::Result<bool> {
+    if !is_mounted(path) {
+        return Ok(false);
+    }
+    let namespace = File::open(path)?;
+    netns::inside(namespace.as_fd(), || netns::rename_link(from, to)).map_err(io::Error::other)?
 }

@@ -1,6 +1,6 @@
 //! The `trellis` plugin, to which Multus delegates, and the default list, to which a mesh appends its plugin.
 //!
-//! The plugin changes nothing: it reports what netd has done, from the Pod's record.
+//! The plugin reports what netd has done, from the Pod's record. Under Multus, it first brings back the hidden `eth0`.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use trellis_proto::pod_link::POD_INTERFACE;
 
 use crate::config::{BUILT_IN, VERSIONS};
 use crate::record::Record;
-use crate::{Error, Settings};
+use crate::{Error, Settings, discovery, netns};
 
 /// It sorts last, so any other list takes precedence.
 const DEFAULT_LIST: &str = "zz-trellis.conflist";
@@ -18,25 +18,44 @@ const DEFAULT_LIST: &str = "zz-trellis.conflist";
 const DEFAULT_VERSION: &str = "0.4.0";
 const MAX_REQUEST_BYTES: u64 = 4 << 20;
 
-/// The failures of the plugin, with the specification's error codes as their values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+/// The failures of the plugin.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Refusal {
     #[error("cniVersion must be one of {}", VERSIONS.join(", "))]
-    Version = 1,
+    Version,
     #[error("the Trellis node agent is not running CNI plugins for CNI_CONTAINERID")]
-    UnknownContainer = 3,
+    UnknownContainer,
     #[error("CNI_COMMAND is not supported, or CNI_IFNAME is not eth0")]
-    Environment = 4,
+    Environment,
     #[error("the configuration is not JSON of at most 4 MiB")]
-    Decode = 6,
+    Decode,
+    #[error("cannot set up eth0: {0}")]
+    Interface(String),
 }
+
+impl Refusal {
+    /// The specification's error code.
+    fn code(&self) -> u8 {
+        match self {
+            Self::Version => 1,
+            Self::UnknownContainer => 3,
+            Self::Environment => 4,
+            Self::Decode => 6,
+            Self::Interface(_) => 11,
+        }
+    }
+}
+
+/// Has netd configure the interface of the Pod with this UID again.
+pub type Reattach<'a> = &'a dyn Fn(&str) -> io::Result<()>;
 
 /// The parameters that the plugin reads from its environment.
 pub(crate) struct Invocation<'a> {
     pub(crate) command: &'a str,
     pub(crate) container_id: &'a str,
     pub(crate) interface: &'a str,
+    pub(crate) reattach: Reattach<'a>,
 }
 
 /// Installs the plugin and the default list if plugins are turned on, and removes them otherwise. `command` is the
@@ -54,10 +73,11 @@ pub fn install(settings: &Settings, command: &[&Path]) -> Result<(), Error> {
     }
     // A regular file, because Multus looks for it from a container, where a link would dangle.
     let words: Vec<String> = command.iter().map(|word| shell_quote(&word.to_string_lossy())).collect();
-    write(&program(settings), &format!("#!/bin/sh\nexec {}\n", words.join(" ")), 0o755)
+    write(&program(settings), &format!("#!/bin/sh\nexec {}\n", words.join(" ")), 0o755)?;
+    discovery::link_list(&settings.conf_dir).map_err(Error::io(&settings.conf_dir))
 }
 
-/// Removes the plugin, and the default list unless it was changed.
+/// Removes the plugin, the links and wrappers for Multus, and the default list unless it was changed.
 ///
 /// # Errors
 /// If a file exists and cannot be removed.
@@ -66,6 +86,10 @@ pub fn uninstall(settings: &Settings) -> Result<(), Error> {
     let content = std::fs::read(&list).unwrap_or_default();
     if serde_json::from_slice::<Value>(&content).is_ok_and(|found| found == default_list()) {
         std::fs::remove_file(&list).map_err(Error::io(&list))?;
+    }
+    discovery::unlink_list(&settings.conf_dir).map_err(Error::io(&settings.conf_dir))?;
+    if let Some(dir) = settings.bin_dirs.first() {
+        discovery::sync_wrappers(dir, &[]).map_err(Error::io(dir))?;
     }
     let program = program(settings);
     if program.exists() { std::fs::remove_file(&program).map_err(Error::io(&program)) } else { Ok(()) }
@@ -85,7 +109,7 @@ fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
         .map_err(Error::io(path))
 }
 
-fn shell_quote(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
@@ -93,10 +117,10 @@ fn shell_quote(word: &str) -> String {
 ///
 /// # Errors
 /// After printing the error in the specification's form.
-pub fn main(pods_dir: &Path) -> Result<(), Refusal> {
+pub fn main(pods_dir: &Path, reattach: Reattach<'_>) -> Result<(), Refusal> {
     let [command, container_id, interface] =
         ["CNI_COMMAND", "CNI_CONTAINERID", "CNI_IFNAME"].map(|name| std::env::var(name).unwrap_or_default());
-    let invocation = Invocation { command: &command, container_id: &container_id, interface: &interface };
+    let invocation = Invocation { command: &command, container_id: &container_id, interface: &interface, reattach };
     let request: Value = serde_json::from_reader(io::stdin().take(MAX_REQUEST_BYTES)).unwrap_or_default();
     match answer(&invocation, &request, pods_dir) {
         Ok(Value::Null) => Ok(()),
@@ -106,7 +130,7 @@ pub fn main(pods_dir: &Path) -> Result<(), Refusal> {
         }
         Err(refusal) => {
             let version = request["cniVersion"].as_str().unwrap_or(DEFAULT_VERSION);
-            println!("{}", json!({"cniVersion": version, "code": refusal as u8, "msg": refusal.to_string()}));
+            println!("{}", json!({"cniVersion": version, "code": refusal.code(), "msg": refusal.to_string()}));
             Err(refusal)
         }
     }
@@ -125,7 +149,14 @@ pub(crate) fn answer(invocation: &Invocation<'_>, request: &Value, pods_dir: &Pa
             let mut records = dirs.filter_map(|dir| Record::load(&dir.path()).ok().flatten());
             let record = records.find(|record| record.container_id == invocation.container_id);
             let record = record.ok_or(Refusal::UnknownContainer)?;
-            Ok(if invocation.command == "ADD" { record.built_in_result(version) } else { Value::Null })
+            if invocation.command == "CHECK" {
+                return Ok(Value::Null);
+            }
+            let failed = |error: io::Error| Refusal::Interface(error.to_string());
+            if netns::reveal_interface(&record.netns).map_err(failed)? {
+                (invocation.reattach)(&record.link.pod_uid).map_err(failed)?;
+            }
+            Ok(record.built_in_result(version))
         }
         _ => Err(Refusal::Environment),
     }

@@ -1,5 +1,6 @@
 //! `ADD` and `DEL` for a Pod's whole plugin list. The caller runs one of them at a time for each Pod.
 
+use std::io::ErrorKind;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use trellis_proto::netd::AttachReply;
 use crate::config::{self, List, Plugin};
 use crate::exec::{self, Call, Operation};
 use crate::record::{Link, Record, State};
-use crate::{Error, PluginFailure, Settings, netns, pod};
+use crate::{Error, PluginFailure, Settings, discovery, netns, pod};
 
 /// A plugin that takes this long gets an Event, since its deadline is much later.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
@@ -57,6 +58,15 @@ impl Runtime {
         self.settings.is_enabled()
     }
 
+    /// To be called before any Pod starts, since it may be an installer that looks for the node's list.
+    pub fn publish_list(&self) {
+        if self.is_enabled()
+            && let Err(error) = discovery::link_list(&self.settings.conf_dir)
+        {
+            tracing::warn!(%error, "cannot link the node's CNI list; Multus may take that of another network");
+        }
+    }
+
     /// For a node that runs no plugins: says which ones the Pod goes without.
     pub fn ignored(&self, pod: &Pod) -> Option<Warning> {
         let mut needs = pod::unmet_needs(pod, None);
@@ -79,18 +89,21 @@ impl Runtime {
         Some(Warning { reason: IGNORED_REASON, message })
     }
 
-    /// Runs the node's plugins for a Pod, unless they have already succeeded in this namespace. Returns whether the Pod
-    /// has plugins.
+    /// Runs the node's plugins for a Pod, unless they have already succeeded in this namespace. Returns whether any have
+    /// run, in which case netd must attach the Pod again.
     ///
     /// # Errors
     /// What an attempt leaves is undone by the next one, or by [`Runtime::delete`].
     pub async fn add(&self, sandbox: Sandbox<'_>, warn: Warn<'_>) -> Result<bool, Error> {
-        if let Some(earlier) = Record::load(sandbox.dir)? {
+        let earlier = Record::load(sandbox.dir)?;
+        if let Some(earlier) = &earlier {
             if matches!(earlier.state, State::Added(_)) && netns::is_same(sandbox.netns, &earlier.netns) {
                 return Ok(true);
             }
             self.delete(sandbox.dir, warn).await?;
         }
+        // No container may start on an `eth0` that a failed `DEL` has left in the place of netd's.
+        netns::reveal_interface(&netns::path_of(sandbox.netns)).map_err(Error::Hidden)?;
         let list = config::active(&self.settings.conf_dir)?;
         let needs = pod::unmet_needs(sandbox.pod, list.as_ref());
         if !needs.is_empty() {
@@ -98,7 +111,7 @@ impl Runtime {
             let message = format!("A plugin is missing from {place} on the Pod's node: {}", needs.join(", and "));
             warn(Warning { reason: IGNORED_REASON, message });
         }
-        let Some(list) = list.filter(|list| list.external().next().is_some()) else { return Ok(false) };
+        let Some(list) = list.filter(|list| list.external().next().is_some()) else { return Ok(earlier.is_some()) };
         for plugin in list.external() {
             exec::find(&self.settings, &plugin.kind).map_err(|source| failed(&list, plugin, Operation::Add, source))?;
         }
@@ -114,7 +127,7 @@ impl Runtime {
         let mut result = record.built_in_result(&record.list.cni_version);
         let plugins: Vec<Plugin> = record.list.external().cloned().collect();
         for (index, plugin) in plugins.iter().enumerate() {
-            match self.call(&record, plugin, Operation::Add, Some(&result), warn).await {
+            match self.add_one(&record, plugin, &result, warn).await {
                 Ok(next) => result = next,
                 Err(error) => {
                     record.state = State::Failed(index);
@@ -128,6 +141,32 @@ impl Runtime {
         }
         record.state = State::Added(result);
         record.save(dir).await
+    }
+
+    /// For Multus, `eth0` is hidden until it calls the `trellis` plugin. After a failure it stays hidden until `DEL` has
+    /// run, so that the plugin of another default network does not delete it.
+    async fn add_one(
+        &self,
+        record: &Record,
+        plugin: &Plugin,
+        previous: &Value,
+        warn: Warn<'_>,
+    ) -> Result<Value, Error> {
+        if !plugin.is_multus() {
+            return self.call(record, plugin, Operation::Add, Some(previous), warn).await;
+        }
+        if let Some((dir, others)) = self.settings.bin_dirs.split_first().filter(|_| plugin.is_thick_multus()) {
+            discovery::sync_wrappers(dir, others).map_err(Error::io(dir))?;
+        }
+        netns::hide_interface(&record.netns).map_err(Error::io(&record.netns))?;
+        let result = self.call(record, plugin, Operation::Add, Some(previous), warn).await?;
+        match netns::reveal_interface(&record.netns) {
+            Ok(_) => Ok(result),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                Err(Error::NotDelegated(record.list.file.clone()))
+            }
+            Err(error) => Err(Error::io(&record.netns)(error)),
+        }
     }
 
     /// Runs `DEL` for the Pod with this directory, if it has a record, also while plugins are turned off.
@@ -158,7 +197,7 @@ impl Runtime {
             }
         }
         outcome?;
-        netns::unmount(&record.netns).map_err(Error::io(&record.netns))?;
+        release(&record)?;
         Record::remove(dir)
     }
 
@@ -213,6 +252,14 @@ impl Runtime {
 /// If the record cannot be read, or the namespace not unmounted.
 pub fn release_namespace(dir: &Path) -> Result<(), Error> {
     let Some(record) = Record::load(dir)? else { return Ok(()) };
+    release(&record)
+}
+
+fn release(record: &Record) -> Result<(), Error> {
+    if let Err(error) = netns::reveal_interface(&record.netns) {
+        // This must not keep the Pod from being deleted.
+        tracing::warn!(pod = record.link.pod_uid, %error, "cannot restore the name of eth0");
+    }
     netns::unmount(&record.netns).map_err(Error::io(&record.netns))
 }
 

@@ -112,6 +112,7 @@ async fn a_failure_names_the_plugin_and_its_cause() {
     for (script, cause) in [
         (r#"echo '{"code": 7, "msg": "no master", "details": "eth9"}'; exit 1"#, "failed on ADD: no master; eth9"),
         (r"printf 'panic\033[2J' >&2; exit 2", "exit status: 2, with the output \"panic [2J\""),
+        ("seq 50000 >&2; echo no master >&2; exit 2", "50000 no master"),
         ("echo done", "not a JSON object: \"done\""),
         ("yes", "printed more than"),
         (new_mac, "changed the MAC address"),
@@ -193,7 +194,7 @@ async fn the_built_in_plugin_answers_for_recorded_pods_only() {
     let node = Node::new(&[]);
     let id = node.record().await.container_id;
     let ask = |command, container_id, interface, version: &str| {
-        let invocation = Invocation { command, container_id, interface };
+        let invocation = Invocation { command, container_id, interface, reattach: &|_| Ok(()) };
         plugin::answer(&invocation, &json!({"cniVersion": version}), node.root.path())
     };
     let result = ask("ADD", &id, "eth0", "0.3.1").unwrap();

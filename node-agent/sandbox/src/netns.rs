@@ -86,3 +86,44 @@ pub fn loopback_up() -> Result<(), SandboxError> {
     }
     Ok(())
 }
+
+/// Sets a link of this thread's network namespace down, which removes its routes, and renames it. Older kernels
+/// cannot rename a link that is up. Returns false if there is no such link.
+///
+/// # Errors
+/// `AlreadyExists` if the new name is in use. Needs CAP_NET_ADMIN in the namespace.
+pub fn rename_link(from: &str, to: &str) -> io::Result<bool> {
+    let (from, to) = (link_name(from)?, link_name(to)?);
+    let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    let fd = socket.as_raw_fd();
+    // SAFETY: ifreq is plain data, valid when zeroed; the ioctls read and write only it, and it
+    // lives across all calls. Both names end with a zero.
+    unsafe {
+        let mut request: libc::ifreq = std::mem::zeroed();
+        request.ifr_name = from;
+        if libc::ioctl(fd, libc::SIOCGIFFLAGS, &raw mut request) != 0 {
+            let error = io::Error::last_os_error();
+            return if error.raw_os_error() == Some(libc::ENODEV) { Ok(false) } else { Err(error) };
+        }
+        request.ifr_ifru.ifru_flags &= !(libc::IFF_UP as libc::c_short);
+        if libc::ioctl(fd, libc::SIOCSIFFLAGS, &raw const request) != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        request.ifr_ifru.ifru_newname = to;
+        if libc::ioctl(fd, libc::SIOCSIFNAME, &raw mut request) != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(true)
+}
+
+fn link_name(name: &str) -> io::Result<[libc::c_char; libc::IFNAMSIZ]> {
+    if name.len() >= libc::IFNAMSIZ {
+        return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
+    }
+    let mut padded = [0; libc::IFNAMSIZ];
+    for (slot, byte) in padded.iter_mut().zip(name.bytes()) {
+        *slot = libc::c_char::from_ne_bytes([byte]);
+    }
+    Ok(padded)
+}

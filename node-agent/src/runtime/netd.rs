@@ -124,6 +124,18 @@ impl Netd {
     }
 }
 
+/// For the `trellis` CNI plugin: has netd configure a Pod whose namespace the agent has handed over.
+pub(crate) fn reattach(run_dir: &Path, uid: &str) -> std::io::Result<()> {
+    let attach = async {
+        let netd = Netd::new(run_dir)?;
+        let request = AttachRequest { pod_uid: uid.into(), ..AttachRequest::default() };
+        let reply = PodNetworkClient::new(netd.channel.clone()).attach(request).await;
+        reply.map(drop).map_err(|status| netd.failed(&status))
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(attach).map_err(std::io::Error::other)
+}
+
 fn handoff(path: &Path, uid: &str, netns: &OwnedFd, rtnetlink: &OwnedFd) -> Result<(), NetdError> {
     let answer = exchange(path, uid, netns, rtnetlink)
         .map_err(|e| NetdError::Socket { path: path.to_owned(), source: e.into() })?;

@@ -18,10 +18,14 @@ pub const LONG: &[Scenario] = &[Scenario { name: "cni_plugins_are_chained_and_le
 const DNSMASQ: &str = "/usr/sbin/dnsmasq";
 const NODE: &str = "n2";
 
-/// Does what Multus does for a Pod with its annotation: calls `trellis` for eth0, and macvlan for net1.
+/// Does what Multus does for a Pod with its annotation: requires that eth0 is absent, and calls `trellis` for eth0
+/// and macvlan for net1.
 const MULTUS: &str = r#"
 request=$(cat)
+on_add() { [ "$CNI_COMMAND" != ADD ] || nsenter --net="$CNI_NETNS" sh -c "$1" >&2; }
+on_add '! ip link show eth0'
 echo "$request" | jq '{cniVersion, name, type: "trellis"}' | /opt/cni/bin/trellis
+on_add 'ip route | grep "default.*eth0"'
 case "$CNI_ARGS" in *"K8S_POD_NAME=lan;"*)
     echo "$request" | jq '{cniVersion, name: "lan", type: "macvlan", master: "eth0", ipam: {type: "dhcp"}}' |
         CNI_IFNAME=net1 /usr/lib/cni/macvlan >&2

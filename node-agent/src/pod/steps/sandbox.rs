@@ -76,6 +76,7 @@ pub async fn create(step: Step) -> Event {
     {
         return Event::SandboxFailed { message };
     }
+    step.ctx.cni.publish_list();
     let config = config(&step);
     match Shim::launch(&step.ctx.shim_program, config).await {
         Ok(_) => Event::SandboxCreated,
