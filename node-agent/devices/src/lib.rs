@@ -12,6 +12,7 @@ mod injection;
 mod inventory;
 mod manager;
 mod node_status;
+mod nvidia;
 mod plugin;
 mod record;
 mod registration;

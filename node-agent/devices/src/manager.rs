@@ -232,18 +232,17 @@ impl Manager {
 
     /// What a container that is about to start gets. A plugin is needed only if it has asked for `PreStartContainer`.
     pub async fn pre_start(&self, uid: &str, container: &str) -> Result<Injection, DeviceError> {
-        let mut record = match self.state().holders.get(uid) {
+        let record = match self.state().holders.get(uid) {
             Some(Holder { stage: Stage::Corrupt, .. }) => {
                 return Err(DeviceError::Corrupt(Record::path(&self.pods_dir, uid)));
             }
             Some(holder) => holder.record.clone(),
             None => Record::default(),
         };
-        record.grants.retain(|grant| grant.container == container);
-        for grant in record.grants.iter().filter(|grant| grant.needs_pre_start) {
+        for grant in record.grants.iter().filter(|grant| grant.container == container && grant.needs_pre_start) {
             self.wait_for_plugin(&grant.resource).await?.pre_start(&grant.ids).await?;
         }
-        Ok(Injection::new(record))
+        Ok(Injection::new(&record, container))
     }
 
     /// Frees the devices of a Pod that has stopped for good.

@@ -73,6 +73,11 @@ fn wait_for_text(lab: &Cluster, args: &[&str], expected: &str) {
     waited.unwrap();
 }
 
+#[track_caller]
+fn patch_status(lab: &Cluster, patch: &Value) {
+    lab.trellis(&["patch", "node", "n1", "--subresource=status", "--type=json", "-p", &patch.to_string()]).ok();
+}
+
 fn plugins(_: &mut Cluster) -> Outcome {
     let mut lab = OwnLab::up("dev", TOPOLOGY);
     lab.import_web_image();
@@ -119,7 +124,13 @@ fn plugins(_: &mut Cluster) -> Outcome {
     wait_for_counts(&lab, "2", "0");
     wait_for_health(&lab, "holder", "Unknown");
     wait_for_text(&lab, &["why", "node/n1"], "is not registered on node n1");
+    // Node Feature Discovery adds a resource only to the capacity, and later removes it from both lists.
+    let slots =
+        |op: &str, list: &str| json!({"op": op, "path": format!("/status/{list}/example.com~1slots"), "value": "7"});
+    patch_status(&lab, &json!([slots("add", "capacity")]));
     lab.run("daemon restart n1 node-agent").ok();
+    wait_for_text(&lab, &["get", "node", "n1", "-o", r"jsonpath={.status.allocatable.example\.com/slots}"], "7");
+    patch_status(&lab, &json!([slots("remove", "capacity"), slots("remove", "allocatable")]));
     lab.run("daemon start n1 device-plugin").ok();
     let after = wait_for_health(&lab, "holder", "Healthy");
     assert_eq!(container(&after)["containerID"], container(&before)["containerID"]);

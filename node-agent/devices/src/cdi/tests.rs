@@ -45,7 +45,7 @@ fn inject(record: Record, visible: &str, directories: &[&TempDir]) -> Result<Val
     }))
     .unwrap();
     let directories: Vec<_> = directories.iter().map(|directory| directory.path()).collect();
-    Injection::new(record).apply_from(&directories, &mut spec).map_err(|error| error.to_string())?;
+    Injection::new(&record, "").apply_from(&directories, &mut spec).map_err(|error| error.to_string())?;
     Ok(serde_json::to_value(spec).unwrap())
 }
 
@@ -85,6 +85,38 @@ fn the_variable_selects_gpus_only_under_the_handler() {
         json!({"path": "/dev/nvidiactl", "type": "c", "major": 1, "minor": 7, "fileMode": 0o666, "uid": 7, "gid": 8});
     assert_eq!(spec["linux"]["devices"][0], control);
     assert_eq!(spec["linux"]["devices"].as_array().unwrap().len(), 3);
+}
+
+#[test]
+fn a_pod_that_requests_gpus_gets_only_those_under_each_list_strategy() {
+    let cdi = directory(&[("nvidia.yaml", GPUS)]);
+    let listed = |list: &str| ContainerSetup {
+        envs: [("NVIDIA_VISIBLE_DEVICES".to_owned(), list.to_owned())].into(),
+        ..Default::default()
+    };
+    let root = "/var/run/nvidia-container-devices";
+    let mount =
+        |id| api::Mount { container_path: format!("{root}/{id}"), host_path: "/dev/null".into(), read_only: false };
+    let annotations = [("cdi.k8s.io/plugin_0".to_owned(), "nvidia.com/gpu=0".to_owned())].into();
+    let cdi_devices = vec![api::CdiDevice { name: "nvidia.com/gpu=0".into() }];
+    for setup in [
+        listed("0"),
+        ContainerSetup { mounts: vec![mount("0"), mount("imex/3")], ..listed(root) },
+        ContainerSetup { annotations, ..Default::default() },
+        ContainerSetup { cdi_devices: cdi_devices.clone(), ..Default::default() },
+        ContainerSetup { cdi_devices, ..listed("GPU-only-in-the-plugins-specification") },
+    ] {
+        let mut record = Record { nvidia_handler: true, ..answered(setup) };
+        for visible in ["all", "void", root] {
+            assert_eq!(
+                allowed(&inject(record.clone(), visible, &[&cdi]).unwrap()),
+                ["1:7 rw", "1:5 rwm"],
+                "{record:?}"
+            );
+        }
+        record.grants[0].container = "another".to_owned();
+        assert_eq!(allowed(&inject(record, "all", &[&cdi]).unwrap()), [""; 0]);
+    }
 }
 
 #[test]
