@@ -193,7 +193,19 @@ fn is_same_directory(a: &Path, b: &Path) -> bool {
     identity(a).is_some() && identity(a) == identity(b)
 }
 
-/// Mounts the logs read-only at `pods` and `containers` in `log_dir`, unless they are there already.
+/// A process that has a file below `directory` open for writing.
+fn writer_below(directory: &Path) -> Option<u32> {
+    let writes = |descriptor: fs::DirEntry| {
+        // The link's own permissions show how the file was opened.
+        fs::read_link(descriptor.path()).is_ok_and(|file| file.starts_with(directory))
+            && descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)
+    };
+    let mut pids = entries(Path::new("/proc")).filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    pids.find(|pid| entries(Path::new(&format!("/proc/{pid}/fd"))).any(writes))
+}
+
+/// Mounts the logs read-only at `pods` and `containers` in `log_dir`, unless they are there already. The logs that a
+/// stopped kubelet has left stay under the mounts.
 pub(crate) fn publish(data_dir: &Path, log_dir: &Path) -> io::Result<()> {
     for name in [PODS, CONTAINERS] {
         let (source, target) = (data_dir.join("logs").join(name), log_dir.join(name));
@@ -206,8 +218,11 @@ pub(crate) fn publish(data_dir: &Path, log_dir: &Path) -> io::Result<()> {
         }
         fs::create_dir_all(&target)?;
         if entries(&target).next().is_some() {
-            let why = format!("{} has files of another program; remove them, or set --log-dir", target.display());
-            return Err(io::Error::new(ErrorKind::DirectoryNotEmpty, why));
+            if let Some(pid) = writer_below(&target.canonicalize()?) {
+                let why = format!("process {pid} writes to {}; stop it, or set --log-dir", target.display());
+                return Err(io::Error::new(ErrorKind::ResourceBusy, why));
+            }
+            tracing::info!(directory = %target.display(), "mounting the container logs over another program's old logs");
         }
         mount::mount_bind(&source, &target)?;
         let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
@@ -321,10 +336,11 @@ mod tests {
     }
 
     #[test]
-    fn the_logs_of_another_program_are_not_hidden() {
+    fn the_logs_of_a_running_program_are_not_hidden() {
         let (data, log_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         recover(data.path()).unwrap();
         fs::create_dir_all(log_dir.path().join("pods/theirs")).unwrap();
-        assert_eq!(publish(data.path(), log_dir.path()).unwrap_err().kind(), ErrorKind::DirectoryNotEmpty);
+        let _open = fs::File::create(log_dir.path().join("pods/theirs/0.log")).unwrap();
+        assert_eq!(publish(data.path(), log_dir.path()).unwrap_err().kind(), ErrorKind::ResourceBusy);
     }
 }
