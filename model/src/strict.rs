@@ -7,6 +7,8 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::sync::LazyLock;
 
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine as _, alphabet};
 use serde::de::{
     self, DeserializeOwned, DeserializeSeed, Deserializer, Expected, IntoDeserializer, MapAccess, SeqAccess, Visitor,
 };
@@ -14,6 +16,21 @@ use serde_json::{Map, Value};
 
 use crate::alike::AMOUNTS;
 use crate::canonical::MEANINGFUL_WHEN_EMPTY;
+
+/// Like Go's decoder, it ignores the unused bits of the last character.
+pub(crate) const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+
+/// Base64 as `ByteString` requires it: on one line, and with the unused bits cleared.
+fn canonical_base64(text: &str) -> String {
+    let mut packed = text.replace(['\r', '\n'], "");
+    let last_group = packed.len().saturating_sub(4);
+    if let Some(Ok(bytes)) = packed.get(last_group..).map(|group| BASE64.decode(group)) {
+        packed.truncate(last_group);
+        BASE64.encode_string(bytes, &mut packed);
+    }
+    packed
+}
 
 /// A value that does not fit its field.
 #[derive(Debug)]
@@ -277,7 +294,7 @@ impl<'de> Deserializer<'de> for At<'_, 'de> {
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, StrictError> {
         let Value::String(text) = self.value else { return self.deserialize_any(visitor) };
         let wanted = (&visitor as &dyn Expected).to_string();
-        visitor.visit_str(&text.replace(['\r', '\n'], "")).map_err(|mut e: StrictError| {
+        visitor.visit_str(&canonical_base64(text)).map_err(|mut e: StrictError| {
             e.message = format!("expected {wanted}: {}", e.message);
             self.located(e)
         })
@@ -384,6 +401,17 @@ mod tests {
         let container = pod.spec.unwrap().containers.remove(0);
         assert_eq!((container.name.as_str(), container.image), ("", None), "what may be absent is");
         assert!(decode::<ConfigMap>(&json!({"data": {"a": 5}})).is_err());
+    }
+
+    #[test]
+    fn the_unused_bits_of_base64_are_ignored() {
+        let read = |text: &str| decode::<Secret>(&json!({"data": {"a": text}})).ok()?.0.data?.remove("a");
+        for (text, bytes) in [("YR==", "a"), ("YWJjYWJ=\n", "abcab"), ("YWJj", "abc"), ("", "")] {
+            assert_eq!(read(text).unwrap().0, bytes.as_bytes(), "{text}");
+        }
+        for text in ["YR", "YR=", "YR==YR==", "éYR="] {
+            assert!(read(text).is_none(), "{text}");
+        }
     }
 
     #[test]

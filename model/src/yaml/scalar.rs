@@ -25,7 +25,7 @@ pub fn tagged(tag: &str, text: String) -> Result<Value, String> {
         "null" => Value::is_null,
         "binary" => {
             let packed: String = text.split_whitespace().collect();
-            let bytes = base64::engine::general_purpose::STANDARD.decode(packed).ok();
+            let bytes = crate::strict::BASE64.decode(packed).ok();
             let decoded = bytes.and_then(|b| String::from_utf8(b).ok()).map(Value::String);
             return decoded.ok_or_else(|| "a !!binary value must be base64-encoded UTF-8 text".to_owned());
         }
