@@ -47,8 +47,14 @@ impl Controller for EndpointSliceController {
             groups.push(Group { address_type: IPV4, ports: Vec::new(), endpoints: Vec::new() });
         }
         let owner = controller_ref(key.kind, &service.object.metadata);
-        let desired =
-            Desired { service: key, manager: MANAGER, owner, labels: backends::labels(&service.object), groups };
+        let desired = Desired {
+            service: key,
+            manager: MANAGER,
+            owner,
+            labels: backends::labels(&service.object),
+            groups,
+            fixed_name: None,
+        };
         let mut plan = slices::plan(desired, &existing, &mut || cx.random());
         if service.deleting() {
             // A Service that a finalizer holds still routes, but its dependents belong to the garbage collector.

@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Endpoints, Service};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use trellis_model::Resource;
 use trellis_model::service::ServiceType;
 
 use super::backends::{self, Group, IPV4};
 use super::slices::{self, Desired};
 use super::{selection, service_key};
+use crate::controllers::api_service;
 use crate::reconcile::{Context, Controller, EventRecord, Item, ObjectKey, Plan, Priority, Watch, controller_ref};
 
 const COMPONENT: &str = "endpoint-slice-mirroring-controller";
@@ -49,8 +50,12 @@ impl Controller for MirroringController {
         let meta = &source.object.metadata;
         let (groups, skipped) = groups_of(&source.object);
         let owner = controller_ref(Resource::Endpoints, meta);
-        let desired =
-            Desired { service: key, manager: MANAGER, owner, labels: meta.labels.clone().unwrap_or_default(), groups };
+        // Clients get the API servers' slice by name. It is an ordinary mirror otherwise, which 0.5.0 maintains too.
+        let lacks_named_slice =
+            *key == api_service::key() && cache.get::<EndpointSlice>(&key.namespace, &key.name).is_none();
+        let fixed_name = lacks_named_slice.then_some(&*key.name);
+        let labels = meta.labels.clone().unwrap_or_default();
+        let desired = Desired { service: key, manager: MANAGER, owner, labels, groups, fixed_name };
         let mut plan = slices::plan(desired, &existing, &mut || cx.random());
         if skipped > 0 {
             let message = format!("Skipped {skipped} addresses: at most {MAX_PER_SUBSET} per subset are mirrored");

@@ -56,6 +56,8 @@ pub(super) struct Desired<'a> {
     pub labels: BTreeMap<String, String>,
     /// A group without endpoints gets one empty slice.
     pub groups: Vec<Group>,
+    /// An unused name that one of the slices must get instead of a generated one.
+    pub fixed_name: Option<&'a str>,
 }
 
 /// An existing slice and its next endpoints.
@@ -72,7 +74,7 @@ fn identity(endpoint: &Endpoint) -> (Option<String>, Option<String>) {
 
 /// Plans the writes that turn `existing` into `desired`. `random` gives the suffixes of new names.
 pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn FnMut() -> u64) -> Plan {
-    let Desired { service, manager, owner, mut labels, groups } = desired;
+    let Desired { service, manager, owner, mut labels, groups, mut fixed_name } = desired;
     labels.insert(SERVICE_NAME.into(), service.name.to_string());
     labels.insert(MANAGED_BY.into(), manager.into());
     let is_owned = |slice: &&Slice| slice.controller().is_some_and(|c| c.uid == owner.uid);
@@ -102,6 +104,14 @@ pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn F
     }
 
     let prefix = format!("{}-", service.name);
+    let mut new_metadata = |name: Option<&str>| ObjectMeta {
+        name: Some(name.map_or_else(|| names::generated_name(&prefix, random()), str::to_owned)),
+        generate_name: name.is_none().then(|| prefix.clone()),
+        namespace: Some(service.namespace.to_string()),
+        labels: Some(labels.clone()),
+        owner_references: Some(vec![owner.clone()]),
+        ..ObjectMeta::default()
+    };
     for (group, endpoints) in new {
         // One update instead of a deletion and a creation. The address type is immutable.
         if let Some(i) = unclaimed.iter().position(|slice| slice.object.address_type == group.address_type) {
@@ -109,16 +119,15 @@ pub(super) fn plan(desired: Desired<'_>, existing: &[&Slice], random: &mut dyn F
             writes.push(slice.update(build(&slice.object.metadata, group, endpoints)));
             continue;
         }
-        let metadata = ObjectMeta {
-            name: Some(names::generated_name(&prefix, random())),
-            generate_name: Some(prefix.clone()),
-            namespace: Some(service.namespace.to_string()),
-            owner_references: Some(vec![owner.clone()]),
-            ..ObjectMeta::default()
-        };
+        let metadata = new_metadata(fixed_name.take());
         writes.push(Write::Create(build(&metadata, group, endpoints).into()));
     }
     writes.extend(unclaimed.iter().chain(&foreign).map(|slice| slice.delete()));
+    // Renaming comes last, so that a refusal blocks no update, and is atomic, so that the Service keeps its endpoints.
+    if let Some(slice) = existing.first().filter(|_| fixed_name.is_some() && writes.is_empty()) {
+        let renamed = EndpointSlice { metadata: new_metadata(fixed_name), ..slice.object.clone() };
+        return Plan::new([Write::Create(renamed.into()), slice.delete()]);
+    }
     Plan::new(writes).splittable()
 }
 

@@ -251,6 +251,29 @@ fn endpoints_of_a_selectorless_service_are_mirrored() {
 }
 
 #[test]
+fn the_api_servers_slice_is_named_kubernetes_once_that_name_is_free() {
+    let names = |sim: &Sim| -> Vec<String> {
+        slices(sim, "kubernetes").into_iter().filter_map(|slice| slice.metadata.name).collect()
+    };
+    let mut sim = Sim::with_nodes(0);
+    let metadata = json!({"namespace": "default", "name": "kubernetes", "labels": {SERVICE_NAME: "kubernetes"}});
+    sim.apply(json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata,
+        "addressType": "IPv4", "endpoints": []}));
+    sim.apply(json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata,
+        "subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": [{"port": 6443}]}]}));
+    sim.create(service("kubernetes", json!({"ports": [{"port": 443}]})));
+    sim.converge();
+    assert_eq!(names(&sim).len(), 2, "the user's slice stays, and the mirror has a generated name as in 0.5.0");
+
+    for case in ["renamed", "created again"] {
+        sim.delete(&key(Resource::EndpointSlice, "kubernetes"));
+        sim.converge();
+        assert_eq!(names(&sim), ["kubernetes"], "{case}");
+        assert_eq!(slices(&sim, "kubernetes")[0].endpoints[0].addresses, ["192.0.2.1"], "{case}");
+    }
+}
+
+#[test]
 fn endpoints_are_truncated_with_ready_addresses_first() {
     let endpoint = |i: usize| Endpoint {
         addresses: vec![format!("10.0.{}.{}", i / 256, i % 256)],
