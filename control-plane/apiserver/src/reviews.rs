@@ -5,8 +5,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use trellis_model::k8s_openapi::api::authentication::v1::{self as authn, TokenReviewSpec, TokenReviewStatus};
 use trellis_model::k8s_openapi::api::authorization::v1::{
-    NonResourceRule, ResourceRule, SelfSubjectRulesReviewSpec, SubjectAccessReviewSpec, SubjectAccessReviewStatus,
-    SubjectRulesReviewStatus,
+    NonResourceRule, ResourceAttributes, ResourceRule, SelfSubjectRulesReviewSpec, SubjectAccessReviewSpec,
+    SubjectAccessReviewStatus, SubjectRulesReviewStatus,
 };
 
 use super::ops::{ApiError, Ops, admit};
@@ -158,6 +158,23 @@ pub async fn create(
     }
 }
 
+/// Kubernetes compares rules with `RESOURCE/SUBRESOURCE` as one string, so clients may also send both in `resource`.
+fn resource_access(wanted: &ResourceAttributes) -> ResourceAccess<'_> {
+    let given = (text(&wanted.resource), text(&wanted.subresource));
+    let (resource, subresource) = match given {
+        (joined, "") => joined.split_once('/').filter(|(_, subresource)| !subresource.is_empty()).unwrap_or(given),
+        _ => given,
+    };
+    ResourceAccess {
+        verb: text(&wanted.verb),
+        group: text(&wanted.group),
+        resource,
+        subresource,
+        namespace: text(&wanted.namespace),
+        name: text(&wanted.name),
+    }
+}
+
 /// `only_in` is the Namespace of a local review.
 async fn review_access(
     ops: &Ops,
@@ -166,14 +183,7 @@ async fn review_access(
     only_in: &str,
 ) -> Result<SubjectAccessReviewStatus, ApiError> {
     let access = match (&spec.resource_attributes, &spec.non_resource_attributes) {
-        (Some(wanted), None) => Access::Resource(ResourceAccess {
-            verb: text(&wanted.verb),
-            group: text(&wanted.group),
-            resource: text(&wanted.resource),
-            subresource: text(&wanted.subresource),
-            namespace: text(&wanted.namespace),
-            name: text(&wanted.name),
-        }),
+        (Some(wanted), None) => Access::Resource(resource_access(wanted)),
         (None, Some(wanted)) => Access::Path { verb: text(&wanted.verb), path: text(&wanted.path) },
         _ => {
             let why = "spec: exactly one of nonResourceAttributes or resourceAttributes must be specified";

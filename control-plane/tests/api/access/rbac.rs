@@ -204,6 +204,13 @@ async fn reviews_answer_as_the_authorizer_does() {
         assert_eq!(status["allowed"], true);
         assert_eq!(ask(client, path, "kube-system").await.expect(201)["status"]["allowed"], false);
     }
+    // The Prometheus operator asks in this form, and starts no controller if it is denied.
+    for (resource, allowed) in [("deployments/scale", true), ("deployments/other", false), ("deployments/", false)] {
+        let attributes = json!({"verb": "update", "group": "apps", "resource": resource, "namespace": "default"});
+        let spec = json!({"spec": {"resourceAttributes": attributes}});
+        let review = jane.post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &spec).await.expect(201);
+        assert_eq!(review["status"]["allowed"], allowed, "{resource}");
+    }
     ask(&jane, "subjectaccessreviews", "default").await.expect(403);
     let local = "namespaces/default/localsubjectaccessreviews";
     assert_eq!(ask(&jane, local, "default").await.expect(201)["status"]["allowed"], true);
