@@ -41,6 +41,9 @@ use zeroize::Zeroizing;
 pub const MAX_PACKET_BYTES: usize = 1400;
 /// Format version of a packet.
 const VERSION: u8 = 1;
+/// Offsets and bytes that every packet has: the version, and the high bytes of the epoch and the counter. They tell
+/// gossip from another protocol on the same port, without the key.
+pub const PACKET_SIGNATURE: &[(u32, &[u8])] = &[(0, &[VERSION]), (15, &[0; 2]), (22, &[0; 3])];
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 /// Two socket addresses (at most 1 + 16 + 3 bytes each in postcard) and the kind.

@@ -22,8 +22,8 @@ use crate::engine::Event;
 use crate::keys::GossipKeys;
 
 /// The first byte of each message. A gossip packet starts with its version, which is far lower.
-const ANNOUNCEMENT: u8 = 0xa1;
-const ACKNOWLEDGEMENT: u8 = 0xa2;
+pub(crate) const ANNOUNCEMENT: u8 = 0xa1;
+pub(crate) const ACKNOWLEDGEMENT: u8 = 0xa2;
 const TAG_BYTES: usize = 32;
 const MAX_MESSAGE_BYTES: usize = 256;
 /// A node does not answer until its own watch has shown it the Pod.

@@ -216,6 +216,9 @@ pub struct Cluster {
     /// Pod addresses that other nodes announced and that the API does not show yet, by uid.
     #[serde(skip)]
     announced: BTreeMap<String, Ipv4Addr>,
+    /// The nodes that have had a Pod that binds the gossip port.
+    #[serde(skip)]
+    pub(crate) gossip_port_claims: BTreeSet<String>,
     /// How far each required kind has been heard; a kind that is missing was never listed. They differ only
     /// while one after the other is listed.
     revisions: BTreeMap<Kind, u64>,
@@ -341,6 +344,7 @@ impl Cluster {
             }
             Kind::Pod => {
                 let pod: Pod = decode("Pod", &key, &object.json)?;
+                self.gossip_port_claims.extend(crate::gossip_port::claimed_node(&pod).map(str::to_owned));
                 let mut record = PodRecord::new(&pod);
                 let uid = pod.metadata.uid.unwrap_or_default();
                 self.keep_announced(&uid, &mut record);
@@ -360,6 +364,7 @@ impl Cluster {
         match kind {
             Kind::Node => {
                 self.nodes.remove(&object.name);
+                self.gossip_port_claims.remove(&object.name);
                 self.set_tunnel(&object.name, None);
             }
             Kind::Namespace => {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use clap::{Parser, ValueEnum};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use trellis_gossip::{Gossip, GossipKey, Liveness, NodeIdentity, View};
 use trellis_proto::address;
 use trellis_proto::client::Connection;
@@ -22,6 +22,7 @@ use trellis_proto::tls::{ClientTls, Credentials};
 
 use crate::announce::Announcer;
 use crate::engine::{self, Config, Engine, Event, gossip_seeds};
+use crate::gossip_port::{self, GossipPort};
 use crate::keys::{GossipKeys, KeyChange, KeyUpdater};
 use crate::member::Member;
 use crate::monitoring::Monitor;
@@ -187,6 +188,7 @@ struct Running {
     thread: std::thread::JoinHandle<()>,
     /// Tells the gossip member to end; closed when it has.
     ending: watch::Sender<bool>,
+    release_gossip_port: Arc<Notify>,
 }
 
 impl Running {
@@ -229,7 +231,8 @@ fn start_engine(arguments: &Arguments, node: &NodeConfig) -> anyhow::Result<Runn
     dns::start(outputs.zone.clone(), resolvers, outputs.flows.lookups(), outputs.pod_cidr.clone())
         .context("cannot start the DNS server")?;
     let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run(queue))?;
-    Ok(Running { advertise, store, events, outputs, thread, ending: watch::Sender::new(false) })
+    let ending = watch::Sender::new(false);
+    Ok(Running { advertise, store, events, outputs, thread, ending, release_gossip_port: Arc::default() })
 }
 
 fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
@@ -291,7 +294,8 @@ async fn serve_node(
     let gossip = gossip_thread.spawn(member.run(gossip_seeds(&seeds)));
     tokio::spawn(pass_views(view.clone(), events.clone()));
     tokio::spawn(tick(events.clone()));
-    let clients = ApiClients { relay, keys: updater, holders };
+    let release_gossip_port = Arc::clone(&running.release_gossip_port);
+    let clients = ApiClients { relay, keys: updater, holders, release_gossip_port };
     tokio::spawn(follow_api(config_dir.clone(), node, outputs.clone(), view, events.clone(), clients));
     notify(READY);
     tokio::spawn(tell_alive(events.clone()));
@@ -338,20 +342,25 @@ async fn member(
     machine.set_clock(clock);
     machine.remember(store.load_heard()?);
     views.send_replace(machine.view());
-    let socket = loop {
+    let port = loop {
         // The address may be given to the interface a moment after us.
-        match gossip_thread.spawn(tokio::net::UdpSocket::bind(address)).await? {
-            Ok(socket) => break socket,
+        match gossip_thread.spawn(GossipPort::bind(running.advertise)).await? {
+            Ok(port) => break port,
             Err(error) => {
                 tracing::warn!(%address, %error, "cannot bind the gossip socket; trying again");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     };
+    let sockets = port.watch();
+    let socket = Arc::clone(&sockets.borrow());
+    let release = Arc::clone(&running.release_gossip_port);
+    gossip_thread.spawn(port.run(release, outputs.nftables_drift.clone(), ending.clone()));
     Ok(Member {
         machine,
         started,
-        socket: Arc::new(socket),
+        socket,
+        sockets,
         announcer,
         key_changes,
         pod_cidr: outputs.pod_cidr.clone(),
@@ -399,6 +408,7 @@ struct ApiClients {
     relay: Relay,
     keys: KeyUpdater,
     holders: Reporter,
+    release_gossip_port: Arc<Notify>,
 }
 
 /// Everything that needs the control plane; starts when the certificates are there.
@@ -408,7 +418,7 @@ async fn follow_api(
     outputs: engine::Outputs,
     mut view: watch::Receiver<Arc<View>>,
     events: mpsc::Sender<Event>,
-    ApiClients { relay, keys, holders }: ApiClients,
+    ApiClients { relay, keys, holders, release_gossip_port }: ApiClients,
 ) {
     let pki = config_dir.join("pki");
     let credentials = wait_for("netd's certificate", || Credentials::load(&pki, "netd")).await;
@@ -421,6 +431,7 @@ async fn follow_api(
     tokio::spawn(keys.run(reports.clone(), credentials.clone(), node.node_name.clone()));
     tokio::spawn(renew::keep_valid(reports.clone(), credentials, pki, node.node_name.clone()));
     tokio::spawn(api::publish_tunnel(reports.clone(), node.node_name.clone(), outputs.tunnel));
+    tokio::spawn(gossip_port::release_when_claimed(reports.clone(), outputs.gossip_port_claimed, release_gossip_port));
     tokio::spawn(holders.run(reports.clone(), node.node_name.clone()));
     tokio::spawn(relay.run(node.node_name.clone(), reports.clone(), watches.clone()));
     let mut known_dead = BTreeSet::new();

@@ -18,6 +18,7 @@ pub mod engine;
 #[cfg(test)]
 mod fixture_tests;
 pub mod flows;
+mod gossip_port;
 pub mod handoff;
 pub mod kernel;
 pub mod keys;

@@ -30,6 +30,8 @@ pub struct Member {
     pub started: Instant,
     /// Bound to the advertise address.
     pub socket: Arc<UdpSocket>,
+    /// Replaces `socket` when another program needs its port.
+    pub sockets: watch::Receiver<Arc<UdpSocket>>,
     /// Handles the Pod announcements that arrive on the same socket.
     pub announcer: Announcer,
     /// Steps of a gossip key rotation.
@@ -77,6 +79,7 @@ impl Member {
                     // An earlier packet's ICMP error: the peer is not there, which is no news.
                     Err(error) => tracing::trace!(%error, "gossip receive"),
                 },
+                Ok(()) = self.sockets.changed() => self.socket = Arc::clone(&self.sockets.borrow_and_update()),
                 Ok(()) = self.ending.changed() => {}
                 Some((keys, applied)) = self.key_changes.recv() => {
                     keys.install(&mut self.machine);

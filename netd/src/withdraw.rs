@@ -12,12 +12,12 @@ use crate::kernel::rtnl::{Link, LinkAddress, ROUTE_PROTOCOL, Route, Rtnl};
 use crate::kernel::short;
 use crate::links::is_host_interface;
 use crate::store::Store;
-use crate::{lost, masquerade, policy, services, tunnel, virtual_ips};
+use crate::{gossip_port, lost, masquerade, policy, services, tunnel, virtual_ips};
 
 /// What was taken out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Withdrawn {
-    /// The tables for policy, masquerading, Services, the tunnel, virtual IPs and lost Pods.
+    /// The tables for policy, masquerading, Services, the tunnel, virtual IPs, lost Pods and gossip.
     pub tables: usize,
     /// Routes.
     pub routes: usize,
@@ -59,6 +59,7 @@ pub fn withdraw(store: &Store) -> Result<Withdrawn, KernelError> {
         tunnel::open_table,
         lost::open_table,
         virtual_ips::open_table,
+        gossip_port::open_table,
     ] {
         let mut table = open()?;
         if table.exists()? {

@@ -183,6 +183,10 @@ pub struct Outputs {
     pub pod_cidr: watch::Receiver<Option<Ipv4Network>>,
     /// Underlay addresses of all known Nodes, as gossip's seeds.
     pub nodes: watch::Receiver<Vec<IpAddr>>,
+    /// Whether this node has had a Pod that binds the gossip port.
+    pub gossip_port_claimed: watch::Receiver<bool>,
+    /// Changes when nftables was changed by anything but the engine.
+    pub nftables_drift: watch::Receiver<()>,
     /// Every change up to here is in the kernel.
     pub applied: watch::Receiver<u64>,
     /// Which nodes' Pods cannot be reached from here.

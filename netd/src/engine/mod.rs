@@ -102,6 +102,8 @@ pub struct Engine {
     repairs: u64,
     applied: watch::Sender<u64>,
     node_addresses: watch::Sender<Vec<IpAddr>>,
+    gossip_port_claimed: watch::Sender<bool>,
+    nftables_drift: watch::Sender<()>,
 }
 
 /// The engine cannot start.
@@ -158,10 +160,14 @@ impl Engine {
             repairs: 0,
             applied: watch::Sender::new(0),
             node_addresses: watch::Sender::new(Vec::new()),
+            gossip_port_claimed: watch::Sender::new(false),
+            nftables_drift: watch::Sender::new(()),
         };
         let outputs = Outputs {
             pod_cidr: engine.pods.watch_pod_cidr(),
             nodes: engine.node_addresses.subscribe(),
+            gossip_port_claimed: engine.gossip_port_claimed.subscribe(),
+            nftables_drift: engine.nftables_drift.subscribe(),
             applied: engine.applied.subscribe(),
             unrouted: engine.routes.watch_unrouted(),
             tunnel: engine.tunnel.watch_unpublished(),
@@ -275,6 +281,7 @@ impl Engine {
         let foreign = self.policy.nft.generation().ok().map(|all| own.into_iter().fold(all, u32::wrapping_sub));
         if std::mem::replace(&mut self.foreign_generation, foreign) != foreign || foreign.is_none() {
             (self.resync, self.services.verify, self.lost.verify) = (true, true, true);
+            self.nftables_drift.send_replace(());
         }
     }
 
@@ -333,7 +340,12 @@ impl Engine {
                 self.checkpoint.policy_changed = true;
             }
             Kind::NetworkPolicy => (self.policy.dirty, self.checkpoint.policy_changed) = (true, true),
-            Kind::Pod => (self.policy.dirty, self.services.pods_dirty) = (true, true),
+            Kind::Pod => {
+                (self.policy.dirty, self.services.pods_dirty) = (true, true);
+                if self.cluster.gossip_port_claims.contains(&self.config.node_name) {
+                    self.gossip_port_claimed.send_replace(true);
+                }
+            }
             // ClusterIPs are routed, and policy depends on the DNS address.
             Kind::Service => (self.routes.dirty, self.policy.dirty) = (true, true),
             // Policy also depends on the endpoints of a user's own DNS server.

@@ -1,6 +1,7 @@
 //! The real binary on two nodes without a control plane: sockets, descriptors, gossip over UDP.
 
 use std::io::IoSlice;
+use std::net::UdpSocket;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -10,6 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
 
+use crate::services::fixture::nft_in;
 use crate::support::{NODES, Netns, cannot_run, eventually, namespace_object, node_object, pod_object};
 use tonic::transport::{Channel, Endpoint};
 use trellis_netd::cluster::{Cluster, Kind};
@@ -243,4 +245,40 @@ fn two_daemons_without_a_control_plane() {
     });
     let links = daemons[0].netns.rtnl(|rtnl| rtnl.links().unwrap());
     assert!(!links.iter().any(|link| link.name.starts_with("trl")));
+}
+
+#[test]
+fn gossip_shares_its_port_behind_a_firewall() {
+    if cannot_run("gossip_shares_its_port_behind_a_firewall") {
+        return;
+    }
+    let limit = Duration::from_secs(30);
+    let [plain, mut sharing] = two();
+    let wait_until = |liveness| eventually("the state of n2", limit, || sees(&plain, "n2") == Some(liveness));
+    wait_until(Liveness::Alive);
+    sharing.stop(Signal::SIGKILL);
+    wait_until(Liveness::Dead);
+    let firewall = "table ip firewall {
+        chain input { type filter hook input priority 0; policy drop; udp dport 7946 accept; }
+        chain output { type filter hook output priority 0; policy drop; udp sport 7946 accept; }
+    }";
+    nft_in(&sharing.netns, firewall);
+    let speaker = sharing.netns.run(|| UdpSocket::bind("172.30.0.12:7946").unwrap());
+    sharing.start();
+    wait_until(Liveness::Alive);
+    eventually("n2 hears n1", limit, || sees(&sharing, "n1") == Some(Liveness::Alive));
+
+    // MetalLB's encrypted packets start with the same byte as gossip.
+    const FOREIGN: [u8; 64] = [1; 64];
+    plain.netns.run(|| UdpSocket::bind("172.30.0.11:0").unwrap().send_to(&FOREIGN, "172.30.0.12:7946").unwrap());
+    speaker.set_read_timeout(Some(limit)).unwrap();
+    let mut received = [0; 64];
+    eventually("the other program's packet", limit, || speaker.recv(&mut received).is_ok() && received == FOREIGN);
+
+    nft_in(&Netns::new(), &nft_in(&sharing.netns, "list table ip trellis-gossip"));
+    nft_in(&sharing.netns, "flush ruleset");
+    let has_table = |daemon: &Daemon| nft_in(&daemon.netns, "list tables").contains("trellis-gossip");
+    eventually("the table is repaired", limit, || has_table(&sharing));
+    assert!(sharing.stop(Signal::SIGTERM).success());
+    assert!(!has_table(&sharing) && !has_table(&plain));
 }

@@ -37,6 +37,8 @@ const ICMP_PORT_UNREACHABLE: u8 = 3;
 const LOOKUP_INVERTED: u32 = 1;
 const TCP_OPTIONS: u32 = 1;
 const TCP_OPTION_MSS: u8 = 2;
+const CHECKSUM_INET: u32 = 1;
+const UDP_CHECKSUM_OFFSET: u32 = 6;
 const INTERFACE_NAME_BYTES: usize = 16;
 
 /// The bits of [`Expr::State`].
@@ -157,6 +159,10 @@ pub enum Expr {
         /// Those of them that must be set.
         value: u8,
     },
+    /// `@th,OFFSET,LENGTH BYTES`, with the offset in bytes from the start of the transport header.
+    BytesAre(u32, Vec<u8>),
+    /// `udp sport set N` for offset 0, and `udp dport set N` for offset 2. Connection tracking is not involved.
+    SetUdpPort(u32, u16),
     /// `iifname NAME`
     InputIs(String),
     /// `oifname NAME`
@@ -234,6 +240,18 @@ impl Expr {
                 simple(list, "payload", &[(1, REGISTER), (2, TRANSPORT_HEADER), (3, 13), (4, 1)]);
                 bitwise(list, [*mask], [0]);
                 compare(list, Comparison::Equal, &[*value]);
+            }
+            Self::BytesAre(offset, bytes) => {
+                simple(list, "payload", &[(1, REGISTER), (2, TRANSPORT_HEADER), (3, *offset), (4, bytes.len() as u32)]);
+                compare(list, Comparison::Equal, bytes);
+            }
+            Self::SetUdpPort(offset, port) => {
+                immediate(list, REGISTER, |data| data.bytes(1, &port.to_be_bytes()));
+                // NFTA_PAYLOAD_*: base 2, offset 3, length 4, source register 5, checksum type 6 and offset 7.
+                expression(list, "payload", |out| {
+                    out.numbers(&[(2, TRANSPORT_HEADER), (3, *offset), (4, 2), (5, REGISTER)]);
+                    out.numbers(&[(6, CHECKSUM_INET), (7, UDP_CHECKSUM_OFFSET)]);
+                });
             }
             Self::InputIs(name) => interface_is(list, META_IIFNAME, name),
             Self::OutputIs(name) => interface_is(list, META_OIFNAME, name),

@@ -1,7 +1,7 @@
 //! Services and host ports, with real packets between network namespaces.
 
 mod custom_dns;
-mod fixture;
+pub(crate) mod fixture;
 mod lost_pods;
 mod saved_ruleset;
 mod selection;
