@@ -36,6 +36,7 @@ mod daemon;
 mod dial;
 mod expiry;
 mod members;
+mod metrics;
 mod refusal;
 mod route;
 mod watch;
@@ -48,6 +49,7 @@ pub use context::{Context as ClusterContext, ContextError, Contexts};
 use dial::{Closer, HandshakeBackoff};
 pub use expiry::Expiring;
 pub use members::ContextEndpoints;
+pub use metrics::collect_metrics;
 use refusal::Refusal;
 use route::Route;
 pub use watch::{Delivery, WatchMessage};
@@ -285,8 +287,9 @@ impl Connection {
         let mut throttle_pause = THROTTLE_PAUSE_MIN;
         loop {
             let generation = self.shared.lock().generation;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let status = match tokio::time::timeout(left, attempt(self.chan())).await {
+            let began = Instant::now();
+            let left = deadline.saturating_duration_since(began);
+            let status = match metrics::recorded(tokio::time::timeout(left, attempt(self.chan())).await, began) {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(status)) if throttled(&status) => {
                     let pause = throttle_pause.mul_f64(rand::random_range(0.5..1.0));

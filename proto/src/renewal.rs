@@ -9,7 +9,10 @@ mod expired;
 use std::{
     future::Future,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -44,6 +47,14 @@ const GOOD_ENOUGH: Duration = Duration::from_secs(86_400);
 /// Why a new certificate is not taken that begins later than now.
 pub(crate) const NOT_VALID_YET: &str =
     "the new certificate is not valid yet; check the clocks of this machine and the members";
+
+static FAILURES: AtomicU64 = AtomicU64::new(0);
+
+/// How often this process has failed to renew its certificate.
+#[must_use]
+pub fn failures() -> u64 {
+    FAILURES.load(Ordering::Relaxed)
+}
 
 /// Why a certificate was not renewed.
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +112,7 @@ where
                 wait
             }
             Err(error) => {
+                FAILURES.fetch_add(1, Ordering::Relaxed);
                 let wait = if is_valid_now(&credentials) {
                     retry_after(&files)
                 } else {

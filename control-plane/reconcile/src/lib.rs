@@ -30,6 +30,7 @@ mod pause;
 pub mod plan;
 pub mod pod_deletion;
 pub mod queue;
+pub mod queue_metrics;
 mod read_budget;
 pub mod recorder;
 mod review;

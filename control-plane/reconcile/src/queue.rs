@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
+use crate::queue_metrics::Queued;
+
 /// First pause after a failure: a conflict is gone as soon as the watch brings the newer version.
 const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 /// Longest pause; Kubernetes' controllers wait up to 1000 s, far too long for a cluster that
@@ -32,10 +34,10 @@ pub trait Class {
     fn class(&self) -> u8;
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 struct Slot {
-    /// Sequence number while it is in `due`.
-    due: Option<u64>,
+    /// Set while it is in `due`.
+    due: Option<Queued>,
     timer: Option<Instant>,
     in_flight: bool,
     settle_at: Option<u64>,
@@ -77,7 +79,7 @@ impl<K: Class + Clone + Ord + Hash> Queue<K> {
                 return;
             }
             self.sequence += 1;
-            slot.due = Some(self.sequence);
+            slot.due = Some(Queued::new(key.class()));
             self.due.insert((key.class(), self.sequence, key));
         }
     }

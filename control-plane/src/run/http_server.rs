@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected as _;
 use trellis_proto::patience::stretched;
 use trellis_proto::server::{Connection, Incoming};
+use trellis_transport::observer::CertificateExpiry;
 
 use super::servers::{CONNECTION_WINDOW, Handler, KEEPALIVE_TIMEOUT_OF_PEOPLE, STREAM_WINDOW, STREAMS};
 
@@ -39,8 +40,12 @@ pub(super) async fn serve(handler: Handler, mut incoming: Incoming, stop: Cancel
 
 async fn serve_one(handler: Handler, connection: Connection, stop: CancellationToken) {
     let (peer, login) = (connection.connect_info(), connection.login());
+    let certificate_expiry = CertificateExpiry::of(&peer);
     let service = hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer.clone());
+        if let Some(expiry) = certificate_expiry {
+            request.extensions_mut().insert(expiry);
+        }
         request.extensions_mut().insert(login.clone());
         let handler = handler.clone();
         async move { Ok::<_, Infallible>(handler.handle(request.map(tonic::body::Body::new)).await) }

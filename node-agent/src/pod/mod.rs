@@ -14,6 +14,7 @@ pub mod log_layout;
 pub mod machine;
 pub(crate) mod mailbox;
 pub mod manager;
+pub(crate) mod metrics;
 pub mod persist;
 pub mod plan;
 pub mod registry;

@@ -40,6 +40,9 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 /// The APIServices that have a Service, by name.
 pub type Registrations = BTreeMap<String, Arc<Registration>>;
 
+/// How often this member, as the leader, saw an existing APIService become unavailable, by name and reason.
+pub type Outages = BTreeMap<(String, &'static str), u64>;
+
 /// Cheap to clone.
 #[derive(Clone)]
 pub struct Aggregator(Arc<Inner>);
@@ -49,6 +52,7 @@ struct Inner {
     dialer: Dialer,
     registrations: Derived<Registrations>,
     remotes: Mutex<HashMap<String, Remote>>,
+    outages: Mutex<Outages>,
 }
 
 struct Remote {
@@ -74,7 +78,7 @@ impl Aggregator {
             let remote = lists.iter().flatten().filter_map(|stored| Registration::of(stored));
             remote.map(|registration| (registration.name.clone(), Arc::new(registration))).collect()
         });
-        Self(Arc::new(Inner { ops, dialer, registrations, remotes: Mutex::default() }))
+        Self(Arc::new(Inner { ops, dialer, registrations, remotes: Mutex::default(), outages: Mutex::default() }))
     }
 
     pub fn registrations(&self) -> Arc<Registrations> {
@@ -113,6 +117,14 @@ impl Aggregator {
         Ok(server)
     }
 
+    pub fn outages(&self) -> Outages {
+        self.lock_outages().clone()
+    }
+
+    fn lock_outages(&self) -> MutexGuard<'_, Outages> {
+        self.0.outages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn remotes(&self) -> MutexGuard<'_, HashMap<String, Remote>> {
         self.0.remotes.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -132,6 +144,7 @@ impl Aggregator {
             let registrations = self.registrations();
             probes.retain(|(name, revision), _| registrations.get(name).is_some_and(|now| now.revision == *revision));
             self.remotes().retain(|name, _| registrations.contains_key(name));
+            self.lock_outages().retain(|(name, _), _| registrations.contains_key(name));
             for registration in registrations.values() {
                 probes.entry((registration.name.clone(), registration.revision)).or_insert_with(|| {
                     let probing = probe::run(self.clone(), Arc::clone(registration), leadership.clone());

@@ -56,6 +56,7 @@ impl Unavailable {
 
 pub(super) async fn run(aggregator: Aggregator, api: Arc<Registration>, leadership: watch::Receiver<Leadership>) {
     let ops = &aggregator.0.ops;
+    let mut was_available = api.unavailability().is_none();
     loop {
         let server = aggregator.server(&api);
         let backends = || server.as_ref().ok().and_then(|server| server.backends(ops).ok());
@@ -65,6 +66,12 @@ pub(super) async fn run(aggregator: Aggregator, api: Arc<Registration>, leadersh
             Err(error) => Err(error.clone().into()),
         };
         let Leadership { is_leader: leads, term, .. } = *leadership.borrow();
+        if let Err(failure) = &result
+            && leads
+            && std::mem::take(&mut was_available)
+        {
+            *aggregator.lock_outages().entry((api.name.clone(), failure.reason())).or_default() += 1;
+        }
         let reported = !leads || report(&fenced(ops, term), &api, result.as_ref().err()).await.is_ok();
         let next = Instant::now() + if result.is_ok() && reported { INTERVAL } else { INTERVAL_AFTER_FAILURE };
         while Instant::now() < next && backends() == probed && leadership.borrow().is_leader == leads {

@@ -115,6 +115,13 @@ async fn requests_are_forwarded_with_the_authenticated_user() {
     let path = format!("{API_SERVICES}/v1.wardle.example.com");
     rest.patch(&path, MERGE, &json!({"spec": {"versionPriority": 11}})).await.expect(200);
     await_reason(&rest, "v1.wardle.example.com", "FailedDiscoveryCheck").await;
+    let metrics = String::from_utf8(rest.get("/metrics").await.body.to_vec()).unwrap();
+    for expected in [
+        r#"aggregator_unavailable_apiservice{name="v1.wardle.example.com"} 1"#,
+        r#"aggregator_unavailable_apiservice_total{name="v1.wardle.example.com",reason="FailedDiscoveryCheck"} 1"#,
+    ] {
+        assert!(metrics.lines().any(|line| line == expected), "{metrics}");
+    }
     assert_eq!(discovered(&rest).await["freshness"], "Stale");
 
     // A Namespace stays until the server has deleted its objects.

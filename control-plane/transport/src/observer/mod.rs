@@ -16,6 +16,8 @@ use trellis_proto::monitoring::Metrics;
 use trellis_proto::server::PeerInfo;
 
 use crate::rest::{self, Query, Route};
+pub use request_metrics::CertificateExpiry;
+pub(crate) use request_metrics::Terminated;
 use request_metrics::{RequestMetrics, RestRequest};
 
 /// The stream whose messages are logged as requests of their own.
@@ -77,7 +79,7 @@ impl Observation<'_> {
     pub fn finish(self, mut response: http::Response<Body>) -> http::Response<Body> {
         let is_grpc = self.rest.is_none();
         if let Some(request) = self.rest {
-            self.metrics.record(request, response.status());
+            self.metrics.record(request, &response);
         }
         let Some(entry) = self.entry else { return response };
         if let Ok(id) = HeaderValue::try_from(entry.id()) {
@@ -123,6 +125,7 @@ fn rest_request<B>(request: &http::Request<B>) -> RestRequest {
         method: request.method().clone(),
         dry_run: query.get("dryRun").is_some(),
         received: Instant::now(),
+        certificate_expiry: request.extensions().get().copied(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `apiserver_request_total` and `apiserver_request_duration_seconds`, for REST requests, with kube-apiserver's labels.
+//! The metrics of REST requests, with kube-apiserver's names and labels.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +10,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use trellis_proto::monitoring::Metrics;
+use trellis_proto::renewal::Validity;
+use trellis_proto::server::PeerInfo;
 
 use crate::rest::Route;
 
@@ -17,6 +19,25 @@ use crate::rest::Route;
 const MAX_RESOURCES: usize = 512;
 /// Includes the thresholds of the usual alerts: 1, 5 and 30 s.
 const BUCKETS_SECONDS: [f64; 12] = [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0];
+/// Includes the thresholds of the usual alerts: a day and a week.
+const EXPIRY_BUCKETS_HOURS: [f64; 10] = [0.0, 1.0, 6.0, 24.0, 48.0, 96.0, 168.0, 720.0, 2160.0, 8640.0];
+
+/// In the extensions of the response to a request that was shed or timed out.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Terminated;
+
+/// When a client's certificate expires. It is parsed once for a connection, and put in each request's extensions.
+#[derive(Debug, Clone, Copy)]
+pub struct CertificateExpiry {
+    unix_seconds: i64,
+}
+
+impl CertificateExpiry {
+    /// `None` if the client has no certificate.
+    pub fn of(peer: &PeerInfo) -> Option<Self> {
+        Some(Self { unix_seconds: Validity::of_der(peer.certificate.as_deref()?)?.not_after })
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct RestRequest {
@@ -25,6 +46,7 @@ pub(super) struct RestRequest {
     pub method: Method,
     pub dry_run: bool,
     pub received: Instant,
+    pub certificate_expiry: Option<CertificateExpiry>,
 }
 
 /// Group, version, resource and subresource.
@@ -64,24 +86,40 @@ pub(super) struct RequestMetrics {
     known: Mutex<HashSet<Arc<ResourceName>>>,
     totals: Family<Labels, Counter>,
     durations: Family<Labels, Histogram>,
+    terminations: Family<Labels, Counter>,
+    certificate_lifetimes: Histogram,
 }
 
 impl Default for RequestMetrics {
     fn default() -> Self {
         let histogram: fn() -> Histogram = || Histogram::new(BUCKETS_SECONDS);
-        Self { known: Mutex::default(), totals: Family::default(), durations: Family::new_with_constructor(histogram) }
+        Self {
+            known: Mutex::default(),
+            totals: Family::default(),
+            durations: Family::new_with_constructor(histogram),
+            terminations: Family::default(),
+            certificate_lifetimes: Histogram::new(EXPIRY_BUCKETS_HOURS.map(|hours| hours * 3600.0)),
+        }
     }
 }
 
 impl RequestMetrics {
-    pub fn record(&self, request: RestRequest, code: StatusCode) {
+    pub fn record<B>(&self, request: RestRequest, response: &http::Response<B>) {
+        if let Some(expiry) = request.certificate_expiry {
+            self.certificate_lifetimes.observe((expiry.unix_seconds - jiff::Timestamp::now().as_second()) as f64);
+        }
+        let code = response.status();
         let verb = verb_label(&request);
         let (scope, resource) = match request.resource {
             Some((_, route)) => (scope_label(verb, &route), self.intern(route, code)),
             None => ("", None),
         };
         let labels = Labels { resource, verb, scope, dry_run: request.dry_run, code: None };
-        self.totals.get_or_create(&Labels { code: Some(code.as_u16()), ..labels.clone() }).inc();
+        let with_code = Labels { code: Some(code.as_u16()), ..labels.clone() };
+        self.totals.get_or_create(&with_code).inc();
+        if response.extensions().get::<Terminated>().is_some() {
+            self.terminations.get_or_create(&with_code).inc();
+        }
         if !matches!(verb, "WATCH" | "CONNECT") {
             self.durations.get_or_create(&labels).observe(request.received.elapsed().as_secs_f64());
         }
@@ -109,6 +147,11 @@ impl RequestMetrics {
         metrics.add("apiserver_request", "REST requests", self.totals.clone());
         let help = "The time until the response to a REST request begins, without watches and streams";
         metrics.add("apiserver_request_duration_seconds", help, self.durations.clone());
+        metrics.add("apiserver_request_sli_duration_seconds", help, self.durations.clone());
+        let help = "REST requests that were shed or timed out";
+        metrics.add("apiserver_request_terminations", help, self.terminations.clone());
+        let help = "The remaining lifetime of the client certificate of each REST request";
+        metrics.add("apiserver_client_certificate_expiration_seconds", help, self.certificate_lifetimes.clone());
     }
 }
 

@@ -1,7 +1,11 @@
-//! `/metrics` on the API port: what the member's own metrics port has, and kube-apiserver's request metrics.
+//! `/metrics` on the API port: what the member's own metrics port has, and the metrics of kube-apiserver that apply.
 
 use http::StatusCode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use trellis_apiserver::ops::ApiError;
+use trellis_controllers::reconcile::queue_metrics;
+use trellis_management::aggregation::Aggregator;
 use trellis_proto::monitoring::{self, Metrics, Monitored};
 use trellis_proto::version::git_version;
 
@@ -22,8 +26,21 @@ impl Monitored for Member {
         metrics.gauges("kubernetes_build_info", "The Kubernetes version", "git_version", [(git_version(), 1_u8)]);
         metrics.certificate(self.0.agents.credentials());
         self.0.observer.collect(metrics);
+        queue_metrics::collect(metrics);
+        collect_api_services(&self.0.aggregator, metrics);
         crate::monitoring::collect(&self.0.consensus, metrics).await;
     }
+}
+
+fn collect_api_services(aggregator: &Aggregator, metrics: &mut Metrics) {
+    let registrations = aggregator.registrations();
+    let states = registrations.iter().map(|(name, api)| (name, api.unavailability().is_some()));
+    metrics.gauges("aggregator_unavailable_apiservice", "Whether an APIService is unavailable", "name", states);
+    let outages = Family::<[(&'static str, String); 2], Counter>::default();
+    for ((name, reason), count) in aggregator.outages() {
+        outages.get_or_create(&[("name", name), ("reason", reason.to_owned())]).inc_by(count);
+    }
+    metrics.add("aggregator_unavailable_apiservice", "How often an APIService became unavailable", outages);
 }
 
 pub(super) async fn serve(state: &State) -> Result<Response> {

@@ -29,7 +29,7 @@ pub(super) fn timeout(query: &Query) -> Result<Duration> {
 
 pub(super) fn exceeded(_: Elapsed) -> Error {
     let message = "the request did not complete in time; a write may still take effect";
-    Error::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", message)
+    Error::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", message).terminated()
 }
 
 /// For the paths that need no credential.

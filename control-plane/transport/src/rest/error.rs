@@ -13,6 +13,7 @@ use trellis_model::FieldError;
 use super::protobuf::encode::EncodeError;
 use super::{Response, response};
 use crate::grpc::status::agent_status;
+use crate::observer::Terminated;
 
 /// Messages can quote the request, so they are truncated.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024;
@@ -28,12 +29,21 @@ pub(crate) struct Error {
     details: Box<Value>,
     warnings: Vec<String>,
     continue_token: Option<String>,
+    is_termination: bool,
 }
 
 impl Error {
     pub fn new(code: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
         let (reason, message) = (reason.into(), truncated(message.into()));
-        Self { code, reason, message, details: Box::default(), warnings: Vec::new(), continue_token: None }
+        Self {
+            code,
+            reason,
+            message,
+            details: Box::default(),
+            warnings: Vec::new(),
+            continue_token: None,
+            is_termination: false,
+        }
     }
 
     pub fn bad_request(message: impl Into<String>) -> Self {
@@ -79,6 +89,12 @@ impl Error {
         Self { continue_token, ..self }
     }
 
+    /// Marks a request that the member shed or timed out.
+    #[must_use]
+    pub fn terminated(self) -> Self {
+        Self { is_termination: true, ..self }
+    }
+
     pub fn message(&self) -> &str {
         &self.message
     }
@@ -104,6 +120,9 @@ impl IntoResponse for Error {
         }
         let mut response = response::value(self.code, &self.status());
         response::warn(&mut response, &self.warnings);
+        if self.is_termination {
+            response.extensions_mut().insert(Terminated);
+        }
         if let Some(seconds) = self.details["retryAfterSeconds"].as_u64() {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
@@ -171,9 +190,9 @@ impl From<ApiError> for Error {
             ApiError::Precondition(_) => new(StatusCode::CONFLICT, "Conflict"),
             ApiError::Expired(_) => new(StatusCode::GONE, "Expired"),
             ApiError::TooLarge(_) => new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
-            ApiError::TooMany { .. } => {
-                new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests").with_details(json!({"retryAfterSeconds": 1}))
-            }
+            ApiError::TooMany { .. } => new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests")
+                .with_details(json!({"retryAfterSeconds": 1}))
+                .terminated(),
             ApiError::DisruptionBudget(why) => new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests")
                 .with_details(json!({"causes": [{"reason": "DisruptionBudget", "message": why}]})),
             ApiError::Unreachable(_) | ApiError::Unavailable { .. } => {
@@ -207,9 +226,9 @@ impl From<tonic::Status> for Error {
                 new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable")
             }
             (_, "RequestEntityTooLarge") => new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
-            (Code::ResourceExhausted, _) => {
-                new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests").with_details(json!({"retryAfterSeconds": 1}))
-            }
+            (Code::ResourceExhausted, _) => new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests")
+                .with_details(json!({"retryAfterSeconds": 1}))
+                .terminated(),
             (Code::NotFound, _) => new(StatusCode::NOT_FOUND, "NotFound"),
             (Code::AlreadyExists, _) => new(StatusCode::CONFLICT, "AlreadyExists"),
             (Code::Aborted, _) => new(StatusCode::CONFLICT, "Conflict"),
@@ -241,6 +260,8 @@ mod tests {
         let retry_after = |error: ApiError| {
             let response = Error::from(error).into_response();
             assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+            let is_terminated = response.extensions().get::<Terminated>().is_some();
+            assert_eq!(is_terminated, response.headers().contains_key(header::RETRY_AFTER));
             response.headers().get(header::RETRY_AFTER).cloned()
         };
         assert_eq!(retry_after(ApiError::TooMany { who: "a".into(), what: "calls", limit: 1 }), Some(1.into()));

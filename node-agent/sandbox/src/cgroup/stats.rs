@@ -42,6 +42,8 @@ pub struct MemoryStats {
     pub page_faults: u64,
     /// Those that read from a disk.
     pub major_page_faults: u64,
+    /// 0 if the kernel does not account for swap.
+    pub swap_bytes: u64,
 }
 
 /// Transfers from and to one block device.
@@ -88,6 +90,11 @@ impl Cgroup {
         let usage_bytes: u64 = usage.trim().parse().ok()?;
         let (version, text) = self.read_accounting("memory", "memory.stat", "memory.stat")?;
         let value = |v1, v2| stat(&text, if version == Version::V1 { v1 } else { v2 }).unwrap_or(0);
+        let swap_bytes = match self.read_accounting("memory", "memory.stat", "memory.swap.current") {
+            Some((Version::V1, text)) => stat(&text, "total_swap"),
+            Some((Version::V2, text)) => text.trim().parse().ok(),
+            None => None,
+        };
         Some(MemoryStats {
             usage_bytes,
             working_set_bytes: usage_bytes.saturating_sub(value("total_inactive_file", "inactive_file")),
@@ -95,6 +102,7 @@ impl Cgroup {
             cache_bytes: value("total_cache", "file"),
             page_faults: value("total_pgfault", "pgfault"),
             major_page_faults: value("total_pgmajfault", "pgmajfault"),
+            swap_bytes: swap_bytes.unwrap_or(0),
         })
     }
 
@@ -153,7 +161,10 @@ mod tests {
             ("cpuacct.stat", "user 3\nsystem 2\n"),
             ("cpu.stat", "nr_periods 9\nnr_throttled 4\nthrottled_time 7000\n"),
             ("memory.usage_in_bytes", "900\n"),
-            ("memory.stat", "rss 1\ntotal_rss 500\ntotal_cache 300\ntotal_inactive_file 200\ntotal_pgfault 8\n"),
+            (
+                "memory.stat",
+                "rss 1\ntotal_rss 500\ntotal_cache 300\ntotal_inactive_file 200\ntotal_pgfault 8\ntotal_swap 6\n",
+            ),
             ("blkio.throttle.io_service_bytes", "8:0 Read 10\n8:0 Write 20\n7:1 Read 0\n7:1 Write 0\nTotal 30\n"),
             ("blkio.throttle.io_serviced", "8:0 Read 1\n8:0 Write 2\nTotal 3\n"),
         ];
@@ -163,6 +174,7 @@ mod tests {
             ("cpu.stat", cpu),
             ("memory.current", "900\n"),
             ("memory.stat", "anon 500\nfile 300\nfile_mapped 1\ninactive_file 200\npgfault 8\n"),
+            ("memory.swap.current", "6\n"),
             ("io.stat", "8:0 rbytes=10 wbytes=20 rios=1 wios=2 dbytes=0 dios=0\n"),
         ];
         let top = std::env::temp_dir().join(format!("trellis-stats-{}", std::process::id()));
@@ -188,6 +200,7 @@ mod tests {
                 cache_bytes: 300,
                 page_faults: 8,
                 major_page_faults: 0,
+                swap_bytes: 6,
             };
             let disk = DiskStats { read_bytes: 10, written_bytes: 20, reads: 1, writes: 2 };
             assert_eq!((group.cpu_stats(), group.memory_stats()), (Some(cpu), Some(memory)), "{version:?}");

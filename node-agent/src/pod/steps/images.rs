@@ -6,6 +6,7 @@ use super::{Step, container::pull_secrets};
 use crate::{
     evidence::pull::Attempt,
     image::{self, access::Access},
+    pod::metrics::Operation,
 };
 use std::{
     fs,
@@ -243,8 +244,12 @@ impl Request<'_> {
 
     async fn pull(&self, access: &Access, policy: PullPolicy, bytes: Arc<AtomicU64>) -> Result<Found, ImageError> {
         let (store, name) = (self.step.ctx.images.clone(), self.attempt.name.to_owned());
-        let image = image::ensure(store, name, policy, access.auths.clone(), Arc::clone(&self.tell), bytes).await?;
-        Ok((image, Source::Registry))
+        let began = Instant::now();
+        let image = image::ensure(store, name, policy, access.auths.clone(), Arc::clone(&self.tell), bytes).await;
+        if policy != PullPolicy::Never {
+            self.step.ctx.registry.metrics.record_operation(Operation::PullImage, began, image.is_err());
+        }
+        Ok((image?, Source::Registry))
     }
 
     /// This node's image, if the Pod may use it.

@@ -10,7 +10,7 @@ use super::{
     admission,
     event::{Event, ProbeKind},
     keeper::Keeper,
-    machine::{Machine, State},
+    machine::{Machine, Phase, State},
     persist::PodDir,
     plan::{PodPlan, seconds},
     registry::{ContainerView, PodView},
@@ -22,7 +22,11 @@ use crate::{
     runtime::shim::{self, Shim},
 };
 use k8s_openapi::api::core::v1::Pod;
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tokio::{
     sync::{Mutex, mpsc, watch},
     task::{AbortHandle, JoinSet},
@@ -109,6 +113,7 @@ impl Worker {
     }
 
     async fn run(mut self) {
+        let mut pending_since = self.is_new.then(Instant::now);
         self.machine.fenceable = trellis_model::node_loss::fence_after(&self.pod.metadata).is_some();
         self.machine.image_change_delay = IMAGE_CHANGE_DELAY;
         if !self.is_new {
@@ -140,6 +145,9 @@ impl Worker {
         self.tasks.spawn(fencing);
         let may_hold_devices = !trellis_devices::requested_resources(&self.pod).is_empty();
         while !self.finished {
+            if let Some(since) = pending_since.take_if(|_| self.machine.phase() == Phase::Running) {
+                self.ctx.registry.metrics.record_pod_start(since.elapsed());
+            }
             let deadline = self.machine.next_deadline().map(|at| self.ctx.instant(at));
             let tick = async {
                 match deadline {

@@ -4,17 +4,41 @@ use super::{
         devices,
         event::{Effect, Event, ProbeKind, StopKind},
         machine::{Phase, State},
+        metrics::Operation,
         steps::{self, hooks::Instance, probe, runtime_class::Handler, volumes},
     },
     Message, Worker,
 };
 use k8s_openapi::api::core::v1::Container;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use trellis_model::node_loss::is_replaced;
 use trellis_proto::patience::stretched;
 
 /// How long a Pod that was replaced while its node was off waits for the control plane to delete or release it.
 const REPLACED_POD_DELAY: Duration = Duration::from_secs(15);
+
+/// Starts timing an operation. The result records its outcome and passes it on.
+fn recorder(step: &steps::Step, operation: Operation) -> impl FnOnce(Event) -> Event + use<> {
+    let (ctx, began) = (Arc::clone(&step.ctx), Instant::now());
+    move |outcome| {
+        ctx.registry.metrics.record_operation(operation, began, is_runtime_error(&outcome));
+        outcome
+    }
+}
+
+fn is_runtime_error(outcome: &Event) -> bool {
+    matches!(
+        outcome,
+        Event::SandboxFailed { .. }
+            | Event::ConfigFailed { .. }
+            | Event::StartFailed { .. }
+            | Event::KillFailed { .. }
+            | Event::TeardownFailed { .. }
+    )
+}
 
 impl Worker {
     pub(super) fn perform(&mut self, effect: Effect) {
@@ -95,9 +119,11 @@ impl Worker {
         run: impl FnOnce(steps::Step) -> std::pin::Pin<Box<dyn Future<Output = Event> + Send>> + Send + 'static,
     ) {
         let (snapshot, tx) = (self.snapshot(), self.tx.clone());
-        let (uid, began) = (snapshot.uid().to_owned(), std::time::Instant::now());
+        let (uid, began) = (snapshot.uid().to_owned(), Instant::now());
+        let ctx = Arc::clone(&self.ctx);
         self.tasks.spawn(async move {
             let event = run(snapshot).await;
+            ctx.registry.metrics.record_step(began.elapsed());
             tracing::debug!(uid, micros = began.elapsed().as_micros(), outcome = ?event, "step");
             drop(tx.send(Message::Event(event)).await);
         });
@@ -111,7 +137,10 @@ impl Worker {
         self.volume_pulls = Some(pulls);
         // Stays as long as the Pod does where its content may change.
         self.refresher = Some(self.tasks.spawn(async move {
-            match volumes::prepare(&snapshot, crate::volume::used::at_start(&snapshot.pod), retry.clone()).await {
+            let (names, began) = (crate::volume::used::at_start(&snapshot.pod), Instant::now());
+            let prepared = volumes::prepare(&snapshot, names, retry.clone()).await;
+            snapshot.ctx.registry.metrics.record_mount(began, prepared.is_err());
+            match prepared {
                 Ok(sources) => {
                     drop(tx.send(Message::Event(Event::VolumesReady)).await);
                     let late = steps::late_volumes::maintain(snapshot.clone(), object.clone(), retry);
@@ -143,7 +172,8 @@ impl Worker {
                 {
                     return Event::SandboxFailed { message: error.to_string() };
                 }
-                steps::sandbox::create(s).await
+                let record = recorder(&s, Operation::RunSandbox);
+                record(steps::sandbox::create(s).await)
             })
         });
     }
@@ -238,7 +268,8 @@ impl Worker {
         self.step(move |s| {
             Box::pin(async move {
                 let _admitted = s.after_transfers().await;
-                steps::container::start(s, &spec, &image, id, attempt, target).await
+                let record = recorder(&s, Operation::StartContainer);
+                record(steps::container::start(s, &spec, &image, id, attempt, target).await)
             })
         });
     }
@@ -269,9 +300,15 @@ impl Worker {
         };
         let record = self.machine.containers.iter().find(|c| c.plan.name == container);
         let signal = steps::container::stop_signal(&instance.spec, record.and_then(|c| c.stop_signal.as_deref()));
-        let tx = self.tx.clone();
+        let (ctx, tx, began) = (Arc::clone(&self.ctx), self.tx.clone(), Instant::now());
         self.tasks.spawn(async move {
-            if let Some(event) = instance.stop(kind, signal).await {
+            let outcome = instance.stop(kind, signal).await;
+            ctx.registry.metrics.record_operation(
+                Operation::StopContainer,
+                began,
+                outcome.as_ref().is_some_and(is_runtime_error),
+            );
+            if let Some(event) = outcome {
                 drop(tx.send(Message::Event(event)).await);
             }
         });
@@ -321,7 +358,8 @@ impl Worker {
                 } else if !keep_volumes {
                     s.ctx.registry.history.release_volumes(s.uid()).await;
                 }
-                steps::sandbox::cleanup(s, keep_logs, keep_volumes).await
+                let record = recorder(&s, Operation::RemoveSandbox);
+                record(steps::sandbox::cleanup(s, keep_logs, keep_volumes).await)
             })
         });
     }

@@ -45,6 +45,7 @@ const OF_CGROUPS: &[Metric<Usage>] = &[
     ("container_memory_usage_bytes", "Memory with all page cache", |u| Some(u.memory.usage_bytes as f64)),
     ("container_memory_rss", "Anonymous memory", |u| Some(u.memory.rss_bytes as f64)),
     ("container_memory_cache", "Page cache", |u| Some(u.memory.cache_bytes as f64)),
+    ("container_memory_swap", "Swapped memory", |u| Some(u.memory.swap_bytes as f64)),
     ("container_spec_memory_limit_bytes", "The memory limit, or 0", |u| Some(u.memory_limit_bytes.unwrap_or(0) as f64)),
 ];
 

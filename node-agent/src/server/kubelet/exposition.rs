@@ -27,6 +27,10 @@ impl Exposition {
         self.family(name, "gauge", help)
     }
 
+    pub fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+        self.family(name, "counter", help)
+    }
+
     /// By convention, a name that ends with `_total` is a counter's, and any other a gauge's.
     pub fn metric<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help)

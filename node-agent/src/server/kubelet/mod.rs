@@ -6,6 +6,7 @@ mod connection;
 mod exposition;
 mod logs;
 mod review;
+mod state;
 mod stats;
 mod summary;
 mod volumes;
@@ -19,7 +20,6 @@ use tonic::body::Body;
 use trellis_proto::identity::Identity;
 use trellis_proto::monitoring;
 use trellis_proto::server::{Login, PeerInfo};
-use trellis_proto::version::git_version;
 
 pub(super) use connection::serve_connection;
 
@@ -201,28 +201,13 @@ impl Kubelet {
     /// The agent's own metrics, and those of the kubelet that dashboards read.
     async fn metrics(&self) -> Result<String, Error> {
         let own = monitoring::scrape(&self.monitor).await.map_err(Error::measure)?;
-        let pods = self.ctx.registry.all();
-        let containers = || pods.iter().flat_map(|pod| &pod.containers);
+        let mut counted = monitoring::Metrics::default();
+        self.ctx.registry.metrics.collect(&mut counted);
+        trellis_proto::client::collect_metrics(&mut counted);
         let mut out = Exposition::default();
-        out.gauge("kubernetes_build_info", "The Kubernetes version").sample(&[("git_version", &git_version())], 1);
-        out.gauge("kubelet_node_name", "The node's name").sample(&[("node", &self.ctx.node_name)], 1);
-        let running = pods.iter().filter(|pod| pod.attached).count();
-        out.gauge("kubelet_running_pods", "Pods that have a sandbox").sample(&[], running);
-        let mut states = out.gauge("kubelet_running_containers", "Containers by state");
-        states.sample(&[("container_state", "running")], containers().filter(|c| c.running).count());
-        states.sample(&[("container_state", "created")], containers().filter(|c| c.starting).count());
-        let exited = containers().filter(|c| c.attempts > 0 && !c.running && !c.starting).count();
-        states.sample(&[("container_state", "exited")], exited);
-        let mut exits = out.metric("kubelet_terminated_containers_total", "Container exits since the agent started");
-        for (exit, count) in self.ctx.registry.terminations.totals() {
-            let code = exit.exit_code.to_string();
-            exits.sample(
-                &[("container_type", exit.container_type), ("exit_code", &code), ("reason", &exit.reason)],
-                count,
-            );
-        }
+        state::write(&mut out, &self.ctx, &self.monitor.credentials);
         volumes::write(&mut out, &self.volumes.get(&self.ctx).await);
-        Ok(own + &out.finish())
+        Ok(own + &counted.encode().map_err(Error::measure)? + &out.finish())
     }
 
     fn pods(&self) -> Result<String, Error> {
