@@ -1,13 +1,11 @@
-//! Helm charts that the input installs. They are not rendered, so they never pass; but a chart's name and the
-//! conventional keys of its values can show that it needs a step or cannot run.
+//! Helm charts that the input installs. One that is not rendered never passes; but a chart's name and the conventional
+//! keys of its values can show that it needs a step or cannot run.
 
 use serde_json::Value;
-use trellis_model::k8s_openapi::api::core::v1::ConfigMap;
 use trellis_model::warnings::rules::{self as shared, Finding, Rule};
 
-use crate::input::first_document;
 use crate::inventory::Inventory;
-use crate::object::Object;
+use crate::report::{Reason, Skipped};
 use crate::values::Scan;
 use crate::{addresses, rules};
 
@@ -27,21 +25,28 @@ const KNOWN: &[(&[&str], Rule, &str)] = &[
     (&["local-path-provisioner"], shared::BUILT_IN, "Trellis provisions local volumes itself"),
     (&["system-upgrade-controller", "tuppr"], shared::DISTRIBUTION, "it upgrades another distribution"),
     (&["gpu-operator"], rules::NVIDIA, "its toolkit configures containerd; install only its device plugin"),
-    (
-        &["multus", "multus-cni", "rke2-multus", "istio-cni", "cni", "linkerd2-cni"],
-        rules::CHAINED_CNI,
-        "it is a CNI plugin",
-    ),
-    (&["metallb", "kube-vip"], rules::BALANCER, "Trellis has a load balancer of its own"),
+    (&["multus", "multus-cni", "rke2-multus"], rules::CHAINED_CNI, "it is a CNI plugin"),
+    (&["istio-cni", "cni", "linkerd2-cni"], rules::CHAINED_CNI, "it is a CNI plugin, and untested on Trellis"),
+    (&["metallb"], rules::BALANCER, "Trellis has a load balancer of its own; MetalLB's BGP mode is untested"),
+    (&["kube-vip"], rules::BALANCER, "Trellis has a load balancer of its own; kube-vip is untested"),
     (&["coredns"], rules::DNS_SERVER, "Trellis already has a Service kube-dns"),
     (&["nfs-subdir-external-provisioner"], rules::NFS, "its volumes are of the type nfs"),
 ];
 
-#[derive(Clone, Debug)]
+/// How much of a chart was examined, and why not all of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    Complete,
+    Partial(String),
+    Unrendered(String),
+}
+
+#[derive(Debug)]
 pub(crate) struct Chart {
     pub name: String,
     /// Each set of values that is known.
     pub values: Vec<Value>,
+    pub coverage: Coverage,
 }
 
 /// The elements of an array; none for any other value.
@@ -49,82 +54,44 @@ pub(crate) fn elements(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Values that are given as a mapping, or as YAML in a string.
-fn parsed(values: &Value) -> Value {
-    values.as_str().map_or_else(|| values.clone(), first_document)
-}
-
-/// The charts of Flux's HelmRelease, Argo CD's Application and ApplicationSet, and k3s' HelmChart.
-pub(crate) fn installed_by(object: &Object, inventory: &Inventory<'_>) -> Vec<Chart> {
-    let spec = &object.manifest["spec"];
-    match (object.group(), object.kind.as_str()) {
-        ("helm.toolkit.fluxcd.io", "HelmRelease") => {
-            let name = spec["chart"]["spec"]["chart"].as_str().or(spec["chartRef"]["name"].as_str());
-            let referenced = elements(&spec["valuesFrom"]).filter_map(|source| flux_values(object, source, inventory));
-            vec![Chart::new(name.unwrap_or(&object.name), referenced.chain([spec["values"].clone()]).collect())]
-        }
-        ("helm.cattle.io", "HelmChart") => {
-            let values = ["valuesContent", "values", "set"].map(|field| parsed(&spec[field])).into();
-            vec![Chart::new(spec["chart"].as_str().unwrap_or(&object.name), values)]
-        }
-        ("argoproj.io", "Application") => argo_charts(spec),
-        ("argoproj.io", "ApplicationSet") => argo_charts(&spec["template"]["spec"]),
-        _ => Vec::new(),
-    }
-}
-
-fn flux_values(release: &Object, source: &Value, inventory: &Inventory<'_>) -> Option<Value> {
-    let name = source["name"].as_str().filter(|_| source["kind"] == "ConfigMap")?;
-    let (_, map) = inventory.get::<ConfigMap>(&release.namespace, name)?;
-    let text = map.data.as_ref()?.get(source["valuesKey"].as_str().unwrap_or("values.yaml"))?;
-    Some(first_document(text))
-}
-
-fn argo_charts(spec: &Value) -> Vec<Chart> {
-    let chart = |source: &Value| {
-        let helm = &source["helm"];
-        let mut values = vec![parsed(&helm["values"]), parsed(&helm["valuesObject"])];
-        for parameter in elements(&helm["parameters"]) {
-            values
-                .extend(parameter["name"].as_str().map(|name| Value::from_iter([(name, parameter["value"].clone())])));
-        }
-        Some(Chart::new(source["chart"].as_str()?, values))
-    };
-    elements(&spec["sources"]).chain([&spec["source"]]).filter_map(chart).collect()
-}
-
 impl Chart {
-    /// `reference` is a name, a path or a URL.
-    fn new(reference: &str, values: Vec<Value>) -> Self {
-        Self { name: reference.rsplit('/').next().unwrap_or(reference).to_owned(), values }
-    }
-
-    /// The dependencies in a `Chart.yaml`, or else the chart itself.
-    pub fn of_chart_file(content: &Value, values: &Value) -> Vec<Self> {
+    /// The dependencies in its `Chart.yaml`, or else the chart itself, with their parts of its `values.yaml`.
+    pub fn or_dependencies(self, content: &Value, mut values: Value) -> Vec<Self> {
         let dependency = |entry: &Value| {
             let name = entry["name"].as_str()?;
-            Some(Self::new(name, vec![values[entry["alias"].as_str().unwrap_or(name)].clone()]))
+            let own = values.get_mut(entry["alias"].as_str().unwrap_or(name)).map(Value::take);
+            Some(Self { name: name.to_owned(), values: own.into_iter().collect(), coverage: self.coverage.clone() })
         };
-        let mut charts: Vec<Self> = elements(&content["dependencies"]).filter_map(dependency).collect();
-        if charts.is_empty() {
-            charts.extend(content["name"].as_str().map(|name| Self::new(name, vec![values.clone()])));
-        }
-        charts
+        let charts: Vec<Self> = elements(&content["dependencies"]).filter_map(dependency).collect();
+        if charts.is_empty() { vec![Self { values: vec![values], ..self }] } else { charts }
+    }
+
+    /// Its entry in the list of what was not checked.
+    pub fn skipped(&self, origin: &str) -> Option<Skipped> {
+        let (Coverage::Partial(why) | Coverage::Unrendered(why)) = &self.coverage else { return None };
+        Some(Skipped { cause: Some(why.clone()), ..Skipped::new(origin, Reason::Chart, self.name.clone()) })
     }
 
     pub fn findings(&self, inventory: &Inventory<'_>) -> Vec<Finding> {
+        let field = format!("chart {}", self.name);
+        let known = KNOWN.iter().filter(|(names, ..)| names.contains(&self.name.as_str()));
+        let mut findings: Vec<Finding> = known.map(|(_, rule, why)| rule.at(&field, *why)).collect();
+        let omits_scheduler = |values: &Value| values["kubeScheduler"]["enabled"] == false;
+        if self.name == "kube-prometheus-stack" && !self.values.iter().any(omits_scheduler) {
+            findings.push(rules::MONITORING.at(&field, "it fires alerts for components that Trellis does not have"));
+        }
+        // The objects of a rendered chart have findings of their own.
+        if !matches!(self.coverage, Coverage::Unrendered(_)) {
+            return findings;
+        }
         let mut scan = Scan::new(inventory);
         self.values.iter().for_each(|values| scan.walk(values, "values"));
-        let mut findings = scan.findings;
-        findings.extend(self.values.iter().find_map(|values| addresses::in_text(values, "values", inventory)));
-        let field = format!("chart {}", self.name);
         if self.name == "longhorn" && !scan.sets_kubelet_directory {
             let why = "it looks for a kubelet process to find its directory, and Trellis has none";
-            findings.insert(0, shared::KUBELET_DIRECTORY.at(&field, why));
+            findings.push(shared::KUBELET_DIRECTORY.at(&field, why));
         }
-        if let Some((_, rule, why)) = KNOWN.iter().find(|(names, ..)| names.contains(&self.name.as_str())) {
-            findings.insert(0, rule.at(&field, *why));
-        }
+        findings.extend(scan.findings);
+        findings.extend(self.values.iter().find_map(|values| addresses::in_text(values, "values", inventory)));
         findings
     }
 }

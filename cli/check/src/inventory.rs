@@ -1,6 +1,7 @@
 //! What objects can rely on: the cluster's contents, or a new cluster's, together with the input.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 use ipnetwork::Ipv4Network;
 use serde_json::{Value, json};
@@ -9,11 +10,13 @@ use trellis_model::k8s_openapi::api::networking::v1::ServiceCIDR;
 use trellis_model::service::ipv4_range;
 use trellis_model::settings::{ALLOW_UNSAFE_SYSCTLS, Settings};
 use trellis_model::storage::{IS_DEFAULT_CLASS, LOCAL_PROVISIONER};
+use trellis_model::warnings::rules::{Finding, Rule};
 use trellis_model::{Resource, Typed};
 
 use crate::input::Document;
 use crate::object::Object;
-use crate::rules;
+use crate::providers::Providers;
+use crate::{rules, volumes};
 
 /// The kinds that [`Cluster::objects`] should have.
 pub const CLUSTER_KINDS: [Resource; 10] = [
@@ -67,7 +70,7 @@ impl Target {
             })],
         };
         let object = |value: Value| {
-            let mut object = Object::new(Document { origin: String::new(), value }, "");
+            let mut object = Object::new(Document { value, ..Document::default() }, "");
             // It exists, so the rules for creating it do not matter.
             object.findings.retain(|finding| ![rules::INVALID, rules::UNKNOWN_FIELD].contains(&finding.rule));
             object
@@ -85,6 +88,8 @@ pub(crate) struct Inventory<'a> {
     pub service_ranges: Vec<Ipv4Network>,
     pod_ranges: Vec<Ipv4Network>,
     pub settings: Settings,
+    pub providers: Providers,
+    pub volumes: OnceLock<volumes::Index>,
 }
 
 impl<'a> Inventory<'a> {
@@ -96,6 +101,8 @@ impl<'a> Inventory<'a> {
             service_ranges: Vec::new(),
             pod_ranges: Vec::new(),
             settings: Settings::default(),
+            providers: Providers::default(),
+            volumes: OnceLock::new(),
         };
         let moved = input.iter().filter(|object| !object.is_cluster_state());
         for object in existing.iter().chain(moved).filter(|object| object.typed.is_some()) {
@@ -149,6 +156,14 @@ impl<'a> Inventory<'a> {
 
     pub fn has_cluster(&self) -> bool {
         self.nodes.is_some()
+    }
+
+    /// The finding for a definition, class or driver that was not found: a note if one of the input's charts provides it.
+    pub fn missing(&self, rule: Rule, field: &str, what: &str, name: &str) -> Finding {
+        match self.providers.of(name) {
+            Some(chart) => rules::UNVERIFIED.at(field, format!("{what} {name} is expected from the chart {chart}")),
+            None => rule.at(field, self.lacks(&format!("{what} {name}"))),
+        }
     }
 
     /// The message for something that was not found.

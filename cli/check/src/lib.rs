@@ -13,6 +13,7 @@ mod needs;
 mod object;
 mod placeholders;
 mod placement;
+mod providers;
 mod refusals;
 mod report;
 mod rules;
@@ -24,53 +25,83 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use trellis_model::warnings::rules::Impact;
+use trellis_model::warnings::rules::{Finding, Impact};
 
-pub use input::{Inputs, Kustomize};
+use input::Gap;
+pub use input::{Inputs, Sources};
 use inventory::Inventory;
 pub use inventory::{CLUSTER_KINDS, Cluster, Target};
 use object::Object;
 use report::{Checked, Reason, Skipped};
 pub use report::{Report, Verdict};
+use values::Scan;
 
 /// Judges everything that was read. `namespace` is for objects that name none.
 pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
-    let Inputs { documents, charts, mut skipped, errors } = inputs;
-    let objects: Vec<Object> = documents.into_iter().map(|document| Object::new(document, namespace)).collect();
+    let Inputs { documents, charts, mut skipped, errors, .. } = inputs;
+    let documents = documents.all.into_iter().filter(|document| !document.is_repeated);
+    let objects: Vec<Object> = documents.map(|document| Object::new(document, namespace)).collect();
     let existing = target.objects();
-    let inventory = Inventory::new(target, &existing, &objects);
+    let mut inventory = Inventory::new(target, &existing, &objects);
+    for chart in objects.iter().flat_map(|object| &object.charts).chain(charts.iter().map(|(_, chart)| chart)) {
+        inventory.providers.add(chart);
+    }
     let workloads: BTreeSet<_> = objects.iter().filter(|object| object.is_workload()).map(Object::key).collect();
 
     let mut checked = Vec::new();
     for object in &objects {
-        let skip = |reason, detail: String| Skipped { origin: object.origin.clone(), reason, detail };
         if object.is_cluster_state() || object.controller().is_some_and(|owner| workloads.contains(&owner)) {
-            skipped.push(skip(Reason::Generated, object.to_string()));
+            skipped.push(Skipped::new(&object.origin, Reason::Generated, object.to_string()));
             continue;
         }
-        let mut findings = object.findings.clone();
-        let installs = charts::installed_by(object, &inventory);
-        if let Some(field) = &object.placeholder {
-            skipped.push(skip(Reason::Templated, format!("{object} has a placeholder in {field}")));
-        } else if installs.is_empty() {
-            findings.extend(needs::of(object, &inventory));
+        let (findings, gap) = (findings_of(object, &inventory), gap_of(object));
+        let installs = !object.charts.is_empty();
+        // What was only partly read can fail, but cannot pass. A chart passes through its objects.
+        if gap.is_none() && !installs || has_obstacle(&findings) {
+            checked.push(Checked::of_object(object, object.is_workload() || installs, findings));
         }
-        for chart in &installs {
-            skipped.push(skip(Reason::Chart, chart.name.clone()));
-            findings.extend(chart.findings(&inventory));
-        }
-        // What was only partly read can fail, but cannot pass.
-        let is_partial = object.placeholder.is_some() || !installs.is_empty();
-        if !is_partial || findings.iter().any(|finding| finding.rule.impact > Impact::Note) {
-            checked.push(Checked::of_object(object, object.is_workload() || !installs.is_empty(), findings));
-        }
+        skipped.extend(gap);
+        skipped.extend(object.charts.iter().filter_map(|chart| chart.skipped(&object.origin)));
     }
     for (origin, chart) in &charts {
-        skipped.push(Skipped { origin: origin.clone(), reason: Reason::Chart, detail: chart.name.clone() });
+        skipped.extend(chart.skipped(origin));
         let findings = chart.findings(&inventory);
-        if findings.iter().any(|finding| finding.rule.impact > Impact::Note) {
+        if has_obstacle(&findings) {
             checked.push(Checked::of_chart(origin, &chart.name, findings));
         }
     }
     Report::new(matches!(target, Target::Cluster(_)), checked, skipped, errors)
+}
+
+fn has_obstacle(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| finding.rule.impact > Impact::Note)
+}
+
+fn findings_of(object: &Object, inventory: &Inventory<'_>) -> Vec<Finding> {
+    let mut findings = object.findings.clone();
+    if object.placeholder.is_none() && object.charts.is_empty() {
+        findings.extend(needs::of(object, inventory));
+    }
+    findings.extend(object.charts.iter().flat_map(|chart| chart.findings(inventory)));
+    let mut scan = Scan::new(inventory);
+    object.patches.iter().for_each(|patch| scan.walk(patch, "patch"));
+    findings.extend(scan.findings);
+    if object.gap == Some(Gap::Values) {
+        // A missing value leaves a required field empty.
+        findings.retain(|finding| finding.rule != rules::INVALID);
+    }
+    findings
+}
+
+fn gap_of(object: &Object) -> Option<Skipped> {
+    let (reason, detail) = match (&object.placeholder, &object.gap) {
+        (Some(field), _) => (Reason::Templated, format!("{object} has a placeholder in {field}")),
+        (None, Some(Gap::Values)) => (Reason::Templated, format!("{object} may depend on missing values or patches")),
+        (None, Some(Gap::Patches)) => (Reason::Patch, format!("{object} has patches that were not applied")),
+        (None, Some(Gap::Folder(path))) => {
+            (Reason::Kustomization, format!("{object} applies {path}, which is not in the input"))
+        }
+        (None, None) => return None,
+    };
+    Some(Skipped::new(&object.origin, reason, detail))
 }

@@ -82,8 +82,7 @@ fn custom_resource(object: &Object, inventory: &Inventory<'_>) -> Vec<Finding> {
     out.retain(|new| object.findings.iter().all(|known| known.rule != new.rule));
     out.extend(addresses::in_text(&object.manifest["spec"], "spec", inventory));
     if !inventory.defines(object.group(), &object.kind) {
-        let what = format!("a CustomResourceDefinition of the group {}", object.group());
-        out.push(rules::DEFINITION.at("", inventory.lacks(&what)));
+        out.push(inventory.missing(rules::DEFINITION, "", "a CustomResourceDefinition of the group", object.group()));
     }
     out
 }
@@ -234,11 +233,16 @@ pub(crate) fn cni_plugin(field: &str, plugin: &str) -> Finding {
 }
 
 fn ingress_class(ingress: &Ingress, inventory: &Inventory<'_>) -> Option<Finding> {
-    let what = match ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_deref()) {
+    let class = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_deref());
+    let what = match class {
         Some(name) if inventory.get::<IngressClass>("", name).is_none() => format!("IngressClass {name}"),
         None if inventory.all::<IngressClass>().next().is_none() => "an IngressClass".to_owned(),
         _ => return None,
     };
+    // Traefik's chart makes its class the default.
+    if let Some(chart) = inventory.providers.of(class.unwrap_or("traefik")) {
+        return Some(rules::UNVERIFIED.at("", format!("{what} is expected from the chart {chart}")));
+    }
     let why = format!("Trellis includes no ingress controller, and {}", inventory.lacks(&what));
     Some(rules::INGRESS_CONTROLLER.at("", why))
 }

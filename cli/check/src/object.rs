@@ -8,9 +8,12 @@ use trellis_model::resource::is_custom_group;
 use trellis_model::warnings::rules::{Finding, Impact};
 use trellis_model::{AnyObject, Resource, warnings};
 
-use crate::input::Document;
+use crate::charts::Chart;
+use crate::input::{Document, Gap};
 use crate::{placeholders, rules};
 
+/// The store's limit for an object as JSON.
+const MAX_OBJECT_BYTES: usize = 3 << 19;
 /// A Job's selector is made from its uid.
 const UID: &str = "00000000-0000-4000-8000-000000000000";
 /// Kinds that describe the old cluster, and are not moved.
@@ -46,10 +49,14 @@ pub(crate) struct Object {
     /// The first field that a template has left open.
     pub placeholder: Option<String>,
     pub findings: Vec<Finding>,
+    pub gap: Option<Gap>,
+    pub charts: Vec<Chart>,
+    pub patches: Vec<Value>,
 }
 
 impl Object {
-    pub fn new(Document { origin, value: mut manifest }: Document, default_namespace: &str) -> Self {
+    pub fn new(document: Document, default_namespace: &str) -> Self {
+        let Document { origin, value: mut manifest, gap, charts, patches, .. } = document;
         AnyObject::convert(&mut manifest);
         if let Some(fields) = manifest.as_object_mut() {
             fields.remove("status");
@@ -66,7 +73,14 @@ impl Object {
             typed: None,
             placeholder: None,
             findings: Vec::new(),
+            gap,
+            charts,
+            patches,
         };
+        if let Some(finding) = too_large(object.manifest.to_string().len()) {
+            object.findings.push(finding);
+            return object;
+        }
         match Resource::from_api_version_kind(&object.api_version, &object.kind) {
             Ok(resource) => object.read_built_in(resource, default_namespace),
             Err(_) => object.read_other(),
@@ -106,6 +120,7 @@ impl Object {
             self.findings.push(rules::UNKNOWN_FIELD.at(field, "unknown field, which `apply` refuses"));
         }
         self.prepare(&mut typed);
+        self.findings.extend(too_large(typed.encode().len()));
         for error in typed.validate_create() {
             let explains = |finding: &Finding| finding.field == error.field && finding.rule.impact == Impact::Blocker;
             if !self.findings.iter().any(explains) {
@@ -212,6 +227,11 @@ impl Object {
         let key = (owner.kind.as_str(), self.namespace.as_str(), owner.name.as_str());
         (is_built_in && self.kind != owner.kind).then_some(key)
     }
+}
+
+fn too_large(bytes: usize) -> Option<Finding> {
+    let why = || format!("the object has {bytes} bytes as JSON, and the limit is {MAX_OBJECT_BYTES}");
+    (bytes > MAX_OBJECT_BYTES).then(|| rules::INVALID.at("", why()))
 }
 
 impl fmt::Display for Object {

@@ -106,11 +106,27 @@ pub(crate) enum Reason {
     OtherFile,
 }
 
+impl Reason {
+    /// Whether what is skipped for it may hold objects to apply.
+    pub fn is_gap(self) -> bool {
+        !matches!(self, Self::Generated | Self::NotKubernetes | Self::OtherFile)
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub(crate) struct Skipped {
     pub origin: String,
     pub reason: Reason,
     pub detail: String,
+    /// Why a chart was not rendered, or only in part.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+}
+
+impl Skipped {
+    pub fn new(origin: &str, reason: Reason, detail: String) -> Self {
+        Self { origin: origin.to_owned(), reason, detail, cause: None }
+    }
 }
 
 /// A file or document that may be a manifest, and cannot be read.
@@ -134,6 +150,8 @@ pub(crate) struct Summary {
     pub workloads: Counts,
     pub other_objects: Counts,
     pub skipped: usize,
+    /// Those of `skipped` that may hold objects to apply.
+    pub not_checked: usize,
     pub errors: usize,
 }
 
@@ -150,7 +168,8 @@ pub struct Report {
 
 impl Report {
     pub(crate) fn new(cluster: bool, objects: Vec<Checked>, skipped: Vec<Skipped>, errors: Vec<Unreadable>) -> Self {
-        let mut summary = Summary { skipped: skipped.len(), errors: errors.len(), ..Summary::default() };
+        let not_checked = skipped.iter().filter(|one| one.reason.is_gap()).count();
+        let mut summary = Summary { skipped: skipped.len(), not_checked, errors: errors.len(), ..Summary::default() };
         for object in &objects {
             let counts = if object.workload { &mut summary.workloads } else { &mut summary.other_objects };
             match object.verdict {
@@ -170,7 +189,6 @@ impl Report {
 
     /// Whether something was skipped that may hold objects to apply.
     pub fn has_gaps(&self) -> bool {
-        let is_irrelevant = |reason| matches!(reason, Reason::Generated | Reason::NotKubernetes | Reason::OtherFile);
-        self.skipped.iter().any(|skipped| !is_irrelevant(skipped.reason))
+        self.summary.not_checked > 0
     }
 }

@@ -19,7 +19,7 @@ rules! {
     UNKNOWN_FIELD = "unknown-field", Step, "correct the field, or remove it if nothing depends on it; a volume without a source is temporary";
     DEFINITION = "custom-resource", Step, "install the add-on that defines it";
     DEVICE = "device", Step, "install the device plugin that offers it";
-    NVIDIA = "nvidia", Step, "install NVIDIA's driver and container toolkit on the nodes, and run `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`";
+    NVIDIA = "nvidia", Step, "install NVIDIA's driver and container toolkit on the nodes, and run `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`; this is tested with a mock driver, not with a real GPU";
     RUNTIME_CLASS = "runtime-class", Step, "create the RuntimeClass";
     NFS = "nfs", Step, "install mount.nfs on the nodes (Debian's nfs-common)";
     STORAGE_CLASS = "storage-class", Step, "install its provisioner, or copy the data to a new claim of the class local-path, which keeps it on one node only";
@@ -38,5 +38,6 @@ rules! {
     BALANCER = "load-balancer", Step, "use the built-in load balancer with the setting load-balancer-pool, or install the other one and set builtin-load-balancer=false";
     INGRESS_CONTROLLER = "ingress-controller", Step, "install an ingress controller, such as Traefik";
     DNS_SERVER = "dns-server", Step, "name its Service kube-dns, and install it with `helm install --take-ownership`";
+    MONITORING = "monitoring", Step, "add the values of examples/monitoring/kube-prometheus-stack-values.yaml";
     UNVERIFIED = "unverified", Note, "";
 }

@@ -1,15 +1,31 @@
-//! The report for a terminal. Each workload has its own entry; other objects are grouped by finding.
+//! The report for a terminal: the worst first, with one line for each cause.
 
 use std::collections::BTreeMap;
 
-use crate::report::{Checked, Counts, Reason, Report, Reported, Verdict, title};
+use trellis_model::warnings::rules::{self as shared, Rule};
 
-/// Entries in one list of objects or skipped files, unless all are asked for.
-const LIST_LIMIT: usize = 10;
+use crate::report::{Checked, Counts, Reason, Report, Reported, Skipped, Verdict, title};
+use crate::{rules, volumes};
+
+/// Entries in one list that needs no action, unless all are asked for.
+const LIST_LIMIT: usize = 5;
+/// One action settles all findings of such a rule, whatever their messages.
+const ONE_CAUSE: [Rule; 7] = [
+    shared::POD_NETWORK,
+    shared::CNI_POLICY,
+    shared::CNI_ADDRESS_POOL,
+    shared::DISTRIBUTION,
+    shared::HELM_CHART,
+    shared::K3S_ADDRESS,
+    rules::BALANCER_ADDRESS,
+];
+
+/// The findings with one cause, in the order of their objects.
+type Occurrences<'a> = Vec<(&'a Checked, &'a Reported)>;
 
 struct Writer {
     text: String,
-    limit: usize,
+    all: bool,
 }
 
 impl Writer {
@@ -28,47 +44,72 @@ impl Writer {
     }
 
     fn list(&mut self, indent: usize, entries: &[String]) {
-        entries.iter().take(self.limit).for_each(|entry| self.line(indent, entry));
-        if entries.len() > self.limit {
-            self.line(indent, &format!("and {} more; --all lists them", entries.len() - self.limit));
+        let limit = if self.all { usize::MAX } else { LIST_LIMIT };
+        entries.iter().take(limit).for_each(|entry| self.line(indent, entry));
+        if entries.len() > limit {
+            self.line(indent, &format!("and {} more; --all lists them", entries.len() - limit));
         }
     }
 
-    fn finding(&mut self, indent: usize, finding: &Reported) {
-        let Reported { rule, field, message, fix, .. } = finding;
-        let note = if finding.verdict == Verdict::Unchanged { "Note: " } else { "" };
-        let separator = if field.is_empty() { "" } else { ": " };
-        self.line(indent, &format!("{note}{field}{separator}{message} [{rule}]"));
-        if !fix.is_empty() {
-            self.line(indent + 1, &format!("Fix: {fix}"));
+    fn causes(&mut self, heading: &str, verdict: Verdict, objects: &[Checked]) {
+        let mut by_rule: BTreeMap<_, BTreeMap<_, Occurrences<'_>>> = BTreeMap::new();
+        let (workloads, others): (Vec<&Checked>, Vec<&Checked>) = objects.iter().partition(|one| one.workload);
+        for object in workloads.into_iter().chain(others) {
+            for finding in object.findings.iter().filter(|finding| finding.verdict == verdict) {
+                let causes = by_rule.entry((finding.rule, finding.fix)).or_default();
+                causes.entry(cause(finding)).or_default().push((object, finding));
+            }
+        }
+        if !by_rule.is_empty() {
+            self.heading(heading);
+        }
+        for ((_, fix), causes) in by_rule {
+            let lines: Vec<String> = causes.into_values().flat_map(|found| self.describe(found)).collect();
+            match verdict {
+                Verdict::Unchanged => self.list(1, &lines),
+                _ => lines.iter().for_each(|line| self.line(1, line)),
+            }
+            if !fix.is_empty() {
+                self.line(2, &format!("Fix: {fix}"));
+            }
         }
     }
 
-    fn section(&mut self, heading: &str, verdict: Verdict, objects: &[Checked]) {
-        let workloads: Vec<&Checked> = objects.iter().filter(|one| one.workload && one.verdict == verdict).collect();
-        let mut others: BTreeMap<&Reported, Vec<String>> = BTreeMap::new();
-        for object in objects.iter().filter(|one| !one.workload && one.verdict == verdict) {
-            object.findings.iter().for_each(|finding| others.entry(finding).or_default().push(entry(object)));
-        }
-        if workloads.is_empty() && others.is_empty() {
-            return;
-        }
-        self.heading(heading);
-        for workload in workloads {
-            self.line(1, &entry(workload));
-            workload.findings.iter().for_each(|finding| self.finding(2, finding));
-        }
-        for (finding, entries) in others {
-            match entries.as_slice() {
-                [only] => self.line(1, only),
-                _ => self.line(1, &format!("{} objects", entries.len())),
+    fn describe(&self, mut found: Occurrences<'_>) -> Vec<String> {
+        let mut others = String::new();
+        if !self.all {
+            found.dedup_by(|a, b| std::ptr::eq(a.0, b.0));
+            if found.len() > 1 {
+                others = format!(" and {} more", found.len() - 1);
             }
-            self.finding(2, finding);
-            if entries.len() > 1 {
-                self.list(2, &entries);
-            }
+            found.truncate(1);
+        }
+        let line = |(object, Reported { rule, field, message, .. }): (&Checked, &Reported)| {
+            let separator = if field.is_empty() { "" } else { ": " };
+            format!("{}{others}: {field}{separator}{message} [{rule}]", entry(object))
+        };
+        found.into_iter().map(line).collect()
+    }
+
+    fn skipped(&mut self, heading: &str, by_reason: &BTreeMap<Reason, Vec<String>>) {
+        if !by_reason.is_empty() {
+            self.heading(heading);
+        }
+        for (reason, entries) in by_reason {
+            self.line(1, explanation(*reason));
+            self.list(2, entries);
         }
     }
+}
+
+/// The field and message that tell a finding's cause from the others of its rule.
+fn cause(finding: &Reported) -> (&str, &str) {
+    let is_among = |rules: &[Rule]| rules.iter().any(|rule| rule.name == finding.rule);
+    if is_among(&ONE_CAUSE) {
+        return ("", "");
+    }
+    let is_about_field = is_among(&[rules::INVALID, rules::UNKNOWN_FIELD, shared::WARNING]);
+    (if is_about_field { finding.field.as_str() } else { "" }, volumes::root_cause(&finding.message))
 }
 
 fn entry(object: &Checked) -> String {
@@ -77,11 +118,11 @@ fn entry(object: &Checked) -> String {
 
 fn explanation(reason: Reason) -> &'static str {
     match reason {
-        Reason::Chart => "Helm charts; check them with `helm template ... | trellis check -f -`",
+        Reason::Chart => "Helm charts",
         Reason::Templated => "Templates; check their output",
         Reason::Encrypted => "Encrypted",
-        Reason::Kustomization => "Kustomizations that were not built; their files were read as written",
-        Reason::Patch => "Patches and other inputs of those kustomizations",
+        Reason::Kustomization => "Kustomizations and folders that were not built, or only in part",
+        Reason::Patch => "Patches that were not applied, and the objects that they may change",
         Reason::Special => "Links to folders, broken links and special files",
         Reason::Generated => "Created by a workload in the input, or by the old cluster itself",
         Reason::NotKubernetes => "Not Kubernetes objects",
@@ -96,32 +137,35 @@ fn counts(counts: &Counts) -> String {
 impl Report {
     /// The report as text, with long lists shortened unless `all` is set. Control characters are not escaped.
     pub fn text(&self, all: bool) -> String {
-        let mut out = Writer { text: String::new(), limit: if all { usize::MAX } else { LIST_LIMIT } };
-        let mut skipped: BTreeMap<Reason, Vec<String>> = BTreeMap::new();
-        for one in &self.skipped {
-            let separator = if one.detail.is_empty() { "" } else { ": " };
-            skipped.entry(one.reason).or_default().push(format!("{}{separator}{}", one.origin, one.detail));
+        let mut out = Writer { text: String::new(), all };
+        let (mut gaps, mut irrelevant) = (BTreeMap::<Reason, Vec<String>>::new(), BTreeMap::new());
+        for Skipped { origin, reason, detail, cause } in &self.skipped {
+            let parts = [origin, detail].into_iter().chain(cause).map(String::as_str).filter(|part| !part.is_empty());
+            let list = if reason.is_gap() { &mut gaps } else { &mut irrelevant };
+            list.entry(*reason).or_default().push(parts.collect::<Vec<_>>().join(": "));
         }
-        // The worst comes last, next to the summary.
-        if !skipped.is_empty() {
-            out.heading("Skipped");
-        }
-        for (reason, entries) in skipped {
-            out.line(1, explanation(reason));
-            out.list(2, &entries);
-        }
-        out.section("Runs unchanged", Verdict::Unchanged, &self.objects);
-        out.section("Needs a step", Verdict::NeedsStep, &self.objects);
-        out.section("Cannot run", Verdict::CannotRun, &self.objects);
         if !self.errors.is_empty() {
             out.heading("Cannot be read");
         }
         self.errors.iter().for_each(|error| out.line(1, &format!("{}: {}", error.origin, error.message)));
+        out.causes("Cannot run", Verdict::CannotRun, &self.objects);
+        out.causes("Needs a step", Verdict::NeedsStep, &self.objects);
+        out.skipped("Not checked", &gaps);
+        out.causes("Notes", Verdict::Unchanged, &self.objects);
+        let unchanged = self.objects.iter().filter(|one| one.workload && one.verdict == Verdict::Unchanged);
+        let unchanged: Vec<String> = unchanged.map(entry).collect();
+        if !unchanged.is_empty() {
+            out.heading("Runs unchanged");
+            out.list(1, &unchanged);
+        }
+        out.skipped("Skipped", &irrelevant);
 
         out.heading(if self.cluster { "Checked against the cluster" } else { "Checked without a cluster" });
         out.line(1, &format!("Workloads:      {}", counts(&self.summary.workloads)));
         out.line(1, &format!("Other objects:  {}", counts(&self.summary.other_objects)));
-        out.line(1, &format!("Not checked:    {} skipped, {} unreadable", self.summary.skipped, self.summary.errors));
+        let charts = gaps.get(&Reason::Chart).map_or(0, Vec::len);
+        let (others, errors) = (self.summary.not_checked - charts, self.summary.errors);
+        out.line(1, &format!("Not checked:    {charts} charts, {others} other files or objects, {errors} unreadable"));
         out.text
     }
 }

@@ -1,5 +1,7 @@
 //! Follows volumes to their claims, classes and drivers. A workload inherits what those need.
 
+use std::collections::BTreeMap;
+
 use trellis_model::k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, Volume,
 };
@@ -13,6 +15,63 @@ use crate::object::Object;
 use crate::{placement, rules};
 
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+/// The findings of one claim, volume or class that are repeated for each of its users.
+const MAX_INHERITED: usize = 8;
+
+/// What every claim would otherwise search all volumes and classes for.
+pub(crate) struct Index {
+    default_class: Option<String>,
+    by_class: BTreeMap<String, StaticVolumes>,
+}
+
+#[derive(Default)]
+struct StaticVolumes {
+    /// A claim may get any volume of its class, so the most demanding one counts.
+    needs: Vec<Finding>,
+    labels: Vec<Option<BTreeMap<String, String>>>,
+    /// Positions in `labels`.
+    by_label: BTreeMap<(String, String), Vec<usize>>,
+}
+
+impl Index {
+    fn of<'a>(inventory: &'a Inventory<'_>) -> &'a Self {
+        inventory.volumes.get_or_init(|| Self::new(inventory))
+    }
+
+    fn new(inventory: &Inventory<'_>) -> Self {
+        let is_default = |class: &StorageClass| {
+            let annotations = class.metadata.annotations.as_ref();
+            annotations.and_then(|all| all.get(storage::IS_DEFAULT_CLASS)).is_some_and(|is| is == "true")
+        };
+        // Kubernetes takes the newest default class, which is the input's.
+        let defaults = inventory.all::<StorageClass>().filter(|(_, class)| is_default(class));
+        let newest = defaults.max_by_key(|(object, _)| !object.origin.is_empty());
+        let worst = |findings: &[Finding]| findings.iter().map(|finding| finding.rule.impact).max();
+        let mut by_class: BTreeMap<String, StaticVolumes> = BTreeMap::new();
+        for (object, volume) in inventory.all::<PersistentVolume>() {
+            let class = by_class.entry(storage::volume_class(volume).to_owned()).or_default();
+            let needs = of_volume("", (object, volume), inventory);
+            if worst(&needs) >= worst(&class.needs) {
+                class.needs = needs;
+            }
+            for label in volume.metadata.labels.clone().into_iter().flatten() {
+                class.by_label.entry(label).or_default().push(class.labels.len());
+            }
+            class.labels.push(volume.metadata.labels.clone());
+        }
+        Self { default_class: newest.map(|(object, _)| object.name.clone()), by_class }
+    }
+}
+
+impl StaticVolumes {
+    fn has_match(&self, selector: &LabelSelector, required: BTreeMap<String, String>) -> bool {
+        let with_label = |label: (String, String)| self.by_label.get(&label).map(Vec::as_slice).unwrap_or_default();
+        match required.into_iter().map(with_label).min_by_key(|found| found.len()) {
+            Some(found) => found.iter().any(|i| selector.matches(&self.labels[*i])),
+            None => self.labels.iter().any(|labels| selector.matches(labels)),
+        }
+    }
+}
 
 pub(crate) fn of(object: &AnyObject, inventory: &Inventory<'_>, out: &mut Vec<Finding>) {
     let mut replaced = Vec::new();
@@ -45,9 +104,20 @@ fn moved(finding: Finding, field: &str, through: &str) -> Finding {
     }
 }
 
+/// A message without the claims, volumes and classes through which it was inherited.
+pub(crate) fn root_cause(message: &str) -> &str {
+    ["claim ", "StorageClass ", "PersistentVolume "].into_iter().fold(message, |message, kind| {
+        match message.strip_prefix(kind).and_then(|rest| rest.split_once(' ')) {
+            Some((name, rest)) if name.ends_with(':') => rest,
+            _ => message,
+        }
+    })
+}
+
 /// What keeps an object from working, whatever else exists.
 fn obstacles(object: &Object) -> impl Iterator<Item = Finding> {
-    object.findings.iter().filter(|finding| finding.rule.impact > Impact::Note).cloned()
+    let with = move |impact: Impact| object.findings.iter().filter(move |finding| finding.rule.impact == impact);
+    with(Impact::Blocker).chain(with(Impact::Step)).take(MAX_INHERITED).cloned()
 }
 
 fn pod_volume(volume: &Volume, field: &str, namespace: &str, inventory: &Inventory<'_>) -> Vec<Finding> {
@@ -90,27 +160,14 @@ fn binding(claim: &PersistentVolumeClaim, inventory: &Inventory<'_>) -> Vec<Find
             None => vec![rules::MISSING_VOLUME.at(field, inventory.lacks(&format!("PersistentVolume {name}")))],
         };
     }
-    let is_default = |class: &StorageClass| {
-        class
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|all| all.get(storage::IS_DEFAULT_CLASS))
-            .is_some_and(|is| is == "true")
-    };
     let field = "spec.storageClassName";
     let of_class = |name: &str| {
         let mut findings = storage_class(field, name, inventory);
         findings.extend(unprovisioned(claim, name, inventory));
         findings
     };
-    if let Some(name) = storage::claim_class(claim) {
-        return of_class(name);
-    }
-    // Kubernetes takes the newest default class, which is the input's.
-    let defaults = inventory.all::<StorageClass>().filter(|(_, class)| is_default(class));
-    match defaults.max_by_key(|(object, _)| !object.origin.is_empty()) {
-        Some((object, _)) => of_class(&object.name),
+    match storage::claim_class(claim).or(Index::of(inventory).default_class.as_deref()) {
+        Some(name) => of_class(name),
         None => vec![rules::STORAGE_CLASS.at(field, inventory.lacks("a default StorageClass"))],
     }
 }
@@ -120,19 +177,16 @@ fn unprovisioned(claim: &PersistentVolumeClaim, class_name: &str, inventory: &In
     let (_, class) = inventory.get::<StorageClass>("", class_name)?;
     let spec = claim.spec.as_ref().filter(|_| storage::is_local_provisioner(&class.provisioner))?;
     if let Some(selector) = &spec.selector {
+        let required = selector.match_labels.clone().unwrap_or_default();
         let selector = LabelSelector::from_k8s(selector).ok()?;
-        let mut volumes = inventory.all::<PersistentVolume>().map(|(_, volume)| volume);
-        let has_match = volumes
-            .any(|volume| storage::volume_class(volume) == class_name && selector.matches(&volume.metadata.labels));
+        let volumes = Index::of(inventory).by_class.get(class_name);
+        let has_match = volumes.is_some_and(|volumes| volumes.has_match(&selector, required));
         let why = inventory.lacks("a PersistentVolume that the claim selects");
         return (!has_match).then(|| rules::MISSING_VOLUME.at("spec.selector", why));
     }
-    let field = match (&spec.data_source, &spec.data_source_ref) {
-        (Some(_), _) => "spec.dataSource",
-        (None, Some(_)) => "spec.dataSourceRef",
-        (None, None) => return None,
-    };
-    Some(rules::CLAIM_SOURCE.at(field, "the built-in provisioner cannot clone, restore or populate a volume"))
+    let why = storage::data_source::source_claim(claim).err()?;
+    let field = if spec.data_source.is_some() { "spec.dataSource" } else { "spec.dataSourceRef" };
+    Some(rules::CLAIM_SOURCE.at(field, why.to_string()))
 }
 
 /// What a claim of this class needs. An empty name asks for a volume without a class.
@@ -142,14 +196,11 @@ pub(crate) fn storage_class(field: &str, name: &str, inventory: &Inventory<'_>) 
         let all = obstacles(object).chain(provisioner(class, inventory));
         return all.map(|finding| moved(finding, field, &format!("StorageClass {name}"))).collect();
     }
-    // The claim may get any volume of the class, so the most demanding one counts.
-    let volumes = inventory.all::<PersistentVolume>().filter(|(_, volume)| storage::volume_class(volume) == name);
-    let needs = volumes.map(|volume| of_volume(field, volume, inventory));
-    if let Some(worst) = needs.max_by_key(|findings| findings.iter().map(|finding| finding.rule.impact).max()) {
-        return worst;
+    if let Some(volumes) = Index::of(inventory).by_class.get(name) {
+        return volumes.needs.iter().map(|finding| moved(finding.clone(), field, "")).collect();
     }
     vec![match class {
-        None if !name.is_empty() => rules::STORAGE_CLASS.at(field, inventory.lacks(&format!("StorageClass {name}"))),
+        None if !name.is_empty() => inventory.missing(rules::STORAGE_CLASS, field, "StorageClass", name),
         _ => rules::MISSING_VOLUME.at(field, inventory.lacks(&format!("a PersistentVolume of the class {name:?}"))),
     }]
 }
@@ -183,7 +234,7 @@ fn provisioner(class: &StorageClass, inventory: &Inventory<'_>) -> Option<Findin
 
 fn driver(field: &str, name: &str, inventory: &Inventory<'_>) -> Option<Finding> {
     let is_missing = inventory.get::<CSIDriver>("", name).is_none();
-    is_missing.then(|| rules::CSI_DRIVER.at(field, inventory.lacks(&format!("CSIDriver {name}"))))
+    is_missing.then(|| inventory.missing(rules::CSI_DRIVER, field, "CSIDriver", name))
 }
 
 pub(crate) fn nfs(field: &str) -> Finding {

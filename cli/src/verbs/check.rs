@@ -3,19 +3,20 @@
 use std::path::PathBuf;
 
 use ipnetwork::Ipv4Network;
-use trellis_check::{CLUSTER_KINDS, Cluster, Inputs, Kustomize, Target, Verdict};
+use trellis_check::{CLUSTER_KINDS, Cluster, Inputs, Sources, Target, Verdict};
 use trellis_proto::api::ListSettingsRequest;
 use trellis_proto::api::cluster_settings_client::ClusterSettingsClient;
 use trellis_proto::client::{Chan, ContextError, Contexts};
 
 use crate::error::CliError;
 use crate::global::Global;
-use crate::manifest::{build_kustomization, can_kustomize, read_stdin};
+use crate::manifest::read_stdin;
 use crate::output;
 use crate::session::{Query, Session};
 
 pub const EXAMPLES: &str = "Examples:
-  trellis check -f homelab/                  # with its subfolders and kustomizations
+  trellis check -f homelab/                  # with its subfolders, kustomizations and charts
+  trellis check -f homelab/ --fetch-charts --fail-on not-checked
   helm template web ./chart | trellis check -f -
   kubectl get all,pvc,pv,ingress,networkpolicy -A -o yaml | trellis check --offline -f -
   trellis check -f apps/ --fail-on cannot-run -o json
@@ -31,6 +32,9 @@ pub struct Args {
     /// Build this kustomization directory, even if it has remote resources (needs kustomize or kubectl)
     #[arg(short, long, value_name = "DIR")]
     kustomize: Option<PathBuf>,
+    /// Let helm download the charts that the input installs but does not contain
+    #[arg(long)]
+    fetch_charts: bool,
     /// Accepted as in apply; folders are always read recursively
     #[arg(short = 'R', long = "recursive", hide = true)]
     _recursive: bool,
@@ -43,10 +47,11 @@ pub struct Args {
     /// Service range of the new cluster
     #[arg(long, value_name = "CIDR", default_value = "10.96.0.0/16", requires = "offline")]
     service_cidr: Ipv4Network,
-    /// The mildest result that makes the exit code 1
+    /// The mildest result that makes the exit code 1; cannot-run,not-checked allows only steps
     #[arg(long, value_enum, value_name = "RESULT", default_value = "needs-step")]
-    fail_on: FailOn,
-    /// Do not shorten long lists
+    #[arg(value_delimiter = ',', action = clap::ArgAction::Set)]
+    fail_on: Vec<FailOn>,
+    /// List every object of a cause, and do not shorten long lists
     #[arg(long)]
     all: bool,
     /// Output format [default: text]
@@ -56,8 +61,9 @@ pub struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum FailOn {
-    /// A chart, template or other possible manifest was skipped
-    Skipped,
+    /// A chart, template or other possible manifest was not checked (alias: skipped)
+    #[value(alias = "skipped")]
+    NotChecked,
     /// An object needs a step
     NeedsStep,
     /// An object cannot run
@@ -72,13 +78,13 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
             args.pod_cidr, args.service_cidr
         )));
     }
-    let inputs = read(&args)?;
     let new_cluster = Target::New { pod_cidr: args.pod_cidr, service_cidr: args.service_cidr };
     let given_namespace = global.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
     let report = if args.offline || !has_context(global) {
-        trellis_check::check(inputs, &new_cluster, given_namespace)
+        trellis_check::check(read(&args, given_namespace)?, &new_cluster, given_namespace)
     } else {
         let session = Session::open(global);
+        let inputs = read(&args, &session.namespace)?;
         let cluster =
             gather(&session).await.inspect_err(|_| eprintln!("To check without a cluster, pass --offline."))?;
         trellis_check::check(inputs, &Target::Cluster(cluster), &session.namespace)
@@ -87,12 +93,14 @@ pub async fn run(global: &Global, args: Args) -> Result<(), CliError> {
         Some(_) => output::print(&output::json_text(&serde_json::to_value(&report).map_err(CliError::local)?))?,
         None => output::print(&output::escaped(&report.text(args.all)))?,
     }
-    let passed = match (report.verdict(), args.fail_on) {
-        (None, _) => return Err(CliError::local("nothing was checked: the input has no complete Kubernetes object")),
-        (Some(verdict), FailOn::Skipped) => verdict == Verdict::Unchanged && !report.has_gaps(),
-        (Some(verdict), FailOn::NeedsStep) => verdict < Verdict::NeedsStep,
-        (Some(verdict), FailOn::CannotRun) => verdict < Verdict::CannotRun,
+    let Some(verdict) = report.verdict() else {
+        return Err(CliError::local("nothing was checked: the input has no complete Kubernetes object"));
     };
+    let fails_on = |result| args.fail_on.contains(&result);
+    let allows_steps = fails_on(FailOn::CannotRun) && !fails_on(FailOn::NeedsStep);
+    let worst_allowed = if allows_steps { Verdict::NeedsStep } else { Verdict::Unchanged };
+    let is_incomplete = fails_on(FailOn::NotChecked) && report.has_gaps();
+    let passed = verdict <= worst_allowed && !is_incomplete;
     if passed { Ok(()) } else { Err(CliError::Exit(1)) }
 }
 
@@ -104,7 +112,7 @@ fn has_context(global: &Global) -> bool {
     is_named || !Contexts::load(&path).is_ok_and(has_none)
 }
 
-fn read(args: &Args) -> Result<Inputs, CliError> {
+fn read(args: &Args, namespace: &str) -> Result<Inputs, CliError> {
     let is_url = |path: &&PathBuf| path.starts_with("http:") || path.starts_with("https:");
     if let Some(url) = args.filename.iter().find(is_url) {
         let hint = format!("curl -fsSL {} | trellis check -f -", url.display());
@@ -112,18 +120,9 @@ fn read(args: &Args) -> Result<Inputs, CliError> {
     }
     let (stdin, paths): (Vec<PathBuf>, Vec<PathBuf>) =
         args.filename.iter().cloned().partition(|path| path.as_os_str() == "-");
-    let mut inputs = Inputs::default();
-    let kustomize: Kustomize<'_> = &build_kustomization;
-    inputs.add_paths(&paths, can_kustomize().then_some(kustomize))?;
-    if !stdin.is_empty() {
-        let input = read_stdin()?;
-        inputs.add_text(&input.origin, &input.text);
-    }
-    if let Some(folder) = &args.kustomize {
-        let input = build_kustomization(folder)?;
-        inputs.add_text(&input.origin, &input.text);
-    }
-    Ok(inputs)
+    let stdin = if stdin.is_empty() { None } else { Some(read_stdin()?) };
+    let kustomization = args.kustomize.as_deref();
+    Inputs::read(&Sources { paths, stdin, kustomization, fetch_charts: args.fetch_charts, namespace })
 }
 
 async fn gather(session: &Session) -> Result<Cluster, CliError> {

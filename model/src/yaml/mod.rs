@@ -81,13 +81,18 @@ impl Reader {
 
     /// Parses each document independently, in time linear in the text. Empty documents are skipped.
     pub fn documents(self, text: &str) -> Vec<Result<Document, Error>> {
-        let mut copied = 0;
+        self.documents_counting(text, &mut 0)
+    }
+
+    /// Like [`Self::documents`], for several texts that share one limit on aliases. `copied` has the bytes that aliases
+    /// have copied so far.
+    pub fn documents_counting(self, text: &str, copied: &mut usize) -> Vec<Result<Document, Error>> {
         let mut out = Vec::new();
         for chunk in split(text) {
             match json::stream(&chunk.text) {
                 Some(documents) => out.extend(documents.into_iter().map(Ok)),
                 None => {
-                    let documents = build::documents(&chunk.text, chunk.lines_before, self, &mut copied);
+                    let documents = build::documents(&chunk.text, chunk.lines_before, self, copied);
                     out.extend(documents.into_iter().map(|document| document.map_err(Error)));
                 }
             }

@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use serde_json::Value;
-use trellis_cli_core::yaml;
 use trellis_model::Resource;
 
-use super::{Document, Inputs, is_encrypted, kustomizations};
+use super::{Document, Inputs, is_encrypted, kustomization};
 use crate::placeholders;
 use crate::report::Reason;
 
@@ -15,17 +14,23 @@ const TOOL_GROUPS: [&str; 7] =
     ["k3d.io", "kind.x-k8s.io", "kubeadm.k8s.io", "k0sctl.k0sproject.io", "backstage.io", "skaffold", "helmfile"];
 
 impl Inputs {
-    /// Reads YAML or JSON documents. `origin` names the text in the report.
-    pub fn add_text(&mut self, origin: &str, text: &str) {
+    /// Reads YAML or JSON documents, and returns the objects among them. `origin` names the text in the report.
+    pub(super) fn add_text(&mut self, origin: &str, text: &str) -> &mut [Document] {
+        let first = self.documents.all.len();
+        self.split(origin, text);
+        &mut self.documents.all[first..]
+    }
+
+    fn split(&mut self, origin: &str, text: &str) {
         if is_encrypted(text.as_bytes()) {
             return self.skip(origin, Reason::Encrypted, "");
         }
-        let documents = yaml::documents(text);
+        let Some(documents) = self.budget.parse(origin, text) else { return };
         if documents.is_empty() {
             return self.skip(origin, Reason::NotKubernetes, "empty");
         }
         let has_broken = documents.iter().any(Result::is_err);
-        let is_kustomization = kustomizations::folder_of(Path::new(origin)).is_some();
+        let is_kustomization = kustomization::folder_of(Path::new(origin)).is_some();
         if has_broken && !text.contains("apiVersion") && !is_kustomization {
             let reason = if placeholders::in_text(text) { Reason::Templated } else { Reason::NotKubernetes };
             return self.skip(origin, reason, "");
@@ -77,7 +82,9 @@ impl Inputs {
         } else if TOOL_GROUPS.contains(&group) || group.ends_with(".config.k8s.io") {
             self.skip(origin, Reason::NotKubernetes, &kind);
         } else if is_object(&api_version, &kind, value["metadata"].is_object()) {
-            self.documents.push(Document { origin, value });
+            if self.budget.keep(&origin, &value).is_some() {
+                self.documents.push(Document { origin, value, ..Document::default() });
+            }
         } else {
             self.skip(origin, Reason::NotKubernetes, &kind);
         }

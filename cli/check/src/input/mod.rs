@@ -1,7 +1,13 @@
-//! Reads files and folders. Every file ends up as documents, in a built kustomization, skipped, or as an error.
+//! Reads files and folders. Every file ends up as documents, in a built kustomization or rendered chart, skipped, or as
+//! an error.
 
+mod budget;
 mod documents;
+mod gitops;
+mod helm;
+mod kustomization;
 mod kustomizations;
+pub(crate) mod tools;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -10,10 +16,13 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use trellis_cli_core::error::CliError;
-use trellis_cli_core::manifest::{Input, read_file};
-use trellis_cli_core::yaml;
+use trellis_cli_core::manifest::{Input, build_kustomization, read_file};
 
-use self::kustomizations::{Kustomizations, Role};
+use self::budget::Budget;
+use self::gitops::{Documents, text};
+use self::helm::Library;
+use self::kustomizations::Role;
+use self::tools::{Installed, RUN_LIMITS, Tools};
 use crate::charts::Chart;
 use crate::report::{Reason, Skipped, Unreadable};
 
@@ -27,33 +36,147 @@ const ENCRYPTED_EXTENSIONS: [&str; 4] = ["age", "gpg", "enc", "sops"];
 const ENCRYPTED_HEADERS: [&str; 5] =
     ["\0GITCRYPT", "$ANSIBLE_VAULT", "age-encryption.org", "-----BEGIN AGE ENCRYPTED", "-----BEGIN PGP MESSAGE"];
 
-/// Builds the kustomization in a folder.
-pub type Kustomize<'a> = &'a dyn Fn(&Path) -> Result<Input, CliError>;
+/// What to check.
+#[derive(Debug, Default)]
+pub struct Sources<'a> {
+    /// Files, and folders with their subfolders.
+    pub paths: Vec<PathBuf>,
+    /// Text that is in no file.
+    pub stdin: Option<Input>,
+    /// A kustomization for which kustomize may download.
+    pub kustomization: Option<&'a Path>,
+    /// Whether helm may download the charts that are not among the files.
+    pub fetch_charts: bool,
+    /// For charts that name none.
+    pub namespace: &'a str,
+}
+
+/// Why an object may differ from the one that is applied, or may apply more than was read.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Gap {
+    Patches,
+    /// It comes from a chart whose values are incomplete.
+    Values,
+    /// It applies this folder, which is not in the input.
+    Folder(String),
+}
 
 /// A document that is meant to be a Kubernetes object.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Document {
     pub origin: String,
     pub value: Value,
+    /// The canonical path of its file or kustomization, or of its installer's.
+    pub source: Option<PathBuf>,
+    /// The kind of the object whose chart has yielded it.
+    pub installer_kind: Option<String>,
+    /// Whether it is that object again.
+    pub is_repeated: bool,
+    pub gap: Option<Gap>,
+    /// The charts that it installs.
+    pub charts: Vec<Chart>,
+    /// The patches that it has a GitOps tool apply.
+    pub patches: Vec<Value>,
 }
 
 /// What was read.
 #[derive(Debug, Default)]
 pub struct Inputs {
-    pub(crate) documents: Vec<Document>,
+    pub(crate) documents: Documents,
     /// The charts of `Chart.yaml` files and kustomizations, with their origins.
     pub(crate) charts: Vec<(String, Chart)>,
     pub(crate) skipped: Vec<Skipped>,
     pub(crate) errors: Vec<Unreadable>,
+    budget: Budget,
+}
+
+struct Reader<'a> {
+    inputs: Inputs,
+    tools: &'a mut dyn Tools,
+    library: Library,
+    namespace: &'a str,
+    /// The custom APIs that the input uses. Charts look for them in `.Capabilities`.
+    api_versions: BTreeSet<String>,
+    /// How many of the documents have had their charts rendered.
+    expanded: usize,
+}
+
+impl Reader<'_> {
+    fn read(&mut self, files: &[PathBuf], sources: &Sources<'_>) -> Result<(), CliError> {
+        let prebuilt = sources.kustomization.map(canonical);
+        let kustomized = self.build_kustomizations(files, prebuilt.as_ref());
+        let chart_folders: BTreeSet<PathBuf> = files.iter().filter_map(|file| helm::folder_of(file)).collect();
+        let (mut charts, mut templates) = (Vec::new(), Vec::new());
+        for file in files {
+            let path = canonical(file);
+            match (kustomized.roles.get(&path), helm::folder_of(file)) {
+                (Some(Role::Handled), _) => {}
+                (Some(Role::Auxiliary), _) => self.inputs.skip(file.display(), Reason::Patch, ""),
+                (Some(Role::Resource { namespace }), _) => self.inputs.add_file(file, namespace.as_deref()),
+                (None, Some(folder)) => charts.push((folder, file)),
+                _ if sources.paths.contains(file) || kustomization::folder_of(file).is_some() => {
+                    self.inputs.add_file(file, None);
+                }
+                _ if helm::owners(&path).any(|owner| chart_folders.contains(owner)) => templates.push(file),
+                _ => self.inputs.add_by_extension(file),
+            }
+        }
+        for document in &mut self.inputs.documents.all {
+            if document.source.as_ref().is_some_and(|source| kustomized.unpatched.contains(source)) {
+                document.gap = Some(Gap::Patches);
+            }
+        }
+        if let Some(input) = &sources.stdin {
+            self.inputs.add_text(&input.origin, &input.text);
+        }
+        if let Some(folder) = sources.kustomization {
+            let input = build_kustomization(folder, Some(RUN_LIMITS))?;
+            for document in self.inputs.add_text(&input.origin, &input.text) {
+                document.source.clone_from(&prebuilt);
+            }
+        }
+        self.render_releases();
+        // A chart comes before those inside it.
+        charts.sort();
+        for (folder, file) in charts {
+            self.render_unused(file, &folder);
+        }
+        for file in templates {
+            if !helm::owners(&canonical(file)).any(|owner| self.library.rendered.contains(owner)) {
+                self.inputs.add_by_extension(file);
+            }
+        }
+        self.render_releases();
+        let roots: Vec<PathBuf> = sources.paths.iter().map(|path| canonical(path)).chain(prebuilt).collect();
+        self.inputs.mark_overlays(&roots);
+        Ok(())
+    }
 }
 
 impl Inputs {
-    /// Reads files, and folders with their subfolders. Without `kustomize`, the resources of a kustomization are read
-    /// as they are written.
+    /// Reads the sources, and builds their kustomizations and charts with the programs on `PATH`.
     ///
     /// # Errors
-    /// A path does not exist, or there are too many files.
-    pub fn add_paths(&mut self, paths: &[PathBuf], kustomize: Option<Kustomize<'_>>) -> Result<(), CliError> {
+    /// A path does not exist, there are too many files, or [`Sources::kustomization`] cannot be built.
+    pub fn read(sources: &Sources<'_>) -> Result<Self, CliError> {
+        Self::read_with(sources, &mut Installed::default())
+    }
+
+    pub(crate) fn read_with(sources: &Sources<'_>, tools: &mut dyn Tools) -> Result<Self, CliError> {
+        let mut inputs = Self::default();
+        let files = inputs.list(&sources.paths)?;
+        let library = Library::among(&files, sources.fetch_charts, &mut inputs.budget);
+        let mut reader =
+            Reader { inputs, tools, library, namespace: sources.namespace, api_versions: BTreeSet::new(), expanded: 0 };
+        reader.read(&files, sources)?;
+        let mut inputs = reader.inputs;
+        if let Some((origin, limit)) = inputs.budget.exceeded.take() {
+            inputs.errors.push(Unreadable { origin, message: format!("{limit}; the rest was not read") });
+        }
+        Ok(inputs)
+    }
+
+    fn list(&mut self, paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
         let mut files = Vec::new();
         let mut remaining = MAX_ENTRIES;
         for path in paths {
@@ -66,34 +189,7 @@ impl Inputs {
         }
         let mut seen = BTreeSet::new();
         files.retain(|file| seen.insert(canonical(file)));
-
-        let mut kustomizations = Kustomizations::among(&files);
-        for built in kustomizations.build(kustomize) {
-            self.add_text(&built.origin, &built.text);
-        }
-        for file in &files {
-            match kustomizations.role(file) {
-                Role::Built => {}
-                Role::Unbuilt { why, charts } => {
-                    self.skip(file.display(), Reason::Kustomization, why);
-                    self.charts.extend(charts.iter().map(|chart| (file.display().to_string(), chart.clone())));
-                }
-                Role::Auxiliary => self.skip(file.display(), Reason::Patch, ""),
-                Role::Resource { namespace } => {
-                    let first = self.documents.len();
-                    self.add_file(file);
-                    self.documents[first..].iter_mut().for_each(|document| document.set_namespace(namespace));
-                }
-                Role::Unrelated if paths.contains(file) || kustomizations::folder_of(file).is_some() => {
-                    self.add_file(file)
-                }
-                Role::Unrelated => match reason_by_extension(file) {
-                    Some(reason) => self.skip(file.display(), reason, ""),
-                    None => self.add_file(file),
-                },
-            }
-        }
-        Ok(())
+        Ok(files)
     }
 
     fn walk(&mut self, folder: &Path, files: &mut Vec<PathBuf>, remaining: &mut usize) -> Result<(), CliError> {
@@ -121,18 +217,28 @@ impl Inputs {
         Ok(())
     }
 
-    fn add_file(&mut self, file: &Path) {
+    fn add_by_extension(&mut self, file: &Path) {
+        match reason_by_extension(file) {
+            Some(reason) => self.skip(file.display(), reason, ""),
+            None => self.add_file(file, None),
+        }
+    }
+
+    fn add_file(&mut self, file: &Path, namespace: Option<&str>) {
+        if self.budget.exceeded.is_some() {
+            return;
+        }
         let origin = file.display().to_string();
         match read_file(file) {
-            Ok(input) if file.ends_with("Chart.yaml") => {
-                let values = read_values(&file.with_file_name("values.yaml"));
-                let charts = Chart::of_chart_file(&first_document(&input.text), &values);
-                if charts.is_empty() {
-                    self.add_text(&origin, &input.text);
+            Ok(input) => {
+                let source = canonical(file);
+                for document in self.add_text(&origin, &input.text) {
+                    document.source = Some(source.clone());
+                    if let Some(namespace) = namespace {
+                        document.set_namespace(namespace);
+                    }
                 }
-                self.charts.extend(charts.into_iter().map(|chart| (origin.clone(), chart)));
             }
-            Ok(input) => self.add_text(&origin, &input.text),
             Err(_) if file.is_file() && is_encrypted(&header(file)) => self.skip(origin, Reason::Encrypted, ""),
             Err(CliError::Local(why)) => {
                 self.fail(&origin, why.strip_prefix(&format!("{origin}: ")).unwrap_or(&why));
@@ -142,17 +248,36 @@ impl Inputs {
     }
 
     fn skip(&mut self, origin: impl ToString, reason: Reason, detail: &str) {
-        self.skipped.push(Skipped { origin: origin.to_string(), reason, detail: detail.to_owned() });
+        let origin = origin.to_string();
+        if self.budget.keep(&origin, &detail.into()).is_some() {
+            self.skipped.push(Skipped::new(&origin, reason, detail.to_owned()));
+        }
     }
 
     fn fail(&mut self, origin: impl ToString, why: impl ToString) {
-        self.errors.push(Unreadable { origin: origin.to_string(), message: why.to_string() });
+        let (origin, message) = (origin.to_string(), why.to_string());
+        if self.budget.keep(&origin, &message.as_str().into()).is_some() {
+            self.errors.push(Unreadable { origin, message });
+        }
     }
 }
 
 impl Document {
-    fn set_namespace(&mut self, namespace: Option<&str>) {
-        if let (Some(namespace), Some(Value::Object(metadata))) = (namespace, self.value.get_mut("metadata")) {
+    /// Its API group and kind.
+    fn kind(&self) -> (&str, &str) {
+        (text(&self.value["apiVersion"]).split_once('/').map_or("", |(group, _)| group), text(&self.value["kind"]))
+    }
+
+    fn name(&self) -> &str {
+        text(&self.value["metadata"]["name"])
+    }
+
+    fn namespace(&self) -> &str {
+        text(&self.value["metadata"]["namespace"])
+    }
+
+    fn set_namespace(&mut self, namespace: &str) {
+        if let Some(Value::Object(metadata)) = self.value.get_mut("metadata") {
             metadata.insert("namespace".to_owned(), namespace.into());
         }
     }
@@ -182,17 +307,4 @@ fn header(file: &Path) -> Vec<u8> {
 
 fn is_encrypted(content: &[u8]) -> bool {
     ENCRYPTED_HEADERS.iter().any(|header| content.starts_with(header.as_bytes()))
-}
-
-/// Null if the text has no valid first document.
-pub(crate) fn first_document(text: &str) -> Value {
-    yaml::documents(text).into_iter().next().and_then(Result::ok).map(|document| document.value).unwrap_or_default()
-}
-
-/// The first document of a regular file, or null.
-fn read_values(file: &Path) -> Value {
-    if !file.is_file() {
-        return Value::Null;
-    }
-    read_file(file).map(|input| first_document(&input.text)).unwrap_or_default()
 }

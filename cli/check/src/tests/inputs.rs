@@ -1,30 +1,6 @@
 //! Files, folders and kustomizations: what is not read is listed, and never passes.
 
-use std::cell::RefCell;
-use std::path::Path;
-
-use trellis_cli_core::error::CliError;
-use trellis_cli_core::manifest::Input;
-
 use super::*;
-use crate::report::Reason;
-use crate::{Kustomize, Verdict};
-
-fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
-    let root = tempfile::tempdir().unwrap();
-    for (name, content) in files {
-        let path = root.path().join(name);
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, content).unwrap();
-    }
-    root
-}
-
-fn checked_folder(root: &Path, kustomize: Option<Kustomize<'_>>) -> Report {
-    let mut inputs = Inputs::default();
-    inputs.add_paths(&[root.to_owned()], kustomize).unwrap();
-    check(inputs, &new_cluster(), "default")
-}
 
 fn skipped<'a>(report: &'a Report, root: &Path) -> Vec<(&'a str, Reason)> {
     let prefix = format!("{}/", root.display());
@@ -51,7 +27,7 @@ fn a_file_that_is_no_plain_manifest_is_skipped() {
         ("README.md", deployment("", ""), Reason::OtherFile),
     ] {
         let root = folder(&[(name, &content)]);
-        let report = checked_folder(root.path(), None);
+        let report = checked_folder(root.path());
         assert_eq!((skipped(&report, root.path()), report.verdict()), (vec![(name, reason)], None), "{content}");
     }
 }
@@ -66,7 +42,7 @@ fn a_mistake_that_hides_objects_is_an_error() {
         ("kustomization.yaml", "resources: [a.yaml".to_owned(), "line"),
         ("Kustomization", "resources: [a.yaml".to_owned(), "line"),
     ] {
-        let report = checked_folder(folder(&[(name, &content)]).path(), None);
+        let report = checked_folder(folder(&[(name, &content)]).path());
         assert!(matches!(&report.errors[..], [error] if error.message.contains(message)), "{content}: {report:?}");
     }
 }
@@ -82,10 +58,10 @@ fn scripts_are_no_templates_and_a_broken_manifest_is_an_error() {
     std::fs::write(root.path().join("binary.yaml"), b"a: \xff").unwrap();
     std::fs::write(root.path().join("secret.yaml"), b"\0GITCRYPT\0\xff").unwrap();
     std::os::unix::fs::symlink(".", root.path().join("loop")).unwrap();
-    let report = checked_folder(root.path(), None);
+    let report = checked_folder(root.path());
     assert_eq!(skipped(&report, root.path()), [("loop", Reason::Special), ("secret.yaml", Reason::Encrypted)]);
     assert!(report.errors[0].message.contains("invalid UTF-8"), "{report:?}");
-    assert!(Inputs::default().add_paths(&[root.path().join("absent")], None).is_err());
+    assert!(Inputs::read(&sources(&root.path().join("absent"))).is_err());
 }
 
 #[test]
@@ -104,7 +80,7 @@ fn a_list_from_a_cluster_reports_each_workload_once() {
 }
 
 #[test]
-fn only_outermost_local_kustomizations_are_built() {
+fn only_outermost_kustomizations_are_built_and_only_from_local_files() {
     let web = deployment("", "");
     let root = folder(&[
         ("base/kustomization.yaml", "{namespace: shop, resources: [web.yaml]}"),
@@ -112,24 +88,66 @@ fn only_outermost_local_kustomizations_are_built() {
         ("cycle/kustomization.yaml", "resources: [.]"),
         ("prod/kustomization.yaml", "{resources: [../base], patches: [{path: patch.yaml}]}"),
         ("prod/patch.yaml", &object("apps/v1", "Deployment", "spec: {replicas: 2}")),
-        ("remote/kustomization.yaml", "{resources: ['https://example.org/a.yaml', claim.yaml]}"),
+        (
+            "remote/kustomization.yaml",
+            "{resources: ['https://example.org/a.yaml', claim.yaml], secretGenerator: [{envs: [absent.env]}]}",
+        ),
         ("remote/claim.yaml", &claim("")),
     ]);
-    let built = RefCell::new(Vec::new());
-    let kustomize = |folder: &Path| -> Result<Input, CliError> {
-        built.borrow_mut().push(folder.to_owned());
-        Ok(Input { origin: "built".to_owned(), text: web.clone() })
-    };
-    let report = checked_folder(root.path(), Some(&kustomize));
-    assert_eq!(*built.borrow(), [root.path().join("prod")]);
-    let unbuilt = ["cycle/kustomization.yaml", "remote/kustomization.yaml"].map(|name| (name, Reason::Kustomization));
-    assert_eq!(skipped(&report, root.path()), unbuilt);
-    assert_eq!((report.objects.len(), report.objects[0].origin.as_str()), (2, "built"));
+    let mut tools = FakeTools::printing(&web);
+    let report = checked_with(root.path(), &mut tools);
+    let [prod, remote] = &tools.runs[..] else { panic!("{:?}", tools.runs) };
+    assert!(prod.contains("patch.yaml") && remote.contains("claim.yaml"), "{prod} {remote}");
+    assert!(!remote.contains("https") && !remote.contains("absent.env"), "{remote}");
+    let gaps = ["remote/kustomization.yaml", "cycle/kustomization.yaml"].map(|name| (name, Reason::Kustomization));
+    assert_eq!(skipped(&report, root.path()), gaps);
+    assert_eq!(report.skipped[0].detail, "built without https://example.org/a.yaml, absent.env");
+    assert_eq!((report.objects.len(), report.verdict()), (2, Some(Verdict::Unchanged)));
 
-    let failing = |_: &Path| -> Result<Input, CliError> { Err(CliError::local("failed")) };
-    for report in [checked_folder(root.path(), None), checked_folder(root.path(), Some(&failing))] {
-        assert!(skipped(&report, root.path()).contains(&("prod/patch.yaml", Reason::Patch)), "{report:?}");
-        assert_eq!((report.objects.len(), report.objects[0].namespace.as_str()), (2, "shop"));
-        assert!(report.has_gaps() && report.verdict() == Some(Verdict::Unchanged));
+    let report = checked_folder(root.path());
+    for unpatched in ["prod/patch.yaml", "base/web.yaml"] {
+        assert!(skipped(&report, root.path()).contains(&(unpatched, Reason::Patch)), "{report:?}");
+    }
+    assert!(report.text(true).contains("Deployment shop/a has patches that were not applied"), "{report:?}");
+    assert_eq!((report.objects.len(), report.errors.len(), report.verdict()), (1, 1, Some(Verdict::CannotRun)));
+}
+
+#[test]
+fn what_a_gitops_tool_patches_or_takes_from_elsewhere_does_not_pass() {
+    let flux = |spec: &str| object("kustomize.toolkit.fluxcd.io/v1", "Kustomization", &format!("spec: {{{spec}}}"));
+    let argo = |source: &str| object("argoproj.io/v1alpha1", "Application", &format!("spec: {{source: {{{source}}}}}"));
+    let socket = "patches: [{patch: '[{op: add, value: {hostPath: {path: /run/docker.sock}}}]'}]";
+    for (applier, passed, not_checked, verdict) in [
+        (flux("path: ./web"), 1, 0, Verdict::NeedsStep),
+        (flux("path: ./absent"), 1, 1, Verdict::NeedsStep),
+        (flux("path: ./web, patches: [{target: {kind: Service}}]"), 1, 1, Verdict::NeedsStep),
+        (flux("path: ./web, components: [../extra]"), 0, 2, Verdict::NeedsStep),
+        (flux(&format!("path: ./web, {socket}")), 0, 2, Verdict::CannotRun),
+        (argo(&format!("path: web, kustomize: {{{socket}}}")), 0, 2, Verdict::CannotRun),
+        (argo("path: web, repoURL: 'https://example.org/me/home'"), 1, 0, Verdict::NeedsStep),
+        (argo("path: web, repoURL: 'https://example.org/other'"), 1, 1, Verdict::NeedsStep),
+    ] {
+        let config = (".git/config", "\turl = git@example.org:me/home.git");
+        let root = folder(&[config, ("cluster/a.yaml", &applier), ("web/a.yaml", &deployment("", ""))]);
+        let report = checked_folder(root.path());
+        let found = (report.summary.workloads.unchanged, report.summary.not_checked, report.verdict());
+        assert_eq!(found, (passed, not_checked, Some(verdict)), "{applier}");
+    }
+}
+
+#[test]
+fn the_limits_hold_for_all_files_together() {
+    let aliases = format!("{{a: &a {}, b: [{}]}}", "x".repeat(100_000), "*a,".repeat(800));
+    let report = checked_folder(folder(&[("1.yaml", &aliases), ("2.yaml", &aliases), ("3.yaml", &aliases)]).path());
+    let [error] = &report.errors[..] else { panic!("{report:?}") };
+    assert!(error.origin.ends_with("2.yaml") && error.message.contains("128 MiB in total"), "{error:?}");
+    assert!(checked(&[&"{},".repeat(3_500_000)]).errors[0].message.contains("1024 MiB of memory"));
+}
+
+#[test]
+fn an_object_that_the_store_refuses_for_its_size_cannot_run() {
+    let args = format!("args: [&a {}, {}]", "x".repeat(10_000), "*a,".repeat(160));
+    for manifest in [deployment("", &args), object("x.example/v1", "X", &args)] {
+        assert_eq!(first_rules(&checked(&[&manifest])), "invalid");
     }
 }

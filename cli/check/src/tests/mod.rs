@@ -1,19 +1,79 @@
 #![allow(clippy::unwrap_used)]
 
+mod charts;
 mod cluster;
 mod inputs;
 mod verdicts;
 
-use crate::report::Checked;
-use crate::{Inputs, Report, Target, check};
+use std::ffi::OsString;
+use std::path::Path;
+
+use trellis_cli_core::manifest::Input;
+
+use crate::input::tools::{BuildError, Tools};
+use crate::report::{Checked, Reason};
+use crate::{Inputs, Report, Sources, Target, Verdict, check};
+
+/// Records each run with the contents of its kustomization or values, and prints `output`.
+#[derive(Default)]
+struct FakeTools {
+    /// `None` if the programs are not installed.
+    output: Option<String>,
+    runs: Vec<String>,
+}
+
+impl FakeTools {
+    fn printing(output: &str) -> Self {
+        Self { output: Some(output.to_owned()), runs: Vec::new() }
+    }
+}
+
+impl Tools for FakeTools {
+    fn kustomize(&mut self, folder: &Path) -> Result<String, BuildError> {
+        self.runs.push(std::fs::read_to_string(folder.join("kustomization.yaml"))?);
+        self.output.clone().ok_or(BuildError::NoKustomize)
+    }
+
+    fn helm(&mut self, arguments: &[OsString]) -> Result<String, BuildError> {
+        if arguments[0] == "pull" {
+            std::fs::write(Path::new(&arguments[2]).join("web.tgz"), "fetched")?;
+        }
+        let shown = |word: &OsString| std::fs::read_to_string(word).unwrap_or_else(|_| word.display().to_string());
+        self.runs.push(arguments.iter().map(shown).collect::<Vec<_>>().join(" "));
+        self.output.clone().ok_or(BuildError::NoHelm)
+    }
+}
+
+fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
+    let root = tempfile::tempdir().unwrap();
+    std::fs::create_dir(root.path().join(".git")).unwrap();
+    for (name, content) in files {
+        let path = root.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+    root
+}
+
+fn sources(root: &Path) -> Sources<'static> {
+    Sources { paths: vec![root.to_owned()], namespace: "default", ..Sources::default() }
+}
+
+fn checked_with(root: &Path, tools: &mut FakeTools) -> Report {
+    check(Inputs::read_with(&sources(root), tools).unwrap(), &new_cluster(), "default")
+}
+
+fn checked_folder(root: &Path) -> Report {
+    checked_with(root, &mut FakeTools::default())
+}
 
 fn new_cluster() -> Target {
     Target::New { pod_cidr: "10.244.0.0/16".parse().unwrap(), service_cidr: "10.96.0.0/16".parse().unwrap() }
 }
 
 fn checked_on(target: &Target, documents: &[&str]) -> Report {
-    let mut inputs = Inputs::default();
-    inputs.add_text("f", &documents.join("\n---\n"));
+    let stdin = Some(Input { origin: "f".to_owned(), text: documents.join("\n---\n") });
+    let inputs = Inputs::read_with(&Sources { stdin, ..Sources::default() }, &mut FakeTools::default()).unwrap();
     check(inputs, target, "default")
 }
 
@@ -68,9 +128,10 @@ fn first_rules(report: &Report) -> String {
 
 #[test]
 fn the_manual_lists_every_rule() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/migrate/check.md")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/migrate/check-rules.md")).unwrap();
     for rule in trellis_model::warnings::rules::ALL.iter().chain(crate::rules::ALL) {
-        assert!(page.contains(&format!("| `{}` |", rule.name)), "docs/migrate/check.md lacks {}", rule.name);
+        assert!(page.contains(&format!("| `{}` |", rule.name)), "docs/migrate/check-rules.md lacks {}", rule.name);
     }
 }
 

@@ -70,7 +70,7 @@ fn the_server_warns_about_each_finding_of_the_shared_rules() {
     ] {
         let report = checked(&[&manifest]);
         assert_eq!((first_rules(&report).as_str(), report.verdict()), (rules, Some(verdict)), "{manifest}: {report:?}");
-        let value = crate::input::first_document(&manifest);
+        let value = trellis_cli_core::yaml::parse(&manifest).unwrap().remove(0);
         let from_server = warnings::for_manifest(AnyObject::kind_of_value(&value).unwrap(), &value);
         assert_eq!(from_server.len(), report.objects[0].findings.len(), "{manifest}: {from_server:?}");
         assert!(from_server.iter().all(|warning| report.text(true).contains(warning)), "{from_server:?}");
@@ -165,7 +165,7 @@ fn what_is_accepted_but_never_starts_does_not_pass() {
         (image("https://example.com/web"), "invalid"),
         (image("Example.com:5000/a/web_1:V1"), ""),
         (image("localhost:5000/web@sha256:ab"), ""),
-        (claim("dataSource: {kind: PersistentVolumeClaim, name: b}"), "claim-source"),
+        (claim("dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: b}"), "claim-source"),
         (claim("selector: {matchLabels: {a: b}}"), "missing-volume"),
         (local_volume("kubernetes.io/hostname", "k3s-1"), "unverified"),
         (local_volume("disk", "ssd"), "node-label"),
@@ -203,7 +203,7 @@ fn a_workload_inherits_what_its_claim_and_classes_need() {
 }
 
 #[test]
-fn a_chart_can_fail_but_never_passes() {
+fn an_unrendered_chart_can_fail_but_never_passes() {
     let release = |chart: &str, values: &str| {
         let spec = format!("spec: {{chart: {{spec: {{chart: {chart}}}}}, values: {{{values}}}}}");
         object("helm.toolkit.fluxcd.io/v2", "HelmRelease", &spec)
@@ -224,6 +224,8 @@ fn a_chart_can_fail_but_never_passes() {
         (release("web", "nodeSelector: {}"), None),
         (release("web", "service: {clusterIP: 10.43.0.10}"), Some("cluster-ip")),
         (release("web", "proxies: [10.42.0.0/16]"), Some("k3s-address")),
+        (release("kube-prometheus-stack", ""), Some("monitoring")),
+        (release("kube-prometheus-stack", "kubeScheduler: {enabled: false}"), None),
         (release("cilium", ""), Some("pod-network")),
         (argo("a: b"), Some("kubelet-directory")),
         (argo("csi: {kubeletRootDir: /var/lib/kubelet}"), None),
@@ -235,14 +237,18 @@ fn a_chart_can_fail_but_never_passes() {
 }
 
 #[test]
-fn the_text_groups_other_objects_and_keeps_names_on_their_line() {
+fn the_text_has_the_worst_first_and_one_line_for_each_cause() {
     let certificate = object("cert-manager.io/v1", "Certificate", "");
     let forged = object("x.example/v1", "X", "").replace("name: a", "name: \"a\\nCannot run\"");
-    let web = deployment("", "");
-    let report = checked(&[vec![certificate.as_str(); 12], vec![forged.as_str(), web.as_str()]].concat());
+    let (user, data) = (with_volume("persistentVolumeClaim: {claimName: a}"), claim("storageClassName: fast"));
+    let blocked = deployment("os: {name: windows}", "");
+    let others = [&forged, &data, &user, &blocked].map(String::as_str);
+    let report = checked(&[&[certificate.as_str(); 12][..], &others[..]].concat());
     let text = report.text(false);
-    assert!(text.starts_with("Runs unchanged\n  Deployment default/a (f, document 14)\n"), "{text}");
-    assert!(text.contains("  12 objects\n") && text.contains("and 2 more; --all lists them"), "{text}");
-    assert!(text.contains("Other objects:  0 run unchanged, 13 need a step, 0 cannot run"), "{text}");
-    assert!(!text.contains("\nCannot run") && !report.text(true).contains("more; --all"), "{text}");
+    assert!(text.starts_with("Cannot run\n  Deployment default/a (f, document 16): "), "{text}");
+    assert!(text.contains("\n  Certificate a (f, document 1) and 11 more: "), "{text}");
+    assert!(text.contains("\n  Deployment default/a (f, document 15) and 1 more: "), "{text}");
+    assert!(text.contains("Other objects:  0 run unchanged, 14 need a step, 0 cannot run"), "{text}");
+    assert!(!text.contains("\nCannot run"), "{text}");
+    assert_eq!((text.matches("]\n").count(), report.text(true).matches("]\n").count()), (4, 16), "{text}");
 }

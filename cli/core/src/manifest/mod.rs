@@ -2,17 +2,18 @@
 //!
 //! Every non-empty document yields objects or an error; none is dropped.
 
+pub mod program;
 mod source;
 
 use serde_json::{Value, json};
-pub use source::{Input, Source, build_kustomization, can_kustomize, read_file, read_stdin};
+pub use source::{Input, Source, build_kustomization, read_file, read_stdin};
 use trellis_model::resource::is_custom_group;
+use trellis_model::yaml;
 
 use crate::error::CliError;
 pub use crate::kinds::builtin::Validate;
 use crate::kinds::{Kind, Kinds, builtin};
 use crate::session::{Session, identity};
-use crate::yaml;
 
 /// One object of a manifest.
 #[derive(Clone, Debug)]
@@ -40,8 +41,9 @@ pub async fn load(verb: &str, source: &Source, session: &Session, validate: Vali
     let inputs = source.read(verb)?;
     let drops_nulls = matches!(verb, "apply" | "diff");
     let mut loader = Loader { kinds: session.kinds().await?, session, validate, drops_nulls, out: Loaded::default() };
+    let mut alias_bytes = 0;
     for input in inputs {
-        loader.text(&input.origin, &input.text);
+        loader.text(&input.origin, &input.text, &mut alias_bytes);
     }
     let out = loader.out;
     // Piping an empty list into `delete` or `get` is fine.
@@ -84,8 +86,8 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    fn text(&mut self, file: &str, text: &str) {
-        for (i, document) in yaml::documents(text).into_iter().enumerate() {
+    fn text(&mut self, file: &str, text: &str, alias_bytes: &mut usize) {
+        for (i, document) in yaml::Reader::default().documents_counting(text, alias_bytes).into_iter().enumerate() {
             let origin = if i == 0 { file.to_owned() } else { format!("{file}, document {}", i + 1) };
             match document {
                 Ok(document) => {
@@ -94,7 +96,7 @@ impl Loader<'_> {
                     }
                     self.value(document.value, origin);
                 }
-                Err(why) => self.refuse(&origin, &why),
+                Err(why) => self.refuse(&origin, &why.to_string()),
             }
         }
     }
@@ -217,7 +219,7 @@ mod tests {
             drops_nulls: true,
             out: Loaded::default(),
         };
-        loader.text("f", text);
+        loader.text("f", text, &mut 0);
         loader.out
     }
 

@@ -3,15 +3,13 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
+use super::program;
 use crate::error::CliError;
 use crate::yaml;
 
 /// Largest file, or stream on stdin.
-const MAX_FILE_BYTES: u64 = 64 << 20;
-/// Programs that can build a kustomization, in order of preference, with their subcommand.
-const KUSTOMIZERS: [(&str, &str); 2] = [("kustomize", "build"), ("kubectl", "kustomize")];
+pub(super) const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Where manifests come from.
 #[derive(clap::Args, Debug, Clone, Default)]
@@ -55,7 +53,7 @@ impl Source {
     /// Reads every input. `verb` is the running command, for a hint.
     pub fn read(&self, verb: &str) -> Result<Vec<Input>, CliError> {
         if let Some(dir) = &self.kustomize {
-            return Ok(vec![build_kustomization(dir)?]);
+            return Ok(vec![build_kustomization(dir, None)?]);
         }
         if self.filename.is_empty() {
             return Err(CliError::Usage("must specify one of -f FILE (- for stdin) and -k DIR".into()));
@@ -90,14 +88,17 @@ pub fn read_stdin() -> Result<Input, CliError> {
 }
 
 /// Builds the kustomization in `dir` with kustomize or kubectl.
-pub fn build_kustomization(dir: &Path) -> Result<Input, CliError> {
-    kustomize(dir, &KUSTOMIZERS)
-}
-
-/// Whether a program for [`build_kustomization`] is on `PATH`.
-pub fn can_kustomize() -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|dir| KUSTOMIZERS.iter().any(|(program, _)| dir.join(program).is_file()))
+pub fn build_kustomization(dir: &Path, limits: Option<program::Limits>) -> Result<Input, CliError> {
+    let origin = dir.display().to_string();
+    if !dir.is_dir() {
+        return Err(CliError::Local(format!("{origin}: -k needs a directory with a kustomization.yaml")));
+    }
+    let Some(command) = program::kustomize(dir) else {
+        return Err(CliError::local("-k needs kustomize or kubectl on PATH; install one of them"));
+    };
+    let printed = program::run(command, limits).map_err(|why| CliError::Local(format!("{origin}: kustomize {why}")))?;
+    eprint!("{}", printed.warnings);
+    Ok(Input { origin, text: printed.text })
 }
 
 fn failed(path: &Path, why: &io::Error) -> CliError {
@@ -150,29 +151,6 @@ fn walk(dir: &Path, recursive: bool, found: &mut Vec<PathBuf>) -> Result<(), Cli
     Ok(())
 }
 
-fn kustomize(dir: &Path, programs: &[(&str, &str)]) -> Result<Input, CliError> {
-    if !dir.is_dir() {
-        return Err(CliError::Local(format!("{}: -k needs a directory with a kustomization.yaml", dir.display())));
-    }
-    for (program, subcommand) in programs {
-        let mut command = Command::new(program);
-        // The "./" keeps a name from being read as a flag or a URL.
-        command.arg(subcommand).arg(Path::new(".").join(dir)).stdin(Stdio::null()).stdout(Stdio::piped());
-        let cannot_run = |e: io::Error| CliError::Local(format!("cannot run {program}: {e}"));
-        let mut child = match command.spawn() {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            other => other.map_err(cannot_run)?,
-        };
-        let built = child.stdout.take().map(|out| input(dir.display().to_string(), out));
-        let status = child.wait().map_err(cannot_run)?;
-        return match built.transpose()? {
-            Some(input) if status.success() => Ok(input),
-            _ => Err(CliError::Local(format!("{program} {subcommand} {} failed ({status})", dir.display()))),
-        };
-    }
-    Err(CliError::Local("-k needs kustomize or kubectl on PATH; install one of them".into()))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, missing_docs)]
@@ -195,15 +173,5 @@ mod tests {
     fn an_endless_input_is_refused() {
         let error = input("stdin".into(), io::repeat(b'a')).unwrap_err();
         assert_eq!(error.to_string(), "error: stdin: larger than the limit of 64 MiB");
-    }
-
-    #[test]
-    fn the_first_installed_kustomizer_is_used() {
-        let dir = tempfile::tempdir().unwrap();
-        let absent = ("/nonexistent/kustomize", "build");
-        let built = kustomize(dir.path(), &[absent, ("echo", "build")]).unwrap();
-        assert_eq!(built.text, format!("build {}\n", dir.path().display()));
-        assert!(kustomize(dir.path(), &[("false", "build")]).unwrap_err().to_string().contains("failed"));
-        assert!(kustomize(dir.path(), &[absent]).unwrap_err().to_string().contains("needs kustomize or kubectl"));
     }
 }

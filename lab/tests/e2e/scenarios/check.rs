@@ -4,7 +4,14 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::{cluster::Cluster, harness::Outcome};
+use crate::{
+    clients::Home,
+    cluster::Cluster,
+    harness::{Outcome, Scenario},
+};
+
+pub const LONG: &[Scenario] =
+    &[Scenario { name: "check_runs_helm_and_kustomize_within_limits", body: with_helm_and_kustomize }];
 
 const WEB: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}
 ---
@@ -36,6 +43,7 @@ pub fn with_and_without_a_cluster(cluster: &mut Cluster) -> Outcome {
     write("web.yaml", WEB);
     assert!(check(&[]).ok().contains("Checked against the cluster"));
     assert_eq!(check(&["--fail-on", "skipped"]).code, 1);
+    assert_eq!(check(&["--fail-on", "cannot-run,not-checked"]).code, 1);
     let absent = folder.with_file_name("no-contexts.json");
     assert!(check(&["--config", absent.to_str().unwrap()]).ok().contains("Checked without a cluster"));
 
@@ -56,5 +64,45 @@ pub fn with_and_without_a_cluster(cluster: &mut Cluster) -> Outcome {
     for finding in &findings[..2] {
         assert!(dry_run.stderr.contains(finding["message"].as_str().unwrap()), "{finding}: {dry_run:?}");
     }
+    Outcome::Passed
+}
+
+const TEMPLATE: &str = "apiVersion: v1
+kind: Pod
+metadata: {name: web}
+spec: {containers: [{name: c, image: web}], volumes: [{name: v, hostPath: {path: {{ .Values.path }} }}]}";
+const RELEASE: &str = "apiVersion: helm.toolkit.fluxcd.io/v2
+kind: HelmRelease
+metadata: {name: site}
+spec: {chart: {spec: {chart: ./site, sourceRef: {kind: GitRepository, name: home}}}, values: {web: {path: /data}}}";
+const PATCHED: &str = "resources: [release.yaml]
+secretGenerator: [{name: token, envs: [absent.env]}]
+patches: [{target: {name: site}, patch: '- {op: add, path: /spec/values/web/path, value: /run/docker.sock}'}]";
+
+fn with_helm_and_kustomize(cluster: &mut Cluster) -> Outcome {
+    let home = match Home::new(cluster, &["helm", "kubectl"]) {
+        Ok(home) => home,
+        Err(why) => return Outcome::Skipped(why),
+    };
+    let expect = |code: i32, text: &str| {
+        let ran =
+            home.sh(&format!("{} check --offline --fail-on not-checked -f git", cluster.program("trellis").display()));
+        assert!(ran.code == code && ran.stdout.contains(text), "{ran:?}");
+    };
+    let dependencies = "[{name: web, version: 1.x, repository: 'https://charts.invalid'}]";
+    home.write(
+        "git/site/Chart.yaml",
+        &format!("{{apiVersion: v2, name: site, version: 0.1.0, dependencies: {dependencies}}}"),
+    );
+    home.write("git/apps/release.yaml", RELEASE);
+    expect(1, "web 1.x is not in the input");
+    home.write("web/Chart.yaml", "{apiVersion: v2, name: web, version: 1.2.0}");
+    home.write("web/templates/pod.yaml", TEMPLATE);
+    home.sh("helm package web -d git").ok();
+    expect(0, "Runs unchanged\n  Pod default/web (git/apps/release.yaml, chart site)");
+    home.write("git/apps/kustomization.yaml", PATCHED);
+    expect(1, "Cannot run\n  Pod default/web (");
+    home.write("git/site/templates/large.yaml", "# {{ repeat 1000000000 `x` | len }}");
+    expect(1, "helm needs more than the limit of 768 MiB of memory");
     Outcome::Passed
 }
