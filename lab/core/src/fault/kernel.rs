@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeSet,
     fs::File,
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddrV4},
     path::Path,
     sync::{Mutex, PoisonError},
     time::Duration,
@@ -133,7 +133,8 @@ impl Feature {
             },
             Self::Links => netns::temporary(probe_links),
             Self::Nat => {
-                let rule = Rule::default().new_connection().by_chance(1, WHOLE).translate_to(Ipv4Addr::LOCALHOST);
+                let target = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
+                let rule = Rule::default().new_connection().by_chance(1, WHOLE).translate_to(target);
                 probe_rule(Hook::OutputNat, rule)
             }
             Self::BridgeFilter => {

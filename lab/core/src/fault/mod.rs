@@ -2,6 +2,8 @@
 //! that lose or hold up packets ([`state`] says which, the rest does it).
 
 #[doc(hidden)]
+pub mod calls;
+#[doc(hidden)]
 pub mod corruption;
 pub mod delay_line;
 mod filter;

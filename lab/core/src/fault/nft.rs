@@ -1,6 +1,10 @@
 //! Encodes the few nftables tables that faults need. The numbers are from linux/netfilter/nf_tables.h.
 
-use std::{io, net::Ipv4Addr, os::fd::OwnedFd};
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddrV4},
+    os::fd::OwnedFd,
+};
 
 use nix::sys::socket::SockProtocol;
 
@@ -17,8 +21,11 @@ const NEW_RULE: u16 = 6;
 const TABLE_OWNED: u32 = 2;
 /// A register of 16 bytes, as wide as an interface's name.
 const REGISTER: u32 = 1;
+const PORT_REGISTER: u32 = 2;
 const VERDICT_REGISTER: u32 = 0;
 const NETWORK_HEADER: u32 = 1;
+/// Ahead of netd's and a service mesh's translations, which have -100.
+const NAT_PRIORITY: i32 = -150;
 const CT_STATE: u32 = 0;
 const CT_STATE_NEW: u32 = 8;
 
@@ -82,6 +89,14 @@ impl Rule {
         self.compare_header(offset, Compare::Equal, value)
     }
 
+    pub fn source(self, address: Ipv4Addr) -> Self {
+        self.header(12, &address.octets())
+    }
+
+    pub fn destination(self, address: Ipv4Addr) -> Self {
+        self.header(16, &address.octets())
+    }
+
     pub fn compare_header(self, offset: u32, how: Compare, value: &[u8]) -> Self {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
         let load = Attributes::default().number(1, REGISTER).number(2, NETWORK_HEADER);
@@ -111,10 +126,11 @@ impl Rule {
         self.load(&interface_index.to_ne_bytes()).push("fwd", Attributes::default().number(1, REGISTER))
     }
 
-    /// `dnat to ADDRESS`
-    pub fn translate_to(self, address: Ipv4Addr) -> Self {
+    /// `dnat to ADDRESS:PORT`
+    pub fn translate_to(self, target: SocketAddrV4) -> Self {
         let dnat = Attributes::default().number(1, 1).number(2, Family::Ipv4 as u32).number(3, REGISTER);
-        self.load(&address.octets()).push("nat", dnat)
+        let loaded = self.load(&target.ip().octets()).load_into(PORT_REGISTER, &target.port().to_be_bytes());
+        loaded.push("nat", dnat.number(5, PORT_REGISTER))
     }
 
     pub fn drop_packet(self) -> Self {
@@ -131,7 +147,11 @@ impl Rule {
     }
 
     fn load(self, value: &[u8]) -> Self {
-        self.push("immediate", Attributes::default().number(1, REGISTER).nest(2, Attributes::default().put(1, value)))
+        self.load_into(REGISTER, value)
+    }
+
+    fn load_into(self, register: u32, value: &[u8]) -> Self {
+        self.push("immediate", Attributes::default().number(1, register).nest(2, Attributes::default().put(1, value)))
     }
 
     fn compare(self, how: Compare, with: &[u8]) -> Self {
@@ -204,7 +224,9 @@ impl Table<'_> {
     fn creation(mut self, table_flags: u32) -> Vec<Message> {
         let mut messages = vec![(NEW_TABLE, CREATE, self.named().number(2, table_flags))];
         for chain in std::mem::take(&mut self.chains) {
-            let hook = |number| Attributes::default().number(1, number).number(2, 0);
+            let (kind, priority) =
+                if matches!(chain.hook, Hook::OutputNat) { ("nat", NAT_PRIORITY) } else { ("filter", 0) };
+            let hook = |number| Attributes::default().number(1, number).number(2, priority.cast_unsigned());
             let hook = match chain.hook {
                 Hook::Input => hook(1),
                 Hook::Output | Hook::OutputNat => hook(3),
@@ -212,7 +234,6 @@ impl Table<'_> {
                 Hook::Ingress(interface) => hook(0).text(3, interface),
                 Hook::Egress(interface) => hook(1).text(3, interface),
             };
-            let kind = if matches!(chain.hook, Hook::OutputNat) { "nat" } else { "filter" };
             messages.push((NEW_CHAIN, CREATE, self.named().text(3, chain.name).nest(4, hook).text(7, kind)));
             for rule in chain.rules {
                 messages.push((NEW_RULE, CREATE | APPEND, self.named().text(2, chain.name).nest(4, rule.0)));

@@ -19,10 +19,12 @@ use crate::{Error, Result};
 pub(super) const REQUEST: u16 = 0x01;
 pub(super) const ACK: u16 = 0x04;
 pub(super) const REPLACE: u16 = 0x100;
+pub(super) const DUMP: u16 = 0x300;
 pub(super) const CREATE: u16 = 0x400;
 pub(super) const APPEND: u16 = 0x800;
 /// linux/netlink.h: NLMSG_ERROR; an acknowledgement is an error 0.
 const ERROR: u16 = 2;
+const DONE: u16 = 3;
 const HEADER_BYTES: usize = 16;
 /// linux/netlink.h: NLA_F_NESTED
 const NESTED: u16 = 1 << 15;
@@ -89,10 +91,7 @@ impl Batch {
     /// Sends all in the calling thread's network namespace and waits for the answer to message
     /// `last`, which must ask for one; the first refusal is the result. Returns the socket.
     pub(super) fn send(&self, protocol: SockProtocol, last: u32) -> io::Result<OwnedFd> {
-        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(ANSWER_SECONDS, 0))?;
-        send(fd.as_raw_fd(), &self.bytes, MsgFlags::empty())?;
+        let fd = self.transmit(protocol)?;
         let mut buffer = vec![0; DATAGRAM_BYTES];
         loop {
             let length = recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
@@ -107,6 +106,33 @@ impl Batch {
         }
     }
 
+    /// Sends a [`DUMP`] request, and passes on the payload of each answer.
+    pub(super) fn dump(&self, protocol: SockProtocol, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+        let fd = self.transmit(protocol)?;
+        let mut buffer = vec![0; DATAGRAM_BYTES];
+        loop {
+            let length = recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+            for (kind, message) in messages(&buffer[..length]) {
+                match (kind, word(message, HEADER_BYTES).cast_signed()) {
+                    (DONE | ERROR, 0) => return Ok(()),
+                    (DONE | ERROR, code) => return Err(io::Error::from_raw_os_error(-code)),
+                    _ => each(&message[HEADER_BYTES..]),
+                }
+            }
+        }
+    }
+
+    fn transmit(&self, protocol: SockProtocol) -> io::Result<OwnedFd> {
+        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+        setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(ANSWER_SECONDS, 0))?;
+        if self.bytes.len() > DATAGRAM_BYTES {
+            setsockopt(&fd, sockopt::SndBufForce, &self.bytes.len())?;
+        }
+        send(fd.as_raw_fd(), &self.bytes, MsgFlags::empty())?;
+        Ok(fd)
+    }
+
     /// How many messages there are.
     pub(super) fn len(&self) -> u32 {
         self.messages
@@ -114,16 +140,35 @@ impl Batch {
 }
 
 /// Sequence number and errno of each acknowledgement or refusal in a datagram.
-fn answers(mut bytes: &[u8]) -> Vec<(u32, i32)> {
-    let word =
-        |bytes: &[u8], at: usize| bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes);
+fn answers(bytes: &[u8]) -> Vec<(u32, i32)> {
+    let errors = messages(bytes).into_iter().filter(|(kind, _)| *kind == ERROR);
+    errors.map(|(_, message)| (word(message, 8), -word(message, HEADER_BYTES).cast_signed())).collect()
+}
+
+/// In the machine's byte order, or 0 beyond the end.
+pub(super) fn word(bytes: &[u8], at: usize) -> u32 {
+    bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes)
+}
+
+pub(super) fn attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    loop {
+        let header = attributes.first_chunk::<4>()?;
+        let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
+        let value = attributes.get(4..length)?;
+        if header[2..] == kind.to_ne_bytes() {
+            return Some(value);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+/// The type of each message in a datagram, and the message with its header.
+fn messages(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
     let mut found = Vec::new();
     while bytes.len() >= HEADER_BYTES {
         let length = (word(bytes, 0) as usize).clamp(HEADER_BYTES, bytes.len());
         let kind = u16::from_ne_bytes([bytes[4], bytes[5]]);
-        if kind == ERROR {
-            found.push((word(bytes, 8), -word(bytes, HEADER_BYTES).cast_signed()));
-        }
+        found.push((kind, &bytes[..length]));
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
     }
     found

@@ -14,8 +14,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::pod::PodFault;
+pub use self::pod::is_refused;
 use super::shaper::{Port, Shape};
 use crate::{Error, Result};
+
+pub(super) const POD_INTERFACE: &str = "eth0";
 
 /// What happens to the packets of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +48,8 @@ pub struct PodPorts {
     pub uid: String,
     pub address: Ipv4Addr,
     pub ports: BTreeSet<Port>,
+    /// Limits the fault to these clients. The node's probes then cannot prove it.
+    pub clients: Option<BTreeSet<Ipv4Addr>>,
 }
 
 /// The faults that this process keeps in effect, by the Pod's UID.
@@ -64,6 +69,11 @@ impl PortFaults {
             result = result.and(self.add(pod, effect, locate));
         }
         result
+    }
+
+    /// How many packets the fault of the Pod with this UID has delayed, throttled or exposed to loss.
+    pub fn shaped_packets(&self, uid: &str) -> u64 {
+        self.0.get(uid).map_or(0, PodFault::shaped_packets)
     }
 
     fn add(&mut self, pod: PodPorts, effect: Effect, locate: fn(&str) -> Option<i32>) -> Result<()> {

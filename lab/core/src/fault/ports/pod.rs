@@ -2,7 +2,6 @@
 //! used.
 
 use std::{
-    collections::BTreeSet,
     io,
     net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     time::Duration,
@@ -13,18 +12,17 @@ use netlink_packet_route::link::LinkAttribute;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use trellis_proto::patience::stretched;
 
-use super::{Effect, PodPorts};
+use super::{Effect, POD_INTERFACE, PodPorts};
 use crate::{
     Error, Result,
     fault::{
-        nft::{Chain, Family, Hook, OwnedTable, Table},
+        nft::{Chain, Family, Hook, OwnedTable, Rule, Table},
         shaper::{Packets, Port, Protocol, Shape, Shaper, unique_name},
     },
     netlink::{connect, get, index_of},
     netns, wait,
 };
 
-const POD_INTERFACE: &str = "eth0";
 const DISCARD_PORT: u16 = 9;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 const PROOF_LIMIT: Duration = Duration::from_secs(3);
@@ -43,15 +41,15 @@ enum Mechanism {
 }
 
 impl PodFault {
-    /// Returns when a probe has met the fault.
+    /// Returns when a probe has met the fault, unless it is limited to some clients.
     pub fn inject(target: PodPorts, pid: i32, effect: Effect) -> Result<Self> {
         let mechanism = match effect {
-            Effect::Shape(shape) => shape_ports(pid, &target.ports, shape)?,
+            Effect::Shape(shape) => shape_ports(pid, &target, shape)?,
             Effect::Replies(shape) => {
-                let selected = target.ports.iter().copied().map(Packets::Replies).collect();
+                let selected = select(&target, Packets::Replies);
                 Mechanism::Replies(start_shaper(pid, POD_INTERFACE.to_owned(), selected, shape)?)
             }
-            Effect::Reset => reject_ports(pid, target.ports.clone())?,
+            Effect::Reset => reject_ports(pid, target.clone())?,
         };
         let fault = Self { target, pid, mechanism };
         fault.target.ports.iter().try_for_each(|port| fault.prove(*port))?;
@@ -62,21 +60,32 @@ impl PodFault {
         &self.target
     }
 
-    fn prove(&self, port: Port) -> Result<()> {
-        let address = SocketAddr::from((self.target.address, port.number));
-        let queued = || match &self.mechanism {
+    pub fn shaped_packets(&self) -> u64 {
+        match &self.mechanism {
             Mechanism::Shapers { requests: shaper, .. } | Mechanism::Replies(shaper) => shaper.packets(),
             Mechanism::Reject { .. } => 0,
-        };
+        }
+    }
+
+    fn prove(&self, port: Port) -> Result<()> {
+        let address = SocketAddr::from((self.target.address, port.number));
+        if let Some(clients) = &self.target.clients {
+            let client = clients.iter().copied().find(|client| *client != self.target.address);
+            return match (&self.mechanism, port.protocol, client) {
+                (Mechanism::Replies(_), Protocol::Udp, Some(_)) => send_reply(self.pid, address, client),
+                _ => Ok(()),
+            };
+        }
+        let queued = || self.shaped_packets();
         let before = queued();
         wait::until_true(&format!("a probe of {address} to meet the fault"), stretched(PROOF_LIMIT), || {
-            let probed = probe(address, port.protocol);
+            let refused = is_refused(address, port.protocol);
             match self.mechanism {
                 Mechanism::Replies(_) if port.protocol == Protocol::Udp => {
-                    queued() > before || (send_reply(self.pid, address).is_ok() && queued() > before)
+                    queued() > before || (send_reply(self.pid, address, None).is_ok() && queued() > before)
                 }
                 Mechanism::Shapers { .. } | Mechanism::Replies(_) => queued() > before,
-                Mechanism::Reject { .. } => probed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused),
+                Mechanism::Reject { .. } => refused,
             }
         })
     }
@@ -113,33 +122,48 @@ fn own_pid() -> i32 {
     std::process::id().cast_signed()
 }
 
-fn shape_ports(pid: i32, ports: &BTreeSet<Port>, shape: Shape) -> Result<Mechanism> {
-    let start = |pid, interface: String, direction: fn(Port) -> Packets| {
-        start_shaper(pid, interface, ports.iter().copied().map(direction).collect(), shape)
-    };
-    let requests = start(own_pid(), node_side(pid)?, Packets::To)?;
-    let replies = start(pid, POD_INTERFACE.to_owned(), Packets::From)?;
+/// One rule for each of the fault's clients.
+fn of_clients(target: &PodPorts, packets: Packets) -> Vec<Rule> {
+    let Some(clients) = &target.clients else { return vec![packets.rule()] };
+    let side = if matches!(packets, Packets::To(_)) { Rule::source } else { Rule::destination };
+    clients.iter().map(|client| side(packets.rule(), *client)).collect()
+}
+
+fn select(target: &PodPorts, direction: fn(Port) -> Packets) -> Vec<Rule> {
+    target.ports.iter().flat_map(|port| of_clients(target, direction(*port))).collect()
+}
+
+fn shape_ports(pid: i32, target: &PodPorts, shape: Shape) -> Result<Mechanism> {
+    let requests = start_shaper(own_pid(), node_side(pid)?, select(target, Packets::To), shape)?;
+    let replies = start_shaper(pid, POD_INTERFACE.to_owned(), select(target, Packets::From), shape)?;
     Ok(Mechanism::Shapers { requests, replies })
 }
 
-fn start_shaper(pid: i32, interface: String, selected: Vec<Packets>, shape: Shape) -> Result<Shaper> {
-    netns::inside_async(pid, move || async move { Shaper::start(&interface, &selected, shape).await })
+fn start_shaper(pid: i32, interface: String, selected: Vec<Rule>, shape: Shape) -> Result<Shaper> {
+    netns::inside_async(pid, move || async move { Shaper::start_filtered(&interface, selected, shape, |_| true).await })
 }
 
-fn reject_ports(pid: i32, ports: BTreeSet<Port>) -> Result<Mechanism> {
+fn reject_ports(pid: i32, target: PodPorts) -> Result<Mechanism> {
     netns::inside(pid, move || {
-        let reject = |port: Port| {
-            let from_outside = Packets::To(port).rule().input_interface(POD_INTERFACE);
-            match port.protocol {
-                Protocol::Tcp => from_outside.reject_with_reset(),
-                Protocol::Udp => from_outside.reject_port_unreachable(),
-            }
-        };
-        let chains = vec![Chain { name: "input", hook: Hook::Input, rules: ports.into_iter().map(reject).collect() }];
+        let mut rules = Vec::new();
+        for port in &target.ports {
+            let reject = match port.protocol {
+                Protocol::Tcp => Rule::reject_with_reset,
+                Protocol::Udp => Rule::reject_port_unreachable,
+            };
+            let selected = of_clients(&target, Packets::To(*port));
+            rules.extend(selected.into_iter().map(|rule| reject(rule.input_interface(POD_INTERFACE))));
+        }
+        let chains = vec![Chain { name: "input", hook: Hook::Input, rules }];
         let name = unique_name();
         let table = Table { family: Family::Ipv4, name: &name, chains }.create_owned();
         Ok(Mechanism::Reject { table: table.map_err(Error::io("reject the Pod's connections"))?, name })
     })
+}
+
+/// Sends a probe from the calling thread's network namespace.
+pub fn is_refused(address: SocketAddr, protocol: Protocol) -> bool {
+    probe(address, protocol).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 fn probe(address: SocketAddr, protocol: Protocol) -> io::Result<()> {
@@ -153,8 +177,8 @@ fn probe(address: SocketAddr, protocol: Protocol) -> io::Result<()> {
     socket.recv(&mut [0]).map(drop)
 }
 
-/// Sends an empty datagram from a Pod's port to its node, because a UDP server need not answer a probe.
-fn send_reply(pid: i32, from: SocketAddr) -> Result<()> {
+/// Sends an empty datagram from a Pod's port to a client or its node, because a UDP server need not answer a probe.
+fn send_reply(pid: i32, from: SocketAddr, client: Option<Ipv4Addr>) -> Result<()> {
     let route = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|own| own.connect(from).and(own.local_addr()));
     let node = route.map_err(Error::io("find the node's address"))?.ip();
     netns::inside(pid, move || {
@@ -162,7 +186,9 @@ fn send_reply(pid: i32, from: SocketAddr) -> Result<()> {
         let raw = UdpSocket::from(raw.map_err(Error::errno("open a raw socket"))?);
         // The two ports, the length, and no checksum.
         let header = [from.port(), DISCARD_PORT, 8, 0].map(u16::to_be_bytes);
-        raw.send_to(header.as_flattened(), (node, 0)).map(drop).map_err(Error::io("send a probe"))
+        raw.send_to(header.as_flattened(), (client.map_or(node, Into::into), 0))
+            .map(drop)
+            .map_err(Error::io("send a probe"))
     })
 }
 

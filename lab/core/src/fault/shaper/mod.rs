@@ -99,6 +99,16 @@ pub(super) struct Shaper {
 impl Shaper {
     /// Shapes what leaves `interface` in the calling thread's network namespace.
     pub async fn start(interface: &str, selected: &[Packets], shape: Shape) -> Result<Self> {
+        Self::start_filtered(interface, selected.iter().copied().map(Packets::rule).collect(), shape, |_| true).await
+    }
+
+    /// Like [`Shaper::start`]. `passes` sees each selected Ethernet frame first, and may drop it.
+    pub async fn start_filtered(
+        interface: &str,
+        selected: Vec<Rule>,
+        shape: Shape,
+        passes: impl Fn(&[u8]) -> bool + Send + 'static,
+    ) -> Result<Self> {
         let net = connect()?;
         let interface_index = must_index(&net, interface).await?;
         let tap_name = unique_name();
@@ -108,12 +118,11 @@ impl Shaper {
         settings.attributes.push(LinkAttribute::TxQueueLen(TAP_QUEUE_PACKETS));
         net.link().set(settings).execute().await.map_err(Error::netlink(format!("set {tap_name} up")))?;
 
-        let divert = |packets: &Packets| {
-            packets.rule().meta(Meta::Mark, Compare::NotEqual, &SHAPED_MARK.to_ne_bytes()).forward_to(tap_index)
-        };
+        let divert =
+            |rule: Rule| rule.meta(Meta::Mark, Compare::NotEqual, &SHAPED_MARK.to_ne_bytes()).forward_to(tap_index);
         let release = Rule::default().set_mark(SHAPED_MARK).forward_to(interface_index);
         let chains = vec![
-            Chain { name: "divert", hook: Hook::Egress(interface), rules: selected.iter().map(divert).collect() },
+            Chain { name: "divert", hook: Hook::Egress(interface), rules: selected.into_iter().map(divert).collect() },
             Chain { name: "release", hook: Hook::Ingress(&tap_name), rules: vec![release] },
         ];
         let table = Table { family: Family::Netdev, name: &tap_name, chains };
@@ -124,7 +133,8 @@ impl Shaper {
 
         let shared = Arc::new(Shared::default());
         let (queue, counters) = (Queue::new(shape, rand::random()), Arc::clone(&shared));
-        let thread = thread::Builder::new().name("shaper".to_owned()).spawn(move || run(tap, table, queue, &counters));
+        let thread =
+            thread::Builder::new().name("shaper".to_owned()).spawn(move || run(tap, table, queue, &counters, passes));
         Ok(Self { shared, thread: Some(thread.map_err(Error::io("start a thread"))?), tap_name })
     }
 
@@ -152,7 +162,7 @@ pub(super) fn unique_name() -> String {
 }
 
 /// A packet that cannot be written is lost, as on a wire.
-fn run(mut tap: File, table: OwnedTable, mut queue: Queue, shared: &Shared) {
+fn run(mut tap: File, table: OwnedTable, mut queue: Queue, shared: &Shared, passes: impl Fn(&[u8]) -> bool) {
     let mut buffer = vec![0; MAX_FRAME_BYTES];
     while !shared.stopping.load(Ordering::Relaxed) {
         let until_due = queue.next_due().map(|due| due.saturating_duration_since(Instant::now()));
@@ -161,7 +171,7 @@ fn run(mut tap: File, table: OwnedTable, mut queue: Queue, shared: &Shared) {
         for _ in 0..READ_BATCH {
             let Ok(length) = tap.read(&mut buffer) else { break };
             // The tap device sends IPv6 packets of its own.
-            if buffer[..length].get(12..14) == Some(&ETHERTYPE_IPV4) {
+            if buffer[..length].get(12..14) == Some(&ETHERTYPE_IPV4) && passes(&buffer[..length]) {
                 shared.packets.fetch_add(1, Ordering::Relaxed);
                 queue.push(&buffer[..length], Instant::now());
             }
