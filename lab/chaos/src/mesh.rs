@@ -14,7 +14,7 @@ use crate::{
     scenario::Probe,
 };
 
-fn proxy_of(pod: &Value) -> Option<Proxy> {
+pub(crate) fn proxy_of(pod: &Value) -> Option<Proxy> {
     // Faults ask often, and most Pods need not be decoded.
     items(&pod["spec"]["containers"]).chain(items(&pod["spec"]["initContainers"])).nth(1)?;
     Proxy::of(&Pod::from_manifest(pod).ok()?)

@@ -4,10 +4,12 @@
 //! [`injector`] and, if it can outlive a killed test, a step in [`heal_all`]. What must happen inside a node or a Pod
 //! is a request to the node's [`helper`].
 
+mod calls;
 mod clock;
 mod command;
 mod corrupt;
 mod device;
+mod dns;
 mod flap;
 mod gaps;
 pub(crate) mod helper;
@@ -31,6 +33,7 @@ pub(crate) mod trigger;
 use std::collections::BTreeMap;
 
 pub(crate) use self::{
+    calls::{CallerRecord, Callers, CheckImpact, DependencyRecord},
     gaps::{Gap, Lapse, Reason},
     intercept::Tracers,
     record::{FaultRecord, Proof, TriggerRecord},
@@ -102,6 +105,9 @@ pub(crate) trait Injector {
         Vec::new()
     }
 
+    /// After `undo`: adds what it has counted to the record.
+    fn conclude(&self, _record: &mut FaultRecord) {}
+
     /// Like [`Injector::prove_effect`]. It may be called long after `undo`, and after other faults of its targets.
     fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation>;
 }
@@ -127,8 +133,9 @@ pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
         Action::FreezePod => Box::new(pod::Freeze::new(targets.pods)),
         Action::PartitionPod => Box::new(pod::Partition::new(targets.pods)),
         Action::Pressure(load) => Box::new(pressure::Pressure::new(fault, *load, &targets)),
-        Action::Ports { effect, scope } => Box::new(ports::PortFault::new(*effect, scope.clone(), targets.pods)),
-        Action::DnsFailure => Box::new(ports::DnsFailure::new(nodes)),
+        Action::Ports { effect, scope } => Box::new(ports::PortFault::new(fault, *effect, scope.clone(), targets.pods)),
+        Action::Http { .. } | Action::Dns(_) => Box::new(calls::CallFault::new(fault, targets.seed)),
+        Action::DnsFailure => Box::new(dns::DnsFailure::new(nodes)),
         Action::Overload => Box::new(overload::Overload::new(nodes)),
         Action::Drain => Box::new(operations::Drain::new(nodes)),
         Action::RestartNodes => Box::new(operations::RestartNode::new(nodes)),
@@ -139,8 +146,8 @@ pub(crate) fn injector(fault: &Fault, targets: Targets) -> Box<dyn Injector> {
         Action::Intercept { fault, volume } => {
             Box::new(intercept::Intercept::new(fault.clone(), volume.clone(), targets))
         }
-        Action::Corrupt { corruption, volume, seed } => {
-            Box::new(corrupt::Corrupt::new(corruption.clone(), volume.clone(), *seed, targets))
+        Action::Corrupt { corruption, volume } => {
+            Box::new(corrupt::Corrupt::new(corruption.clone(), volume.clone(), fault.seed, targets))
         }
     }
 }
@@ -201,6 +208,7 @@ pub(crate) struct Context<'a> {
     pub api: &'a Api,
     pub observed: &'a Shared<Observed>,
     pub tracers: &'a Tracers,
+    pub callers: &'a Shared<Callers>,
     /// The other faults that are in effect.
     pub others: Vec<Overlap<'a>>,
 }

@@ -1,16 +1,16 @@
-//! Faults of Services, of Pods' ports, and of DNS. Each node's helper applies them and probes their effect.
+//! Faults of Services and of Pods' ports. Each node's helper applies them and probes their effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
     time::Instant,
 };
 
 use serde_json::Value;
 
 use super::{
-    Context, FaultRecord, Injector, Lapse, Observation, Reason,
-    helper::{Helper, Request},
+    Context, DependencyRecord, FaultRecord, Injector, Lapse, Observation, Reason,
+    calls::{Calls, Tally, targets::uses_host_network},
+    helper::{self, Helper, Request},
     site::{LOOK_PERIOD, successor},
 };
 use crate::{
@@ -23,16 +23,16 @@ use crate::{
     mesh,
     objects::{Objects, items, name, namespace, text, uid},
     plan::PodTarget,
-    scenario::{PortName, PortScope, ServiceName},
+    scenario::{Fault, PortName, PortScope, ServiceName},
 };
 
 /// A Pod and those of its ports that the fault affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Backend {
+pub(super) struct Backend {
     node: String,
     /// `NAMESPACE/NAME`
-    name: String,
-    ports: PodPorts,
+    pub name: String,
+    pub ports: PodPorts,
 }
 
 struct NodeState {
@@ -63,11 +63,25 @@ pub(super) struct PortFault {
     proven: BTreeSet<String>,
     /// The UIDs of the Pods that were found running without the fault, and are not reported yet.
     escaped: BTreeSet<String>,
+    calls: Calls,
+    tally: Tally,
+    /// How many probes were sent from callers.
+    probes: usize,
 }
 
 impl PortFault {
-    pub fn new(effect: Effect, scope: PortScope, pods: Vec<PodTarget>) -> Self {
-        Self { effect, scope, pods, nodes: BTreeMap::new(), proven: BTreeSet::new(), escaped: BTreeSet::new() }
+    pub fn new(fault: &Fault, effect: Effect, scope: PortScope, pods: Vec<PodTarget>) -> Self {
+        Self {
+            effect,
+            scope,
+            pods,
+            nodes: BTreeMap::new(),
+            proven: BTreeSet::new(),
+            escaped: BTreeSet::new(),
+            calls: Calls::of(fault),
+            tally: Tally::default(),
+            probes: 0,
+        }
     }
 
     fn backends(&self, cx: &Context<'_>) -> Result<Vec<Backend>> {
@@ -79,13 +93,14 @@ impl PortFault {
                 self.pods.iter().filter_map(|pod| pod_backend(&successor(objects, pod)?, *port)).collect()
             }
         };
-        for PodPorts { uid, ports, .. } in backends.iter_mut().map(|backend| &mut backend.ports) {
+        let callers: Option<BTreeSet<_>> =
+            self.has_callers().then(|| self.calls.pods(objects).iter().map(|caller| caller.address).collect());
+        for PodPorts { uid, ports, clients, .. } in backends.iter_mut().map(|backend| &mut backend.ports) {
             let tunnel = objects.0.get(uid.as_str()).and_then(|pod| mesh::tunnel_port(pod, ports));
             ports.extend(tunnel);
+            clients.clone_from(&callers);
         }
-        let on_host_network = |backend: &&Backend| {
-            objects.0.get(&backend.ports.uid).is_some_and(|pod| pod["spec"]["hostNetwork"] == true)
-        };
+        let on_host_network = |backend: &&Backend| objects.0.get(&backend.ports.uid).is_some_and(uses_host_network);
         match backends.iter().find(on_host_network) {
             Some(backend) => Err(Error::Lacking {
                 what: format!("Pod {} uses the node's network", backend.name),
@@ -152,6 +167,44 @@ impl PortFault {
         Ok(())
     }
 
+    fn has_callers(&self) -> bool {
+        !self.calls.from.is_empty()
+    }
+
+    /// Each call tries another caller or port, because a NetworkPolicy or another fault may block some.
+    fn probe_from_caller(&mut self, cx: &Context<'_>) -> Result<Observation> {
+        let backends = self.backends(cx)?;
+        let callers = self.calls.pods(&cx.observed.lock().history.objects);
+        let mut routes = Vec::new();
+        for backend in backends.iter().filter(|backend| self.has_fault(backend) && cx.is_running(&backend.node)) {
+            for caller in
+                callers.iter().filter(|caller| caller.pod.uid != backend.ports.uid && cx.is_running(&caller.pod.node))
+            {
+                routes.extend(backend.ports.ports.iter().map(|port| (&caller.pod, backend, port)));
+            }
+        }
+        let unproven = if cx.others.is_empty() { Observation::NotYet } else { Observation::Masked };
+        let Some(&(caller, backend, port)) = routes.get(self.probes % routes.len().max(1)) else {
+            return Ok(unproven("no caller is running, other than its target".to_owned()));
+        };
+        self.probes += 1;
+        let to = (backend.ports.address, port.number).into();
+        let probe = Request::ProbePort { pod_uid: caller.uid.clone(), to, protocol: port.protocol };
+        let refused: bool = helper::ask(cx.lab, &caller.node, &probe)?;
+        let met = match self.nodes.get_mut(&backend.node) {
+            Some(state) if self.effect != Effect::Reset => {
+                state.helper.call::<u64>(&Request::CountShaped { pod_uid: backend.ports.uid.clone() })? > 0
+            }
+            _ => refused,
+        };
+        let probe = format!("a probe from {caller} to {}", backend.name);
+        Ok(if met {
+            Observation::Seen(format!("{probe} met the fault"))
+        } else {
+            unproven(format!("{probe} did not arrive"))
+        })
+    }
+
     fn proven_pods(&self) -> String {
         Vec::from_iter(self.proven.iter().map(String::as_str)).join(", ")
     }
@@ -163,6 +216,9 @@ impl Injector for PortFault {
     }
 
     fn check_target(&self, cx: &Context<'_>) -> Result<()> {
+        if self.has_callers() {
+            self.calls.check(&cx.observed.lock().history.objects)?;
+        }
         if self.backends(cx)?.is_empty() {
             return Err(Error::Format {
                 what: "its target".to_owned(),
@@ -179,11 +235,14 @@ impl Injector for PortFault {
     }
 
     fn describe(&self, cx: &Context<'_>, targets: &str, record: &mut FaultRecord) {
-        record.label = match &self.scope {
-            PortScope::Service { service, port: None } => format!("{} on Service {service}", self.effect),
-            PortScope::Service { service, port: Some(port) } => format!("{} on Service {service}:{port}", self.effect),
-            PortScope::Pods { port } => format!("{} on port {port} of {targets}", self.effect),
+        let name = match &self.scope {
+            PortScope::Service { service, port: None } => format!("Service {service}"),
+            PortScope::Service { service, port: Some(port) } => format!("Service {service}:{port}"),
+            PortScope::Pods { port } => format!("port {port} of {targets}"),
         };
+        record.label = format!("{} on {name}{}", self.effect, self.calls.label_suffix());
+        record.dependency =
+            Some(DependencyRecord { name, spares_pods: self.has_callers(), ..DependencyRecord::default() });
         let names: BTreeSet<String> = self.backends(cx).into_iter().flatten().map(|backend| backend.name).collect();
         record.pods = Vec::from_iter(names);
     }
@@ -192,10 +251,17 @@ impl Injector for PortFault {
     fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
         let _ = self.synchronize(cx);
         self.escaped.clear();
+        if self.calls.is_watched() {
+            cx.callers.lock().start(cx, &self.calls, 0);
+        }
         Ok(())
     }
 
     fn maintain(&mut self, cx: &Context<'_>) -> Vec<Lapse> {
+        if self.calls.is_watched() {
+            // Follows new callers. That one is not counted is no gap in the fault.
+            cx.callers.lock().lapses(cx, &self.calls);
+        }
         let error = self.synchronize(cx).err().map(|error| Reason::Error(error.to_string()));
         let backends = self.backends(cx).unwrap_or_default();
         let escaped = std::mem::take(&mut self.escaped);
@@ -215,6 +281,9 @@ impl Injector for PortFault {
 
     fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
         self.synchronize(cx)?;
+        if !self.proven.is_empty() && self.has_callers() {
+            return self.probe_from_caller(cx);
+        }
         if !self.proven.is_empty() {
             return Ok(Observation::Seen(format!("probes of {} met the fault", self.proven_pods())));
         }
@@ -226,6 +295,9 @@ impl Injector for PortFault {
     }
 
     fn undo(&mut self, cx: &Context<'_>) -> Result<()> {
+        if self.calls.is_watched() {
+            self.tally = cx.callers.lock().stop(cx, &self.calls);
+        }
         let mut result = Ok(());
         // The helper of a frozen node exits, and so ends the fault, when the node is resumed.
         for (node, mut state) in std::mem::take(&mut self.nodes) {
@@ -235,6 +307,10 @@ impl Injector for PortFault {
             }
         }
         result
+    }
+
+    fn conclude(&self, record: &mut FaultRecord) {
+        self.tally.add_to(record);
     }
 
     /// `undo` succeeds only after the helpers have looked.
@@ -248,12 +324,16 @@ impl Injector for PortFault {
 
 fn pod_backend(pod: &PodTarget, number: u16) -> Option<Backend> {
     let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| Port { protocol, number }).into();
-    let ports = PodPorts { uid: pod.uid.clone(), address: pod.address?, ports };
+    let ports = PodPorts { uid: pod.uid.clone(), address: pod.address?, ports, clients: None };
     Some(Backend { node: pod.node.clone(), name: pod.to_string(), ports })
 }
 
 /// The Service's Pods, also those that are not Ready, with the target ports of `port`.
-fn service_backends(objects: &Objects, service: &ServiceName, port: Option<&PortName>) -> Result<Vec<Backend>> {
+pub(super) fn service_backends(
+    objects: &Objects,
+    service: &ServiceName,
+    port: Option<&PortName>,
+) -> Result<Vec<Backend>> {
     let invalid = |why: String| Error::Format { what: format!("Service {service}"), why };
     let object = objects.get("Service", &service.namespace, &service.name);
     let object = object.ok_or_else(|| invalid("it does not exist".to_owned()))?;
@@ -296,105 +376,8 @@ fn endpoint_backend(objects: &Objects, endpoint: &Value) -> Option<Backend> {
     Some(Backend {
         node: text(&pod["spec"]["nodeName"]).to_owned(),
         name: format!("{}/{}", namespace(pod), name(pod)),
-        ports: PodPorts { uid: uid(pod).to_owned(), address, ports: BTreeSet::new() },
+        ports: PodPorts { uid: uid(pod).to_owned(), address, ports: BTreeSet::new(), clients: None },
     })
-}
-
-/// Queries to the DNS servers of some nodes go unanswered.
-pub(super) struct DnsFailure {
-    nodes: Vec<String>,
-    helpers: BTreeMap<String, Helper>,
-    blocked: BTreeSet<String>,
-}
-
-impl DnsFailure {
-    pub fn new(nodes: Vec<String>) -> Self {
-        Self { nodes, helpers: BTreeMap::new(), blocked: BTreeSet::new() }
-    }
-
-    fn server(cx: &Context<'_>) -> Result<Ipv4Addr> {
-        let observed = cx.observed.lock();
-        let service = observed.history.objects.get("Service", "kube-system", "kube-dns");
-        let address = service.and_then(|service| text(&service["spec"]["clusterIP"]).parse().ok());
-        let missing = || Error::Format { what: "Service kube-system/kube-dns".to_owned(), why: "not found".to_owned() };
-        address.ok_or_else(missing)
-    }
-
-    /// Also blocks a node again that another fault has restarted.
-    fn block(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.helpers.retain(|node, _| !cx.is_powered_off(node));
-        self.blocked.retain(|node| !cx.is_powered_off(node));
-        self.prepare(cx)?;
-        let server = Self::server(cx)?;
-        for (node, helper) in self.helpers.iter_mut().filter(|(node, _)| cx.is_running(node)) {
-            if !self.blocked.contains(node) {
-                helper.call::<()>(&Request::BlockDns { server })?;
-                self.blocked.insert(node.clone());
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Injector for DnsFailure {
-    fn check_target(&self, cx: &Context<'_>) -> Result<()> {
-        Self::server(cx).map(drop)
-    }
-
-    fn prepare(&mut self, cx: &Context<'_>) -> Result<()> {
-        for node in self.nodes.iter().filter(|node| cx.is_running(node)) {
-            if !self.helpers.contains_key(node) {
-                self.helpers.insert(node.clone(), Helper::start(cx.lab, node)?);
-            }
-        }
-        Ok(())
-    }
-
-    fn inject(&mut self, cx: &Context<'_>) -> Result<()> {
-        self.block(cx)
-    }
-
-    fn maintain(&mut self, cx: &Context<'_>) -> Vec<Lapse> {
-        let before = self.blocked.clone();
-        let error = self.block(cx).err().map(|error| Reason::Error(error.to_string()));
-        let lapse = |node: &String| {
-            let reason = match (before.contains(node), self.blocked.contains(node)) {
-                (true, true) => return None,
-                (false, true) => Reason::Restarted,
-                (_, false) => error.clone().unwrap_or(Reason::NotRunning),
-            };
-            Some(Lapse { target: node.clone(), reason })
-        };
-        self.nodes.iter().filter_map(lapse).collect()
-    }
-
-    fn prove_effect(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        self.block(cx)?;
-        let server = Self::server(cx)?;
-        Observation::of_each(&mut self.helpers, |(node, helper)| {
-            cx.observe_on(node, || {
-                let answered: bool = helper.call(&Request::QueryDns { server })?;
-                let outcome = if answered { "was answered" } else { "timed out" };
-                Ok(Observation::seen_if(!answered, format!("a query on {node} {outcome}")))
-            })
-        })
-    }
-
-    fn undo(&mut self, _: &Context<'_>) -> Result<()> {
-        self.helpers.clear();
-        Ok(())
-    }
-
-    fn prove_undone(&mut self, cx: &Context<'_>) -> Result<Observation> {
-        let server = Self::server(cx)?;
-        Observation::of_each(&self.nodes, |node| {
-            cx.observe_on(node, || {
-                let answered: bool = super::helper::ask(cx.lab, node, &Request::QueryDns { server })?;
-                let outcome = if answered { "was answered" } else { "timed out" };
-                Ok(Observation::seen_if(answered, format!("a query on {node} {outcome}")))
-            })
-        })
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::Serialize;
 
-use super::Gap;
+use super::{DependencyRecord, Gap};
 use crate::{clock::Seconds, impact::Impact};
 
 /// A fault as it happened.
@@ -36,12 +36,15 @@ pub(crate) struct FaultRecord {
     /// Its `at`.
     #[serde(skip)]
     pub planned_start: Option<Seconds>,
-    /// Repeats the damage of a `corrupt` fault.
+    /// Repeats the damage of a `corrupt` fault, or the share of an `http` fault.
     #[serde(skip)]
     pub seed: Option<u32>,
     /// How many system calls of its Pods it failed, delayed or gave a wrong time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub intercepted_calls: Option<u64>,
+    /// For a fault of a Service, a port or DNS names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dependency: Option<DependencyRecord>,
     /// For a fault with `on`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trigger: Option<TriggerRecord>,

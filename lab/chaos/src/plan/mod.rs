@@ -242,11 +242,7 @@ impl<'a> View<'a> {
         let Target::Pod { namespace, selector } = target else {
             return self.topology.node(objects::node_of(pod)).is_ok_and(|node| self.matches(target, node));
         };
-        let has = |term: &str| match term.split_once('=') {
-            Some((key, value)) => pod["metadata"]["labels"][key] == value,
-            None => objects::name(pod) == term,
-        };
-        objects::namespace(pod) == namespace && PodState::of(pod) == PodState::Ready && selector.split(',').all(has)
+        objects::namespace(pod) == namespace && PodState::of(pod) == PodState::Ready && matches_selector(pod, selector)
     }
 
     /// Without a known leader, nothing can be excepted by its role.
@@ -305,6 +301,15 @@ impl<'a> View<'a> {
         }
         Ok(())
     }
+}
+
+/// `selector` is a name, or `KEY=VALUE` labels.
+pub(crate) fn matches_selector(pod: &Value, selector: &str) -> bool {
+    let has = |term: &str| match term.split_once('=') {
+        Some((key, value)) => pod["metadata"]["labels"][key] == value,
+        None => objects::name(pod) == term,
+    };
+    selector.split(',').all(has)
 }
 
 /// Whether `answer` is the Pod's address, `[NAMESPACE/]NAME`, or `NAME.SUBDOMAIN[.NAMESPACE[.svc...]]`.

@@ -1,7 +1,8 @@
 //! The report as one HTML page, without scripts or external resources.
 
 use super::{
-    Group, Report, SeedResult, Verdict, cycle, directory::GENERATOR, escape, evidence, timeline, worst_outage,
+    Group, Report, SeedResult, Verdict, cycle, dependencies, directory::GENERATOR, escape, evidence, timeline,
+    worst_outage,
 };
 use crate::{checks::Outcome, clock::Seconds, faults::Proof, outages::Percentiles};
 
@@ -33,6 +34,7 @@ pub(crate) fn render(report: &Report) -> String {
         notes,
         format!("<h2>Timeline</h2>{}", timeline::render(report)),
         report.groups().iter().map(group).collect(),
+        dependencies::render(report),
         format!("<h2>Figures</h2>{}", figures(report)),
         format!("<h2>Faults</h2>{}", faults(report)),
         format!("<h2>Proof of each fault</h2>{}", proofs(report)),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::{Report, printable};
+use super::{Report, dependencies, printable};
 use crate::{checks::Outcome, outages::Percentiles};
 
 /// The summary shows this many violations of each check.
@@ -24,6 +24,7 @@ impl Report {
             }
             lines.extend(group.unchecked.iter().map(|what| format!("{:<8}{}: not checked", "-", what.name)));
         }
+        lines.extend(dependencies::lines(self));
         lines.push(String::new());
         for (label, Percentiles { count, p50, p99, max }) in self.figures.rows() {
             lines.push(format!("{label:<39} median {p50:.2} s, p99 {p99:.2} s, max {max:.2} s (n = {count})"));

@@ -1,6 +1,7 @@
 //! The `[[fault]]` table.
 
 mod action;
+mod calls;
 mod disk;
 mod fields;
 mod partition;
@@ -18,12 +19,17 @@ use toml::Spanned;
 
 pub(crate) use self::{
     action::{Action, FaultCommands, ImageChange, Load},
+    calls::Caller,
     partition::{Layout, PartitionShape},
     ports::{PortName, PortScope, ServiceName},
     targets::refuse_overlaps,
     trigger::{Event, Trigger, log_regex},
 };
-use self::{targets::Written, trigger::TriggerTable};
+use self::{
+    calls::{GrpcStatus, Strings},
+    targets::Written,
+    trigger::TriggerTable,
+};
 use super::{
     DEFAULT_DURATION, DurationRange, MAX_FAULTS, Target,
     source::{Source, Time, time_or},
@@ -32,6 +38,7 @@ use super::{
 use crate::{
     Result,
     fault::{
+        calls::DnsAnswer,
         corruption::Damage,
         intercept::{Interception, Operations},
         ports::Effect,
@@ -51,6 +58,12 @@ pub(crate) struct Fault {
     /// A fault has either nodes or Pods.
     pub pods: Vec<Target>,
     pub except: Option<Target>,
+    /// Limits a fault between services to these callers.
+    pub from: Vec<Caller>,
+    /// Whether an HTTP or DNS fault must affect one of the application's calls.
+    pub required: bool,
+    /// Overrides the test's seed for the fault's own random choices.
+    pub seed: Option<u32>,
     pub timing: Timing,
     /// With one, `timing` is when the test starts to wait for its event.
     pub trigger: Option<Trigger>,
@@ -140,6 +153,7 @@ enum Kind {
     DiskError,
     DiskSlow,
     Corrupt,
+    Http,
 }
 
 #[derive(Deserialize)]
@@ -183,6 +197,15 @@ pub(super) struct FaultTable {
     bytes: Option<Spanned<u64>>,
     restore: Option<Spanned<bool>>,
     seed: Option<Spanned<u32>>,
+    from: Option<Spanned<Strings>>,
+    path: Option<Spanned<String>>,
+    method: Option<Spanned<String>>,
+    status: Option<Spanned<i64>>,
+    grpc_status: Option<Spanned<GrpcStatus>>,
+    abort: Option<Spanned<bool>>,
+    names: Option<Spanned<Strings>>,
+    answer: Option<Spanned<DnsAnswer>>,
+    required: Option<Spanned<bool>>,
 }
 
 fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
@@ -191,6 +214,10 @@ fn span<T>(field: &Option<Spanned<T>>) -> Option<Range<usize>> {
 
 fn value<T: Clone>(field: &Option<Spanned<T>>) -> Option<T> {
     field.clone().map(Spanned::into_inner)
+}
+
+fn article(kind: &str) -> &'static str {
+    if matches!(kind, "http" | "io-pressure" | "overload") { "an" } else { "a" }
 }
 
 /// Whether it is an RFC 1123 label, as the names of containers and namespaces are.
@@ -234,6 +261,9 @@ impl Source<'_> {
             groups,
             pods,
             except: table.except.clone().map(Spanned::into_inner),
+            from: self.callers(table)?,
+            required: value(&table.required).unwrap_or(true),
+            seed: value(&table.seed),
             timing,
             trigger: table.on.as_ref().map(|on| self.trigger(on)).transpose()?,
             duration: table.duration.unwrap_or_else(|| DurationRange::exactly(time_or(None, default))),
@@ -244,14 +274,16 @@ impl Source<'_> {
 
     /// Refuses the fields of other kinds.
     fn refuse_foreign_fields(&self, table: &FaultTable) -> Result<()> {
-        const OF_PORTS: &[Kind] = &[Kind::Delay, Kind::Loss, Kind::Reset, Kind::Bandwidth];
+        const OF_PORTS: &[Kind] = &[Kind::Delay, Kind::Loss, Kind::Reset, Kind::Bandwidth, Kind::Http];
+        const OF_CALLERS: &[Kind] =
+            &[Kind::Delay, Kind::Loss, Kind::Reset, Kind::Bandwidth, Kind::Http, Kind::DnsFailure];
         const OF_VOLUMES: &[Kind] = &[Kind::DiskError, Kind::DiskSlow, Kind::Corrupt];
         let specific: &[(&str, _, &[Kind], &str)] = &[
             ("daemon", span(&table.daemon), &[Kind::Crash], "crash"),
             ("groups", span(&table.groups), &[Kind::Partition], "partition"),
             ("one_way", span(&table.one_way), &[Kind::Partition], "partition"),
-            ("percent", span(&table.percent), &[Kind::Loss, Kind::DiskError], "loss or disk-error"),
-            ("delay", span(&table.delay), &[Kind::Delay, Kind::DiskSlow], "delay or disk-slow"),
+            ("percent", span(&table.percent), &[Kind::Loss, Kind::DiskError, Kind::Http], "loss, disk-error or http"),
+            ("delay", span(&table.delay), &[Kind::Delay, Kind::DiskSlow, Kind::Http], "delay, disk-slow or http"),
             ("container", span(&table.container), &[Kind::KillContainer, Kind::Rollout], "kill-container or rollout"),
             ("workers", span(&table.workers), &[Kind::CpuPressure, Kind::IoPressure], "cpu-pressure or io-pressure"),
             ("size", span(&table.size), &[Kind::MemoryPressure], "memory-pressure"),
@@ -262,14 +294,14 @@ impl Source<'_> {
             ("undo", span(&table.undo), &[Kind::Command], "command"),
             ("verify", span(&table.verify), &[Kind::Command], "command"),
             ("offset", span(&table.offset), &[Kind::ClockJump], "clock-jump"),
-            ("service", span(&table.service), OF_PORTS, "delay, loss, reset or bandwidth"),
-            ("port", span(&table.port), OF_PORTS, "delay, loss, reset or bandwidth"),
+            ("service", span(&table.service), OF_PORTS, "delay, loss, reset, bandwidth or http"),
+            ("port", span(&table.port), OF_PORTS, "delay, loss, reset, bandwidth or http"),
             ("rate", span(&table.rate), &[Kind::Bandwidth], "bandwidth"),
             (
                 "replies_only",
                 span(&table.replies_only),
-                &[Kind::Delay, Kind::Loss, Kind::Bandwidth],
-                "delay, loss or bandwidth",
+                &[Kind::Delay, Kind::Loss, Kind::Bandwidth, Kind::Http],
+                "delay, loss, bandwidth or http",
             ),
             ("shape", span(&table.shape), &[Kind::Partition], "partition"),
             ("flap", span(&table.flap), &[Kind::Partition], "partition"),
@@ -279,11 +311,20 @@ impl Source<'_> {
             ("mode", span(&table.mode), &[Kind::Corrupt], "corrupt"),
             ("restore", span(&table.restore), &[Kind::Corrupt], "corrupt"),
             ("bytes", span(&table.bytes), &[Kind::Corrupt], "corrupt"),
-            ("seed", span(&table.seed), &[Kind::Corrupt], "corrupt"),
+            ("seed", span(&table.seed), &[Kind::Corrupt, Kind::Http], "corrupt or http"),
+            ("from", span(&table.from), OF_CALLERS, "delay, loss, reset, bandwidth, http or dns-failure"),
+            ("path", span(&table.path), &[Kind::Http], "http"),
+            ("method", span(&table.method), &[Kind::Http], "http"),
+            ("status", span(&table.status), &[Kind::Http], "http"),
+            ("grpc_status", span(&table.grpc_status), &[Kind::Http], "http"),
+            ("abort", span(&table.abort), &[Kind::Http], "http"),
+            ("names", span(&table.names), &[Kind::DnsFailure], "dns-failure"),
+            ("answer", span(&table.answer), &[Kind::DnsFailure], "dns-failure"),
+            ("required", span(&table.required), &[Kind::DnsFailure, Kind::Http], "dns-failure or http"),
         ];
         for (field, span, kinds, names) in specific {
             if let Some(span) = span.clone().filter(|_| !kinds.contains(&table.kind)) {
-                return Err(self.error(span, format!("`{field}` applies only to a {names} fault")));
+                return Err(self.error(span, format!("`{field}` applies only to {} {names} fault", article(names))));
             }
         }
         Ok(())
@@ -365,7 +406,8 @@ impl Source<'_> {
                 self.port_action(spanned, Effect::Shape(Shape::BitsPerSecond(rate)))?
             }
             Kind::DeviceFailure => Action::DeviceFailure,
-            Kind::DnsFailure => Action::DnsFailure,
+            Kind::DnsFailure => self.dns_action(table)?,
+            Kind::Http => self.http_action(spanned)?,
             Kind::Overload => Action::Overload,
             Kind::DiskError => self.disk_error(table)?,
             Kind::DiskSlow => self.disk_slow(table, delay()?)?,

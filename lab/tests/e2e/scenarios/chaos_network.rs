@@ -1,6 +1,6 @@
 //! Chaos faults of Services, ports and DNS, as the application's clients experience them.
 
-use std::{fs, ops::Range};
+use std::{fs, ops::Range, path::PathBuf};
 
 use serde_json::Value;
 
@@ -11,10 +11,12 @@ use crate::{
 
 pub const SCENARIOS: &[Scenario] = &[];
 
-pub const LONG: &[Scenario] =
-    &[Scenario { name: "chaos_faults_of_services_and_dns_reach_the_clients", body: services_and_dns }];
+pub const LONG: &[Scenario] = &[
+    Scenario { name: "chaos_faults_of_services_and_dns_reach_the_clients", body: services_and_dns },
+    Scenario { name: "chaos_faults_between_services_reach_only_their_callers", body: between_services },
+];
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos/service-faults.toml");
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/chaos");
 
 #[derive(Debug)]
 struct Request {
@@ -36,12 +38,35 @@ fn window(report: &Value, kind: &str) -> Range<f64> {
     end - 2.8..end - 1.0
 }
 
-fn services_and_dns(cluster: &mut Cluster) -> Outcome {
-    let directory = cluster.folder().join("service-faults");
+/// Returns its report, and the report's directory.
+fn run_example(cluster: &Cluster, name: &str) -> (Value, PathBuf) {
+    let (example, directory) = (format!("{EXAMPLES}/{name}.toml"), cluster.folder().join(name));
     let mut command = cluster::lab_command(&cluster.name, cluster.folder());
-    command.args(["chaos", "run", EXAMPLE, "--seed", "1", "--no-cluster-checks", "--report"]).arg(&directory);
+    command.args(["chaos", "run", &example, "--seed", "1", "--no-cluster-checks", "--report"]).arg(&directory);
     cluster::run(&mut command, LIMIT * 5).ok();
     let report: Value = serde_json::from_slice(&fs::read(directory.join("report.json")).unwrap()).unwrap();
+    (report, directory)
+}
+
+fn between_services(cluster: &mut Cluster) -> Outcome {
+    let (report, _) = run_example(cluster, "http-faults");
+    let faults = report["faults"].as_array().unwrap();
+    assert_eq!(faults.len(), 3);
+    for fault in faults {
+        assert_eq!([&fault["effect"]["status"], &fault["undone"]["status"]], ["proven"; 2], "{fault}");
+        let broken = fault["dependency"]["checks"].as_array().unwrap();
+        assert_eq!(Vec::from_iter(broken.iter().map(|check| &check["name"])), ["front"], "{fault}");
+        let caller = &fault["dependency"]["callers"][0];
+        assert_eq!(caller["workload"]["name"], "chaos-front");
+        // It makes six attempts.
+        let ratio = |field: &str| caller[field].as_f64().unwrap();
+        assert!(ratio("sentPerReceived") > 4.0 * ratio("usualSentPerReceived"), "{fault}");
+    }
+    Outcome::Passed
+}
+
+fn services_and_dns(cluster: &mut Cluster) -> Outcome {
+    let (report, directory) = run_example(cluster, "service-faults");
     let csv = fs::read_to_string(directory.join("logs/requests.csv")).unwrap();
     let requests: Vec<Request> = csv.lines().skip(1).map(parse).collect();
     let during = |kind: &str| {

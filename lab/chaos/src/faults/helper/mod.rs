@@ -14,7 +14,7 @@ pub(crate) mod volumes;
 
 use std::{
     io::{BufRead, BufReader, Write},
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddr},
     os::unix::process::CommandExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
@@ -34,9 +34,11 @@ use crate::{
     Error, Result,
     backend::ChaosBackend,
     fault::{
+        calls::CallerSpec,
         corruption::Corruption,
         intercept::Kind,
         ports::{Effect, PodPorts},
+        shaper::Protocol,
     },
     report::printable,
     wait,
@@ -79,6 +81,18 @@ pub(crate) enum Request {
         effect: Effect,
         pods: Vec<PodPorts>,
     },
+    /// Returns how many packets have met this helper's fault of the Pod's ports.
+    CountShaped {
+        pod_uid: String,
+    },
+    /// Sends a probe from a Pod, and returns whether it was refused.
+    ProbePort {
+        pod_uid: String,
+        to: SocketAddr,
+        protocol: Protocol,
+    },
+    /// Watches exactly these callers until the helper exits, and returns a `CallerState` for each.
+    SetCallers(Vec<CallerSpec>),
     /// Drops the queries to the node's DNS server until the helper exits.
     BlockDns {
         server: Ipv4Addr,

@@ -1,6 +1,7 @@
 //! The helper's side of the conversation, and its record of what it must undo.
 
 use std::{
+    collections::BTreeSet,
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
@@ -21,9 +22,10 @@ use super::{
 use crate::{
     Error, Result, cgroup,
     fault::{
+        calls::{self, Callers, Origin},
         corruption::Original,
         isolation,
-        ports::{PortFaults, dns},
+        ports::{self, PortFaults, dns},
     },
     netns,
 };
@@ -36,6 +38,7 @@ const PENDING: &str = "/run/trellis-chaos";
 enum Undo {
     Thaw(Containers),
     Reconnect { pod_uid: String },
+    ReleaseNat { pod_uid: String },
     EndLoad(load::Spec),
     RestoreClock { base: f64, protected_kernel: String },
 }
@@ -46,6 +49,10 @@ impl Undo {
             Self::Thaw(containers) => containers.thaw(),
             Self::Reconnect { pod_uid } => match containers::process_in_pod_network(pod_uid) {
                 Some(pid) => netns::inside(pid, isolation::reconnect),
+                None => Ok(()),
+            },
+            Self::ReleaseNat { pod_uid } => match containers::process_in_pod_network(pod_uid) {
+                Some(pid) => netns::inside(pid, calls::release_nat),
                 None => Ok(()),
             },
             Self::EndLoad(spec) => cgroup::destroy(&spec.cgroups()),
@@ -59,6 +66,9 @@ struct Server {
     pending: Vec<PathBuf>,
     worker: Option<Worker>,
     ports: PortFaults,
+    callers: Callers,
+    /// The UIDs of the Pods that have an [`Undo::ReleaseNat`].
+    caller_pods: BTreeSet<String>,
     traced: TracedPod,
     dns: Option<dns::Blocked>,
     original: Option<Original>,
@@ -78,6 +88,8 @@ pub fn serve() -> Result<()> {
         // If the reader is gone, stdin closes too.
         let _ = writeln!(io::stdout(), "{}", json!(reply));
     }
+    // The proxies need NAT to close their connections.
+    drop(server.callers);
     undo_all(server.pending.iter().rev())
 }
 
@@ -104,10 +116,7 @@ impl Server {
                 json!(shim.map(|shim| format!("{shim:?}")))
             }
             Request::Isolate { pod_uid } => {
-                let pid = containers::process_in_pod_network(&pod_uid).ok_or_else(|| Error::Format {
-                    what: format!("Pod {pod_uid}"),
-                    why: "it has no process in a network namespace of its own".to_owned(),
-                })?;
+                let pid = pod_process(&pod_uid)?;
                 self.remember(&Undo::Reconnect { pod_uid })?;
                 netns::inside(pid, isolation::isolate)?;
                 Value::Null
@@ -115,6 +124,21 @@ impl Server {
             Request::SetPortFaults { effect, pods } => {
                 self.ports.set(effect, pods, containers::process_in_pod_network)?;
                 Value::Null
+            }
+            Request::CountShaped { pod_uid } => json!(self.ports.shaped_packets(&pod_uid)),
+            Request::ProbePort { pod_uid, to, protocol } => {
+                json!(netns::inside(pod_process(&pod_uid)?, move || Ok(ports::is_refused(to, protocol)))?)
+            }
+            Request::SetCallers(specs) => {
+                for spec in &specs {
+                    if let Origin::Pod { uid, .. } = &spec.origin
+                        && !self.caller_pods.contains(uid)
+                    {
+                        self.remember(&Undo::ReleaseNat { pod_uid: uid.clone() })?;
+                        self.caller_pods.insert(uid.clone());
+                    }
+                }
+                json!(self.callers.set(specs, containers::process_in_pod_network))
             }
             Request::BlockDns { server } => {
                 self.dns = Some(dns::block(server)?);
@@ -189,6 +213,13 @@ impl Server {
         self.pending.push(file);
         Ok(())
     }
+}
+
+fn pod_process(pod_uid: &str) -> Result<i32> {
+    containers::process_in_pod_network(pod_uid).ok_or_else(|| Error::Format {
+        what: format!("Pod {pod_uid}"),
+        why: "it has no process in a network namespace of its own".to_owned(),
+    })
 }
 
 fn log_directory(pod_uid: &str) -> PathBuf {

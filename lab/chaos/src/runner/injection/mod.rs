@@ -1,5 +1,6 @@
 //! Injects the faults at their times, and waits for the cluster to converge after them.
 
+mod callers;
 mod targets;
 mod triggers;
 
@@ -103,11 +104,12 @@ impl<'a> Runner<'a> {
             self.converge()?;
             // Proving only now keeps the proofs out of the measured time until convergence.
             (0..batch.running.len()).try_for_each(|index| self.require_proof(&mut batch, index))?;
-            if !self.unconverged.is_empty() {
+            if !self.unconverged.is_empty() || (scenario.resilience && !self.unrecovered.is_empty()) {
                 break;
             }
             self.wait_out_pressure()?;
         }
+        self.callers.lock().prepare_for(&self.context(&Batch::default(), 0), None);
         Ok(())
     }
 
@@ -146,12 +148,21 @@ impl<'a> Runner<'a> {
             groups: self.faults[other.record].groups.clone(),
         };
         let others = batch.active().filter(|other| other.record != record).map(overlap).collect();
-        Context { lab: self.lab, api: &self.api, observed: &self.observed, tracers: &self.tracers, others }
+        Context {
+            lab: self.lab,
+            api: &self.api,
+            observed: &self.observed,
+            tracers: &self.tracers,
+            callers: &self.callers,
+            others,
+        }
     }
 
     fn prepare(&self, fault: &Fault, targets: &Targets, batch: &Batch<'a>) -> Result<Box<dyn Injector>> {
         let mut injector = faults::injector(fault, targets.clone());
-        let prepared = injector.prepare(&self.context(batch, self.faults.len()));
+        let cx = self.context(batch, self.faults.len());
+        self.callers.lock().prepare_for(&cx, Some(&fault.action));
+        let prepared = injector.prepare(&cx);
         prepared.map(|()| injector).map_err(|error| failure(fault, error.to_string()))
     }
 
@@ -227,6 +238,7 @@ impl<'a> Runner<'a> {
             for node in self.faults[record].nodes.clone() {
                 self.traffic.stop_client(&node);
                 self.data.stop_relay(&node);
+                self.callers.lock().forget(&node);
             }
         }
         batch.running[index].phase = Phase::InEffect { until: self.clock.now() + self.faults[record].planned };
@@ -273,6 +285,7 @@ impl<'a> Runner<'a> {
         self.faults[record].end = Some(self.clock.now());
         self.faults[record].intercepted_calls = batch.running[index].injector.intercepted_calls();
         self.faults[record].notes = batch.running[index].injector.notes();
+        batch.running[index].injector.conclude(&mut self.faults[record]);
         // The probe ignores the pattern, so its proof would hide a wrong one.
         if let Some(pattern) = batch.running[index].injector.unmatched_pattern() {
             self.faults[record].effect = Proof::Failed(format!("it affected no call on a file that matches {pattern}"));

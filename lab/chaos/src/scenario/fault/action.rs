@@ -6,7 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{Layout, PortScope};
 use crate::{
-    fault::{corruption::Corruption, intercept::Interception, ports::Effect, shaper::Shape},
+    fault::{
+        calls::{DnsFault, HttpFault},
+        corruption::Corruption,
+        intercept::Interception,
+        ports::Effect,
+        shaper::Shape,
+    },
     objects::Workload,
     scenario::values::Argv,
 };
@@ -40,7 +46,14 @@ pub(crate) enum Action {
         effect: Effect,
         scope: PortScope,
     },
+    Http {
+        fault: HttpFault,
+        scope: PortScope,
+    },
+    /// Of the nodes' DNS servers.
     DnsFailure,
+    /// Of the callers' queries.
+    Dns(DnsFault),
     DeviceFailure,
     /// Floods its members' API.
     Overload,
@@ -62,7 +75,6 @@ pub(crate) enum Action {
     Corrupt {
         corruption: Corruption,
         volume: Option<String>,
-        seed: Option<u32>,
     },
 }
 
@@ -93,7 +105,8 @@ impl Action {
             },
             Self::Ports { effect: Effect::Reset, .. } => "reset",
             Self::DeviceFailure => "device-failure",
-            Self::DnsFailure => "dns-failure",
+            Self::Http { .. } => "http",
+            Self::DnsFailure | Self::Dns(_) => "dns-failure",
             Self::Overload => "overload",
             Self::Drain => "drain",
             Self::RestartNodes | Self::RestartWorkload(_) => "rolling-restart",

@@ -40,7 +40,7 @@ impl Source<'_> {
             bytes: value(&table.bytes),
             restore: value(&table.restore).unwrap_or(false),
         };
-        Ok(Action::Corrupt { corruption, volume: self.volume(table)?, seed: value(&table.seed) })
+        Ok(Action::Corrupt { corruption, volume: self.volume(table)? })
     }
 
     fn volume(&self, table: &FaultTable) -> Result<Option<String>> {

@@ -35,6 +35,14 @@ pub(super) enum Invalid {
     Service,
     #[error("rate must be a whole number of kbit, mbit or gbit, from 8kbit to 1gbit")]
     Rate,
+    #[error("from must be [NAMESPACE/]KEY=VALUE, [NAMESPACE/]POD, or a workload such as shop/deployment/web")]
+    Caller,
+    #[error("path must start with / or *, and have up to 1024 ASCII characters without spaces or a query")]
+    Path,
+    #[error("method must be an HTTP method such as POST; select a gRPC method with path = \"/PACKAGE.SERVICE/METHOD\"")]
+    Method,
+    #[error("names must be DNS names such as db, db.shop or *.example.com")]
+    DnsName,
 }
 
 impl Source<'_> {

@@ -60,16 +60,24 @@ impl fmt::Display for PortName {
 
 impl FaultTable {
     pub(super) fn names_ports(&self) -> bool {
-        let names_pods = self.pod.is_some() || self.pods.is_some();
+        let names_pods = self.pod.is_some() || self.pods.is_some() || self.from.is_some();
         names_pods || self.service.is_some() || self.port.is_some() || value(&self.replies_only) == Some(true)
     }
 }
 
 impl Source<'_> {
     pub(super) fn port_action(&self, spanned: &Spanned<FaultTable>, effect: Effect) -> Result<Action> {
+        let effect = match (effect, value(&spanned.get_ref().replies_only)) {
+            (Effect::Shape(shape), Some(true)) => Effect::Replies(shape),
+            _ => effect,
+        };
+        Ok(Action::Ports { effect, scope: self.port_scope(spanned)? })
+    }
+
+    pub(super) fn port_scope(&self, spanned: &Spanned<FaultTable>) -> Result<PortScope> {
         let table = spanned.get_ref();
         let port = table.port.clone().map(Spanned::into_inner);
-        let scope = match (&table.service, port) {
+        Ok(match (&table.service, port) {
             (_, Some(PortName::Name(name))) if !is_label(&name) => {
                 return Err(self.error(spanned.span(), "a port's name is 1 to 63 lowercase letters, digits and dashes"));
             }
@@ -80,12 +88,7 @@ impl Source<'_> {
                     self.error(spanned.span(), "this fault needs `service`, or `pod` and the number of a `port`")
                 );
             }
-        };
-        let effect = match (effect, value(&table.replies_only)) {
-            (Effect::Shape(shape), Some(true)) => Effect::Replies(shape),
-            _ => effect,
-        };
-        Ok(Action::Ports { effect, scope })
+        })
     }
 }
 

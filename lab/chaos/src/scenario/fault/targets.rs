@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use toml::Spanned;
 
-use super::{Action, Fault, FaultTable, Layout, PortScope, Timing, is_label};
+use super::{Action, Fault, FaultTable, Layout, PortScope, Timing, article, is_label};
 use crate::{
     Error, Result,
     cluster::up::daemons_of,
@@ -33,7 +33,7 @@ impl Scope {
             Action::RestartPod | Action::Intercept { .. } | Action::Corrupt { .. } => Self::Pods,
             Action::Pressure(_) | Action::ClockJump { .. } => Self::NodesOrPods,
             Action::Command(_) => Self::Optional,
-            Action::RestartWorkload(_) | Action::Rollout(_) => Self::Elsewhere,
+            Action::RestartWorkload(_) | Action::Rollout(_) | Action::Http { .. } | Action::Dns(_) => Self::Elsewhere,
             _ => Self::Nodes,
         }
     }
@@ -75,7 +75,9 @@ impl FaultTable {
 impl Source<'_> {
     pub(super) fn targets(&self, spanned: &Spanned<FaultTable>, action: &Action) -> Result<Written> {
         let (scope, mut fields) = (Scope::of(action), spanned.get_ref().targets());
-        let misplaced = |span| self.error(span, format!("a {} fault {}", action.kind(), scope.requirement()));
+        let misplaced = |span| {
+            self.error(span, format!("{} {} fault {}", article(action.kind()), action.kind(), scope.requirement()))
+        };
         if let Action::Partition { layout: Layout::Partial(shape), .. } = action {
             if fields.is_empty() {
                 fields.push((Written::Nodes(Vec::new()), spanned.span()));
@@ -213,6 +215,12 @@ pub(crate) fn refuse_overlaps(faults: &[Fault]) -> Result<()> {
                 (Action::Partition { .. }, Action::Partition { .. }, _) => "two partitions overlap".to_owned(),
                 (a @ Action::Ports { scope: PortScope::Service { service, .. }, .. }, b, _) if a.excludes(b) => {
                     format!("two faults of a port of Service {service} overlap")
+                }
+                (a @ Action::Http { .. }, b, _) if a == b && earlier.from == later.from => {
+                    "two identical http faults overlap".to_owned()
+                }
+                (a @ Action::Dns(_), b, _) if a == b && earlier.from == later.from => {
+                    "two identical DNS failures overlap".to_owned()
                 }
                 (Action::DnsFailure, Action::DnsFailure, _) => "two DNS failures overlap".to_owned(),
                 (Action::Overload, Action::Overload, _) => "two overloads overlap".to_owned(),

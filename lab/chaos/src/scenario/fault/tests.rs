@@ -13,6 +13,18 @@ fn parse(kind: &str, fields: &str) -> Result<Fault> {
 }
 
 #[test]
+fn an_http_fault_selects_requests_and_callers() {
+    let from = "from = ['shop/deployment/web', 'app.kubernetes.io/name=cart', 'shop/db-0']";
+    let effect = "grpc_status = 'DEADLINE_EXCEEDED'; delay = '2s'; replies_only = true";
+    let parsed =
+        parse("http", &format!("service = 'a'; method = 'post'; path = '/b/*'; percent = 12.5; {effect}; {from}"));
+    let Ok(Fault { action: Action::Http { fault, .. }, from, .. }) = parsed else { panic!("{parsed:?}") };
+    assert_eq!(fault.to_string(), "2s delay and gRPC DeadlineExceeded for 12.5% of replies to POST /b/*");
+    let callers = Vec::from_iter(from.iter().map(Caller::to_string));
+    assert_eq!(callers, ["Deployment shop/web", "default/app.kubernetes.io/name=cart", "shop/db-0"]);
+}
+
+#[test]
 fn errors_name_the_line_and_the_cause() {
     let many = format!("pods = {:?}", ["a"; 33]);
     let long = format!("node = {{ command = ['{}'] }}", "x".repeat(20_000));
@@ -59,6 +71,21 @@ fn errors_name_the_line_and_the_cause() {
         ("kill", "node = 'n1'; on = { event = 'sync', pattern = 'a' }", 4, "only to a log event"),
         ("kill", "node = 'n1'; on = { event = 'sync', delay = '61s' }", 4, "at most 60s"),
         ("kill", two_syncs, 6, "two faults that wait for a sync overlap"),
+        ("http", "status = 503", 1, "needs `service`"),
+        ("http", "service = 'a'; abort = false", 1, "needs `status`, `grpc_status`, `delay` or `abort = true`"),
+        ("http", "service = 'a'; status = 503; abort = true", 1, "only one of"),
+        ("http", "service = 'a'; status = 101", 4, "from 200 to 599"),
+        ("http", "service = 'a'; grpc_status = 'ok'", 4, "from 1 to 16"),
+        ("http", "service = 'a'; path = '/a?b'", 4, "path must start"),
+        ("http", "service = 'a'; method = 'shop.Cart/Add'", 4, "select a gRPC method with path"),
+        ("http", "service = 'a'; abort = true; pod = 'b'", 5, "an http fault with these fields takes none of"),
+        ("reset", "service = 'a'; from = []", 4, "from 1 to 32 items"),
+        ("reset", "service = 'a'; from = 'shop/job/b'", 4, "from must be"),
+        ("reset", "service = 'a'; path = '/'", 4, "only to an http fault"),
+        ("delay", "node = 'n1'; delay = '1s'; from = 'a'", 1, "needs `service`"),
+        ("dns-failure", "names = ['a..b']", 3, "must be DNS names"),
+        ("dns-failure", "names = 'a'; node = 'n1'", 4, "takes none of"),
+        ("dns-failure", "required = false", 3, "needs `from`"),
         ("overload", "node = 'n4'", 3, "needs control-plane members"),
         ("overload", "node = 'any'", 3, "needs control-plane members"),
         ("overload", "at = '0s'; [[fault]]; kind = 'overload'; node = 'leader'; at = '1s'", 4, "two overloads overlap"),
