@@ -29,12 +29,12 @@ async fn the_api_port_counts_requests_only_under_names_that_it_serves() {
     assert!(has("apiserver_request_total{", &[r#"resource="pods""#, r#"verb="GET""#, r#"code="404""#]), "{text}");
     assert!(has("apiserver_request_duration_seconds_bucket{", &[r#"resource="pods""#, r#"scope="namespace""#]));
     assert!(has("trellis_raft_is_leader 1", &[]) && has("process_resident_memory_bytes", &[]), "{text}");
-    for threshold in [r#"le="1.0""#, r#"le="5.0""#, r#"le="30.0""#] {
+    for threshold in [r#"le="1""#, r#"le="5""#, r#"le="30""#] {
         assert!(has("apiserver_request_sli_duration_seconds_bucket{", &[r#"resource="pods""#, threshold]), "{text}");
     }
     let value = |series: &str| text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse::<u64>().ok());
     assert!(value("apiserver_client_certificate_expiration_seconds_count") >= Some(3), "{text}");
-    assert_eq!(value(r#"apiserver_client_certificate_expiration_seconds_bucket{le="0.0"}"#), Some(0), "{text}");
+    assert_eq!(value(r#"apiserver_client_certificate_expiration_seconds_bucket{le="0"}"#), Some(0), "{text}");
     assert!(!has("apiserver_request_terminations_total{", &[]), "{text}");
     assert!(!text.contains("made.up"));
 }

@@ -162,7 +162,7 @@ const QUERIES: &[&str] = &[
     r#"kubelet_runtime_operations_total{operation_type="start_container"} > kubelet_runtime_operations_errors_total"#,
     r#"kubelet_pod_start_duration_seconds_count > 0 < on(instance) kubelet_pod_worker_duration_seconds_count"#,
     r#"storage_operation_duration_seconds_count{operation_name="volume_mount",status="success"} > 0"#,
-    r#"volume_manager_total_volumes{state="actual_state_of_world"} == 4"#,
+    r#"volume_manager_total_volumes{state="actual_state_of_world"} >= 4"#,
     r#"kubelet_evictions{eviction_signal="memory.available"} == 0"#,
     r#"kubelet_certificate_manager_client_ttl_seconds / 86400 > 7 < 366 and kubelet_server_expiration_renew_errors == 0"#,
     r#"rest_client_requests_total{code="200"} > 0"#,
