@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, ReplicationController, Taint};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, ReplicationController, Taint};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use trellis_model::evacuation::is_shutting_down;
 use trellis_model::settings::{NODE_MONITOR_GRACE_PERIOD, NODE_NOT_READY_GRACE, Settings};
 use trellis_model::taints::NO_EXECUTE;
@@ -80,6 +81,8 @@ impl Controller for NodeController {
             Watch::observed::<ReplicaSet>(),
             Watch::observed::<Deployment>(),
             Watch::observed::<PersistentVolumeClaim>().optional(),
+            Watch::observed::<PersistentVolume>().optional(),
+            Watch::observed::<VolumeAttachment>().optional(),
             Watch::observed::<ReplicationController>().optional(),
         ]
     }

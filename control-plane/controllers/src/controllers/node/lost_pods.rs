@@ -29,7 +29,7 @@ use trellis_proto::patience::stretched;
 
 use super::evacuation::is_stopped;
 use super::{COMPONENT, evict, ready_status};
-use crate::controllers::pods;
+use crate::controllers::{pods, volume};
 use crate::nodes::NodeHealth;
 use crate::reconcile::{Cache, EventRecord, Item, Now, Plan, PodSummary, Write};
 
@@ -93,11 +93,15 @@ impl Planner<'_> {
         !self.lease_expired() && self.loss_taint().is_none() && !is_shutting_down(&self.input.node.object)
     }
 
-    /// Whether removing the Pod could start a successor that must not overlap with it.
+    /// Whether removing the Pod could start a successor that must not overlap with it, or strand its volume.
     fn stays_listed(&self, pod: &Item<PodSummary>) -> bool {
         // A terminating Namespace starts no successor, and deletes a workload only after its Pods.
         if self.cache.active_namespace(pod.namespace()).is_none() {
             return false;
+        }
+        // Longhorn detaches a dead node's volumes only for Pods that it sees terminating.
+        if volume::holds_attachment(pod, self.input.node, self.cache) {
+            return true;
         }
         // Whatever created a Pod without a controller may create it again as soon as its name is free.
         pod.controller().is_none() || self.is_recreated(pod) || self.is_awaited_by_job(pod)

@@ -233,7 +233,8 @@ fn an_unfenced_volume_stays_on_a_lost_node_until_that_is_declared_down() {
         nodes.cut_off(&mut sim, first);
         assert_eq!((nodes.wait(&mut sim, 1), sim.pods().len()), (vec![first], 2), "replaced early");
         sim.pass(Duration::from_secs(3600));
-        assert_eq!((nodes.wait(&mut sim, 2), sim.pods().len()), (vec![first], 1), "the original is removed");
+        let listed = if needs_attach { 2 } else { 1 };
+        assert_eq!((nodes.wait(&mut sim, 2), sim.pods().len()), (vec![first], listed), "kept only while attached");
         nodes.declare_down(&mut sim, first);
         assert!(matches!(nodes.wait(&mut sim, 2)[..], [second] if second != first));
     }
@@ -303,6 +304,36 @@ fn a_volume_leaves_a_lost_node_once_it_is_detached_and_its_pod_is_gone() {
         sim.restart_leader();
         assert!(matches!(nodes.wait(&mut sim, 3)[..], [second] if second != first));
     }
+}
+
+#[test]
+fn a_lost_pod_stays_terminating_until_its_driver_is_asked_to_detach() {
+    let (mut sim, mut nodes) = deploy("ReadWriteOnce", true, false);
+    let first = nodes.writers(&sim)[0];
+    nodes.cut_off(&mut sim, first);
+    nodes.wait(&mut sim, 1);
+    sim.pass(Duration::from_secs(3600));
+    nodes.wait(&mut sim, 1);
+    sim.restart_leader();
+    nodes.wait(&mut sim, 10);
+    let terminating = sim.pods().into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_some());
+    assert_eq!(terminating.filter_map(|pod| pod.spec?.node_name).collect::<Vec<_>>(), [NODES[first]]);
+
+    delete_attachment(&mut sim);
+    nodes.agents[first].is_writing = false;
+    assert!(matches!(nodes.wait(&mut sim, 8)[..], [second] if second != first));
+    assert_eq!(sim.pods().len(), 1);
+}
+
+#[test]
+fn a_shared_volume_does_not_keep_a_lost_pod_listed() {
+    let (mut sim, mut nodes) = deploy("ReadWriteMany", true, false);
+    let first = nodes.writers(&sim)[0];
+    nodes.cut_off(&mut sim, first);
+    nodes.wait(&mut sim, 1);
+    sim.pass(Duration::from_secs(3600));
+    nodes.wait(&mut sim, 2);
+    assert_eq!(sim.pods().len(), 1);
 }
 
 #[test]

@@ -116,6 +116,20 @@ fn a_clone_is_left_to_the_provisioner_and_its_pod_follows_the_volume() {
 }
 
 #[test]
+fn a_snapshot_is_restored_by_the_provisioner() {
+    for field in ["dataSource", "dataSourceRef"] {
+        let mut sim = with_class("Immediate", &json!({}));
+        let mut restored = claim("restored", &spec(Some("csi"), "ReadWriteOnce"));
+        restored["spec"][field] = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
+        sim.apply(restored);
+        sim.converge();
+        assert_eq!(bound_to(&sim, "restored"), None);
+        let name = provision(&mut sim, "restored");
+        assert_eq!(bound_to(&sim, "restored"), Some(name));
+    }
+}
+
+#[test]
 fn a_pod_is_scheduled_by_capacity_and_again_when_provisioning_fails() {
     let mut sim = with_class("WaitForFirstConsumer", &json!({"storageCapacity": true}));
     let offer = |sim: &mut Sim, node: &str, size: &str| {

@@ -10,11 +10,12 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use trellis_model::settings::{FENCE_MARGIN, Settings};
 use trellis_model::storage::{csi, volume_name};
 use trellis_model::{Resource, taints};
+use trellis_proto::csi::attachment_name;
 use trellis_proto::patience::stretched;
 
 use self::plan::CsiVolume;
@@ -57,6 +58,20 @@ fn listed_volumes(node: &Item<Node>) -> Vec<String> {
 fn volumes_of(pod: &Item<PodSummary>, cache: &Cache) -> Vec<String> {
     let claims = pod.object.claim_names().filter_map(|name| cache.get(pod.namespace(), name));
     claims.filter_map(|claim| unique_name(&volume_of(cache, claim)?.object)).collect()
+}
+
+/// Whether a single-node volume of the Pod is in use on `node`, and its driver has not been asked to detach it.
+pub(crate) fn holds_attachment(pod: &Item<PodSummary>, node: &Item<Node>, cache: &Cache) -> bool {
+    let is_held = |source: &CSIPersistentVolumeSource| {
+        let (driver, handle) = (&source.driver, &source.volume_handle);
+        let attachment = cache.get::<VolumeAttachment>("", &attachment_name(driver, handle, node.name()));
+        attachment.is_some_and(|attachment| !attachment.deleting())
+            && csi::volumes_in_use(&node.object).contains(&csi::unique_name(driver, handle))
+    };
+    // A replacement gets its own ephemeral volumes.
+    let claims = pod.object.claims.iter().filter(|claim| !claim.ephemeral);
+    let mut volumes = claims.filter_map(|claim| volume_of(cache, cache.get(pod.namespace(), &claim.name)?));
+    volumes.any(|volume| csi::is_single_node(&volume.object) && csi::source(&volume.object).is_some_and(is_held))
 }
 
 fn persistent_volume_name(name: Option<&str>, cache: &Cache) -> Option<String> {
