@@ -118,7 +118,10 @@ async fn mount_csi(step: &Step, names: &BTreeSet<String>) -> Result<(), String> 
     for volume in volumes {
         if volume.csi.is_some() || names.contains(&volume.name) {
             let mounted = step.ctx.csi.mount(&step.pod, volume, is_wanted).await;
-            mounted.map_err(|error| format!("MountVolume.SetUp failed for volume {:?}: {error}", volume.name))?;
+            let failed = |error| format!("MountVolume.SetUp failed for volume {:?}: {error}", volume.name);
+            if let Some(warning) = mounted.map_err(failed)? {
+                step.ctx.recorder.note(&step.pod, warning);
+            }
         }
     }
     Ok(())

@@ -33,10 +33,11 @@ use tokio::time::Instant;
 use trellis_proto::client::Connection;
 
 pub use self::error::CsiError;
-use self::mounter::Mounter;
+use self::mounter::{Mounter, Target};
 use self::plugin::Plugins;
 pub use self::record::detach_all;
 use self::source::Source;
+use crate::api::Note;
 
 /// How long one attempt waits for a driver or an attachment before the Pod gets an Event.
 const WAIT_LIMIT: Duration = Duration::from_secs(10);
@@ -99,22 +100,27 @@ impl Csi {
     }
 
     /// Makes sure that a volume is mounted. If it is, neither the driver nor the control plane is asked.
-    /// Stops waiting for them once `is_wanted` is false.
-    pub async fn mount(&self, pod: &Pod, volume: &Volume, is_wanted: impl Fn() -> bool) -> Result<(), CsiError> {
+    /// Stops waiting for them once `is_wanted` is false. Returns a warning for the Pod, if there is one.
+    pub async fn mount(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<Option<Note>, CsiError> {
         if self.mounter.is_ready(pod.metadata.uid.as_deref().unwrap_or_default(), &volume.name).await? {
-            return Ok(());
+            return Ok(None);
         }
         let (deadline, mut pause) = (Instant::now() + WAIT_LIMIT, FIRST_POLL);
         loop {
             match self.publish(pod, volume).await {
                 Err(error) if error.is_waiting() && Instant::now() < deadline && is_wanted() => {}
                 Err(error) => return Err(error),
-                Ok(source) => {
+                Ok((source, target)) => {
                     // Some drivers can grow a volume only while it is idle. A failure is retried and reported later.
                     if let Err(error) = self.expand_if_pending(pod, &volume.name, &source).await {
                         tracing::debug!(%error, volume = volume.name, "cannot expand a volume before its first use");
                     }
-                    return Ok(());
+                    return Ok((target == Target::EmptyDirectory).then(|| not_mounted(&source.id.driver, &volume.name)));
                 }
             }
             tokio::time::sleep(pause).await;
@@ -122,7 +128,7 @@ impl Csi {
         }
     }
 
-    async fn publish(&self, pod: &Pod, volume: &Volume) -> Result<Source, CsiError> {
+    async fn publish(&self, pod: &Pod, volume: &Volume) -> Result<(Source, Target), CsiError> {
         let source = Source::read(&self.conn, pod, volume).await?;
         let plugin = self.plugins.get(&source.id.driver)?;
         // Reporting a volume that is another node's would keep that node from giving it to a third.
@@ -137,8 +143,8 @@ impl Csi {
             }
             let permission = current.permission(&self.conn, &self.node).await?;
             let parameters = current.parameters(&self.conn, pod, &plugin, permission).await?;
-            self.mounter.publish(&reservation, &plugin, &self.node, parameters).await?;
-            Ok(current)
+            let target = self.mounter.publish(&reservation, &plugin, &self.node, parameters).await?;
+            Ok((current, target))
         };
         let published = published.await;
         drop(reservation);
@@ -180,4 +186,12 @@ impl Csi {
             }
         }
     }
+}
+
+fn not_mounted(driver: &str, volume: &str) -> Note {
+    let message = format!(
+        "CSI driver {driver} published volume {volume:?} as an empty directory without a mount, so its data stays on \
+         this node's disk; check that the driver's Pod mounts the kubelet directory with mountPropagation: Bidirectional"
+    );
+    Note { warning: true, reason: "VolumeNotMounted", message, container: None }
 }

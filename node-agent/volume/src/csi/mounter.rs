@@ -40,6 +40,15 @@ pub(super) struct Parameters {
     pub trusts_root: bool,
 }
 
+/// What a driver has left at the target path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A mount, files or a link.
+    Provided,
+    /// Valid, but also all that the node sees of a driver whose mounts do not propagate.
+    EmptyDirectory,
+}
+
 #[derive(Debug)]
 pub(super) struct Mounter {
     pub records: Records,
@@ -121,7 +130,7 @@ impl Mounter {
         plugin: &Plugin,
         node: &str,
         parameters: Parameters,
-    ) -> Result<(), CsiError> {
+    ) -> Result<Target, CsiError> {
         let (mut record, index) = (reservation.record.clone(), reservation.index);
         let table = MountTable::read(&record).await?;
         let was_live = table.is_live(&record, &record.publications[index]);
@@ -176,25 +185,28 @@ impl Mounter {
         record.publications[index].is_tentative = false;
         self.records.remember(&record);
         if was_live {
-            return Ok(());
+            return Ok(Target::Provided);
         }
 
         let is_mount = MountTable::read(&record).await?.contains(&target);
         let (was_mount, driver) = (record.publications[index].is_mount, plugin.name.clone());
         let (fs_group, trusts_root) = (parameters.fs_group, parameters.trusts_root);
-        spawn_blocking(move || {
-            if !is_mount && (was_mount || !has_content(&target)) {
+        let found = spawn_blocking(move || {
+            if !is_mount && (was_mount || !target.is_dir()) {
                 return Err(CsiError::NothingMounted { driver, path: target });
             }
-            let Some(group) = fs_group else { return Ok(()) };
-            ownership::apply(&target, group, trusts_root).map_err(CsiError::io("apply fsGroup to", &target))
+            if let Some(group) = fs_group {
+                ownership::apply(&target, group, trusts_root).map_err(CsiError::io("apply fsGroup to", &target))?;
+            }
+            Ok(if is_mount || has_content(&target) { Target::Provided } else { Target::EmptyDirectory })
         })
         .await??;
         let publication = &mut record.publications[index];
         publication.state = State::Published;
         publication.is_mount = is_mount;
         publication.is_confirmed = true;
-        self.records.save(&record).await
+        self.records.save(&record).await?;
+        Ok(found)
     }
 
     /// After a final error there is nothing to unstage, unless an earlier call succeeded or left a mount.

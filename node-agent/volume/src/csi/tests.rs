@@ -11,7 +11,7 @@ use trellis_proto::csi::node::node_server::{Node, NodeServer};
 use trellis_proto::csi::node::*;
 
 use super::CsiError;
-use super::mounter::{Mounter, Parameters};
+use super::mounter::{Mounter, Parameters, Target};
 use super::plugin::{Plugin, Plugins, channel};
 use super::record::{Publication, VolumeId};
 
@@ -108,7 +108,7 @@ impl Fixture {
         self.mounter = Mounter::open(self.dir.path(), &self.dir.path().join("kubelet"));
     }
 
-    async fn publish(&self, pod: &str, epoch: &str, fence_seconds: Option<u32>) -> Result<(), CsiError> {
+    async fn publish(&self, pod: &str, epoch: &str, fence_seconds: Option<u32>) -> Result<Target, CsiError> {
         let (pod, name, directory) = (pod.to_owned(), "v".to_owned(), "pv".to_owned());
         let publication = Publication { pod, name, directory, fence_seconds, ..Publication::default() };
         let reservation = self.mounter.reserve(&self.id, publication, false).await?;
@@ -192,13 +192,13 @@ async fn a_record_alone_does_not_make_a_volume_ready() {
 }
 
 #[tokio::test]
-async fn a_driver_that_only_reports_success_neither_starts_a_pod_nor_loses_data() {
+async fn a_driver_that_only_reports_success_is_noticed_and_loses_no_data() {
     let fixture = Fixture::new();
-    fixture.publish("a", "1", None).await.unwrap();
+    assert_eq!(fixture.publish("a", "1", None).await.unwrap(), Target::Provided);
     let data = fixture.mounter.records.paths("a")["v"].join("data");
     fixture.driver.is_lazy.store(true, Ordering::Relaxed);
-    assert!(matches!(fixture.publish("b", "1", None).await, Err(CsiError::NothingMounted { .. })));
-    assert!(!fixture.mounter.is_ready("b", "v").await.unwrap());
+    assert_eq!(fixture.publish("b", "1", None).await.unwrap(), Target::EmptyDirectory);
+    assert!(fixture.mounter.is_ready("b", "v").await.unwrap());
     fixture.remove("a").await;
     assert_eq!(fs::read_to_string(data).unwrap(), "precious");
 }
