@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
@@ -14,6 +14,7 @@ use super::source::MAX_FILE_BYTES;
 const KUSTOMIZERS: [(&str, &str); 2] = [("kustomize", "build"), ("kubectl", "kustomize")];
 const MAX_STDERR_BYTES: u64 = 64 << 10;
 const MAX_MESSAGE_CHARS: usize = 1000;
+const MEMORY_POLL_PERIOD: Duration = Duration::from_millis(10);
 const EXIT_POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// What one run may use.
@@ -89,7 +90,19 @@ fn supervise(child: &mut Child, limits: Option<Limits>) -> Result<Printed, RunEr
     let timed_out = || RunError::Time(time.as_secs());
     let stdout = capture(child.stdout.take(), MAX_FILE_BYTES + 1);
     let stderr = capture(child.stderr.take(), MAX_STDERR_BYTES);
-    let text = stdout.recv_timeout(remaining()).map_err(|_| timed_out())??;
+    let text = loop {
+        match stdout.recv_timeout(MEMORY_POLL_PERIOD) {
+            Ok(text) => break text?,
+            Err(RecvTimeoutError::Timeout) if !remaining().is_zero() => {}
+            Err(_) => return Err(timed_out()),
+        }
+        // Go maps its heap over a reservation, which lets one allocation of any size pass the kernel's limit.
+        if let Some(limits) = limits
+            && resident_bytes(child).is_some_and(|bytes| bytes > limits.memory_bytes)
+        {
+            return Err(RunError::Memory(limits.memory_bytes >> 20));
+        }
+    };
     if text.len() as u64 > MAX_FILE_BYTES {
         return Err(RunError::Output);
     }
@@ -109,6 +122,13 @@ fn supervise(child: &mut Child, limits: Option<Limits>) -> Result<Printed, RunEr
         _ if warnings.is_empty() => Err(RunError::Failed(status.to_string())),
         _ => Err(RunError::Failed(error_message(&warnings))),
     }
+}
+
+fn resident_bytes(child: &Child) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).ok()?;
+    let amount = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = amount.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
 }
 
 /// Sends the first `limit` bytes of a pipe, and discards the rest.

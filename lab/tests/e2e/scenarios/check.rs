@@ -102,7 +102,7 @@ fn with_helm_and_kustomize(cluster: &mut Cluster) -> Outcome {
     expect(0, "Runs unchanged\n  Pod default/web (git/apps/release.yaml, chart site)");
     home.write("git/apps/kustomization.yaml", PATCHED);
     expect(1, "Cannot run\n  Pod default/web (");
-    home.write("git/site/templates/large.yaml", "# {{ repeat 1000000000 `x` | len }}");
+    home.write("git/site/templates/large.yaml", "# {{ repeat 2000000000 `x` | len }}");
     expect(1, "helm needs more than the limit of 768 MiB of memory");
     Outcome::Passed
 }
