@@ -253,6 +253,9 @@ impl Cloner {
     /// `replace` overwrites what an earlier attempt installed, which may not have been verified.
     async fn copy(&self, source: &Volume, volume: &Volume, replace: bool) -> Result<(), VolumeError> {
         let mut chunks = self.ops.read(node_of(source), std::slice::from_ref(source), Users::Freeze).await?;
+        // The source sends nothing until it has its local copy, which can take longer than the target would wait.
+        let first = chunks.next().await.transpose()?;
+        let mut chunks = futures::stream::iter(first.map(Ok)).chain(chunks);
         let (sender, parts) = mpsc::channel(2);
         let relay = async move {
             let mut summary = None;
