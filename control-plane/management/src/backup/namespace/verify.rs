@@ -153,6 +153,10 @@ fn check_pods(
     pods: &[&Pod],
     refusal: impl FnOnce() -> Option<String>,
 ) -> Option<(Cause, String)> {
+    if let Some(failure) = object.downcast_ref().and_then(|job| batch::true_condition(job, "Failed")) {
+        let reason = failure.reason.as_deref().unwrap_or("no reason given");
+        return Some((Cause::Failing, format!("was running in the backup, and has failed: {reason}")));
+    }
     let limit = desired(object).map_or(u32::MAX, |desired| u32::try_from(desired).unwrap_or_default());
     let (needed, needed_ready) = (expected.pods.min(limit), expected.ready_pods.min(limit));
     let is_up = |pod: &Pod| is_ready(pod) || has_succeeded(pod);

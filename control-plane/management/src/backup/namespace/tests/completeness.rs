@@ -117,3 +117,17 @@ async fn a_service_that_has_lost_its_virtual_ip_gets_it_back() {
         assert_eq!(cluster.get(Resource::Service, "web")["status"]["conditions"][0]["message"], "172.30.0.201");
     }
 }
+
+#[tokio::test]
+async fn a_job_that_ran_in_the_backup_may_complete_but_not_fail() {
+    let cluster = Cluster::with_shop();
+    cluster.put(Resource::Job, "migrate", json!({}));
+    cluster.pod("migrate-a", "Running", owned_by(Resource::Job, "migrate"));
+    let expected = cluster.reply(&cluster.backup(&[]), Step::Plan).await.unwrap().expected;
+    let ended = |type_| json!({"status": {"conditions": [{"type": type_, "status": "True", "reason": "Why"}]}});
+    cluster.put(Resource::Job, "migrate", ended("Complete"));
+    assert_eq!(problems(&cluster, &expected).await, []);
+    cluster.put(Resource::Job, "migrate", ended("Failed"));
+    let message = "migrate was running in the backup, and has failed: Why";
+    assert_eq!(problems(&cluster, &expected).await, [(Cause::Failing, message.into())]);
+}
