@@ -20,6 +20,7 @@ mod dynamic;
 mod ephemeral_containers;
 mod expressions;
 mod grandfathered;
+mod held_releases;
 mod ingress_class;
 mod k3s_addresses;
 mod limit_range;
@@ -49,6 +50,7 @@ pub(crate) use attributes::{Attributes, delete_options};
 pub use attributes::{Notes, Operation};
 pub(crate) use dynamic::Hooks;
 pub use grandfathered::{IgnoredFields, adapt_grandfathered, next_pod};
+pub use held_releases::HELD_RELEASE_PREFIX;
 pub use matching::AlternateVersion;
 pub(crate) use matching::{Matcher, Version};
 pub use pipeline::set_propagation;
@@ -88,6 +90,7 @@ const PLUGINS: &[&dyn Plugin] = &[
     &certificate_requests::CertificateRequests,
     &custom_resources::CustomResources,
     &conversion_webhooks::ConversionWebhooks,
+    &held_releases::HeldReleases,
     &rollback::NewValues,
     &resource_quota::ResourceQuotas,
 ];

@@ -21,6 +21,7 @@ use super::{Copier, items, pods, remove, why_left_out};
 /// Its value is JSON, usually compressed, in base64.
 const KEY: &str = "release";
 const SECRET_TYPE: &str = "helm.sh/release.v1";
+const VALUES: [&str; 2] = ["/config", "/chart/values"];
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const MAX_JSON_BYTES: usize = 16 << 20;
 /// The limit of a Secret or ConfigMap.
@@ -83,13 +84,28 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// The values and templates from which the manifest was rendered.
+fn sources(release: &Value) -> Vec<String> {
+    let templates = release.pointer("/chart/templates").and_then(Value::as_array).into_iter().flatten();
+    let templates = templates.filter_map(|file| String::from_utf8(STANDARD.decode(text(&file["data"])).ok()?).ok());
+    templates.chain(VALUES.iter().filter_map(|pointer| release.pointer(pointer)).map(Value::to_string)).collect()
+}
+
 impl Copier<'_> {
     /// Does nothing unless the object is a release record.
     pub(super) fn move_release(&mut self, object: &mut AnyObject, saved: &Contents) -> Result<(), RecordError> {
-        let Some(mut release) = record(object).map(decode).transpose()? else { return Ok(()) };
+        let Some(record) = record(object) else { return Ok(()) };
         let mut mover = Mover { copier: self, saved, warnings: Vec::new() };
-        mover.release(&mut release)?;
-        let (warnings, record) = (mover.warnings, encode(&release)?);
+        let moved = decode(record).and_then(|mut release| {
+            mover.release(&mut release)?;
+            Ok((encode(&release)?, release))
+        });
+        let warnings = mover.warnings;
+        if moved.is_err() || !warnings.is_empty() {
+            let name = object.meta().labels.as_ref().and_then(|labels| labels.get("name"));
+            self.held_releases.extend(name.filter(|name| !name.is_empty()).cloned());
+        }
+        let (record, release) = moved?;
         let name = text(&release["name"]);
         self.notes.warnings.extend(warnings.iter().map(|warning| format!("Helm release {name} {warning}")));
         if let AnyObject::Secret(secret) = object {
@@ -110,8 +126,12 @@ struct Mover<'a> {
 impl Mover<'_> {
     fn release(&mut self, release: &mut Value) -> Result<(), RecordError> {
         let original = self.copier.original;
+        if sources(release).iter().any(|source| has_host_in(source, original) || names_namespace(source, original)) {
+            self.warnings
+                .push(format!("names {original} in its chart or values, which `helm upgrade` would use again"));
+        }
         release["namespace"] = self.copier.name.into();
-        for pointer in ["/config", "/chart/values"] {
+        for pointer in VALUES {
             release.pointer_mut(pointer).into_iter().for_each(|values| self.copier.replace_references(values));
         }
         if let Some(Value::String(notes)) = release.pointer_mut("/info/notes") {

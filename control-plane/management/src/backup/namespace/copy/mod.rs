@@ -17,7 +17,7 @@ use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use trellis_apiserver::admission::random_uid;
+use trellis_apiserver::admission::{HELD_RELEASE_PREFIX, random_uid};
 use trellis_apiserver::ops::ApiError;
 use trellis_apiserver::ops::encode::key_of;
 use trellis_model::apply::LAST_APPLIED;
@@ -80,6 +80,8 @@ struct Copier<'a> {
     name: &'a str,
     /// From the original's UIDs to the copy's.
     uids: BTreeMap<String, String>,
+    /// The Helm releases whose charts would tie the copy to the original again.
+    held_releases: BTreeSet<String>,
     notes: Notes,
 }
 
@@ -97,7 +99,7 @@ pub(super) fn derive(
     let old_uids = saved.objects.values().map(AnyObject::uid);
     let mut uids: BTreeMap<_, _> = old_uids.map(|uid| (uid.to_owned(), derive_uid(&namespace_uid, uid))).collect();
     uids.extend(saved.namespace.as_ref().map(|namespace| (namespace.uid().to_owned(), namespace_uid.clone())));
-    let mut copier = Copier { original: &original, name, uids, notes };
+    let mut copier = Copier { original: &original, name, uids, held_releases: BTreeSet::new(), notes };
 
     let cluster_uids: BTreeSet<&str> = saved.cluster.values().map(|stored| stored.object.index.uid.as_str()).collect();
     let (mut objects, mut volumes) = (BTreeMap::new(), BTreeMap::new());
@@ -158,6 +160,8 @@ impl Copier<'_> {
         let annotations = meta.annotations.get_or_insert_default();
         annotations.remove(LAST_APPLIED);
         annotations.insert(COPY_OF.to_owned(), self.original.to_owned());
+        annotations
+            .extend(self.held_releases.iter().map(|name| (format!("{HELD_RELEASE_PREFIX}{name}"), String::new())));
         let labels = meta.labels.get_or_insert_default();
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), self.name.to_owned());
         let shared = labels.keys().filter(|key| *key != NAMESPACE_NAME_LABEL && !key.starts_with(POD_SECURITY_LABELS));

@@ -36,7 +36,11 @@ fn packed(json: &str) -> String {
 
 fn store(cluster: &Cluster, kind: Resource, record: String) {
     let record = if kind == Resource::Secret { STANDARD.encode(record) } else { record };
-    cluster.create(kind, "record", json!({"metadata": {"labels": {"owner": "helm"}}, "data": {"release": record}}));
+    cluster.create(
+        kind,
+        "record",
+        json!({"metadata": {"labels": {"owner": "helm", "name": "shop"}}, "data": {"release": record}}),
+    );
 }
 
 /// The copy of the release, and the warnings.
@@ -112,5 +116,29 @@ async fn a_release_that_cannot_be_rewritten_is_left_out() {
         let warnings = cluster.copy(&[]).await.warnings;
         assert!(warnings[0].starts_with("Secret record is left out") && warnings[0].contains(why), "{warnings:?}");
         assert!(cluster.0.store().get(&key_of(Resource::Secret, "copy", "record")).is_none());
+    }
+}
+
+#[tokio::test]
+async fn an_upgrade_that_could_reach_the_original_is_refused() {
+    let chart = |template: &str| json!({"chart": {"templates": [{"data": STANDARD.encode(template)}]}});
+    for (release, status, is_refused) in [
+        (json!({"manifest": MANIFEST}), "pending-upgrade", true),
+        (json!({"manifest": MANIFEST}), "pending-rollback", false),
+        (chart("migrate db.shop.svc"), "pending-upgrade", true),
+        (chart("migrate db.{{ .Release.Namespace }}.svc"), "pending-upgrade", false),
+    ] {
+        let cluster = Cluster::for_copy();
+        store(&cluster, Resource::Secret, packed(&release.to_string()));
+        cluster.copy(&[]).await;
+        let labels = json!({"owner": "helm", "name": "shop", "status": status});
+        let next = json!({"metadata": {"name": "next", "namespace": "copy", "labels": labels}});
+        let next = AnyObject::decode(Resource::Secret, next.to_string().as_bytes()).unwrap();
+        match cluster.0.admission().prepare_create(next, PAST.parse().unwrap()) {
+            Ok(_) => assert!(!is_refused, "{release}"),
+            Err(error) => {
+                assert!(is_refused && error.to_string().contains("held-release.trellis.dev/shop-"), "{error}")
+            }
+        }
     }
 }
