@@ -121,7 +121,7 @@ impl TrashSpace {
         let describe = |(id, bytes): &(String, u64)| format!("{id} ({} MiB)", bytes.div_ceil(1 << 20));
         let largest: Vec<_> = self.largest.iter().map(describe).collect();
         format!(
-            "free some space, or run `trellis volume purge` for entries that nobody needs. The largest on that disk: \
+            "free some space, or run `trellis volume purge` for entries that you do not need. The largest on that disk: \
              {}; see `trellis volume trash -A`",
             largest.join(", ")
         )

@@ -13,12 +13,15 @@ use std::{
 use tokio::sync::mpsc;
 use trellis_model::names::event_name;
 use trellis_proto::{api::ObjectKey, client::Connection};
-use trellis_volume::api::Note;
+use trellis_volume::api::{ApiError, Note};
 
 /// What tools select a node's Events by. `reportingComponent` names the program.
 const SOURCE: &str = "kubelet";
 /// Notes waiting to be written; more are dropped, and counted.
 const QUEUE: usize = 256;
+/// Notes of lost data waiting for the control plane. The channel allocates only what it holds.
+const LOSS_QUEUE: usize = 16_384;
+const LOSS_RETRY: Duration = Duration::from_secs(5);
 /// Events remembered for counting repetitions.
 const REMEMBERED: usize = 512;
 /// An Event's count is updated after this, then after twice that, up to the last.
@@ -39,6 +42,7 @@ const MESSAGE_MAX_BYTES: usize = 1024;
 #[derive(Clone, Debug)]
 pub struct Recorder {
     tx: mpsc::Sender<Taken>,
+    losses: mpsc::Sender<Taken>,
     node: String,
 }
 
@@ -55,15 +59,28 @@ impl Recorder {
     /// Starts the writer.
     pub fn start(conn: Connection, node: String) -> Self {
         let (tx, rx) = mpsc::channel(QUEUE);
-        let name = node.clone();
-        let (seen, order) = (HashMap::new(), VecDeque::new());
-        tokio::spawn(Writer { conn, node, seen, order, tokens: BURST, refilled: Instant::now() }.run(rx));
-        Self { tx, node: name }
+        let (losses, loss_queue) = mpsc::channel(LOSS_QUEUE);
+        let writer = || {
+            let (seen, order) = (HashMap::new(), VecDeque::new());
+            Writer { conn: conn.clone(), node: node.clone(), seen, order, tokens: BURST, refilled: Instant::now() }
+        };
+        tokio::spawn(writer().run(rx));
+        tokio::spawn(writer().write_each(loss_queue));
+        Self { tx, losses, node }
     }
 
     /// Notes something about this Node.
     pub fn node(&self, note: Note) {
-        let reference = ObjectReference {
+        Self::send(&self.tx, self.node_reference(), note);
+    }
+
+    /// Like [`Self::node`], but a burst or an unreachable control plane only delays the Event.
+    pub(crate) fn data_loss(&self, note: Note) {
+        Self::send(&self.losses, self.node_reference(), note);
+    }
+
+    fn node_reference(&self) -> ObjectReference {
+        ObjectReference {
             api_version: Some("v1".into()),
             kind: Some("Node".into()),
             // Events of what lies in no namespace lie here, in Kubernetes, too.
@@ -71,8 +88,7 @@ impl Recorder {
             name: Some(self.node.clone()),
             uid: Some(self.node.clone()),
             ..Default::default()
-        };
-        self.send(reference, note);
+        }
     }
 
     /// Notes something about a Pod.
@@ -97,10 +113,10 @@ impl Recorder {
             resource_version: pod.metadata.resource_version.clone(),
             field_path: field,
         };
-        self.send(reference, note);
+        Self::send(&self.tx, reference, note);
     }
 
-    fn send(&self, reference: ObjectReference, note: Note) {
+    fn send(queue: &mpsc::Sender<Taken>, reference: ObjectReference, note: Note) {
         tracing::info!(
             object = %format!("{}/{}", reference.namespace.as_deref().unwrap_or(""), reference.name.as_deref().unwrap_or("")),
             reason = note.reason,
@@ -108,7 +124,7 @@ impl Recorder {
             note.message
         );
         let taken = Taken { at: Instant::now(), time: Timestamp::now(), about: reference, note };
-        if self.tx.try_send(taken).is_err() {
+        if queue.try_send(taken).is_err() {
             tracing::debug!("the Event queue is full; dropping an Event");
         }
     }
@@ -152,6 +168,22 @@ impl Writer {
                 }
                 Some(id) = due => self.write_count(&id).await,
             }
+        }
+    }
+
+    async fn write_each(self, mut queue: mpsc::Receiver<Taken>) {
+        while let Some(Taken { time, about, mut note, .. }) = queue.recv().await {
+            truncate(&mut note.message, MESSAGE_MAX_BYTES);
+            let mut event = self.event(about, &note, time);
+            while let Err(ApiError::Call { status, .. }) = create(&self.conn, &key_of(&event), &event).await {
+                if matches!(status.code(), tonic::Code::AlreadyExists | tonic::Code::InvalidArgument) {
+                    break;
+                }
+                tokio::time::sleep(LOSS_RETRY).await;
+                // Events expire by this time.
+                event.last_timestamp = Some(crate::pod::status::time(Timestamp::now()));
+            }
+            tokio::time::sleep(Duration::from_secs_f64(1.0 / RATE_PER_SEC)).await;
         }
     }
 

@@ -60,7 +60,7 @@ impl Agent for Context {
     }
 
     fn record_node_event(&self, note: Note) {
-        self.recorder.node(note);
+        self.recorder.data_loss(note);
     }
 
     fn reserved_bytes(&self, capacity: u64) -> u64 {
