@@ -10,7 +10,6 @@ mod error;
 mod executor;
 mod object;
 mod profile;
-mod tls;
 mod transport;
 mod upload;
 

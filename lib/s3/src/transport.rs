@@ -22,7 +22,6 @@ use tokio::sync::Notify;
 
 use crate::config::Config;
 use crate::error::{Error, Rejection, root_cause};
-use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,7 +46,8 @@ pub(crate) struct Transport {
 impl Transport {
     pub fn new(config: &Config) -> Result<Self, Error> {
         drop(rustls::crypto::ring::default_provider().install_default());
-        let tls = config.ca_pem.as_deref().map(tls::trusting).transpose()?;
+        let tls = config.ca_pem.as_deref().map(trellis_client_tls::trusting).transpose();
+        let tls = tls.map_err(|error| Error::Setup(error.to_string()))?;
         // Loading the system's certificates fails on a machine that has none.
         let is_plain = config.endpoint.as_ref().is_some_and(|endpoint| endpoint.to_string().starts_with("http:"));
         let builder = || {

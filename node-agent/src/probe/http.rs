@@ -2,7 +2,7 @@
 use super::response::{self, Head, ResponseError};
 use super::run::{Failure, Verdict, connect};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme, client::danger as verify, pki_types as pki};
+use rustls::pki_types as pki;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader},
@@ -157,7 +157,9 @@ async fn send(url: &Url, headers: &HeaderMap, hook: bool) -> Result<Response, Fa
         return exchange(stream, request(url, headers)).await;
     }
     let name = pki::ServerName::try_from(host.to_owned()).map_err(|e| e.to_string())?;
-    let error = match tokio_rustls::TlsConnector::from(unverified()).connect(name, stream).await {
+    // Kubernetes does not verify a probe's certificate.
+    let config = trellis_client_tls::unverified().map_err(|e| e.to_string())?;
+    let error = match tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await {
         Ok(stream) => return exchange(stream, request(url, headers)).await,
         Err(error) => error,
     };
@@ -201,54 +203,6 @@ async fn exchange(
     let mut stream = BufReader::new(Box::new(stream) as Box<dyn AsyncRead + Unpin + Send>);
     let head = response::read_head(&mut stream).await.map_err(failed)?;
     Ok(Response { head, stream, fell_back: false })
-}
-
-/// Kubernetes does not verify a probe's certificate: it asks whether the app answers, not who it is.
-fn unverified() -> Arc<ClientConfig> {
-    Arc::new(
-        ClientConfig::builder()
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate))
-            .with_no_client_auth(),
-    )
-}
-
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl verify::ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &pki::CertificateDer<'_>,
-        _: &[pki::CertificateDer<'_>],
-        _: &pki::ServerName<'_>,
-        _: &[u8],
-        _: pki::UnixTime,
-    ) -> Result<verify::ServerCertVerified, rustls::Error> {
-        Ok(verify::ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &pki::CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<verify::HandshakeSignatureValid, rustls::Error> {
-        Ok(verify::HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &pki::CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<verify::HandshakeSignatureValid, rustls::Error> {
-        Ok(verify::HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
-    }
 }
 
 #[cfg(test)]

@@ -9,19 +9,16 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use crate::error::Error;
+use crate::Error;
 
-pub(crate) fn trusting(pem: &[u8]) -> Result<ClientConfig, Error> {
+/// Accepts the servers whose chain ends in this PEM bundle.
+pub fn trusting(pem: &[u8]) -> Result<ClientConfig, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
-    let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
-    let chains = chains.map_err(|_| Error::Setup("the CA bundle has no valid PEM certificate".into()))?;
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| Error::Setup(error.to_string()))?;
-    let verifier = Arc::new(Bundle { chains, certificates });
-    Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    crate::config(Bundle { chains: chains.map_err(|_| Error::NoCertificate)?, certificates })
 }
 
 /// Also accepts a server certificate that is itself in the bundle and is marked as a CA, as `openssl req -x509` does.
