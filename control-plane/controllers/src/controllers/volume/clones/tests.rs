@@ -1,7 +1,5 @@
 #![allow(clippy::unwrap_used)]
 
-use std::time::Duration;
-
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};
 use trellis_model::capabilities::Capabilities;
@@ -97,7 +95,6 @@ fn a_clone_leaves_a_lost_node_unless_the_user_selected_it() {
         sim.converge();
         let lost = target(&sim);
         sim.kill_node(&lost);
-        (0..60).for_each(|_| sim.pass(Duration::from_secs(1)));
         sim.run();
         assert_eq!(target(&sim) == lost, stays);
         assert_eq!(stale_copies(&unfinished(&sim).unwrap()).contains(&lost), !stays);
