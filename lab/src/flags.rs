@@ -7,7 +7,7 @@ const GLOBAL: &str = "--name --vagrant --vagrant-dir";
 /// Those that do not work on VMs refuse `--vagrant` themselves.
 const CHANGE_OR_ENTER_A_LAB: &str = "up, down, stop, add, remove, snapshot save, snapshot restore, snapshot delete, expose,
     registry, dashboard, kill, shutdown, start, pause, resume, wipe, partition, loss, delay, heal, exec, outside, shell, logs, demo,
-    daemon, bench, bench-scale, chaos kill-nodes, chaos run, chaos explore, chaos replay, chaos shrink";
+    daemon, bench, bench-scale, chaos kill-nodes, chaos run, chaos explore, chaos init, chaos replay, chaos shrink";
 const SHOW_LABS: &str = "status, list, snapshot list";
 const NEEDS_VAGRANT: &str = "it applies only to VMs; add --vagrant";
 const VMS_HAVE_NO_NAME: &str = "--vagrant acts on the VMs of the Vagrantfile; choose those with --vagrant-dir";
@@ -38,7 +38,7 @@ pub const RULES: &[Rule] = &[
     Rule::warn("expose", "--namespace", "the published Services of all namespaces are listed").unless("service"),
     Rule::warn("chaos run, chaos explore, chaos replay, chaos shrink", "--name", "--fresh creates labs of its own")
         .when("--fresh"),
-    Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url").unless("--url"),
+    Rule::warn("chaos kill-nodes", "--interval --timeout", "it applies only to --url").unless("--url --namespace"),
 ];
 
 #[cfg(test)]

@@ -19,6 +19,9 @@ const REPORTING_DELAY_SECONDS: Seconds = 1.0;
 
 /// Why a check failed during a fault, most likely first.
 pub(crate) fn explain(fault: &FaultRecord, dependencies: &Dependencies) -> Vec<String> {
+    if let Some(dependency) = fault.dependency.as_ref().filter(|dependency| dependency.spares_pods) {
+        return dependency.causes();
+    }
     let own = fault.impacts.iter().filter(|impact| dependencies.direct.contains(&impact.workload));
     let (own_lost, own_reduced): (Vec<&Impact>, Vec<&Impact>) = own.clone().partition(|impact| lost_all(impact));
     let mut causes: Vec<String> = own_lost.iter().flat_map(|impact| outage_of(impact, fault)).collect();
@@ -235,7 +238,7 @@ fn outage_of(impact: &Impact, fault: &FaultRecord) -> Vec<String> {
     let mut causes: Vec<String> = not_replaced(impact, fault).into_iter().collect();
     match impact.ready {
         _ if workload.kind == "Pod" => {}
-        1 => causes.push(format!("{workload} has a single replica, which {place}. {}", replica_advice(impact))),
+        1 => causes.push(format!("{workload} has a single replica, which {place}. {}", replica_advice(impact.storage))),
         ready if fault.impaired.is_empty() => causes.push(format!("All {ready} Pods of {workload} {place}.")),
         _ if impact.pinned_by.is_some() => {}
         ready => {
@@ -248,8 +251,8 @@ fn outage_of(impact: &Impact, fault: &FaultRecord) -> Vec<String> {
     causes
 }
 
-fn replica_advice(impact: &Impact) -> &'static str {
-    match impact.storage {
+pub(crate) fn replica_advice(storage: Storage) -> &'static str {
+    match storage {
         Storage::Temporary => "Run two or more if it keeps no data of its own.",
         Storage::Own => {
             "Another replica would start with an empty claim, so set up the application's replication first."

@@ -71,8 +71,7 @@ impl Graph {
         let mut pending: Vec<Workload> = direct.iter().cloned().collect();
         let mut found = Dependencies { direct, indirect: BTreeSet::new() };
         while let Some(workload) = pending.pop() {
-            let Some(pod) = self.pods().find(|pod| Workload::of(pod) == workload) else { continue };
-            for other in self.behind_services(&Words::new(&workload.namespace, self.configuration(pod))) {
+            for other in self.named_by(&workload) {
                 if !found.contains(&other) {
                     pending.push(other.clone());
                     found.indirect.insert(other);
@@ -82,23 +81,40 @@ impl Graph {
         found
     }
 
+    /// The workloads behind the Services that this one's configuration names.
+    pub fn named_by(&self, workload: &Workload) -> BTreeSet<Workload> {
+        let pod = self.pods().find(|pod| Workload::of(pod) == *workload);
+        pod.map(|pod| self.behind_services(&Words::new(&workload.namespace, self.configuration(pod))))
+            .unwrap_or_default()
+    }
+
+    /// The workloads, and all others of their namespaces.
+    pub fn neighbors(&self, workloads: &BTreeSet<Workload>) -> BTreeSet<Workload> {
+        let all = self.pods().map(Workload::of);
+        all.filter(|other| workloads.iter().any(|workload| workload.namespace == other.namespace)).collect()
+    }
+
+    pub fn pods_of(&self, service: &Value) -> Vec<&Value> {
+        let namespace = objects::namespace(service);
+        // A Service without a selector, such as Patroni's, has only its endpoints.
+        let slices = self.0.of("EndpointSlice").filter(|slice| {
+            objects::namespace(slice) == namespace
+                && slice["metadata"]["labels"]["kubernetes.io/service-name"] == objects::name(service)
+        });
+        let endpoints = slices.flat_map(|slice| items(&slice["endpoints"]));
+        let addresses: Vec<&Value> = endpoints.flat_map(|endpoint| items(&endpoint["addresses"])).collect();
+        let serves = |pod: &&Value| {
+            objects::namespace(pod) == namespace
+                && (objects::has_labels(pod, &service["spec"]["selector"])
+                    || addresses.contains(&&pod["status"]["podIP"]))
+        };
+        self.pods().filter(serves).collect()
+    }
+
     fn behind_services(&self, words: &Words) -> BTreeSet<Workload> {
         let mut found = BTreeSet::new();
         for service in self.0.of("Service").filter(|service| words.name_service(service)) {
-            let namespace = objects::namespace(service);
-            // A Service without a selector, such as Patroni's, has only its endpoints.
-            let slices = self.0.of("EndpointSlice").filter(|slice| {
-                objects::namespace(slice) == namespace
-                    && slice["metadata"]["labels"]["kubernetes.io/service-name"] == objects::name(service)
-            });
-            let endpoints = slices.flat_map(|slice| items(&slice["endpoints"]));
-            let addresses: Vec<&Value> = endpoints.flat_map(|endpoint| items(&endpoint["addresses"])).collect();
-            let serves = |pod: &&Value| {
-                objects::namespace(pod) == namespace
-                    && (objects::has_labels(pod, &service["spec"]["selector"])
-                        || addresses.contains(&&pod["status"]["podIP"]))
-            };
-            found.extend(self.pods().filter(serves).map(Workload::of));
+            found.extend(self.pods_of(service).into_iter().map(Workload::of));
         }
         let by_address = self.pods().filter(|pod| words.all.contains(text(&pod["status"]["podIP"])));
         found.extend(by_address.filter(|pod| pod["spec"]["hostNetwork"] != true).map(Workload::of));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
+use trellis_model::{Typed, k8s_openapi::api::core::v1::Pod};
 
 use super::{
     checks::addresses::Addresses,
@@ -12,6 +13,8 @@ use super::{
     objects::{self, Objects, PodState, Workload, items, text},
 };
 use crate::cluster::api::condition;
+
+const EXIT_CODE_OF_SIGKILL: i32 = 137;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
@@ -35,6 +38,14 @@ pub(crate) struct PodRecord {
     pub obstacle: Option<String>,
     #[serde(skip)]
     pub belongs_to_test: bool,
+    /// When each restart of a container was seen.
+    #[serde(skip)]
+    pub restarts: Vec<Seconds>,
+    #[serde(skip)]
+    pub grace_period: Option<Seconds>,
+    /// A container whose last run ended with SIGKILL.
+    #[serde(skip)]
+    pub killed_container: Option<String>,
 }
 
 /// From the first to the last time that a quorum confirmed the leader of a term.
@@ -47,6 +58,16 @@ pub(crate) struct Leadership {
 }
 
 impl PodRecord {
+    fn follow_containers(&mut self, pod: Pod, now: Seconds) {
+        self.grace_period = pod.spec.and_then(|spec| spec.termination_grace_period_seconds).map(|grace| grace as f64);
+        let statuses = pod.status.and_then(|status| status.container_statuses).unwrap_or_default();
+        let restarts: usize = statuses.iter().map(|status| usize::from(status.restart_count as u16)).sum();
+        self.restarts.resize(restarts.max(self.restarts.len()), now);
+        self.killed_container = statuses
+            .into_iter()
+            .find_map(|status| (status.state?.terminated?.exit_code == EXIT_CODE_OF_SIGKILL).then_some(status.name));
+    }
+
     pub fn state_at(&self, at: Seconds) -> PodState {
         self.states.iter().rev().find(|(since, _)| *since <= at).map_or(PodState::Gone, |(_, state)| *state)
     }
@@ -104,7 +125,13 @@ impl History {
                 states: Vec::new(),
                 obstacle: None,
                 belongs_to_test: dependencies::belongs_to_test(object),
+                restarts: Vec::new(),
+                grace_period: None,
+                killed_container: None,
             });
+            if let Ok(typed) = Pod::from_manifest(object) {
+                pod.follow_containers(typed, now);
+            }
             objects::node_of(object).clone_into(&mut pod.node);
             pod.obstacle = obstacle(object).or(pod.obstacle.take());
             push_change(&mut pod.states, now, if deleted { PodState::Gone } else { PodState::of(object) });

@@ -64,7 +64,7 @@ pub(crate) enum Storage {
 }
 
 impl Storage {
-    fn of(pod: &Value, owner: Option<&Value>) -> Self {
+    pub fn of(pod: &Value, owner: Option<&Value>) -> Self {
         let spec = &pod["spec"];
         let of_volume = |volume: &Value| {
             let source = ["persistentVolumeClaim", "hostPath", "nfs", "csi"].iter().find_map(|key| volume.get(key))?;
@@ -79,6 +79,17 @@ impl Storage {
         };
         items(&spec["volumes"]).filter_map(of_volume).max().unwrap_or(Self::Temporary)
     }
+}
+
+pub(crate) fn is_database_without_volume(pod: &Value) -> bool {
+    let mut images = objects::pod_spec(pod).containers.into_iter().filter_map(|container| container.image);
+    Storage::of(pod, None) == Storage::Temporary && images.any(|image| crate::data::preset_of_image(&image).is_some())
+}
+
+/// Whether the Pod's spec shows a place for data that is deleted with the Pod.
+pub(crate) fn may_hold_volatile_data(pod: &Value) -> bool {
+    let mut volumes = objects::pod_spec(pod).volumes.into_iter().flatten();
+    is_database_without_volume(pod) || volumes.any(|volume| volume.empty_dir.is_some() || volume.ephemeral.is_some())
 }
 
 /// Fills in the workloads that a fault which starts now acts on.

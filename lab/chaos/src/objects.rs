@@ -4,6 +4,10 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
 use serde_json::Value;
+use trellis_model::{
+    Typed,
+    k8s_openapi::api::core::v1::{Pod, PodSpec},
+};
 
 use crate::cluster::api::condition;
 
@@ -52,6 +56,14 @@ pub(crate) fn uid(object: &Value) -> &str {
 
 pub(crate) fn node_of(pod: &Value) -> &str {
     text(&pod["spec"]["nodeName"])
+}
+
+pub(crate) fn ready_pods<'a>(all: &'a Objects, workload: &'a Workload) -> impl Iterator<Item = &'a Value> {
+    all.of("Pod").filter(move |pod| PodState::of(pod) == PodState::Ready && Workload::of(pod) == *workload)
+}
+
+pub(crate) fn pod_spec(pod: &Value) -> PodSpec {
+    Pod::from_manifest(pod).ok().and_then(|pod| pod.spec).unwrap_or_default()
 }
 
 /// Whether the object has all of the labels. No labels select nothing.

@@ -7,19 +7,22 @@ use crate::{
     backend::Lifecycle,
     chaos::{
         Verdict,
+        derive::is_manifest,
         scenario::{Scenario, parse_duration},
         series,
     },
 };
 use clap::{Args, value_parser};
 
-use super::{Common, Fresh};
+use super::{Common, Fresh, derive::Application};
 
 #[derive(Args, Debug)]
 pub struct Explore {
-    /// The application and its checks, without faults
-    #[arg(value_name = "SCENARIO.toml")]
-    scenario: PathBuf,
+    /// Manifests (.yaml, .yml, .json, or directories of them), or one scenario with checks but no faults
+    #[arg(value_name = "FILE")]
+    files: Vec<PathBuf>,
+    #[command(flatten)]
+    application: Application,
     /// How long to search. A schedule that has started is finished, and shrinking takes further time
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     budget: Duration,
@@ -57,15 +60,31 @@ impl Explore {
             return Err(Error::Format { what: "--budget".to_owned(), why: "it must be above 0s".to_owned() });
         }
         let venue = self.fresh.venue(lab)?;
-        let mut scenario = Scenario::load_without_faults(&self.scenario, venue.topology())?;
-        let options = self.common.options(&mut scenario, self.keep);
-        let output = self.output.clone().unwrap_or_else(|| options.report.join("shrunk.toml"));
+        let output = self.output.clone().unwrap_or_else(|| self.common.report.join("shrunk.toml"));
         let mut search = series::Explore::new(self.budget, output);
         search.destructive = self.destructive;
         search.shrink = !self.no_shrink;
         search.seeds = self.seeds;
         search.keep_going = self.keep_going;
         search.rollout_image.clone_from(&self.rollout_image);
-        search.run(&venue, &scenario, &options, &mut std::io::stdout())
+        let refuse = |what: String, why: &str| Err(Error::Format { what, why: why.to_owned() });
+        match self.files.iter().find(|file| !is_manifest(file)) {
+            Some(file) if self.files.len() > 1 || self.application.has_flags() => refuse(
+                file.display().to_string(),
+                "a scenario cannot be combined with other files, --namespace, --url, --image or --read-only",
+            ),
+            Some(file) => {
+                let mut scenario = Scenario::load_without_faults(file, venue.topology())?;
+                let options = self.common.options(&mut scenario, self.keep);
+                search.run(&venue, &scenario, &options, &mut std::io::stdout())
+            }
+            None if self.files.is_empty() && self.fresh.fresh => {
+                refuse("--fresh".to_owned(), "a new lab is empty; name the manifests to deploy")
+            }
+            None => {
+                let subject = self.application.subject(&self.files);
+                search.run_derived(&venue, &subject, &self.common.run_options(self.keep), &mut std::io::stdout())
+            }
+        }
     }
 }

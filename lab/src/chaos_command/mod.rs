@@ -1,5 +1,6 @@
 //! The command line of `trellis-lab chaos`.
 
+mod derive;
 mod explore;
 mod judge;
 mod repeat;
@@ -11,6 +12,7 @@ use crate::{
     backend::Lifecycle,
     chaos::{
         Options, Report, Timing,
+        derive::Subject,
         scenario::{KillNodes, Request, Scenario, data_table, parse_duration},
         series::{self, FreshLab, Venue},
     },
@@ -20,6 +22,7 @@ use crate::{
 use clap::{Args, Subcommand};
 
 use self::{
+    derive::Init,
     explore::Explore,
     judge::Judge,
     repeat::{Replay, Shrink},
@@ -35,12 +38,18 @@ pub enum Chaos {
                             --max-outage 5s --report report")]
     KillNodes {
         /// http://SERVICE.NAMESPACE[:PORT]/PATH, requested from every node (repeatable)
-        #[arg(long, required_unless_present = "data", value_parser = Request::http)]
+        #[arg(long, required_unless_present_any = ["data", "namespace"], value_parser = Request::http)]
         url: Vec<Request>,
         /// A database to check for lost writes: postgres://SERVICE.NAMESPACE/DB, or mysql, mongodb, redis, etcd, nats, rabbitmq (repeatable)
         // Not parsed by clap, which would repeat a URL with a password in its error.
         #[arg(long, value_name = "URL")]
         data: Vec<String>,
+        /// Derive the checks from the application in this namespace, as `chaos explore` does
+        #[arg(long, value_name = "NAME")]
+        namespace: Option<String>,
+        /// Derive no check that submits a form or writes to a database
+        #[arg(long, requires = "namespace")]
+        read_only: bool,
         /// Number of kills; each node is killed once before any repeats [default: the number of nodes]
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         rounds: Option<u32>,
@@ -83,9 +92,16 @@ pub enum Chaos {
         #[command(flatten)]
         common: Common,
     },
-    /// Try fault schedules on an application until one fails, shrink it, and write it as a scenario
-    #[command(after_help = "Example:\n  trellis-lab chaos explore app.toml --budget 10m")]
+    /// Find the faults that break an application; needs no scenario
+    ///
+    /// With --namespace or manifests, it derives the checks, disturbs each service in turn, and reports what broke, the
+    /// likely cause and the fix. With a scenario, it tries fault schedules until one fails, and shrinks that one.
+    #[command(after_help = "Examples:\n  trellis-lab chaos explore --namespace shop\n  \
+                            trellis-lab chaos explore examples/shop\n  trellis-lab chaos explore app.toml --budget 10m")]
     Explore(Explore),
+    /// Print the checks and faults that `explore` derives, as a scenario to edit
+    #[command(after_help = "Example:\n  trellis-lab chaos init --namespace shop >shop.toml")]
+    Init(Init),
     /// Run the faults of a report again, in their order, with their durations and on their nodes
     #[command(after_help = "Example:\n  trellis-lab chaos replay chaos-report")]
     Replay(Replay),
@@ -163,6 +179,10 @@ impl Common {
         if self.no_cluster_checks {
             scenario.disable_cluster_checks();
         }
+        self.run_options(keep)
+    }
+
+    fn run_options(&self, keep: bool) -> Options {
         Options { seed: self.seed, report: self.report.clone(), keep, timing: self.timing }
     }
 }
@@ -171,7 +191,7 @@ impl Chaos {
     /// Whether the command creates its own labs.
     pub fn is_fresh(&self) -> bool {
         match self {
-            Self::KillNodes { .. } | Self::Judge(_) => false,
+            Self::KillNodes { .. } | Self::Init(_) | Self::Judge(_) => false,
             Self::Run { fresh, .. } | Self::Explore(Explore { fresh, .. }) => fresh.fresh,
             Self::Replay(Replay { source, .. }) | Self::Shrink(Shrink { source, .. }) => source.fresh.fresh,
         }
@@ -196,7 +216,10 @@ impl Chaos {
 
     /// `lab` is `None` only if the command [is fresh](Self::is_fresh), or needs no lab.
     pub fn run(&self, lab: Option<&dyn Lifecycle>) -> Result<ExitCode> {
+        let existing =
+            || lab.ok_or_else(|| Error::Lacking { what: "no lab".to_owned(), how: "run `trellis-lab up`".to_owned() });
         let verdict = match self {
+            Self::Init(init) => return init.run(existing()?),
             Self::Explore(explore) => explore.run(lab)?,
             Self::Replay(replay) => replay.run(lab)?,
             Self::Shrink(shrink) => return shrink.run(lab),
@@ -210,8 +233,21 @@ impl Chaos {
                     None => run_once(&venue, &scenario, &options)?.verdict(),
                 }
             }
-            Self::KillNodes { url, data, rounds, down, max_outage, interval, timeout, converge_within, common } => {
-                let test = KillNodes {
+            Self::KillNodes {
+                url,
+                data,
+                namespace,
+                read_only,
+                rounds,
+                down,
+                max_outage,
+                interval,
+                timeout,
+                converge_within,
+                common,
+            } => {
+                let mut test = KillNodes {
+                    checks: Vec::new(),
                     requests: url.clone(),
                     data: data.iter().map(|url| data_table(url)).collect::<Result<_>>()?,
                     rounds: *rounds,
@@ -221,6 +257,15 @@ impl Chaos {
                     timeout: *timeout,
                     converge_within: *converge_within,
                 };
+                if namespace.is_some() {
+                    let subject = Subject {
+                        namespace: namespace.clone(),
+                        requests: url.clone(),
+                        read_only: *read_only,
+                        ..Subject::default()
+                    };
+                    subject.add_checks(existing()?, &derive::without_report(), &mut test)?;
+                }
                 let venue = Fresh::default().venue(lab)?;
                 let mut scenario = test.scenario(venue.topology())?;
                 let options = common.options(&mut scenario, false);

@@ -40,6 +40,7 @@ use trellis_lab_history::{checker, difference};
 pub(crate) use trellis_lab_history::{history, transaction};
 use trellis_proto::node_config::Role;
 
+pub(crate) use self::presets::preset_of_image;
 use self::{
     clients::Clients,
     driver::Driver,

@@ -120,6 +120,27 @@ fn conventions(kind: PresetKind) -> Conventions {
     }
 }
 
+/// The database that an image's name suggests.
+pub(crate) fn preset_of_image(image: &str) -> Option<PresetKind> {
+    const NAMES: [(PresetKind, &[&str]); 7] = [
+        (PresetKind::Postgres, &["postgres", "postgis", "spilo", "patroni", "timescale", "pgvector"]),
+        (PresetKind::Redis, &["redis", "valkey", "keydb"]),
+        (PresetKind::Mongodb, &["mongo"]),
+        (PresetKind::Mysql, &["mysql", "mariadb", "percona"]),
+        (PresetKind::Nats, &["nats"]),
+        (PresetKind::Rabbitmq, &["rabbitmq"]),
+        (PresetKind::Etcd, &["etcd"]),
+    ];
+    let name = image.rsplit('/').next()?.split([':', '@']).next().filter(|name| !name.contains("exporter"))?;
+    NAMES.into_iter().find(|(_, words)| words.iter().any(|word| name.contains(word))).map(|(kind, _)| kind)
+}
+
+impl PresetKind {
+    pub(crate) fn listens_on(self, port: u16) -> bool {
+        conventions(self).ports.contains(&port)
+    }
+}
+
 pub(super) fn program(check: &DataCheck, preset: &Preset, lookup: &dyn Lookup) -> Result<Program> {
     let known = conventions(preset.kind);
     let invalid = |why: &str| Error::Format { what: format!("Service {}", preset.service), why: why.to_owned() };

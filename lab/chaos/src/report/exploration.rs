@@ -13,7 +13,9 @@ use crate::{
     Timing,
     checks::{Outcome, Status, Violation},
     clock::Seconds,
+    objects::Workload,
     recording::Recording,
+    resilience::{self, Weakness},
 };
 
 /// The reason for an omission that a larger budget would avoid.
@@ -30,6 +32,11 @@ pub(crate) struct Exploration {
     /// Why the search ended early.
     pub error: Option<String>,
     pub runs: Vec<ExploredRun>,
+    /// The names of the checks. This and the next two are filled in only with `resilience`.
+    pub checks: Vec<String>,
+    pub findings: Vec<ExploredFinding>,
+    /// What the objects show without a fault.
+    pub risks: Vec<String>,
     pub not_covered: Vec<Omission>,
     pub never_tried: Vec<UntriedKind>,
     /// The file that was written for a failure.
@@ -47,6 +54,48 @@ pub(crate) struct ExploredRun {
     faults: Vec<String>,
     detail: String,
     notes: Vec<String>,
+}
+
+/// A weakness, or a violation that none explains.
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ExploredFinding {
+    weakness: Option<Weakness>,
+    workload: Option<Workload>,
+    title: String,
+    what_broke: String,
+    cause: String,
+    fix: Option<String>,
+    /// The directory of the first run that showed it.
+    run: String,
+    #[serde(skip)]
+    inferred_from: BTreeSet<Workload>,
+}
+
+impl ExploredFinding {
+    /// Whether this was measured in a workload whose hanging check is the only evidence for `other`.
+    fn explains(&self, other: &Self) -> bool {
+        let hung = |workload: &Workload| other.inferred_from.contains(workload);
+        if !self.inferred_from.is_empty() || !self.workload.iter().any(hung) {
+            return false;
+        }
+        match self.weakness {
+            Some(Weakness::UnboundedRetries) => true,
+            Some(Weakness::NoTimeout) => other.weakness == self.weakness && !other.workload.iter().any(hung),
+            _ => false,
+        }
+    }
+
+    fn parts(&self) -> impl Iterator<Item = (&str, &str)> {
+        let known = [("What broke", self.what_broke.as_str()), ("Likely cause", self.cause.as_str())];
+        known.into_iter().chain(self.fix.as_deref().map(|fix| ("Fix", fix)))
+    }
+
+    fn html(&self) -> String {
+        let mut html = format!("<h3><a href=\"{}/index.html\">{}</a></h3>", escape(&self.run), escape(&self.title));
+        html.extend(self.parts().map(|(label, text)| format!("<p><b>{label}:</b> {}</p>", escape(text))));
+        html
+    }
 }
 
 /// A kind of fault that no run injected.
@@ -72,6 +121,7 @@ impl ExploredRun {
         };
         let decisive = report.outcomes().find(|outcome| outcome.status == status);
         let summary = decisive.map(|outcome| format!("{}: {}", outcome.name, outcome.summary));
+        let summary = report.findings.first().map(|finding| finding.cause.clone()).or(summary);
         let mut detail = report.error.clone().or(summary).unwrap_or_default();
         detail.extend(report.caveats().iter().map(|caveat| format!("; {caveat}")));
         let faults = report.faults.iter().map(|fault| fault.label.clone()).collect();
@@ -89,6 +139,73 @@ impl ExploredRun {
 }
 
 impl Exploration {
+    /// A workload's weakness is listed once, however many runs show it.
+    pub fn add_findings(&mut self, run: &str, report: &Report) {
+        for finding in &report.findings {
+            let title = format!("{} in {}", finding.weakness, finding.workload);
+            if finding.inferred_from.is_empty() {
+                self.findings.retain(|old| old.inferred_from.is_empty() || old.cause != finding.cause);
+            }
+            let is_per_dependency = finding.weakness != Weakness::LivenessChecksDependency;
+            if !self.findings.iter().any(|old| old.title == title && (!is_per_dependency || old.cause == finding.cause))
+            {
+                let resilience::Finding { weakness, workload, what_broke, cause, fix, inferred_from, .. } =
+                    finding.clone();
+                let (weakness, workload, fix, run) = (Some(weakness), Some(workload), Some(fix), run.to_owned());
+                self.findings.push(ExploredFinding {
+                    weakness,
+                    workload,
+                    title,
+                    what_broke,
+                    cause,
+                    fix,
+                    run,
+                    inferred_from,
+                });
+            }
+        }
+        let all = self.findings.clone();
+        self.findings.retain(|finding| !all.iter().any(|other| other.explains(finding)));
+        let outages = report.application.iter().chain(&report.cluster).filter(|_| report.findings.is_empty());
+        let first_outage = outages.filter(|outcome| outcome.status == Status::Failed).take(1);
+        for outcome in report.data.iter().map(|data| &data.outcome).chain(first_outage) {
+            self.findings.extend(outcome.violations.first().map(|violation| ExploredFinding {
+                weakness: None,
+                workload: None,
+                title: outcome.name.clone(),
+                what_broke: violation.message.clone(),
+                cause: violation.causes.first().cloned().unwrap_or_else(|| "Unknown; see the run's logs.".to_owned()),
+                fix: None,
+                run: run.to_owned(),
+                inferred_from: BTreeSet::new(),
+            }));
+        }
+    }
+
+    /// A line for each run. The findings come last, where a terminal shows them.
+    fn checklist_lines(&self) -> Vec<String> {
+        let mut lines = vec!["Checks".to_owned()];
+        lines.extend(self.checks.iter().map(|name| format!("        {name}")));
+        lines.extend([String::new(), "Covered".to_owned()]);
+        for outcome in self.runs.iter().map(ExploredRun::outcome) {
+            lines.push(format!("{:<8}{}", outcome.status.word(), outcome.name));
+            if outcome.status == Status::NotRun {
+                lines.push(format!("          {}", outcome.summary));
+            }
+        }
+        lines.extend([String::new(), "Not covered".to_owned()]);
+        lines.extend(self.not_covered.iter().map(|left| format!("{:<8}{} ({})", "-", left.schedule, left.reason)));
+        lines.push(String::new());
+        lines.extend(self.risks.iter().map(|risk| format!("Note: {risk}")));
+        for (finding, number) in self.findings.iter().zip(1..) {
+            lines.extend([String::new(), format!("Finding {number}: {} ({})", finding.title, finding.run)]);
+            lines.extend(finding.parts().map(|(label, text)| format!("  {label}: {text}")));
+        }
+        lines.push(String::new());
+        lines.dedup();
+        lines
+    }
+
     /// A run without a verdict may hide a failure, so it keeps the search from passing.
     pub fn verdict(&self) -> Verdict {
         if self.count(Verdict::Failed) > 0 {
@@ -131,7 +248,7 @@ impl Exploration {
         groups.into_iter().map(|(reason, kinds)| (kinds.join(", "), reason)).collect()
     }
 
-    pub fn summary(&self) -> String {
+    fn search_lines(&self) -> Vec<String> {
         let mut lines = vec!["Covered".to_owned()];
         for run in &self.runs {
             let outcome = run.outcome();
@@ -157,6 +274,11 @@ impl Exploration {
         }
         lines.push(String::new());
         lines.extend(self.notes().iter().map(|note| format!("Note: {note}")));
+        lines
+    }
+
+    pub fn summary(&self) -> String {
+        let mut lines = if self.checks.is_empty() { self.search_lines() } else { self.checklist_lines() };
         lines.extend(self.remarks());
         lines.push(format!("{}: {}, {}", self.verdict().word(), self.scenario, self.headline()));
         lines.iter().map(|line| printable(line) + "\n").collect()
@@ -174,14 +296,26 @@ impl Exploration {
         };
         let omissions = self.not_covered.iter().map(|left| cells(&[&left.schedule, &left.reason]));
         let mut body = format!("<p class=\"dim\">{}.</p>", self.headline());
+        if !self.findings.is_empty() {
+            body += "<h2>Findings</h2>";
+            body.extend(self.findings.iter().map(ExploredFinding::html));
+        }
         body.extend(
-            self.remarks().chain(self.notes()).map(|note| format!("<div class=\"note\">{}</div>", escape(&note))),
+            self.remarks()
+                .chain(self.risks.clone())
+                .chain(self.notes())
+                .map(|note| format!("<div class=\"note\">{}</div>", escape(&note))),
         );
         body += "<h2>Covered</h2>";
         body += &table("runs", &["Result", "Schedule", "Faults", "Evidence"], self.runs.iter().map(run));
-        body += "<h2>Kinds of fault never tried</h2>";
-        let untried = self.untried_by_reason().into_iter().map(|(kinds, reason)| cells(&[&kinds, reason]));
-        body += &table("untried", &["Kinds", "Reason"], untried);
+        if self.checks.is_empty() {
+            body += "<h2>Kinds of fault never tried</h2>";
+            let untried = self.untried_by_reason().into_iter().map(|(kinds, reason)| cells(&[&kinds, reason]));
+            body += &table("untried", &["Kinds", "Reason"], untried);
+        } else {
+            body += "<h2>Checks</h2>";
+            body += &table("checks", &["Check"], self.checks.iter().map(|name| cells(&[name])));
+        }
         body += "<h2>Not covered</h2>";
         body += &table("omissions", &["Schedule", "Reason"], omissions);
         html::page(&self.scenario, self.verdict(), &body)

@@ -1,6 +1,7 @@
 //! The result of a test, as text, HTML, JSON and JUnit XML.
 
 mod cycle;
+mod dependencies;
 mod directory;
 mod evidence;
 pub(crate) mod exploration;
@@ -89,6 +90,8 @@ pub struct Report {
     pub(crate) figures: Figures,
     pub(crate) application: Vec<Outcome>,
     pub(crate) data: Vec<data::DataResult>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) findings: Vec<crate::resilience::Finding>,
     pub(crate) cluster: Vec<Outcome>,
     /// Whether the test itself did what it claims.
     pub(crate) run: Vec<Outcome>,

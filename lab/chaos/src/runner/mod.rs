@@ -2,6 +2,7 @@
 
 mod data;
 mod injection;
+mod inspection;
 mod judgement;
 mod leaks;
 mod outside;
@@ -23,7 +24,10 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use trellis_proto::api::Consistency;
 
-pub(crate) use self::scope::Deployed;
+pub(crate) use self::{
+    inspection::{Inspector, with_application},
+    scope::Deployed,
+};
 use super::{
     application::Application,
     checks::{api_clients::ApiClients, convergence},
@@ -79,6 +83,7 @@ struct Runner<'a> {
     api_clients: Option<ApiClients>,
     faults: Vec<FaultRecord>,
     tracers: faults::Tracers,
+    callers: Shared<faults::Callers>,
     /// Why the cluster did not converge in time. The test injects no further fault.
     unconverged: Vec<String>,
     /// The checks that were not seen to work again after a fault, by their indexes.
@@ -116,7 +121,8 @@ pub(crate) fn run_planned(
     if let Ok(Some(replacement)) = &prepared {
         runner.scenario = planned.get_or_init(|| options.timing.lengthen(replacement));
     }
-    if let Err(error) = prepared {
+    if let Err(error) = prepared.and_then(|_| runner.watch_callers()) {
+        runner.callers.lock().finish();
         runner.traffic.stop();
         runner.data.stop();
         // Setup restarts nodes to give them disks.
@@ -128,6 +134,7 @@ pub(crate) fn run_planned(
     let mut finished = runner.inject_all();
     if finished.is_err() {
         runner.progress.done("healing the lab");
+        runner.callers.lock().finish();
         if let Err(error) = faults::heal_all(lab) {
             runner.progress.done(&format!("cannot heal the lab: {error}"));
         }
@@ -136,6 +143,7 @@ pub(crate) fn run_planned(
     }
     let finished = finished.and_then(|()| runner.wait_for_final_results());
     let report = runner.judge(finished.err());
+    runner.callers.lock().finish();
     let written = directory.write(&report, &logs, lab);
     runner.clean_up(options.keep);
     written.map(|()| report)
@@ -179,6 +187,7 @@ impl<'a> Runner<'a> {
             api_clients: None,
             faults: Vec::new(),
             tracers: faults::Tracers::default(),
+            callers: Shared::default(),
             unconverged: Vec::new(),
             unrecovered: BTreeMap::new(),
             leaks_unchecked: None,

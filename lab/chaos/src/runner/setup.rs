@@ -75,7 +75,7 @@ impl Runner<'_> {
     }
 
     /// Workloads are not waited for: the scenario may be about to replace them, or to import their images.
-    fn wait_for_nodes(&self) -> Result<()> {
+    pub(super) fn wait_for_nodes(&self) -> Result<()> {
         let since = Instant::now();
         self.wait("all nodes before the first fault", || {
             let observed = self.observed.lock();

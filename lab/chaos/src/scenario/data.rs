@@ -20,7 +20,7 @@ use super::{
 };
 use crate::Result;
 
-const MAX_DATA_CHECKS: usize = 8;
+pub(crate) const MAX_DATA_CHECKS: usize = 8;
 const MAX_NAME_CHARS: usize = 63;
 /// The commands become one argument of a container, which Linux limits to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 8 << 10;

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::Scenario;
-use crate::{Result, topology::Topology};
+use crate::{Error, Result, topology::Topology};
 
 /// These keys are written first, in this order.
-const LEADING_KEYS: [&str; 9] = ["name", "description", "kind", "node", "nodes", "groups", "pod", "pods", "directory"];
+const LEADING_KEYS: [&str; 12] =
+    ["name", "description", "http", "preset", "kind", "service", "node", "nodes", "groups", "pod", "pods", "directory"];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -18,6 +19,26 @@ pub(crate) struct Document(pub Table);
 impl Document {
     pub fn set(&mut self, key: &str, value: impl Into<Value>) {
         self.0.insert(key.to_owned(), value.into());
+    }
+
+    /// Sets a field of `[expect]`.
+    pub fn expect(&mut self, key: &str, value: impl Into<Value>) {
+        if let Some(expect) = self.0.entry("expect").or_insert_with(|| Table::new().into()).as_table_mut() {
+            expect.insert(key.to_owned(), value.into());
+        }
+    }
+
+    /// Validates a document that the user did not write, so errors name no line. It needs no faults.
+    pub fn generated(&self, topology: &Topology) -> Result<Scenario> {
+        const NAME: &str = "the derived scenario";
+        let mut document = self.clone();
+        document.0.retain(|_, value| value.as_array().is_none_or(|items| !items.is_empty()));
+        let mut scenario = match Scenario::parse_tables(&document.to_toml(), &PathBuf::from(NAME), topology) {
+            Err(Error::Format { why, .. }) => return Err(Error::Format { what: NAME.to_owned(), why }),
+            other => other?,
+        };
+        scenario.faults.iter_mut().for_each(|fault| NAME.clone_into(&mut fault.origin));
+        Ok(scenario)
     }
 
     /// The `[[key]]` tables.

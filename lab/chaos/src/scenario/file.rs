@@ -1,19 +1,30 @@
 //! Reads a scenario file. Every error names its line.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::{
-    DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Scenario,
+    DEFAULT_CONVERGENCE, DEFAULT_SETTLE, Probe, Scenario,
     check::CheckTable,
     data::DataTable,
     document::Document,
     fault::{FaultTable, refuse_overlaps},
     source::{Source, Time, time_or},
 };
-use crate::{Error, Result, topology::Topology};
+use crate::{
+    Error, Result,
+    resilience::{HANG, Weakness},
+    topology::Topology,
+};
+
+const RESILIENCE_INTERVAL: Duration = Duration::from_millis(200);
+/// Added to the default `max_outage`: a check may fail during a fault, and until a cache or a backoff expires.
+const RESILIENCE_OUTAGE: Duration = Duration::from_secs(40);
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -41,6 +52,8 @@ pub(super) struct ExpectTable {
     replacement_p99: Option<Time>,
     converge_within: Option<Time>,
     cluster_checks: Option<bool>,
+    resilience: bool,
+    accept: Option<Spanned<Vec<Weakness>>>,
 }
 
 impl Scenario {
@@ -49,10 +62,10 @@ impl Scenario {
         Self::parse(&trellis_lab_core::text_file::read(path)?, path, topology)
     }
 
-    /// Reads a scenario for `explore`, which has checks and no faults.
+    /// Reads a scenario for `explore`, which has checks and no faults. With `resilience`, its faults are not used.
     pub fn load_without_faults(path: &Path, topology: &Topology) -> Result<Self> {
         let scenario = Self::parse_tables(&trellis_lab_core::text_file::read(path)?, path, topology)?;
-        if let Some(fault) = scenario.faults.first() {
+        if let Some(fault) = scenario.faults.first().filter(|_| !scenario.resilience) {
             let why = "explore chooses the faults; remove the [[fault]] tables, or use `chaos run`".to_owned();
             return Err(Error::Format { what: fault.origin.clone(), why });
         }
@@ -72,7 +85,21 @@ impl Scenario {
         Ok(scenario)
     }
 
-    fn parse_tables(text: &str, path: &Path, topology: &Topology) -> Result<Self> {
+    fn apply_resilience_defaults(&mut self, expect: &ExpectTable) {
+        for (check, table) in self.checks.iter_mut().zip(self.document.tables("check")) {
+            if !table.contains_key("timeout") {
+                check.timeout = check.timeout.max(HANG);
+            }
+            if !table.contains_key("interval") && matches!(check.probe, Probe::Request(_)) {
+                check.interval = RESILIENCE_INTERVAL;
+            }
+            if !table.contains_key("max_outage") && expect.max_outage.is_none() {
+                check.max_outage += RESILIENCE_OUTAGE;
+            }
+        }
+    }
+
+    pub(super) fn parse_tables(text: &str, path: &Path, topology: &Topology) -> Result<Self> {
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let source = Source { path, base: parent, text, topology };
         let malformed = |error: toml::de::Error| source.error(error.span().unwrap_or_default(), error.message());
@@ -92,7 +119,7 @@ impl Scenario {
         document.set("name", name.as_str());
         document.set("directory", absolute.to_string_lossy().as_ref());
         let files = |list: &[Spanned<PathBuf>]| list.iter().map(|file| source.file(file)).collect::<Result<Vec<_>>>();
-        let scenario = Self {
+        let mut scenario = Self {
             name,
             description: table.description.clone(),
             seed: table.seed,
@@ -105,9 +132,16 @@ impl Scenario {
             converge_within: time_or(table.expect.converge_within, DEFAULT_CONVERGENCE),
             replacement_p99: table.expect.replacement_p99.map(|time| time.0),
             cluster_checks: table.expect.cluster_checks.unwrap_or(true),
+            resilience: table.expect.resilience,
+            accepted: table.expect.accept.clone().map(Spanned::into_inner).unwrap_or_default(),
             shuffle: table.shuffle.unwrap_or(true),
             document,
         };
+        if scenario.resilience {
+            scenario.apply_resilience_defaults(&table.expect);
+        } else if let Some(accept) = &table.expect.accept {
+            return Err(source.error(accept.span(), "`accept` applies only with resilience = true"));
+        }
         let invalid = |why: String| Error::Format { what: path.display().to_string(), why };
         scenario.validate_size().map_err(invalid)?;
         for (index, check) in scenario.checks.iter().enumerate() {

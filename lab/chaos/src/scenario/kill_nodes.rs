@@ -5,7 +5,7 @@ use std::time::Duration;
 use toml::{Table, Value};
 
 use super::{
-    DEFAULT_DURATION, MAX_FAULTS, Request, Scenario,
+    DEFAULT_CONVERGENCE, DEFAULT_DURATION, MAX_FAULTS, Request, Scenario,
     document::{Document, duration_value},
     or_default,
 };
@@ -18,6 +18,8 @@ const NAME: &str = "kill-nodes";
 pub struct KillNodes {
     /// One check each.
     pub requests: Vec<Request>,
+    /// Further `[[check]]` tables.
+    pub checks: Vec<Table>,
     /// One `[[data]]` table each.
     pub data: Vec<Table>,
     /// The number of kills.
@@ -50,13 +52,20 @@ impl KillNodes {
         Ok(scenario)
     }
 
+    /// The checks then only have to work again once the cluster has converged.
+    pub(crate) fn allow_outages(&mut self) {
+        self.max_outage =
+            Some(or_default(self.down, DEFAULT_DURATION) + or_default(self.converge_within, DEFAULT_CONVERGENCE));
+    }
+
     fn document(self, topology: &Topology) -> Document {
         let rounds = self.rounds.unwrap_or(u32::try_from(topology.nodes.len()).unwrap_or(MAX_FAULTS));
         let down = or_default(self.down, DEFAULT_DURATION);
         let mut checks = Vec::new();
-        for request in &self.requests {
+        let requested = self.requests.iter().map(|url| Table::from_iter([("http".to_owned(), url.to_string().into())]));
+        for table in requested.chain(self.checks) {
             let mut check = durations(&[("interval", self.interval), ("timeout", self.timeout)]);
-            check.insert("http".to_owned(), request.to_string().into());
+            check.extend(table);
             if !checks.contains(&check) {
                 checks.push(check);
             }

@@ -16,7 +16,7 @@ pub use self::{
 };
 
 /// Writes a line of progress. A closed stderr is no reason to stop.
-fn say(line: &str) {
+pub(crate) fn say(line: &str) {
     use std::io::Write;
     let _ = writeln!(std::io::stderr(), "{}", super::report::printable(line));
 }

@@ -46,11 +46,11 @@ impl Venue<'_> {
     }
 
     /// Prepares a lab for one test.
-    pub(super) fn with_lab(
+    pub(super) fn with_lab<T>(
         &self,
         options: &Options,
-        test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<Report>,
-    ) -> Result<Report> {
+        test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>,
+    ) -> Result<T> {
         match self {
             Self::Existing(lab) => test(*lab, options),
             Self::Fresh(fresh) => fresh.run(options, test),
@@ -59,12 +59,12 @@ impl Venue<'_> {
     }
 }
 
-fn run_restored(
+fn run_restored<T>(
     lab: &dyn Lifecycle,
     name: &str,
     options: &Options,
-    test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<Report>,
-) -> Result<Report> {
+    test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>,
+) -> Result<T> {
     interrupt::check()?;
     // If the restore fails, no earlier verdict may remain.
     ReportDirectory::create(&options.report)?;
@@ -102,11 +102,7 @@ impl FreshLab {
         Ok(Self { exe, topology, up_arguments })
     }
 
-    fn run(
-        &self,
-        options: &Options,
-        test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<Report>,
-    ) -> Result<Report> {
+    fn run<T>(&self, options: &Options, test: impl FnOnce(&dyn ChaosBackend, &Options) -> Result<T>) -> Result<T> {
         let name = &self.topology.name;
         interrupt::watch()?;
         interrupt::check()?;

@@ -21,6 +21,11 @@ const MAX_TURNS: usize = 5;
 const SYNC_WAIT: f64 = 5.0;
 const SYNC_HOLD: f64 = 0.5;
 
+/// Long enough to see that requests hang, and for a probe with the default period.
+const OUTAGE: f64 = 13.0;
+/// Long enough for a dozen requests of each check.
+const GLITCH: f64 = 3.0;
+
 /// Why a strategy cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsuitable {
@@ -44,6 +49,8 @@ pub(super) enum Unsuitable {
     PersistentData,
     #[error("the replicas' nodes have no test devices")]
     NoDevices,
+    #[error("it or all its callers use hostNetwork")]
+    NoCallers,
 }
 
 /// A `[[fault]]` table under construction.
@@ -76,7 +83,18 @@ impl Aim<'_> {
     pub fn faults(&self, strategy: Strategy) -> Result<Vec<Table>, Unsuitable> {
         let partition = |pod: &str| self.fault("partition", FAILOVER).on_node_of(pod);
         let kind = strategy.kind();
+        let is_http = self.component.calls.as_ref().is_some_and(|calls| calls.is_http);
+        let http = |seconds| self.on_calls("http", seconds).map(|fault| fault.with("required", false));
         let drafts = match strategy {
+            Strategy::ResetCalls => vec![self.on_calls(kind, if is_http { GLITCH } else { OUTAGE })?],
+            Strategy::FailCalls => vec![http(OUTAGE)?.with("status", 503)],
+            Strategy::HangCalls if is_http => vec![http(OUTAGE)?.with("delay", "60s")],
+            Strategy::HangCalls => vec![self.on_calls("loss", OUTAGE)?.with("percent", 100)],
+            Strategy::AbortReplies => {
+                vec![http(GLITCH)?.with("method", "POST").with("abort", true).with("replies_only", true)]
+            }
+            Strategy::Replace if self.component.rolls_out => vec![self.on_workload(kind)?.with("duration", "2s")],
+            Strategy::Replace => return self.faults(Strategy::RestartPod),
             Strategy::Isolate => self.on_primary(|pod| self.isolate(pod, FAILOVER)),
             Strategy::OutlastLease => self.on_primary(|pod| self.isolate(pod, LEASE)),
             Strategy::PowerCut => self.on_primary(|pod| self.fault("kill", FAILOVER).on_node_of(pod)),
@@ -209,6 +227,13 @@ impl Aim<'_> {
     fn on_service(&self, kind: &str) -> Result<Draft, Unsuitable> {
         let service = self.component.service.as_deref().ok_or(Unsuitable::NoService)?;
         Ok(self.fault(kind, FAILOVER / 2.0).with("service", service))
+    }
+
+    /// These times are measured against the application's own timeouts, so `TRELLIS_PATIENCE` does not stretch them.
+    fn on_calls(&self, kind: &str, seconds: f64) -> Result<Draft, Unsuitable> {
+        let calls = self.component.calls.as_ref().ok_or(Unsuitable::NoCallers)?;
+        let duration = format!("{:.1}s", seconds * self.scale);
+        Ok(self.on_service(kind)?.with("from", calls.callers.clone()).with("duration", duration))
     }
 
     fn on_workload(&self, kind: &str) -> Result<Draft, Unsuitable> {

@@ -3,11 +3,13 @@
 //! Each schedule is an ordinary run. It is planned after that run's set-up, when the Pods' nodes and roles are known.
 
 mod aim;
+mod checklist;
 mod planner;
 mod strategy;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod tour;
 
 use std::{
     collections::BTreeSet,
@@ -83,25 +85,40 @@ impl Explore {
         Self { budget, output, destructive: false, shrink: true, seeds: 1, keep_going: false, rollout_image: None }
     }
 
-    /// `base` comes from [`Scenario::load_without_faults`]. Each run has a report in `run-N`.
-    pub fn run(&self, venue: &Venue<'_>, base: &Scenario, options: &Options, out: &mut dyn Write) -> Result<Verdict> {
-        let directory = ReportDirectory::create(&options.report)?;
-        let shrink = Shrink {
+    fn shrinker(&self, options: &Options) -> Shrink {
+        Shrink {
             check: None,
             max_runs: SHRINK_RUNS,
             attempts: 1,
             confirmations: SHRINK_CONFIRMATIONS,
             output: self.output.clone(),
             reports: options.report.join("shrink"),
-        };
-        shrink.check_output()?;
+        }
+    }
+
+    fn prepare(&self, base: &Scenario, options: &Options) -> Result<(ReportDirectory, Exploration)> {
+        let directory = ReportDirectory::create(&options.report)?;
+        self.shrinker(options).check_output()?;
         // An earlier result must not be taken for this one.
         let _ = std::fs::remove_file(&self.output);
         interrupt::watch()?;
         let seed = options.seed.or(base.seed).unwrap_or_else(|| rand::random::<u32>().into());
-        let planner = Planner::new(base, venue.topology(), seed, self);
-        let result =
-            Exploration { scenario: base.name.clone(), seed, timing: options.timing, ..Exploration::default() };
+        Ok((
+            directory,
+            Exploration { scenario: base.name.clone(), seed, timing: options.timing, ..Exploration::default() },
+        ))
+    }
+
+    /// `base` comes from [`Scenario::load_without_faults`]. Each run has a report in `run-N`.
+    pub fn run(&self, venue: &Venue<'_>, base: &Scenario, options: &Options, out: &mut dyn Write) -> Result<Verdict> {
+        if base.resilience {
+            if !base.faults.is_empty() {
+                say("explore chooses its own faults; `chaos run` injects those of the scenario");
+            }
+            return self.tour(venue, base, None, options, out);
+        }
+        let (directory, result) = self.prepare(base, options)?;
+        let planner = Planner::new(base, venue.topology(), result.seed, self);
         let (schedule, tried, first_failure) = Default::default();
         let mut search = Search { venue, base, options, planner, schedule, tried, first_failure, result };
         search.run(self)?;
@@ -117,7 +134,7 @@ impl Explore {
         if let Some(failure) = search.first_failure.filter(|_| self.shrink) {
             // The failure stands, whatever becomes of shrinking it.
             let earlier = EarlierRun::load(&failure.directory);
-            let _ = match earlier.and_then(|earlier| shrink.run(venue, &earlier)) {
+            let _ = match earlier.and_then(|earlier| self.shrinker(options).run(venue, &earlier)) {
                 Ok(shrunk) => writeln!(out, "{}", shrunk.summary),
                 Err(error) => writeln!(out, "Cannot shrink the failure: {}\n", printable(&error.to_string())),
             };

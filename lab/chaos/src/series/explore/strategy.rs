@@ -39,10 +39,15 @@ pub(super) enum Strategy {
     CrashAgent,
     Overload,
     Wipe,
+    ResetCalls,
+    FailCalls,
+    HangCalls,
+    AbortReplies,
+    Replace,
 }
 
 impl Strategy {
-    /// The most promising first.
+    /// Those of the open-ended search, the most promising first.
     pub const ALL: &[Self] = &[
         Self::Isolate,
         Self::BlackoutDuringSync,
@@ -97,9 +102,10 @@ impl Strategy {
             Self::SlowDiskBlackout => "disk-slow",
             Self::Rollout => "rollout",
             Self::Drain => "drain",
-            Self::RollingRestart => "rolling-restart",
+            Self::RollingRestart | Self::Replace => "rolling-restart",
             Self::KillPod => "kill-pod",
-            Self::ResetConnections => "reset",
+            Self::ResetConnections | Self::ResetCalls => "reset",
+            Self::FailCalls | Self::HangCalls | Self::AbortReplies => "http",
             Self::FailDevice => "device-failure",
             Self::Pause => "pause",
             Self::IsolatePod => "partition-pod",
@@ -113,6 +119,10 @@ impl Strategy {
             Self::Overload => "overload",
             Self::Wipe => "wipe",
         }
+    }
+
+    pub fn needs_callers(self) -> bool {
+        matches!(self, Self::ResetCalls | Self::FailCalls | Self::HangCalls | Self::AbortReplies)
     }
 
     pub fn destroys_data(self, component: &Component) -> bool {
@@ -179,6 +189,11 @@ impl Strategy {
             Self::IoPressure => format!("put {one} under disk I/O pressure"),
             Self::CrashAgent => format!("crash the node agent of {one}"),
             Self::Overload => "overload the API".to_owned(),
+            Self::ResetCalls => "reset its callers' connections".to_owned(),
+            Self::FailCalls => "answer its callers with 503".to_owned(),
+            Self::HangCalls => "stop answering its callers".to_owned(),
+            Self::AbortReplies => "lose its replies to POST requests".to_owned(),
+            Self::Replace => "replace its Pods gracefully".to_owned(),
             Self::Wipe => "erase the node of one replica".to_owned(),
         };
         format!("{}: {action}", component.workload)

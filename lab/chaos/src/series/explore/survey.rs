@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use trellis_model::{Typed, k8s_openapi::api::apps::v1::Deployment};
 
 use crate::{
     dependencies::belongs_to_test,
     faults::rolls_out,
-    impact,
+    impact::{self, Storage},
     objects::{self, Objects, PodState, Workload, items, text},
 };
 
@@ -39,6 +40,16 @@ pub(super) struct Component {
     /// Whether deleting a Pod may delete its only data.
     pub has_only_empty_dirs: bool,
     pub nodes: NodeContents,
+    /// Only a checklist fills it in.
+    pub calls: Option<Calls>,
+}
+
+/// How other workloads may call a component.
+#[derive(Clone, Debug)]
+pub(super) struct Calls {
+    /// Targets for a fault's `from`.
+    pub callers: Vec<String>,
+    pub is_http: bool,
 }
 
 /// What a fault of the replicas' nodes would also hit.
@@ -125,8 +136,44 @@ impl Component {
             containers: items(&first["spec"]["containers"]).map(container).collect(),
             rolls_out: workload.kind != "Pod" && owner.is_some_and(rolls_out),
             has_only_empty_dirs: has_only_empty_dirs(first),
+            calls: None,
             nodes: NodeContents::of(objects, &pods.iter().map(|pod| objects::node_of(pod)).collect()),
         })
+    }
+
+    /// A target for a fault's `from`.
+    pub fn all_pods(&self) -> String {
+        let Workload { kind, namespace, name } = &self.workload;
+        match kind.as_str() {
+            "Deployment" | "StatefulSet" | "DaemonSet" => format!("{namespace}/{}/{name}", kind.to_lowercase()),
+            _ => self.replicas[0].target.clone(),
+        }
+    }
+
+    pub fn uses_host_network(&self, all: &Objects) -> bool {
+        objects::ready_pods(all, &self.workload).any(|pod| objects::pod_spec(pod).host_network == Some(true))
+    }
+
+    pub fn is_stateless(&self, all: &Objects) -> bool {
+        !self.has_claims && !objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
+    }
+
+    /// Whether deleting its Pods may delete its only data.
+    pub fn has_volatile_data(&self, all: &Objects) -> bool {
+        self.has_only_empty_dirs || objects::ready_pods(all, &self.workload).any(impact::is_database_without_volume)
+    }
+
+    /// Whether the replacement of a deleted Pod may start while that still writes to their volume.
+    pub fn shares_volume_with_replacement(&self, all: &Objects) -> bool {
+        matches!(self.workload.kind.as_str(), "Deployment" | "ReplicaSet")
+            && objects::ready_pods(all, &self.workload).any(|pod| Storage::of(pod, None) == Storage::Shared)
+    }
+
+    /// Whether a rollout stops all old Pods first.
+    pub fn is_recreated(&self, all: &Objects) -> bool {
+        let owner = all.get("Deployment", &self.workload.namespace, &self.workload.name).filter(|_| self.rolls_out);
+        let strategy = owner.and_then(|owner| Deployment::from_manifest(owner).ok()?.spec?.strategy?.type_);
+        strategy.as_deref() == Some("Recreate")
     }
 
     pub fn has_stable_names(&self) -> bool {

@@ -82,7 +82,7 @@ fn every_kind_of_fault_is_used_before_one_is_repeated() {
     let used = Vec::from_iter(Strategy::ALL.iter().map(|strategy| strategy.kind()));
     assert_eq!(
         Vec::from_iter(crate::scenario::Fault::kinds().filter(|kind| !used.contains(&kind.as_str()))),
-        ["command"]
+        ["command", "http"]
     );
     let (schedules, _) = plan(database(&["n1", "n2", "n3"]), 3, true);
     let first_kinds = Vec::from_iter(schedules.iter().map(|schedule| field(schedule, "kind")[0]));
@@ -153,4 +153,42 @@ fn a_scenario_needs_checks_and_pods_and_no_faults() {
     let base = load(CHECK, &topology).1.unwrap();
     let planned = Planner::new(&base, &topology, 1, &settings(false)).next(&[], |_| Ok(()));
     assert!(matches!(planned, Err(Error::Format { why, .. }) if why.contains("no Ready Pod")));
+}
+
+/// The checklist for `web`, which the scenario checks, and `db`, which nothing does. Also its text for `chaos init`.
+fn checklist(volume: &Value, existed: bool) -> (checklist::Checklist, String) {
+    let (mut web, mut db, mut service) =
+        (fixtures::pod("web-1", "n1"), database(&["n2"]).remove(0), fixtures::service());
+    web["spec"]["volumes"] = json!([volume]);
+    web["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data"}]);
+    db["metadata"]["labels"] = json!({});
+    service["spec"]["ports"] = json!([{"port": 80}]);
+    let graph = crate::dependencies::Graph(Objects::with([web, db, service, fixtures::deployment(1)]));
+    let topology = Topology::simple("lab", 1, 1).unwrap();
+    let scenario = load(CHECK, &topology).1.unwrap();
+    let derived = crate::derive::Derived { scenario, candidates: Vec::new(), workloads: graph.user_workloads() };
+    let older = if existed { graph.0.clone() } else { Objects::default() };
+    let surroundings = checklist::Surroundings { graph, older: &older, topology: &topology, seed: 1 };
+    let list = checklist::Checklist::plan(&derived, &surroundings, &Explore::new(Duration::ZERO, PathBuf::new()));
+    let text = tour::scenario_text(&derived, &list);
+    (list, text)
+}
+
+#[test]
+fn a_checklist_is_a_valid_scenario_and_names_what_it_leaves_out() {
+    let (_, text) = checklist(&json!({}), true);
+    let scenario = Scenario::parse(&text, "init".as_ref(), &Topology::simple("lab", 1, 1).unwrap()).unwrap();
+    let kinds = Vec::from_iter(scenario.faults.iter().map(|fault| fault.action.kind()));
+    assert_eq!(kinds, ["reset", "http", "http", "http", "rolling-restart"]);
+    assert!(scenario.resilience && text.contains("# Not covered: StatefulSet default/db"), "{text}");
+}
+
+#[test]
+fn a_checklist_replaces_no_pod_whose_data_is_at_risk() {
+    let replaces = |source: &str, existed| {
+        let (list, text) = checklist(&json!({"name": "data", source: {}}), existed);
+        text.contains("rolling-restart") || list.replaceable.iter().any(|workload| workload.name == "web")
+    };
+    assert!(replaces("configMap", true) && replaces("emptyDir", false));
+    assert!(!replaces("emptyDir", true) && !replaces("persistentVolumeClaim", false));
 }

@@ -1,0 +1,276 @@
+//! Derives a scenario's checks from a running application, for the commands that take `--namespace` or manifests.
+
+mod checks;
+mod pages;
+mod ports;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use toml::{Table, Value};
+use trellis_proto::patience::stretched;
+
+use self::checks::{Chooser, Prober};
+use crate::{
+    Error, Options, Result,
+    backend::ChaosBackend,
+    dependencies::{Graph, belongs_to_test},
+    http::Response,
+    interrupt,
+    objects::{self, PodState, Workload},
+    report::printable,
+    runner::{self, Inspector},
+    scenario::{
+        KillNodes, Request, Scenario,
+        document::{Document, duration_value},
+    },
+    series::say,
+    topology::Topology,
+};
+
+/// A Pod without a readiness probe is Ready before it listens.
+const START_LIMIT: Duration = Duration::from_secs(20);
+const RETRY_PERIOD: Duration = Duration::from_millis(500);
+const ATTEMPTS: u32 = 3;
+
+/// An application that no scenario describes.
+#[derive(Clone, Debug, Default)]
+pub struct Subject {
+    /// Without it, the application is what the manifests describe or cause to be created.
+    pub namespace: Option<String>,
+    /// Files or directories to deploy first.
+    pub manifests: Vec<PathBuf>,
+    /// Image archives to import first.
+    pub images: Vec<PathBuf>,
+    /// Checks in addition to the derived ones.
+    pub requests: Vec<Request>,
+    /// Whether to leave out the checks that write.
+    pub read_only: bool,
+}
+
+/// A `[[check]]` or `[[data]]` table.
+#[derive(Clone, Debug)]
+pub(crate) struct Candidate {
+    pub key: &'static str,
+    pub table: Table,
+    pub reason: String,
+    /// Why it is not used.
+    pub omitted: Option<String>,
+}
+
+pub(crate) struct Derived {
+    /// It has the candidates that are used, and no faults.
+    pub scenario: Scenario,
+    pub candidates: Vec<Candidate>,
+    pub workloads: BTreeSet<Workload>,
+}
+
+impl Candidate {
+    fn check(reason: String) -> Self {
+        Self { key: "check", table: Table::new(), reason, omitted: None }
+    }
+
+    fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.table.insert(key.to_owned(), value.into());
+        self
+    }
+
+    fn omit(self, why: &str) -> Self {
+        Self { omitted: Some(why.to_owned()), ..self }
+    }
+
+    fn is_used(&self) -> bool {
+        self.omitted.is_none()
+    }
+
+    pub fn name(&self) -> String {
+        let target = ["http", "grpc", "tcp", "service"].into_iter().find_map(|key| self.table.get(key)?.as_str());
+        let prefix = match self.key {
+            "data" => "the data of ",
+            _ if self.table.contains_key("body") => "POST ",
+            _ => "",
+        };
+        format!("{prefix}{}", target.unwrap_or_default())
+    }
+}
+
+impl Subject {
+    /// A scenario that only deploys.
+    pub(crate) fn deployment(&self, topology: &Topology) -> Result<Scenario> {
+        let stem = self.manifests.first().and_then(|path| path.file_stem()?.to_str());
+        let mut document = Document::default();
+        document.set("name", self.namespace.as_deref().or(stem).unwrap_or("application"));
+        let manifests = self.manifests.iter().map(|path| files(path)).collect::<Result<Vec<_>>>()?.concat();
+        for (key, paths) in [("manifests", &manifests), ("images", &self.images)] {
+            if !paths.is_empty() {
+                document.set(key, Vec::from_iter(paths.iter().map(|path| path.display().to_string())));
+            }
+        }
+        document.expect("resilience", true);
+        document.expect("cluster_checks", false);
+        let scenario = document.generated(topology)?;
+        scenario.check_manifests().map(|()| scenario)
+    }
+
+    pub(crate) fn derive(
+        &self,
+        deployment: &Scenario,
+        inspector: &Inspector<'_>,
+        topology: &Topology,
+    ) -> Result<Derived> {
+        let what = self.namespace.as_ref().map_or("the manifests".to_owned(), |name| format!("namespace {name:?}"));
+        let workloads = self.workloads(deployment, inspector)?;
+        if workloads.is_empty() {
+            return Err(Error::Format { what, why: "no running Pod was found; see `trellis get pods -A`".to_owned() });
+        }
+        let prober = Live { inspector, topology, started_by: Instant::now() + stretched(START_LIMIT) };
+        let graph = Graph(inspector.objects.clone());
+        let ports = ports::all(&graph, |workload| workloads.contains(workload));
+        prober.wait_for(ports.iter().map(ports::Port::tcp));
+        let mut given = Vec::new();
+        for request in &self.requests {
+            let candidate = Candidate::check("From --url".to_owned()).with("http", request.to_string());
+            if let Some(error) = prober.error_of(&candidate) {
+                return Err(Error::Format { what: format!("--url {request}"), why: printable(&error) });
+            }
+            given.push(candidate);
+        }
+        let candidates = Chooser { graph: &graph, prober: &prober, read_only: self.read_only }.choose(given, &ports);
+        interrupt::check()?;
+        if !candidates.iter().any(Candidate::is_used) {
+            let failure = candidates.iter().find_map(|first| Some((first.name(), first.omitted.as_ref()?)));
+            let why = failure.map_or("no Service with a TCP port leads to its Pods".to_owned(), |(name, why)| {
+                format!("no check works, perhaps because a NetworkPolicy denies the nodes; {name}: {why}")
+            });
+            return Err(Error::Format { what, why: printable(&why) });
+        }
+        let mut document = deployment.document.clone();
+        for key in ["check", "data"] {
+            let used = candidates.iter().filter(|candidate| candidate.key == key && candidate.is_used());
+            document.set(key, Vec::from_iter(used.map(|candidate| candidate.table.clone())));
+        }
+        Ok(Derived { scenario: document.generated(topology)?, candidates, workloads })
+    }
+
+    fn workloads(&self, deployment: &Scenario, inspector: &Inspector<'_>) -> Result<BTreeSet<Workload>> {
+        let mut described = BTreeSet::new();
+        for path in &deployment.manifests {
+            let text = trellis_lab_core::text_file::read(path)?;
+            for document in trellis_model::yaml::Reader::default().documents(&text).into_iter().flatten() {
+                let mut workload = Workload::named(&document.value);
+                if workload.namespace.is_empty() {
+                    "default".clone_into(&mut workload.namespace);
+                }
+                described.insert(workload);
+            }
+        }
+        let older: BTreeSet<Workload> = inspector.older.of("Pod").map(Workload::of).collect();
+        let is_included = |workload: &Workload| match &self.namespace {
+            Some(namespace) => workload.namespace == *namespace,
+            None => described.contains(workload) || !older.contains(workload),
+        };
+        let pods = inspector
+            .objects
+            .of("Pod")
+            .filter(|pod| PodState::of(pod) < PodState::Terminating && !belongs_to_test(pod));
+        Ok(pods.map(Workload::of).filter(is_included).collect())
+    }
+
+    /// Adds the derived checks to `test`.
+    pub fn add_checks(&self, lab: &dyn ChaosBackend, options: &Options, test: &mut KillNodes) -> Result<()> {
+        let deployment = self.deployment(lab.topology())?;
+        let inspect = |inspector: &Inspector<'_>| {
+            let Derived { scenario, candidates, workloads } = self.derive(&deployment, inspector, lab.topology())?;
+            test.checks.extend(scenario.document.tables("check").cloned());
+            if test.data.is_empty() {
+                test.data.extend(scenario.document.tables("data").cloned());
+            }
+            for candidate in &candidates {
+                candidate.omitted.iter().for_each(|why| say(&format!("not checking {}: {why}", candidate.name())));
+            }
+            let replicas = |workload: &Workload| objects::ready_pods(&inspector.objects, workload).count();
+            let single = Vec::from_iter(workloads.iter().filter(|one| replicas(one) == 1).map(Workload::to_string));
+            if !single.is_empty() && test.max_outage.is_none() {
+                say(&format!("the checks only have to recover, because these have one replica: {}", single.join(", ")));
+                test.allow_outages();
+            }
+            Ok(())
+        };
+        runner::with_application(lab, &deployment, options, inspect, Ok)
+    }
+}
+
+/// The file itself, or the manifests directly in a directory.
+fn files(path: &Path) -> Result<Vec<PathBuf>> {
+    let what = path.display().to_string();
+    if !fs::metadata(path).map_err(Error::io(what.clone()))?.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let entries = fs::read_dir(path).map_err(Error::io(what.clone()))?.flatten().map(|entry| entry.path());
+    let found: BTreeSet<PathBuf> = entries.filter(|path| path.is_file() && is_manifest(path)).collect();
+    if found.is_empty() {
+        return Err(Error::Format { what, why: "the directory has no .yaml, .yml or .json file".to_owned() });
+    }
+    Ok(found.into_iter().collect())
+}
+
+/// Tells manifests, and directories of them, from a scenario file.
+#[must_use]
+pub fn is_manifest(path: &Path) -> bool {
+    path.is_dir() || path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json")
+}
+
+struct Live<'a> {
+    inspector: &'a Inspector<'a>,
+    topology: &'a Topology,
+    started_by: Instant,
+}
+
+impl Live<'_> {
+    fn wait_for(&self, candidates: impl Iterator<Item = Candidate>) {
+        for candidate in candidates {
+            while Instant::now() < self.started_by && !interrupt::received() && self.attempt(&candidate).is_err() {
+                thread::sleep(RETRY_PERIOD);
+            }
+        }
+    }
+
+    fn attempt(&self, candidate: &Candidate) -> Result<()> {
+        interrupt::check()?;
+        let mut document = Document::default();
+        let mut table = candidate.table.clone();
+        if table.contains_key("http") {
+            table.insert("timeout".to_owned(), "5s".into());
+        }
+        document.set(candidate.key, vec![table]);
+        document.expect("cluster_checks", false);
+        document.expect("converge_within", duration_value(stretched(START_LIMIT)));
+        self.inspector.try_check(&document.generated(self.topology)?)
+    }
+}
+
+impl Prober for Live<'_> {
+    fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
+        interrupt::check().ok().and_then(|()| self.inspector.get(address, path))
+    }
+
+    /// A request must succeed twice in a row, because a form may accept the same values only once.
+    fn error_of(&self, candidate: &Candidate) -> Option<String> {
+        let mut result = self.attempt(candidate);
+        if candidate.table.contains_key("http") {
+            result = (1..ATTEMPTS).try_for_each(|_| self.attempt(candidate));
+        }
+        result.err().map(|error| match error {
+            Error::Format { why, .. } => why,
+            other => other.to_string(),
+        })
+    }
+}

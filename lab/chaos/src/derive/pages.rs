@@ -1,0 +1,178 @@
+//! The requests that a page offers: its links and forms, or the paths in a JSON document.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use regex::Regex;
+
+const MAX_LINKS: usize = 8;
+const MAX_FIELDS: usize = 32;
+const MAX_PATH_BYTES: usize = 200;
+/// A request that mentions one of these is never sent, even as a GET.
+const HARMFUL: &[&str] = &[
+    "admin", "cancel", "clean", "clear", "crash", "del", "destroy", "disable", "drop", "edit", "empty", "erase",
+    "exit", "flush", "init", "kill", "logout", "panic", "purge", "quit", "remove", "reset", "restart", "restore",
+    "save", "seed", "shutdown", "stop", "trash", "truncate", "update", "wipe",
+];
+/// A POST is sent only if it mentions one of these.
+const ADDITIVE: &[&str] = &[
+    "add", "book", "buy", "cart", "checkout", "comment", "create", "message", "new", "order", "pay", "purchase", "vote",
+];
+
+static TAG: LazyLock<Regex> =
+    LazyLock::new(|| pattern(r"(?i)<(/?form|a|input|button|textarea|select|option)\b([^>]*)>([^<]*)"));
+static DECORATION: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?i)</?(b|i|em|strong|span|div|img|svg|path)\b[^>]*>"));
+static ATTRIBUTE: LazyLock<Regex> = LazyLock::new(|| pattern(r#"([\w-]+)\s*=\s*("[^"]*"|'[^']*'|[^\s"']+)"#));
+static QUOTED_PATH: LazyLock<Regex> = LazyLock::new(|| pattern(r#""(?:GET |POST )?(/[^"]*)""#));
+static FETCHED_PATH: LazyLock<Regex> =
+    LazyLock::new(|| pattern(r#"(?:fetch|\.get|getJSON)\(\s*["']([^"']+)["']\s*[,)]"#));
+static WORD: LazyLock<Regex> = LazyLock::new(|| pattern("[A-Z]?[a-z]+|[A-Z]+"));
+
+fn pattern(text: &str) -> Regex {
+    Regex::new(text).expect("the pattern is a valid constant")
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Page {
+    pub links: Vec<String>,
+    pub posts: Vec<Post>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Post {
+    pub path: String,
+    pub body: String,
+    /// Whether its wording says that it adds data, and not that it removes or changes any.
+    pub is_additive: bool,
+}
+
+struct Tag<'a> {
+    name: String,
+    attributes: BTreeMap<String, String>,
+    /// Up to the next tag.
+    text: &'a str,
+}
+
+impl Tag<'_> {
+    fn get(&self, attribute: &str) -> &str {
+        self.attributes.get(attribute).map_or("", String::as_str)
+    }
+}
+
+fn tags(html: &str) -> Vec<Tag<'_>> {
+    let attribute = |found: regex::Captures<'_>| {
+        (found[1].to_lowercase(), found[2].trim_matches(['"', '\'']).replace("&amp;", "&"))
+    };
+    let mut tags = Vec::new();
+    for (_, [name, attributes, text]) in TAG.captures_iter(html).map(|found| found.extract()) {
+        let attributes = ATTRIBUTE.captures_iter(attributes).map(attribute).collect();
+        tags.push(Tag { name: name.to_lowercase(), attributes, text });
+    }
+    tags
+}
+
+impl Page {
+    pub fn parse(path: &str, body: &str) -> Self {
+        let mut page = Self::default();
+        if body.trim_start().starts_with(['{', '[']) {
+            QUOTED_PATH.captures_iter(body).for_each(|found| page.add_link(path, &found[1]));
+            let additive = page.links.iter().filter(|link| sounds_additive(link));
+            page.posts =
+                additive.map(|path| Post { path: path.clone(), body: "{}".into(), is_additive: true }).collect();
+            return page;
+        }
+        FETCHED_PATH.captures_iter(body).for_each(|found| page.add_link(path, &found[1]));
+        let plain = DECORATION.replace_all(body, " ");
+        let tags = tags(&plain);
+        for (index, tag) in tags.iter().enumerate() {
+            if tag.name == "a" && !sounds_harmful(tag.text) {
+                page.add_link(path, tag.get("href"));
+            } else if tag.name == "form" && tag.get("method").eq_ignore_ascii_case("post") {
+                page.posts.extend(submit(path, tag, &tags[index + 1..]));
+            }
+        }
+        page
+    }
+
+    fn add_link(&mut self, base: &str, reference: &str) {
+        let Some(link) = resolve(base, reference) else { return };
+        let extension = route(&link).rsplit('/').next().and_then(|file| Some(file.rsplit_once('.')?.1.to_owned()));
+        let is_page = extension.is_none_or(|extension| ["html", "php", "jsp", "aspx"].contains(&extension.as_str()));
+        let is_new = self.links.iter().all(|other| route(other) != route(&link));
+        if is_page && is_new && self.links.len() < MAX_LINKS && !sounds_harmful(&link) {
+            self.links.push(link);
+        }
+    }
+}
+
+/// The same for paths that differ only in an identifier or a query.
+pub(super) fn route(path: &str) -> String {
+    let segments = path.split('?').next().unwrap_or_default().split('/');
+    let general = segments.map(|segment| if segment.contains(|c: char| c.is_ascii_digit()) { "*" } else { segment });
+    general.collect::<Vec<_>>().join("/")
+}
+
+fn words(text: &str) -> impl Iterator<Item = String> {
+    WORD.find_iter(text).map(|word| word.as_str().to_lowercase())
+}
+
+fn sounds_harmful(text: &str) -> bool {
+    words(text).any(|word| HARMFUL.iter().any(|start| word.starts_with(start)))
+}
+
+fn sounds_additive(text: &str) -> bool {
+    words(text).any(|word| ADDITIVE.contains(&word.trim_end_matches('s')))
+}
+
+/// `None` for another server, and for unusual characters: on a VM, the path becomes part of a shell command.
+fn resolve(base: &str, reference: &str) -> Option<String> {
+    let reference = reference.split('#').next().unwrap_or_default().trim_start_matches("./");
+    let is_plain = reference.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.~?=&+,".contains(c));
+    if !is_plain || reference.starts_with("//") || reference.contains("..") || reference.len() > MAX_PATH_BYTES {
+        return None;
+    }
+    let file = base.split('?').next().unwrap_or_default();
+    Some(match reference.chars().next() {
+        None => base.to_owned(),
+        Some('/') => reference.to_owned(),
+        Some('?') => format!("{file}{reference}"),
+        Some(_) => format!("{}/{reference}", file.rsplit_once('/')?.0),
+    })
+}
+
+/// Fills in a form and presses its first button.
+fn submit(base: &str, form: &Tag<'_>, following: &[Tag<'_>]) -> Option<Post> {
+    let path = resolve(base, form.get("action"))?;
+    let (mut fields, mut button) = (BTreeMap::new(), None);
+    for (index, tag) in following.iter().take_while(|tag| !tag.name.ends_with("form")).enumerate() {
+        let value = match (tag.name.as_str(), tag.get("type")) {
+            (_, "password" | "file") => return None,
+            ("a" | "option", _) | (_, "checkbox" | "reset" | "button") => continue,
+            ("button", _) | (_, "submit") if button.is_some() => continue,
+            ("button", _) | (_, "submit") => button.insert(tag).get("value"),
+            ("select", _) => {
+                let option = following.get(index + 1)?;
+                option.attributes.get("value").map_or(option.text.trim(), String::as_str)
+            }
+            (_, kind) if kind == "hidden" || !tag.get("value").is_empty() => tag.get("value"),
+            (_, "number") => "1",
+            (_, "email") => "chaos@example.com",
+            _ => "chaos",
+        };
+        if !tag.get("name").is_empty() && fields.len() < MAX_FIELDS {
+            fields.entry(tag.get("name")).or_insert(value);
+        }
+    }
+    let label = button.map(|button| [button.text, button.get("name"), button.get("value")].join(" "));
+    let wording = format!("{path} {}", label.unwrap_or_default());
+    let is_harmful = sounds_harmful(&wording) || fields.values().any(|value| sounds_harmful(value));
+    let is_additive = sounds_additive(&wording) && !is_harmful && !fields.contains_key("_method");
+    let pairs: Vec<String> = fields.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
+    Some(Post { path, body: pairs.join("&"), is_additive })
+}
+
+fn encode(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    text.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
+}

@@ -1,0 +1,162 @@
+//! The ports of an application's Services, and the checks that its objects suggest for them.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use toml::Table;
+use trellis_model::{
+    Typed,
+    k8s_openapi::{
+        api::{
+            core::v1::{Container, Pod, Probe, Service, ServicePort},
+            networking::v1::{Ingress, IngressBackend},
+        },
+        apimachinery::pkg::util::intstr::IntOrString,
+    },
+};
+
+use super::Candidate;
+use crate::{
+    data,
+    dependencies::Graph,
+    impact,
+    objects::{self, PodState, Workload},
+    scenario::PresetKind,
+};
+
+/// Parts of the names of Services that lead to a database's read-only replicas.
+const READ_ONLY: [&str; 9] = ["r", "ro", "read", "readonly", "repl", "replica", "replicas", "slave", "follower"];
+
+/// A TCP port of a workload, and the Service through which it is checked.
+pub(super) struct Port {
+    pub workload: Workload,
+    pub service: String,
+    pub address: SocketAddr,
+    pub database: Option<PresetKind>,
+    pub has_claim: bool,
+    spec: ServicePort,
+    target: u16,
+    is_headless: bool,
+    containers: Vec<Container>,
+}
+
+/// A port that several Services lead to is listed once.
+pub(super) fn all(graph: &Graph, is_included: impl Fn(&Workload) -> bool) -> Vec<Port> {
+    let mut ports = Vec::new();
+    for object in graph.0.of("Service") {
+        let ready = graph.pods_of(object).into_iter().filter(|pod| PodState::of(pod) == PodState::Ready);
+        let included = ready.filter(|pod| is_included(&Workload::of(pod)));
+        let Some(pod) = included.min_by_key(|pod| objects::name(pod)) else { continue };
+        let Some(service) = Service::from_manifest(object).ok().and_then(|service| service.spec) else { continue };
+        let tcp = service.ports.iter().flatten().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == "TCP");
+        ports.extend(tcp.filter_map(|port| Port::of(objects::name(object), service.cluster_ip.as_deref()?, port, pod)));
+    }
+    ports.sort_by_key(|port| {
+        (port.workload.clone(), port.target, port.is_read_only(), port.is_headless, port.service.clone())
+    });
+    ports.dedup_by_key(|port| (port.workload.clone(), port.target));
+    ports
+}
+
+fn number(port: &IntOrString, containers: &[Container]) -> Option<u16> {
+    let mut declared = containers.iter().flat_map(|container| container.ports.iter().flatten());
+    let number = match port {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(name) => declared.find(|port| port.name.as_ref() == Some(name))?.container_port,
+    };
+    number.try_into().ok()
+}
+
+impl Port {
+    fn of(service: &str, cluster_ip: &str, spec: &ServicePort, object: &serde_json::Value) -> Option<Self> {
+        let pod = Pod::from_manifest(object).ok()?;
+        let containers = pod.spec?.containers;
+        let target = number(spec.target_port.as_ref().unwrap_or(&IntOrString::Int(spec.port)), &containers)?;
+        let is_headless = cluster_ip == "None";
+        let address = if is_headless {
+            SocketAddr::new(pod.status?.pod_ip?.parse().ok()?, target)
+        } else {
+            SocketAddr::new(cluster_ip.parse().ok()?, spec.port.try_into().ok()?)
+        };
+        let mut images = containers.iter().filter_map(|container| container.image.as_deref());
+        Some(Self {
+            workload: Workload::of(object),
+            service: service.to_owned(),
+            address,
+            database: images.find_map(|image| data::preset_of_image(image).filter(|kind| kind.listens_on(target))),
+            has_claim: impact::has_claim(object),
+            spec: spec.clone(),
+            target,
+            is_headless,
+            containers,
+        })
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.service.split('-').skip(1).any(|part| READ_ONLY.contains(&part))
+    }
+
+    fn authority(&self) -> String {
+        format!("{}.{}:{}", self.service, self.workload.namespace, self.address.port())
+    }
+
+    pub fn http(&self, path: &str, reason: &str) -> Candidate {
+        let authority = self.authority();
+        let url = format!("http://{}{path}", authority.strip_suffix(":80").unwrap_or(&authority));
+        Candidate::check(format!("{reason} of {}", self.workload)).with("http", url)
+    }
+
+    pub fn tcp(&self) -> Candidate {
+        Candidate::check(format!("A port of {}; this only connects", self.workload)).with("tcp", self.authority())
+    }
+
+    pub fn data(&self, preset: PresetKind) -> Candidate {
+        let reason = format!("{} must keep acknowledged writes; this leaves test data in it", self.workload);
+        let candidate = Candidate { key: "data", ..Candidate::check(reason) };
+        candidate.with("preset", preset.to_string()).with("service", self.authority()).with("rate", 20)
+    }
+
+    /// A probe of another port says nothing about this one.
+    pub fn probe(&self) -> Option<Candidate> {
+        let readiness = self.containers.iter().filter_map(|container| container.readiness_probe.as_ref());
+        let liveness = self.containers.iter().filter_map(|container| container.liveness_probe.as_ref());
+        readiness.chain(liveness).find_map(|probe| self.repeat(probe))
+    }
+
+    fn repeat(&self, probe: &Probe) -> Option<Candidate> {
+        let reason = format!("The probe of {}; a health check rarely uses the dependencies", self.workload);
+        if let Some(grpc) = probe.grpc.as_ref().filter(|grpc| grpc.port == i32::from(self.target)) {
+            let url = format!("grpc://{}/{}", self.authority(), grpc.service.as_deref().unwrap_or_default());
+            return Some(Candidate::check(reason).with("grpc", url));
+        }
+        let get = probe.http_get.as_ref().filter(|get| number(&get.port, &self.containers) == Some(self.target))?;
+        let path = format!("/{}", get.path.as_deref().unwrap_or_default().trim_start_matches('/'));
+        let mut candidate = Candidate { reason, ..self.http(&path, "") };
+        if get.scheme.as_deref() == Some("HTTPS") {
+            candidate = candidate.with("http", format!("https://{}{path}", self.authority())).with("insecure", true);
+        }
+        let headers = get.http_headers.iter().flatten();
+        let headers: Table = headers.map(|header| (header.name.clone(), header.value.as_str().into())).collect();
+        Some(if headers.is_empty() { candidate } else { candidate.with("headers", headers) })
+    }
+
+    pub fn ingress_routes(&self, graph: &Graph) -> Vec<Candidate> {
+        let own = graph.0.of("Ingress").filter(|ingress| objects::namespace(ingress) == self.workload.namespace);
+        let mut routes = Vec::new();
+        for rule in own.filter_map(|ingress| Ingress::from_manifest(ingress).ok()?.spec?.rules).flatten() {
+            for route in rule.http.iter().flat_map(|http| &http.paths).filter(|route| self.is(&route.backend)) {
+                let candidate = self.http(route.path.as_deref().unwrap_or("/"), "An Ingress route");
+                routes.push(match &rule.host {
+                    Some(host) => candidate.with("headers", BTreeMap::from([("Host", host.replace('*', "www"))])),
+                    None => candidate,
+                });
+            }
+        }
+        routes
+    }
+
+    fn is(&self, backend: &IngressBackend) -> bool {
+        let service = backend.service.as_ref().filter(|service| service.name == self.service);
+        let port = service.and_then(|service| service.port.as_ref());
+        port.is_some_and(|port| port.number.map_or(port.name == self.spec.name, |number| number == self.spec.port))
+    }
+}

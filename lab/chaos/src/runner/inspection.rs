@@ -1,0 +1,98 @@
+//! Examines a healthy application without injecting a fault.
+
+use std::{net::SocketAddr, time::Duration};
+
+use trellis_proto::patience::stretched;
+
+use super::{Options, Runner};
+use crate::{
+    Error, Result,
+    application::Application,
+    backend::{ChaosBackend, chaos_lock},
+    faults,
+    http::Response,
+    objects::{self, Objects, text},
+    scenario::Scenario,
+    traffic::Traffic,
+};
+
+const PAGE_LIMIT: Duration = Duration::from_secs(3);
+
+pub(crate) struct Inspector<'a> {
+    runner: Runner<'a>,
+    options: &'a Options,
+    /// Also the ConfigMaps and Ingresses.
+    pub objects: Objects,
+    /// The objects before the manifests were applied.
+    pub older: Objects,
+}
+
+/// Deploys the scenario's manifests, calls `inspect` and then `test`, and removes what it deployed.
+/// Only `inspect` holds the lab's lock, so that `test` can start runs.
+pub(crate) fn with_application<I, T>(
+    lab: &dyn ChaosBackend,
+    scenario: &Scenario,
+    options: &Options,
+    inspect: impl FnOnce(&Inspector<'_>) -> Result<I>,
+    test: impl FnOnce(I) -> Result<T>,
+) -> Result<T> {
+    let lock = chaos_lock(lab)?;
+    let mut application = Application::new(lab, scenario);
+    let inspected = Inspector::deploy(lab, scenario, options, &mut application).and_then(|found| inspect(&found));
+    drop(lock);
+    let result = inspected.and_then(test);
+    if !options.keep
+        && let Err(error) = application.remove()
+    {
+        crate::series::say(&format!("cannot remove the test's objects: {error}"));
+    }
+    result
+}
+
+impl<'a> Inspector<'a> {
+    fn deploy(
+        lab: &'a dyn ChaosBackend,
+        scenario: &'a Scenario,
+        options: &'a Options,
+        application: &mut Application<'_>,
+    ) -> Result<Self> {
+        let runner = Runner::new(lab, scenario, options)?;
+        runner.progress.done("examining the application");
+        faults::heal_all(lab)?;
+        runner.wait_for_nodes()?;
+        let older = runner.observed.lock().history.objects.clone();
+        application.deploy()?;
+        runner.wait_until_healthy()?;
+        let mut objects = Objects::default();
+        for kind in objects::KINDS.into_iter().chain(["ConfigMap", "Ingress"]) {
+            objects.0.extend(runner.list_all(kind)?.into_iter().map(|item| (objects::uid(&item).to_owned(), item)));
+        }
+        runner.progress.finish();
+        Ok(Self { runner, options, objects, older })
+    }
+
+    /// A GET from the first node.
+    pub fn get(&self, address: SocketAddr, path: &str) -> Option<Response> {
+        let lab = self.runner.lab;
+        lab.http_get(&lab.topology().nodes[0].name, address, path, stretched(PAGE_LIMIT)).ok()
+    }
+
+    /// Runs the scenario's only `[[check]]` or `[[data]]` once.
+    pub fn try_check(&self, scenario: &Scenario) -> Result<()> {
+        let Runner { lab, runtime, clock, .. } = &self.runner;
+        if scenario.checks.is_empty() {
+            let mut runner = Runner::new(*lab, scenario, self.options)?;
+            let started = runner.application.deploy().and_then(|()| runner.start_data_checks());
+            runner.data.stop();
+            runner.clean_up(true);
+            return started;
+        }
+        let mut traffic = Traffic::new(*lab, scenario, runtime.handle().clone(), clock.clone());
+        let dns = self.objects.get("Service", "kube-system", "kube-dns");
+        traffic.dns = dns.and_then(|service| text(&service["spec"]["clusterIP"]).parse().ok());
+        match traffic.probe_once(0)? {
+            None => Ok(()),
+            Some(why) => Err(Error::Format { what: scenario.checks[0].name.clone(), why }),
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Runs a [`Checklist`] on an application that is deployed once, or prints it as a scenario.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+    time::Instant,
+};
+
+use toml::Table;
+
+use super::{
+    Explore, SCHEDULE_FILE,
+    checklist::{self, Checklist, Item, Surroundings},
+    planner::Schedule,
+    strategy::Strategy,
+    write_schedule,
+};
+use crate::{
+    Error, Options, Report, Result, Verdict,
+    backend::ChaosBackend,
+    cluster::Api,
+    dependencies::Graph,
+    derive::{Derived, Subject},
+    interrupt,
+    objects::{self, Workload},
+    report::{
+        exploration::{Exploration, ExploredRun, Omission},
+        printable,
+    },
+    resilience,
+    runner::{self, Inspector},
+    scenario::{Scenario, document::Document},
+    series::{Venue, say},
+};
+
+const NODE_FAULTS: &str = "the loss of a node, partitions and disk faults";
+
+impl Explore {
+    /// Derives the checks, and runs the schedules that show the common weaknesses of services.
+    pub fn run_derived(
+        &self,
+        venue: &Venue<'_>,
+        subject: &Subject,
+        options: &Options,
+        out: &mut dyn Write,
+    ) -> Result<Verdict> {
+        self.tour(venue, &subject.deployment(venue.topology())?, Some(subject), options, out)
+    }
+
+    /// What [`Explore::run_derived`] would run, as a commented scenario file.
+    pub fn describe(&self, lab: &dyn ChaosBackend, subject: &Subject, options: &Options) -> Result<String> {
+        let base = subject.deployment(lab.topology())?;
+        let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, &base, Some(subject), 0);
+        runner::with_application(lab, &base, options, plan, |(derived, list)| Ok(scenario_text(&derived, &list)))
+    }
+
+    pub(super) fn tour(
+        &self,
+        venue: &Venue<'_>,
+        base: &Scenario,
+        subject: Option<&Subject>,
+        options: &Options,
+        out: &mut dyn Write,
+    ) -> Result<Verdict> {
+        let (directory, mut result) = self.prepare(base, options)?;
+        let (start, seed) = (Instant::now(), result.seed);
+        venue.with_lab(options, |lab, options| {
+            let plan = |inspector: &Inspector<'_>| self.plan(lab, inspector, base, subject, seed);
+            runner::with_application(lab, base, options, plan, |(derived, list)| {
+                let (skipped, stuck) = Default::default();
+                Tour { settings: self, lab, options, derived: &derived, result: &mut result, skipped, stuck }
+                    .run(&list);
+                Ok(())
+            })
+        })?;
+        result.duration = start.elapsed().as_secs_f64();
+        directory.write_exploration(&result)?;
+        let _ = writeln!(out, "\n{}Report: {}", result.summary(), options.report.join("index.html").display());
+        Ok(result.verdict())
+    }
+
+    fn plan(
+        &self,
+        lab: &dyn ChaosBackend,
+        inspector: &Inspector<'_>,
+        base: &Scenario,
+        subject: Option<&Subject>,
+        seed: u64,
+    ) -> Result<(Derived, Checklist)> {
+        let (graph, topology) = (Graph(inspector.objects.clone()), lab.topology());
+        let derived = match subject {
+            Some(subject) => subject.derive(base, inspector, topology)?,
+            None => {
+                let workloads = graph.neighbors(&checklist::covered(base, &graph));
+                Derived { scenario: base.clone(), candidates: Vec::new(), workloads }
+            }
+        };
+        let list = Checklist::plan(&derived, &Surroundings { graph, older: &inspector.older, topology, seed }, self);
+        if list.items.is_empty() {
+            let reasons: String =
+                list.omissions.iter().flat_map(|one| ["; ", &one.schedule, ": ", &one.reason]).collect();
+            return Err(Error::Format { what: base.name.clone(), why: format!("no fault can be tried{reasons}") });
+        }
+        Ok((derived, list))
+    }
+}
+
+struct Tour<'a> {
+    settings: &'a Explore,
+    lab: &'a dyn ChaosBackend,
+    options: &'a Options,
+    derived: &'a Derived,
+    result: &'a mut Exploration,
+    /// The workloads whose remaining schedules would show nothing new.
+    skipped: BTreeMap<Workload, Skip>,
+    /// The workloads that the last run left broken.
+    stuck: BTreeSet<Workload>,
+}
+
+enum Skip {
+    NoCallers,
+    CallersStayBroken,
+}
+
+impl Tour<'_> {
+    fn run(&mut self, list: &Checklist) {
+        let Derived { scenario, candidates, .. } = self.derived;
+        let data = scenario.data.iter().map(|data| data.name.clone());
+        self.result.checks = scenario.checks.iter().map(|check| check.name.clone()).chain(data).collect();
+        self.result.risks.clone_from(&list.notes);
+        self.result.not_covered.clone_from(&list.omissions);
+        for candidate in candidates {
+            candidate.omitted.iter().for_each(|why| self.omit(&candidate.name(), why));
+        }
+        let start = Instant::now();
+        for item in list.items.iter().flat_map(|item| std::iter::repeat_n(item, self.settings.seeds.max(1) as usize)) {
+            match self.skipped.get(&item.workload) {
+                Some(Skip::NoCallers) if item.strategy.needs_callers() => {}
+                Some(Skip::CallersStayBroken) => self.omit(&item.name, "its callers do not recover; fix that first"),
+                _ if self.result.error.is_some() => self.omit(&item.name, "the search ended early"),
+                _ if !self.result.runs.is_empty() && start.elapsed() > self.settings.budget => {
+                    self.omit(&item.name, "--budget was spent");
+                }
+                _ => {
+                    let finished = self.run_once(item).and_then(|()| self.repair(list));
+                    self.result.error = finished.and_then(|()| interrupt::check()).err().map(|error| error.to_string());
+                }
+            }
+        }
+        self.omit(NODE_FAULTS, "use `chaos kill-nodes --namespace`, or explore a scenario without `resilience`");
+    }
+
+    fn omit(&mut self, what: &str, why: &str) {
+        if self.result.not_covered.iter().all(|other| other.schedule != what) {
+            self.result.not_covered.push(Omission { schedule: what.to_owned(), reason: why.to_owned() });
+        }
+    }
+
+    fn run_once(&mut self, item: &Item) -> Result<()> {
+        let number = self.result.runs.len() + 1;
+        let (directory, seed) = (format!("run-{number}"), self.result.seed.wrapping_add(number as u64 - 1));
+        let options =
+            Options { seed: Some(seed), report: self.options.report.join(&directory), ..self.options.clone() };
+        let mut document = self.derived.scenario.document.clone();
+        document.set("shuffle", false);
+        document.0.entry("settle").or_insert_with(|| "1s".into());
+        document.set("fault", item.faults.clone());
+        document.set("data", item.data.clone());
+        // The application is deployed already. The document still names its files, for a later run.
+        let scenario =
+            Scenario { manifests: Vec::new(), images: Vec::new(), ..document.generated(self.lab.topology())? };
+        let schedule = Schedule { name: item.name.clone(), scenario };
+        say(&format!("schedule {number}: {}", item.name));
+        let report = runner::run(self.lab, &schedule.scenario, &options)?;
+        say(&format!("schedule {number}: {}", report.verdict().word()));
+        write_schedule(&options.report.join(SCHEDULE_FILE), &schedule, seed)?;
+        self.result.add_findings(&directory, &report);
+        self.result.runs.push(ExploredRun::of(item.name.clone(), directory, &report));
+        if report.verdict() == Verdict::Failed && self.result.failing_scenario.is_none() {
+            write_schedule(&self.settings.output, &schedule, seed)?;
+            self.result.failing_scenario = Some(self.settings.output.display().to_string());
+            self.result.recording = report.recording.clone();
+        }
+        self.learn(item, &report);
+        Ok(())
+    }
+
+    fn learn(&mut self, item: &Item, report: &Report) {
+        let stuck = report.findings.iter().filter(|finding| finding.weakness.needs_restart());
+        self.stuck = stuck.map(|finding| finding.workload.clone()).collect();
+        let dependencies = report.faults.iter().filter_map(|fault| fault.dependency.as_ref());
+        let was_called = dependencies.flat_map(|dependency| &dependency.callers).any(resilience::is_real);
+        let had_effect = was_called || report.availability.iter().any(|check| check.failures > 0);
+        if !self.stuck.is_empty() {
+            self.skipped.insert(item.workload.clone(), Skip::CallersStayBroken);
+        } else if report.verdict() == Verdict::Passed && item.strategy.needs_callers() && !had_effect {
+            if item.strategy == Strategy::ResetCalls {
+                self.skipped.insert(item.workload.clone(), Skip::NoCallers);
+                self.omit(
+                    &format!("calls to {}", item.workload),
+                    "no workload called it; if one should, add a --url that makes it",
+                );
+            } else if item.strategy == Strategy::AbortReplies {
+                self.omit(&format!("repeated writes to {}", item.workload), "no workload sent it a POST");
+            }
+        }
+    }
+
+    /// Replaces the Pods that a fault has left broken, so that the next run starts from a working application.
+    fn repair(&self, list: &Checklist) -> Result<()> {
+        for workload in &self.stuck {
+            if !list.replaceable.contains(workload) {
+                let why = "it stays broken, and is not restarted because that could lose data".to_owned();
+                return Err(Error::Format { what: workload.to_string(), why });
+            }
+            say(&format!("replacing the Pods of {workload}, which did not recover"));
+            let api = Api::open(&self.lab.lab_layout().contexts())?;
+            for pod in api.list("Pod", &workload.namespace, "")?.iter().filter(|pod| Workload::of(pod) == *workload) {
+                api.delete("Pod", &workload.namespace, objects::name(pod), None)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn scenario_text(derived: &Derived, list: &Checklist) -> String {
+    let comment = |text: &str| format!("# {}\n", printable(text));
+    let tables = |key: &str, tables: Vec<Table>| {
+        let mut document = Document::default();
+        document.set(key, tables);
+        document.to_toml().trim_start().to_owned()
+    };
+    let mut head = derived.scenario.document.clone();
+    head.0.retain(|key, _| matches!(key, "name" | "manifests" | "images"));
+    head.set("shuffle", false);
+    let mut text =
+        comment("`trellis-lab chaos run FILE` injects the faults below. `chaos explore FILE` chooses them again.");
+    text.extend(list.omissions.iter().map(|one| comment(&format!("Not covered: {} ({})", one.schedule, one.reason))));
+    text.extend(list.notes.iter().map(|note| comment(note)));
+    text += &head.to_toml();
+    text += "\n[expect]\nresilience = true # allows outages, but no hangs, retry storms or other weaknesses\ncluster_checks = false\n";
+    for candidate in &derived.candidates {
+        text += &format!("\n{}", comment(&candidate.reason));
+        let table = tables(candidate.key, vec![candidate.table.clone()]);
+        match &candidate.omitted {
+            None => text += &table,
+            Some(why) => {
+                text.extend([format!("Left out: {why}").as_str()].into_iter().chain(table.lines()).map(comment))
+            }
+        }
+    }
+    for item in &list.items {
+        let mut faults = item.faults.clone();
+        // A timed fault would run before all others.
+        faults.iter_mut().for_each(|fault| drop(fault.remove("at")));
+        text += &format!("\n{}{}", comment(&item.name), tables("fault", faults));
+    }
+    text
+}
