@@ -93,7 +93,7 @@ install-manifest: ## Regenerate the package behind `cargo install trellis`, afte
 	@scripts/install-manifest >packaging/cargo/Cargo.toml
 
 ##@ Slow test suites
-.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-parity test-node-parity test-conformance test-vm test-arm64 test-image chaos fuzz
+.PHONY: test-long test-underlay test-upgrade test-operations test-verdicts test-explore test-shop test-parity test-node-parity test-conformance test-vm test-arm64 test-image chaos fuzz
 
 test-long: ## Run the long end-to-end scenarios, which make test leaves out
 	@scripts/need build
@@ -125,6 +125,12 @@ test-explore: ## Score `chaos explore` on the planted bugs (BUG=word, SEED=1, PR
 	@scripts/need build
 	@scripts/need lab
 	@scripts/test e2e --explore $(if $(SEED),--seed $(SEED)) $(if $(PROGRAMS),--bin-dir $(abspath $(PROGRAMS))) $(BUG)
+
+test-shop: ## Score `chaos explore` on the example shop (CASES="no-timeout 1", LABS=2); writes target/shop
+	@scripts/need build
+	@scripts/need lab
+	@$(CARGO) build $(PROGRAM_PACKAGES) --bins
+	@scripts/test-shop $(TARGET)/debug $(CASES)
 
 test-parity: ## Compare the REST API with a real kube-apiserver; SCENARIO=word selects scenarios
 	@scripts/need build
