@@ -3,10 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
+use trellis_proto::csi::attachment_name;
 
-use super::{NAME, TOPOLOGY_KEY, attachment_path, report_violation, volume_path};
+use super::{FAILOVER_LABEL, NAME, TOPOLOGY_KEY, attachment_path, report_violation, volume_path};
 
+const NAMESPACE: &str = "/api/v1/namespaces/default";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 
@@ -65,6 +69,38 @@ impl Api {
                 drop(fs::remove_dir_all(volume_path(name)));
                 self.send("DELETE", &format!("{VOLUMES}/{name}"), None).await?;
             }
+        }
+        for pod in self.list(&format!("{NAMESPACE}/pods?labelSelector={FAILOVER_LABEL}")).await? {
+            self.release_if_node_is_down(&serde_json::from_value(pod)?).await?;
+        }
+        Ok(())
+    }
+
+    /// Like Longhorn's `node-down-pod-deletion-policy`: detaches the volumes of a terminating Pod on a node that is
+    /// down, and removes the Pod once they are detached and its grace period is over.
+    async fn release_if_node_is_down(&self, pod: &Pod) -> Outcome {
+        let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        let (Some(node_name), Some(deadline)) = (node_name, &pod.metadata.deletion_timestamp) else { return Ok(()) };
+        let node: Node = serde_json::from_value(self.send("GET", &format!("/api/v1/nodes/{node_name}"), None).await?)?;
+        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+        if conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True") {
+            return Ok(());
+        }
+        let attachments = self.list(ATTACHMENTS).await?;
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        for claim in volumes.filter_map(|volume| Some(&volume.persistent_volume_claim.as_ref()?.claim_name)) {
+            let claim = self.send("GET", &format!("{NAMESPACE}/persistentvolumeclaims/{claim}"), None).await?;
+            let claim: PersistentVolumeClaim = serde_json::from_value(claim)?;
+            let handle = claim.spec.and_then(|spec| spec.volume_name).unwrap_or_default();
+            let name = attachment_name(NAME, &handle, node_name);
+            if attachments.iter().any(|attachment| attachment["metadata"]["name"] == name) {
+                return self.send("DELETE", &format!("{ATTACHMENTS}/{name}"), None).await.map(drop);
+            }
+        }
+        if deadline.0 <= Timestamp::now() {
+            let path = format!("{NAMESPACE}/pods/{}", pod.metadata.name.as_deref().unwrap_or_default());
+            let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": pod.metadata.uid}});
+            self.send("DELETE", &path, Some(options)).await?;
         }
         Ok(())
     }

@@ -20,6 +20,8 @@ pub const ARGUMENT: &str = "--csi-driver";
 pub const NAME: &str = "shared.csi.trellis.test";
 pub const REGISTRATION_SOCKET: &str = "/var/lib/kubelet/plugins_registry/shared.sock";
 pub const TOPOLOGY_KEY: &str = "csi.trellis.test/network";
+/// The driver takes the volumes of Pods with this label from a node that is down.
+pub const FAILOVER_LABEL: &str = "csi-failover";
 /// Where the driver's Pods see the shared directory.
 pub const STORAGE: &str = "/storage";
 

@@ -12,12 +12,14 @@ use trellis_lab::wait;
 use trellis_lab::workload::image::Entry;
 
 use crate::cluster::{Cluster, LIMIT};
-use crate::csi_driver::{ARGUMENT, NAME, REGISTRATION_SOCKET, STORAGE, TOPOLOGY_KEY};
+use crate::csi_driver::{ARGUMENT, FAILOVER_LABEL, NAME, REGISTRATION_SOCKET, STORAGE, TOPOLOGY_KEY};
 use crate::harness::{Outcome, Scenario};
 use crate::images::{self, Builder};
 
-pub const SCENARIOS: &[Scenario] =
-    &[Scenario { name: "a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", body: failover }];
+pub const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "a_csi_volume_follows_its_fenced_pod_and_is_mounted_again_after_a_reboot", body: failover },
+    Scenario { name: "a_csi_driver_takes_the_volumes_of_terminating_pods_from_a_dead_node", body: driver_failover },
+];
 pub const LONG: &[Scenario] = &[];
 
 const IMAGE: &str = "csi-test:1";
@@ -78,7 +80,7 @@ fn driver_pod(role: &str, nodes: &[&str]) -> Value {
 
 fn driver() -> Vec<Value> {
     let (rbac, storage) = ("rbac.authorization.k8s.io/v1", "storage.k8s.io/v1");
-    let resources = ["persistentvolumes", "persistentvolumeclaims", "volumeattachments"];
+    let resources = ["persistentvolumes", "persistentvolumeclaims", "volumeattachments", "pods", "nodes"];
     let resources: Vec<String> = resources.iter().flat_map(|name| [(*name).into(), format!("{name}/status")]).collect();
     let rules = json!({"rules": [{"apiGroups": ["", "storage.k8s.io"], "resources": resources, "verbs": ["*"]}]});
     let binding = json!({"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "csi-test"},
@@ -100,9 +102,9 @@ fn driver() -> Vec<Value> {
     ]
 }
 
-/// Returns the shared directory.
-fn install_driver(cluster: &Cluster) -> PathBuf {
-    let (storage, program) = (cluster.folder().join("csi"), std::env::current_exe().unwrap());
+/// Returns the shared directory, which is `folder` in that of the cluster.
+fn install_driver(cluster: &Cluster, folder: &str) -> PathBuf {
+    let (storage, program) = (cluster.folder().join(folder), std::env::current_exe().unwrap());
     for name in ["volumes", "attached"] {
         fs::create_dir_all(storage.join("root").join(name)).unwrap();
     }
@@ -150,7 +152,7 @@ fn csi_mounts(cluster: &Cluster, node: &str) -> usize {
 
 fn failover(cluster: &mut Cluster) -> Outcome {
     cluster.wait_all_nodes_ready();
-    let storage = install_driver(cluster);
+    let storage = install_driver(cluster, "csi");
     let workloads = list(vec![database("fenced", Some("4s")), database("plain", None)]);
     cluster.apply("csi-workloads.json", &workloads);
     for name in ["fenced", "plain"] {
@@ -197,6 +199,57 @@ fn failover(cluster: &mut Cluster) -> Outcome {
     assert_eq!(csi_mounts(cluster, FIRST), 3);
 
     cluster.trellis(&["delete", "statefulset", "fenced", "plain"]).ok();
+    remove_driver(cluster, &storage);
+    Outcome::Passed
+}
+
+/// Without fencing, only the driver can release a volume, and it acts only on a Pod that is listed as terminating.
+fn driver_failover(cluster: &mut Cluster) -> Outcome {
+    cluster.wait_all_nodes_ready();
+    let storage = install_driver(cluster, "csi-failover");
+    let names = ["stateful", "rolling"];
+    let [stateful, mut rolling] = names.map(|name| {
+        let mut set = database(name, None);
+        let template = &mut set["spec"]["template"];
+        template["metadata"]["labels"][FAILOVER_LABEL] = "true".into();
+        template["spec"]["tolerations"] =
+            json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2}]);
+        set
+    });
+    let spec = &mut rolling["spec"];
+    let claim = object("v1", "PersistentVolumeClaim", "rolling", spec["volumeClaimTemplates"][0].take());
+    let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "rolling"}});
+    spec["template"]["spec"]["volumes"].as_array_mut().unwrap().push(volume);
+    let fields = json!({"spec": {"selector": spec["selector"], "template": spec["template"]}});
+    cluster
+        .apply("csi-workloads.json", &list(vec![stateful, claim, object("apps/v1", "Deployment", "rolling", fields)]));
+    for name in names {
+        let pod = cluster.wait_ready("default", &format!("app={name}"), 1).remove(0);
+        assert_eq!(pod.node, FIRST);
+        assert_eq!(shell(cluster, &pod.name, &format!("echo {name} | tee /data/file")).trim(), name);
+    }
+
+    cluster.lab.kill(FIRST).unwrap();
+    for name in names {
+        eventually(&format!("the data of {name} on the other node"), || {
+            let pods = cluster.ready_pods("default", &format!("app={name}"));
+            matches!(&pods[..], [pod] if pod.node == SECOND && shell(cluster, &pod.name, "cat /tmp/found").trim() == name)
+        });
+    }
+
+    cluster.start(FIRST);
+    connect_storage(cluster, FIRST, &storage);
+    eventually("the cleanup on the node that returned", || {
+        let left = cluster.lab_command(&["exec", FIRST, "--", "find", "/var/lib/kubelet", "-name", "vol_data.json"]);
+        left.code == 0 && left.stdout.is_empty()
+    });
+    cluster.trellis(&["delete", "-f", cluster.folder().join("csi-workloads.json").to_str().unwrap()]).ok();
+    remove_driver(cluster, &storage);
+    Outcome::Passed
+}
+
+/// Also checks that the deleted workloads leave nothing behind, and that no call broke the rules.
+fn remove_driver(cluster: &Cluster, storage: &Path) {
     eventually("the deletion of both volumes", || fs::read_dir(storage.join("root/volumes")).unwrap().count() == 0);
     assert_eq!([FIRST, SECOND].map(|node| csi_mounts(cluster, node)), [0, 0]);
     assert_eq!(fs::read_to_string(storage.join("root/violations")).unwrap_or_default(), "");
@@ -208,5 +261,4 @@ fn failover(cluster: &mut Cluster) -> Outcome {
         let shown = cluster.trellis(&["get", "csinode", SECOND, "-o", "json"]);
         shown.code == 0 && !shown.stdout.contains(NAME)
     });
-    Outcome::Passed
 }
