@@ -66,19 +66,22 @@ pub(crate) struct Recorded {
     newest: BTreeMap<(usize, Option<usize>), Latest>,
     /// Why each client last exited.
     exits: BTreeMap<Option<usize>, String>,
+    /// How many kept-alive connections of each check were closed by the other side.
+    pub reconnections: BTreeMap<usize, usize>,
     pub canaries: Reports,
     pub outputs: Outputs,
 }
 
 impl Recorded {
     fn add(&mut self, node: Option<usize>, finished: Finished, now: Seconds) {
-        let Finished { check, latency, error, wrong_answer, oldest_pending } = finished;
+        let Finished { check, latency, error, wrong_answer, oldest_pending, reconnections } = finished;
         self.latest.insert((check, node), error.clone());
         let latency = latency.as_secs_f64();
         // A request from the setup may predate the check's first success. A command cannot, as its runs do not overlap.
         if now <= 0.0 || (now <= latency && node.is_some()) {
             return;
         }
+        *self.reconnections.entry(check).or_default() += reconnections;
         let start = (now - latency).max(0.0);
         let newest = self.newest.entry((check, node)).or_default();
         newest.settled = now - oldest_pending.as_secs_f64();

@@ -3,9 +3,14 @@
 //! It reads one line of [`Config`] from stdin, writes one [`Event`] per line to stdout, and exits when stdin closes.
 //! It also relays what the test's own Pods on its node report, because its pipe is not subject to network faults.
 
+mod connection;
 mod dns;
+mod grpc;
 mod pool;
+#[cfg(test)]
+mod protocol_tests;
 mod request;
+mod websocket;
 
 use std::{
     collections::BTreeSet,
@@ -74,6 +79,8 @@ pub(crate) struct Finished {
     pub wrong_answer: bool,
     /// The age of the sender's oldest request of this check that is still in flight.
     pub oldest_pending: Duration,
+    /// The kept-alive connections that were found closed since the sender's last result.
+    pub reconnections: usize,
 }
 
 /// Runs the client until stdin closes.
@@ -137,6 +144,7 @@ async fn send_requests(stream: Stream, dns: Option<Ipv4Addr>) {
                 error: failure.as_ref().map(ToString::to_string),
                 wrong_answer: failure.is_some_and(|failure| failure.is_wrong_answer()),
                 oldest_pending: pending.first().map_or(Duration::ZERO, Instant::elapsed),
+                reconnections: pool.take_closed_count(),
             }));
         });
     }

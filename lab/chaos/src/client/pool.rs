@@ -5,31 +5,36 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use http_body_util::Full;
-use hyper::{body::Bytes, client::conn::http1::SendRequest};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
+use super::connection::Connection;
 use crate::clock::Shared;
 
 /// With one for each node, a replica would often have none, and its loss would go unnoticed.
 const MIN_CONNECTIONS: usize = 4;
 const MAX_CONNECTIONS: usize = 16;
 
-pub(super) type Connection = SendRequest<Full<Bytes>>;
-
 #[derive(Clone)]
 pub(super) struct Pool {
     slots: Arc<Semaphore>,
     idle: Shared<VecDeque<Connection>>,
     overdue: Shared<usize>,
+    closed: Shared<usize>,
     hang_limit: Duration,
     minimum: usize,
 }
 
 impl Pool {
     pub fn new(hang_limit: Duration) -> Self {
-        let (idle, overdue) = Default::default();
-        Self { slots: Semaphore::new(MAX_CONNECTIONS).into(), idle, overdue, hang_limit, minimum: MIN_CONNECTIONS }
+        let (idle, overdue, closed) = Default::default();
+        Self {
+            slots: Semaphore::new(MAX_CONNECTIONS).into(),
+            idle,
+            overdue,
+            closed,
+            hang_limit,
+            minimum: MIN_CONNECTIONS,
+        }
     }
 
     /// Waits for the right to use one connection.
@@ -46,9 +51,10 @@ impl Pool {
                 return None;
             }
             let mut connection = self.idle.lock().pop_front()?;
-            if connection.ready().await.is_ok() {
+            if connection.is_open().await {
                 return Some(connection);
             }
+            *self.closed.lock() += 1;
         }
     }
 
@@ -64,6 +70,10 @@ impl Pool {
             let _ = tokio::time::timeout(pool.hang_limit, request).await;
             *pool.overdue.lock() -= 1;
         });
+    }
+
+    pub fn take_closed_count(&self) -> usize {
+        std::mem::take(&mut *self.closed.lock())
     }
 
     pub fn is_hanging(&self) -> bool {
@@ -166,6 +176,7 @@ mod tests {
         connection.shutdown().await.unwrap();
         assert_eq!(read(&mut connection).await, "");
         assert_eq!(test.send_on_new_connection().await.0, Ok(()));
+        assert_eq!(test.pool.take_closed_count(), 1);
     }
 
     #[tokio::test]

@@ -1,18 +1,19 @@
-//! One HTTP or TCP probe. It is never retried.
+//! One request of a check. It is never retried.
 
 use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::{body::Bytes, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout_at},
 };
+use tonic::Code;
 
 use super::{
+    connection::{Connection, add_headers},
     dns::Resolver,
-    pool::{Connection, Pool},
+    pool::Pool,
 };
 use crate::{
     http as client,
@@ -26,6 +27,8 @@ pub(crate) enum Failure {
     NoAnswer(String),
     #[error("HTTP status {0}")]
     Status(u16),
+    #[error("gRPC status {0:?}")]
+    Grpc(Code),
     #[error("the response does not contain {0:?}")]
     Body(String),
     #[error("an earlier request still hangs on a kept-alive connection")]
@@ -35,11 +38,17 @@ pub(crate) enum Failure {
 impl Failure {
     /// Whether the application answered, other than to say that it is unavailable.
     pub fn is_wrong_answer(&self) -> bool {
-        !matches!(self, Self::NoAnswer(_) | Self::Hanging | Self::Status(502..=504))
+        !matches!(
+            self,
+            Self::NoAnswer(_)
+                | Self::Hanging
+                | Self::Status(502..=504)
+                | Self::Grpc(Code::Unavailable | Code::DeadlineExceeded)
+        )
     }
 }
 
-fn no_answer(error: impl ToString) -> Failure {
+pub(super) fn no_answer(error: impl ToString) -> Failure {
     Failure::NoAnswer(error.to_string())
 }
 
@@ -60,21 +69,22 @@ pub(super) async fn send(request: &Request, resolver: &Resolver, pool: &Pool, li
         connected.map_err(|error| no_answer(error.kind()))
     };
     let Some(http) = &request.http else { return connect.await.map(drop) };
-    let message = build(&request.authority(), http).map_err(no_answer)?;
+    let open = async { within(deadline, "the handshake", Connection::open(connect.await?, request, http)).await? };
+    let authority = request.authority();
     if !http.keep_alive {
-        let mut connection = handshake(connect.await?).await?;
-        return within(deadline, "the response", exchange(&mut connection, message, http)).await?;
+        let mut connection = open.await?;
+        return within(deadline, "the response", connection.exchange(&authority, http)).await?;
     }
 
     let free = async { (pool.reserve().await, pool.take().await) };
     let (slot, idle) = within(deadline, "waiting for a free connection", free).await?;
     let mut connection = match idle {
         Some(connection) => connection,
-        None => handshake(connect.await?).await?,
+        None => open.await?,
     };
     let (http, owner) = (http.clone(), pool.clone());
     let mut response = Box::pin(async move {
-        let result = exchange(&mut connection, message, &http).await;
+        let result = connection.exchange(&authority, &http).await;
         owner.put(connection);
         drop(slot);
         result
@@ -89,19 +99,13 @@ pub(super) async fn send(request: &Request, resolver: &Resolver, pool: &Pool, li
     }
 }
 
-async fn handshake(stream: TcpStream) -> Result<Connection, Failure> {
-    let (connection, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(no_answer)?;
-    // It ends when the connection and its response are dropped.
-    tokio::spawn(driver);
-    Ok(connection)
-}
-
-async fn exchange(
-    connection: &mut Connection,
-    request: hyper::Request<Full<Bytes>>,
+pub(super) async fn exchange(
+    sender: &mut http1::SendRequest<Full<Bytes>>,
+    authority: &str,
     http: &Http,
 ) -> Result<(), Failure> {
-    let response = connection.send_request(request).await.map_err(no_answer)?;
+    let request = build(authority, http).map_err(no_answer)?;
+    let response = sender.send_request(request).await.map_err(no_answer)?;
     let status = response.status().as_u16();
     if !http.status.map_or((200..400).contains(&status), |expected| expected == status) {
         return Err(Failure::Status(status));
@@ -115,7 +119,7 @@ async fn exchange(
 
 fn build(authority: &str, http: &Http) -> Result<hyper::Request<Full<Bytes>>, hyper::http::Error> {
     let method = http.method.as_deref().unwrap_or("GET");
-    let mut request = client::build(method, authority, &http.path).header(header::USER_AGENT, "trellis-lab-chaos");
+    let mut request = client::build(method, authority, &http.path);
     if let Some(body) = &http.body {
         let is_json = body.trim_start().starts_with(['{', '[']);
         let content_type = if is_json { "application/json" } else { "application/x-www-form-urlencoded" };
@@ -125,9 +129,7 @@ fn build(authority: &str, http: &Http) -> Result<hyper::Request<Full<Bytes>>, hy
     if http.keep_alive {
         request.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("keep-alive"));
     }
-    for (name, value) in &http.headers {
-        request.headers_mut().insert(header::HeaderName::try_from(name)?, value.try_into()?);
-    }
+    add_headers(request.headers_mut(), http)?;
     Ok(request)
 }
 

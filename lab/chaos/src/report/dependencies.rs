@@ -122,11 +122,8 @@ mod tests {
         };
         let sample =
             |second: u8| Sample { start: second.into(), error: (second < 3).then(String::new), ..Sample::default() };
-        let measured = Availability {
-            name: "<buy>".to_owned(),
-            samples: (0..20).map(sample).collect(),
-            ..Availability::default()
-        };
+        let mut measured = Availability::default();
+        (measured.name, measured.samples) = ("<buy>".to_owned(), (0..20).map(sample).collect());
         let mut report = Report {
             faults: vec![fault("payments", 0.0, 200), fault("ads", 10.0, 60)],
             application: vec![Outcome::new("<buy>", String::new(), Vec::new())],

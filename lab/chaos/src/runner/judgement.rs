@@ -62,6 +62,9 @@ impl Runner<'_> {
         for ((outcome, check), dependencies) in application.iter_mut().zip(&scenario.checks).zip(&self.scope.checks) {
             outcome.notes.extend(mesh::note(&check.probe, dependencies, &self.scope.graph.0));
         }
+        for (check, count) in recorded.reconnections.iter().filter(|(_, count)| **count > 0) {
+            application[*check].notes.push(format!("Reconnections after a kept-alive connection was closed: {count}."));
+        }
         application.extend(scenario.replacement_p99.map(|limit| outages::judge_replacements(&faults, duration, limit)));
 
         let skipped = |name| Outcome::not_run(name, "the test ended early");
@@ -117,8 +120,12 @@ impl Runner<'_> {
             ..Report::default()
         };
         self.add_causes(&mut report);
-        report.recording = self.record(&report);
+        report.link_dependencies();
         self.add_diagnostics(&mut report);
+        if scenario.resilience {
+            crate::resilience::judge(&mut report, scenario, &self.scope.graph, &self.scope.checks);
+        }
+        report.recording = self.record(&report);
         report
     }
 
@@ -192,7 +199,7 @@ impl Runner<'_> {
         Recording { failures: report.failures(), ..recording }
     }
 
-    /// The verdict does not depend on these, so an error only leaves them out.
+    /// An error only leaves these out, unless `resilience` needs them for the verdict.
     fn add_diagnostics(&mut self, report: &mut Report) {
         self.progress.now("collecting Events and logs");
         let origin = Origin::of(&self.clock);
@@ -204,6 +211,7 @@ impl Runner<'_> {
         report.diagnoses = self.api.runtime().block_on(unready::diagnose(self.api.connection(), &workloads));
         match self.list_all("Event") {
             Ok(all) => report.events = events::select(&all, &report.workloads, &self.observed.lock().history, origin),
+            Err(error) if self.scenario.resilience => report.run.push(Outcome::not_run("Events", error.to_string())),
             Err(error) => self.progress.done(&format!("the report has no Events: {error}")),
         }
     }

@@ -2,12 +2,15 @@
 
 use std::{collections::BTreeSet, fs::File, io::Read, path::Path};
 
+use trellis_model::{Typed, k8s_openapi::api::networking::v1::Ingress};
+
 use super::Runner;
 use crate::{
     Result,
     dependencies::{Dependencies, Graph},
     faults,
     host_paths::{self, OffDiskPath},
+    ingress,
     objects::{self, Objects, Workload},
     scenario::{Fault, Probe, document},
 };
@@ -58,8 +61,13 @@ impl Runner<'_> {
         for map in self.list_all("ConfigMap")? {
             graph.0.0.insert(objects::uid(&map).to_owned(), map);
         }
+        let ingresses = self.list_all("Ingress")?;
+        let ingresses: Vec<Ingress> = ingresses.iter().filter_map(|found| Ingress::from_manifest(found).ok()).collect();
         let of_probe = |probe: &Probe| match probe {
-            Probe::Request(request) => graph.of_host(&request.host),
+            Probe::Request(request) => match ingress::backend(&ingresses, request) {
+                Some(backend) => graph.of_texts([request.host.as_str(), backend.as_str()]),
+                None => graph.of_host(&request.host),
+            },
             Probe::Command { argv, directory } => {
                 let scripts: Vec<String> = argv.iter().filter_map(|word| read_text(&directory.join(word))).collect();
                 graph.of_texts(argv.iter().chain(&scripts).map(String::as_str))
@@ -73,6 +81,8 @@ impl Runner<'_> {
         application.extend(checks.iter().cloned().flat_map(Dependencies::into_all));
         if application.is_empty() {
             application = graph.user_workloads();
+        } else if scenario.resilience {
+            application = graph.neighbors(&application);
         }
         let pods = graph.0.of("Pod").filter(|pod| application.contains(&Workload::of(pod)));
         let off_disk_paths = host_paths::find(self.lab, pods, &self.list_all("PersistentVolume")?);

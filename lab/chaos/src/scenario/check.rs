@@ -1,6 +1,12 @@
 //! The `[[check]]` table.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, Read},
+    path::PathBuf,
+    time::Duration,
+};
 
 use hyper::{
     Method,
@@ -12,6 +18,7 @@ use toml::Spanned;
 use super::{
     DEFAULT_INTERVAL, DEFAULT_MAX_OUTAGE, DEFAULT_TIMEOUT, Http, Request,
     file::ExpectTable,
+    request::{Protocol, Trust},
     source::{Source, Time, time_or},
 };
 use crate::Result;
@@ -20,6 +27,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_ONE_TIME_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_BODY_BYTES: usize = 64 << 10;
+const MAX_CA_BYTES: u64 = 256 << 10;
 const MAX_HEADERS: usize = 32;
 const DEFAULT_COMMAND_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -93,6 +101,10 @@ pub(crate) enum Probe {
 pub(super) struct CheckTable {
     name: Option<String>,
     http: Option<Spanned<String>>,
+    grpc: Option<Spanned<String>>,
+    websocket: Option<Spanned<String>>,
+    ca: Option<Spanned<PathBuf>>,
+    insecure: Option<Spanned<bool>>,
     method: Option<Spanned<String>>,
     headers: Option<Spanned<BTreeMap<String, String>>>,
     body: Option<Spanned<String>>,
@@ -119,7 +131,7 @@ impl Source<'_> {
         let probe = self.probe(spanned)?;
         self.refuse_unused_limits(table)?;
         if let (Some(from), Probe::Command { .. }) = (&table.from, &probe) {
-            let why = "`from` applies only to an http or tcp check; a command can start with `trellis-lab outside --`";
+            let why = "`from` does not apply to a command, which can start with `trellis-lab outside --`";
             return Err(self.error(from.span(), why));
         }
         let from = table.from.as_ref().map(|from| *from.get_ref()).unwrap_or_default();
@@ -174,44 +186,82 @@ impl Source<'_> {
 
     fn probe(&self, spanned: &Spanned<CheckTable>) -> Result<Probe> {
         let table = spanned.get_ref();
-        let http_only = [
-            ("method", table.method.as_ref().map(Spanned::span)),
-            ("headers", table.headers.as_ref().map(Spanned::span)),
-            ("body", table.body.as_ref().map(Spanned::span)),
-            ("status", table.status.as_ref().map(Spanned::span)),
-            ("contains", table.contains.as_ref().map(Spanned::span)),
-            ("keep_alive", table.keep_alive.as_ref().map(Spanned::span)),
-        ];
-        for (field, span) in http_only {
-            if let (None, Some(span)) = (&table.http, span) {
-                return Err(self.error(span, format!("`{field}` applies only to an http check")));
+        let (protocol, url) = match (&table.http, &table.grpc, &table.websocket, &table.tcp, &table.command) {
+            (Some(url), None, None, None, None) => (Protocol::Http, url),
+            (None, Some(url), None, None, None) => (Protocol::Grpc, url),
+            (None, None, Some(url), None, None) => (Protocol::WebSocket, url),
+            (None, None, None, Some(address), None) => {
+                self.refuse_unused_fields(table, None)?;
+                let request = Request::tcp(address.get_ref());
+                return request.map(Probe::Request).map_err(|why| self.error(address.span(), why.to_string()));
             }
-        }
-        match (&table.http, &table.tcp, &table.command) {
-            (Some(url), None, None) => {
-                let mut request = Request::http(url.get_ref()).map_err(|why| self.error(url.span(), why))?;
-                if let Some(http) = &mut request.http {
-                    self.fill_in_http(http, table)?;
+            (None, None, None, None, Some(argv)) => {
+                self.refuse_unused_fields(table, None)?;
+                if argv.get_ref().is_empty() {
+                    return Err(self.error(argv.span(), "the command is empty"));
                 }
-                Ok(Probe::Request(request))
+                return Ok(Probe::Command { argv: argv.get_ref().clone(), directory: self.directory().to_owned() });
             }
-            (None, Some(address), None) => {
-                Request::tcp(address.get_ref()).map(Probe::Request).map_err(|why| self.error(address.span(), why))
+            _ => {
+                let why = "a check needs exactly one of http, grpc, websocket, tcp and command";
+                return Err(self.error(spanned.span(), why));
             }
-            (None, None, Some(argv)) if argv.get_ref().is_empty() => {
-                Err(self.error(argv.span(), "the command is empty"))
-            }
-            (None, None, Some(argv)) => {
-                Ok(Probe::Command { argv: argv.get_ref().clone(), directory: self.directory().to_owned() })
-            }
-            _ => Err(self.error(spanned.span(), "a check needs exactly one of http, tcp and command")),
+        };
+        self.refuse_unused_fields(table, Some(protocol))?;
+        let request = Request::url(protocol, url.get_ref(), self.trust(table)?);
+        let mut request = request.map_err(|why| self.error(url.span(), why.to_string()))?;
+        if let Some(http) = &mut request.http {
+            self.fill_in_http(http, table)?;
         }
+        Ok(Probe::Request(request))
+    }
+
+    fn refuse_unused_fields(&self, table: &CheckTable, protocol: Option<Protocol>) -> Result<()> {
+        let http = (protocol == Some(Protocol::Http), "http");
+        let with_body = (matches!(protocol, Some(Protocol::Http | Protocol::WebSocket)), "http or websocket");
+        let any = (protocol.is_some(), "http, grpc or websocket");
+        for (field, span, (applies, kinds)) in [
+            ("method", table.method.as_ref().map(Spanned::span), http),
+            ("status", table.status.as_ref().map(Spanned::span), http),
+            ("body", table.body.as_ref().map(Spanned::span), with_body),
+            ("contains", table.contains.as_ref().map(Spanned::span), with_body),
+            ("headers", table.headers.as_ref().map(Spanned::span), any),
+            ("keep_alive", table.keep_alive.as_ref().map(Spanned::span), any),
+            ("ca", table.ca.as_ref().map(Spanned::span), any),
+            ("insecure", table.insecure.as_ref().map(Spanned::span), any),
+        ] {
+            if let (false, Some(span)) = (applies, span) {
+                return Err(self.error(span, format!("`{field}` applies only to an {kinds} check")));
+            }
+        }
+        if let (Some(Protocol::WebSocket), Some(contains), None) = (protocol, &table.contains, &table.body) {
+            return Err(self.error(contains.span(), "`contains` needs a `body` for the server to answer"));
+        }
+        Ok(())
+    }
+
+    fn trust(&self, table: &CheckTable) -> Result<Option<Trust>> {
+        let is_insecure = table.insecure.as_ref().is_some_and(|insecure| *insecure.get_ref());
+        let Some(ca) = &table.ca else { return Ok(is_insecure.then_some(Trust::Any)) };
+        if is_insecure {
+            return Err(self.error(ca.span(), "a check cannot have both `ca` and `insecure`"));
+        }
+        let path = self.file(ca)?;
+        let pem = File::open(&path).and_then(|file| io::read_to_string(file.take(MAX_CA_BYTES + 1)));
+        let pem = pem.map_err(|error| self.error(ca.span(), format!("cannot read {path:?} as PEM: {error}")))?;
+        if pem.len() as u64 > MAX_CA_BYTES {
+            return Err(self.error(ca.span(), "the CA bundle exceeds the limit of 256 KiB"));
+        }
+        trellis_client_tls::trusting(pem.as_bytes()).map_err(|error| self.error(ca.span(), error.to_string()))?;
+        Ok(Some(Trust::Bundle(pem.into())))
     }
 
     fn fill_in_http(&self, http: &mut Http, table: &CheckTable) -> Result<()> {
         if let Some(status) = table.status.as_ref().filter(|status| !(200..600).contains(status.get_ref())) {
             return Err(self.error(status.span(), "status must be from 200 to 599"));
         }
+        http.keep_alive =
+            http.protocol == Protocol::WebSocket && table.keep_alive.is_none() && table.when == When::During;
         if let Some(keep_alive) = table.keep_alive.as_ref().filter(|keep_alive| *keep_alive.get_ref()) {
             if table.when != When::During {
                 return Err(self.error(keep_alive.span(), "keep_alive applies only to a check with when = \"during\""));
@@ -222,7 +272,7 @@ impl Source<'_> {
             if body.get_ref().len() > MAX_BODY_BYTES {
                 return Err(self.error(body.span(), "the body exceeds the limit of 64 KiB"));
             }
-            http.method = Some(Method::POST.to_string());
+            http.method = (http.protocol == Protocol::Http).then(|| Method::POST.to_string());
         }
         if let Some(method) = &table.method {
             let name = method.get_ref().to_ascii_uppercase();

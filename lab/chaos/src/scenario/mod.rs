@@ -6,6 +6,7 @@ pub(crate) mod document;
 mod fault;
 mod file;
 mod kill_nodes;
+pub(crate) mod request;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -20,24 +21,26 @@ use trellis_proto::patience::stretched;
 pub(crate) use self::data::tests::parse as parse_data_check;
 pub use self::data::url::data_table;
 pub(crate) use self::data::{
-    Commands, DataCheck, DataClient, EnvValue, Model, Preset, Process, Rate,
+    Commands, DataCheck, DataClient, EnvValue, MAX_DATA_CHECKS, Model, Preset, Process, Rate,
     preset::{PresetKind, PresetOptions, QueueType, ReadConcern, SqlIsolation},
 };
 pub(crate) use self::{
     check::{Check, Origin, Probe, When},
     fault::{
-        Action, Event, Fault, FaultCommands, ImageChange, Layout, Load, PartitionShape, PortName, PortScope,
+        Action, Caller, Event, Fault, FaultCommands, ImageChange, Layout, Load, PartitionShape, PortName, PortScope,
         ServiceName, Timing, Trigger, log_regex,
     },
     guarantee::{Consistency, Delivery, Isolation, MessageOrder},
-    values::{Argv, DurationRange, Http, Target, TargetCommand},
+    request::Http,
+    values::{Argv, DurationRange, Target, TargetCommand},
 };
 pub use self::{
     kill_nodes::KillNodes,
-    values::{Request, parse_duration},
+    request::{AddressError, Request},
+    values::parse_duration,
 };
 
-const MAX_CHECKS: usize = 16;
+pub(crate) const MAX_CHECKS: usize = 16;
 const MAX_FAULTS: u32 = 10_000;
 /// Every request is kept in memory until the report is written.
 const MAX_FAULT_TIME: Duration = Duration::from_secs(6 * 3600);
@@ -65,6 +68,9 @@ pub struct Scenario {
     pub(crate) converge_within: Duration,
     pub(crate) replacement_p99: Option<Duration>,
     pub(crate) cluster_checks: bool,
+    /// Whether the common weaknesses of services fail the test, except the `accepted` ones.
+    pub(crate) resilience: bool,
+    pub(crate) accepted: Vec<crate::resilience::Weakness>,
     /// Whether the faults without `at` run in a seeded order, instead of the listed one.
     pub(crate) shuffle: bool,
     /// What it was read from, with an absolute `directory`.
@@ -75,10 +81,7 @@ impl Scenario {
     /// Leaves out every cluster check except convergence.
     pub fn disable_cluster_checks(&mut self) {
         self.cluster_checks = false;
-        let expect = self.document.0.entry("expect").or_insert_with(|| toml::Table::new().into());
-        if let Some(expect) = expect.as_table_mut() {
-            expect.insert("cluster_checks".to_owned(), false.into());
-        }
+        self.document.expect("cluster_checks", false);
     }
 
     /// Checks the syntax of the manifests, which a test reads only when it applies them.

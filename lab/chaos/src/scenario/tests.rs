@@ -27,7 +27,7 @@ fn the_shipped_scenarios_are_valid_and_use_every_fault() {
     }
     let expected = "kill pause wipe crash partition loss delay disk-full clock-jump kill-pod kill-container freeze-pod \
                     partition-pod cpu-pressure memory-pressure io-pressure drain rolling-restart command overload \
-                    disk-error disk-slow corrupt";
+                    disk-error disk-slow corrupt http";
     for kind in expected.split(' ') {
         assert!(kinds.contains(kind), "no example has a {kind} fault");
     }
@@ -45,7 +45,7 @@ fn errors_name_the_line_and_the_cause() {
         (format!("{kill}duration = '2h'"), 4, "limit of 1h"),
         (format!("{kill}count = 0"), 4, "count must be"),
         (format!("{kill}at = '1s'\ncount = 2"), 5, "cannot have a count"),
-        (format!("{kill}percent = 5"), 4, "only to a loss or disk-error fault"),
+        (format!("{kill}percent = 5"), 4, "only to a loss, disk-error or http fault"),
         (format!("{kill}except = 'n0'"), 4, "no node \"n0\""),
         (format!("{kill}at = '1s'\n{kill}at = '5s'"), 5, "n1 is still under a kill fault (see s.toml:1)"),
         (format!("{kill}[[fault]]\nkind = 'pause'\nnode = 'n9'"), 6, "no node \"n9\""),
@@ -56,14 +56,18 @@ fn errors_name_the_line_and_the_cause() {
         (format!("{kill}[[fault]]\nkind = 'wipe'\nnodes = ['n1', 'any']"), 6, "destroys the cluster"),
         (format!("{kill}[[fault]]\nkind = 'partition'\ngroups = [['n1'], ['n1']]"), 6, "listed twice"),
         (format!("{kill}[[fault]]\nkind = 'crash'\ndaemon = 'control-plane'\nnode = 'n5'"), 7, "runs no control-plane"),
-        (format!("{kill}[[check]]\nhttp = 'https://web/'"), 5, "https is not supported"),
+        (format!("{kill}[[check]]\nhttp = 'https://web/'"), 5, "TLS needs a [[check]] with ca"),
+        (format!("{kill}[[check]]\ngrpc = 'web:1'\ninsecure = true"), 5, "apply only to grpcs://"),
+        (format!("{kill}[[check]]\nhttp = 'https://web/'\nca = 'a'\ninsecure = true"), 6, "both `ca` and `insecure`"),
+        (format!("{kill}[[check]]\nwebsocket = 'http://web/'"), 5, "expected ws://"),
+        (format!("{kill}[[check]]\nwebsocket = 'ws://web/'\ncontains = 'a'"), 6, "needs a `body`"),
         (format!("{kill}[[check]]\nhttp = 'http://web:99999/'"), 5, "port"),
         (format!("{kill}[[check]]\ntcp = 'db'"), 5, "expected a port"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nstatus = 200"), 6, "only to an http check"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\ninterval = '1ms'"), 4, "at least 10ms"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nmin_success = nan"), 6, "percentage"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\n[[check]]\ntcp = 'db:1'"), 6, "duplicate check name"),
-        (format!("{kill}[[check]]\ntcp = 'db:1'\nkeep_alive = true"), 6, "only to an http check"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\nkeep_alive = true"), 6, "only to an http, grpc or websocket check"),
         (format!("{kill}[[check]]\nhttp = 'http://a/'\nkeep_alive = true\nwhen = 'after'"), 6, "only to a check with"),
         (
             format!("{kill}[[check]]\nhttp = 'http://a/'\nkeep_alive = true\nheaders = {{ Connection = 'close' }}"),
@@ -72,7 +76,7 @@ fn errors_name_the_line_and_the_cause() {
         ),
         (format!("{kill}[[check]]\ncommand = []"), 5, "empty"),
         (format!("{kill}[[check]]\ntcp = 'db:1'\nwhen = 'later'"), 6, "expected one of `before`, `during`, `after`"),
-        (format!("{kill}[[check]]\ntcp = 'db:1'\nbody = 'a'"), 6, "`body` applies only to an http check"),
+        (format!("{kill}[[check]]\ntcp = 'db:1'\nbody = 'a'"), 6, "`body` applies only to an http or websocket"),
         (format!("{kill}[[check]]\nhttp = 'http://a/'\nmethod = 'GET /'"), 6, "method must be"),
         (
             format!("{kill}[[check]]\nhttp = 'http://a/'\nheaders = {{ a = \"b\\r\\nc: d\" }}"),

@@ -1,10 +1,9 @@
 //! The values that scenario files and flags write as strings.
 
-use std::{collections::BTreeMap, fmt, net::Ipv4Addr, time::Duration};
+use std::{fmt, time::Duration};
 
-use hyper::Uri;
 use serde::{
-    Deserialize, Deserializer, Serialize,
+    Deserialize, Deserializer,
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 use trellis_model::duration::{self, DurationError, Syntax};
@@ -187,87 +186,4 @@ impl fmt::Display for Target {
             Self::Command(target) => write!(f, "`{}`", target.command),
         }
     }
-}
-
-/// An HTTP request or a TCP connection to an address in the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
-    pub(crate) host: String,
-    pub(crate) port: u16,
-    pub(crate) http: Option<Http>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Http {
-    pub path: String,
-    /// Without it, GET.
-    pub method: Option<String>,
-    pub headers: BTreeMap<String, String>,
-    pub body: Option<String>,
-    /// Without it, 200 to 399 are successes.
-    pub status: Option<u16>,
-    pub contains: Option<String>,
-    pub keep_alive: bool,
-}
-
-impl Request {
-    /// Parses `http://HOST[:PORT]/PATH`.
-    pub fn http(url: &str) -> Result<Self, String> {
-        let invalid = |why: &str| format!("invalid URL {url:?}: {why}");
-        let uri: Uri = url.parse().map_err(|error| invalid(&format!("{error}")))?;
-        match (uri.scheme_str(), uri.authority()) {
-            (Some("http"), Some(authority)) => {
-                let (host, port) = host_and_port(authority.as_str(), Some(80)).map_err(invalid)?;
-                let path = format!("{}{}", uri.path(), uri.query().map(|q| format!("?{q}")).unwrap_or_default());
-                Ok(Self { host, port, http: Some(Http { path, ..Http::default() }) })
-            }
-            (Some("https"), _) => Err(invalid("https is not supported; use a tcp or command check in a scenario")),
-            _ => Err(invalid("expected http://SERVICE.NAMESPACE[:PORT]/PATH")),
-        }
-    }
-
-    /// Parses `HOST:PORT`.
-    pub(crate) fn tcp(address: &str) -> Result<Self, String> {
-        let (host, port) = host_and_port(address, None).map_err(|why| format!("invalid address {address:?}: {why}"))?;
-        Ok(Self { host, port, http: None })
-    }
-
-    pub(crate) fn authority(&self) -> String {
-        if self.port == 80 && self.http.is_some() { self.host.clone() } else { format!("{}:{}", self.host, self.port) }
-    }
-
-    /// The names that a Pod in the namespace `default` would look up. None is outside the cluster's domain.
-    pub(crate) fn dns_names(&self) -> Vec<String> {
-        if self.host.parse::<Ipv4Addr>().is_ok() {
-            return Vec::new();
-        }
-        if self.host.ends_with(".cluster.local") {
-            return vec![self.host.clone()];
-        }
-        ["default.svc.", "svc.", ""].iter().map(|domain| format!("{}.{domain}cluster.local", self.host)).collect()
-    }
-}
-
-impl fmt::Display for Request {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.http {
-            Some(http) => write!(f, "http://{}{}", self.authority(), http.path),
-            None => write!(f, "tcp://{}", self.authority()),
-        }
-    }
-}
-
-fn host_and_port(authority: &str, default_port: Option<u16>) -> Result<(String, u16), &'static str> {
-    let (host, port) = match authority.rsplit_once(':') {
-        Some((host, port)) => (host, port.parse().ok().filter(|port| *port > 0)),
-        None => (authority, default_port),
-    };
-    let host = host.trim_end_matches('.').to_ascii_lowercase();
-    let is_label =
-        |label: &str| (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    if host.len() > 200 || !host.split('.').all(is_label) {
-        return Err("the host must be a DNS name or an IPv4 address");
-    }
-    Ok((host, port.ok_or("expected a port from 1 to 65535")?))
 }

@@ -31,6 +31,7 @@ mod ecosystem;
 mod evacuation;
 mod faults;
 mod flows;
+mod from_k3s;
 mod gateway;
 mod guestbook;
 mod host_ports;
@@ -81,6 +82,7 @@ pub mod upgrade;
 mod virtual_ips;
 mod volume_backup;
 mod volume_binding;
+mod volume_clones;
 mod volume_transfer;
 mod volume_trash;
 mod webhooks;
@@ -103,6 +105,7 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (volume_binding::SCENARIOS, volume_binding::LONG),
     (volume_transfer::SCENARIOS, volume_transfer::LONG),
     (volume_trash::SCENARIOS, volume_trash::LONG),
+    (volume_clones::SCENARIOS, &[]),
     (volume_backup::SCENARIOS, volume_backup::LONG),
     (&[], namespace_restore::LONG),
     (dashboard::SCENARIOS, dashboard::LONG),
@@ -132,6 +135,8 @@ const MODULES: &[(&[Scenario], &[Scenario])] = &[
     (evacuation::SCENARIOS, evacuation::LONG),
     (&[], cni::LONG),
     (&[], coredns::LONG),
+    (&[], from_k3s::LONG),
+    (&[], check::LONG),
     (&[], gateway::LONG),
     (&[], sites::LONG),
     (&[], crate::operations::LONG),
