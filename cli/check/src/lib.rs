@@ -27,6 +27,7 @@ use std::collections::BTreeSet;
 
 use trellis_model::warnings::rules::{Finding, Impact};
 
+use charts::Coverage;
 use input::Gap;
 pub use input::{Inputs, Sources};
 use inventory::Inventory;
@@ -55,7 +56,7 @@ pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
             continue;
         }
         let (findings, gap) = (findings_of(object, &inventory), gap_of(object));
-        let installs = !object.charts.is_empty();
+        let installs = has_unchecked_chart(object);
         // What was only partly read can fail, but cannot pass. A chart passes through its objects.
         if gap.is_none() && !installs || has_obstacle(&findings) {
             checked.push(Checked::of_object(object, object.is_workload() || installs, findings));
@@ -73,6 +74,10 @@ pub fn check(inputs: Inputs, target: &Target, namespace: &str) -> Report {
     Report::new(matches!(target, Target::Cluster(_)), checked, skipped, errors)
 }
 
+fn has_unchecked_chart(object: &Object) -> bool {
+    object.charts.iter().any(|chart| chart.coverage != Coverage::Complete)
+}
+
 fn has_obstacle(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| finding.rule.impact > Impact::Note)
 }
@@ -81,6 +86,8 @@ fn findings_of(object: &Object, inventory: &Inventory<'_>) -> Vec<Finding> {
     let mut findings = object.findings.clone();
     if object.placeholder.is_none() && object.charts.is_empty() {
         findings.extend(needs::of(object, inventory));
+    } else if object.placeholder.is_none() && findings.is_empty() && !has_unchecked_chart(object) {
+        findings.extend(needs::definition(object, inventory));
     }
     findings.extend(object.charts.iter().flat_map(|chart| chart.findings(inventory)));
     let mut scan = Scan::new(inventory);

@@ -81,10 +81,13 @@ fn custom_resource(object: &Object, inventory: &Inventory<'_>) -> Vec<Finding> {
     let mut out = scan.findings;
     out.retain(|new| object.findings.iter().all(|known| known.rule != new.rule));
     out.extend(addresses::in_text(&object.manifest["spec"], "spec", inventory));
-    if !inventory.defines(object.group(), &object.kind) {
-        out.push(inventory.missing(rules::DEFINITION, "", "a CustomResourceDefinition of the group", object.group()));
-    }
+    out.extend(definition(object, inventory));
     out
+}
+
+pub(crate) fn definition(object: &Object, inventory: &Inventory<'_>) -> Option<Finding> {
+    (!inventory.defines(object.group(), &object.kind))
+        .then(|| inventory.missing(rules::DEFINITION, "", "a CustomResourceDefinition of the group", object.group()))
 }
 
 fn nodes(object: &Object, spec: &PodSpec, path: &str, inventory: &Inventory<'_>, out: &mut Vec<Finding>) {

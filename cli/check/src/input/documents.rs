@@ -6,6 +6,7 @@ use serde_json::Value;
 use trellis_model::Resource;
 
 use super::{Document, Inputs, is_encrypted, kustomization};
+use crate::charts::elements;
 use crate::placeholders;
 use crate::report::Reason;
 
@@ -79,6 +80,8 @@ impl Inputs {
         let group = api_version.split('/').next().unwrap_or_default();
         if group == "kustomize.config.k8s.io" {
             self.skip(origin, Reason::Kustomization, "pass its folder");
+        } else if kind.is_empty() && installs_charts(&origin, &value) {
+            self.skip(origin, Reason::Chart, "Helmfile and Fleet releases are not rendered");
         } else if TOOL_GROUPS.contains(&group) || group.ends_with(".config.k8s.io") {
             self.skip(origin, Reason::NotKubernetes, &kind);
         } else if is_object(&api_version, &kind, value["metadata"].is_object()) {
@@ -89,6 +92,13 @@ impl Inputs {
             self.skip(origin, Reason::NotKubernetes, &kind);
         }
     }
+}
+
+/// Whether it configures Helmfile or Fleet.
+fn installs_charts(origin: &str, value: &Value) -> bool {
+    let name = origin.rsplit('/').next().unwrap_or(origin);
+    ["helmfile.y", "fleet.y"].iter().any(|prefix| name.starts_with(prefix))
+        || elements(&value["releases"]).any(|release| release["chart"].is_string())
 }
 
 /// An object that lacks one of its three parts still counts, so that the mistake is reported.

@@ -52,6 +52,10 @@ pub(super) fn folder_of(file: &Path) -> Option<&Path> {
     Some(if folder.as_os_str().is_empty() { Path::new(".") } else { folder })
 }
 
+pub(super) fn exists_in(folder: &Path) -> bool {
+    FILE_NAMES.iter().any(|name| folder.join(name).is_file())
+}
+
 fn required_paths(content: &Value) -> Vec<&str> {
     let listed = PATH_LISTS.iter().flat_map(|list| elements(&content[*list])).filter_map(Value::as_str);
     // These lists can also hold inline documents.

@@ -1,7 +1,9 @@
 //! Builds kustomizations, so that a patch is not taken for an object and a base is not checked twice.
 //!
-//! Only those that no other includes are built. kustomize would download what is remote, so one that needs more than
-//! local files is built from a copy without those entries. If a build fails, those that it includes are tried instead.
+//! Only those that no other includes are built, and those that Flux or Argo CD applies.
+//!
+//! kustomize would download what is remote, so one that needs more than local files is built from a copy without those
+//! entries. If a build fails, those that it includes are tried instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -35,6 +37,13 @@ pub(super) struct Outcome {
     pub roles: BTreeMap<PathBuf, Role>,
     /// The files and folders whose objects lack a patch.
     pub unpatched: BTreeSet<PathBuf>,
+}
+
+/// The kustomizations that were built only as a part of others.
+#[derive(Default)]
+pub(super) struct Bases {
+    tree: Tree,
+    folders: BTreeSet<PathBuf>,
 }
 
 /// Reads the kustomizations among `files`, and all that they include.
@@ -76,11 +85,13 @@ impl Reader<'_> {
         let mut pending: Vec<&PathBuf> = tree.keys().filter(|folder| !included.contains(folder)).rev().collect();
         let (mut built, mut failures) = (BTreeSet::<&PathBuf>::new(), BTreeMap::<&PathBuf, BuildError>::new());
         built.extend(with_included(&tree, prebuilt.into_iter().collect()).into_iter().flat_map(Kustomization::files));
+        let mut roots: BTreeSet<&PathBuf> = prebuilt.into_iter().collect();
         while let Some(folder) = pending.pop().filter(|_| self.inputs.budget.exceeded.is_none()) {
             let Some(root) = tree.get(folder) else { continue };
             if built.contains(&root.file) || failures.contains_key(folder) {
                 continue;
             }
+            roots.insert(folder);
             let parts = with_included(&tree, vec![folder]);
             match self.build(root, &parts) {
                 Ok(()) => built.extend(parts.into_iter().flat_map(Kustomization::files)),
@@ -105,8 +116,37 @@ impl Reader<'_> {
         for part in with_included(&tree, patching) {
             outcome.unpatched.extend(part.resources.iter().chain(&part.children).cloned());
         }
+        let bases = tree
+            .iter()
+            .filter(|(folder, one)| built.contains(&one.file) && !one.is_component && !roots.contains(folder));
+        let folders = bases.map(|(folder, _)| folder.clone()).collect();
         outcome.roles.extend(built.into_iter().map(|file| (file.clone(), Role::Handled)));
+        self.bases = Bases { tree, folders };
         outcome
+    }
+
+    /// Builds the bases that the new documents apply without an overlay.
+    pub(super) fn build_applied_bases(&mut self) {
+        let Bases { tree, mut folders } = std::mem::take(&mut self.bases);
+        let mut next = self.expanded;
+        while let Some(document) = self.inputs.documents.all.get(next) {
+            next += 1;
+            for applied in self.inputs.documents.applied_folders(document) {
+                // In a folder without a kustomization, Flux applies the outermost ones.
+                let is_outermost = |base: &&PathBuf| {
+                    !base.ancestors().skip(1).any(|outer| outer.starts_with(&applied) && tree.contains_key(outer))
+                };
+                let inside = folders.range(applied.clone()..).take_while(|base| base.starts_with(&applied));
+                let bases: Vec<PathBuf> = inside.filter(is_outermost).cloned().collect();
+                for base in &bases {
+                    folders.remove(base);
+                    if let Err(why) = self.build(&tree[base], &with_included(&tree, vec![base])) {
+                        self.report_unbuilt(&tree[base], Some(&why));
+                    }
+                }
+            }
+        }
+        self.bases = Bases { tree, folders };
     }
 
     fn report_unbuilt(&mut self, one: &Kustomization, failure: Option<&BuildError>) {

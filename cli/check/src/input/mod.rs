@@ -21,7 +21,7 @@ use trellis_cli_core::manifest::{Input, build_kustomization, read_file};
 use self::budget::Budget;
 use self::gitops::{Documents, text};
 use self::helm::Library;
-use self::kustomizations::Role;
+use self::kustomizations::{Bases, Role};
 use self::tools::{Installed, RUN_LIMITS, Tools};
 use crate::charts::Chart;
 use crate::report::{Reason, Skipped, Unreadable};
@@ -94,6 +94,7 @@ struct Reader<'a> {
     inputs: Inputs,
     tools: &'a mut dyn Tools,
     library: Library,
+    bases: Bases,
     namespace: &'a str,
     /// The custom APIs that the input uses. Charts look for them in `.Capabilities`.
     api_versions: BTreeSet<String>,
@@ -114,6 +115,7 @@ impl Reader<'_> {
                 (Some(Role::Auxiliary), _) => self.inputs.skip(file.display(), Reason::Patch, ""),
                 (Some(Role::Resource { namespace }), _) => self.inputs.add_file(file, namespace.as_deref()),
                 (None, Some(folder)) => charts.push((folder, file)),
+                _ if helm::archived(file).is_some() => templates.push(file),
                 _ if sources.paths.contains(file) || kustomization::folder_of(file).is_some() => {
                     self.inputs.add_file(file, None);
                 }
@@ -142,7 +144,8 @@ impl Reader<'_> {
             self.render_unused(file, &folder);
         }
         for file in templates {
-            if !helm::owners(&canonical(file)).any(|owner| self.library.rendered.contains(owner)) {
+            let path = canonical(file);
+            if !helm::owners(&path).chain([path.as_path()]).any(|owner| self.library.rendered.contains(owner)) {
                 self.inputs.add_by_extension(file);
             }
         }
@@ -166,8 +169,15 @@ impl Inputs {
         let mut inputs = Self::default();
         let files = inputs.list(&sources.paths)?;
         let library = Library::among(&files, sources.fetch_charts, &mut inputs.budget);
-        let mut reader =
-            Reader { inputs, tools, library, namespace: sources.namespace, api_versions: BTreeSet::new(), expanded: 0 };
+        let mut reader = Reader {
+            inputs,
+            tools,
+            library,
+            bases: Bases::default(),
+            namespace: sources.namespace,
+            api_versions: BTreeSet::new(),
+            expanded: 0,
+        };
         reader.read(&files, sources)?;
         let mut inputs = reader.inputs;
         if let Some((origin, limit)) = inputs.budget.exceeded.take() {
@@ -294,6 +304,7 @@ fn reason_by_extension(file: &Path) -> Option<Reason> {
         known if MANIFEST_EXTENSIONS.contains(&known) => None,
         known if TEMPLATE_EXTENSIONS.contains(&known) => Some(Reason::Templated),
         known if ENCRYPTED_EXTENSIONS.contains(&known) => Some(Reason::Encrypted),
+        _ if helm::archived(file).is_some() => Some(Reason::Chart),
         _ => Some(Reason::OtherFile),
     }
 }

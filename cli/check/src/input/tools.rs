@@ -42,12 +42,16 @@ pub(crate) enum BuildError {
     FetchFailed(String),
     #[error("it has more than {0} dependencies")]
     Dependencies(usize),
+    #[error("cannot read {0} as text")]
+    Unreadable(String),
 }
 
 /// Each method returns the program's output.
 pub(crate) trait Tools {
     fn kustomize(&mut self, folder: &Path) -> Result<String, BuildError>;
     fn helm(&mut self, arguments: &[OsString]) -> Result<String, BuildError>;
+    /// The contents of all files in a chart archive.
+    fn unpack(&mut self, archive: &Path) -> Result<String, BuildError>;
 }
 
 /// The programs on `PATH`.
@@ -84,5 +88,11 @@ impl Tools for Installed {
         let mut command = Command::new("helm");
         command.args(arguments);
         self.run("helm", command)
+    }
+
+    fn unpack(&mut self, archive: &Path) -> Result<String, BuildError> {
+        let mut command = Command::new("tar");
+        command.arg("-xzOf").arg(archive);
+        self.run("tar", command)
     }
 }

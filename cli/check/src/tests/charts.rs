@@ -37,7 +37,7 @@ fn a_chart_in_the_input_is_rendered_with_its_releases_values() {
         let mut tools = FakeTools::printing(&format!("{}\n---\n{release}", deployment("", "")));
         let report = checked_with(root.path(), &mut tools);
         assert!(matches!(&tools.runs[..], [run] if run.contains(arguments)), "{release}: {:?}", tools.runs);
-        assert!(report.text(true).starts_with("Runs unchanged\n  Deployment shop/a ("), "{report:?}");
+        assert!(report.text(true).contains("Runs unchanged\n  Deployment shop/a ("), "{report:?}");
     }
 }
 
@@ -64,10 +64,10 @@ fn a_chart_is_downloaded_once_and_only_on_request() {
     let root = folder(&[("a.yaml", &release), ("b.yaml", &release), ("c.yaml", &repository), ("web-2.0.1.tgz", "")]);
     let mut tools = FakeTools::printing(&deployment("", ""));
     let text = checked_with(root.path(), &mut tools).text(false);
-    assert!(tools.runs.is_empty() && text.contains("--fetch-charts") && text.contains(" 2 charts, 0 other"), "{text}");
+    assert!(tools.runs.is_empty() && text.contains("--fetch-charts") && text.contains(" 3 charts, 0 other"), "{text}");
 
     let inputs = Inputs::read_with(&Sources { fetch_charts: true, ..sources(root.path()) }, &mut tools).unwrap();
-    assert!(!check(inputs, &new_cluster(), "default").has_gaps());
+    assert_eq!(check(inputs, &new_cluster(), "default").summary.not_checked, 1, "only the unused archive");
     assert!(tools.runs[0].ends_with("--version=2.0.0 --repo=https://example.org -- web"), "{:?}", tools.runs);
     assert!(tools.runs.len() == 3 && tools.runs[2].ends_with(" fetched"), "{:?}", tools.runs);
 }
@@ -87,5 +87,38 @@ fn what_a_chart_of_the_input_provides_needs_no_step() {
     ] {
         assert_eq!(first_rules(&checked(&[&user, &published(chart, "1.0.0")])), "unverified");
         assert_eq!(checked(&[&user, &published("web", "1.0.0")]).verdict(), Some(Verdict::NeedsStep));
+    }
+}
+
+#[test]
+fn a_chart_that_depends_on_more_than_was_read_does_not_pass() {
+    let lookup = r#"{{ if (lookup "v1" "Secret" "a" "a") }}"#;
+    for (release, file, passes) in [
+        (flux(IN_GIT), (TEMPLATE.0, "lookup {{ .Values.lookup }} {{- /* no lookup here */}}"), true),
+        (flux(IN_GIT), (TEMPLATE.0, lookup), false),
+        (String::new(), (TEMPLATE.0, lookup), false),
+        (flux(IN_GIT), ("charts/web/charts/db-1.0.0.tgz", lookup), false),
+        (flux(&format!("{IN_GIT}, values: {{a: '${{ON}}'}}")), TEMPLATE, false),
+        (flux(&format!("{IN_GIT}, values: {{a: '$${{ON}}'}}")), TEMPLATE, true),
+        (argo("path: charts/web"), ("charts/web/.argocd-source.yaml", "helm: {}"), false),
+        (argo("path: charts/web"), ("charts/web/.argocd-source-a.yaml", "helm: {}"), false),
+    ] {
+        let root = folder(&[CHART, file, ("a.yaml", &release)]);
+        let report = checked_with(root.path(), &mut FakeTools::printing(&deployment("", "")));
+        assert_eq!((report.summary.workloads.unchanged == 1, report.has_gaps()), (passes, !passes), "{report:?}");
+    }
+}
+
+#[test]
+fn a_release_sees_built_in_kinds_has_its_tests_and_needs_its_definition() {
+    for has_tests in [false, true] {
+        let release = flux(&format!("{IN_GIT}, test: {{enable: {has_tests}}}"));
+        let root = folder(&[CHART, ("charts/web/values.yaml", "a: 1"), ("a.yaml", &release)]);
+        let mut tools = FakeTools::printing(&deployment("", ""));
+        let report = checked_with(root.path(), &mut tools);
+        assert!(tools.runs[0].contains("--api-versions=apps/v1/Deployment "));
+        assert_eq!(tools.runs[0].contains("--skip-tests"), !has_tests);
+        assert_eq!(first_rules(&report), "custom-resource");
+        assert_eq!((report.summary.other_objects.needs_step, report.skipped.len()), (1, 0));
     }
 }

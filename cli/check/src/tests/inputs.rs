@@ -20,6 +20,9 @@ fn a_file_that_is_no_plain_manifest_is_skipped() {
         ("a.yaml", deployment("", "args: ['{{ .Values.flag }}']"), Reason::Templated),
         ("a.yaml.j2", deployment("", ""), Reason::Templated),
         ("Chart.yaml", "{apiVersion: v2, name: web}".to_owned(), Reason::Chart),
+        ("web-1.0.0.tgz", String::new(), Reason::Chart),
+        ("a.yaml", "releases: [{chart: ./web}]".to_owned(), Reason::Chart),
+        ("fleet.yaml", "helm: {}".to_owned(), Reason::Chart),
         ("a.yaml", "replicas: 2".to_owned(), Reason::NotKubernetes),
         ("a.yaml", "- hosts: [all".to_owned(), Reason::NotKubernetes),
         ("a.yaml", "# nothing".to_owned(), Reason::NotKubernetes),
@@ -119,6 +122,9 @@ fn what_a_gitops_tool_patches_or_takes_from_elsewhere_does_not_pass() {
     let socket = "patches: [{patch: '[{op: add, value: {hostPath: {path: /run/docker.sock}}}]'}]";
     for (applier, passed, not_checked, verdict) in [
         (flux("path: ./web"), 1, 0, Verdict::NeedsStep),
+        (flux("path: ./web, namePrefix: b"), 0, 2, Verdict::NeedsStep),
+        (argo("path: web, kustomize: {nameSuffix: b}"), 0, 2, Verdict::NeedsStep),
+        (argo("path: web, plugin: {}"), 0, 2, Verdict::NeedsStep),
         (flux("path: ./absent"), 1, 1, Verdict::NeedsStep),
         (flux("path: ./web, patches: [{target: {kind: Service}}]"), 1, 1, Verdict::NeedsStep),
         (flux("path: ./web, components: [../extra]"), 0, 2, Verdict::NeedsStep),
@@ -149,5 +155,37 @@ fn an_object_that_the_store_refuses_for_its_size_cannot_run() {
     let args = format!("args: [&a {}, {}]", "x".repeat(10_000), "*a,".repeat(160));
     for manifest in [deployment("", &args), object("x.example/v1", "X", &args)] {
         assert_eq!(first_rules(&checked(&[&manifest])), "invalid");
+    }
+}
+
+fn flux_applying(spec: &str) -> String {
+    object("kustomize.toolkit.fluxcd.io/v1", "Kustomization", &format!("spec: {{{spec}}}"))
+}
+
+#[test]
+fn a_base_that_a_gitops_tool_applies_is_also_built_alone() {
+    for (path, builds) in [("prod", 1), ("apps/base", 2), ("apps", 2)] {
+        let root = folder(&[
+            ("a.yaml", &flux_applying(&format!("path: {path}"))),
+            ("apps/base/kustomization.yaml", "resources: []"),
+            ("prod/kustomization.yaml", "resources: [../apps/base]"),
+        ]);
+        let report = checked_with(root.path(), &mut FakeTools::printing(&deployment("", "")));
+        assert_eq!(report.summary.workloads.unchanged, builds, "{path}");
+    }
+}
+
+#[test]
+fn an_object_is_checked_in_the_namespace_that_it_is_applied_to() {
+    let flux = |namespace: &str| flux_applying(&format!("path: web, targetNamespace: {namespace}"));
+    let argo = "spec: {source: {path: web}, destination: {namespace: shop}}";
+    for (applier, namespace) in [
+        (flux("shop"), Some("shop")),
+        (object("argoproj.io/v1alpha1", "Application", argo), Some("shop")),
+        (format!("{}\n---\n{}", flux("shop"), flux("blog")), None),
+    ] {
+        let report = checked_folder(folder(&[("a.yaml", &applier), ("web/a.yaml", &deployment("", ""))]).path());
+        let found = report.objects.iter().find(|one| one.workload).map(|one| one.namespace.as_str());
+        assert_eq!((found, report.has_gaps()), (namespace, namespace.is_none()), "{applier}");
     }
 }

@@ -42,6 +42,10 @@ impl Tools for FakeTools {
         self.runs.push(arguments.iter().map(shown).collect::<Vec<_>>().join(" "));
         self.output.clone().ok_or(BuildError::NoHelm)
     }
+
+    fn unpack(&mut self, archive: &Path) -> Result<String, BuildError> {
+        Ok(std::fs::read_to_string(archive)?)
+    }
 }
 
 fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {

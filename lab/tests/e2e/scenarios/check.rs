@@ -85,8 +85,10 @@ fn with_helm_and_kustomize(cluster: &mut Cluster) -> Outcome {
         Err(why) => return Outcome::Skipped(why),
     };
     let expect = |code: i32, text: &str| {
-        let ran =
-            home.sh(&format!("{} check --offline --fail-on not-checked -f git", cluster.program("trellis").display()));
+        let ran = home.sh(&format!(
+            "{} check --offline --fail-on cannot-run,not-checked -f git",
+            cluster.program("trellis").display()
+        ));
         assert!(ran.code == code && ran.stdout.contains(text), "{ran:?}");
     };
     let dependencies = "[{name: web, version: 1.x, repository: 'https://charts.invalid'}]";

@@ -93,12 +93,12 @@ fn satisfies(version: &Version, wanted: &str) -> bool {
 }
 
 /// The name and version in `NAME-VERSION.tgz`.
-fn archived(file: &Path) -> Option<(&str, Version)> {
+pub(in crate::input) fn archived(file: &Path) -> Option<(&str, Version)> {
     let stem = file.file_name()?.to_str()?.strip_suffix(".tgz")?;
     stem.match_indices('-').find_map(|(at, _)| Some((&stem[..at], parse_version(&stem[at + 1..])?)))
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn entries(folder: &Path) -> Vec<PathBuf> {
     folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 

@@ -1,16 +1,18 @@
 //! Renders the charts that the input installs or contains, with `helm template`.
 
 mod library;
+mod lookup;
 mod release;
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use trellis_model::Resource;
 use trellis_model::resource::is_custom_group;
 
-pub(super) use self::library::Library;
 use self::library::Reference;
+pub(super) use self::library::{Library, archived};
 pub(super) use self::release::Release;
 use self::release::Setting;
 use super::gitops::text;
@@ -21,8 +23,7 @@ use crate::report::Reason;
 
 const CHART_FILE: &str = "Chart.yaml";
 /// A chart's schema can name URLs, which helm would download.
-const TEMPLATE: [&str; 5] =
-    ["template", "--kube-version=1.35.0", "--include-crds", "--skip-tests", "--skip-schema-validation"];
+const TEMPLATE: [&str; 4] = ["template", "--kube-version=1.35.0", "--include-crds", "--skip-schema-validation"];
 /// Charts whose objects install further charts.
 const MAX_DEPTH: usize = 4;
 const MAX_API_VERSIONS: usize = 1000;
@@ -33,9 +34,10 @@ pub(super) fn folder_of(file: &Path) -> Option<PathBuf> {
     file.ends_with(CHART_FILE).then(|| canonical(&file.with_file_name(".")))
 }
 
-/// The chart folders to which a canonical path would belong as a template, definition or dependency.
+/// The chart folders to which a canonical path would belong as values, a template, definition or dependency.
 pub(super) fn owners(path: &Path) -> impl Iterator<Item = &Path> {
-    let is_content = |folder: &&Path| ["templates", "crds", "charts"].iter().any(|name| folder.ends_with(name));
+    let is_content =
+        |folder: &&Path| ["templates", "crds", "charts", "values.yaml"].iter().any(|name| folder.ends_with(name));
     path.ancestors().filter(is_content).filter_map(Path::parent)
 }
 
@@ -43,6 +45,11 @@ impl Reader<'_> {
     /// Renders the charts of the documents that were added since the last call, and of those that they yield.
     pub(super) fn render_releases(&mut self) {
         for depth in 0..=MAX_DEPTH {
+            if self.expanded == self.inputs.documents.all.len() {
+                break;
+            }
+            self.build_applied_bases();
+            self.inputs.set_target_namespaces();
             let new = self.expanded..self.inputs.documents.all.len();
             self.expanded = new.end;
             for document in &self.inputs.documents.all[new.clone()] {
@@ -105,12 +112,14 @@ impl Reader<'_> {
         }
         let (text, chart) = self.render(Release::new(Reference::at(name, Some(folder.to_owned())), name, ""));
         let values = self.inputs.budget.first_in(&file.with_file_name("values.yaml"));
+        let is_partial = chart.coverage != Coverage::Complete;
         for chart in chart.or_dependencies(&content, values) {
             self.inputs.charts.push((origin.clone(), chart));
         }
         if !text.trim().is_empty() {
             for document in self.inputs.add_text(&origin, &text) {
                 document.source = Some(folder.to_owned());
+                document.gap = is_partial.then_some(Gap::Values);
             }
         }
         self.render_releases();
@@ -122,14 +131,29 @@ impl Reader<'_> {
         let result = self.template(&release, &mut parts);
         self.library.installed.extend(parts.first().cloned());
         if result.is_ok() {
-            self.library.rendered.extend(parts);
+            self.library.rendered.extend(parts.iter().cloned());
         }
         let (text, coverage) = match (result, &release.lacks) {
-            (Ok(text), None) => (text, Coverage::Complete),
+            (Ok(text), None) => (text, self.coverage(&release, &parts)),
             (Ok(text), Some(what)) => (text, Coverage::Partial(format!("rendered without {what}"))),
             (Err(why), _) => (String::new(), Coverage::Unrendered(why.to_string())),
         };
         (text, release.into_chart(coverage))
+    }
+
+    /// Whether the output of a chart that has all of its values is what would be installed.
+    fn coverage(&mut self, release: &Release, parts: &[PathBuf]) -> Coverage {
+        let settings = release.settings.iter().map(|setting| setting.value.clone());
+        let values: Vec<String> = release.values.iter().map(ToString::to_string).chain(settings).collect();
+        // Flux reads `$${` as a literal `${`.
+        if values.iter().any(|text| text.replace("$${", "").contains("${")) {
+            return Coverage::Partial("its values have a ${ } placeholder".to_owned());
+        }
+        match self.uses_lookup(parts, &values) {
+            Ok(false) => Coverage::Complete,
+            Ok(true) => Coverage::Partial("it reads the cluster with `lookup`".to_owned()),
+            Err(why) => Coverage::Partial(format!("cannot search it for `lookup`: {why}")),
+        }
     }
 
     fn template(&mut self, release: &Release, parts: &mut Vec<PathBuf>) -> Result<String, BuildError> {
@@ -139,6 +163,11 @@ impl Reader<'_> {
         let namespace = if release.namespace.is_empty() { self.namespace } else { release.namespace.as_str() };
         let mut arguments: Vec<OsString> = TEMPLATE.map(OsString::from).into();
         arguments.push(format!("--namespace={namespace}").into());
+        arguments.extend((!release.has_tests).then(|| "--skip-tests".into()));
+        for resource in Resource::ALL {
+            let (api, kind) = (resource.api_version(), resource.name());
+            arguments.extend([format!("--api-versions={api}").into(), format!("--api-versions={api}/{kind}").into()]);
+        }
         arguments.extend(self.api_versions.iter().map(|api| format!("--api-versions={api}").into()));
         for (i, values) in release.values.iter().enumerate() {
             let file = scratch.path().join(format!("values-{i}.json"));

@@ -10,7 +10,7 @@ use super::library::Reference;
 use crate::charts::{Chart, Coverage, elements};
 use crate::input::Document;
 use crate::input::budget::Budget;
-use crate::input::gitops::{Documents, argo_sources, in_repository, text};
+use crate::input::gitops::{Documents, argo_sources, has_argo_override, in_repository, text};
 
 /// An argument of `--set` or `--set-string`.
 #[derive(Clone, Debug)]
@@ -28,6 +28,8 @@ pub(in crate::input) struct Release {
     /// Later ones take precedence.
     pub(super) values: Vec<Value>,
     pub(super) settings: Vec<Setting>,
+    /// Whether its test hooks are applied too.
+    pub(super) has_tests: bool,
     /// What the real installation has in addition.
     pub(super) lacks: Option<String>,
 }
@@ -122,6 +124,7 @@ impl Release {
         }
         this.add_inline(&spec["values"], budget);
         this.cannot_apply(spec, "postRenderers");
+        this.has_tests = spec["test"]["enable"] == true;
         this
     }
 
@@ -180,6 +183,9 @@ impl Release {
         this.cannot_apply(helm, "fileParameters");
         this.cannot_apply(source, "plugin");
         this.cannot_apply(spec, "generators");
+        if this.chart.folder().is_some_and(|folder| has_argo_override(document, folder)) {
+            this.lacks = Some("its .argocd-source file".to_owned());
+        }
         Some(this)
     }
 
@@ -200,6 +206,7 @@ impl Release {
             for name in elements(&entry["additionalValuesFiles"]).map(text) {
                 this.add_file(name, Some(folder.join(name)), budget);
             }
+            this.has_tests = entry["skipTests"] != true;
             if entry["valuesMerge"].as_str().is_some_and(|mode| mode != "override") {
                 this.lacks = Some("its valuesMerge".to_owned());
             }
