@@ -9,7 +9,9 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use trellis_atomic_file::AtomicFile;
-use trellis_model::storage::SELECTED_NODE;
+use trellis_model::k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use trellis_model::storage::data_source::source_claim;
+use trellis_model::storage::{self, SELECTED_NODE};
 use trellis_proto::api::volumes_client::VolumesClient;
 use trellis_proto::api::{ExportVolumesRequest, ImportVolumeRequest, VolumeSummary};
 use trellis_proto::export::ExportReport;
@@ -20,6 +22,7 @@ use crate::error::CliError;
 use crate::kinds::Kind;
 use crate::output;
 use crate::session::Session;
+use crate::verbs::net::policies::typed;
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// How an export begins.
@@ -139,6 +142,7 @@ pub(super) async fn import(
     read.map_err(file_error(path))?;
     let has_checksum = head == EXPORT_MAGIC;
     let input = io::Cursor::new(head).chain(input);
+    refuse_pending_clone(session, claim).await?;
     let (volume, node) = match (volume_of(session, claim).await?, node) {
         (Some(volume), node) => (volume, node.unwrap_or_default()),
         (None, Some(node)) => (provision(session, claim, &node).await?, String::new()),
@@ -158,6 +162,26 @@ pub(super) async fn import(
         super::trash::print_undo(session, &[format!("{}/{claim}", session.namespace)], started).await;
     }
     Ok(())
+}
+
+/// Provisioning such a claim would copy its source, or wait for one that is gone.
+pub(super) async fn refuse_pending_clone(session: &Session, claim: &str) -> Result<(), CliError> {
+    let object = match session.get(Kind::CLAIM, &session.namespace, claim).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        object => object?,
+    };
+    let object: PersistentVolumeClaim = typed(&object)?;
+    if is_pending_clone(&object) {
+        return Err(CliError::Local(format!(
+            "claim {claim} is waiting for a copy of its data source, and cannot take other data; recreate the claim \
+             without dataSource and dataSourceRef, and repeat this command"
+        )));
+    }
+    Ok(())
+}
+
+fn is_pending_clone(claim: &PersistentVolumeClaim) -> bool {
+    storage::volume_name(claim).is_none() && source_claim(claim) != Ok(None)
 }
 
 /// Has the claim's volume created on `node`.
@@ -229,4 +253,23 @@ fn send_all<M>(
 
 fn describe(summary: &VolumeSummary) -> String {
     format!("{} entries, {}", summary.entries, size(summary.archive_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unbound_claim_with_a_source_is_a_pending_clone() {
+        let source = json!({"kind": "PersistentVolumeClaim", "name": "data"});
+        for (spec, expected) in [
+            (json!({}), false),
+            (json!({"dataSource": source}), true),
+            (json!({"dataSourceRef": source}), true),
+            (json!({"dataSource": source, "volumeName": "pv"}), false),
+        ] {
+            let claim: PersistentVolumeClaim = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(is_pending_clone(&claim), expected, "{spec}");
+        }
+    }
 }

@@ -29,7 +29,8 @@ impl Plugin for HeldReleases {
             return Ok(());
         }
         let why = format!(
-            "Namespace {name} is a copy, and the chart could bring back the original's host paths, hosts or hooks. Give \
+            "Namespace {name} is a copy, and the chart could bring back the original's host paths, hosts or hooks, or \
+             resume the copy's suspended CronJobs; the restore's plan named which. Give \
              the copy values of its own, check them with `helm template`, and then run \
              `trellis annotate namespace {name} {hold}-`"
         );

@@ -51,12 +51,28 @@ pub(super) enum CloneError {
     Refused(#[from] Refusal),
     #[error(transparent)]
     Copy(VolumeError),
+    #[error(
+        "the clone's size limit is {limit_mib} MiB, and the source holds {used_mib} MiB; unless the node is full, \
+         recreate the clone with a larger request ({cause})"
+    )]
+    SizeLimit { limit_mib: u64, used_mib: u64, cause: VolumeError },
     #[error("the source claim does not exist or is not bound")]
     NoSource,
     #[error("the Namespace is being restored")]
     Paused,
     #[error("another file system is mounted inside the source at {0:?}, and would not be copied; unmount it")]
     Submount(String),
+}
+
+impl CloneError {
+    /// Only the copy shows whether data fits a size limit, because file systems allocate differently.
+    pub fn of_copy(cause: VolumeError, volume: &PersistentVolume, used_bytes: u64) -> Self {
+        if !storage::is_size_limited(volume) || !cause.to_string().contains("No space left on device") {
+            return Self::Copy(cause);
+        }
+        let limit_mib = storage::capacity(volume).bytes().unsigned_abs().div_ceil(1 << 20);
+        Self::SizeLimit { limit_mib, used_mib: used_bytes.div_ceil(1 << 20), cause }
+    }
 }
 
 /// For a volume from a backup or a salvaged store, which may have been finished and used since.
@@ -153,7 +169,8 @@ impl Cloner {
             if cause != reported && self.report(&message).await.is_ok() {
                 reported = cause;
             }
-            delay = delay.min(if matches!(error, CloneError::Copy(_)) { LAST_COPY_RETRY } else { LAST_RETRY });
+            let has_copied = matches!(error, CloneError::Copy(_) | CloneError::SizeLimit { .. });
+            delay = delay.min(if has_copied { LAST_COPY_RETRY } else { LAST_RETRY });
             sleep(delay).await;
             delay *= 2;
         }
@@ -167,13 +184,14 @@ impl Cloner {
         if disk.usage.exists && attempts(&volume.object) == 0 {
             return Ok(self.commit(0).await?);
         }
-        self.check_fit(&self.source(&volume)?, &volume, &disk).await?;
+        let used_bytes = self.check_fit(&self.source(&volume)?, &volume, &disk).await?;
         let _permit = self.copies.acquire().await;
         // The wait may have been long.
         let source = self.source(&volume)?;
         let attempt = attempts(&volume.object).saturating_add(1);
         let volume = self.begin(attempt).await?;
-        self.copy(&source, &volume, disk.usage.exists).await.map_err(CloneError::Copy)?;
+        let copied = self.copy(&source, &volume, disk.usage.exists).await;
+        copied.map_err(|cause| CloneError::of_copy(cause, &volume.object, used_bytes))?;
         self.commit(attempt).await.map_err(CloneError::Copy)
     }
 
@@ -219,8 +237,8 @@ impl Cloner {
         namespace.is_some_and(|namespace| backup::paused_by(&namespace.object).is_some())
     }
 
-    /// No Pod is frozen for a copy that cannot work.
-    async fn check_fit(&self, source: &Volume, volume: &Volume, disk: &Measurement) -> Result<(), CloneError> {
+    /// No Pod is frozen for a copy that cannot work. Returns the bytes that the source uses.
+    async fn check_fit(&self, source: &Volume, volume: &Volume, disk: &Measurement) -> Result<u64, CloneError> {
         let Measurement { usage, mut submounts, .. } =
             self.ops.measure_fully(node_of(source), source, Detail::Size).await?;
         if let Some(mount_point) = submounts.pop() {
@@ -233,7 +251,7 @@ impl Cloner {
         if !storage::is_size_limited(&volume.object) {
             space::check_inodes(&self.target.node, usage.entries, disk)?;
         }
-        Ok(())
+        Ok(usage.used_bytes)
     }
 
     /// Returns the volume at a revision that is later than every earlier attempt.

@@ -114,6 +114,9 @@ pub(super) async fn undelete(session: &Session, args: &UndeleteArgs) -> Result<(
     }
     if args.replace {
         for item in &items {
+            contents::refuse_pending_clone(session, &item.claim).await?;
+        }
+        for item in &items {
             bind_if_waiting(session, &item.claim, &item.node).await?;
         }
     }

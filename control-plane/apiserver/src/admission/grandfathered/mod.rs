@@ -4,6 +4,7 @@
 //! time is *grandfathered*: its controller's Pods and claims are created without those fields. They are removed before
 //! admission, which then runs in full, so the result is always a Pod that the workload's author could have asked for.
 
+mod data_source;
 mod fields;
 mod level_4;
 mod level_5;
@@ -87,16 +88,22 @@ fn reference_to(workload: &AnyObject) -> ObjectReference {
 }
 
 /// Whether an invalid object is a controller's copy of a grandfathered template that yields valid Pods. The copy keeps
-/// the ignored fields, because a Deployment recognizes its ReplicaSet by an equal template.
+/// the ignored fields, because a Deployment recognizes its ReplicaSet by an equal template. A Pod or claim may only
+/// have an invalid [`data_source`].
 pub(super) fn is_template_copy(store: &Store, caller: &Caller, object: &AnyObject) -> bool {
-    let is_copy = matches!(caller, Caller::System(_)) && matches!(object.kind(), Resource::ReplicaSet | Resource::Job);
-    if !is_copy {
+    if !matches!(caller, Caller::System(_)) {
         return false;
+    }
+    let is_in_source = |problem: &FieldError| data_source::excuses(object.kind(), problem);
+    if !matches!(object.kind(), Resource::ReplicaSet | Resource::Job) {
+        return object.validate_create().iter().all(is_in_source);
     }
     let predates_level_3 = !lineage::grandfathered_owners(store, object).is_empty();
     let adapted = if predates_level_3 { fields::without_ignored(store, object, &|_| false) } else { None };
     let problems = adapted.as_ref().map_or(object, |(adapted, _)| adapted).validate_create();
-    problems.iter().all(|problem| level_4::excuses(store, object, problem) || level_5::excuses(store, object, problem))
+    problems.iter().all(|problem| {
+        is_in_source(problem) || level_4::excuses(store, object, problem) || level_5::excuses(store, object, problem)
+    })
 }
 
 fn warning(problems: &[FieldError]) -> String {

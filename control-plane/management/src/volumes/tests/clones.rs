@@ -95,3 +95,48 @@ async fn the_source_is_not_read_unless_it_is_the_claims_current_data_and_fits() 
         assert_eq!(bed.disk(1).transfers, 0);
     }
 }
+
+#[test]
+fn a_copy_that_fills_a_size_limited_clone_names_both_sizes() {
+    let message = |volume: &PersistentVolume, cause: &str| {
+        let cause = trellis_apiserver::ops::ApiError::Internal(cause.to_owned());
+        cloner::CloneError::of_copy(cause.into(), volume, 6_000_000).to_string()
+    };
+    let mut limited = annotated(owned("copy", "n2"), storage::ENFORCE_SIZE, "true");
+    limited.spec.as_mut().unwrap().capacity = serde_json::from_value(json!({"storage": "4Mi"})).unwrap();
+    assert!(message(&limited, "No space left on device").contains("limit is 4 MiB, and the source holds 6 MiB"));
+    assert!(!message(&limited, "connection reset").contains("limit"));
+    assert!(!message(&owned("copy", "n2"), "No space left on device").contains("limit"));
+}
+
+#[tokio::test]
+async fn only_controllers_can_copy_an_invalid_source_from_a_released_template() {
+    use trellis_apiserver::ops::{ApiError, Target, WriteOptions};
+
+    let bed = Bed::start().await;
+    bed.put(item::<k8s_openapi::api::core::v1::Namespace>(json!({"metadata": {"name": "old"}})).object);
+    let (ops, options) = (bed.volumes.ops(), WriteOptions { dry_run: true, ..WriteOptions::default() });
+    let claim = |name: &str| json!({"kind": "PersistentVolumeClaim", "name": name});
+    for mut spec in [
+        json!({"dataSource": claim("")}),
+        json!({"dataSourceRef": {"kind": "VolumeSnapshot", "name": "a"}}),
+        json!({"dataSource": claim("a"), "dataSourceRef": claim("b")}),
+    ] {
+        spec["accessModes"] = json!(["ReadWriteOnce"]);
+        spec["resources"] = json!({"requests": {"storage": "1Gi"}});
+        let pod = json!({"containers": [{"name": "c", "image": "web"}], "restartPolicy": "Never",
+            "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}}]});
+        let job = json!({"template": {"spec": pod}});
+        for (kind, spec) in [(Resource::PersistentVolumeClaim, spec), (Resource::Pod, pod), (Resource::Job, job)] {
+            let target = Target::new(kind, "old", "");
+            let body = json!({"apiVersion": kind.api_version(), "kind": kind.name(), "metadata": {"name": "x"},
+                "spec": spec});
+            let (body, controller) = (body.to_string(), Caller::System("test"));
+            ops.create(&controller, &target, body.as_bytes(), &options).await.unwrap();
+            for (caller, body) in [(controller, body.replace("ReadWriteOnce", "Other")), (admin(), body)] {
+                let result = ops.create(&caller, &target, body.as_bytes(), &options).await;
+                assert!(matches!(result, Err(ApiError::Invalid { .. })), "{body}");
+            }
+        }
+    }
+}
