@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trellis_apiserver::ops::{ApiError, Ops};
 use trellis_model::resources::is_finished;
+use trellis_model::service::ServiceType;
 use trellis_model::{AnyObject, Resource, batch, conditions, storage};
 use trellis_proto::api::namespace_problem::Cause;
 use trellis_proto::api::{ExpectedObject, NamespaceProblem, VerifyNamespaceRequest};
@@ -75,7 +76,20 @@ pub(super) fn expected(saved: &Contents, wanted: &Objects) -> Vec<ExpectedObject
         let (kind, name) = (Resource::PersistentVolumeClaim.name().into(), name_of(claim).into());
         expected.push(ExpectedObject { kind, name, pods: 0, ready_pods: 0 });
     }
+    for service in saved.all::<Service>().filter(|service| has_external_address(service) == Some(true)) {
+        let (kind, name) = (Resource::Service.name(), name_of(service));
+        if restored.contains_key(&(kind, name)) {
+            expected.push(ExpectedObject { kind: kind.into(), name: name.into(), pods: 0, ready_pods: 0 });
+        }
+    }
     expected
+}
+
+/// `None` unless it is a LoadBalancer.
+fn has_external_address(service: &Service) -> Option<bool> {
+    let addresses = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    let is_balancer = ServiceType::of(service.spec.as_ref()?) == ServiceType::LoadBalancer;
+    is_balancer.then(|| addresses.is_some_and(|all| !all.is_empty()))
 }
 
 /// What keeps the Namespace from working as it did in the backup.
@@ -100,6 +114,9 @@ fn problems(current: &Contents, expected: &[ExpectedObject], events: &[Event]) -
         let identity = (expected.kind.as_str(), expected.name.as_str());
         let pods = workloads.get(&identity).map_or(&[][..], Vec::as_slice);
         let found = match objects.get(&identity) {
+            Some(AnyObject::Service(service)) if has_external_address(service) == Some(false) => {
+                Some((Cause::Starting, "had an external address in the backup, and has none".to_owned()))
+            }
             Some(object) => check_pods(expected, object, pods, || refusal(object, current, events)),
             // Its TTL or its CronJob may have removed it after it finished.
             None if expected.kind == Resource::Job.name() => None,

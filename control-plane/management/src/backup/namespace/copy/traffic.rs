@@ -20,8 +20,10 @@ pub(super) const ROUTING_GROUPS: [&str; 6] = [
     "externaldns.k8s.io",
 ];
 /// They publish names, or request addresses.
-const ROUTING_ANNOTATIONS: [&str; 6] = [
+const ROUTING_ANNOTATIONS: [&str; 8] = [
     "external-dns.",
+    "lbipam.cilium.io/",
+    "io.cilium/lb-ipam",
     "metallb.",
     "kube-vip.io/",
     "tailscale.com/",

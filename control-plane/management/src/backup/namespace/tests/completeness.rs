@@ -131,3 +131,16 @@ async fn a_job_that_ran_in_the_backup_may_complete_but_not_fail() {
     let message = "migrate was running in the backup, and has failed: Why";
     assert_eq!(problems(&cluster, &expected).await, [(Cause::Failing, message.into())]);
 }
+
+#[tokio::test]
+async fn a_load_balancer_must_get_an_address_again() {
+    let cluster = Cluster::with_shop();
+    let with = |ingress| json!({"spec": {"type": "LoadBalancer"}, "status": {"loadBalancer": {"ingress": ingress}}});
+    cluster.put(Resource::Service, "web", with(json!([{"ip": "172.30.0.201"}])));
+    cluster.put(Resource::Service, "pending", with(json!([])));
+    let expected = cluster.reply(&cluster.backup(&[]), Step::Plan).await.unwrap().expected;
+    assert_eq!(problems(&cluster, &expected).await, []);
+    cluster.put(Resource::Service, "web", with(json!([])));
+    let message = "web had an external address in the backup, and has none";
+    assert_eq!(problems(&cluster, &expected).await, [(Cause::Starting, message.into())]);
+}
