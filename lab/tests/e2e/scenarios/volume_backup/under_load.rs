@@ -5,7 +5,7 @@ use super::*;
 const BACKUPS: usize = 20;
 const RING: &str = "ring-0";
 /// Checkpoints make the server write its tables too, and not only its log.
-const START_LOAD: &str = "pgbench -U postgres -n -c 2 -R 40 -T 3600 >/dev/null 2>&1 &
+const START_LOAD: &str = "pgbench -U postgres -n -c 2 -R 40 -T 3600 postgres >/dev/null 2>&1 &
 (while sleep 2; do psql -U postgres -c checkpoint; done) >/dev/null 2>&1 &";
 /// Each transaction adds the same amount to all four tables.
 const IS_BALANCED: &str = "select count(distinct total) = 1 and (select count(*) from pgbench_accounts) = 100000 from (
@@ -52,7 +52,7 @@ pub(super) fn backups_and_moves(_: &mut Cluster) -> Outcome {
     images::import(cluster, &[server, python]);
     start_ring(cluster);
     postgres::deploy(cluster);
-    shell(cluster, postgres::POD, "pgbench -U postgres -i -q");
+    shell(cluster, postgres::POD, "pgbench -U postgres -i -q postgres");
     shell(cluster, postgres::POD, START_LOAD);
 
     let (mut backups, mut committed) = (Vec::new(), 0);
