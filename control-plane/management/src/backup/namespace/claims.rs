@@ -85,7 +85,9 @@ impl Planner<'_> {
             self.report.claims.push(entry);
             return None;
         };
-        if awaits_restore(&volume) && storage::volume_phase(&volume) != "Bound" && has_delete_policy(old) {
+        // A copy's Pending claim can bind its placeholder before the Namespace is paused.
+        let is_new = storage::volume_phase(&volume) != "Bound" || (saved.copy_of.is_some() && is_placeholder(&volume));
+        if awaits_restore(&volume) && is_new && has_delete_policy(old) {
             // It is a placeholder.
             set_policy(&mut volume, DELETE);
         }
