@@ -257,6 +257,7 @@ fn describe(summary: &VolumeSummary) -> String {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
