@@ -55,7 +55,7 @@ pub fn main() -> ExitCode {
     cases.retain(|case| case.faults.iter().all(|fault| [Fault::Partition, Fault::Blackout].contains(fault)));
     cases.retain(|case| words.is_empty() || words.iter().any(|word| case.name.contains(word)));
     if cases.is_empty() {
-        eprintln!("no case's name contains {}; docs/develop/testing.md lists them", words.join(" or "));
+        eprintln!("no case's name contains {}; see lab/tests/e2e/verdicts/cases.rs", words.join(" or "));
         return ExitCode::FAILURE;
     }
     let programs = bin_dir.unwrap_or_else(|| Path::new(EXE).with_file_name("")).canonicalize().unwrap();
